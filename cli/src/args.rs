@@ -19,14 +19,14 @@ mod watch;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use berth_frontend::values;
+use berth_cli_shared::values;
 use berth_slurm_commands::SlurmAction;
 use berth_tls::MAX_TOKEN_USES;
 use clap::{Args, Parser, Subcommand};
 
 pub(crate) use bench::{BenchArgs, BenchCommand, BenchRunArgs, BenchSubmitArgs};
-pub(crate) use berth_frontend::context::GlobalArgs;
-pub(crate) use berth_frontend::whatif::WhatIfArgs;
+pub(crate) use berth_cli_shared::context::GlobalArgs;
+pub(crate) use berth_cli_shared::whatif::WhatIfArgs;
 pub(crate) use berth_ui::UiArgs;
 pub(crate) use forward::ForwardArgs;
 pub(crate) use inspect::{EventsArgs, EventsSince, JobsArgs, LogsArgs, ReportArgs};

@@ -1,7 +1,7 @@
 //! `berth`, the command line: a thin client of `berth.v1` that runs jobs, shows the cluster and brings up a local one.
 //!
 //! Owns: the arguments, what each command does, the processes of a local cluster (`berth up`), the doctor and the load generator
-//! (`berth bench`). Tables and exit codes are `berth-frontend`'s, job files `berth-job`'s, and calls `berth-client`'s.
+//! (`berth bench`). Tables and exit codes are `berth-cli-shared`'s, job files `berth-job`'s, and calls `berth-client`'s.
 //! Must not know: how masters decide, store or replicate anything; it links neither the scheduler nor the store.
 //!
 //! Start reading at `args` (every command), then `commands`.
@@ -18,7 +18,7 @@ mod top;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use berth_frontend::{console, context, failure, pmi, process, show, step, submitter};
+use berth_cli_shared::{console, context, failure, pmi, process, show, step, submitter};
 
 /// Runs the command that the process was started with, and returns its exit code.
 pub fn run() -> ExitCode {

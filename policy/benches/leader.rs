@@ -12,22 +12,22 @@
     reason = "threads and clocks as in a master"
 )]
 
+#[path = "../../scheduler/src/planning/background.rs"]
+mod background;
 #[path = "../tests/policy/live/busy.rs"]
 mod busy;
-#[path = "../../scheduler/src/planning/reviews.rs"]
-mod reviews;
 #[path = "leader/teams.rs"]
 mod teams;
 
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
+use background::BackgroundThread;
 use berth_api::Request;
 use berth_planner::{BackgroundPlanner, LARGE_CLUSTER_SIZE, Plan, Planner};
 use berth_replica::PreparedRead;
 use berth_types::JobFilter;
 use busy::{BusyLeader, default_policy};
-use reviews::BackgroundThread;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

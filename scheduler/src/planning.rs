@@ -1,6 +1,6 @@
 //! The policy thread: runs the policy and turns its proposal into a plan, off the event loop.
 
-mod reviews;
+mod background;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -39,7 +39,7 @@ impl PolicyThread {
     ) -> std::io::Result<Self> {
         let (sender, requests) = sync_channel(1);
         let mut planner = PolicyWorker {
-            background: reviews::BackgroundThread::start(background, limits.clone())?,
+            background: background::BackgroundThread::start(background, limits.clone())?,
             policy,
             fallback,
             limits,
@@ -103,7 +103,7 @@ struct PolicyWorker {
     fallback: Box<dyn Policy>,
     limits: PlanLimits,
     planner: berth_planner::Planner,
-    background: reviews::BackgroundThread,
+    background: background::BackgroundThread,
     inbox: Inbox,
 }
 

@@ -23,7 +23,7 @@ mod tasks;
 use std::ffi::OsString;
 use std::io::Write;
 
-use berth_frontend::{console, context, failure, pmi, pmix, show, step, submitter, upload};
+use berth_cli_shared::{console, context, failure, pmi, pmix, show, step, submitter, upload};
 use berth_slurm::options::{OptionTable, SlurmOptions};
 use berth_slurm::{SlurmError, VERSION, commands};
 use berth_types::slurm_job::TASKS_COMMAND;

@@ -191,7 +191,7 @@ pub(super) const EPILOG_TIMEOUT: &str = "BERTH_TASK_EPILOG_TIMEOUT";
 /// `None` if the variable is unset, empty or zero.
 pub(super) fn epilog_timeout(env: &EnvMap) -> Result<Option<Duration>, SlurmError> {
     let text = env.get(EPILOG_TIMEOUT).filter(|text| !text.is_empty());
-    text.map(|text| berth_frontend::values::parse_duration(text))
+    text.map(|text| berth_cli_shared::values::parse_duration(text))
         .transpose()
         .map(|timeout| timeout.filter(|timeout| !timeout.is_zero()))
         .map_err(|reason| SlurmError::new(format!("{EPILOG_TIMEOUT}: {reason}")))

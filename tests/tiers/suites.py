@@ -55,7 +55,7 @@ SUITES = (
             "deploy/monitoring/",
             "deploy/systemd/",
             "node-agent/src/exec_setup/",
-            "proto/accounts/",
+            "security/accounts/",
             "tests/people/",
             "tests/systemd/",
             "tests/tests/system/packages/",

@@ -3,8 +3,8 @@
 use std::process::Stdio;
 
 use axum::http::StatusCode;
+use berth_cli_shared::whatif::{WhatIfArgs, simulator_command};
 use berth_client::change::{hold, release, requeue};
-use berth_frontend::whatif::{WhatIfArgs, simulator_command};
 use berth_job::jobfile::duration_ms;
 use berth_types::{GroupSpec, JobSpec, MILLI, PolicyChange, PolicyMode, WorkerResources};
 use serde_json::{Value, json};

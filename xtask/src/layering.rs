@@ -11,8 +11,8 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-agent-protocol", "proto/agent"),
     ("berth-codec", "proto/codec"),
     ("berth-step", "proto/step"),
-    ("berth-config", "proto/config"),
-    ("berth-template", "proto/template"),
+    ("berth-config", "config"),
+    ("berth-template", "jobspec/template"),
     ("berth-raft", "raft"),
     ("berth-state", "scheduler/state"),
     ("berth-planner", "scheduler/planner"),
@@ -175,7 +175,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "berth-frontend",
+        "berth-cli-shared",
         &[
             "berth-api",
             "berth-agent-protocol",
@@ -195,7 +195,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "berth-agent-protocol",
             "berth-client",
-            "berth-frontend",
+            "berth-cli-shared",
             "berth-host",
             "berth-job",
             "berth-proto",
@@ -209,7 +209,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "berth-ui",
         &[
             "berth-client",
-            "berth-frontend",
+            "berth-cli-shared",
             "berth-host",
             "berth-job",
             "berth-proto",
@@ -223,7 +223,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "berth-api",
             "berth-agent-protocol",
             "berth-client",
-            "berth-frontend",
+            "berth-cli-shared",
             "berth-gateway",
             "berth-host",
             "berth-job",

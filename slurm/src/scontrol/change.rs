@@ -1,7 +1,7 @@
 //! The `scontrol` subcommands that modify jobs, nodes, partitions and reservations.
 
+use berth_cli_shared::reservation::{overlap_warnings, placed_jobs};
 use berth_client::{Client, Error};
-use berth_frontend::reservation::{overlap_warnings, placed_jobs};
 use berth_proto::v1::change_job_request::Change;
 use berth_slurm::dependency::DependencySpec;
 use berth_slurm::options::SlurmOptions;

@@ -14,7 +14,7 @@ use syn::{Attribute, Fields, Ident, LitStr};
 const PINS_FILE: &str = "proto/codec/released.txt";
 const TABLE_FILE: &str = "proto/codec/src/fixed.rs";
 /// Directories whose types may pass through the codec.
-const ENCODED_DIRS: &[&str] = &["proto", "raft", "scheduler", "node-agent"];
+const ENCODED_DIRS: &[&str] = &["proto", "security", "raft", "scheduler", "node-agent"];
 
 /// A struct, or a variant with named fields, that serde writes or reads.
 struct SerdeRecord {

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use berth_frontend::backup::{SavedSnapshot, save};
+use berth_cli_shared::backup::{SavedSnapshot, save};
 use serde_json::json;
 
 use crate::args::RestoreArgs;

@@ -1,6 +1,6 @@
 //! Commands that list, configure and delete queues and node reservations.
 
-use berth_frontend::reservation::{overlap_warnings, placed_jobs};
+use berth_cli_shared::reservation::{overlap_warnings, placed_jobs};
 use berth_job::site::SiteEntry;
 use berth_types::{NodeReservation, SiteConfig};
 use serde_json::json;
@@ -11,7 +11,7 @@ use crate::console::{note, printable};
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 use crate::show::queue;
-use berth_frontend::values::resolve_nodes;
+use berth_cli_shared::values::resolve_nodes;
 
 /// `berth queues`.
 pub(crate) async fn list(context: &CommandContext) -> CliResult {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use berth_frontend::backup;
+use berth_cli_shared::backup;
 use berth_types::TrainingResult;
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! `berth what-if`: runs the simulator on a snapshot of the cluster, which itself is not changed.
 
-use berth_frontend::whatif::{SIMULATOR_BINARY, WhatIfArgs, simulator_command};
+use berth_cli_shared::whatif::{SIMULATOR_BINARY, WhatIfArgs, simulator_command};
 use berth_types::JobSpec;
 
 use crate::commands::jobs::read::read_single_job;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
+use berth_cli_shared::values::resolve_nodes;
 use berth_client::change::{self, requeue};
 use berth_client::lookup::{find, parse_elements, resolve_id};
 use berth_client::rerun::{RerunOptions, resubmit};
 use berth_client::{Client, Error};
-use berth_frontend::values::resolve_nodes;
 use berth_job::summary::{display_id, run_time_ms};
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_tls::now_ms;

@@ -18,4 +18,4 @@ pub(super) mod submit;
 pub(super) mod validate;
 pub(super) mod wait;
 
-use berth_frontend::upload;
+use berth_cli_shared::upload;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, Write};
 
+use berth_cli_shared::values::resolve_nodes;
 use berth_client::Client;
-use berth_frontend::values::resolve_nodes;
 use berth_types::{JobId, JobView};
 
 use super::node;

@@ -2,8 +2,8 @@
 
 use std::io::Write;
 
+use berth_cli_shared::values::resolve_nodes;
 use berth_client::Client;
-use berth_frontend::values::resolve_nodes;
 use berth_proto::v1;
 use berth_types::NodeView;
 use berth_types::hostlist;

@@ -14,8 +14,8 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use berth_frontend::pmix::library::{self, PmixEvent, PmixServer};
-use berth_frontend::pmix::{job_attributes, server_attributes};
+use berth_cli_shared::pmix::library::{self, PmixEvent, PmixServer};
+use berth_cli_shared::pmix::{job_attributes, server_attributes};
 
 use super::pmi::required_env;
 use crate::args::PmixArgs;
