@@ -47,7 +47,7 @@ pub struct TableReader {
     record: ByteRecord,
 }
 
-/// Strips carriage returns and ensures a final line feed, so that lines can be counted.
+/// Ends every line with a single line feed, so that lines can be counted.
 struct NormalisedLines<R> {
     bytes: R,
     last: u8,
@@ -64,7 +64,7 @@ impl<R: Read> Read for NormalisedLines<R> {
         loop {
             let read = self.bytes.read(buffer)?;
             if read == 0 {
-                if self.last == b'\n' || buffer.is_empty() {
+                if matches!(self.last, b'\n' | b'\r') || buffer.is_empty() {
                     return Ok(0);
                 }
                 self.last = b'\n';
@@ -73,13 +73,15 @@ impl<R: Read> Read for NormalisedLines<R> {
             }
             let mut kept = 0;
             for index in 0..read {
-                if buffer[index] != b'\r' {
-                    buffer[kept] = buffer[index];
+                let byte = buffer[index];
+                let is_line_end = matches!(byte, b'\n' | b'\r');
+                if !(is_line_end && self.last == b'\r') {
+                    buffer[kept] = if is_line_end { b'\n' } else { byte };
                     kept += 1;
                 }
+                self.last = byte;
             }
-            if let Some(last) = buffer[..kept].last() {
-                self.last = *last;
+            if kept > 0 {
                 return Ok(kept);
             }
         }
@@ -100,8 +102,20 @@ pub struct TableRow<'t> {
 }
 
 impl TableReader {
-    /// Opens a table whose first line names its columns.
-    pub fn open(source: InputSource, dialect: TableDialect) -> Result<Self, InputError> {
+    /// Opens a table whose first line names its columns. Semicolons or tabs may replace commas, as spreadsheets save them.
+    pub fn open(mut source: InputSource, mut dialect: TableDialect) -> Result<Self, InputError> {
+        if dialect.delimiter == b',' {
+            let head = source.peek(super::SNIFF_BYTES)?;
+            let header = head
+                .trim_ascii_start()
+                .split(|byte| b"\r\n".contains(byte))
+                .next()
+                .unwrap_or_default();
+            dialect.delimiter = *b",;\t"
+                .iter()
+                .find(|delimiter| header.contains(delimiter))
+                .unwrap_or(&b',');
+        }
         let mut table = Self::without_header(source, dialect, &[]);
         let mut first = ByteRecord::new();
         if !table.read_record(&mut first)? {
@@ -161,15 +175,23 @@ impl TableReader {
     }
 
     pub fn optional_column(&self, name: &str) -> Option<TableColumn> {
-        let index = self.columns.iter().position(|column| column == name)?;
+        let exact = self.columns.iter().position(|column| column == name);
+        let index = exact.or_else(|| {
+            self.columns
+                .iter()
+                .position(|column| column.eq_ignore_ascii_case(name))
+        })?;
         let name = name.to_owned();
         Some(TableColumn { index, name })
     }
 
-    /// Reads the next row, which must have one field per column. Returns `None` at the end.
+    /// Reads the next row that is not blank, which must have one field per column. Returns `None` at the end.
     pub fn next_row(&mut self) -> Result<Option<TableRow<'_>>, InputError> {
         let mut record = std::mem::take(&mut self.record);
-        let found = self.read_record(&mut record);
+        let mut found = self.read_record(&mut record);
+        while matches!(found, Ok(true)) && record.as_slice().trim_ascii().is_empty() {
+            found = self.read_record(&mut record);
+        }
         self.record = record;
         if !found? {
             return Ok(None);

@@ -42,7 +42,10 @@ pub fn detect_format(source: &mut InputSource) -> Result<TraceFormat, InputError
     format_from_head(&head).ok_or_else(|| {
         let names = TraceFormat::value_variants().iter().map(TraceFormat::name);
         let names: Vec<String> = names.collect();
-        let hint = format!("name it with --format: {}", names.join(", "));
+        let hint = format!(
+            "name it with --format: {}; a table must begin with its column names",
+            names.join(", ")
+        );
         InputLocation::file(source.name()).error("the format is not recognised", hint)
     })
 }
@@ -56,13 +59,16 @@ fn format_from_head(head: &[u8]) -> Option<TraceFormat> {
     if text.starts_with('[') {
         return text.contains("\"attempts\"").then_some(TraceFormat::Philly);
     }
-    let first = text.lines().next()?;
+    let first = text.split(['\r', '\n']).next()?;
     let names = first
-        .split([',', '|'])
+        .split([',', '|', ';', '\t'])
         .map(|name| name.trim().trim_matches('"'));
     let names: Vec<&str> = names.collect();
-    let has_columns =
-        |(_, columns): &&(TraceFormat, &[&str])| columns.iter().all(|c| names.contains(c));
+    let has_columns = |(_, columns): &&(TraceFormat, &[&str])| {
+        columns
+            .iter()
+            .all(|column| names.iter().any(|name| name.eq_ignore_ascii_case(column)))
+    };
     if let Some((format, _)) = SIGNATURE_COLUMNS.iter().find(has_columns) {
         return Some(*format);
     }

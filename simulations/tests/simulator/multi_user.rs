@@ -106,6 +106,24 @@ fn gang_behind_sweep_starts_before_max_delay() {
     }
 }
 
+#[test]
+fn trace_saved_by_a_spreadsheet_gives_the_same_waits() {
+    let clean = "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n1,0,ann,a,1,100,completed,\n2,10,bo,b,1,5,completed,\n";
+    for jobs in [
+        clean.replace(',', ";"),
+        clean.replace(',', "\t"),
+        clean.replace('\n', "\r"),
+        clean.replace('\n', "\n  \n,,,,,,,\n"),
+        clean.replace("gpus", "GPUs"),
+    ] {
+        let run = run_files(
+            &[("c.toml", &cluster(1, 1)), ("jobs.csv", &jobs)],
+            "--policy fifo",
+        );
+        assert_eq!(job_metric(&run, 1, "queue_s"), 90.0, "{jobs:?}");
+    }
+}
+
 const TWO_MODELS: &str = r#"
 gpu_models = { k80 = { speed = 0.25 }, v100 = {} }
 pools = [{ name = "slow", gpu = "k80", nodes = 1, gpus_per_node = 8 }, { name = "fast", gpu = "v100", nodes = 2, gpus_per_node = 8 }]
