@@ -4,7 +4,9 @@
 //! (`berth bench`). Tables and exit codes are `berth-cli-shared`'s, job files `berth-job`'s, and calls `berth-client`'s.
 //! Must not know: how masters decide, store or replicate anything; it links neither the scheduler nor the store.
 //!
-//! Start reading at `args` (every command), then `commands`.
+//! Start reading at `args` (every command), then `commands`, whose `in_task` has those that run inside a job.
+//!
+//! The doctor reaches nodes through ordinary jobs, so it needs no call of its own and finds what a user's task would.
 
 mod args;
 mod bench;

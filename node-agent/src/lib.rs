@@ -1,7 +1,7 @@
 //! The node agent and its keeper: the I/O shell around `berth-agent-core`.
 //!
 //! This crate owns processes, files, sockets, clocks and the stream to a master. Every decision is left to
-//! `berth-agent-core`.
+//! `berth-agent-core`. It must not know anything about other nodes.
 //!
 //! Start reading at [`keeper`] (the parent of all tasks, which outlives the agent), then [`daemon`] (the event loop).
 //!
@@ -15,6 +15,17 @@
 //! | `attach`, `step` | callers' connections to tasks; the processes that host steps, terminals and standard input |
 //! | `checkpoint`, `cache` | checkpoints and their copies; uploads, images and datasets |
 //! | `gpu`, `health`, `doctor`, `metrics` | node monitoring and diagnostics |
+//!
+//! # Design decisions
+//!
+//! - **The event loop never touches a user's files**, so a hung home directory blocks only the tasks that use it.
+//! - **Privileges are dropped between fork and exec**, since a second exec would cost every start milliseconds. An
+//!   agent thread that touches a user's files takes the account's ids, so the kernel checks the permissions behind
+//!   every link.
+//! - **GPUs are hidden by job, not by task.** NCCL opens the GPUs of its peers on the node, whatever
+//!   `CUDA_VISIBLE_DEVICES` says.
+//! - **Images are pulled by a dedicated account.** A user could tamper with their own pull, and others would run the
+//!   result.
 
 mod attach;
 mod blocking;

@@ -3,7 +3,8 @@
 //! This crate holds the production policies, [`learned`] and [`fifo`], and their parts. PURE: no I/O, no clock, no
 //! unseeded randomness.
 //!
-//! Must not know: the log, agents, time other than [`ClusterSnapshot::now_ms`](berth_planner::ClusterSnapshot), and how a plan is made or
+//! Must not know: the log, the network, agents, any baseline, time other than
+//! [`ClusterSnapshot::now_ms`](berth_planner::ClusterSnapshot), and how a plan is made or
 //! applied. A policy only proposes; the planner refuses anything that breaks a hard rule.
 //!
 //! Start reading at [`fifo`], the shortest policy. Each policy's module names its source and its deviations. Shared
@@ -15,7 +16,8 @@
 //! - [`fleet`]: allocation for all jobs at once
 //!
 //! [`autoscale`] adds pool sizing to any policy. [`guard`] runs the learned policy beside the configured one, as far as
-//! the rollout allows. `berth-baselines` has the research baselines and the registry of all policy names.
+//! the rollout allows, so a fallback needs no second round. `berth-baselines` has the research baselines and the
+//! registry of all policy names.
 
 pub mod autoscale;
 pub mod changes;

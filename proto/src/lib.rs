@@ -5,7 +5,9 @@
 //! - [`status`] maps errors to and from gRPC statuses.
 //! - [`channel`] opens connections for clients, agents and masters.
 //!
-//! This crate must not contain scheduling logic. Start reading at `proto/berth/v1/jobs.proto`, then [`convert`].
+//! This crate must not contain scheduling logic, or know how a call is served.
+//!
+//! Start reading at `proto/berth/v1/jobs.proto`, then [`convert`].
 
 pub mod channel;
 pub mod chunk;

@@ -11,6 +11,11 @@
 //! ```
 //!
 //! Start reading at [`Master::start`], then `event_loop`, then `service`.
+//!
+//! # Design decisions
+//!
+//! - **Ownership is checked where a call comes in.** A job's owner never changes, so the log stays free of roles.
+//! - **A full disk is treated as one that hangs.** Nothing is written below the reserve, so no write fails halfway.
 
 mod audit;
 mod chunk_store;

@@ -2,6 +2,8 @@
 //! formats their output; this crate calls the masters and starts processes.
 //!
 //! `sbatch`, `salloc` and `srun` create jobs. For a step, `relay` talks to the launcher in `tasks` on each node.
+//!
+//! Must not know: `berth`'s own commands.
 
 mod accounting;
 mod allocation;

@@ -14,6 +14,7 @@
 //! - A GPU that is read from a driver is reused only after a poll that began after its last task ended.
 //! - A task is stopped by a tombstone, a newer epoch of its job or the lease of a `fence` job, but never because a
 //!   directive omits it.
+//! - Directives from an older term or another cluster are refused.
 
 mod bounded_map;
 mod checkpoints;

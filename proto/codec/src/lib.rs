@@ -10,6 +10,8 @@
 //! everything else                        as in postcard: varints, lengths before text, lists and maps
 //! ```
 //!
+//! Unlike protobuf, this needs no second description of the types.
+//!
 //! Berth 0.1.0 wrote records without their lengths, so that they could never grow. [`RecordLayout::Fixed`] reads and writes these.
 //!
 //! PURE. Must not know what the records mean.

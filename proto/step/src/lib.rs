@@ -6,6 +6,9 @@
 //! ```
 //!
 //! This crate does no I/O. It must not depend on the wire format, on processes, or on which command started a step.
+//!
+//! Invariant: only its tasks, its caller, its time limit or its attempt ends a step. Its output and exit codes arrive
+//! once.
 
 pub mod engine;
 pub mod host;

@@ -20,6 +20,9 @@
 //! Why a journal in front of an engine: a flush of one small entry takes an engine twice as long as a raw append, and several
 //! times the CPU (the example `flush_latency` prints both). The journal also tells how far an engine must have come.
 //!
+//! Why redb is the default engine: a power cut can leave sled with a file that it refuses to open, so a store on sled is
+//! rebuilt from synced files at each start.
+//!
 //! Start reading at [`open`], then [`LogStore`] and `store.rs`.
 
 mod acked;

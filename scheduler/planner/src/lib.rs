@@ -14,7 +14,18 @@
 //!
 //! Start reading at `round.rs` (the main loop), then `capacity.rs` (free resources), `place.rs` (placement) and
 //! `backfill/reservation.rs` (why a large gang never starves). `queues.rs` and `teams.rs` handle fair share. `guarantees.rs`
-//! lists what no policy can break. [`explain_job()`] explains one job to its user.
+//! lists what every plan keeps, whatever the policy proposes (see `docs/operate/priorities.md`).
+//! [`explain_job()`] explains one job to its user.
+//!
+//! Must not know: the log, Raft, which policies exist.
+//!
+//! # Design decisions
+//!
+//! - **The planner asks the policy where a job goes.** A proposal carries a `PlacementScorer`, which scores the
+//!   planner's candidates. Placements in the proposal would be lost whenever a guarantee changes the order, and missing
+//!   for jobs that the policy did not name.
+//! - **Policies predict runtimes, and the log bounds their effect.** A proposal carries `RuntimePredictions`. Backfill
+//!   windows and users' overruns are in the state, so they hold under every policy and leader.
 
 pub mod estimate;
 pub mod goodput;

@@ -3,7 +3,7 @@
 //!
 //! [`Replica::step_all`] takes the time and a batch of [`Input`]s, and appends [`Effect`]s for a shell (the daemon or
 //! the simulator) to execute. Effects that must wait for the disk are withheld until [`Input::Persisted`], so the shell
-//! may execute them in any order.
+//! may execute effects of different kinds in any order, except that a `Read` must see every earlier `AppendHistory`.
 //!
 //! Every master takes part in Raft, applies the log and forwards calls, in methods of [`Replica`]. Leader-only logic is
 //! in methods of `Leader`, which exists only while the master serves.
@@ -14,7 +14,19 @@
 //! ```
 //! A write passes through `calls`, `commands`, `proposals` and `entries`; a read through `calls` and `reads`.
 //!
-//! The leader's control loops are in `rounds` (scheduling), `agents`, `pools`, `services`, `members` and `rollout`.
+//! The leader's control loops are in `rounds` (scheduling), `agents`, `pools`, `services`, `membership` and `rollout`.
+//!
+//! Must not know: gRPC, disks, processes, which policies exist.
+//!
+//! # Design decisions
+//!
+//! - **An unreadable log entry stops the replica**, and is never skipped.
+//! - **Followers forward calls, not Raft proposals**, so that the answer has one way back.
+//! - **Only trivial reads are answered in the step**, once their read index is confirmed. The others become a
+//!   `PreparedRead` with a snapshot of the state and of the leader's memory, which are persistent maps. The daemon
+//!   computes and encodes the answer on low-priority threads, and the simulator computes it in place.
+//! - **Arrivals share a round when nothing fits**, so a flood of submissions costs the leader little. Any event that
+//!   frees capacity starts a round at once.
 
 pub mod stragglers;
 

@@ -14,10 +14,19 @@
 //! ```
 //!
 //! A certificate names a role as its organisation and a name as its common name. A master's also has `master.berth`,
-//! which is all that clients verify: its holder may speak for the cluster at any address. A node's certificate has
-//! `node.berth`; a client also checks the node's name.
+//! which is all that clients verify: its holder may speak for the cluster at any address, so addresses can change
+//! without new certificates. A node's certificate has `node.berth`; a client also checks the node's name.
 //!
 //! Start reading at [`CertAuthority`], then [`Dialler`].
+//!
+//! # Design decisions
+//!
+//! - **The CA's key is on every master**, so that nodes can still join after any master has died. The price is that a
+//!   master's certificate cannot be revoked.
+//! - **A certificate is numbered in the log and signed outside it.** A token therefore cannot be used more often than
+//!   it allows, and a revocation is one record.
+//! - **An allocation has its own certificate.** The user's would have to be stored on every node, and a node's would
+//!   let the node impersonate users.
 
 mod accept;
 mod authority;

@@ -9,6 +9,8 @@
 //! Start reading at [`site`], which trains on any workload, then [`gradient`] (the algorithm) and [`comparison`] (the test). [`train`] and [`mixed`] have
 //! the episodes of the shipped weights; [`evaluate`] and [`suites`] print the tables. `ppo` trains the networks by their gradient, from [`acts`]; `scaler` does the same for services.
 //! Only these two need libtorch, and the feature `torch` switches them on. [`services`] goes on from there with a service's own history.
+//!
+//! Training runs in its own process, on a backup, so it cannot hold up a master and anybody can repeat it.
 
 pub mod acts;
 pub mod comparison;

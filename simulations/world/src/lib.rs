@@ -10,6 +10,12 @@
 //!
 //! Start reading at [`run_seed`], then [`options`] (a seed's parameters), `world` (the event loop) and `checkers` (the
 //! invariants).
+//!
+//! # The workload simulator's two modes
+//!
+//! Both modes use the real `State`, `apply` and planner. The fast mode (`workload_sim::run`) calls them directly, for
+//! experiments and training. The full mode (`run_full_mode`) uses whole replicas and agents, with a simulated network
+//! and disks. A test checks that both produce the same commands in the same order.
 
 mod checkers;
 mod client;
