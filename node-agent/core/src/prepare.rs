@@ -43,6 +43,9 @@ pub enum PrepareError {
     /// The job's checkpoint directory cannot be made.
     #[error("checkpoint directory {path}: {error}")]
     CheckpointDir { path: String, error: String },
+    /// The node's store has reached its size limit, and every item in it is in use.
+    #[error("{reason}")]
+    StoreFull { reason: String },
     /// The task's account, image, or one of its secrets, files or datasets is unavailable.
     #[error("{reason}")]
     Setup {
@@ -71,9 +74,11 @@ impl PrepareError {
 
     /// Prefixes the message with `subject`.
     pub fn with_subject(self, subject: &str) -> Self {
-        Self::Setup {
-            reason: format!("{subject}: {self}"),
-            node_fault: self.is_node_fault(),
+        let reason = format!("{subject}: {self}");
+        match self {
+            Self::StoreFull { .. } => Self::StoreFull { reason },
+            _ if self.is_node_fault() => Self::node_error(reason),
+            _ => Self::job_error(reason),
         }
     }
 
@@ -82,6 +87,7 @@ impl PrepareError {
         match self {
             PrepareError::PortInUse { .. }
             | PrepareError::NodeDirectory { .. }
+            | PrepareError::StoreFull { .. }
             | PrepareError::Fetch { .. } => true,
             PrepareError::WorkDir { .. } | PrepareError::CheckpointDir { .. } => false,
             PrepareError::Setup { node_fault, .. } => *node_fault,

@@ -206,7 +206,10 @@ impl NodeCache {
         // A failure counts against this node, since another may be able to reach the registry.
         let heads = self
             .run_as_puller(curl, scratch.path(), &header.unwrap_or_default())
-            .map_err(PrepareError::node_error)?;
+            .map_err(|error| match error.is_node_fault() {
+                true => error,
+                false => PrepareError::node_error(error),
+            })?;
         Ok(HttpResponse {
             head: heads
                 .trim_end()

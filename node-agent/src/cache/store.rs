@@ -211,7 +211,7 @@ impl CacheStore {
                 .next()
                 .is_none()
         };
-        match error.to_string().ends_with(STORE_IS_FULL) && is_only_user() {
+        match matches!(error, PrepareError::StoreFull { .. }) && is_only_user() {
             true => PrepareError::job_error(format!(
                 "its datasets and image together have more than the node's store, {} MiB (`store.size`)",
                 self.size_bytes >> 20
@@ -255,12 +255,12 @@ impl CacheStore {
                 .min_by_key(|(_, (last_used, _))| *last_used);
             let Some((id, name)) = oldest.map(|(id, (_, item))| (id.clone(), item.name.clone()))
             else {
-                let reason = if disk_has_space {
-                    STORE_IS_FULL
-                } else {
-                    DISK_IS_FULL
-                };
-                return Err(PrepareError::node_error(reason));
+                return Err(match disk_has_space {
+                    true => PrepareError::StoreFull {
+                        reason: STORE_IS_FULL.to_owned(),
+                    },
+                    false => PrepareError::node_error(DISK_IS_FULL),
+                });
             };
             index.locked.insert(id.clone());
             drop(index);
@@ -385,6 +385,7 @@ mod tests {
             [true, true, false, true]
         );
         assert!(!add(&store, "never", 31).unwrap_err().is_node_fault());
-        assert!(add(&store, "not now", 30).unwrap_err().is_node_fault());
+        let full = add(&store, "not now", 30).unwrap_err().with_subject("data");
+        assert!(matches!(full, PrepareError::StoreFull { .. }) && full.is_node_fault());
     }
 }
