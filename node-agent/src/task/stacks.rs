@@ -4,23 +4,29 @@
 //! other tasks `py-spy` is used, if it is installed and permitted to attach.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::process::Stdio;
+use std::io::Write;
+use std::sync::Arc;
 use std::time::Duration;
 
+use berth_host::subprocess::{ProcessOutput, StdoutMode, Subprocess};
 use berth_types::TaskKey;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
-use tokio::time::timeout;
 
 use crate::exec_setup::ExecSetup;
 use crate::gpu::procfs::{parent_and_start, real_uid};
+use crate::impersonate::as_account;
 use crate::keeper::orphans::task_from_environ;
 use crate::layout::DataLayout;
 use crate::task::manifest::{self, TaskManifest};
 
-/// Time limit for `py-spy`, per process.
-const DUMP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits for `py-spy`, per process.
+const PY_SPY: Subprocess<'static> = Subprocess {
+    timeout: Duration::from_secs(10),
+    input: &[],
+    stdout: StdoutMode::AtMost(4 << 20),
+    kill_group: false,
+};
 /// Limit on the processes dumped per task.
 const MAX_PROCESSES: usize = 16;
 
@@ -71,43 +77,39 @@ pub(crate) async fn dump_stacks(
         let (uid, mut pids) = (manifest.uid(), process_tree(pid));
         pids.retain(|pid| uid.is_none() || real_uid(*pid) == uid);
         let log = manifest::open_error_log(&layout, key).ok()?;
-        Some((pids, log, ExecSetup::for_account(manifest.account())))
+        Some((pids, Arc::new(log), manifest.account().cloned()))
     });
-    let Ok(Some((pids, log, entry))) = targets.await else {
+    let Ok(Some((pids, log, account))) = targets.await else {
         return;
     };
+    let entry = ExecSetup::for_account(account.as_ref());
     let mut any_dumped = false;
     for pid in pids {
-        any_dumped |= run_py_spy(pid, &log, &entry).await;
+        let Some(output) = run_py_spy(pid, &entry).await else {
+            continue;
+        };
+        any_dumped |= output.status.is_ok_and(|status| status.success());
+        let (mut log, account) = (Arc::clone(&log), account.clone());
+        let append = move || as_account(account.as_ref(), || log.write_all(&output.stdout));
+        let _ = crate::blocking::spawn(append).await;
     }
     if !any_dumped {
         tracing::info!(pid, "the stacks of a task cannot be seen");
     }
 }
 
-/// Dumps the stacks of one process. Returns false if that fails, or if the process is not Python.
-async fn run_py_spy(pid: u32, log: &File, entry: &ExecSetup) -> bool {
-    let Ok(log) = log.try_clone() else {
-        return false;
-    };
+/// Dumps the stacks of one process. `py-spy` fails if the process is not Python.
+async fn run_py_spy(pid: u32, entry: &ExecSetup) -> Option<ProcessOutput> {
     let mut command = Command::new("py-spy");
     command.args(["dump", "--pid", &pid.to_string()]);
-    command
-        .stdin(Stdio::null())
-        .stdout(log)
-        .stderr(Stdio::null());
-    command.kill_on_drop(true);
     // py-spy parses user-controlled data, and the user can read its environment.
     if entry.account.is_some() {
         command
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     }
-    if entry.apply(command.as_std_mut()).is_err() {
-        return false;
-    }
-    let result = timeout(DUMP_TIMEOUT, command.status()).await;
-    matches!(result, Ok(Ok(status)) if status.success())
+    entry.apply(command.as_std_mut()).ok()?;
+    Some(PY_SPY.run(command).await)
 }
 
 /// A process and its descendants, parents first.
