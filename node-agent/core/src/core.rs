@@ -13,10 +13,11 @@ use crate::effect::{AgentEffect, StopSignal, TaskMessage};
 use crate::fence::Fence;
 use crate::gpus::GpuTracker;
 use crate::health::HealthTracker;
-use crate::hooks::{EnabledHooks, HealthSource, HookTracker};
+use crate::hooks::{EnabledHooks, HookTracker};
 use crate::input::AgentInput;
 use crate::lease::LeaderLease;
 use crate::masters::KnownMasters;
+use crate::node_health::HealthSource::{self, DiskSpace, Fabric, HealthCheck};
 use crate::notice::SignalState;
 use crate::task::{LocalPhase, LocalTask, StopRequest};
 
@@ -207,11 +208,9 @@ impl AgentCore {
             AgentInput::HostUsage(samples) => self.on_host_usage(samples),
             AgentInput::SignalUnhandled(key) => self.on_signal_unhandled(now_ms, key),
             AgentInput::Isolation(isolation) => self.on_isolation(isolation),
-            AgentInput::NodeHealth(result) => {
-                self.on_node_health(HealthSource::HealthCheck, result)
-            }
-            AgentInput::DiskSpace(result) => self.on_node_health(HealthSource::DiskSpace, result),
-            AgentInput::Fabric(result) => self.on_node_health(HealthSource::Fabric, result),
+            AgentInput::NodeHealth(result) => self.on_node_health(HealthCheck, result),
+            AgentInput::DiskSpace(result) => self.on_node_health(DiskSpace, result),
+            AgentInput::Fabric(result) => self.on_node_health(Fabric, result),
             AgentInput::PortsDown(ports) => self.update_host_report(|host| host.ports_down = ports),
             AgentInput::Shutdown(shuts_down) => self.on_shutdown(now_ms, shuts_down),
             AgentInput::RebootFailed(reason) => self.on_reboot_failed(&reason),

@@ -32,6 +32,7 @@ mod inventory;
 mod lease;
 mod lifecycle;
 pub mod masters;
+mod node_health;
 mod notice;
 pub mod prepare;
 mod readiness;

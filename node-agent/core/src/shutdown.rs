@@ -8,7 +8,7 @@ use berth_types::host::SHUTTING_DOWN;
 
 use crate::core::AgentCore;
 use crate::effect::{AgentEffect, TaskMessage};
-use crate::hooks::HealthSource;
+use crate::node_health::HealthSource;
 use crate::task::{LocalPhase, StopRequest};
 
 /// How long to wait for the leader's evictions while `(disconnected, connected)`. An older leader never evicts, and a

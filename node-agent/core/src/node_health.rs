@@ -1,0 +1,63 @@
+//! Combines the node's health verdicts into its host report, and sends that report when it changes.
+
+use berth_agent_protocol::TaskEvent;
+use berth_types::host::MAX_HOST_TEXT_BYTES;
+use berth_types::{HostReport, TaskIsolation};
+
+use crate::core::AgentCore;
+
+/// A source of node health verdicts. The node takes new tasks only if none reports a problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum HealthSource {
+    /// The agent's check of free disk space.
+    DiskSpace,
+    /// The operator's program.
+    HealthCheck,
+    /// The driver's status of the NVLink fabric.
+    Fabric,
+    /// The program that was to reboot the machine.
+    Reboot,
+    /// The service manager.
+    Shutdown,
+}
+
+impl AgentCore {
+    pub(crate) fn on_isolation(&mut self, isolation: TaskIsolation) {
+        self.update_host_report(|host| host.isolation = isolation);
+    }
+
+    pub(crate) fn on_node_health(&mut self, source: HealthSource, result: Result<(), String>) {
+        match result {
+            Ok(()) => drop(self.unhealthy.remove(&source)),
+            Err(reason) => drop(self.unhealthy.insert(source, reason)),
+        }
+        // Masters recognise a shutdown by its exact text, so do not combine it with other reasons.
+        let reasons: Vec<&str> = match self.unhealthy.get(&HealthSource::Shutdown) {
+            Some(reason) => vec![reason],
+            None => self.unhealthy.values().map(String::as_str).collect(),
+        };
+        let unhealthy = (!reasons.is_empty()).then(|| {
+            let mut reason = reasons.join("; ");
+            berth_types::host::truncate_utf8(&mut reason, MAX_HOST_TEXT_BYTES);
+            reason
+        });
+        let is_shutting_down = self.unhealthy.contains_key(&HealthSource::Shutdown);
+        self.update_host_report(|host| {
+            (host.unhealthy_reason, host.is_shutting_down) = (unhealthy, is_shutting_down);
+            host.is_checking &= source != HealthSource::HealthCheck;
+        });
+    }
+
+    pub(crate) fn update_host_report(&mut self, change: impl FnOnce(&mut HostReport)) {
+        let mut report = self.host.clone().unwrap_or_else(|| HostReport {
+            is_checking: self.config.has_health_check,
+            can_reboot: self.config.can_reboot,
+            ..HostReport::default()
+        });
+        change(&mut report);
+        if self.host.as_ref() != Some(&report) {
+            self.host = Some(report.clone());
+            self.events.push(TaskEvent::Host(report));
+        }
+    }
+}
