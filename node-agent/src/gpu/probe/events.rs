@@ -11,7 +11,8 @@ use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
 use super::caller::CallTracker;
-use super::{ProbeContext, emit, wall_ms};
+use super::{ProbeContext, emit};
+use crate::clock::wall_ms;
 use crate::gpu::protocol::ProbeMessage;
 
 /// Timeout of one event wait: well below any deadline, so that the call is not mistaken for a hang.

@@ -28,7 +28,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use berth_agent_core::telemetry::{GpuIdentity, GpuReading, MigDevice};
 use berth_types::GpuCondition;
@@ -36,6 +36,7 @@ use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
 use rustix::process::{Signal, getpid, kill_process};
 
+use crate::clock::wall_ms;
 use crate::gpu::protocol::{DriverInfo, POLL_COMMAND, PendingCall, ProbeHeartbeat, ProbeMessage};
 use caller::{CallTracker, GpuUnavailable, NvmlCaller};
 
@@ -381,9 +382,4 @@ fn kill_self() -> ! {
     loop {
         std::thread::park();
     }
-}
-
-fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
