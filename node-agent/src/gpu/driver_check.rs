@@ -27,8 +27,14 @@ impl DriverChecker {
                 let check_id = *requests.borrow_and_update();
                 let mut command = settings.command();
                 // No GPU has this index, so the check cannot open a GPU that is awaiting a reset.
-                let Ok(mut child) = command.arg(format!("--only={}", u16::MAX)).spawn() else {
-                    continue;
+                let mut child = match command.arg(format!("--only={}", u16::MAX)).spawn() {
+                    Ok(child) => child,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot start a check of the GPU driver");
+                        // A failed spawn says nothing about the driver, so the last verdict stands.
+                        on_result(check_id, fault.clone());
+                        continue;
+                    }
                 };
                 // Detecting a hung driver is left to the long-lived probe.
                 if let Ok(Some(verdict)) =
