@@ -80,7 +80,7 @@ async fn silent_leader_is_abandoned() {
     let mut silent = FakeMaster::start().await;
     let node = TestNode::start(&[&silent.address]);
     silent.registration(0).await;
-    silent.go_silent();
+    let _open_stream = silent.go_silent();
     // The stream stays open but silent, so the agent registers again.
     silent.registration(1).await;
     silent.crash();

@@ -99,9 +99,10 @@ impl FakeMaster {
         self.state.lock().unwrap().lease_ms = lease_ms;
     }
 
-    /// Stops replying on the current stream, without closing it.
-    pub(crate) fn go_silent(&self) {
-        self.state.lock().unwrap().to_agent.take();
+    /// Stops replying on the current stream, which stays open until the returned sender is dropped.
+    #[must_use]
+    pub(crate) fn go_silent(&self) -> AgentSender {
+        self.state.lock().unwrap().to_agent.take().unwrap()
     }
 
     /// Stops redirecting agents.
