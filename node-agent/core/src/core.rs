@@ -171,6 +171,11 @@ impl AgentCore {
         self.gpus.now_ms = now_ms;
         self.enforce_lease(now_ms, effects);
         self.reconnect_after_stall(now_ms, effects);
+        self.dispatch(now_ms, input, effects);
+        self.flush_events(now_ms, effects);
+    }
+
+    fn dispatch(&mut self, now_ms: u64, input: AgentInput, effects: &mut Vec<AgentEffect>) {
         match input {
             AgentInput::KeeperState { incarnation, tasks } => {
                 self.on_keeper_state(now_ms, incarnation, tasks, effects)
@@ -238,7 +243,6 @@ impl AgentCore {
             AgentInput::Standby { key, result } => self.on_standby(key, result, effects),
             AgentInput::Tick => self.on_tick(now_ms, effects),
         }
-        self.flush_events(now_ms, effects);
     }
 
     /// The newest directive accepted.

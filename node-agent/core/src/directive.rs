@@ -91,6 +91,10 @@ impl AgentCore {
         self.describe_tasks(&directive.describe);
         self.on_reboot_order(directive.reboot, effects);
         // Last, so that it covers tasks that this directive starts.
+        self.renew_keeper_lease(now_ms, effects);
+    }
+
+    fn renew_keeper_lease(&self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         if self
             .tasks
             .values()

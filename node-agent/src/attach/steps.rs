@@ -66,22 +66,16 @@ pub(crate) fn spawn_request(
             "a step's id has nine letters or digits",
         ));
     }
-    let ParentTask {
-        key,
-        manifest,
-        inherited,
-    } = task;
-    let (dir, socket) = (
-        layout.steps_dir(manifest.uid()),
-        layout.step_socket(manifest.uid(), &request.id),
-    );
+    let ParentTask { key, manifest, .. } = task;
+    let dir = layout.steps_dir(manifest.uid());
+    let socket = layout.step_socket(manifest.uid(), &request.id);
     if socket.exists() {
         return Ok(None);
     }
     if !request.start {
         return Err(AttachError::new(NotFound, "it is over"));
     }
-    let (mut env, work_dir) = inherited?;
+    let (mut env, work_dir) = task.inherited?;
     let claimed = read_claims(&dir, key);
     let millicpu = request.millicpu.unwrap_or(0);
     claimed.check_fits(request)?;

@@ -144,20 +144,15 @@ impl Agent {
         let masters_file = MastersFile::new(layout.masters_file());
         let core = AgentCore::new(core_config(&config), fence_file.saved(), clock.now_ms())
             .with_known_masters(masters_file.read());
-        let gpus = config
-            .telemetry
-            .is_some()
-            .then(|| GpuInventory::open(&layout));
+        let has_driver = config.telemetry.is_some();
+        let gpus = has_driver.then(|| GpuInventory::open(&layout));
         let node = node_spec(&config, &preparer, gpus.as_ref());
         Ok(Self {
             masters: watch::Sender::new(core.masters().clone()),
             core,
             hook_access_env: super::host::hook_access_env(&config),
             machine: super::host::MachineState::new(&layout),
-            cores: Arc::new(match config.isolation.bind_cores {
-                true => NumaCpus::read(&config.sysfs),
-                false => NumaCpus::default(),
-            }),
+            cores: Arc::new(bindable_cores(&config)),
             tasks_mem_bytes: config.isolation.tasks_mem_bytes,
             logs: LogServer::new(layout.clone(), writers.clone(), input_address),
             layout,
@@ -646,6 +641,13 @@ fn core_config(config: &DaemonConfig) -> AgentConfig {
         has_health_check: config.hooks.health_check.is_some(),
         can_reboot: hooks::reboot_command(&config.hooks).is_some(),
         ..AgentConfig::default()
+    }
+}
+
+fn bindable_cores(config: &DaemonConfig) -> NumaCpus {
+    match config.isolation.bind_cores {
+        true => NumaCpus::read(&config.sysfs),
+        false => NumaCpus::default(),
     }
 }
 

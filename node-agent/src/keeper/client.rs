@@ -224,15 +224,13 @@ async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError
     protocol::encode(&Request::List, Fixed, &mut bytes)?;
     writer.write_all(&bytes).await?;
     let mut input = Vec::new();
-    let (mut hello, mut isolation) = (
-        None,
-        (
-            confinement::process_group_isolation("an old keeper"),
-            String::new(),
-        ),
+    let mut hello = None;
+    let mut isolation = (
+        confinement::process_group_isolation("an old keeper"),
+        String::new(),
     );
     let closed = || KeeperClientError::Io(ErrorKind::UnexpectedEof.into());
-    let tasks = loop {
+    let (tasks, early_replies) = loop {
         let replies = read_batch(&mut reader, &mut input)
             .await?
             .ok_or_else(closed)?;
@@ -260,7 +258,6 @@ async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError
             break (tasks, replies.collect::<Vec<_>>());
         }
     };
-    let (tasks, early_replies) = tasks;
     let (version, incarnation, pid) = hello.ok_or_else(closed)?;
     if !(OLDEST_VERSION..=PROTOCOL_VERSION).contains(&version) {
         return Err(KeeperClientError::VersionMismatch {

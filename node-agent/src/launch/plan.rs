@@ -111,33 +111,12 @@ impl LaunchPlan {
         node: &LaunchContext,
         mut resources: PreparedResources,
     ) -> Result<Self, PrepareError> {
-        let (origin, mut manifest) = (
-            legacy::origin(launch),
-            std::mem::take(&mut resources.manifest),
-        );
+        let origin = legacy::origin(launch);
+        let mut manifest = std::mem::take(&mut resources.manifest);
         manifest.entry.cpus =
             (node.cores).affinity_for(&visible_gpus(launch), launch.millicpu, &node.gpu_numa);
-        if let Some(files) = &node.gpu_files {
-            manifest.entry.hidden = hidden_devices(launch, files, &resources.device_files)?;
-            if node.uses_private_dev {
-                manifest.entry.cover = node.layout.cover_file().display().to_string();
-            }
-        }
-        // Container runtimes know NVIDIA's GPUs by UUID, and AMD's by device file.
-        let names = node.render_nodes.as_ref().unwrap_or(&node.gpu_uuids);
-        let uuid = |gpu: u16| names.get(usize::from(gpu)).cloned();
-        if launch.batch.is_some() {
-            manifest.gpus = launch
-                .gpus
-                .iter()
-                .filter_map(|share| uuid(share.gpu))
-                .collect();
-        }
+        assign_gpus(launch, node, &resources.device_files, &mut manifest)?;
         if let Some(container) = &mut manifest.container {
-            container.gpus = accessible_gpus(launch)
-                .into_iter()
-                .filter_map(uuid)
-                .collect();
             container.umask = origin.umask;
         }
         manifest.warning_recipients = (launch.batch.as_ref())
@@ -216,6 +195,38 @@ impl LaunchPlan {
             StdinSource::Null | StdinSource::Terminal(_) => request,
         }
     }
+}
+
+/// Records in the manifest which GPUs the task gets, and which device files are hidden from it.
+fn assign_gpus(
+    launch: &LaunchTask,
+    node: &LaunchContext,
+    device_files: &[String],
+    manifest: &mut TaskManifest,
+) -> Result<(), PrepareError> {
+    if let Some(files) = &node.gpu_files {
+        manifest.entry.hidden = hidden_devices(launch, files, device_files)?;
+        if node.uses_private_dev {
+            manifest.entry.cover = node.layout.cover_file().display().to_string();
+        }
+    }
+    // Container runtimes know NVIDIA's GPUs by UUID, and AMD's by device file.
+    let names = node.render_nodes.as_ref().unwrap_or(&node.gpu_uuids);
+    let uuid = |gpu: u16| names.get(usize::from(gpu)).cloned();
+    if launch.batch.is_some() {
+        manifest.gpus = launch
+            .gpus
+            .iter()
+            .filter_map(|share| uuid(share.gpu))
+            .collect();
+    }
+    if let Some(container) = &mut manifest.container {
+        container.gpus = accessible_gpus(launch)
+            .into_iter()
+            .filter_map(uuid)
+            .collect();
+    }
+    Ok(())
 }
 
 /// Only rank 0 gets input, and a terminal takes precedence over piped input.

@@ -169,12 +169,7 @@ impl TaskPreparer {
             .layout
             .checkpoint_dir(&launch.checkpoint_dir, key.job, key.epoch);
         let work_dir = as_account(account, || {
-            if !launch.rank_blocks.is_empty() {
-                std::fs::write(task_dir.join(HOST_FILE), host_file(launch))
-                    .map_err(directory_error(&task_dir))?;
-            }
-            job_certificate::write(launch, &task_dir)
-                .and_then(|()| slurm::write_script(launch, &self.layout))
+            self.write_task_files(launch, &task_dir)
                 .map_err(directory_error(&task_dir))?;
             let work_dir = choose_work_dir(launch, &mut warnings)?;
             let mode = if account.is_some() {
@@ -212,6 +207,15 @@ impl TaskPreparer {
             .for_each(|warning| manifest::log_notice(&self.layout, key, warning));
         prepared.work_dir.clone_from(&manifest.entry.work_dir);
         Ok(collect_resources(launch, prepared, manifest))
+    }
+
+    /// Writes the host file, job certificate and batch script, if the task has them.
+    fn write_task_files(&self, launch: &LaunchTask, task_dir: &Path) -> std::io::Result<()> {
+        if !launch.rank_blocks.is_empty() {
+            std::fs::write(task_dir.join(HOST_FILE), host_file(launch))?;
+        }
+        job_certificate::write(launch, task_dir)?;
+        slurm::write_script(launch, &self.layout)
     }
 
     /// Creates the task's directories under the data directory, and returns its initial manifest.

@@ -53,25 +53,11 @@ pub(crate) fn deliver(
     let processes = Vec::from_iter(
         processes.filter(|process| task_from_environ(process.pid, &tasks_dir) == Some(key)),
     );
-    let is_srun_task = |process: &TaskProcess| {
-        processes
-            .iter()
-            .any(|other| other.is_named(TASKS_COMMAND) && Some(other.pid) == process.parent)
-    };
-    // A task of `berth run` is the topmost process that has a step id in its environment.
-    let is_step_task = |process: &TaskProcess| {
-        let is_non_step_parent = |other: &TaskProcess| {
-            Some(other.pid) == process.parent && other.env_number(ID_VARIABLE).is_none()
-        };
-        is_srun_task(process)
-            || (process.env_number(ID_VARIABLE).is_some()
-                && processes.iter().any(is_non_step_parent))
-    };
     let script = find_script_pid(&processes, main_pid, &script_file(layout, key))
         .filter(|_| key.rank.0 == 0);
     let is_recipient = |process: &&TaskProcess| match recipients {
         SignalTarget::Step(step) => {
-            is_step_task(process)
+            is_step_task(process, &processes)
                 && process
                     .env_number(ID_VARIABLE)
                     .or_else(|| process.env_number("SLURM_STEP_ID"))
@@ -80,13 +66,14 @@ pub(crate) fn deliver(
         // A task that runs no script is a step by itself.
         _ if manifest.warning_recipients.is_none() => {
             !process.is_berth()
-                && (limit_warning::is_handled_by(process.pid, number) || is_srun_task(process))
+                && (limit_warning::is_handled_by(process.pid, number)
+                    || is_srun_task(process, &processes))
         }
-        SignalTarget::Steps => is_step_task(process),
+        SignalTarget::Steps => is_step_task(process, &processes),
         SignalTarget::Script => Some(process.pid) == script,
         // Skip `srun`, which would forward the signal a second time.
         SignalTarget::All => {
-            is_step_task(process)
+            is_step_task(process, &processes)
                 || (!process.is_berth()
                     && script
                         .is_some_and(|script| getpgid(Some(script)) == getpgid(Some(process.pid))))
@@ -109,6 +96,21 @@ pub(crate) fn deliver(
         .filter(|pid| kill_process(*pid, signal).is_ok())
         .count();
     tracing::info!(job = %key.job, rank = %key.rank, signal = number, processes = sent, "a signal is delivered");
+}
+
+fn is_srun_task(process: &TaskProcess, processes: &[TaskProcess]) -> bool {
+    processes
+        .iter()
+        .any(|other| other.is_named(TASKS_COMMAND) && Some(other.pid) == process.parent)
+}
+
+/// True for a task of `srun` or of `berth run`. The latter is the topmost process with a step id in its environment.
+fn is_step_task(process: &TaskProcess, processes: &[TaskProcess]) -> bool {
+    let is_non_step_parent = |other: &TaskProcess| {
+        Some(other.pid) == process.parent && other.env_number(ID_VARIABLE).is_none()
+    };
+    is_srun_task(process, processes)
+        || (process.env_number(ID_VARIABLE).is_some() && processes.iter().any(is_non_step_parent))
 }
 
 /// Finds the batch script's process. This is the task's main process, unless that is a container runtime or a

@@ -153,14 +153,8 @@ async fn false_reports_are_rejected_and_shards_are_merged() {
         );
     }
     let dir = base.join("step-7");
-    clients[1]
-        .send(&write_checkpoint(
-            &dir,
-            7,
-            "bb",
-            r#","shard": 1,"shards":2"#,
-        ))
-        .await;
+    let second_shard = || write_checkpoint(&dir, 7, "bb", r#","shard": 1,"shards":2"#);
+    clients[1].send(&second_shard()).await;
     clients[0]
         .send(&write_checkpoint(&dir, 7, "a", r#","shard":0,"shards":2"#))
         .await;
@@ -173,14 +167,7 @@ async fn false_reports_are_rejected_and_shards_are_merged() {
         assert!(ack.contains("\"step\":7,\"accepted\":true"), "{ack}");
     }
     // A task that missed the acknowledgement repeats its report.
-    clients[1]
-        .send(&write_checkpoint(
-            &dir,
-            7,
-            "bb",
-            r#","shard": 1,"shards":2"#,
-        ))
-        .await;
+    clients[1].send(&second_shard()).await;
     assert!(
         clients[1]
             .recv()

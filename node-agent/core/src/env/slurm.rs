@@ -23,8 +23,7 @@ pub(super) fn set_step_variables(
     {
         return;
     }
-    let independent = launch.group.independent;
-    let (rank, size) = match independent {
+    let (rank, size) = match launch.group.independent {
         true => (0, 1),
         false => (launch.rank(), launch.world_size),
     };
@@ -69,10 +68,8 @@ pub(super) fn set_step_variables(
     }
     let on_nodes = layout.nodes.iter().map(|(_, tasks)| tasks * cpus);
     set_all(&["SLURM_JOB_CPUS_PER_NODE"], run_length_encode(on_nodes));
-    set_all(
-        &["SLURM_CPUS_ON_NODE"],
-        (layout.local_size * cpus).to_string(),
-    );
+    let cpus_on_node = layout.local_size * cpus;
+    set_all(&["SLURM_CPUS_ON_NODE"], cpus_on_node.to_string());
     set_all(&["SLURM_CPUS_PER_TASK"], cpus.to_string());
     set_all(&["SLURM_PROCID"], rank.to_string());
     let host = hosts.get(layout.node_rank as usize).copied();
