@@ -9,12 +9,15 @@ use berth_types::{ProbeOrder, ProbeStatus, ServiceProbe, TaskKey};
 use crate::core::AgentCore;
 use crate::effect::AgentEffect;
 
-/// Probe interval while the replica is `(not ready, ready)`.
-const PROBE_INTERVAL_MS: (u64, u64) = (250, 2_000);
+/// Probe intervals, by the state of the replica.
+const UNREADY_INTERVAL_MS: u64 = 250;
+const READY_INTERVAL_MS: u64 = 2_000;
 /// Longer intervals for command probes, each of which starts a process.
-const COMMAND_INTERVAL_MS: (u64, u64) = (1_000, 5_000);
-/// How long probes must `(fail, time out)` before a ready replica stops getting requests.
-const UNREADY_AFTER_MS: (u64, u64) = (200, 30_000);
+const UNREADY_COMMAND_INTERVAL_MS: u64 = 1_000;
+const READY_COMMAND_INTERVAL_MS: u64 = 5_000;
+/// How long probes must fail, or time out, before a ready replica stops getting requests.
+const FAILURE_GRACE_MS: u64 = 200;
+const TIMEOUT_GRACE_MS: u64 = 30_000;
 /// How long the liveness probe must fail before the replica is restarted.
 const DEAD_AFTER_MS: u64 = 120_000;
 /// Minimum interval between reports that change only the not-ready reason, which may contain a counter.
@@ -94,10 +97,10 @@ impl ReadinessTracker {
                 return None;
             }
             (ProbeResult::Passed(models), _) => ProbeStatus::Ready(models),
-            (ProbeResult::Failed(_), _) if may_serve && unready_ms < UNREADY_AFTER_MS.0 => {
+            (ProbeResult::Failed(_), _) if may_serve && unready_ms < FAILURE_GRACE_MS => {
                 return None;
             }
-            (ProbeResult::TimedOut(_), _) if may_serve && unready_ms < UNREADY_AFTER_MS.1 => {
+            (ProbeResult::TimedOut(_), _) if may_serve && unready_ms < TIMEOUT_GRACE_MS => {
                 return None;
             }
             (ProbeResult::Failed(reason) | ProbeResult::TimedOut(reason), _) => {
@@ -200,19 +203,14 @@ impl AgentCore {
         let mut checks = [&tracker.order.ready]
             .into_iter()
             .chain(&tracker.order.live);
-        let interval_ms = if checks.any(|check| matches!(check, ServiceProbe::Command(_))) {
-            COMMAND_INTERVAL_MS
-        } else {
-            PROBE_INTERVAL_MS
+        let runs_command = checks.any(|check| matches!(check, ServiceProbe::Command(_)));
+        let interval_ms = match (tracker.unready_since_ms, runs_command) {
+            (Some(_), false) => UNREADY_INTERVAL_MS,
+            (None, false) => READY_INTERVAL_MS,
+            (Some(_), true) => UNREADY_COMMAND_INTERVAL_MS,
+            (None, true) => READY_COMMAND_INTERVAL_MS,
         };
-        tracker.next_ms = Some(
-            now_ms
-                + if tracker.unready_since_ms.is_some() {
-                    interval_ms.0
-                } else {
-                    interval_ms.1
-                },
-        );
+        tracker.next_ms = Some(now_ms + interval_ms);
         self.events
             .extend(change.map(|change| TaskEvent::Readiness(key, change)));
     }

@@ -11,9 +11,11 @@ use crate::effect::{AgentEffect, TaskMessage};
 use crate::node_health::HealthSource;
 use crate::task::{LocalPhase, StopRequest};
 
-/// How long to wait for the leader's evictions while `(disconnected, connected)`. An older leader never evicts, and a
-/// current one first lets a replica's requests finish, for ten minutes by default.
-const LEADER_WAIT_MS: (u64, u64) = (10_000, 630_000);
+/// How long to wait for a leader while disconnected.
+const RECONNECT_WAIT_MS: u64 = 10_000;
+/// How long to wait for a connected leader's evictions. An older leader never evicts, and a current one first lets a
+/// replica's requests finish, for ten minutes by default.
+const EVICTION_WAIT_MS: u64 = 630_000;
 /// Time allowed for a checkpoint if no leader has set a deadline.
 const CHECKPOINT_TIMEOUT_MS: u64 = 30_000;
 /// Time after the checkpoint deadline within which a leader normally stops the task.
@@ -42,9 +44,9 @@ impl AgentCore {
 
     pub(crate) fn tick_shutdown(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         let wait_ms = if self.registered {
-            LEADER_WAIT_MS.1
+            EVICTION_WAIT_MS
         } else {
-            LEADER_WAIT_MS.0
+            RECONNECT_WAIT_MS
         };
         if self
             .shutdown_ms

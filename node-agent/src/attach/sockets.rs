@@ -16,7 +16,8 @@ use crate::layout::INPUT_SOCKET;
 /// How long a host may take until it listens.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum delay between attempts.
-const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Connects to a step host that runs as `uid`.
 pub(super) async fn connect_step(socket: PathBuf, uid: Option<u32>) -> io::Result<UnixStream> {
@@ -49,14 +50,14 @@ async fn connect_with_retry(
     uid: Option<u32>,
     fatal_kind: Option<ErrorKind>,
 ) -> io::Result<UnixStream> {
-    let (deadline, mut pause) = (Instant::now() + START_TIMEOUT, RETRY_DELAY.0);
+    let (deadline, mut pause) = (Instant::now() + START_TIMEOUT, MIN_RETRY_DELAY);
     let stream = loop {
         match crate::blocking::spawn(connect.clone()).await? {
             Err(error) if Some(error.kind()) != fatal_kind && Instant::now() < deadline => {}
             connected => break connected?,
         }
         sleep(pause).await;
-        pause = (pause * 5 / 4).min(RETRY_DELAY.1);
+        pause = (pause * 5 / 4).min(MAX_RETRY_DELAY);
     };
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;

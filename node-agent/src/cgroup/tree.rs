@@ -21,8 +21,10 @@ use super::hierarchy::{CgroupMount, CgroupPath, SUPERVISOR};
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 /// Listed among a keeper's enforced controllers if it can hide devices. The agent decides whether to use that.
 pub const DEVICE_FILTER: &str = "device filter";
-/// `cpu.weight` per whole CPU, and the kernel's maximum weight.
-const CPU_WEIGHT: (u32, u32) = (20, 10_000);
+/// `cpu.weight` per whole CPU.
+const WEIGHT_PER_CPU: u32 = 20;
+/// The kernel's limit on `cpu.weight`.
+const MAX_CPU_WEIGHT: u32 = 10_000;
 /// The `cpu.max` period: the kernel's default.
 const PERIOD_US: u64 = 100_000;
 /// The smallest `cpu.max` quota that the kernel accepts.
@@ -192,8 +194,8 @@ impl CgroupTree {
             values.push(("cpu.max", format!("{quota_us} {PERIOD_US}")));
             // Quotas may add up to more than the node has.
             let reserved = Some(limits.reserved_millicpu).filter(|reserved| *reserved > 0);
-            let weight = reserved.unwrap_or(limits.millicpu) / (MILLI / CPU_WEIGHT.0);
-            values.push(("cpu.weight", weight.clamp(1, CPU_WEIGHT.1).to_string()));
+            let weight = reserved.unwrap_or(limits.millicpu) / (MILLI / WEIGHT_PER_CPU);
+            values.push(("cpu.weight", weight.clamp(1, MAX_CPU_WEIGHT).to_string()));
         }
         if enforced("memory") && limits.mem_bytes > 0 {
             values.push(("memory.max", limits.mem_bytes.to_string()));

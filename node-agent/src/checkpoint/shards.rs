@@ -14,8 +14,8 @@ use crate::impersonate::read_regular;
 
 /// How long to wait for another shard. The ranks of a gang checkpoint at the same step.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(300);
-/// Initial and maximum polling interval.
-const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A shard's index and the total number of shards.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +81,7 @@ pub(crate) fn submit_shard(
 
 /// Polls until `probe` returns a value or `GATHER_TIMEOUT` passes.
 fn poll_until<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
-    let (deadline, mut pause) = (Instant::now() + GATHER_TIMEOUT, POLL_BACKOFF.0);
+    let (deadline, mut pause) = (Instant::now() + GATHER_TIMEOUT, MIN_POLL_INTERVAL);
     loop {
         if let Some(value) = probe() {
             return Some(value);
@@ -90,7 +90,7 @@ fn poll_until<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
             return None;
         }
         std::thread::sleep(pause);
-        pause = (pause * 2).min(POLL_BACKOFF.1);
+        pause = (pause * 2).min(MAX_POLL_INTERVAL);
     }
 }
 

@@ -38,8 +38,8 @@ const LEFT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait after a broken connection: enough to upgrade an agent, or to bring masters back.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Initial and maximum interval between checks for a program that is blocked on input from a lost caller.
-const BLOCKED_CHECK_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(500), Duration::from_secs(30));
+const MIN_CHECK_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_CHECK_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Starts the host with the task's `setup`, and returns the read end of the pipe.
 pub(crate) fn start(
@@ -217,8 +217,8 @@ impl StdinHost {
                 "the sender of standard input is gone after {bytes} bytes: the task runs on, and gets no more input and no end of it"
             ));
         }
-        let backoff = self.backoff.map_or(BLOCKED_CHECK_BACKOFF.0, |backoff| {
-            (backoff * 2).min(BLOCKED_CHECK_BACKOFF.1)
+        let backoff = self.backoff.map_or(MIN_CHECK_BACKOFF, |backoff| {
+            (backoff * 2).min(MAX_CHECK_BACKOFF)
         });
         (self.backoff, self.next_check) = (Some(backoff), Instant::now() + backoff);
     }

@@ -27,7 +27,8 @@ const LEGACY_INPUT_FILE: &str = ".input";
 const MAX_CHUNK_BYTES: u64 = 64 << 10;
 const MAX_READERS: usize = 256;
 /// Minimum and maximum polling interval for a followed file. Polling backs off while there is no output.
-const POLL_MS: (u64, u64) = (5, 100);
+const MIN_POLL_MS: u64 = 5;
+const MAX_POLL_MS: u64 = 100;
 
 /// The tasks that may still write, shared with the readers.
 #[derive(Clone, Debug, Default)]
@@ -211,7 +212,7 @@ impl LogReader {
             let message = log_message(self.id, LogStream::Input as i32, 0, line.into(), None);
             return self.outbox.send(message).await.map_err(|_| None);
         }
-        let mut pause_ms = POLL_MS.0;
+        let mut pause_ms = MIN_POLL_MS;
         let mut found = false;
         loop {
             // Check liveness before reading, so that the task's last output is not missed.
@@ -243,9 +244,9 @@ impl LogReader {
                 continue;
             }
             pause_ms = if sent {
-                POLL_MS.0
+                MIN_POLL_MS
             } else {
-                (pause_ms * 5 / 4 + 1).min(POLL_MS.1)
+                (pause_ms * 5 / 4 + 1).min(MAX_POLL_MS)
             };
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
