@@ -104,7 +104,7 @@ pub fn job(row: &SlurmRow<'_>, context: &DisplayContext) -> Value {
         "standard_error": row.expand_pattern(&non_empty_or(row.output_pattern(true), &row.output_pattern(false))),
         "job_resources": has_run.then(|| resources(row)),
         "gres_detail": gres_detail(row),
-        "nice": job.spec.priority.min(0).unsigned_abs(),
+        "nice": job.spec.base_priority().min(0).unsigned_abs(),
     }) else {
         return Value::Null;
     };
