@@ -1,5 +1,7 @@
 //! The arguments of `berth what-if`, and the simulator command that evaluates them on a snapshot of the cluster.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use berth_client::Client;
@@ -61,6 +63,7 @@ pub async fn simulator_command(
     // The directory must be private to its owner: a snapshot contains the environment of every job.
     let scratch = tempfile::Builder::new()
         .prefix("berth-what-if-")
+        .permissions(Permissions::from_mode(0o700))
         .tempdir()
         .map_err(|e| CliError::file(std::env::temp_dir(), e))?;
     let mut command = Command::new(&program);

@@ -1,5 +1,7 @@
 //! `berth policy train`: runs the trainer on a backup, and applies the policy changes that its evaluation calls for.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -23,6 +25,7 @@ pub(super) async fn run(
     // The directory must be private to its owner: a backup contains the environment of every job.
     let scratch = tempfile::Builder::new()
         .prefix("berth-train-")
+        .permissions(Permissions::from_mode(0o700))
         .tempdir()
         .map_err(|e| CliError::file(std::env::temp_dir(), e))?;
     let history = scratch.path().join("history");
