@@ -164,6 +164,7 @@ fn write(text: &str) -> std::io::Result<()> {
 
 async fn event_loop(top: &mut TopState, client: &Client, user: &str) -> CliResult {
     let (mut keys, mut is_due) = (spawn_key_reader(), false);
+    let mut shows_refresh_error = false;
     loop {
         let lines = FrameLayout::for_terminal().render(top).join("\x1b[K\r\n");
         write(&format!("\x1b[H{lines}\x1b[K\x1b[J"))?;
@@ -182,12 +183,14 @@ async fn event_loop(top: &mut TopState, client: &Client, user: &str) -> CliResul
             refreshed = refresh => Err(refreshed),
         };
         is_due = key.is_ok();
+        let refresh_failed = matches!(key, Err(Err(_)));
         match key {
             Ok(key) if !top.handle_key(key, client, user).await => return Ok(0),
             Err(Err(error)) => top.status = format!("not up to date: {error}"),
-            Err(Ok(())) if top.status.starts_with("not up") => top.status.clear(),
+            Err(Ok(())) if shows_refresh_error => top.status.clear(),
             _ => {}
         }
+        shows_refresh_error = refresh_failed;
     }
 }
 

@@ -522,6 +522,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         let reason = match end {
             Ok(ended) => CloseReason::Ended(ended),
             Err(Error::Api(error)) if error.reason == "GPUS_BUSY" => {
+                // Agents send `PipeError::Busy` in both cases, so only the text differs.
                 match error.message.contains("image") {
                     true => CloseReason::Fetching,
                     false => CloseReason::Busy,
