@@ -60,15 +60,11 @@ pub async fn run(
             }
             (was_answered, last_error) = (error.is_none(), error);
             let has_queued = report.counts.iter().any(|counts| counts.held > 0);
-            let _ = tokio::time::timeout(
-                if has_queued {
-                    REPORT_INTERVALS.1
-                } else {
-                    REPORT_INTERVALS.0
-                },
-                gateway.report_now.notified(),
-            )
-            .await;
+            let interval = match has_queued {
+                true => REPORT_INTERVALS.1,
+                false => REPORT_INTERVALS.0,
+            };
+            let _ = tokio::time::timeout(interval, gateway.report_now.notified()).await;
         }
     };
     // There may be no service manager to notify.

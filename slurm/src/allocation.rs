@@ -342,6 +342,14 @@ impl SlurmAllocation {
     }
 }
 
+/// The exit recorded for an allocation whose command could not be run.
+pub(super) fn failure_exit() -> StepExit {
+    StepExit {
+        code: 1,
+        ..StepExit::default()
+    }
+}
+
 /// Returns the host names by which programs reach these nodes, matching what their agents use.
 async fn host_names(client: &Client, names: &[String]) -> SlurmResult<Vec<String>> {
     // Only a single-machine cluster has unresolvable node names, so others skip listing all nodes.

@@ -73,19 +73,8 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     };
     let exit = run_in_allocation(host, &allocation, &options, &command, revoked).await;
     info(format!("Relinquishing job allocation {id}"));
-    allocation
-        .release(
-            host,
-            &client,
-            exit.as_ref().map_or(
-                StepExit {
-                    code: 1,
-                    ..StepExit::default()
-                },
-                |exit| *exit,
-            ),
-        )
-        .await?;
+    let recorded = *exit.as_ref().unwrap_or(&allocation::failure_exit());
+    allocation.release(host, &client, recorded).await?;
     Ok(u8::try_from(exit?.shell_code()).unwrap_or(u8::MAX))
 }
 

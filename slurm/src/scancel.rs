@@ -34,18 +34,7 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
                 .ok_or_else(|| SlurmError::bare(format!("Unknown job signal: {name}")))
         })
         .transpose()?;
-    let display = host.display_context(options, &[]);
-    let selection = JobSelection::from_options(options, &ids.join(" "), &display)?;
-    if selection.is_empty() {
-        return fail("No job identification provided");
-    }
-    if (selection.ids.iter()).any(|target| target.step.is_none() && target.component > Some(0)) {
-        return fail("the components of a job end together: name the job without `+`");
-    }
-    let is_by_id = JobSelection::from_options(options, "", &display)?.is_empty();
-    if selection.ids.iter().any(|job_ref| job_ref.job == JobId(0)) {
-        return fail("Invalid job id 0");
-    }
+    let (selection, is_by_id) = parse_selection(host, options, &ids)?;
     let (targets, mut code) = match is_by_id && !options.has("interactive") {
         true => (selection.ids.clone(), 0),
         false => {
@@ -94,6 +83,27 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
         }
     }
     Ok(code)
+}
+
+/// Returns the selected jobs, and whether ids alone select them, without a filter.
+fn parse_selection(
+    host: &CommandHost,
+    options: &SlurmOptions,
+    ids: &[String],
+) -> SlurmResult<(JobSelection, bool)> {
+    let display = host.display_context(options, &[]);
+    let selection = JobSelection::from_options(options, &ids.join(" "), &display)?;
+    if selection.is_empty() {
+        return fail("No job identification provided");
+    }
+    if (selection.ids.iter()).any(|target| target.step.is_none() && target.component > Some(0)) {
+        return fail("the components of a job end together: name the job without `+`");
+    }
+    let is_by_id = JobSelection::from_options(options, "", &display)?.is_empty();
+    if selection.ids.iter().any(|job_ref| job_ref.job == JobId(0)) {
+        return fail("Invalid job id 0");
+    }
+    Ok((selection, is_by_id))
 }
 
 /// The jobs and steps that pass the filters and that `--interactive` has confirmed, and the exit code so far.

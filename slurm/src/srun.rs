@@ -252,14 +252,7 @@ async fn run_in_new_job(
         // Use a fresh client that does not wait out an outage: the user may want to leave, and the job ends even
         // without this call.
         allocation
-            .release(
-                host,
-                &host.context.client()?,
-                StepExit {
-                    code: 1,
-                    ..StepExit::default()
-                },
-            )
+            .release(host, &host.context.client()?, allocation::failure_exit())
             .await?;
     } else if let Ok(exit) = exit
         && client.has_waited()

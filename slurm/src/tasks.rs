@@ -53,21 +53,7 @@ fn send_to_srun(rank: u32, kind: from_tasks::Kind) {
 
 pub(super) async fn run(host: &CommandHost) -> SlurmResult {
     let (events, mut inbox) = unbounded_channel();
-    for kind in [
-        Signal::TERM,
-        Signal::HUP,
-        Signal::INT,
-        Signal::QUIT,
-        Signal::USR1,
-        Signal::USR2,
-    ] {
-        let (mut signals, events) = (signal(SignalKind::from_raw(kind.as_raw()))?, events.clone());
-        tokio::spawn(async move {
-            while signals.recv().await.is_some() && events.send(LauncherEvent::Signal(kind)).is_ok()
-            {
-            }
-        });
-    }
+    watch_signals(&events)?;
     let sender = events.clone();
     std::thread::spawn(move || read_messages(&sender));
     let first = match inbox.recv().await {
@@ -121,6 +107,25 @@ pub(super) async fn run(host: &CommandHost) -> SlurmResult {
         let _ = kill_current_process_group(Signal::KILL);
     }
     Ok(0)
+}
+
+fn watch_signals(events: &UnboundedSender<LauncherEvent>) -> std::io::Result<()> {
+    for kind in [
+        Signal::TERM,
+        Signal::HUP,
+        Signal::INT,
+        Signal::QUIT,
+        Signal::USR1,
+        Signal::USR2,
+    ] {
+        let (mut signals, events) = (signal(SignalKind::from_raw(kind.as_raw()))?, events.clone());
+        tokio::spawn(async move {
+            while signals.recv().await.is_some() && events.send(LauncherEvent::Signal(kind)).is_ok()
+            {
+            }
+        });
+    }
+    Ok(())
 }
 
 /// True if the step has reached its deadline. `srun` records timeouts itself, when the step's host reports one.

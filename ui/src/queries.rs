@@ -58,21 +58,7 @@ pub(super) async fn handle(
             )
             .json
         }
-        ["curves"] => {
-            let ids = params
-                .text("jobs")
-                .into_iter()
-                .flat_map(|ids| ids.split(','));
-            let fetch_series = async |id: &str| {
-                Ok::<_, UiError>((
-                    id.to_owned(),
-                    metrics::to_json(&client.job_metrics(parse_job_id(id)?).await?),
-                ))
-            };
-            Value::from_iter(
-                try_join_all(Vec::from_iter(ids.take(LIMITS.1).map(fetch_series))).await?,
-            )
-        }
+        ["curves"] => chart_series(client, params).await?,
         ["groups"] => list_groups(client, params).await?,
         ["groups", id] => group_detail(client, parse_job_id(id)?).await?,
         ["services"] => client.services().await?.iter().map(summary).collect(),
@@ -98,6 +84,21 @@ pub(super) async fn handle(
         }
         _ => return Err(UiError::not_found()),
     })
+}
+
+async fn chart_series(client: &Client, params: &RequestParams) -> Result<Value, UiError> {
+    let ids = params
+        .text("jobs")
+        .into_iter()
+        .flat_map(|ids| ids.split(','));
+    let fetch_series = async |id: &str| {
+        Ok::<_, UiError>((
+            id.to_owned(),
+            metrics::to_json(&client.job_metrics(parse_job_id(id)?).await?),
+        ))
+    };
+    let fetches = Vec::from_iter(ids.take(LIMITS.1).map(fetch_series));
+    Ok(Value::from_iter(try_join_all(fetches).await?))
 }
 
 async fn teams(client: &Client) -> Result<Value, UiError> {

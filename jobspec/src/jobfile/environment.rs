@@ -49,21 +49,7 @@ pub(super) fn read(
         .map(|mount| read_mount(mount, paths, errors))
         .collect();
     let datasets = read_datasets(table, paths, errors);
-    let download = download.iter().map(|pattern| {
-        let pattern = pattern.trim_start_matches("./");
-        paths.expand(("download", ExpansionScope::Job), pattern, errors)
-    });
-    let download: Vec<String> = download.collect();
-    let mut patterns = ignore::gitignore::GitignoreBuilder::new("/");
-    for pattern in &download {
-        if let Err(error) = patterns.add_line(None, pattern) {
-            errors.push(ValidationError::new(
-                "download",
-                error.to_string(),
-                "a pattern as in .gitignore, such as \"out/**\"",
-            ));
-        }
-    }
+    let download = expand_download_patterns(&download, paths, errors);
     let environment = JobEnvironment {
         output: output.unwrap_or_default(),
         error: error.unwrap_or_default(),
@@ -84,6 +70,29 @@ pub(super) fn read(
         account: None,
     };
     (environment != JobEnvironment::default()).then(|| Arc::new(environment))
+}
+
+fn expand_download_patterns(
+    download: &[String],
+    paths: &PathExpander<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Vec<String> {
+    let download = download.iter().map(|pattern| {
+        let pattern = pattern.trim_start_matches("./");
+        paths.expand(("download", ExpansionScope::Job), pattern, errors)
+    });
+    let download: Vec<String> = download.collect();
+    let mut patterns = ignore::gitignore::GitignoreBuilder::new("/");
+    for pattern in &download {
+        if let Err(error) = patterns.add_line(None, pattern) {
+            errors.push(ValidationError::new(
+                "download",
+                error.to_string(),
+                "a pattern as in .gitignore, such as \"out/**\"",
+            ));
+        }
+    }
+    download
 }
 
 fn read_datasets(

@@ -225,12 +225,15 @@ pub(crate) fn read_keys(
         launcher: None,
         origin: None,
     };
-    // Job files for earlier releases set the dashboard port with a label, which overrides a launcher's setting.
-    let label = spec.labels.get(DASHBOARD_LABEL);
-    let label = label.and_then(|label| label.parse().ok());
-    spec.dashboard = label.filter(|port| *port > 0).or(spec.dashboard);
+    spec.dashboard = legacy_dashboard_port(&spec).or(spec.dashboard);
     spec.migrate_legacy_labels();
     (spec, scheduling::read_after(&table, errors))
+}
+
+/// Job files for earlier releases set the dashboard port with a label, which overrides a launcher's setting.
+fn legacy_dashboard_port(spec: &JobSpec) -> Option<u16> {
+    let label = spec.labels.get(DASHBOARD_LABEL)?;
+    label.parse().ok().filter(|port| *port > 0)
 }
 
 fn read_launcher(

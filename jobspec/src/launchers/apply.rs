@@ -54,41 +54,7 @@ pub(crate) fn apply_launcher_file(
     file: &LauncherFile,
     secret: &str,
 ) -> Result<(), Vec<ValidationError>> {
-    let submitter = SubmitterContext {
-        user: String::new(),
-        job_name: String::new(),
-        directory: spec
-            .origin
-            .as_ref()
-            .map_or("/", |origin| &origin.directory)
-            .into(),
-        now: std::time::Duration::ZERO,
-        env_var: &|_| None,
-        secret_seed: String::new(),
-        launchers: LauncherRegistry::default(),
-        files: &NoFiles,
-        from_shell: false,
-    };
-    let mut errors = Vec::new();
-    let (mut from_launcher, _) =
-        read_keys(&Value::Object(file.job.clone()), &submitter, &mut errors);
-    let (baseline, _) = read_keys(&json!({}), &submitter, &mut errors);
-    if let Some(key) = ["after", "begin"]
-        .iter()
-        .find(|key| file.job.contains_key(**key))
-    {
-        errors.push(ValidationError::new(
-            *key,
-            "needs a job file",
-            "set it in `starts`",
-        ));
-    }
-    if !errors.is_empty() {
-        return Err(errors
-            .into_iter()
-            .map(|error| error.nested_in("launcher.job"))
-            .collect());
-    }
+    let (mut from_launcher, baseline) = read_launcher_job(spec, file)?;
     let Some(index) = group else {
         apply_defaults(spec, None, &from_launcher, &baseline);
         file.attach(spec, secret);
@@ -124,6 +90,48 @@ pub(crate) fn apply_launcher_file(
     from_launcher.groups[0].gang = true;
     apply_defaults(spec, group, &from_launcher, &baseline);
     Ok(())
+}
+
+/// Returns the spec that the launcher's job keys give, and the spec of an empty job file to compare it with.
+fn read_launcher_job(
+    spec: &JobSpec,
+    file: &LauncherFile,
+) -> Result<(JobSpec, JobSpec), Vec<ValidationError>> {
+    let submitter = SubmitterContext {
+        user: String::new(),
+        job_name: String::new(),
+        directory: spec
+            .origin
+            .as_ref()
+            .map_or("/", |origin| &origin.directory)
+            .into(),
+        now: std::time::Duration::ZERO,
+        env_var: &|_| None,
+        secret_seed: String::new(),
+        launchers: LauncherRegistry::default(),
+        files: &NoFiles,
+        from_shell: false,
+    };
+    let mut errors = Vec::new();
+    let (from_launcher, _) = read_keys(&Value::Object(file.job.clone()), &submitter, &mut errors);
+    let (baseline, _) = read_keys(&json!({}), &submitter, &mut errors);
+    if let Some(key) = ["after", "begin"]
+        .iter()
+        .find(|key| file.job.contains_key(**key))
+    {
+        errors.push(ValidationError::new(
+            *key,
+            "needs a job file",
+            "set it in `starts`",
+        ));
+    }
+    if !errors.is_empty() {
+        return Err(errors
+            .into_iter()
+            .map(|error| error.nested_in("launcher.job"))
+            .collect());
+    }
+    Ok((from_launcher, baseline))
 }
 
 /// Applies the launcher's defaults. Group keys go to the group with index `only`, or else to all groups in the job's

@@ -374,6 +374,11 @@ pub(crate) fn parse_layout(
             }
         }
     }
+    set_memory(&mut layout, options)?;
+    Ok((layout, models))
+}
+
+fn set_memory(layout: &mut SlurmLayout, options: &SlurmOptions) -> Result<(), SlurmError> {
     if let Some((name, text)) = options.last_of(&["mem", "mem-per-cpu", "mem-per-gpu"]) {
         match (
             name,
@@ -385,7 +390,7 @@ pub(crate) fn parse_layout(
             (_, bytes) => layout.mem_per_gpu_bytes = bytes,
         }
     }
-    Ok((layout, models))
+    Ok(())
 }
 
 fn build_group(
@@ -418,27 +423,7 @@ fn build_group(
         layout.max_nodes = 0;
     }
     nodes.dedup();
-    let listed = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
-    if listed > 0 && layout.nodes > listed {
-        return Err(SlurmError::new(format!(
-            "--nodelist names {listed} of {} nodes: list every acceptable node, or none",
-            layout.nodes
-        )));
-    }
-    if layout.nodes == 0 {
-        layout.nodes = if layout.tasks > 0 {
-            listed.min(layout.tasks)
-        } else {
-            listed
-        };
-    }
-    if (1..layout.nodes).contains(&layout.tasks) {
-        warnings.push(format!(
-            "can't run {} processes on {} nodes, setting nnodes to {0}",
-            layout.tasks, layout.nodes
-        ));
-        (layout.nodes, layout.max_nodes) = (layout.tasks, 0);
-    }
+    fit_node_count(&mut layout, &nodes, warnings)?;
     let mut group = GroupSpec {
         nodes,
         exclude_nodes: options
@@ -462,6 +447,36 @@ fn build_group(
         .into_iter()
         .collect();
     Ok(group)
+}
+
+/// Reconciles the node count with the distinct `nodes` of `--nodelist` and with the task count.
+fn fit_node_count(
+    layout: &mut SlurmLayout,
+    nodes: &[String],
+    warnings: &mut Vec<String>,
+) -> Result<(), SlurmError> {
+    let listed = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
+    if listed > 0 && layout.nodes > listed {
+        return Err(SlurmError::new(format!(
+            "--nodelist names {listed} of {} nodes: list every acceptable node, or none",
+            layout.nodes
+        )));
+    }
+    if layout.nodes == 0 {
+        layout.nodes = if layout.tasks > 0 {
+            listed.min(layout.tasks)
+        } else {
+            listed
+        };
+    }
+    if (1..layout.nodes).contains(&layout.tasks) {
+        warnings.push(format!(
+            "can't run {} processes on {} nodes, setting nnodes to {0}",
+            layout.tasks, layout.nodes
+        ));
+        (layout.nodes, layout.max_nodes) = (layout.tasks, 0);
+    }
+    Ok(())
 }
 
 /// Sizes the layout for one task per entry of `nodes`, which must be sorted.

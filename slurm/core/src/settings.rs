@@ -279,26 +279,31 @@ impl KeyValueArgs {
             }
         }
         for flag in parse_names(&self.take("flags", 1).unwrap_or_default().to_lowercase()) {
-            match flag.as_str() {
-                _ if let Some((_, ms)) = REPEAT_FLAGS
-                    .iter()
-                    .find(|(name, _)| name.eq_ignore_ascii_case(&flag)) =>
-                {
-                    reservation.repeat_ms = *ms
-                }
-                "maint" => reservation.maintenance = true,
-                // Jobs already running on the nodes continue in any case.
-                "ignore_jobs" | "overlap" | "spec_nodes" | "static_alloc" => {}
-                _ => {
-                    return Err(SlurmError::new(format!(
-                        "Berth has no reservations with {flag}: make each by itself, with its nodes"
-                    )));
-                }
-            }
+            apply_reservation_flag(reservation, &flag)?;
         }
         self.finish(
             "a reservation's StartTime, EndTime, Duration, Nodes, NodeCnt, Users, Accounts and Flags",
         )?;
         Ok(count)
     }
+}
+
+fn apply_reservation_flag(reservation: &mut NodeReservation, flag: &str) -> Result<(), SlurmError> {
+    match flag {
+        _ if let Some((_, ms)) = REPEAT_FLAGS
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(flag)) =>
+        {
+            reservation.repeat_ms = *ms
+        }
+        "maint" => reservation.maintenance = true,
+        // Jobs already running on the nodes continue in any case.
+        "ignore_jobs" | "overlap" | "spec_nodes" | "static_alloc" => {}
+        _ => {
+            return Err(SlurmError::new(format!(
+                "Berth has no reservations with {flag}: make each by itself, with its nodes"
+            )));
+        }
+    }
+    Ok(())
 }

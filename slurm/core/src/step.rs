@@ -268,6 +268,11 @@ impl StepRequest<'_> {
                 .position(|host| host == name)
                 .or_else(|| self.names.iter().position(|host| host == name))
         };
+        let unavailable = || self.step_error("Requested node configuration is not available");
+        let min_nodes = |options: &SlurmOptions| {
+            let range = options.parse_with("nodes", values::range);
+            range.map(|range| range.map_or(1, |(min, _)| min as usize))
+        };
         if self.explicit.get("nodelist") == Some("") {
             return Err(SlurmError::new("Hostlist is empty!  Can't run job."));
         }
@@ -276,14 +281,9 @@ impl StepRequest<'_> {
             .parse_with("nodelist", values::nodes)?
             .unwrap_or_default()
         {
-            let node = find(&name)
-                .ok_or_else(|| self.step_error("Requested node configuration is not available"))?;
-            listed.push(
-                nodes
-                    .iter()
-                    .position(|other| *other == node)
-                    .unwrap_or(nodes.len()),
-            );
+            let node = find(&name).ok_or_else(unavailable)?;
+            let index = nodes.iter().position(|other| *other == node);
+            listed.push(index.unwrap_or(nodes.len()));
             nodes.extend(Some(node).filter(|node| !nodes.contains(node)));
         }
         part.pinned = nodes.len();
@@ -298,12 +298,8 @@ impl StepRequest<'_> {
         if let Some(node) = nodes.iter().find(|node| excluded.contains(node)) {
             return Err(excluded_node_error(&hosts[*node]));
         }
-        let (min, _) = self
-            .explicit
-            .parse_with("nodes", values::range)?
-            .unwrap_or((1, 1));
-        if let Some(first) = first.filter(|first| first.saturating_add(min as usize) > hosts.len())
-        {
+        let min = min_nodes(self.explicit)?;
+        if let Some(first) = first.filter(|first| first.saturating_add(min) > hosts.len()) {
             return Err(SlurmError::new(format!(
                 "--relative and --nodes option incompatible with count of allocated nodes ({first}+{min}>{})",
                 hosts.len()
@@ -314,10 +310,7 @@ impl StepRequest<'_> {
                 .filter(|node| !nodes.contains(node) && !excluded.contains(node)),
         );
         if first.is_some() && nodes.is_empty() {
-            let (min, _) = options
-                .parse_with("nodes", values::range)?
-                .unwrap_or((1, 1));
-            part.pinned = others.len().min(min as usize);
+            part.pinned = others.len().min(min_nodes(options)?);
         }
         part.candidates = nodes
             .into_iter()
@@ -325,7 +318,7 @@ impl StepRequest<'_> {
             .map(|node| self.component.first_rank + saturating_u32(node))
             .collect();
         match part.candidates.is_empty() {
-            true => Err(self.step_error("Requested node configuration is not available")),
+            true => Err(unavailable()),
             false => Ok(listed),
         }
     }

@@ -14,13 +14,51 @@ use crate::console::printable;
 
 /// Renders `berth status`.
 pub fn status(printer: &OutputPrinter, status: &StatusView, policy: &PolicyView) -> CommandOutput {
+    let mut text = status_fields(status, policy);
+    text.push('\n');
+    let masters = masters(printer, &status.masters);
+    text.push_str(&masters.text);
+    let counts: BTreeMap<&str, u64> = status
+        .jobs
+        .iter()
+        .map(|(k, n)| (state_name(*k), *n))
+        .collect();
+    CommandOutput {
+        text,
+        json: json!({
+            "cluster_id": status.cluster_id.to_string(),
+            "cluster_version": status.cluster_version,
+            "alarm": status.alarm,
+            "term": status.term,
+            "applied": status.applied,
+            "policy": status.policy,
+            "learned": policy.stage.mode.name(),
+            "rounds": status.rounds.0,
+            "last_round_seconds": status.rounds.1 as f64 / 1e6,
+            "jobs": counts,
+            "nodes": {
+                "ready": status.nodes.ready,
+                "quarantined": status.nodes.quarantined,
+                "draining": status.nodes.draining,
+                "lost": status.nodes.lost,
+            },
+            "gpus": status.milligpu.1 as f64 / 1000.0,
+            "gpus_used": status.milligpu.0 as f64 / 1000.0,
+            "time": rfc3339(status.time_ms),
+            "masters": masters.json["masters"],
+        }),
+        names: vec![status.cluster_id.to_string()],
+    }
+}
+
+fn status_fields(status: &StatusView, policy: &PolicyView) -> String {
     let jobs: Vec<String> = status
         .jobs
         .iter()
         .filter(|(_, n)| **n > 0)
         .map(|(state, n)| format!("{n} {}", state_name(*state)))
         .collect();
-    let mut text = field_list(&[
+    field_list(&[
         (
             "cluster",
             format!(
@@ -63,41 +101,7 @@ pub fn status(printer: &OutputPrinter, status: &StatusView, policy: &PolicyView)
             ),
         ),
         ("time", rfc3339(status.time_ms)),
-    ]);
-    text.push('\n');
-    let masters = masters(printer, &status.masters);
-    text.push_str(&masters.text);
-    let counts: BTreeMap<&str, u64> = status
-        .jobs
-        .iter()
-        .map(|(k, n)| (state_name(*k), *n))
-        .collect();
-    CommandOutput {
-        text,
-        json: json!({
-            "cluster_id": status.cluster_id.to_string(),
-            "cluster_version": status.cluster_version,
-            "alarm": status.alarm,
-            "term": status.term,
-            "applied": status.applied,
-            "policy": status.policy,
-            "learned": policy.stage.mode.name(),
-            "rounds": status.rounds.0,
-            "last_round_seconds": status.rounds.1 as f64 / 1e6,
-            "jobs": counts,
-            "nodes": {
-                "ready": status.nodes.ready,
-                "quarantined": status.nodes.quarantined,
-                "draining": status.nodes.draining,
-                "lost": status.nodes.lost,
-            },
-            "gpus": status.milligpu.1 as f64 / 1000.0,
-            "gpus_used": status.milligpu.0 as f64 / 1000.0,
-            "time": rfc3339(status.time_ms),
-            "masters": masters.json["masters"],
-        }),
-        names: vec![status.cluster_id.to_string()],
-    }
+    ])
 }
 
 fn full_disk_text(masters: &[MasterView]) -> String {

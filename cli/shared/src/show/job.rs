@@ -136,8 +136,47 @@ fn phase_text(job: &JobView, phase: &AttemptPhase) -> String {
 
 pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOutput {
     let spec = &job.spec;
+    let mut text = overview_text(job, now_ms);
+    for group in &spec.groups {
+        text.push_str(&field_list(&[("group", group_text(group))]));
+    }
+    text.push_str(&field_list(&[("parameters", parameters_text(job))]));
+    if let Some(pods) = &spec.pods {
+        let names = Vec::from_iter(pods.members.iter().map(|pod| &*pod.name));
+        text.push_str(&field_list(&[(
+            "pods",
+            format!("{} in {}", names.join(", "), pods.namespace),
+        )]));
+    }
+    text.push_str(&super::environment::launch_text(spec));
+    text.push_str(&super::environment::text(spec));
+    text.push_str(&usage::text(job));
+    text.push_str(&super::service::text(printer, job));
+    if let Some(attempt) = &job.attempt {
+        text.push_str(&attempt_text(printer, job, attempt));
+    }
+    text.push_str(&steps_text(printer, job, now_ms));
+    text.push_str(&past_attempts_text(printer, job));
+    if !job.checkpoints.is_empty() {
+        text.push_str("\ncheckpoints\n");
+        let rows = job.checkpoints.iter().map(|c| checkpoint_row(job, c));
+        let mut headings = vec!["ATTEMPT", "STEP", "SIZE", "SAVED IN", "PATH"];
+        if !job.checkpoint_locations.is_empty() {
+            headings.extend(["ON NODE", "COPIED TO"]);
+        }
+        text.push_str(&printer.table(&headings, rows, &["ATTEMPT", "STEP", "SIZE", "SAVED IN"]));
+    }
+    CommandOutput {
+        text,
+        json: full(job),
+        names: vec![job.id.to_string()],
+    }
+}
+
+fn overview_text(job: &JobView, now_ms: u64) -> String {
+    let spec = &job.spec;
     let queue = format!("{} (priority {})", queues_text(job), spec.priority);
-    let mut text = field_list(&[
+    field_list(&[
         ("job", display_id(job)),
         (
             "elements",
@@ -177,41 +216,7 @@ pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOut
             "progress",
             job.progress.as_ref().map(progress_text).unwrap_or_default(),
         ),
-    ]);
-    for group in &spec.groups {
-        text.push_str(&field_list(&[("group", group_text(group))]));
-    }
-    text.push_str(&field_list(&[("parameters", parameters_text(job))]));
-    if let Some(pods) = &spec.pods {
-        let names = Vec::from_iter(pods.members.iter().map(|pod| &*pod.name));
-        text.push_str(&field_list(&[(
-            "pods",
-            format!("{} in {}", names.join(", "), pods.namespace),
-        )]));
-    }
-    text.push_str(&super::environment::launch_text(spec));
-    text.push_str(&super::environment::text(spec));
-    text.push_str(&usage::text(job));
-    text.push_str(&super::service::text(printer, job));
-    if let Some(attempt) = &job.attempt {
-        text.push_str(&attempt_text(printer, job, attempt));
-    }
-    text.push_str(&steps_text(printer, job, now_ms));
-    text.push_str(&past_attempts_text(printer, job));
-    if !job.checkpoints.is_empty() {
-        text.push_str("\ncheckpoints\n");
-        let rows = job.checkpoints.iter().map(|c| checkpoint_row(job, c));
-        let mut headings = vec!["ATTEMPT", "STEP", "SIZE", "SAVED IN", "PATH"];
-        if !job.checkpoint_locations.is_empty() {
-            headings.extend(["ON NODE", "COPIED TO"]);
-        }
-        text.push_str(&printer.table(&headings, rows, &["ATTEMPT", "STEP", "SIZE", "SAVED IN"]));
-    }
-    CommandOutput {
-        text,
-        json: full(job),
-        names: vec![job.id.to_string()],
-    }
+    ])
 }
 
 /// Omits the limit for service replicas, which restart indefinitely.

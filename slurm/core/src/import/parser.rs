@@ -69,30 +69,7 @@ pub(super) fn parse_files(
         main_file: Path::new(&request.file),
         cluster_name: None,
     };
-    let (mut files, mut defaults) = (
-        ParsedFiles::default(),
-        BTreeMap::<String, Vec<Rc<ConfigPair>>>::new(),
-    );
-    for PairList(mut pairs) in parser.parse_conf(&request.file, 0)? {
-        let start = pairs.iter().position(|pair| pair.has_key(RECORD_KEYS));
-        files
-            .cluster
-            .0
-            .extend(pairs.drain(..start.unwrap_or(pairs.len())));
-        let Some((head, rest)) = pairs.split_first() else {
-            continue;
-        };
-        let inherited = defaults.entry(head.key.to_lowercase()).or_default();
-        if head.has_key("NodeName|PartitionName") && matches_any(head.import_value(), "DEFAULT") {
-            rest.iter()
-                .for_each(|pair| pair.mark(ImportOutcome::NotNeeded, "a default for later lines"));
-            inherited.extend_from_slice(rest);
-        } else {
-            files
-                .records
-                .push((Rc::clone(head), PairList([inherited, rest].concat())));
-        }
-    }
+    let mut files = group_records(parser.parse_conf(&request.file, 0)?);
     if !files.has("NodeName|PartitionName") {
         return Err(SlurmError::new(format!(
             "{} has neither NodeName nor PartitionName",
@@ -131,6 +108,33 @@ pub(super) fn parse_files(
         files.records.extend(parser.parse_qos_table(file)?);
     }
     Ok(files)
+}
+
+/// Splits the lines of `slurm.conf` into cluster-wide keys and records, which inherit from earlier `DEFAULT` lines.
+fn group_records(lines: Vec<PairList>) -> ParsedFiles {
+    let mut files = ParsedFiles::default();
+    let mut defaults = BTreeMap::<String, Vec<Rc<ConfigPair>>>::new();
+    for PairList(mut pairs) in lines {
+        let start = pairs.iter().position(|pair| pair.has_key(RECORD_KEYS));
+        files
+            .cluster
+            .0
+            .extend(pairs.drain(..start.unwrap_or(pairs.len())));
+        let Some((head, rest)) = pairs.split_first() else {
+            continue;
+        };
+        let inherited = defaults.entry(head.key.to_lowercase()).or_default();
+        if head.has_key("NodeName|PartitionName") && matches_any(head.import_value(), "DEFAULT") {
+            rest.iter()
+                .for_each(|pair| pair.mark(ImportOutcome::NotNeeded, "a default for later lines"));
+            inherited.extend_from_slice(rest);
+        } else {
+            files
+                .records
+                .push((Rc::clone(head), PairList([inherited, rest].concat())));
+        }
+    }
+    files
 }
 
 fn is_key(word: &str) -> bool {

@@ -259,6 +259,7 @@ impl SlurmRow<'_> {
         let folded = |names: Option<&Vec<String>>| {
             hostlist::fold(names.into_iter().flatten().map(String::as_str))
         };
+        let accounting = |field| spec.accounting_field(field).to_owned();
         match name {
             "JobArrayId" => self.id(),
             "JobId" => job.id.to_string(),
@@ -283,19 +284,10 @@ impl SlurmRow<'_> {
             "GroupId" => context.account_field(&spec.user, |ids| ids.gid.to_string()),
             "GroupName" => context.account_field(&spec.user, |ids| ids.group.clone()),
             "Account" => slurm_env::account(spec).to_owned(),
-            "QOS" => non_empty_or(
-                spec.accounting_field(|accounting| &accounting.qos),
-                DEFAULT_QOS,
-            ),
-            "Comment" => spec
-                .accounting_field(|accounting| &accounting.comment)
-                .to_owned(),
-            "WCKey" => spec
-                .accounting_field(|accounting| &accounting.wckey)
-                .to_owned(),
-            "Reservation" => spec
-                .accounting_field(|accounting| &accounting.reservation)
-                .to_owned(),
+            "QOS" => non_empty_or(accounting(|fields| &fields.qos), DEFAULT_QOS),
+            "Comment" => accounting(|fields| &fields.comment),
+            "WCKey" => accounting(|fields| &fields.wckey),
+            "Reservation" => accounting(|fields| &fields.reservation),
             "State" => self.state().to_owned(),
             "StateCompact" => STATES
                 .iter()

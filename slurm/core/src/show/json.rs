@@ -271,6 +271,21 @@ fn total_cpu_time(entry: &SacctEntry<'_>) -> Value {
     json!({"seconds": ms / 1_000, "microseconds": ms % 1_000 * 1_000})
 }
 
+/// The JSON keys of an `sacct` record that hold a job field's text, each with that field.
+const SACCT_TEXT_FIELDS: [(&str, &str); 11] = [
+    ("account", "Account"),
+    ("cluster", "Cluster"),
+    ("constraints", "Feature"),
+    ("group", "GroupName"),
+    ("name", "Name"),
+    ("partition", "Partition"),
+    ("qos", "QOS"),
+    ("user", "UserName"),
+    ("working_directory", "WorkDir"),
+    ("stdout", "StdOut"),
+    ("stderr", "StdErr"),
+];
+
 pub fn sacct_job(row: &SlurmRow<'_>, options: &SlurmOptions, context: &DisplayContext) -> Value {
     let (job, entry, amounts) = (
         row.job,
@@ -295,22 +310,8 @@ pub fn sacct_job(row: &SlurmRow<'_>, options: &SlurmOptions, context: &DisplayCo
         .steps()
         .filter(|_| !options.has("allocations"))
         .map(|step_record| sacct_step(row, step_record, options, context));
-    let mut object = Map::from_iter(
-        [
-            ("account", "Account"),
-            ("cluster", "Cluster"),
-            ("constraints", "Feature"),
-            ("group", "GroupName"),
-            ("name", "Name"),
-            ("partition", "Partition"),
-            ("qos", "QOS"),
-            ("user", "UserName"),
-            ("working_directory", "WorkDir"),
-            ("stdout", "StdOut"),
-            ("stderr", "StdErr"),
-        ]
-        .map(|(key, field)| (key.to_owned(), text(field).into())),
-    );
+    let mut object =
+        Map::from_iter(SACCT_TEXT_FIELDS.map(|(key, field)| (key.to_owned(), text(field).into())));
     let rest = json!({
         "job_id": row.raw_id().0,
         "array": {"job_id": row.array_id().unwrap_or_default().0, "task_id": number(row.index()), "task": row.array_task_id().filter(|_| row.index().is_none()).unwrap_or_default()},

@@ -178,10 +178,7 @@ pub fn render_queues(
         .iter()
         .map(|queue| f64::from(queue.quota.weight))
         .sum();
-    // Masters report 1000 for every queue while all usage rounds to 0.
-    let has_usage = queues.iter().any(|queue| {
-        queue.served_per_mille != 1_000 || queue.averages.values().any(|usage| *usage > 0)
-    });
+    let has_usage = queues.iter().any(reports_usage);
     let queue_usage =
         |queue: &QueueView| f64::from(queue.quota.weight) * queue.served_per_mille as f64;
     let total_usage = queues.iter().map(queue_usage).sum::<f64>().max(1.0);
@@ -229,4 +226,9 @@ pub fn render_queues(
             _ => String::new(),
         },
     ))
+}
+
+/// Masters report 1000 for every queue while all usage rounds to 0.
+fn reports_usage(queue: &QueueView) -> bool {
+    queue.served_per_mille != 1_000 || queue.averages.values().any(|usage| *usage > 0)
 }
