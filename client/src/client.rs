@@ -31,9 +31,9 @@ const MIN_TRY_TIMEOUT: Duration = Duration::from_millis(100);
 const HEAD_START: Duration = Duration::from_millis(200);
 /// How long to keep trying if no master responds at all, in case the cluster is just starting.
 const NO_MASTER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The first and longest pause after all masters have failed.
-pub(crate) const RETRY_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(20), Duration::from_millis(100));
+/// The first pause after all masters have failed.
+const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(20);
+pub(crate) const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The longest pause while waiting out an outage. All running steps wait, and must not swamp the masters when they
 /// return.
@@ -307,7 +307,7 @@ impl Client {
             {
                 on_outage(&error);
             }
-            tokio::time::sleep((start.elapsed() / 4).clamp(RETRY_BACKOFF.1, MAX_OUTAGE_BACKOFF))
+            tokio::time::sleep((start.elapsed() / 4).clamp(MAX_RETRY_BACKOFF, MAX_OUTAGE_BACKOFF))
                 .await;
         }
     }
@@ -328,7 +328,7 @@ impl Client {
     async fn call_with_timeout(&self, make: &mut CallAttempt<'_>) -> Result<AnyResponse, Error> {
         self.check_addresses()?;
         let start = Instant::now();
-        let mut pause = RETRY_BACKOFF.0;
+        let mut pause = MIN_RETRY_BACKOFF;
         // Even an "unavailable" response shows that a master is alive.
         let mut alive = false;
         loop {
@@ -392,7 +392,7 @@ impl Client {
                 return Err(api_error.map_or(unreachable, Error::from));
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_BACKOFF.1);
+            pause = (pause * 2).min(MAX_RETRY_BACKOFF);
         }
     }
 }

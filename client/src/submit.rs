@@ -14,7 +14,7 @@ use berth_types::{ApiError, ErrorKind, JobId, JobSpec, ValidationError, Workflow
 use futures_util::future::BoxFuture;
 use prost::Message;
 
-use crate::client::{Client, RETRY_BACKOFF};
+use crate::client::{Client, MAX_RETRY_BACKOFF};
 use crate::error::Error;
 
 /// How long masters that have just started take to agree on their version.
@@ -153,7 +153,7 @@ impl Client {
             if current >= version || start.elapsed() > VERSION_TIMEOUT {
                 break;
             }
-            tokio::time::sleep(RETRY_BACKOFF.1).await;
+            tokio::time::sleep(MAX_RETRY_BACKOFF).await;
         }
         Ok(current)
     }

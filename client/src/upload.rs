@@ -22,8 +22,8 @@ use crate::client::Client;
 use crate::error::Error;
 
 const MAX_FILES: usize = 200_000;
-/// The minimum and average chunk size.
-const CDC_BYTES: (u32, u32) = (64 << 10, 256 << 10);
+const MIN_CHUNK_BYTES: u32 = 64 << 10;
+const MEAN_CHUNK_BYTES: u32 = 256 << 10;
 pub const TOO_LARGE_HINT: &str =
     "leave files out in .berthignore, which is written like .gitignore; `datasets` is for data";
 
@@ -302,7 +302,12 @@ pub async fn send(
         return Err(too_large());
     }
     let (mut hasher, mut index, mut ranges) = (Sha256::new(), Vec::new(), BTreeMap::new());
-    for chunk in StreamCDC::new(&archive, CDC_BYTES.0, CDC_BYTES.1, CHUNK_BYTES as u32) {
+    for chunk in StreamCDC::new(
+        &archive,
+        MIN_CHUNK_BYTES,
+        MEAN_CHUNK_BYTES,
+        CHUNK_BYTES as u32,
+    ) {
         let chunk = chunk.map_err(io::Error::from)?;
         let hash = Sha256::digest(&chunk.data);
         hasher.update(&chunk.data);

@@ -139,10 +139,9 @@ const GAUGES: [GaugeSpec; 4] = [
     ),
 ];
 
-const REQUEST_COUNTER: (&str, &str) = (
-    "berth_gateway_requests",
-    "Requests that ended `in_time`, `late` or `failed`, or whose client `left`",
-);
+const REQUEST_COUNTER_NAME: &str = "berth_gateway_requests";
+const REQUEST_COUNTER_HELP: &str =
+    "Requests that ended `in_time`, `late` or `failed`, or whose client `left`";
 
 type HistogramSpec = (&'static str, &'static str, fn(&RoutedService) -> &Histogram);
 
@@ -163,8 +162,8 @@ const HISTOGRAMS: [HistogramSpec; 2] = [
 /// from this.
 pub fn metric_reference() -> Vec<(String, &'static str)> {
     let mut entries = vec![(
-        format!("{}_total{{end}}", REQUEST_COUNTER.0),
-        REQUEST_COUNTER.1,
+        format!("{REQUEST_COUNTER_NAME}_total{{end}}"),
+        REQUEST_COUNTER_HELP,
     )];
     entries.extend(HISTOGRAMS.map(|(name, help, _)| (name.to_owned(), help)));
     entries.extend(GAUGES.map(|(name, help, _)| (name.to_owned(), help)));
@@ -174,8 +173,8 @@ pub fn metric_reference() -> Vec<(String, &'static str)> {
 impl Collector for ServiceCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut family = encoder.encode_descriptor(
-            REQUEST_COUNTER.0,
-            REQUEST_COUNTER.1,
+            REQUEST_COUNTER_NAME,
+            REQUEST_COUNTER_HELP,
             None,
             MetricType::Counter,
         )?;

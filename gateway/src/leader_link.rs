@@ -11,9 +11,9 @@ use crate::listener::HandoverListener;
 use crate::replica::lock;
 use crate::server::Gateway;
 
-/// The normal report interval, and the shorter one used while requests are queued.
-const REPORT_INTERVALS: (Duration, Duration) =
-    (Duration::from_millis(400), Duration::from_millis(100));
+const REPORT_INTERVAL: Duration = Duration::from_millis(400);
+/// The report interval while requests are queued.
+const QUEUED_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves until `shutdown` completes and all requests are answered. `log` receives messages for the operator.
 pub async fn run(
@@ -61,8 +61,8 @@ pub async fn run(
             (was_answered, last_error) = (error.is_none(), error);
             let has_queued = report.counts.iter().any(|counts| counts.held > 0);
             let interval = match has_queued {
-                true => REPORT_INTERVALS.1,
-                false => REPORT_INTERVALS.0,
+                true => QUEUED_REPORT_INTERVAL,
+                false => REPORT_INTERVAL,
             };
             let _ = tokio::time::timeout(interval, gateway.report_now.notified()).await;
         }
@@ -80,10 +80,10 @@ pub async fn run(
     }
     // Sign off on a best-effort basis. Failing that, the leader expires this gateway after a while.
     if !was_answered {
-        let _ = tokio::time::timeout(REPORT_INTERVALS.0, client.route(&next_report(false, false)))
-            .await;
+        let _ =
+            tokio::time::timeout(REPORT_INTERVAL, client.route(&next_report(false, false))).await;
     }
-    let _ = tokio::time::timeout(REPORT_INTERVALS.0, client.route(&next_report(true, true))).await;
+    let _ = tokio::time::timeout(REPORT_INTERVAL, client.route(&next_report(true, true))).await;
 }
 
 /// Runs separately from the report loop, because without a leader one call can last as long as the watchdog timeout.
@@ -91,6 +91,6 @@ async fn feed_watchdog() {
     let mut watchdog = ServiceWatchdog::from_env();
     loop {
         watchdog.feed();
-        tokio::time::sleep(REPORT_INTERVALS.0).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }

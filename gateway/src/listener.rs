@@ -30,8 +30,9 @@ const IF_STOPPING: u8 = b's';
 const TAKEN: u8 = b't';
 /// A successor may be started right after the signal that stops its predecessor, and be faster than that.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
-/// The number of attempts to bind an address in use, and the delay between them.
-const BIND_RETRY: (u32, Duration) = (3, Duration::from_millis(50));
+/// The number of attempts to bind an address in use.
+const MAX_BIND_TRIES: u32 = 3;
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A listening socket that can be passed from one gateway process to the next.
 #[derive(Debug)]
@@ -124,7 +125,7 @@ impl HandoverListener {
         let mut tries = 1;
         let listener = loop {
             match bind(address) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse && tries < BIND_RETRY.0 => {
+                Err(error) if error.kind() == ErrorKind::AddrInUse && tries < MAX_BIND_TRIES => {
                     tries += 1
                 }
                 bound => break Self::from(bound?),
@@ -133,7 +134,7 @@ impl HandoverListener {
             if let Some(listener) = request_handover(address, request).await {
                 break listener;
             }
-            tokio::time::sleep(BIND_RETRY.1).await;
+            tokio::time::sleep(BIND_RETRY_DELAY).await;
         };
         service::store_socket(name, listener.socket.as_fd());
         Ok(listener)
@@ -166,7 +167,7 @@ impl HandoverListener {
         };
         loop {
             let Ok((mut successor, _)) = control.accept().await else {
-                tokio::time::sleep(BIND_RETRY.1).await;
+                tokio::time::sleep(BIND_RETRY_DELAY).await;
                 continue;
             };
             if self.offer(&mut successor, &mut stopping).await.is_some() {

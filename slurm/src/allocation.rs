@@ -22,8 +22,9 @@ use super::host::CommandHost;
 use super::{SlurmResult, describe_failure, fail};
 use crate::step::outage;
 
-/// The shortest and longest interval between polls of a pending job.
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
+/// The shortest interval between polls of a pending job.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A job that is still unplaced after this time is reported as queued.
 const QUEUED_AFTER: Duration = Duration::from_millis(500);
 
@@ -252,7 +253,7 @@ async fn poll_until_started(
             }
             _ => {}
         }
-        tokio::time::sleep((start.elapsed() / 8).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
+        tokio::time::sleep((start.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }
 

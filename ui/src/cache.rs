@@ -9,8 +9,9 @@ use serde_json::Value;
 use super::auth::lock;
 use super::reply::{CacheableBody, UiError};
 
-/// The minimum lifetime of a response: if the cluster has had an event since, and if it has not.
-const MIN_TTL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_millis(900));
+/// The minimum lifetime of a response if the cluster has had an event since.
+const MIN_TTL_CHANGED: Duration = Duration::from_millis(250);
+const MIN_TTL_UNCHANGED: Duration = Duration::from_millis(900);
 /// The part of a call's latency that is attributed to the network rather than the leader.
 const ROUND_TRIP_ALLOWANCE: Duration = Duration::from_millis(5);
 /// Lifetimes are scaled so that, beyond the round-trip allowance, all calls together take `1 / TTL_FACTOR` of the time.
@@ -61,9 +62,9 @@ impl ResponseCache {
         let mut slot = slot.lock().await;
         if let Some(cached) = &*slot {
             let min_ttl = if cached.next_event == next_event {
-                MIN_TTL.1
+                MIN_TTL_UNCHANGED
             } else {
-                MIN_TTL.0
+                MIN_TTL_CHANGED
             };
             let ttl = cached
                 .latencies

@@ -12,11 +12,12 @@ use super::{UiServer, tiles};
 
 const HOUR_MS: u64 = 3_600_000;
 const MAX_HOURS: u64 = 31 * 24;
-/// The maximum number of cached attempts, and of timeline bars in a response.
-const LIMITS: (usize, usize) = (500_000, 20_000);
+const MAX_CACHED_ATTEMPTS: usize = 500_000;
+const MAX_TIMELINE_BARS: usize = 20_000;
 const NODES_PER_PAGE: usize = 32;
-/// The cache's minimum lifetime, and its lifetime as a multiple of the last refresh's duration.
-const TTL: (Duration, u32) = (Duration::from_secs(2), 50);
+const MIN_CACHE_TTL: Duration = Duration::from_secs(2);
+/// The cache's lifetime as a multiple of the last refresh's duration.
+const CACHE_TTL_FACTOR: u32 = 50;
 
 #[derive(Default)]
 pub(super) struct AllocationHistory {
@@ -41,7 +42,7 @@ impl AllocationHistory {
             page_token: None,
         };
         let (start, mut finished, mut fetched) = (Instant::now(), None, Vec::new());
-        while fetched.len() < LIMITS.0 {
+        while fetched.len() < MAX_CACHED_ATTEMPTS {
             let page = client.gpu_allocations(request).await?;
             finished.get_or_insert(page.finished);
             fetched.extend(page.attempts);
@@ -61,13 +62,13 @@ impl AllocationHistory {
                 .into_iter()
                 .map(|attempt| ((attempt.job, attempt.epoch), attempt)),
         );
-        self.is_truncated |= self.attempts.len() >= LIMITS.0;
-        while self.attempts.len() > LIMITS.0 {
+        self.is_truncated |= self.attempts.len() >= MAX_CACHED_ATTEMPTS;
+        while self.attempts.len() > MAX_CACHED_ATTEMPTS {
             self.attempts.pop_first();
         }
         self.coverage = finished.map(|finished| (from_ms, finished));
-        let ttl = coverage.map_or(Duration::ZERO, |_| start.elapsed() * TTL.1);
-        self.expires = Some(Instant::now() + ttl.max(TTL.0));
+        let ttl = coverage.map_or(Duration::ZERO, |_| start.elapsed() * CACHE_TTL_FACTOR);
+        self.expires = Some(Instant::now() + ttl.max(MIN_CACHE_TTL));
         Ok(())
     }
 }
@@ -140,8 +141,8 @@ pub(super) async fn handle(server: &UiServer, params: &RequestParams) -> Result<
                 .saturating_sub(attempt.started_ms),
         )
     });
-    let is_truncated = history.is_truncated || bars.len() > LIMITS.1;
-    let bars = bars.iter().take(LIMITS.1).map(|(attempt, gpus)| {
+    let is_truncated = history.is_truncated || bars.len() > MAX_TIMELINE_BARS;
+    let bars = bars.iter().take(MAX_TIMELINE_BARS).map(|(attempt, gpus)| {
         let name = attempt.name.clone().unwrap_or_default();
         json!([
             attempt.job,

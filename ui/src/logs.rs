@@ -19,10 +19,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::auth::{SessionUser, lock};
 use super::reply::{RequestParams, UiError, event_stream, parse_job_id};
 
-/// The total bytes read from the ends of all ranks' logs: without a search, and with one.
-const TAIL_BYTES: (u64, u64) = (1 << 20, 256 << 20);
-/// The maximum bytes per line, and lines queued for a browser. The oldest are dropped.
-const LIMITS: (usize, usize) = (4_096, 5_000);
+/// The total bytes read from the ends of all ranks' logs.
+const TAIL_BYTES: u64 = 1 << 20;
+const SEARCH_TAIL_BYTES: u64 = 256 << 20;
+const MAX_LINE_BYTES: usize = 4_096;
+/// The oldest lines are dropped if a browser falls further behind than this.
+const MAX_QUEUED_LINES: usize = 5_000;
 const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Rank, whether it is standard error, text, and whether the line is complete. An incomplete line is replaced by the
@@ -51,7 +53,7 @@ impl LineSink {
         if self.search.is_empty() || text.to_lowercase().contains(&self.search) {
             let mut queue = lock(&self.queue);
             queue.push_back((self.rank, stderr, text.into_owned(), is_complete));
-            if queue.len() > LIMITS.1 {
+            if queue.len() > MAX_QUEUED_LINES {
                 queue.pop_front();
             }
         }
@@ -64,7 +66,7 @@ impl OutputSink for LineSink {
             let (stream, line) = (usize::from(stderr), piece.strip_suffix(b"\n"));
             let partial = &mut self.partial[stream];
             partial.extend(line.unwrap_or(piece));
-            partial.drain(..partial.len().saturating_sub(LIMITS.0));
+            partial.drain(..partial.len().saturating_sub(MAX_LINE_BYTES));
             self.emit(stderr, line.is_some());
             if line.is_some() {
                 self.partial[stream].clear();
@@ -96,9 +98,9 @@ pub(super) async fn follow(
         .map_or(all_ranks, |rank: u32| rank..rank.saturating_add(1));
     let search = params.text("search").unwrap_or_default().to_lowercase();
     let tail_bytes = if search.is_empty() {
-        TAIL_BYTES.0
+        TAIL_BYTES
     } else {
-        TAIL_BYTES.1
+        SEARCH_TAIL_BYTES
     } / ranks.len().max(1) as u64;
     let request = LogsRequest {
         job: job.id.0,

@@ -21,8 +21,8 @@ pub(super) const JSON_PRINTER: &OutputPrinter = &OutputPrinter {
     heading: false,
     colour: false,
 };
-/// The number of jobs per page, and the maximum number of jobs overlaid in a chart.
-const LIMITS: (u32, usize) = (30, 24);
+const JOBS_PER_PAGE: u32 = 30;
+const MAX_JOBS_PER_CHART: usize = 24;
 
 pub(super) async fn handle(
     server: &UiServer,
@@ -97,7 +97,7 @@ async fn chart_series(client: &Client, params: &RequestParams) -> Result<Value, 
             metrics::to_json(&client.job_metrics(parse_job_id(id)?).await?),
         ))
     };
-    let fetches = Vec::from_iter(ids.take(LIMITS.1).map(fetch_series));
+    let fetches = Vec::from_iter(ids.take(MAX_JOBS_PER_CHART).map(fetch_series));
     Ok(Value::from_iter(try_join_all(fetches).await?))
 }
 
@@ -137,7 +137,7 @@ async fn list_jobs(client: &Client, params: &RequestParams) -> Result<Value, UiE
     let filter = JobFilter {
         in_queue_order: states == [JobState::Pending],
         page_token: params.number("page")?,
-        ..job_filter(params, states, LIMITS.0)
+        ..job_filter(params, states, JOBS_PER_PAGE)
     };
     let (jobs, next) = client.list(&filter).await?;
     let jobs = Vec::from_iter(jobs.iter().map(summary));

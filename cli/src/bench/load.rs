@@ -31,7 +31,7 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The upper bound of the latency histogram.
 const MAX_LATENCY_US: u64 = 120_000_000;
 /// The label that distinguishes benchmark jobs from real ones.
-pub(super) const BENCH_LABEL: (&str, &str) = ("berth-bench", "1");
+pub(super) const BENCH_LABEL: &str = "berth-bench";
 
 pub(super) struct LoadConfig {
     /// Address of the master to submit to.
@@ -91,7 +91,7 @@ pub(super) fn trivial_job(user: &str, millicpu: u32) -> JobSpec {
     JobSpec {
         name: "bench".into(),
         user: user.to_owned(),
-        labels: [(BENCH_LABEL.0.to_owned(), BENCH_LABEL.1.to_owned())].into(),
+        labels: [(BENCH_LABEL.to_owned(), "1".to_owned())].into(),
         groups: vec![GroupSpec {
             name: "worker".into(),
             command: vec!["/bin/true".into()],

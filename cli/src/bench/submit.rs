@@ -271,7 +271,7 @@ pub(super) async fn cancel_bench_jobs(
             .iter()
             .filter(|j| (id_range.0..=id_range.1).contains(&j.id.0));
         let bench_jobs: Vec<JobId> = bench_jobs
-            .filter(|j| j.spec.labels.contains_key(load::BENCH_LABEL.0))
+            .filter(|j| j.spec.labels.contains_key(load::BENCH_LABEL))
             .map(|j| j.id)
             .collect();
         // Concurrent calls share log entries and flushes.

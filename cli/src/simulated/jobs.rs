@@ -31,7 +31,8 @@ const SIZES: [(u32, u32); 8] = [
     (1, 8),
     (2, 8),
 ];
-const SERVICE: (&str, &str) = ("language", "demo-chat");
+const SERVICE_USER: &str = "language";
+const SERVICE_NAME: &str = "demo-chat";
 const SUBMIT_CONCURRENCY: usize = 64;
 
 /// Derives a job from its number. Run times grow with the cluster, up to realistic lengths.
@@ -78,8 +79,8 @@ fn traffic_report(seconds: f64) -> GatewayReport {
     GatewayReport {
         counts: vec![RequestCounts {
             service: ServiceName {
-                user: SERVICE.0.to_owned(),
-                name: SERVICE.1.to_owned(),
+                user: SERVICE_USER.to_owned(),
+                name: SERVICE_NAME.to_owned(),
             },
             requests,
             missed: u32::from(pseudo_random(now_ms(), 1) < 0.1),

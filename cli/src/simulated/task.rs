@@ -5,10 +5,11 @@ use berth_proto::v1::{self, task_event::Kind};
 use super::pseudo_random;
 
 const STEP_MS: u64 = 400;
-/// Steps between two evaluations, and between two checkpoints.
-const STEP_INTERVALS: (u64, u64) = (20, 100);
-/// The straggling rank of a `slow` job, and the step after which it slows down.
-const STRAGGLER: (u32, u64) = (2, 25);
+const STEPS_PER_EVALUATION: u64 = 20;
+const STEPS_PER_CHECKPOINT: u64 = 100;
+/// The rank that slows down in a `slow` job.
+const STRAGGLER_RANK: u32 = 2;
+const STRAGGLES_AFTER_STEP: u64 = 25;
 const MAX_LOGGED_STEPS: u64 = 200;
 
 pub(super) struct DemoTask {
@@ -85,7 +86,7 @@ impl DemoTask {
         let evaluated = steps
             .iter()
             .copied()
-            .filter(|step| step % STEP_INTERVALS.0 == 0);
+            .filter(|step| step % STEPS_PER_EVALUATION == 0);
         Kind::Figures(v1::TaskFigures {
             key: Some(self.key),
             rank: 0,
@@ -115,7 +116,8 @@ impl DemoTask {
     pub(super) fn poll_events(&mut self, now_ms: u64) -> Vec<Kind> {
         let step = self.step(now_ms);
         let new_steps = Vec::from_iter(std::mem::replace(&mut self.reported_step, step) + 1..=step);
-        let is_slow = self.mode == "slow" && self.key.rank == STRAGGLER.0 && step > STRAGGLER.1;
+        let is_slow =
+            self.mode == "slow" && self.key.rank == STRAGGLER_RANK && step > STRAGGLES_AFTER_STEP;
         let (count, step_us) = (new_steps.len() as u64, STEP_MS * 1_000);
         let compute_us = step_us * if is_slow { 9 } else { 6 } / 10;
         self.times.total_us += count * step_us;
@@ -149,8 +151,10 @@ impl DemoTask {
         if self.key.rank == 0 {
             events.push(self.metrics_event(&new_steps));
             events.extend(
-                (new_steps.iter().rfind(|step| *step % STEP_INTERVALS.1 == 0))
-                    .map(|step| self.checkpoint_event(*step)),
+                (new_steps
+                    .iter()
+                    .rfind(|step| *step % STEPS_PER_CHECKPOINT == 0))
+                .map(|step| self.checkpoint_event(*step)),
             );
         }
         events

@@ -14,9 +14,9 @@ use crate::error::Error;
 
 /// The number of outgoing messages that may be buffered.
 const OUTBOX_CAPACITY: usize = 16;
-/// The shortest and longest interval between polls of a job whose tasks are starting.
-const START_POLL_INTERVAL: (Duration, Duration) =
-    (Duration::from_millis(20), Duration::from_secs(1));
+/// The shortest interval between polls of a job whose tasks are starting.
+const MIN_START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_START_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends data to the task. Dropping it closes that direction.
 pub type AttachSender = tokio::sync::mpsc::Sender<v1::AttachRequest>;
@@ -59,10 +59,10 @@ pub async fn wait_until_started(
                 rank.is_none_or(|rank| rank == number) && task.phase == TaskPhase::Assigned
             })
     };
-    let mut pause = START_POLL_INTERVAL.0;
+    let mut pause = MIN_START_POLL_INTERVAL;
     while job.attempt.as_ref().is_some_and(is_starting) {
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(START_POLL_INTERVAL.1);
+        pause = (pause * 2).min(MAX_START_POLL_INTERVAL);
         job = client.job(job.id).await?;
     }
     Ok(job)

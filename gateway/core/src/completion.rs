@@ -7,9 +7,10 @@ use crate::{LatencyVerdict, Micros, ReplicaAffinity, ReplicaOutcome, RequestTick
 
 /// A request abandoned after this long without a response may have hung.
 const HANG_THRESHOLD: Micros = 5 * SECOND;
-/// The weight of the newest request in a class's accept rate, and the rate above which a canary must accept its
-/// requests too.
-const ACCEPT_RATE: (f64, f64) = (0.2, 0.7);
+/// The weight of the newest request in a class's accept rate.
+const ACCEPT_RATE_WEIGHT: f64 = 0.2;
+/// A canary must accept the requests of a class whose accept rate is above this.
+const ACCEPT_RATE_THRESHOLD: f64 = 0.7;
 
 impl LoadBalancer {
     fn latency_target(&self) -> Micros {
@@ -125,14 +126,14 @@ impl LoadBalancer {
                     && (request.info.is_stream || class.mean_cost_s().is_some_and(is_overdue))
             }
             ReplicaOutcome::Served | ReplicaOutcome::Invalid if replica.canary_since.is_none() => {
-                class.accept_rate += ACCEPT_RATE.0
+                class.accept_rate += ACCEPT_RATE_WEIGHT
                     * (f64::from(outcome == ReplicaOutcome::Served) - class.accept_rate);
                 false
             }
             // A session that has moved may rightly be rejected.
             ReplicaOutcome::Invalid => {
                 replica.answered_at.is_none()
-                    && class.accept_rate > ACCEPT_RATE.1
+                    && class.accept_rate > ACCEPT_RATE_THRESHOLD
                     && request.info.affinity == ReplicaAffinity::default()
             }
             _ => false,

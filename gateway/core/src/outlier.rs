@@ -8,11 +8,12 @@ use crate::{Micros, SECOND};
 const EJECTION_STREAK: u32 = 3;
 /// Weight of the newest request in the error rate.
 const EWMA_WEIGHT: f64 = 0.05;
-/// To eject a replica, its error rate must exceed both this absolute rate and this multiple of the other replicas'
-/// rate.
-const OUTLIER_THRESHOLDS: (f64, f64) = (0.2, 3.0);
-/// The initial and the maximum backoff.
-const BACKOFF_RANGE: (Micros, Micros) = (2 * SECOND, 60 * SECOND);
+/// A replica is ejected only above this error rate.
+const OUTLIER_ERROR_RATE: f64 = 0.2;
+/// A replica is ejected only above this multiple of the other replicas' error rate.
+const OUTLIER_PEER_FACTOR: f64 = 3.0;
+const MIN_BACKOFF: Micros = 2 * SECOND;
+const MAX_BACKOFF: Micros = 60 * SECOND;
 /// Consecutive successes that lower the ejection count by one.
 const RECOVERY_STREAK: u32 = 4;
 const MAX_EJECTIONS: u32 = 8;
@@ -43,8 +44,8 @@ impl ReplicaHealth {
     }
 
     pub(crate) fn back_off(&mut self, now: Micros) {
-        let backoff = BACKOFF_RANGE.0 << self.ejections.saturating_sub(1);
-        self.probe_at = Some(now + backoff.min(BACKOFF_RANGE.1));
+        let backoff = MIN_BACKOFF << self.ejections.saturating_sub(1);
+        self.probe_at = Some(now + backoff.min(MAX_BACKOFF));
     }
 
     pub(crate) fn record_success(&mut self) {
@@ -60,10 +61,8 @@ impl ReplicaHealth {
     pub(crate) fn record_failure(&mut self, now: Micros, is_probe: bool, peer_error_rate: f64) {
         (self.failures, self.successes) = (self.failures.saturating_add(1), 0);
         self.error_rate += EWMA_WEIGHT * (1.0 - self.error_rate);
-        let is_outlier = self.error_rate
-            > OUTLIER_THRESHOLDS
-                .0
-                .max(OUTLIER_THRESHOLDS.1 * peer_error_rate);
+        let is_outlier =
+            self.error_rate > OUTLIER_ERROR_RATE.max(OUTLIER_PEER_FACTOR * peer_error_rate);
         if (self.failures >= EJECTION_STREAK || is_outlier) && (is_probe || !self.is_ejected()) {
             self.ejections = (self.ejections + 1).min(MAX_EJECTIONS);
             self.back_off(now);

@@ -9,9 +9,9 @@ pub(crate) const MAX_CLASSES: usize = 16;
 /// The initial limit for streams and other language model requests. Plain requests have no limit until saturation is
 /// seen.
 const INITIAL_LIMIT: u32 = 16;
-/// Until the first response, the limit doubles at these intervals (streams, others), so that a large batch fills
-/// quickly.
-const DOUBLING_INTERVALS: (Micros, Micros) = (SECOND, 5 * SECOND);
+/// Until the first response, the limit doubles at this interval, so that a large batch fills quickly.
+const STREAM_DOUBLING_INTERVAL: Micros = SECOND;
+const UNARY_DOUBLING_INTERVAL: Micros = 5 * SECOND;
 /// Keeps a replica that is still warming up from getting the whole backlog.
 const MAX_DOUBLINGS: u64 = 3;
 /// A replica may always hold work worth this fraction of the latency target. A lower limit gains nothing.
@@ -52,9 +52,9 @@ impl RequestClass {
 
     fn doublings(&self, silence: Micros) -> u64 {
         let interval = if self.is_stream() {
-            DOUBLING_INTERVALS.0
+            STREAM_DOUBLING_INTERVAL
         } else {
-            DOUBLING_INTERVALS.1
+            UNARY_DOUBLING_INTERVAL
         };
         (silence / interval).min(MAX_DOUBLINGS)
     }

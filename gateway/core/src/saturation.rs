@@ -7,8 +7,9 @@
 
 /// Levels of concurrency: 1, 2, up to 4, up to 8, and so on.
 const LEVELS: usize = 13;
-/// The minimum samples per level, and the window of its moving averages.
-const SAMPLE_BOUNDS: (f64, f64) = (4.0, 200.0);
+const MIN_LEVEL_SAMPLES: f64 = 4.0;
+/// The window of a level's moving averages.
+const WINDOW_SAMPLES: f64 = 200.0;
 /// A level is saturated if it has this share of the throughput of a higher one.
 const SATURATION_RATIO: f64 = 0.7;
 /// A higher level that is slower by more than this factor had costlier requests, and says nothing about saturation.
@@ -68,7 +69,7 @@ impl ThroughputCurve {
             &mut self.0[index.min(LEVELS - 1)],
             seconds / f64::from(pending.max(1)),
         );
-        level.samples = (level.samples + 1.0).min(SAMPLE_BOUNDS.1);
+        level.samples = (level.samples + 1.0).min(WINDOW_SAMPLES);
         level.pending += (f64::from(pending) - level.pending) / level.samples;
         level.interval += (interval - level.interval) / level.samples;
         level.interval_squared += (interval.powi(2) - level.interval_squared) / level.samples;
@@ -79,7 +80,7 @@ impl ThroughputCurve {
         from: usize,
     ) -> impl DoubleEndedIterator<Item = (usize, &LevelStats)> {
         let levels = self.0.iter().enumerate().skip(from);
-        levels.filter(|(_, level)| level.samples >= SAMPLE_BOUNDS.0)
+        levels.filter(|(_, level)| level.samples >= MIN_LEVEL_SAMPLES)
     }
 
     /// Returns the highest concurrency level with enough samples, or 0.

@@ -13,8 +13,10 @@ use super::{JobDocument, SubmitterContext, read_job};
 
 /// Reading stops after this many invalid jobs, since the rest probably have the same errors.
 const MAX_INVALID_JOBS: usize = 100;
-/// The top-level keys that jobs do not inherit, and the prefixes of keys that only hold YAML anchors.
-const FILE_LEVEL_KEYS: ([&str; 2], [&str; 2]) = (["jobs", "name"], ["x-", "."]);
+/// The top-level keys that jobs do not inherit.
+const FILE_LEVEL_KEYS: [&str; 2] = ["jobs", "name"];
+/// The prefixes of keys that only hold YAML anchors.
+const ANCHOR_PREFIXES: [&str; 2] = ["x-", "."];
 /// The two ways to size a job. A job that uses one does not inherit the shared keys of the other.
 const SIZE_KEYS: [&[&str]; 2] = [&["workers"], &["min_workers", "max_workers"]];
 
@@ -71,11 +73,8 @@ fn read_jobs(
         return Err(vec![job_count_error(jobs.len())]);
     }
     let is_shared = |key: &str| {
-        !FILE_LEVEL_KEYS.0.contains(&key)
-            && !FILE_LEVEL_KEYS
-                .1
-                .iter()
-                .any(|prefix| key.starts_with(prefix))
+        !FILE_LEVEL_KEYS.contains(&key)
+            && !ANCHOR_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
     };
     let shared = file.iter().filter(|(key, _)| is_shared(key));
     let shared: Map<String, Value> = shared.map(|(k, v)| (k.clone(), v.clone())).collect();

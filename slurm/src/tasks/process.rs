@@ -27,15 +27,12 @@ use crate::step::streams::create_output_file;
 
 pub(super) const TASK_PID: &str = "SLURM_TASK_PID";
 const SCRIPT_CONTEXT: &str = "SLURM_SCRIPT_CONTEXT";
-/// The longest pause in output after a task exits, and the most chunks that may follow. Other processes may keep its
-/// pipes open for ever.
-const DRAIN_LIMITS: (Timespec, u32) = (
-    Timespec {
-        tv_sec: 0,
-        tv_nsec: 200_000_000,
-    },
-    32,
-);
+/// The longest pause in output after a task exits. Other processes may keep its pipes open for ever.
+const DRAIN_TIMEOUT: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 200_000_000,
+};
+const MAX_CHUNKS_AFTER_EXIT: u32 = 32;
 
 pub(super) struct SpawnedTask {
     pub(super) pid: Pid,
@@ -277,11 +274,11 @@ fn wait_for_exit(
 
 fn forward_output(mut output: File, is_reaped: &AtomicBool, send: impl Fn(Bytes)) {
     let (mut chunk, mut late_chunks) = (vec![0; CHUNK_BYTES], 0);
-    while late_chunks < DRAIN_LIMITS.1 {
+    while late_chunks < MAX_CHUNKS_AFTER_EXIT {
         let was_reaped = is_reaped.load(Ordering::Acquire);
         match poll(
             &mut [PollFd::new(&output, PollFlags::IN)],
-            Some(&DRAIN_LIMITS.0),
+            Some(&DRAIN_TIMEOUT),
         ) {
             Ok(0) if was_reaped => return,
             Ok(0) | Err(_) => continue,

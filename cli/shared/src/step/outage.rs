@@ -10,9 +10,9 @@ use rustix::process::Signal;
 use crate::console::{note, note_in_raw_mode};
 use crate::failure::CliError;
 
-/// The number and interval of polls for a connection over which to deliver a termination signal. A failover takes far
-/// less time.
-const RECONNECT_POLLS: (u32, Duration) = (100, Duration::from_millis(100));
+/// Bounds the wait for a connection over which to deliver a termination signal. A failover takes far less time.
+const MAX_RECONNECT_POLLS: u32 = 100;
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Makes the client's calls wait, instead of failing, while the masters are unavailable.
 pub fn wait_through_outages(client: &Client) {
@@ -35,11 +35,11 @@ pub(crate) async fn undelivered_signal_error(
     handles: Vec<StepHandle>,
 ) -> Option<CliError> {
     let is_termination = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT].contains(&signal);
-    for _ in 0..RECONNECT_POLLS.0 {
+    for _ in 0..MAX_RECONNECT_POLLS {
         if !is_termination || handles.iter().any(|handle| *handle.connected.borrow()) {
             return None;
         }
-        tokio::time::sleep(RECONNECT_POLLS.1).await;
+        tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;
     }
     Some(CliError::local(
         "interrupted while the cluster cannot be reached",

@@ -15,8 +15,9 @@ use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 use crate::show::{CommandOutput, field_list};
 
-/// The number and interval of polls for the result of a test notification.
-const TEST_POLLS: (u32, Duration) = (100, Duration::from_millis(250));
+/// Bounds the wait for the result of a test notification.
+const MAX_TEST_POLLS: u32 = 100;
+const TEST_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn notify_settings(subscription: &Subscription) -> Result<Option<NotifySettings>, CliError> {
     let settings = subscription
@@ -63,8 +64,8 @@ pub(crate) async fn run(context: &CommandContext, action: Option<NotifyAction>) 
 
 async fn send_test(client: &Client, user: &str, before: &Subscription) -> Result<String, CliError> {
     client.test_notifications(user).await?;
-    for _ in 0..TEST_POLLS.0 {
-        tokio::time::sleep(TEST_POLLS.1).await;
+    for _ in 0..MAX_TEST_POLLS {
+        tokio::time::sleep(TEST_POLL_INTERVAL).await;
         let current = client.subscription(user).await?;
         if current.failed_ms != before.failed_ms {
             return Err(CliError::local(

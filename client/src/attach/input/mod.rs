@@ -17,8 +17,9 @@ use super::step::send;
 use crate::{Client, Error};
 pub use source::ReplayableInput;
 
-/// The shortest and longest interval between polls of a job that is not ready for input, or has all of it.
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
+/// The shortest interval between polls of a job that is not ready for input, or has all of it.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long an error must last to count. A job's step disappears shortly before the job is known to have ended.
 const ERROR_GRACE: Duration = Duration::from_secs(3);
 
@@ -51,7 +52,7 @@ pub async fn forward_stdin(
     source: &ReplayableInput,
     warn: impl Fn(&str),
 ) -> InputError {
-    let (mut fed_epoch, mut pause) = (Epoch(0), POLL_INTERVAL.0);
+    let (mut fed_epoch, mut pause) = (Epoch(0), MIN_POLL_INTERVAL);
     let (mut failing_since, mut has_warned) = (None, false);
     loop {
         // Lookup errors are reported by whoever follows the job.
@@ -71,7 +72,7 @@ pub async fn forward_stdin(
             failing_since = is_failing.then(|| failing_since.unwrap_or_else(Instant::now));
             let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= ERROR_GRACE);
             match sent {
-                Ok(()) => (fed_epoch, pause) = (attempt.epoch, POLL_INTERVAL.1),
+                Ok(()) => (fed_epoch, pause) = (attempt.epoch, MAX_POLL_INTERVAL),
                 Err(FeedError::Unreadable(error)) => return InputError::Unreadable(error),
                 // An old agent closes the task's input after a while, which is correct only if there is no data.
                 Err(FeedError::NoStep) if is_lasting && source.has_data() => {
@@ -87,7 +88,7 @@ pub async fn forward_stdin(
             }
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 5 / 4).min(POLL_INTERVAL.1);
+        pause = (pause * 5 / 4).min(MAX_POLL_INTERVAL);
     }
 }
 
@@ -132,7 +133,7 @@ async fn feed(
         while let Some(message) = incoming.next_message::<FromStep>().map_err(unreadable)? {
             match message.kind {
                 Some(from_step::Kind::Ready(ready)) => {
-                    (next, consumed, *pause) = (Some(ready.typed), ready.typed, POLL_INTERVAL.0);
+                    (next, consumed, *pause) = (Some(ready.typed), ready.typed, MIN_POLL_INTERVAL);
                 }
                 Some(from_step::Kind::Typed(bytes)) => consumed = bytes,
                 Some(from_step::Kind::Ended(_)) => return Ok(()),
