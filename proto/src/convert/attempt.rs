@@ -10,51 +10,9 @@ use v1::task_record::{Assigned, Ended, Phase, Running};
 use super::{DecodeError, decode_list, decode_u16, encode_list, required};
 use crate::v1;
 
-impl From<&GpuShare> for v1::GpuShare {
-    fn from(s: &GpuShare) -> Self {
-        Self {
-            gpu: s.gpu.into(),
-            milligpu: s.milligpu,
-        }
-    }
-}
+convert! { GpuShare: TryFrom<v1::GpuShare> { gpu, milligpu } }
 
-impl TryFrom<v1::GpuShare> for GpuShare {
-    type Error = DecodeError;
-
-    fn try_from(s: v1::GpuShare) -> Result<Self, DecodeError> {
-        Ok(Self {
-            gpu: decode_u16(s.gpu, "gpu")?,
-            milligpu: s.milligpu,
-        })
-    }
-}
-
-impl From<&TaskPlacement> for v1::TaskPlacement {
-    fn from(p: &TaskPlacement) -> Self {
-        Self {
-            rank: p.rank.0,
-            group: p.group.into(),
-            node: p.node.0,
-            gpus: encode_list(&p.gpus),
-            slice_milligpu: p.slice_milligpu,
-        }
-    }
-}
-
-impl TryFrom<v1::TaskPlacement> for TaskPlacement {
-    type Error = DecodeError;
-
-    fn try_from(p: v1::TaskPlacement) -> Result<Self, DecodeError> {
-        Ok(Self {
-            rank: Rank(p.rank),
-            group: decode_u16(p.group, "group")?,
-            node: NodeId(p.node),
-            gpus: decode_list(p.gpus, "gpus")?,
-            slice_milligpu: p.slice_milligpu,
-        })
-    }
-}
+convert! { TaskPlacement: TryFrom<v1::TaskPlacement> { rank, group, node, gpus, slice_milligpu } }
 
 impl From<&TaskRecord> for v1::TaskRecord {
     fn from(t: &TaskRecord) -> Self {
@@ -85,6 +43,8 @@ impl TryFrom<v1::TaskRecord> for TaskRecord {
         })
     }
 }
+
+convert! { field AttemptEnd as v1::AttemptEnd }
 
 impl From<&AttemptEnd> for v1::AttemptEnd {
     fn from(e: &AttemptEnd) -> Self {
@@ -136,6 +96,8 @@ impl TryFrom<v1::AttemptEnd> for AttemptEnd {
         })
     }
 }
+
+convert! { field Attempt as v1::Attempt }
 
 impl From<&Attempt> for v1::Attempt {
     fn from(a: &Attempt) -> Self {
@@ -191,41 +153,19 @@ impl TryFrom<v1::Attempt> for Attempt {
     }
 }
 
-impl From<&PastAttempt> for v1::PastAttempt {
-    fn from(p: &PastAttempt) -> Self {
-        Self {
-            epoch: p.epoch.0,
-            started_ms: p.started_ms,
-            ended_ms: p.ended_ms,
-            end: Some((&p.end).into()),
-            nodes: p.nodes.iter().map(|n| n.0).collect(),
-            gpu_nodes: p.gpus.iter().map(|gpu| gpu.0.0).collect(),
-            gpus: p.gpus.iter().map(|gpu| gpu.1.into()).collect(),
-            usage: p.usage.as_deref().map(|usage| (*usage).into()),
-            beside: p.shared_with.map(|job| job.0),
-            resumed_step: p.resumed_step,
-            workers: p.workers,
-        }
+convert! {
+    PastAttempt: TryFrom<v1::PastAttempt> |value, wire| {
+        epoch, started_ms, ended_ms,
+        end: required,
+        nodes, usage, shared_with as beside, resumed_step, workers,
     }
-}
-
-impl TryFrom<v1::PastAttempt> for PastAttempt {
-    type Error = DecodeError;
-
-    fn try_from(p: v1::PastAttempt) -> Result<Self, DecodeError> {
-        Ok(Self {
-            epoch: Epoch(p.epoch),
-            started_ms: p.started_ms,
-            ended_ms: p.ended_ms,
-            end: required(p.end, "end")?,
-            nodes: p.nodes.into_iter().map(NodeId).collect(),
-            gpus: (p.gpu_nodes.into_iter().zip(p.gpus))
-                .map(|(node, gpu)| Ok((NodeId(node), decode_u16(gpu, "gpus")?)))
-                .collect::<Result<_, DecodeError>>()?,
-            usage: p.usage.map(|usage| Box::new(usage.into())),
-            shared_with: p.beside.map(JobId),
-            resumed_step: p.resumed_step,
-            workers: p.workers,
-        })
+    encode {
+        gpu_nodes: value.gpus.iter().map(|gpu| gpu.0.0).collect(),
+        gpus: value.gpus.iter().map(|gpu| gpu.1.into()).collect(),
+    }
+    decode {
+        gpus: (wire.gpu_nodes.into_iter().zip(wire.gpus))
+            .map(|(node, gpu)| Ok((NodeId(node), decode_u16(gpu, "gpus")?)))
+            .collect::<Result<_, DecodeError>>()?,
     }
 }

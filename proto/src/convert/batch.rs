@@ -10,56 +10,33 @@ use berth_types::{
 };
 use prost::Message;
 
-use super::{DecodeError, optional, required};
+use super::{DecodeError, optional};
 use crate::v1;
 use crate::v1::change_job_request::{Change, Finish};
 
-convert_same_fields!(SlurmLayout as Layout {
-    nodes,
-    max_nodes,
-    tasks,
-    tasks_per_node,
-    tasks_per_gpu,
-    cpus_per_task,
-    cpus_per_gpu,
-    cpus_per_node,
-    gpus,
-    gpus_per_node,
-    gpus_per_task,
-    mem_per_node_bytes,
-    mem_per_cpu_bytes,
-    mem_per_gpu_bytes,
-    whole_nodes,
-    all_memory,
-    overcommit,
-    features
-});
-convert_same_fields!(JobAccounting as Booking {
-    account,
-    qos,
-    comment,
-    wckey,
-    reservation,
-    other_queues
-});
-convert_same_fields!(ComponentNames { name, queue });
-convert_same_fields!(RecordedOption {
-    component,
-    name,
-    value
-});
-convert_same_fields!(RequestedGroup {
-    queue,
-    nodes,
-    node_labels,
-    default_memory,
-    default_cpus
-});
-convert_same_fields!(JobAmendment as Amendment {
-    name,
-    comment,
-    priority
-});
+convert! {
+    SlurmLayout: From<v1::Layout> {
+        nodes, max_nodes, tasks, tasks_per_node, tasks_per_gpu, cpus_per_task, cpus_per_gpu,
+        cpus_per_node, gpus, gpus_per_node, gpus_per_task, mem_per_node_bytes, mem_per_cpu_bytes,
+        mem_per_gpu_bytes, whole_nodes, all_memory, overcommit, features,
+    }
+}
+
+convert! {
+    JobAccounting: From<v1::Booking> { account, qos, comment, wckey, reservation, other_queues }
+}
+
+convert! { ComponentNames: From<v1::ComponentNames> { name, queue } }
+
+convert! { RecordedOption: From<v1::RecordedOption> { component, name, value } }
+
+convert! {
+    RequestedGroup: From<v1::RequestedGroup> {
+        queue, nodes, node_labels, default_memory, default_cpus,
+    }
+}
+
+convert! { JobAmendment: From<v1::Amendment> { name, comment, priority } }
 
 /// Indexed by protobuf enum value.
 const HELD_FOR: [AllocationKind; 3] = [
@@ -112,6 +89,8 @@ impl v1::Parcel {
     }
 }
 
+convert! { field BatchSpec as v1::Batch }
+
 impl From<&BatchSpec> for v1::Batch {
     fn from(b: &BatchSpec) -> Self {
         Self {
@@ -162,6 +141,14 @@ impl TryFrom<v1::Batch> for BatchSpec {
     }
 }
 
+convert! { field StepExit as v1::StepExit }
+
+impl From<&StepExit> for v1::StepExit {
+    fn from(value: &StepExit) -> Self {
+        (*value).into()
+    }
+}
+
 impl From<StepExit> for v1::StepExit {
     fn from(e: StepExit) -> Self {
         Self {
@@ -188,67 +175,14 @@ impl From<v1::StepExit> for StepExit {
     }
 }
 
-impl From<&StepRecord> for v1::StepRecord {
-    fn from(s: &StepRecord) -> Self {
-        Self {
-            key: s.key.clone(),
-            number: s.number,
-            attempt: s.epoch.0,
-            name: s.name.clone(),
-            workers: s.workers.clone(),
-            tasks: s.tasks,
-            cpus: s.cpus,
-            gpus: s.gpus,
-            started_ms: s.started_ms,
-            ended_ms: s.ended_ms,
-            exit: s.exit.map(Into::into),
-            time_limit_ms: s.time_limit_ms,
-            mem_bytes: s.mem_bytes,
-        }
+convert! {
+    StepRecord: From<v1::StepRecord> {
+        key, number, epoch as attempt, name, workers, tasks, cpus, gpus, started_ms, ended_ms,
+        exit, time_limit_ms, mem_bytes,
     }
 }
 
-impl From<v1::StepRecord> for StepRecord {
-    fn from(s: v1::StepRecord) -> Self {
-        Self {
-            key: s.key,
-            number: s.number,
-            epoch: Epoch(s.attempt),
-            name: s.name,
-            workers: s.workers,
-            tasks: s.tasks,
-            cpus: s.cpus,
-            gpus: s.gpus,
-            started_ms: s.started_ms,
-            ended_ms: s.ended_ms,
-            exit: s.exit.map(Into::into),
-            time_limit_ms: s.time_limit_ms,
-            mem_bytes: s.mem_bytes,
-        }
-    }
-}
-
-impl From<&EpilogAck> for v1::Completion {
-    fn from(c: &EpilogAck) -> Self {
-        Self {
-            job: c.job.0,
-            epoch: c.epoch.0,
-            exit: c.exit.map(Into::into),
-            worst_step: c.worst_step.map(Into::into),
-        }
-    }
-}
-
-impl From<v1::Completion> for EpilogAck {
-    fn from(c: v1::Completion) -> Self {
-        Self {
-            job: JobId(c.job),
-            epoch: Epoch(c.epoch),
-            exit: c.exit.map(Into::into),
-            worst_step: c.worst_step.map(Into::into),
-        }
-    }
-}
+convert! { EpilogAck: From<v1::Completion> { job, epoch, exit, worst_step } }
 
 impl v1::Signal {
     pub fn new(signal: u8, recipients: SignalTarget) -> Self {
@@ -283,6 +217,8 @@ impl v1::Signal {
         Ok((signal.ok_or_else(invalid)?, recipients))
     }
 }
+
+convert! { field SignalDelivery as v1::Delivery }
 
 impl From<&SignalDelivery> for v1::Delivery {
     fn from(d: &SignalDelivery) -> Self {
@@ -319,6 +255,8 @@ const CAUSES: [StopCause; 5] = [
     StopCause::NodeFailure,
 ];
 
+convert! { field StopNotice as v1::StopNote }
+
 impl From<&StopNotice> for v1::StopNote {
     fn from(note: &StopNotice) -> Self {
         let number = (0..).zip(CAUSES).find(|(_, cause)| *cause == note.cause);
@@ -342,27 +280,7 @@ impl From<v1::StopNote> for StopNotice {
     }
 }
 
-impl From<&BatchLaunch> for v1::BatchLaunch {
-    fn from(b: &BatchLaunch) -> Self {
-        Self {
-            spec: Some(b.spec.as_ref().into()),
-            sizes: b.sizes.clone(),
-            array_step: b.array_step,
-        }
-    }
-}
-
-impl TryFrom<v1::BatchLaunch> for BatchLaunch {
-    type Error = DecodeError;
-
-    fn try_from(b: v1::BatchLaunch) -> Result<Self, DecodeError> {
-        Ok(Self {
-            spec: std::sync::Arc::new(required(b.spec, "spec")?),
-            sizes: b.sizes,
-            array_step: b.array_step,
-        })
-    }
-}
+convert! { BatchLaunch: TryFrom<v1::BatchLaunch> { spec: required, sizes, array_step } }
 
 impl TryFrom<Change> for JobChange {
     type Error = DecodeError;
@@ -435,6 +353,8 @@ impl From<&JobUpdate> for Change {
         }
     }
 }
+
+convert! { field OriginalRequest as v1::Requested }
 
 impl From<&OriginalRequest> for v1::Requested {
     fn from(r: &OriginalRequest) -> Self {

@@ -7,67 +7,21 @@ use berth_types::{
 
 use crate::v1;
 
-convert_same_fields!(UnixAccount as Account {
-    name,
-    uid,
-    gid,
-    groups,
-    home,
-    shell
-});
-convert_same_fields!(DirectoryUpload as Upload {
-    directory,
-    index,
-    sha256,
-    bytes
-});
-convert_same_fields!(BindMount as Mount {
-    source,
-    target,
-    read_only
-});
+convert! { UnixAccount: From<v1::Account> { name, uid, gid, groups, home, shell } }
 
-impl From<&JobEnvironment> for v1::Setup {
-    fn from(s: &JobEnvironment) -> Self {
-        Self {
-            output: s.output.clone(),
-            error: s.error.clone(),
-            append: s.append,
-            upload: s.upload.clone().map(Into::into),
-            download: s.download.clone(),
-            datasets: s.datasets.clone(),
-            secrets: s.secrets.clone(),
-            secret_files: s.secret_files.clone(),
-            image: s.image.clone().map(|image| v1::Image {
-                source: image.source,
-                pinned: image.pinned,
-                mounts: image.mounts.into_iter().map(Into::into).collect(),
-            }),
-            account: s.account.clone().map(Into::into),
-        }
+convert! { DirectoryUpload: From<v1::Upload> { directory, index, sha256, bytes } }
+
+convert! { BindMount: From<v1::Mount> { source, target, read_only } }
+
+convert! { ContainerImage: From<v1::Image> { source, pinned, mounts } }
+
+convert! {
+    JobEnvironment: From<v1::Setup> {
+        output, error, append, upload, download, datasets, secrets, secret_files, image, account,
     }
 }
 
-impl From<v1::Setup> for JobEnvironment {
-    fn from(s: v1::Setup) -> Self {
-        Self {
-            output: s.output,
-            error: s.error,
-            append: s.append,
-            upload: s.upload.map(Into::into),
-            download: s.download,
-            datasets: s.datasets,
-            secrets: s.secrets,
-            secret_files: s.secret_files,
-            image: s.image.map(|image| ContainerImage {
-                source: image.source,
-                pinned: image.pinned,
-                mounts: image.mounts.into_iter().map(Into::into).collect(),
-            }),
-            account: s.account.map(Into::into),
-        }
-    }
-}
+convert! { field TaskSecret as v1::TaskSecret }
 
 impl From<&TaskSecret> for v1::TaskSecret {
     fn from(s: &TaskSecret) -> Self {

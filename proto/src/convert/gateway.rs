@@ -3,69 +3,27 @@
 use berth_api::gateway::{BucketStats, RequestCounts};
 use berth_api::{GatewayReport, Request, Response};
 use berth_types::gateway::{KeyUpdate, KeyUsage, ReplicaEndpoint, ServiceRoute, TokenCounts};
-use berth_types::{AccessKey, ApiError, Epoch, GatewayRoutes, JobId, ServiceName};
+use berth_types::{AccessKey, ApiError, GatewayRoutes, ServiceName};
 
 use super::response::into_error;
 use super::{DecodeError, encode_list};
 use crate::v1;
 
-impl From<&ReplicaEndpoint> for v1::Endpoint {
-    fn from(e: &ReplicaEndpoint) -> Self {
-        Self {
-            job: e.job.0,
-            epoch: e.epoch.0,
-            address: e.address.clone(),
-            open: e.open,
-            models: e.models.clone(),
-            succeeded: e.succeeded,
-            failed: e.failed,
-            ejections: e.ejections,
-            is_canary: e.is_canary,
-        }
+convert! {
+    ReplicaEndpoint: From<v1::Endpoint> {
+        job, epoch, address, open, models, succeeded, failed, ejections, is_canary,
     }
 }
 
-fn decode_endpoints(endpoints: Vec<v1::Endpoint>) -> Vec<ReplicaEndpoint> {
-    let endpoint = |e: v1::Endpoint| ReplicaEndpoint {
-        job: JobId(e.job),
-        epoch: Epoch(e.epoch),
-        address: e.address,
-        open: e.open,
-        models: e.models,
-        succeeded: e.succeeded,
-        failed: e.failed,
-        ejections: e.ejections,
-        is_canary: e.is_canary,
-    };
-    endpoints.into_iter().map(endpoint).collect()
+convert! {
+    ServiceRoute: From<v1::Route> {
+        models, within_ms, hold_ms, endpoints, max_concurrency, waited_ms,
+    }
+    flatten service: ServiceName { user, name }
 }
 
-impl From<&AccessKey> for v1::AccessKey {
-    fn from(k: &AccessKey) -> Self {
-        Self {
-            user: k.user.clone(),
-            name: k.name.clone(),
-            sha256: k.sha256.clone(),
-            created_ms: k.created_ms,
-            services: k.services.clone(),
-            expires_ms: k.expires_ms,
-            used_ms: k.used_ms,
-        }
-    }
-}
-
-impl From<v1::AccessKey> for AccessKey {
-    fn from(k: v1::AccessKey) -> Self {
-        Self {
-            user: k.user,
-            name: k.name,
-            sha256: k.sha256,
-            created_ms: k.created_ms,
-            services: k.services,
-            expires_ms: k.expires_ms,
-            used_ms: k.used_ms,
-        }
-    }
+convert! {
+    AccessKey: From<v1::AccessKey> { user, name, sha256, created_ms, services, expires_ms, used_ms }
 }
 
 impl From<v1::UpdateKeyRequest> for KeyUpdate {
@@ -79,65 +37,24 @@ impl From<v1::UpdateKeyRequest> for KeyUpdate {
     }
 }
 
-impl From<&KeyUsage> for v1::KeyUsage {
-    fn from(u: &KeyUsage) -> Self {
-        Self {
-            user: u.service.user.clone(),
-            service: u.service.name.clone(),
-            key: u.key.clone(),
-            requests: u.tokens.requests,
-            counted_requests: u.tokens.counted,
-            input_tokens: u.tokens.input,
-            output_tokens: u.tokens.output,
-        }
+convert! {
+    KeyUsage: From<v1::KeyUsage> { key }
+    flatten service: ServiceName { user, name as service }
+    flatten tokens: TokenCounts {
+        requests, counted as counted_requests, input as input_tokens, output as output_tokens,
     }
 }
 
-impl From<v1::KeyUsage> for KeyUsage {
-    fn from(u: v1::KeyUsage) -> Self {
-        Self {
-            service: ServiceName {
-                user: u.user,
-                name: u.service,
-            },
-            key: u.key,
-            tokens: TokenCounts {
-                requests: u.requests,
-                counted: u.counted_requests,
-                input: u.input_tokens,
-                output: u.output_tokens,
-            },
-        }
-    }
+convert! { BucketStats: From<v1::counts::Answered> { requests, late, busy_us } }
+
+convert! {
+    RequestCounts: From<v1::Counts> { requests, missed, held, answered, light, waited_ms }
+    flatten service: ServiceName { user, name }
 }
 
-impl From<&GatewayReport> for v1::GatewayReport {
-    fn from(r: &GatewayReport) -> Self {
-        let answered = |a: &BucketStats| v1::counts::Answered {
-            requests: a.requests,
-            late: a.late,
-            busy_us: a.busy_us,
-        };
-        let counts = |c: &RequestCounts| v1::Counts {
-            user: c.service.user.clone(),
-            name: c.service.name.clone(),
-            requests: c.requests,
-            missed: c.missed,
-            held: c.held,
-            answered: c.answered.iter().map(answered).collect(),
-            light: c.light,
-            waited_ms: c.waited_ms,
-        };
-        Self {
-            gateway: r.gateway,
-            serial: r.serial,
-            url: r.url.clone(),
-            holds: encode_list(&r.holds),
-            counts: r.counts.iter().map(counts).collect(),
-            is_last: r.is_last,
-            usage: encode_list(&r.usage),
-            usage_serial: r.usage_serial,
-        }
+convert! {
+    GatewayReport: From<v1::GatewayReport> {
+        gateway, serial, url, holds, counts, is_last, usage, usage_serial,
     }
 }
 
@@ -145,33 +62,7 @@ impl TryFrom<v1::GatewayReport> for Request {
     type Error = DecodeError;
 
     fn try_from(r: v1::GatewayReport) -> Result<Self, DecodeError> {
-        let answered = |a: v1::counts::Answered| BucketStats {
-            requests: a.requests,
-            late: a.late,
-            busy_us: a.busy_us,
-        };
-        let counts = |c: v1::Counts| RequestCounts {
-            service: ServiceName {
-                user: c.user,
-                name: c.name,
-            },
-            requests: c.requests,
-            missed: c.missed,
-            held: c.held,
-            answered: c.answered.into_iter().map(answered).collect(),
-            light: c.light,
-            waited_ms: c.waited_ms,
-        };
-        Ok(Request::Route(Box::new(GatewayReport {
-            gateway: r.gateway,
-            serial: r.serial,
-            url: r.url,
-            holds: decode_endpoints(r.holds),
-            counts: r.counts.into_iter().map(counts).collect(),
-            is_last: r.is_last,
-            usage: r.usage.into_iter().map(Into::into).collect(),
-            usage_serial: r.usage_serial,
-        })))
+        Ok(Request::Route(Box::new(r.into())))
     }
 }
 
@@ -190,20 +81,10 @@ impl TryFrom<Response> for v1::Routes {
         let Response::Routes(table) = response else {
             return Err(into_error(response));
         };
-        let route = |r: ServiceRoute| v1::Route {
-            user: r.service.user,
-            name: r.service.name,
-            models: r.models,
-            within_ms: r.within_ms,
-            hold_ms: r.hold_ms,
-            endpoints: encode_list(&r.endpoints),
-            max_concurrency: r.max_concurrency,
-            waited_ms: r.waited_ms,
-        };
         let (restricted, keys): (Vec<_>, Vec<_>) =
             table.keys.into_iter().partition(AccessKey::is_restricted);
         Ok(Self {
-            routes: table.routes.into_iter().map(route).collect(),
+            routes: table.routes.into_iter().map(Into::into).collect(),
             keys: encode_list(&keys),
             restricted_keys: encode_list(&restricted),
         })
@@ -212,20 +93,8 @@ impl TryFrom<Response> for v1::Routes {
 
 impl From<v1::Routes> for GatewayRoutes {
     fn from(table: v1::Routes) -> Self {
-        let route = |r: v1::Route| ServiceRoute {
-            service: ServiceName {
-                user: r.user,
-                name: r.name,
-            },
-            models: r.models,
-            within_ms: r.within_ms,
-            hold_ms: r.hold_ms,
-            endpoints: decode_endpoints(r.endpoints),
-            max_concurrency: r.max_concurrency,
-            waited_ms: r.waited_ms,
-        };
         Self {
-            routes: table.routes.into_iter().map(route).collect(),
+            routes: table.routes.into_iter().map(Into::into).collect(),
             keys: (table.keys.into_iter().chain(table.restricted_keys))
                 .map(Into::into)
                 .collect(),

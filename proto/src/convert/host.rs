@@ -6,6 +6,8 @@ use berth_types::{HostReport, IsolationKind, NodeHook, TaskIsolation};
 use super::DecodeError;
 use crate::v1;
 
+convert! { field TaskIsolation as v1::Isolation }
+
 impl From<&TaskIsolation> for v1::Isolation {
     fn from(i: &TaskIsolation) -> Self {
         let kind = match i.kind {
@@ -45,35 +47,18 @@ impl TryFrom<v1::Isolation> for TaskIsolation {
     }
 }
 
-impl From<&HostReport> for v1::HostReport {
-    fn from(r: &HostReport) -> Self {
-        Self {
-            isolation: Some((&r.isolation).into()),
-            unfit: r.unhealthy_reason.clone(),
-            is_checking: r.is_checking,
-            is_shutting_down: r.is_shutting_down,
-            can_reboot: r.can_reboot,
-            ports_down: r.ports_down.clone(),
-        }
-    }
+/// Adds no prefix to errors, because those of `TaskIsolation` already have it.
+pub(super) fn decode_isolation(wire: Option<v1::Isolation>) -> Result<TaskIsolation, DecodeError> {
+    wire.map_or_else(|| Ok(TaskIsolation::default()), TryInto::try_into)
 }
 
-impl TryFrom<v1::HostReport> for HostReport {
-    type Error = DecodeError;
-
-    fn try_from(r: v1::HostReport) -> Result<Self, DecodeError> {
-        let isolation = r.isolation.map(TaskIsolation::try_from).transpose()?;
-        Ok(Self {
-            isolation: isolation.unwrap_or_default(),
-            unhealthy_reason: r
-                .unfit
-                .map(|reason| bounded_text(reason, "host.unfit"))
-                .transpose()?,
-            is_checking: r.is_checking,
-            is_shutting_down: r.is_shutting_down,
-            can_reboot: r.can_reboot,
-            ports_down: bounded_text(r.ports_down, "host.ports_down")?,
-        })
+convert! {
+    HostReport: TryFrom<v1::HostReport> |value, wire| {
+        isolation: or_default = decode_isolation(wire.isolation)?,
+        unhealthy_reason as unfit =
+            wire.unfit.map(|text| bounded_text(text, "host.unfit")).transpose()?,
+        is_checking, is_shutting_down, can_reboot,
+        ports_down = bounded_text(wire.ports_down, "host.ports_down")?,
     }
 }
 

@@ -1,7 +1,6 @@
 //! Protobuf conversions for task launches. One node may get thousands, so common fields are sent once per group, and a
 //! large directive is split into several messages.
 
-use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::sync::Arc;
 use std::vec::IntoIter;
@@ -9,11 +8,11 @@ use std::vec::IntoIter;
 use berth_agent_protocol::{
     ArrayElementInfo, Directive, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo,
 };
-use berth_types::{ArrayElement, JobId, Rank, TaskKey};
+use berth_types::{ArrayElement, Rank, TaskKey};
 use prost::Message;
 
-use super::job::{decode_lost_node, encode_lost_node};
-use super::{DecodeError, decode_list, decode_u16, encode_list, optional, required};
+use super::field;
+use super::{DecodeError, decode_list, encode_list, required};
 use crate::v1;
 
 /// A message takes no more tasks once it has this size. A task has at most 3 MiB, so messages stay well below
@@ -183,11 +182,12 @@ fn comparable_fields(task: &LaunchTask) -> LaunchTask {
     }
 }
 
-/// Expands launch groups into complete tasks, and appends them to `tasks`.
-pub(super) fn expand_groups(
+/// Decodes the single launches, followed by a complete task for each member of a launch group.
+pub(super) fn decode_launches(
+    singles: Vec<v1::LaunchTask>,
     groups: Vec<v1::LaunchGroup>,
-    tasks: &mut Vec<LaunchTask>,
-) -> Result<(), DecodeError> {
+) -> Result<Vec<LaunchTask>, DecodeError> {
+    let mut tasks = decode_list(singles, "launch")?;
     for (index, group) in groups.into_iter().enumerate() {
         let path = format!("launch_groups[{index}]");
         let common: LaunchTask = required(group.common, "common").map_err(|e| e.within(&path))?;
@@ -200,181 +200,43 @@ pub(super) fn expand_groups(
                 },
                 local_rank: member.local_rank,
                 gpus: decode_list(member.gpus, "gpus").map_err(|e| e.within(&path))?,
-                ports: decode_ports(member.ports).map_err(|e| e.within(&path))?,
+                ports: field::decode::<_, Vec<u16>>(member.ports, "ports")
+                    .map_err(|e| e.within(&path))?,
                 ..common.clone()
             });
         }
     }
-    Ok(())
+    Ok(tasks)
 }
 
-impl From<&LaunchTask> for v1::LaunchTask {
-    fn from(t: &LaunchTask) -> Self {
-        Self {
-            key: Some((&t.key).into()),
-            job_name: t.job_name.clone(),
-            user: t.user.clone(),
-            command: t.command.to_vec(),
-            env: BTreeMap::clone(&t.env),
-            work_dir: t.work_dir.clone(),
-            gpus: encode_list(&t.gpus),
-            millicpu: t.millicpu,
-            mem_bytes: t.mem_bytes,
-            world_size: t.world_size,
-            local_rank: t.local_rank,
-            local_world_size: t.local_world_size,
-            node_rank: t.node_rank,
-            node_names: t.node_names.to_vec(),
-            master_addr: t.master_addr.clone(),
-            master_port: t.master_port.into(),
-            checkpoint_dir: t.checkpoint_dir.clone(),
-            checkpoint_keep: t.checkpoint_keep,
-            resume_from: encode_list(&t.resume_from),
-            restart_count: t.restart_count,
-            lost_node: encode_lost_node(t.lost_node),
-            grace_ms: t.grace_ms,
-            holders: encode_list(&t.holders),
-            addresses: t.addresses.to_vec(),
-            seats: t.rank_blocks.iter().map(encode_rank_block).collect(),
-            group: Some(v1::GroupOfTask {
-                name: t.group.name.clone(),
-                first_rank: t.group.first_rank,
-                size: t.group.size,
-                independent: t.group.independent,
-                outsiders: t.group.rank_offset,
-                serves: t.group.serves,
-                all: t.group.attempt_tasks,
-            }),
-            node_gpus: t.node_gpus.iter().copied().map(u32::from).collect(),
-            rules: Some((&t.rules).into()),
-            time_limit_ms: t.time_limit_ms,
-            ports: t.ports.iter().copied().map(u32::from).collect(),
-            element: t.element.map(|info| v1::ElementOfTask {
-                array: info.element.array.0,
-                index: info.element.index,
-                count: info.count,
-                least: info.min_index,
-                most: info.max_index,
-            }),
-            peers: t.peers.iter().map(encode_peers).collect(),
-            setup: t.setup.as_deref().map(Into::into),
-            secrets: encode_list(&t.secrets),
-            submitted_ms: t.submitted_ms,
-            origin: t.origin.as_deref().map(Into::into),
-            watch: t.watch.as_deref().map(Into::into),
-            usable_millicpu: t.usable_millicpu,
-            queue: t.queue.clone(),
-            batch: t.batch.as_deref().map(Into::into),
-            joins: t.joins,
-            gradient_compression: super::resizing::encode_compression(t.gradient_compression),
-        }
+convert! {
+    LaunchTask: TryFrom<v1::LaunchTask> |value, wire| {
+        key: required,
+        job_name, user, command, env, work_dir, gpus, millicpu, mem_bytes, world_size, local_rank,
+        local_world_size, node_rank, node_names, master_addr, master_port, checkpoint_dir,
+        checkpoint_keep, resume_from, restart_count, lost_node, grace_ms, holders, addresses,
+        rank_blocks as seats,
+        group: or_default,
+        node_gpus,
+        rules: or_default,
+        time_limit_ms, ports, element, setup, secrets, submitted_ms, origin, watch,
+        usable_millicpu, queue, batch, joins, gradient_compression,
+        peers = wire.peers.into_iter().map(GroupPorts::try_from).collect::<Result<_, _>>()?,
     }
 }
 
-fn encode_peers(peers: &GroupPorts) -> v1::PeersOfGroup {
-    v1::PeersOfGroup {
-        group: peers.group.clone(),
-        ports: peers.ports.iter().copied().map(u32::from).collect(),
+convert! { GroupPorts: TryFrom<v1::PeersOfGroup> { group, ports } }
+
+convert! { RankBlock: From<v1::Seats> { node_rank, tasks } }
+
+convert! {
+    TaskGroupInfo: From<v1::GroupOfTask> {
+        name, first_rank, size, independent, rank_offset as outsiders, serves,
+        attempt_tasks as all,
     }
 }
 
-fn decode_peers(peers: v1::PeersOfGroup) -> Result<GroupPorts, DecodeError> {
-    Ok(GroupPorts {
-        group: peers.group,
-        ports: decode_ports(peers.ports)?,
-    })
-}
-
-fn encode_rank_block(block: &RankBlock) -> v1::Seats {
-    v1::Seats {
-        node_rank: block.node_rank,
-        tasks: block.tasks,
-    }
-}
-
-fn decode_ports(ports: Vec<u32>) -> Result<Vec<u16>, DecodeError> {
-    let ports = ports.into_iter();
-    ports.map(|port| decode_u16(port, "ports")).collect()
-}
-
-fn decode_group(group: Option<v1::GroupOfTask>) -> TaskGroupInfo {
-    group.map_or_else(TaskGroupInfo::default, |group| TaskGroupInfo {
-        name: group.name,
-        first_rank: group.first_rank,
-        size: group.size,
-        independent: group.independent,
-        rank_offset: group.outsiders,
-        serves: group.serves,
-        attempt_tasks: group.all,
-    })
-}
-
-fn decode_element(info: v1::ElementOfTask) -> ArrayElementInfo {
-    ArrayElementInfo {
-        element: ArrayElement {
-            array: JobId(info.array),
-            index: info.index,
-        },
-        count: info.count,
-        min_index: info.least,
-        max_index: info.most,
-    }
-}
-
-impl TryFrom<v1::LaunchTask> for LaunchTask {
-    type Error = DecodeError;
-
-    fn try_from(t: v1::LaunchTask) -> Result<Self, DecodeError> {
-        Ok(Self {
-            key: required(t.key, "key")?,
-            job_name: t.job_name,
-            user: t.user,
-            command: t.command.into(),
-            env: t.env.into(),
-            work_dir: t.work_dir,
-            gpus: decode_list(t.gpus, "gpus")?,
-            millicpu: t.millicpu,
-            mem_bytes: t.mem_bytes,
-            world_size: t.world_size,
-            local_rank: t.local_rank,
-            local_world_size: t.local_world_size,
-            node_rank: t.node_rank,
-            node_names: t.node_names.into(),
-            master_addr: t.master_addr,
-            master_port: decode_u16(t.master_port, "master_port")?,
-            checkpoint_dir: t.checkpoint_dir,
-            checkpoint_keep: t.checkpoint_keep,
-            resume_from: decode_list(t.resume_from, "resume_from")?.into(),
-            restart_count: t.restart_count,
-            lost_node: decode_lost_node(t.lost_node, "lost_node")?,
-            grace_ms: t.grace_ms,
-            holders: decode_list(t.holders, "holders")?.into(),
-            addresses: t.addresses.into(),
-            rank_blocks: (t.seats.into_iter())
-                .map(|block| RankBlock {
-                    node_rank: block.node_rank,
-                    tasks: block.tasks,
-                })
-                .collect(),
-            group: decode_group(t.group),
-            node_gpus: decode_ports(t.node_gpus)?.into(),
-            rules: optional(t.rules, "rules")?.unwrap_or_default(),
-            time_limit_ms: t.time_limit_ms,
-            ports: decode_ports(t.ports)?,
-            element: t.element.map(decode_element),
-            setup: t.setup.map(|setup| Arc::new(setup.into())),
-            secrets: t.secrets.into_iter().map(Into::into).collect(),
-            submitted_ms: t.submitted_ms,
-            origin: optional(t.origin, "origin")?.map(Arc::new),
-            watch: t.watch.map(|watch| Arc::new(watch.into())),
-            usable_millicpu: t.usable_millicpu,
-            queue: t.queue,
-            batch: optional(t.batch, "batch")?.map(Arc::new),
-            joins: t.joins,
-            gradient_compression: super::resizing::decode_compression(t.gradient_compression)?,
-            peers: (t.peers.into_iter())
-                .map(decode_peers)
-                .collect::<Result<_, _>>()?,
-        })
-    }
+convert! {
+    ArrayElementInfo: From<v1::ElementOfTask> { count, min_index as least, max_index as most }
+    flatten element: ArrayElement { array, index }
 }

@@ -6,11 +6,13 @@ use berth_types::{
 };
 
 use super::response::into_error;
-use super::{DecodeError, decode_list, encode_list, required};
+use super::{DecodeError, encode_list};
 use crate::v1;
 
 /// More rows could exceed the size that clients accept.
 const MAX_KEY_ROWS: usize = 10_000;
+
+convert! { field GoodputLedger as v1::Ledger }
 
 impl From<&GoodputLedger> for v1::Ledger {
     fn from(l: &GoodputLedger) -> Self {
@@ -62,78 +64,25 @@ impl TryFrom<v1::ReportRequest> for Request {
     }
 }
 
-impl From<&JobLedger> for v1::JobLedger {
-    fn from(l: &JobLedger) -> Self {
-        Self {
-            job: l.job.0,
-            classes: Some((&l.classes).into()),
-            unsaved_milligpu_ms: l.unsaved,
-            lent_milligpu_ms: l.borrowed,
-        }
+convert! {
+    JobLedger: TryFrom<v1::JobLedger> {
+        job,
+        classes: required,
+        unsaved as unsaved_milligpu_ms, borrowed as lent_milligpu_ms,
     }
 }
 
-impl TryFrom<v1::JobLedger> for JobLedger {
-    type Error = DecodeError;
-
-    fn try_from(l: v1::JobLedger) -> Result<Self, DecodeError> {
-        Ok(Self {
-            job: JobId(l.job),
-            classes: required(l.classes, "classes")?,
-            unsaved: l.unsaved_milligpu_ms,
-            borrowed: l.lent_milligpu_ms,
-        })
-    }
+convert! {
+    GoodputRow: TryFrom<v1::ReportRow> { queue, user, usage: or_default, classes: required }
 }
 
-impl From<&GoodputRow> for v1::ReportRow {
-    fn from(r: &GoodputRow) -> Self {
-        Self {
-            queue: r.queue.clone(),
-            user: r.user.clone(),
-            usage: Some(r.usage.into()),
-            classes: Some((&r.classes).into()),
-        }
+convert! {
+    GoodputReport: TryFrom<v1::ReportResponse> |value, wire| {
+        from_ms, to_ms, rows,
+        others: required,
     }
-}
-
-impl TryFrom<v1::ReportRow> for GoodputRow {
-    type Error = DecodeError;
-
-    fn try_from(r: v1::ReportRow) -> Result<Self, DecodeError> {
-        Ok(Self {
-            queue: r.queue,
-            user: r.user,
-            usage: r.usage.unwrap_or_default().into(),
-            classes: required(r.classes, "classes")?,
-        })
-    }
-}
-
-impl From<&GoodputReport> for v1::ReportResponse {
-    fn from(r: &GoodputReport) -> Self {
-        Self {
-            from_ms: r.from_ms,
-            to_ms: r.to_ms,
-            rows: encode_list(&r.rows),
-            others: Some((&r.others).into()),
-            keys: encode_list(&r.keys[..r.keys.len().min(MAX_KEY_ROWS)]),
-        }
-    }
-}
-
-impl TryFrom<v1::ReportResponse> for GoodputReport {
-    type Error = DecodeError;
-
-    fn try_from(r: v1::ReportResponse) -> Result<Self, DecodeError> {
-        Ok(Self {
-            from_ms: r.from_ms,
-            to_ms: r.to_ms,
-            rows: decode_list(r.rows, "rows")?,
-            others: required(r.others, "others")?,
-            keys: r.keys.into_iter().map(Into::into).collect(),
-        })
-    }
+    encode { keys: encode_list(&value.keys[..value.keys.len().min(MAX_KEY_ROWS)]) }
+    decode { keys: wire.keys.into_iter().map(Into::into).collect() }
 }
 
 impl TryFrom<Response> for v1::JobLedger {

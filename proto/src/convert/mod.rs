@@ -2,26 +2,11 @@
 //!
 //! Encoding uses `From` and cannot fail. Decoding uses `TryFrom`, with a [`DecodeError`] that names the field. Semantic
 //! checks of a decoded job are left to [`JobSpec::validate`](berth_types::JobSpec::validate).
+//!
+//! Most conversions are declared with `convert!`, which `mapping.rs` documents.
 
-/// Implements both conversions for a struct whose fields match those of its protobuf message.
-macro_rules! convert_same_fields {
-    ($name:ident $fields:tt) => {
-        convert_same_fields!($name as $name $fields);
-    };
-    ($name:ident as $wire:ident { $($field:ident),* }) => {
-        impl From<$name> for v1::$wire {
-            fn from(from: $name) -> Self {
-                Self { $($field: from.$field),* }
-            }
-        }
-
-        impl From<v1::$wire> for $name {
-            fn from(from: v1::$wire) -> Self {
-                Self { $($field: from.$field),* }
-            }
-        }
-    };
-}
+#[macro_use]
+mod mapping;
 
 mod agent;
 mod attempt;
@@ -29,6 +14,7 @@ mod batch;
 mod checkpoint;
 mod environment;
 mod event;
+mod field;
 mod gateway;
 mod health;
 mod host;

@@ -1,40 +1,14 @@
 //! Protobuf conversions for node specs and node status.
 
-use std::sync::Arc;
+use berth_types::{AgentCapabilities, GpuInfo, NodeAdmission, NodeSpec, NodeState, NodeView};
 
-use berth_types::{
-    AgentCapabilities, GpuInfo, JobId, NodeAdmission, NodeId, NodeSpec, NodeState, NodeView,
-    TaskIsolation,
-};
-
-use super::{DecodeError, decode_list, decode_u16, encode_list, required};
+use super::host::decode_isolation;
+use super::{DecodeError, decode_list, decode_u16, encode_list};
 use crate::v1;
 
-impl From<&GpuInfo> for v1::GpuInfo {
-    fn from(g: &GpuInfo) -> Self {
-        Self {
-            uuid: g.uuid.clone(),
-            model: g.model.clone(),
-            mem_bytes: g.mem_bytes,
-            nvlink_group: g.nvlink_group.into(),
-            numa: g.numa.into(),
-        }
-    }
-}
+convert! { GpuInfo: TryFrom<v1::GpuInfo> { uuid, model, mem_bytes, nvlink_group, numa } }
 
-impl TryFrom<v1::GpuInfo> for GpuInfo {
-    type Error = DecodeError;
-
-    fn try_from(g: v1::GpuInfo) -> Result<Self, DecodeError> {
-        Ok(Self {
-            uuid: g.uuid,
-            model: g.model,
-            mem_bytes: g.mem_bytes,
-            nvlink_group: decode_u16(g.nvlink_group, "nvlink_group")?,
-            numa: decode_u16(g.numa, "numa")?,
-        })
-    }
-}
+convert! { field NodeSpec as v1::NodeSpec }
 
 impl From<&NodeSpec> for v1::NodeSpec {
     fn from(s: &NodeSpec) -> Self {
@@ -120,72 +94,20 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
     }
 }
 
-fn encode_state(state: NodeState) -> i32 {
-    let state = match state {
-        NodeState::Ready => v1::NodeState::Ready,
-        NodeState::Draining => v1::NodeState::Draining,
-        NodeState::Lost => v1::NodeState::Lost,
-    };
-    state.into()
+convert! {
+    enum NodeState as v1::NodeState { Ready, Draining, Lost }
+    Unspecified => None
 }
 
-fn decode_state(state: i32) -> Result<NodeState, DecodeError> {
-    match v1::NodeState::try_from(state) {
-        Ok(v1::NodeState::Ready) => Ok(NodeState::Ready),
-        Ok(v1::NodeState::Draining) => Ok(NodeState::Draining),
-        Ok(v1::NodeState::Lost) => Ok(NodeState::Lost),
-        Ok(v1::NodeState::Unspecified) | Err(_) => Err(DecodeError::unknown("state", state)),
+convert! {
+    NodeView: TryFrom<v1::Node> |value, wire| {
+        id,
+        spec: required,
+        state, reason, since_ms, used_milligpu, used_millicpu, used_mem_bytes, tasks, jobs,
+        connected, reboot,
+        isolation: omit_default = decode_isolation(wire.isolation)?,
+        health, telemetry,
     }
-}
-
-impl From<&NodeView> for v1::Node {
-    fn from(n: &NodeView) -> Self {
-        Self {
-            id: n.id.0,
-            spec: Some(n.spec.as_ref().into()),
-            state: encode_state(n.state),
-            reason: n.reason.clone(),
-            since_ms: n.since_ms,
-            used_milligpu: n.used_milligpu.clone(),
-            used_millicpu: n.used_millicpu,
-            used_mem_bytes: n.used_mem_bytes,
-            used_counted: n.used_counted.as_map().clone(),
-            tasks: n.tasks,
-            jobs: n.jobs.iter().map(|j| j.0).collect(),
-            connected: n.connected,
-            reboot: n.reboot.clone(),
-            isolation: (n.isolation != TaskIsolation::default()).then(|| (&n.isolation).into()),
-            health: encode_list(&n.health),
-            telemetry: encode_list(&n.telemetry),
-        }
-    }
-}
-
-impl TryFrom<v1::Node> for NodeView {
-    type Error = DecodeError;
-
-    fn try_from(n: v1::Node) -> Result<Self, DecodeError> {
-        let spec: NodeSpec = required(n.spec, "spec")?;
-        Ok(Self {
-            id: NodeId(n.id),
-            spec: Arc::new(spec),
-            state: decode_state(n.state)?,
-            reason: n.reason,
-            since_ms: n.since_ms,
-            used_milligpu: n.used_milligpu,
-            used_millicpu: n.used_millicpu,
-            used_mem_bytes: n.used_mem_bytes,
-            used_counted: n.used_counted.into_iter().collect(),
-            tasks: n.tasks,
-            jobs: n.jobs.into_iter().map(JobId).collect(),
-            connected: n.connected,
-            reboot: n.reboot,
-            isolation: match n.isolation {
-                Some(isolation) => isolation.try_into()?,
-                None => TaskIsolation::default(),
-            },
-            health: decode_list(n.health, "health")?,
-            telemetry: decode_list(n.telemetry, "telemetry")?,
-        })
-    }
+    encode { used_counted: value.used_counted.as_map().clone() }
+    decode { used_counted: wire.used_counted.into_iter().collect() }
 }

@@ -8,6 +8,8 @@ use super::DecodeError;
 use super::response::into_error;
 use crate::v1;
 
+convert! { field NotifySettings as v1::Notify }
+
 impl From<&NotifySettings> for v1::Notify {
     fn from(notify: &NotifySettings) -> Self {
         Self {

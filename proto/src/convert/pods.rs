@@ -5,165 +5,47 @@ use berth_types::pods::{
     ForeignUsage, JobPods, KubeletStatus, OwnerResult, PodGpu, PodJob, PodNode, PodQuery, PodRef,
     PodReport, PodStop, PodStopKind, PodSync, PodTakeover, PodTask, PodTransition, PodUpdate,
 };
-use berth_types::{ApiError, Epoch, JobId};
+use berth_types::{ApiError, JobId};
 
+use super::field::Field;
 use super::response::into_error;
-use super::{DecodeError, decode_list, decode_u16, encode_list, optional, required};
+use super::{DecodeError, decode_list, encode_list, optional, required};
 use crate::v1;
-use crate::v1::pod_stop::Kind;
 
-convert_same_fields!(PodRef {
-    name,
-    uid,
-    selector,
-    role,
-    is_vacant,
-    is_late
-});
-convert_same_fields!(PodGpu {
-    uuid,
-    is_used,
-    is_out
-});
+convert! { PodRef: From<v1::PodRef> { name, uid, selector, role, is_vacant, is_late } }
 
-fn convert_all<A: Into<B>, B>(items: Vec<A>) -> Vec<B> {
-    items.into_iter().map(Into::into).collect()
+convert! { PodGpu: From<v1::PodGpu> { uuid, is_used, is_out } }
+
+convert! {
+    enum OwnerResult as v1::OwnerResult { Pending, Succeeded, Failed, Aborted, Unknown }
+    Unspecified => None
 }
 
-fn decode_gpus(gpus: &[u32], field: &str) -> Result<Vec<u16>, DecodeError> {
-    gpus.iter().map(|gpu| decode_u16(*gpu, field)).collect()
-}
-
-fn encode_owner_result(result: OwnerResult) -> i32 {
-    i32::from(match result {
-        OwnerResult::Pending => v1::OwnerResult::Pending,
-        OwnerResult::Succeeded => v1::OwnerResult::Succeeded,
-        OwnerResult::Failed => v1::OwnerResult::Failed,
-        OwnerResult::Aborted => v1::OwnerResult::Aborted,
-        OwnerResult::Unknown => v1::OwnerResult::Unknown,
-    })
-}
-
-fn decode_owner_result(number: i32) -> Option<OwnerResult> {
-    Some(match v1::OwnerResult::try_from(number).ok()? {
-        v1::OwnerResult::Unspecified => return None,
-        v1::OwnerResult::Pending => OwnerResult::Pending,
-        v1::OwnerResult::Succeeded => OwnerResult::Succeeded,
-        v1::OwnerResult::Failed => OwnerResult::Failed,
-        v1::OwnerResult::Aborted => OwnerResult::Aborted,
-        v1::OwnerResult::Unknown => OwnerResult::Unknown,
-    })
-}
-
-impl From<JobPods> for v1::PodSet {
-    fn from(p: JobPods) -> Self {
-        Self {
-            cluster: p.cluster,
-            namespace: p.namespace,
-            members: convert_all(p.members),
-            never_preempts: p.never_preempts,
-            completes_gang: p.completes_gang,
-            workload: p.workload,
-            is_protected: p.is_protected,
-        }
+convert! {
+    JobPods: From<v1::PodSet> {
+        cluster, namespace, members, never_preempts, completes_gang, workload, is_protected,
     }
+    // Only the masters set these.
+    decode { owner_result: None, may_resume: false }
 }
 
-impl From<v1::PodSet> for JobPods {
-    fn from(p: v1::PodSet) -> Self {
-        Self {
-            cluster: p.cluster,
-            namespace: p.namespace,
-            members: convert_all(p.members),
-            never_preempts: p.never_preempts,
-            completes_gang: p.completes_gang,
-            workload: p.workload,
-            is_protected: p.is_protected,
-            // Only the masters set these.
-            owner_result: None,
-            may_resume: false,
-        }
+convert! {
+    KubeletStatus: TryFrom<v1::Kubelet> |value, wire| {
+        cluster, millicpu, mem_bytes, picks_gpus, taken_gpus, selectors, is_cordoned, rejection,
     }
-}
-
-impl From<KubeletStatus> for v1::Kubelet {
-    fn from(k: KubeletStatus) -> Self {
-        Self {
-            cluster: k.cluster,
-            millicpu: k.millicpu,
-            mem_bytes: k.mem_bytes,
-            picks_gpus: k.picks_gpus,
-            taken_gpus: convert_all(k.taken_gpus),
-            foreign_gpus: convert_all(k.foreign.gpus),
-            foreign_millicpu: k.foreign.millicpu,
-            foreign_mem_bytes: k.foreign.mem_bytes,
-            selectors: k.selectors,
-            is_cordoned: k.is_cordoned,
-            rejection: k.rejection,
-            topology: k.topology.into_iter().collect(),
-        }
+    flatten foreign: ForeignUsage {
+        gpus as foreign_gpus, millicpu as foreign_millicpu, mem_bytes as foreign_mem_bytes,
     }
+    encode { topology: value.topology.clone().into_iter().collect() }
+    decode { topology: wire.topology.into_iter().collect() }
 }
 
-impl TryFrom<v1::Kubelet> for KubeletStatus {
-    type Error = DecodeError;
-
-    fn try_from(k: v1::Kubelet) -> Result<Self, DecodeError> {
-        Ok(Self {
-            cluster: k.cluster,
-            millicpu: k.millicpu,
-            mem_bytes: k.mem_bytes,
-            picks_gpus: k.picks_gpus,
-            taken_gpus: decode_gpus(&k.taken_gpus, "taken_gpus")?,
-            foreign: ForeignUsage {
-                gpus: decode_gpus(&k.foreign_gpus, "foreign_gpus")?,
-                millicpu: k.foreign_millicpu,
-                mem_bytes: k.foreign_mem_bytes,
-            },
-            selectors: k.selectors,
-            is_cordoned: k.is_cordoned,
-            rejection: k.rejection,
-            topology: k.topology.into_iter().collect(),
-        })
-    }
+convert! {
+    enum PodStopKind as v1::pod_stop::Kind { Withdraw, Retry, Evict, Resume }
+    Unspecified => None
 }
 
-impl From<&PodStop> for v1::PodStop {
-    fn from(s: &PodStop) -> Self {
-        let kind = match s.kind {
-            PodStopKind::Withdraw => Kind::Withdraw,
-            PodStopKind::Retry => Kind::Retry,
-            PodStopKind::Evict => Kind::Evict,
-            PodStopKind::Resume => Kind::Resume,
-        };
-        Self {
-            job: s.job.0,
-            epoch: s.epoch.0,
-            kind: kind.into(),
-            reason: s.reason.clone(),
-        }
-    }
-}
-
-impl TryFrom<v1::PodStop> for PodStop {
-    type Error = DecodeError;
-
-    fn try_from(s: v1::PodStop) -> Result<Self, DecodeError> {
-        let kind = match s.kind() {
-            Kind::Withdraw => PodStopKind::Withdraw,
-            Kind::Retry => PodStopKind::Retry,
-            Kind::Evict => PodStopKind::Evict,
-            Kind::Resume => PodStopKind::Resume,
-            Kind::Unspecified => return Err(DecodeError::unknown("kind", s.kind)),
-        };
-        Ok(Self {
-            job: JobId(s.job),
-            epoch: Epoch(s.epoch),
-            kind,
-            reason: s.reason,
-        })
-    }
-}
+convert! { PodStop: TryFrom<v1::PodStop> { job, epoch, kind, reason } }
 
 impl From<&PodUpdate> for v1::PodNews {
     fn from(n: &PodUpdate) -> Self {
@@ -244,7 +126,7 @@ impl From<&PodReport> for v1::PodReport {
             owner_results: r
                 .owner_results
                 .iter()
-                .map(|(job, result)| (job.0, encode_owner_result(*result)))
+                .map(|(job, result)| (job.0, result.to_wire()))
                 .collect(),
             protected: r
                 .protected
@@ -262,8 +144,7 @@ impl TryFrom<v1::PodReport> for Request {
         let nodes = r.nodes.into_iter();
         let kubelets = nodes.map(|node| Ok((node.name, optional(node.kubelet, "nodes.kubelet")?)));
         let results = r.owner_results.into_iter().map(|(job, number)| {
-            let result = decode_owner_result(number).map(|result| (JobId(job), result));
-            result.ok_or_else(|| DecodeError::unknown("owner_results", number))
+            OwnerResult::from_wire(number, &"owner_results").map(|result| (JobId(job), result))
         });
         Ok(Request::ReportPods(Box::new(PodReport {
             owner_results: results.collect::<Result<_, _>>()?,
@@ -280,120 +161,34 @@ impl TryFrom<v1::PodReport> for Request {
     }
 }
 
-impl From<PodQuery> for v1::PodQuery {
-    fn from(q: PodQuery) -> Self {
-        Self {
-            changed_after: q.changed_after,
-            reasons_from: q.reasons_from.map(|job| job.0),
-        }
-    }
-}
+convert! { PodQuery: From<v1::PodQuery> { changed_after, reasons_from } }
 
 impl TryFrom<v1::PodQuery> for Request {
     type Error = DecodeError;
 
     fn try_from(q: v1::PodQuery) -> Result<Self, DecodeError> {
-        Ok(Request::ListPods(PodQuery {
-            changed_after: q.changed_after,
-            reasons_from: q.reasons_from.map(JobId),
-        }))
+        Ok(Request::ListPods(q.into()))
     }
 }
 
-impl From<PodJob> for v1::PodJob {
-    fn from(j: PodJob) -> Self {
-        let task = |t: PodTask| v1::PodTask {
-            pod: Some(t.pod.into()),
-            millicpu: t.millicpu,
-            mem_bytes: t.mem_bytes,
-            node: t.node,
-            gpus: convert_all(t.gpus),
-            slice_milligpu: t.slice_milligpu,
-            runs: t.runs,
-            has_ended: t.has_ended,
-        };
-        Self {
-            id: j.id.0,
-            epoch: j.epoch.0,
-            cluster: j.cluster,
-            namespace: j.namespace,
-            tasks: j.tasks.into_iter().map(task).collect(),
-            owner_result: j.owner_result.map_or(0, encode_owner_result),
-            may_resume: j.may_resume,
-            stop: j.stop,
-            is_disrupted: j.is_disrupted,
-            is_evicted: j.is_evicted,
-            workload: j.workload,
-            is_protected: j.is_protected,
-        }
+convert! {
+    PodJob: TryFrom<v1::PodJob> |value, wire| {
+        id, epoch, cluster, namespace, tasks,
+        owner_result = field::decode(wire.owner_result, "owner_result").ok(),
+        may_resume, stop, is_disrupted, is_evicted, workload, is_protected,
     }
 }
 
-impl TryFrom<v1::PodTask> for PodTask {
-    type Error = DecodeError;
-
-    fn try_from(t: v1::PodTask) -> Result<Self, DecodeError> {
-        Ok(Self {
-            pod: t.pod.ok_or_else(|| DecodeError::missing("pod"))?.into(),
-            millicpu: t.millicpu,
-            mem_bytes: t.mem_bytes,
-            node: t.node,
-            gpus: decode_gpus(&t.gpus, "gpus")?,
-            slice_milligpu: t.slice_milligpu,
-            runs: t.runs,
-            has_ended: t.has_ended,
-        })
+convert! {
+    PodTask: TryFrom<v1::PodTask> {
+        pod: required,
+        millicpu, mem_bytes, node, gpus, slice_milligpu, runs, has_ended,
     }
 }
 
-impl TryFrom<v1::PodJob> for PodJob {
-    type Error = DecodeError;
-
-    fn try_from(j: v1::PodJob) -> Result<Self, DecodeError> {
-        Ok(Self {
-            id: JobId(j.id),
-            epoch: Epoch(j.epoch),
-            cluster: j.cluster,
-            namespace: j.namespace,
-            tasks: decode_list(j.tasks, "tasks")?,
-            owner_result: decode_owner_result(j.owner_result),
-            may_resume: j.may_resume,
-            stop: j.stop,
-            is_disrupted: j.is_disrupted,
-            is_evicted: j.is_evicted,
-            workload: j.workload,
-            is_protected: j.is_protected,
-        })
-    }
-}
-
-impl From<PodNode> for v1::PodNode {
-    fn from(n: PodNode) -> Self {
-        Self {
-            name: n.name,
-            gpus: convert_all(n.gpus),
-            declares_gpus: n.declares_gpus,
-            has_plain_jobs: n.has_plain_jobs,
-            is_lost: n.is_lost,
-            is_closed: n.is_closed,
-            kubelet: n.kubelet.map(Into::into),
-        }
-    }
-}
-
-impl TryFrom<v1::PodNode> for PodNode {
-    type Error = DecodeError;
-
-    fn try_from(n: v1::PodNode) -> Result<Self, DecodeError> {
-        Ok(Self {
-            name: n.name,
-            gpus: convert_all(n.gpus),
-            declares_gpus: n.declares_gpus,
-            has_plain_jobs: n.has_plain_jobs,
-            is_lost: n.is_lost,
-            is_closed: n.is_closed,
-            kubelet: optional(n.kubelet, "kubelet")?,
-        })
+convert! {
+    PodNode: TryFrom<v1::PodNode> {
+        name, gpus, declares_gpus, has_plain_jobs, is_lost, is_closed, kubelet,
     }
 }
 
@@ -411,9 +206,9 @@ impl TryFrom<Response> for v1::PodWork {
             knows_workloads: w.knows_workloads,
             cluster_version: w.cluster_version,
             initial_version: w.initial_version,
-            jobs: convert_all(w.jobs),
+            jobs: w.jobs.into_wire(),
             ended: w.ended.iter().map(|job| job.0).collect(),
-            nodes: convert_all(w.nodes),
+            nodes: w.nodes.into_wire(),
             reasons: w.reasons.into_iter().map(reason).collect(),
             more_reasons: w.more_reasons.map(|job| job.0),
         })

@@ -109,101 +109,29 @@ impl TryFrom<v1::ListQueuesRequest> for Request {
     }
 }
 
-impl From<&QueueView> for v1::Queue {
-    fn from(q: &QueueView) -> Self {
-        let limit = q.quota.limit_milligpu;
-        Self {
-            name: q.name.clone(),
-            quota_milligpu: q.quota.quota_milligpu,
-            weight: q.quota.weight,
-            limit_milligpu: (limit != NO_LIMIT).then_some(limit),
-            used_milligpu: q.used_milligpu,
-            pending: q.pending,
-            served_per_mille: q.served_per_mille,
-            time_limit_ms: q.limits.time_limit_ms,
-            max_priority: q.limits.max_priority,
-            users: q.limits.users.clone(),
-            idle_limit_ms: q.limits.idle_limit_ms,
-            averages: q.averages.clone(),
-            nodes: q.limits.nodes.clone(),
-            node_labels: q.limits.node_labels.clone(),
-            is_default: q.limits.is_default,
-            default_time_ms: q.limits.default_time_ms,
-            mem_per_cpu_bytes: q.limits.mem_per_cpu_bytes,
-            accounts: q.limits.accounts.clone(),
-            qos: q.limits.qos.clone(),
-            user_limit_milligpu: q.limits.user_limit_milligpu,
-            user_limit_jobs: q.limits.user_limit_jobs,
-            fair_share: q.limits.fair_share,
-            min_run_ms: q.limits.min_run_ms,
-            max_delay_ms: q.limits.max_delay_ms,
-            share_gpus: q.limits.share_gpus as i32,
-            state: q.limits.state as i32,
-            cpus_per_gpu: q.limits.cpus_per_gpu,
-            mem_per_gpu_bytes: q.limits.mem_per_gpu_bytes,
-            groups: q.limits.groups.clone(),
-            denied_accounts: q.limits.denied_accounts.clone(),
-            denied_qos: q.limits.denied_qos.clone(),
-            limits_qos: q.limits.limits_qos.clone(),
-            job_limit: q.limits.job_limit.clone(),
-            tier: q.limits.tier,
-            preemptible: q.limits.preemptible,
-            admins_raise: q.limits.admins_raise,
-            strict_backfill: q.limits.strict_backfill,
-            strict_fair_share: q.limits.strict_fair_share,
-        }
+convert! {
+    QueueView: TryFrom<v1::Queue> |value, wire| {
+        name = decode_queue_name(wire.name)?,
+        used_milligpu, pending, served_per_mille, averages,
     }
-}
-
-impl TryFrom<v1::Queue> for QueueView {
-    type Error = DecodeError;
-
-    fn try_from(q: v1::Queue) -> Result<Self, DecodeError> {
-        Ok(Self {
-            name: decode_queue_name(q.name)?,
-            quota: QueueQuota {
-                quota_milligpu: q.quota_milligpu,
-                weight: q.weight,
-                limit_milligpu: q.limit_milligpu.unwrap_or(NO_LIMIT),
-            },
-            used_milligpu: q.used_milligpu,
-            pending: q.pending,
-            served_per_mille: q.served_per_mille,
-            averages: q.averages,
-            limits: QueueLimits {
-                time_limit_ms: q.time_limit_ms,
-                max_priority: q.max_priority,
-                users: q.users,
-                idle_limit_ms: q.idle_limit_ms,
-                nodes: q.nodes,
-                node_labels: q.node_labels,
-                is_default: q.is_default,
-                default_time_ms: q.default_time_ms,
-                mem_per_cpu_bytes: q.mem_per_cpu_bytes,
-                accounts: q.accounts,
-                qos: q.qos,
-                user_limit_milligpu: q.user_limit_milligpu,
-                user_limit_jobs: q.user_limit_jobs,
-                fair_share: q.fair_share,
-                fair_share_off: false,
-                min_run_ms: q.min_run_ms,
-                max_delay_ms: q.max_delay_ms,
-                share_gpus: decode_sharing(q.share_gpus)?,
-                state: decode_enum(&QueueState::ALL, q.state, "state")?,
-                cpus_per_gpu: q.cpus_per_gpu,
-                mem_per_gpu_bytes: q.mem_per_gpu_bytes,
-                groups: q.groups,
-                denied_accounts: q.denied_accounts,
-                denied_qos: q.denied_qos,
-                limits_qos: q.limits_qos,
-                job_limit: q.job_limit,
-                tier: q.tier,
-                preemptible: q.preemptible,
-                admins_raise: q.admins_raise,
-                strict_backfill: q.strict_backfill,
-                strict_fair_share: q.strict_fair_share,
-            },
-        })
+    flatten quota: QueueQuota {
+        quota_milligpu, weight;
+        limit_milligpu: wire.limit_milligpu.unwrap_or(NO_LIMIT),
+    }
+    flatten limits: QueueLimits {
+        time_limit_ms, max_priority, users, idle_limit_ms, nodes, node_labels, is_default,
+        default_time_ms, mem_per_cpu_bytes, accounts, qos, user_limit_milligpu, user_limit_jobs,
+        fair_share, min_run_ms, max_delay_ms, cpus_per_gpu, mem_per_gpu_bytes, groups,
+        denied_accounts, denied_qos, limits_qos, job_limit, tier, preemptible, admins_raise,
+        strict_backfill, strict_fair_share;
+        fair_share_off: false,
+        share_gpus: decode_sharing(wire.share_gpus)?,
+        state: decode_enum(&QueueState::ALL, wire.state, "state")?,
+    }
+    encode {
+        limit_milligpu: Some(value.quota.limit_milligpu).filter(|limit| *limit != NO_LIMIT),
+        share_gpus: value.limits.share_gpus as i32,
+        state: value.limits.state as i32,
     }
 }
 
@@ -228,33 +156,9 @@ impl TryFrom<Response> for v1::ListQueuesResponse {
     }
 }
 
-impl From<NodeReservation> for v1::Reservation {
-    fn from(r: NodeReservation) -> Self {
-        Self {
-            name: r.name,
-            from_ms: r.from_ms,
-            until_ms: r.until_ms,
-            nodes: r.nodes,
-            users: r.users,
-            accounts: r.accounts,
-            maintenance: r.maintenance,
-            repeat_ms: r.repeat_ms,
-        }
-    }
-}
-
-impl From<v1::Reservation> for NodeReservation {
-    fn from(r: v1::Reservation) -> Self {
-        Self {
-            name: r.name,
-            from_ms: r.from_ms,
-            until_ms: r.until_ms,
-            nodes: r.nodes,
-            users: r.users,
-            accounts: r.accounts,
-            maintenance: r.maintenance,
-            repeat_ms: r.repeat_ms,
-        }
+convert! {
+    NodeReservation: From<v1::Reservation> {
+        name, from_ms, until_ms, nodes, users, accounts, maintenance, repeat_ms,
     }
 }
 

@@ -8,7 +8,6 @@ use berth_types::{
 };
 use uuid::Uuid;
 
-use super::job_view::decode_job_state;
 use super::{DecodeError, required};
 use crate::v1;
 
@@ -94,60 +93,19 @@ impl TryFrom<v1::GetJobRequest> for Request {
     }
 }
 
-impl From<&JobFilter> for v1::ListJobsRequest {
-    fn from(f: &JobFilter) -> Self {
-        Self {
-            states: f
-                .states
-                .iter()
-                .map(|&s| v1::JobState::from(s).into())
-                .collect(),
-            user: f.user.clone(),
-            queue: f.queue.clone(),
-            name_prefix: f.name_prefix.clone(),
-            id_prefix: f.id_prefix.clone(),
-            finished: f.finished,
-            page_token: f.page_token,
-            page_size: f.limit,
-            array: f.array.map(|array| array.0),
-            workflow: f.workflow.clone(),
-            in_turn: f.in_queue_order,
-            elements: f.elements,
-            steps: f.steps,
-            outlines: false,
-            ended_since_ms: f.ended_since_ms,
-            briefs: f.briefs,
-        }
+convert! {
+    JobFilter: TryFrom<v1::ListJobsRequest> {
+        states, user, queue, name_prefix, id_prefix, finished, page_token, limit as page_size,
+        array, workflow, in_queue_order as in_turn, elements, steps, ended_since_ms, briefs,
     }
+    encode { outlines: false }
 }
 
 impl TryFrom<v1::ListJobsRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(r: v1::ListJobsRequest) -> Result<Self, DecodeError> {
-        let state = |(i, s)| decode_job_state(s, &format!("states[{i}]"));
-        Ok(Request::ListJobs(JobFilter {
-            states: r
-                .states
-                .into_iter()
-                .enumerate()
-                .map(state)
-                .collect::<Result<_, _>>()?,
-            user: r.user,
-            queue: r.queue,
-            name_prefix: r.name_prefix,
-            id_prefix: r.id_prefix,
-            finished: r.finished,
-            page_token: r.page_token,
-            limit: r.page_size,
-            array: r.array.map(JobId),
-            workflow: r.workflow,
-            in_queue_order: r.in_turn,
-            elements: r.elements,
-            steps: r.steps,
-            ended_since_ms: r.ended_since_ms,
-            briefs: r.briefs,
-        }))
+        r.try_into().map(Request::ListJobs)
     }
 }
 

@@ -1,11 +1,10 @@
 //! Conversions for responses. `TryFrom<Response>` fails with the contained error if the response is `Response::Error`.
 
 use berth_api::{MasterView, NodeCounts, Response, StatusView};
-use berth_types::{ApiError, ClusterEvent, ErrorKind, JobId, MasterId, MasterInfo};
+use berth_types::{ApiError, ClusterEvent, ErrorKind, JobId, MasterInfo};
 use prost::Message;
 
-use super::job_view::decode_job_state;
-use super::{DecodeError, decode_list, encode_list};
+use super::{DecodeError, encode_list};
 use crate::rpc::Encoded;
 use crate::{page, v1};
 
@@ -116,100 +115,36 @@ impl TryFrom<Response> for v1::Node {
     }
 }
 
-impl From<&MasterView> for v1::Master {
-    fn from(m: &MasterView) -> Self {
-        Self {
-            id: m.id.0,
-            address: m.info.address.clone(),
-            leader: m.leader,
-            voter: m.voter,
-            matched: m.matched,
-            reachable: m.reachable,
-            clock_ahead_ms: m.clock_ahead_ms,
-            is_disk_full: m.is_disk_full,
-        }
+convert! {
+    MasterView: TryFrom<v1::Master> {
+        id, leader, voter, matched, reachable, clock_ahead_ms, is_disk_full,
     }
+    flatten info: MasterInfo { address }
 }
 
-impl TryFrom<v1::Master> for MasterView {
-    type Error = DecodeError;
-
-    fn try_from(m: v1::Master) -> Result<Self, DecodeError> {
-        Ok(Self {
-            id: MasterId(m.id),
-            info: MasterInfo { address: m.address },
-            leader: m.leader,
-            voter: m.voter,
-            matched: m.matched,
-            reachable: m.reachable,
-            clock_ahead_ms: m.clock_ahead_ms,
-            is_disk_full: m.is_disk_full,
-        })
+convert! {
+    StatusView: TryFrom<v1::StatusResponse> |value, wire| {
+        cluster_id, cluster_version, term, applied, masters, policy, time_ms, alarm,
     }
-}
-
-impl From<&StatusView> for v1::StatusResponse {
-    fn from(s: &StatusView) -> Self {
-        let count = |(&state, &jobs)| v1::JobCount {
-            state: v1::JobState::from(state).into(),
-            jobs,
-        };
-        Self {
-            cluster_id: s.cluster_id,
-            cluster_version: s.cluster_version,
-            term: s.term,
-            applied: s.applied,
-            masters: encode_list(&s.masters),
-            jobs: s.jobs.iter().map(count).collect(),
-            nodes_ready: s.nodes.ready,
-            nodes_quarantined: s.nodes.quarantined,
-            nodes_draining: s.nodes.draining,
-            nodes_lost: s.nodes.lost,
-            milligpu_used: s.milligpu.0,
-            milligpu_usable: s.milligpu.1,
-            policy: s.policy.clone(),
-            rounds: s.rounds.0,
-            last_round_us: s.rounds.1,
-            time_ms: s.time_ms,
-            alarm: s.alarm.clone(),
-        }
+    flatten nodes: NodeCounts {
+        ready as nodes_ready, quarantined as nodes_quarantined, draining as nodes_draining,
+        lost as nodes_lost,
     }
-}
-
-impl TryFrom<v1::StatusResponse> for StatusView {
-    type Error = DecodeError;
-
-    fn try_from(s: v1::StatusResponse) -> Result<Self, DecodeError> {
-        let count = |(i, c): (usize, v1::JobCount)| {
-            Ok((
-                decode_job_state(c.state, &format!("jobs[{i}].state"))?,
-                c.jobs,
-            ))
-        };
-        Ok(Self {
-            cluster_id: s.cluster_id,
-            cluster_version: s.cluster_version,
-            term: s.term,
-            applied: s.applied,
-            masters: decode_list(s.masters, "masters")?,
-            jobs: s
-                .jobs
-                .into_iter()
-                .enumerate()
-                .map(count)
-                .collect::<Result<_, DecodeError>>()?,
-            nodes: NodeCounts {
-                ready: s.nodes_ready,
-                quarantined: s.nodes_quarantined,
-                draining: s.nodes_draining,
-                lost: s.nodes_lost,
-            },
-            milligpu: (s.milligpu_used, s.milligpu_usable),
-            policy: s.policy,
-            rounds: (s.rounds, s.last_round_us),
-            time_ms: s.time_ms,
-            alarm: s.alarm,
-        })
+    encode {
+        jobs: value.jobs.iter()
+            .map(|(state, &jobs)| v1::JobCount { state: state.to_wire(), jobs })
+            .collect(),
+        milligpu_used: value.milligpu.0,
+        milligpu_usable: value.milligpu.1,
+        rounds: value.rounds.0,
+        last_round_us: value.rounds.1,
+    }
+    decode {
+        jobs: wire.jobs.into_iter().enumerate()
+            .map(|(i, c)| Ok((field::decode(c.state, &format!("jobs[{i}].state"))?, c.jobs)))
+            .collect::<Result<_, DecodeError>>()?,
+        milligpu: (wire.milligpu_used, wire.milligpu_usable),
+        rounds: (wire.rounds, wire.last_round_us),
     }
 }
 

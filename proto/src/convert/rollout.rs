@@ -8,12 +8,14 @@ use berth_types::{
 };
 use bytes::Bytes;
 
+use super::DecodeError;
 use super::response::into_error;
-use super::{DecodeError, decode_list, decode_u16, encode_list, optional, required};
 use crate::v1;
 use v1::change_policy_request::Change;
 use v1::policy_mode::canary::Jobs;
 use v1::policy_mode::{self, Mode};
+
+convert! { field PolicyMode as v1::PolicyMode }
 
 impl From<&PolicyMode> for v1::PolicyMode {
     fn from(mode: &PolicyMode) -> Self {
@@ -59,205 +61,43 @@ impl TryFrom<v1::PolicyMode> for PolicyMode {
     }
 }
 
-impl From<&PolicyStage> for v1::PolicyStage {
-    fn from(s: &PolicyStage) -> Self {
-        Self {
-            mode: Some((&s.mode).into()),
-            artifact: s.artifact.clone(),
-        }
+convert! {
+    PolicyStage: TryFrom<v1::PolicyStage> |value, wire| {
+        mode: required = wire.mode.ok_or_else(|| DecodeError::missing("mode"))?.try_into()?,
+        artifact,
     }
 }
 
-impl TryFrom<v1::PolicyStage> for PolicyStage {
-    type Error = DecodeError;
+convert! { PolicyTrial: TryFrom<v1::PolicyTrial> { stage: required, since_ms } }
 
-    fn try_from(s: v1::PolicyStage) -> Result<Self, DecodeError> {
-        let mode = s.mode.ok_or_else(|| DecodeError::missing("mode"))?;
-        Ok(Self {
-            mode: mode.try_into()?,
-            artifact: s.artifact,
-        })
-    }
+convert! {
+    PolicyArtifact: TryFrom<v1::PolicyArtifact> { version, sha256, schema, recipe, results }
+    decode { file: Vec::new() }
 }
 
-impl TryFrom<v1::PolicyTrial> for PolicyTrial {
-    type Error = DecodeError;
+convert! { PolicyStats: From<v1::PolicyTally> { decisions, fallbacks, jobs, differing, regret } }
 
-    fn try_from(t: v1::PolicyTrial) -> Result<Self, DecodeError> {
-        Ok(Self {
-            stage: required(t.stage, "stage")?,
-            since_ms: t.since_ms,
-        })
+convert! {
+    PolicyView: TryFrom<v1::PolicyRollout> |value, wire| {
+        configured,
+        stage: required = wire.stage.ok_or_else(|| DecodeError::missing("stage"))?.try_into()?,
+        since_ms, user, reason,
+        before = wire.before.map(TryInto::try_into).transpose()?,
+        artifacts,
+        tally: or_default,
+        trial, learned, replay,
     }
+    flatten placement: PlacementReport { speeds, degraded, runtime_errors }
 }
 
-impl From<&PolicyArtifact> for v1::PolicyArtifact {
-    fn from(a: &PolicyArtifact) -> Self {
-        Self {
-            version: a.version.clone(),
-            sha256: a.sha256.clone(),
-            schema: a.schema,
-            recipe: a.recipe.clone(),
-            results: a.results.clone(),
-        }
-    }
-}
+convert! { FamilySpeed: From<v1::FamilySpeed> { family, user, gpu_model, speed, log_sd, runs } }
 
-impl TryFrom<v1::PolicyArtifact> for PolicyArtifact {
-    type Error = DecodeError;
+convert! { WeekReplay: From<v1::WeekReplay> { at_ms, jobs, recorded_ms, replayed_ms, fifo_ms } }
 
-    fn try_from(a: v1::PolicyArtifact) -> Result<Self, DecodeError> {
-        Ok(Self {
-            version: a.version,
-            sha256: a.sha256,
-            schema: a.schema,
-            recipe: a.recipe,
-            results: a.results,
-            file: Vec::new(),
-        })
-    }
-}
+convert! { RuntimePredictionError: From<v1::RuntimeError> { day_ms, jobs, factor } }
 
-impl From<&PolicyStats> for v1::PolicyTally {
-    fn from(t: &PolicyStats) -> Self {
-        Self {
-            decisions: t.decisions,
-            fallbacks: t.fallbacks.clone(),
-            jobs: t.jobs,
-            differing: t.differing,
-            regret: t.regret,
-        }
-    }
-}
-
-impl From<v1::PolicyTally> for PolicyStats {
-    fn from(t: v1::PolicyTally) -> Self {
-        Self {
-            decisions: t.decisions,
-            fallbacks: t.fallbacks,
-            jobs: t.jobs,
-            differing: t.differing,
-            regret: t.regret,
-        }
-    }
-}
-
-impl From<&PolicyView> for v1::PolicyRollout {
-    fn from(p: &PolicyView) -> Self {
-        Self {
-            configured: p.configured.clone(),
-            stage: Some((&p.stage).into()),
-            since_ms: p.since_ms,
-            user: p.user.clone(),
-            reason: p.reason.clone(),
-            before: p.before.as_ref().map(Into::into),
-            artifacts: encode_list(&p.artifacts),
-            tally: Some((&p.tally).into()),
-            trial: p.trial.as_ref().map(|trial| v1::PolicyTrial {
-                stage: Some((&trial.stage).into()),
-                since_ms: trial.since_ms,
-            }),
-            learned: p.learned.clone(),
-            replay: p.replay.map(Into::into),
-            speeds: p.placement.speeds.iter().cloned().map(Into::into).collect(),
-            degraded: encode_list(&p.placement.degraded),
-            runtime_errors: p
-                .placement
-                .runtime_errors
-                .iter()
-                .copied()
-                .map(Into::into)
-                .collect(),
-        }
-    }
-}
-
-convert_same_fields!(FamilySpeed {
-    family,
-    user,
-    gpu_model,
-    speed,
-    log_sd,
-    runs
-});
-convert_same_fields!(WeekReplay {
-    at_ms,
-    jobs,
-    recorded_ms,
-    replayed_ms,
-    fifo_ms
-});
-convert_same_fields!(RuntimePredictionError as RuntimeError {
-    day_ms,
-    jobs,
-    factor
-});
-
-impl From<&DegradedHardware> for v1::DegradedHardware {
-    fn from(d: &DegradedHardware) -> Self {
-        let DegradedHardware {
-            node,
-            gpu,
-            speed,
-            faults_per_month,
-            evidence,
-        } = d.clone();
-        Self {
-            node,
-            gpu: gpu.map(u32::from),
-            speed,
-            faults_per_month,
-            evidence,
-        }
-    }
-}
-
-impl TryFrom<v1::DegradedHardware> for DegradedHardware {
-    type Error = DecodeError;
-
-    fn try_from(d: v1::DegradedHardware) -> Result<Self, DecodeError> {
-        let v1::DegradedHardware {
-            node,
-            gpu,
-            speed,
-            faults_per_month,
-            evidence,
-        } = d;
-        let gpu = gpu.map(|gpu| decode_u16(gpu, "gpu")).transpose()?;
-        Ok(Self {
-            node,
-            gpu,
-            speed,
-            faults_per_month,
-            evidence,
-        })
-    }
-}
-
-impl TryFrom<v1::PolicyRollout> for PolicyView {
-    type Error = DecodeError;
-
-    fn try_from(p: v1::PolicyRollout) -> Result<Self, DecodeError> {
-        let stage = p.stage.ok_or_else(|| DecodeError::missing("stage"))?;
-        Ok(Self {
-            configured: p.configured,
-            stage: stage.try_into()?,
-            since_ms: p.since_ms,
-            user: p.user,
-            reason: p.reason,
-            before: p.before.map(TryInto::try_into).transpose()?,
-            artifacts: decode_list(p.artifacts, "artifacts")?,
-            tally: p.tally.unwrap_or_default().into(),
-            trial: optional(p.trial, "trial")?,
-            learned: p.learned,
-            replay: p.replay.map(Into::into),
-            placement: PlacementReport {
-                speeds: p.speeds.into_iter().map(Into::into).collect(),
-                degraded: decode_list(p.degraded, "degraded")?,
-                runtime_errors: p.runtime_errors.into_iter().map(Into::into).collect(),
-            },
-        })
-    }
+convert! {
+    DegradedHardware: TryFrom<v1::DegradedHardware> { node, gpu, speed, faults_per_month, evidence }
 }
 
 impl v1::ChangePolicyRequest {
@@ -329,45 +169,11 @@ impl TryFrom<v1::ExplainPolicyRequest> for Request {
     }
 }
 
-impl From<&PolicyExplanation> for v1::PolicyExplanation {
-    fn from(e: &PolicyExplanation) -> Self {
-        let feature = |f: &PolicyFeature| v1::PolicyFeature {
-            name: f.name.clone(),
-            value: f.value,
-            moved: f.moved,
-        };
-        Self {
-            job: e.job.0,
-            at_ms: e.at_ms,
-            artifact: e.artifact.clone(),
-            learned: e.learned.clone(),
-            configured: e.configured.clone(),
-            counted: e.counted,
-            configuration: e.configuration.clone(),
-            score: e.score,
-            features: e.features.iter().map(feature).collect(),
-        }
-    }
-}
+convert! { PolicyFeature: From<v1::PolicyFeature> { name, value, moved } }
 
-impl From<v1::PolicyExplanation> for PolicyExplanation {
-    fn from(e: v1::PolicyExplanation) -> Self {
-        let feature = |f: v1::PolicyFeature| PolicyFeature {
-            name: f.name,
-            value: f.value,
-            moved: f.moved,
-        };
-        Self {
-            job: JobId(e.job),
-            at_ms: e.at_ms,
-            artifact: e.artifact,
-            learned: e.learned,
-            configured: e.configured,
-            counted: e.counted,
-            configuration: e.configuration,
-            score: e.score,
-            features: e.features.into_iter().map(feature).collect(),
-        }
+convert! {
+    PolicyExplanation: From<v1::PolicyExplanation> {
+        job, at_ms, artifact, learned, configured, counted, configuration, score, features,
     }
 }
 

@@ -3,42 +3,25 @@
 use berth_api::{Request, Response};
 use berth_types::{AccessRole, ApiError, CertIdentity, CertificateView};
 
+use super::field;
 use super::response::into_error;
 use super::{DecodeError, decode_list, encode_list};
 use crate::v1;
 
-impl From<AccessRole> for v1::Role {
-    fn from(role: AccessRole) -> Self {
-        match role {
-            AccessRole::Admin => v1::Role::Admin,
-            AccessRole::Submitter => v1::Role::Submitter,
-            AccessRole::Viewer => v1::Role::Viewer,
-            AccessRole::Node => v1::Role::Node,
-            AccessRole::Master => v1::Role::Master,
-            AccessRole::Gateway => v1::Role::Gateway,
-            AccessRole::Page => v1::Role::Page,
-            AccessRole::Bridge => v1::Role::Bridge,
-        }
-    }
+convert! {
+    enum AccessRole as v1::Role { Admin, Submitter, Viewer, Node, Master, Gateway, Page, Bridge }
+    Unspecified => None
 }
 
 /// Decodes a `v1::Role` number. Fails if the role is unspecified or unknown.
 pub fn decode_role(number: i32) -> Result<AccessRole, DecodeError> {
     match v1::Role::try_from(number) {
-        Ok(v1::Role::Admin) => Ok(AccessRole::Admin),
-        Ok(v1::Role::Submitter) => Ok(AccessRole::Submitter),
-        Ok(v1::Role::Viewer) => Ok(AccessRole::Viewer),
-        Ok(v1::Role::Node) => Ok(AccessRole::Node),
-        Ok(v1::Role::Master) => Ok(AccessRole::Master),
-        Ok(v1::Role::Gateway) => Ok(AccessRole::Gateway),
-        Ok(v1::Role::Page) => Ok(AccessRole::Page),
-        Ok(v1::Role::Bridge) => Ok(AccessRole::Bridge),
         Ok(v1::Role::Unspecified) => Err(DecodeError::new(
             "role",
             "missing",
             "one of admin, submitter, viewer, node, master",
         )),
-        Err(_) => Err(DecodeError::unknown("role", number)),
+        _ => field::decode(number, "role"),
     }
 }
 

@@ -2,13 +2,15 @@
 
 use berth_types::service::ServiceTraffic;
 use berth_types::{
-    JobId, ProbeOrder, ProbeStatus, ReplicaState, ReplicaView, ServiceProbe, ServiceSpec,
-    ServiceView, TaskKey,
+    ProbeOrder, ProbeStatus, ReplicaState, ReplicaView, ServiceProbe, ServiceSpec, ServiceView,
+    TaskKey,
 };
 
-use super::{DecodeError, decode_u16, required};
+use super::{DecodeError, required};
 use crate::v1;
 use crate::v1::check::Kind;
+
+convert! { field ServiceProbe as v1::Check }
 
 impl From<&ServiceProbe> for v1::Check {
     fn from(check: &ServiceProbe) -> Self {
@@ -33,122 +35,38 @@ impl From<v1::Check> for ServiceProbe {
     }
 }
 
-impl From<&ServiceSpec> for v1::ServiceSpec {
-    fn from(s: &ServiceSpec) -> Self {
-        Self {
-            min_replicas: Some(s.min_replicas),
-            max_replicas: Some(s.max_replicas),
-            ready: Some((&s.ready).into()),
-            live: s.live.as_ref().map(Into::into),
-            start_timeout_ms: Some(s.start_timeout_ms),
-            drain_ms: Some(s.drain_ms),
-            share_ppm: Some(s.share_ppm),
-            within_ms: Some(s.within_ms),
-            in_place: s.in_place,
-            max_concurrency: s.max_concurrency,
-            files_digest: s.files_digest,
-        }
+convert! {
+    ServiceSpec: From<v1::ServiceSpec> |value, wire| {
+        min_replicas: or(Self::default().min_replicas),
+        max_replicas: or(wire.min_replicas.unwrap_or(Self::default().min_replicas)),
+        ready: or_default,
+        live,
+        start_timeout_ms: or(Self::default().start_timeout_ms),
+        drain_ms: or(Self::default().drain_ms),
+        share_ppm: or(Self::default().share_ppm),
+        within_ms: or(Self::default().within_ms),
+        in_place, max_concurrency, files_digest,
     }
 }
 
-impl From<v1::ServiceSpec> for ServiceSpec {
-    fn from(s: v1::ServiceSpec) -> Self {
-        let default = Self::default();
-        let min_replicas = s.min_replicas.unwrap_or(default.min_replicas);
-        Self {
-            min_replicas,
-            max_replicas: s.max_replicas.unwrap_or(min_replicas),
-            ready: s.ready.map(Into::into).unwrap_or_default(),
-            live: s.live.map(Into::into),
-            start_timeout_ms: s.start_timeout_ms.unwrap_or(default.start_timeout_ms),
-            drain_ms: s.drain_ms.unwrap_or(default.drain_ms),
-            share_ppm: s.share_ppm.unwrap_or(default.share_ppm),
-            within_ms: s.within_ms.unwrap_or(default.within_ms),
-            in_place: s.in_place,
-            max_concurrency: s.max_concurrency,
-            files_digest: s.files_digest,
-        }
+convert! {
+    ReplicaView: From<v1::Replica> |value, wire| { job, address, node, text, open }
+    encode { state: value.state as i32 }
+    decode {
+        state: ReplicaState::ALL[v1::ReplicaState::try_from(wire.state).unwrap_or_default() as usize],
     }
 }
 
-impl From<&ServiceView> for v1::ServiceStatus {
-    fn from(s: &ServiceView) -> Self {
-        let replica = |r: &ReplicaView| v1::Replica {
-            job: r.job.0,
-            state: r.state as i32,
-            address: r.address.clone(),
-            node: r.node.clone(),
-            text: r.text.clone(),
-            open: r.open,
-        };
-        Self {
-            wanted: s.desired,
-            replicas: s.replicas.iter().map(replica).collect(),
-            last_replica: s.last_replica.map(|job| job.0),
-            models: s.models.clone(),
-            urls: s.urls.clone(),
-            last_restart_cause: s.last_restart_cause.clone(),
-            traffic: s.traffic.map(|t| v1::Traffic {
-                span_ms: t.span_ms,
-                requests: t.requests,
-                missed: t.missed,
-                held: t.held,
-            }),
-        }
+convert! { ServiceTraffic: From<v1::Traffic> { span_ms, requests, missed, held } }
+
+convert! {
+    ServiceView: From<v1::ServiceStatus> {
+        desired as wanted, replicas, last_replica, models, urls, last_restart_cause, traffic,
     }
 }
 
-impl From<v1::ServiceStatus> for ServiceView {
-    fn from(s: v1::ServiceStatus) -> Self {
-        let replica = |r: v1::Replica| ReplicaView {
-            job: JobId(r.job),
-            state: ReplicaState::ALL[r.state() as usize],
-            address: r.address,
-            node: r.node,
-            text: r.text,
-            open: r.open,
-        };
-        Self {
-            desired: s.wanted,
-            replicas: s.replicas.into_iter().map(replica).collect(),
-            last_replica: s.last_replica.map(JobId),
-            models: s.models,
-            urls: s.urls,
-            last_restart_cause: s.last_restart_cause,
-            traffic: s.traffic.map(|t| ServiceTraffic {
-                span_ms: t.span_ms,
-                requests: t.requests,
-                missed: t.missed,
-                held: t.held,
-            }),
-        }
-    }
-}
-
-impl From<&ProbeOrder> for v1::CheckOrder {
-    fn from(o: &ProbeOrder) -> Self {
-        Self {
-            key: Some((&o.key).into()),
-            port: o.port.into(),
-            ready: Some((&o.ready).into()),
-            live: o.live.as_ref().map(Into::into),
-            was_ready: o.was_ready,
-        }
-    }
-}
-
-impl TryFrom<v1::CheckOrder> for ProbeOrder {
-    type Error = DecodeError;
-
-    fn try_from(o: v1::CheckOrder) -> Result<Self, DecodeError> {
-        Ok(Self {
-            key: required(o.key, "key")?,
-            port: decode_u16(o.port, "port")?,
-            ready: o.ready.map(Into::into).unwrap_or_default(),
-            live: o.live.map(Into::into),
-            was_ready: o.was_ready,
-        })
-    }
+convert! {
+    ProbeOrder: TryFrom<v1::CheckOrder> { key: required, port, ready: or_default, live, was_ready }
 }
 
 pub(super) fn encode_readiness(key: &TaskKey, readiness: &ProbeStatus) -> v1::Readiness {

@@ -3,9 +3,11 @@
 
 use berth_types::{CheckpointWatch, LauncherSpec, RoleSpec, SubmitContext, TerminalSpec};
 
-use super::{DecodeError, decode_u16, optional};
+use super::DecodeError;
 use crate::v1;
 use crate::v1::launcher::{Source, Template};
+
+convert! { field LauncherSpec as v1::Launcher }
 
 impl From<&LauncherSpec> for v1::Launcher {
     fn from(l: &LauncherSpec) -> Self {
@@ -68,90 +70,14 @@ impl v1::JobSpec {
     }
 }
 
-impl From<&RoleSpec> for v1::RoleSpec {
-    fn from(r: &RoleSpec) -> Self {
-        Self {
-            launcher: r.launcher.as_ref().map(Into::into),
-            env: r.env.clone(),
-            own_world: r.own_world,
-            after: r.after.clone(),
-            ready: r.ready.as_ref().map(Into::into),
-            live: r.live.as_ref().map(Into::into),
-            start_timeout_ms: r.start_timeout_ms,
-        }
+convert! {
+    RoleSpec: TryFrom<v1::RoleSpec> {
+        launcher, env, own_world, after, ready, live, start_timeout_ms,
     }
 }
 
-impl TryFrom<v1::RoleSpec> for RoleSpec {
-    type Error = DecodeError;
+convert! { CheckpointWatch: From<v1::Watch> { pattern, complete } }
 
-    fn try_from(r: v1::RoleSpec) -> Result<Self, DecodeError> {
-        Ok(Self {
-            launcher: optional(r.launcher, "launcher")?,
-            env: r.env,
-            own_world: r.own_world,
-            after: r.after,
-            ready: r.ready.map(Into::into),
-            live: r.live.map(Into::into),
-            start_timeout_ms: r.start_timeout_ms,
-        })
-    }
-}
+convert! { SubmitContext: TryFrom<v1::Origin> { directory, umask, input, terminal } }
 
-impl From<&CheckpointWatch> for v1::Watch {
-    fn from(w: &CheckpointWatch) -> Self {
-        Self {
-            pattern: w.pattern.clone(),
-            complete: w.complete.clone(),
-        }
-    }
-}
-
-impl From<v1::Watch> for CheckpointWatch {
-    fn from(w: v1::Watch) -> Self {
-        Self {
-            pattern: w.pattern,
-            complete: w.complete,
-        }
-    }
-}
-
-impl From<&SubmitContext> for v1::Origin {
-    fn from(o: &SubmitContext) -> Self {
-        Self {
-            directory: o.directory.clone(),
-            umask: o.umask,
-            input: o.input.clone(),
-            terminal: o.terminal.as_ref().map(|t| v1::Terminal {
-                step: t.step.clone(),
-                rows: t.rows.into(),
-                columns: t.columns.into(),
-            }),
-        }
-    }
-}
-
-impl TryFrom<v1::Origin> for SubmitContext {
-    type Error = DecodeError;
-
-    fn try_from(o: v1::Origin) -> Result<Self, DecodeError> {
-        Ok(Self {
-            directory: o.directory,
-            umask: o.umask,
-            input: o.input,
-            terminal: optional(o.terminal, "terminal")?,
-        })
-    }
-}
-
-impl TryFrom<v1::Terminal> for TerminalSpec {
-    type Error = DecodeError;
-
-    fn try_from(t: v1::Terminal) -> Result<Self, DecodeError> {
-        Ok(Self {
-            step: t.step,
-            rows: decode_u16(t.rows, "rows")?,
-            columns: decode_u16(t.columns, "columns")?,
-        })
-    }
-}
+convert! { TerminalSpec: TryFrom<v1::Terminal> { step, rows, columns } }

@@ -10,133 +10,55 @@ use berth_types::{
 };
 
 use super::response::into_error;
-use super::{DecodeError, decode_enum, decode_list, optional, required};
+use super::{DecodeError, decode_enum, decode_list, required};
 use crate::v1;
 
-convert_same_fields!(UsageLimits {
-    total,
-    per_user,
-    per_job,
-    time_limit_ms
-});
-convert_same_fields!(TeamView {
-    name,
-    used,
-    pending,
-    average_milligpu,
-    spent_gpu_ms,
-    renews_ms
-});
-convert_same_fields!(TeamUsageRow {
-    team,
-    user,
-    gpu_ms,
-    cpu_ms,
-    gpu_ms_by_model
-});
+convert! { UsageLimits: From<v1::UsageLimits> { total, per_user, per_job, time_limit_ms } }
 
-/// Like `alike!`, for a record that also has `limits`.
-macro_rules! with_limits {
-    ($name:ident { $($field:ident),* }) => {
-        impl From<$name> for v1::$name {
-            fn from(from: $name) -> Self {
-                Self { limits: Some(from.limits.into()), $($field: from.$field),* }
-            }
-        }
-
-        impl From<v1::$name> for $name {
-            fn from(from: v1::$name) -> Self {
-                Self { limits: from.limits.unwrap_or_default().into(), $($field: from.$field),* }
-            }
-        }
-    };
+convert! {
+    TeamView: From<v1::TeamView> { name, used, pending, average_milligpu, spent_gpu_ms, renews_ms }
 }
 
-with_limits!(MemberOverride {
-    qos,
-    default_qos,
-    queues
-});
-with_limits!(Qos {
-    priority,
-    per_team,
-    users,
-    preemptible,
-    preempted_by
-});
+convert! { TeamUsageRow: From<v1::TeamUsageRow> { team, user, gpu_ms, cpu_ms, gpu_ms_by_model } }
+
+convert! {
+    MemberOverride: From<v1::MemberOverride> { qos, default_qos, queues, limits: or_default }
+}
+
+convert! {
+    Qos: From<v1::Qos> { priority, per_team, users, preemptible, preempted_by, limits: or_default }
+}
 
 fn convert_values<A, B: From<A>>(map: BTreeMap<String, A>) -> BTreeMap<String, B> {
     let entries = map.into_iter();
     entries.map(|(name, value)| (name, value.into())).collect()
 }
 
-impl TryFrom<v1::Budget> for GpuBudget {
-    type Error = DecodeError;
-
-    fn try_from(budget: v1::Budget) -> Result<Self, DecodeError> {
-        Ok(Self {
-            gpu_ms: budget.gpu_ms,
-            period: decode_enum(&CalendarPeriod::ALL, budget.period, "period")?,
-            is_strict: budget.is_strict,
-        })
-    }
+convert! {
+    GpuBudget: TryFrom<v1::Budget> |value, wire| { gpu_ms, is_strict }
+    encode { period: value.period as i32 }
+    decode { period: decode_enum(&CalendarPeriod::ALL, wire.period, "period")? }
 }
 
-impl From<Team> for v1::Team {
-    fn from(team: Team) -> Self {
-        Self {
-            parent: team.parent,
-            members: team.members,
-            groups: team.groups,
-            weight: Some(team.weight),
-            model_weights: team.model_weights,
-            quota: team.quota,
-            limits: Some(team.limits.into()),
-            budget: team.budget.map(|budget| v1::Budget {
-                gpu_ms: budget.gpu_ms,
-                period: budget.period as i32,
-                is_strict: budget.is_strict,
-            }),
-            qos: team.qos,
-            default_qos: team.default_qos,
-            overrides: convert_values(team.overrides),
-        }
+convert! {
+    Team: TryFrom<v1::Team> |value, wire| {
+        parent, members, groups,
+        weight: or(1),
+        model_weights, quota,
+        limits: or_default,
+        budget, qos, default_qos,
     }
-}
-
-impl TryFrom<v1::Team> for Team {
-    type Error = DecodeError;
-
-    fn try_from(team: v1::Team) -> Result<Self, DecodeError> {
-        Ok(Self {
-            parent: team.parent,
-            members: team.members,
-            groups: team.groups,
-            weight: team.weight.unwrap_or(1),
-            model_weights: team.model_weights,
-            quota: team.quota,
-            limits: team.limits.unwrap_or_default().into(),
-            budget: optional(team.budget, "budget")?,
-            qos: team.qos,
-            default_qos: team.default_qos,
-            overrides: convert_values(team.overrides),
-        })
-    }
+    encode { overrides: convert_values(value.overrides.clone()) }
+    decode { overrides: convert_values(wire.overrides) }
 }
 
 impl From<SiteConfig> for v1::SiteConfig {
     fn from(config: SiteConfig) -> Self {
-        let queue = |(
-            name,
-            QueueConfig {
-                quota: rules,
-                limits: terms,
-            },
-        )| {
+        let queue = |(name, QueueConfig { quota, limits })| {
             v1::Queue::from(&QueueView {
                 name,
-                quota: rules,
-                limits: terms,
+                quota,
+                limits,
                 ..QueueView::default()
             })
         };
@@ -160,8 +82,8 @@ impl TryFrom<v1::SiteConfig> for SiteConfig {
         };
         for QueueView {
             name,
-            quota: rules,
-            limits: terms,
+            quota,
+            limits,
             ..
         } in decode_list(wire.queues, "queues")?
         {
@@ -169,13 +91,7 @@ impl TryFrom<v1::SiteConfig> for SiteConfig {
                 let problem = format!("`{name:.64}` is listed twice");
                 return Err(DecodeError::new("queues", problem, "list each queue once"));
             }
-            config.queues.insert(
-                name,
-                QueueConfig {
-                    quota: rules,
-                    limits: terms,
-                },
-            );
+            config.queues.insert(name, QueueConfig { quota, limits });
         }
         for (name, team) in wire.teams {
             let team = required(Some(team), &format!("teams.{name:.64}"))?;

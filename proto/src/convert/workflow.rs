@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_api::{AcceptedWorkflow, Request, Response};
-use berth_types::{ApiError, JobId, JobSpec, NamedDependency, WorkflowJob, WorkflowSpec};
+use berth_types::{ApiError, JobSpec, NamedDependency, WorkflowJob, WorkflowSpec};
 use uuid::Uuid;
 
 use super::request::decode_key;
 use super::response::into_error;
-use super::rules::{decode_when, encode_when};
 use super::{DecodeError, decode_list, encode_list, required};
 use crate::v1;
 
@@ -41,14 +40,10 @@ impl TryFrom<v1::SubmitWorkflowRequest> for Request {
 
 impl From<&WorkflowJob> for v1::WorkflowJob {
     fn from(j: &WorkflowJob) -> Self {
-        let after = |after: &NamedDependency| v1::After {
-            name: after.name.clone(),
-            when: encode_when(after.when),
-        };
         Self {
             key: j.key.clone(),
             spec: Some(j.spec.as_ref().into()),
-            after: j.after.iter().map(after).collect(),
+            after: encode_list(&j.after),
         }
     }
 }
@@ -69,38 +64,17 @@ impl TryFrom<v1::WorkflowJob> for WorkflowJob {
     }
 }
 
-impl TryFrom<v1::After> for NamedDependency {
-    type Error = DecodeError;
-
-    fn try_from(a: v1::After) -> Result<Self, DecodeError> {
-        Ok(Self {
-            name: a.name,
-            when: decode_when(a.when)?,
-        })
-    }
-}
+convert! { NamedDependency: TryFrom<v1::After> { name, when } }
 
 impl TryFrom<Response> for v1::SubmitWorkflowResponse {
     type Error = ApiError;
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
-            Response::WorkflowSubmitted(accepted) => Ok(Self {
-                workflow: accepted.workflow,
-                jobs: accepted.jobs.into_iter().map(|job| job.0).collect(),
-                duplicate: accepted.duplicate,
-            }),
+            Response::WorkflowSubmitted(accepted) => Ok(accepted.into()),
             other => Err(into_error(other)),
         }
     }
 }
 
-impl From<v1::SubmitWorkflowResponse> for AcceptedWorkflow {
-    fn from(r: v1::SubmitWorkflowResponse) -> Self {
-        Self {
-            workflow: r.workflow,
-            jobs: r.jobs.into_iter().map(JobId).collect(),
-            duplicate: r.duplicate,
-        }
-    }
-}
+convert! { AcceptedWorkflow: From<v1::SubmitWorkflowResponse> { workflow, jobs, duplicate } }
