@@ -19,7 +19,7 @@ mod busy;
 #[path = "leader/teams.rs"]
 mod teams;
 
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use background::BackgroundThread;
@@ -90,12 +90,7 @@ fn measure(nodes: u64, pending: u64, seconds: u64) {
         cluster.replica.state().active.len(),
         cluster.replica.state().pending.len()
     );
-    let (reader, reads) = channel::<PreparedRead>();
-    std::thread::spawn(|| {
-        reads
-            .into_iter()
-            .for_each(|read| assert!(read.answer().is_ok()))
-    });
+    let reader = spawn_reader();
     let (mut latencies, mut verdicts) = (Vec::new(), Vec::new());
     let (started, ends) = (
         Instant::now(),
@@ -147,4 +142,15 @@ fn measure(nodes: u64, pending: u64, seconds: u64) {
         100.0 * state.index.nodes.used_milligpu as f64 / state.index.nodes.usable_milligpu as f64,
         resident_bytes() / state.jobs.len() as u64
     );
+}
+
+/// Starts a thread that answers reads, so that they do not delay the leader.
+fn spawn_reader() -> Sender<PreparedRead> {
+    let (reader, reads) = channel::<PreparedRead>();
+    std::thread::spawn(|| {
+        reads
+            .into_iter()
+            .for_each(|read| assert!(read.answer().is_ok()))
+    });
+    reader
 }

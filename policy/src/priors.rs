@@ -142,6 +142,22 @@ struct TrackedJob {
     last_change: Option<ResizeCost>,
 }
 
+impl TrackedJob {
+    fn new(job: &Job, estimate: &JobEstimate, record: &Arc<TrainingHistory>) -> Self {
+        Self {
+            family: family_of(job),
+            record: Arc::clone(record),
+            consumed: BTreeMap::new(),
+            noise: Vec::new(),
+            rate: 0.0,
+            running: None,
+            pending_start: None,
+            // Another leader may already have learned from this change.
+            last_change: estimate.last_resize,
+        }
+    }
+}
+
 /// GPU model, nodes, GPUs.
 type ConfigurationKey = (String, u32, u32);
 
@@ -253,17 +269,9 @@ impl FamilyPriors {
         if previous.is_some_and(|previous| Arc::ptr_eq(&previous.record, record)) {
             return;
         }
-        let mut tracked = previous.cloned().unwrap_or_else(|| TrackedJob {
-            family: family_of(job),
-            record: Arc::clone(record),
-            consumed: BTreeMap::new(),
-            noise: Vec::new(),
-            rate: 0.0,
-            running: None,
-            pending_start: None,
-            // Another leader may already have learned from this change.
-            last_change: estimate.last_resize,
-        });
+        let mut tracked = previous
+            .cloned()
+            .unwrap_or_else(|| TrackedJob::new(job, estimate, record));
         let family = self.families.entry(tracked.family.clone()).or_default();
         family.last_seen = self.clock;
         family.learn_change(&mut tracked.last_change, estimate.last_resize);

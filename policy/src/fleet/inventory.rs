@@ -584,12 +584,7 @@ fn managed_job<'a>(
         fixed.map_or((group.min_workers.max(1), max_gpus), |size| (size, size));
     let is_immovable = must_stay(job, view);
     let estimate = view.estimates.get(&job.id);
-    let pinned = view.state.nominations.contains_key(&job.id)
-        || view.state.next_specs.contains_key(&job.id)
-        || job.not_before_ms > view.now_ms
-        || job.is_checkpoint_requested()
-        || (job.attempt.as_ref())
-            .is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Running));
+    let pinned = is_in_transition(job, view);
     Some(ManagedJob {
         job,
         estimate,
@@ -602,6 +597,16 @@ fn managed_job<'a>(
         allowed_nodes,
         is_immovable: is_immovable && !pinned,
     })
+}
+
+/// True if a job waits for a start, stop, resize or checkpoint, or for its begin time.
+fn is_in_transition(job: &Job, view: &ClusterSnapshot) -> bool {
+    view.state.nominations.contains_key(&job.id)
+        || view.state.next_specs.contains_key(&job.id)
+        || job.not_before_ms > view.now_ms
+        || job.is_checkpoint_requested()
+        || (job.attempt.as_ref())
+            .is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Running))
 }
 
 /// The only size that the planner gives a job which may not be resized.

@@ -10,7 +10,7 @@ use berth_types::{Epoch, MILLI, QueueQuota};
 
 use super::choice::unpinned_capacity;
 use crate::duration::STARVATION_AGE_MS;
-use crate::fleet::{GpuFleet, SharedGpuLimit};
+use crate::fleet::{GpuFleet, ManagedJob, SharedGpuLimit};
 
 /// True once a job has waited for `STARVATION_AGE_MS`, and until it has run for as long. Otherwise the shorter jobs
 /// that starved it would stop it again in the next round.
@@ -140,32 +140,7 @@ pub(super) fn entitlements(fleet: &GpuFleet<'_>, view: &ClusterSnapshot) -> Vec<
         {
             continue;
         }
-        let current_kind = job.kind_and_gpus().map(|(kind, _)| kind);
-        let kinds = fleet.kinds.iter().enumerate().filter(|(kind_index, kind)| {
-            fleet.suits(job, *kind_index) && (job.worker_fits(kind) || job.allocation.is_some())
-        });
-        let kinds = kinds.map(|(kind_index, kind)| {
-            // Avoided GPUs are not available to other jobs anyway.
-            let avoided = if current_kind == Some(kind_index) {
-                job.avoided_gpus
-            } else {
-                0
-            };
-            (
-                kind_index,
-                job.effective_gpus(kind, job.gpu_range.0)
-                    .saturating_sub(avoided),
-            )
-        });
-        let fitting = kinds.filter(|(kind_index, taken)| *taken <= free_gpus[*kind_index]);
-        let best = fitting.max_by_key(|(kind_index, _)| {
-            (
-                current_kind == Some(*kind_index),
-                free_gpus[*kind_index],
-                Reverse(*kind_index),
-            )
-        });
-        if let Some((kind, taken)) = best {
+        if let Some((kind, taken)) = best_kind(fleet, job, &free_gpus) {
             free_gpus[kind] -= taken;
             entitlements[index].guaranteed_gpus = taken.max(1);
             if let Some(remaining) = limit {
@@ -174,6 +149,40 @@ pub(super) fn entitlements(fleet: &GpuFleet<'_>, view: &ClusterSnapshot) -> Vec<
         }
     }
     entitlements
+}
+
+/// Returns a kind on which a job's minimum size fits, and the GPUs that it takes there. Prefers the job's current
+/// kind, then the kind with the most free GPUs.
+fn best_kind(
+    fleet: &GpuFleet<'_>,
+    job: &ManagedJob<'_>,
+    free_gpus: &[u32],
+) -> Option<(usize, u32)> {
+    let current_kind = job.kind_and_gpus().map(|(kind, _)| kind);
+    let kinds = fleet.kinds.iter().enumerate().filter(|(kind_index, kind)| {
+        fleet.suits(job, *kind_index) && (job.worker_fits(kind) || job.allocation.is_some())
+    });
+    let kinds = kinds.map(|(kind_index, kind)| {
+        // Avoided GPUs are not available to other jobs anyway.
+        let avoided = if current_kind == Some(kind_index) {
+            job.avoided_gpus
+        } else {
+            0
+        };
+        (
+            kind_index,
+            job.effective_gpus(kind, job.gpu_range.0)
+                .saturating_sub(avoided),
+        )
+    });
+    let fitting = kinds.filter(|(kind_index, taken)| *taken <= free_gpus[*kind_index]);
+    fitting.max_by_key(|(kind_index, _)| {
+        (
+            current_kind == Some(*kind_index),
+            free_gpus[*kind_index],
+            Reverse(*kind_index),
+        )
+    })
 }
 
 /// Distributes a quota to the minimum sizes first, then to the GPUs that jobs hold beyond them.

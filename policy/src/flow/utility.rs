@@ -198,15 +198,12 @@ impl UtilityModel {
             false => self.fallback_remaining_s(job, view),
         };
         let weight = ((remaining_s + REMAINING_OFFSET_S) / REMAINING_UNIT_S).powf(-exponent);
-        let restart_s = job.estimate.map_or(0.0, |i| i.restart_ms as f64 / 1000.0);
-        let start_s = prediction.start_s.unwrap_or(restart_s);
+        let start_s = start_cost_s(job, &prediction);
         let current = job.kind_and_gpus();
         // Without a speed model, the cost of a move is unknown, so throttling is ignored.
-        let is_throttled = has_model && job.avoided_gpus > 0;
-        let speed_factor = if is_throttled {
-            fleet.speed_factor(job)
-        } else {
-            1.0
+        let speed_factor = match has_model && job.avoided_gpus > 0 {
+            true => fleet.speed_factor(job),
+            false => 1.0,
         };
         let switch_cost_s = |direction| prediction.switch_cost_s(direction).unwrap_or(start_s);
         // The bonus for staying shrinks if a resize is cheaper than a restart.
@@ -234,13 +231,13 @@ impl UtilityModel {
                 utility: weight * (speed * discount + bonus),
             }
         };
-        let options = speeds.iter().flat_map(|shape| {
+        let mut options = Vec::new();
+        for shape in &speeds {
             let is_current = current == Some((shape.0, shape.1));
+            options.push(option(shape, is_current));
             // A job on throttled GPUs may also move to the same number of other GPUs.
-            let moved = (is_current && job.avoided_gpus > 0).then(|| option(shape, false));
-            [option(shape, is_current)].into_iter().chain(moved)
-        });
-        let mut options: Vec<ScoredOption> = options.collect();
+            options.extend((is_current && job.avoided_gpus > 0).then(|| option(shape, false)));
+        }
         options.sort_by_key(|option| (!option.is_current, option.gpus));
         JobOptionSet {
             job: index,
@@ -269,10 +266,7 @@ impl UtilityModel {
         job: &ManagedJob<'_>,
         prediction: &WorkForecast,
     ) -> Vec<(usize, u32, f64)> {
-        let (min_gpus, max_gpus) = job.gpu_range;
         let current = job.kind_and_gpus();
-        let kinds = fleet.kinds.iter().enumerate();
-        let kinds = kinds.filter(|(index, _)| fleet.suits(job, *index));
         let estimated = job.estimate.and_then(|estimate| estimate.speed.as_deref());
         let key = (prediction.version, job.gpu_range);
         let speed: &dyn JobSpeed = match (&prediction.speed, estimated) {
@@ -298,19 +292,7 @@ impl UtilityModel {
         let mut options = match cached {
             Some(cached) => cached.options.clone(),
             None => {
-                let listed = job.job.sole_gang().map(|group| &group.sizes);
-                let listed = listed.filter(|sizes| !sizes.is_empty() && !job.is_irregular);
-                let sizes = kinds.clone().flat_map(|(index, kind)| {
-                    let mut sizes = listed.map_or_else(|| kind.candidate_sizes(), Vec::clone);
-                    if min_gpus == max_gpus && !sizes.contains(&min_gpus) {
-                        sizes.push(min_gpus);
-                    }
-                    sizes.into_iter().map(move |gpus| (index, gpus))
-                });
-                let sizes = sizes.filter(|(index, gpus)| {
-                    (min_gpus..=max_gpus).contains(gpus) && job.worker_fits(&fleet.kinds[*index])
-                });
-                let options: Vec<_> = sizes
+                let options: Vec<_> = candidate_configurations(fleet, job)
                     .filter_map(|(index, gpus)| goodput(index, gpus))
                     .collect();
                 let entry = CachedGoodputs {
@@ -334,4 +316,32 @@ impl UtilityModel {
         }
         options
     }
+}
+
+/// Returns the kind index and GPU count of each configuration that a job may run in.
+fn candidate_configurations(
+    fleet: &GpuFleet<'_>,
+    job: &ManagedJob<'_>,
+) -> impl Iterator<Item = (usize, u32)> {
+    let (min_gpus, max_gpus) = job.gpu_range;
+    let kinds = fleet.kinds.iter().enumerate();
+    let kinds = kinds.filter(|(index, _)| fleet.suits(job, *index));
+    let listed = job.job.sole_gang().map(|group| &group.sizes);
+    let listed = listed.filter(|sizes| !sizes.is_empty() && !job.is_irregular);
+    let sizes = kinds.flat_map(move |(index, kind)| {
+        let mut sizes = listed.map_or_else(|| kind.candidate_sizes(), Vec::clone);
+        if min_gpus == max_gpus && !sizes.contains(&min_gpus) {
+            sizes.push(min_gpus);
+        }
+        sizes.into_iter().map(move |gpus| (index, gpus))
+    });
+    sizes.filter(move |(index, gpus)| {
+        (min_gpus..=max_gpus).contains(gpus) && job.worker_fits(&fleet.kinds[*index])
+    })
+}
+
+/// Returns the start-up time of a job's family, or else the job's own restart time.
+fn start_cost_s(job: &ManagedJob<'_>, prediction: &WorkForecast) -> f64 {
+    let restart_ms = job.estimate.map_or(0, |estimate| estimate.restart_ms);
+    prediction.start_s.unwrap_or(restart_ms as f64 / 1000.0)
 }

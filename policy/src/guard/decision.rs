@@ -212,18 +212,7 @@ pub(super) fn check(
         planned_actions(&learned_plan),
         planned_actions(&configured_plan),
     );
-    // A canary proposes nothing for jobs outside it, so they are not compared.
-    let state = &context.view.state;
-    let is_covered = |id: &&JobId| {
-        !context.mode.decides() || state.jobs.get(*id).is_some_and(|job| context.covers(job))
-    };
-    let mut jobs: Vec<&JobId> = by_learned
-        .keys()
-        .chain(by_configured.keys())
-        .filter(is_covered)
-        .collect();
-    jobs.sort_unstable();
-    jobs.dedup();
+    let jobs = compared_jobs(context, &by_learned, &by_configured);
     let differing = jobs
         .iter()
         .filter(|id| by_learned.get(**id) != by_configured.get(**id));
@@ -245,6 +234,27 @@ pub(super) fn check(
         explanations,
         sizes,
     }
+}
+
+/// Returns the jobs on which either policy acts.
+fn compared_jobs<'a>(
+    context: &GuardContext<'_>,
+    by_learned: &'a PlannedActions,
+    by_configured: &'a PlannedActions,
+) -> Vec<&'a JobId> {
+    // A canary proposes nothing for jobs outside it, so they are not compared.
+    let state = &context.view.state;
+    let is_covered = |id: &&JobId| {
+        !context.mode.decides() || state.jobs.get(*id).is_some_and(|job| context.covers(job))
+    };
+    let mut jobs: Vec<&JobId> = by_learned
+        .keys()
+        .chain(by_configured.keys())
+        .filter(is_covered)
+        .collect();
+    jobs.sort_unstable();
+    jobs.dedup();
+    jobs
 }
 
 /// Returns the fraction of the `baseline` choice's utility that `chosen` loses, by the heuristic's own estimate.

@@ -208,10 +208,8 @@ impl JobBacklog {
 
     fn update(&mut self, job: &Job, view: &ClusterSnapshot) {
         let worked_ms = duration::worked_ms(job, view.now_ms);
-        let (bucket, previous) = (
-            runtime_bucket(worked_ms),
-            self.entries.get(&job.id).cloned(),
-        );
+        let bucket = runtime_bucket(worked_ms);
+        let previous = self.entries.get(&job.id).cloned();
         let class = previous.as_ref().map_or_else(
             || RuntimeClass::for_job(job, view),
             |entry| entry.group.class,
@@ -247,11 +245,8 @@ impl JobBacklog {
             if is_new {
                 // Time on hold or behind a dependency does not count as waiting for capacity.
                 let was_held = previous.is_some() || job.element.is_some();
-                wait_ms = job.not_before_ms.max(job.submitted_ms).max(if was_held {
-                    view.now_ms
-                } else {
-                    0
-                });
+                let released_ms = if was_held { view.now_ms } else { 0 };
+                wait_ms = job.not_before_ms.max(job.submitted_ms).max(released_ms);
                 fifo.on_arrival(wait_ms, duration::requested_milligpu(job));
             } else {
                 wait_ms = job

@@ -151,13 +151,8 @@ pub(super) fn decide(
     let mut scratch = ScratchCapacity::new(cache.take(&view.state));
     // Count the resources of stopping jobs as free, or further jobs would be evicted for the same start.
     (backlog.stopping().iter().filter_map(job)).for_each(|job| scratch.release(job));
-    let (surplus_milligpu, is_starts_only) = (backlog.surplus_milligpu, backlog.is_starts_only());
     let victims = std::mem::take(&mut backlog.victims);
-    let skips_speed = is_starts_only
-        && view.now_ms.abs_diff(backlog.last_speed_search_ms) < SPEED_SEARCH_INTERVAL_MS;
-    if !skips_speed {
-        backlog.last_speed_search_ms = view.now_ms;
-    }
+    let skips_speed = !poll_speed_search(backlog, view.now_ms);
     let sharing = Vec::from_iter(backlog.sharing.iter().filter_map(job));
     let mut running_rates = std::mem::take(&mut backlog.release_rates);
     if !skips_speed || placer.as_ref().map(LearnedPlacer::model_count) != Some(running_rates.len())
@@ -167,6 +162,8 @@ pub(super) fn decide(
     (order.placer, order.runtimes.ends) = (placer, backlog.predict_ends(view));
     let mut round = OrderingRound {
         view,
+        is_starts_only: backlog.is_starts_only(),
+        surplus_milligpu: backlog.surplus_milligpu,
         has_movable_jobs: backlog.has_movable_jobs(view),
         ranking: PendingRanking::new(backlog, view, params, may_change),
         hosts: None,
@@ -176,8 +173,6 @@ pub(super) fn decide(
         has_ranked_victims: false,
         checked_victims: BTreeMap::new(),
         speed_checks: if skips_speed { MAX_SPEED_CHECKS.1 } else { 0 },
-        is_starts_only,
-        surplus_milligpu,
         used_milligpu: BTreeMap::new(),
         failed_requests: BTreeSet::new(),
         preemptions: PreemptionRules::with_index(view, index),
@@ -203,6 +198,16 @@ pub(super) fn decide(
     cache.put_back(scratch.into_capacity());
     (backlog.victims, backlog.release_rates) = (victims, running_rates);
     order
+}
+
+/// True if this round searches for preemptions that only gain speed. Records the time if it does.
+fn poll_speed_search(backlog: &mut JobBacklog, now_ms: u64) -> bool {
+    let is_due = !backlog.is_starts_only()
+        || now_ms.abs_diff(backlog.last_speed_search_ms) >= SPEED_SEARCH_INTERVAL_MS;
+    if is_due {
+        backlog.last_speed_search_ms = now_ms;
+    }
+    is_due
 }
 
 impl<'v> OrderingRound<'v, '_> {

@@ -391,18 +391,7 @@ impl StartEstimator {
                 demand(job, by_gpus),
                 sample_remaining_s(&mut ranking, job, view.now_ms),
             );
-            // A job that needs unavailable nodes blocks no other job, and gets no estimate.
-            let fits =
-                needed <= pools[0].free + pools[0].ends.iter().map(|end| end.0.1).sum::<i64>();
-            let estimate_s = fits.then(|| {
-                let mut starts_s: [f64; SCENARIOS] = std::array::from_fn(|scenario| {
-                    pools[scenario].start(needed, remaining_s[scenario])
-                });
-                starts_s
-                    .select_nth_unstable_by(SCENARIOS / 2, f64::total_cmp)
-                    .1
-                    .max(1.0)
-            });
+            let estimate_s = median_start_s(pools, needed, &remaining_s);
             let Some(estimate_s) = estimate_s.filter(|wait_s| *wait_s < UNKNOWN_S) else {
                 continue;
             };
@@ -428,4 +417,22 @@ impl StartEstimator {
     pub(super) fn restore_state(&mut self, state: &LearnedState) {
         self.errors.restore_state(STATE_SUBJECT, state);
     }
+}
+
+/// Starts a job in every scenario, and returns its median wait.
+fn median_start_s(
+    pools: &mut [SimulatedPool; SCENARIOS],
+    needed: i64,
+    remaining_s: &[f64],
+) -> Option<f64> {
+    // A job that needs unavailable nodes blocks no other job, and gets no estimate.
+    let fits = needed <= pools[0].free + pools[0].ends.iter().map(|end| end.0.1).sum::<i64>();
+    fits.then(|| {
+        let mut starts_s: [f64; SCENARIOS] =
+            std::array::from_fn(|scenario| pools[scenario].start(needed, remaining_s[scenario]));
+        starts_s
+            .select_nth_unstable_by(SCENARIOS / 2, f64::total_cmp)
+            .1
+            .max(1.0)
+    })
 }

@@ -317,6 +317,7 @@ impl<'a> SchedulingRound<'a> {
             return Err(RequestRefused);
         };
         if !evicted.is_empty() {
+            self.nomination_count += starts.len();
             // A nomination holds no port. One is leased when the job starts.
             for start in &starts {
                 self.capacity.release_ports(start.job);
@@ -339,9 +340,6 @@ impl<'a> SchedulingRound<'a> {
                 keeps: kept_ranks.remove(&job.id).unwrap_or_default(),
             })
             .collect();
-        if !evictions.is_empty() {
-            self.nomination_count += starts.len();
-        }
         self.push_bundle(PlanBundle { evictions, starts });
         Ok(())
     }

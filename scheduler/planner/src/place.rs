@@ -93,7 +93,7 @@ pub fn place(
             .flatten()
             .map(|workers| (workers, PlacementSpread::Wide))
     });
-    let (mut assigned, spread) = match greedy {
+    let (assigned, spread) = match greedy {
         Some(found) => found,
         None if sizes.len() < 2 || within.is_some() => return None,
         None => {
@@ -104,6 +104,20 @@ pub fn place(
             (assigned, spread)
         }
     };
+    let tasks = assign_ranks(capacity, shape, assigned);
+    slots::respects_per_node_limit(shape.groups, &tasks).then(|| JobPlacement {
+        tasks,
+        sizes: sizes.to_vec(),
+        spread,
+    })
+}
+
+/// Turns each group's workers into tasks with consecutive ranks.
+fn assign_ranks(
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
+    mut assigned: Vec<AssignedWorkers>,
+) -> Vec<TaskPlacement> {
     // Slurm scripts expect their nodes in name order, with the script on the first.
     for (workers, _) in assigned
         .iter_mut()
@@ -114,7 +128,7 @@ pub fn place(
             berth_types::hostlist::sort_key(capacity.nodes[*node_index as usize].name())
         });
     }
-    let tasks: Vec<TaskPlacement> = (0u16..)
+    (0u16..)
         .zip(assigned)
         .flat_map(|(group, workers)| workers.into_iter().map(move |worker| (group, worker)))
         .zip(0u32..)
@@ -125,12 +139,7 @@ pub fn place(
             gpus,
             slice_milligpu: shape.groups[usize::from(group)].resources.slice_milligpu,
         })
-        .collect();
-    slots::respects_per_node_limit(shape.groups, &tasks).then(|| JobPlacement {
-        tasks,
-        sizes: sizes.to_vec(),
-        spread,
-    })
+        .collect()
 }
 
 /// True if some group cannot fit by the count of free GPUs alone. On a busy cluster, most searches end here.

@@ -77,19 +77,8 @@ impl<'a> SchedulingRound<'a> {
             Ok(Some(placement)) if self.decline_if_waiting(job, &placement) => {}
             Ok(Some(placement)) if self.push_start(job, &placement, mask, request.reason) => {}
             Ok(_) => {
-                let failed = &mut self.memos[shape.index()].failed_masks;
-                if request.is_min_size(&job.spec)
-                    && !failed.iter().any(|failed| failed.is_superset(mask))
-                {
-                    let fits_nowhere = !fits
-                        && self
-                            .capacity
-                            .fits_nowhere(self.shapes.get(shape), &mut self.checks);
-                    failed.push(if fits_nowhere {
-                        BackfillMask::ALL
-                    } else {
-                        mask
-                    });
+                if request.is_min_size(&job.spec) {
+                    self.record_failed_search(shape, mask, fits);
                 }
                 if self.reclaim(job, shape) {
                     // The next job of this shape may get a backfill reservation, so it must be examined too.
@@ -99,6 +88,20 @@ impl<'a> SchedulingRound<'a> {
                 self.on_blocked(job, shape, backfill);
             }
             Err(RequestRefused) => self.plan.stats.refused += 1,
+        }
+    }
+
+    /// Records that a shape did not start under `mask`, so that the round does not repeat the search. `did_fit` is true
+    /// if an earlier search for the same start found a placement.
+    fn record_failed_search(&mut self, shape: ShapeId, mask: BackfillMask, did_fit: bool) {
+        let failed = &mut self.memos[shape.index()].failed_masks;
+        if failed.iter().any(|failed| failed.is_superset(mask)) {
+            return;
+        }
+        let shape = self.shapes.get(shape);
+        match !did_fit && self.capacity.fits_nowhere(shape, &mut self.checks) {
+            true => failed.push(BackfillMask::ALL),
+            false => failed.push(mask),
         }
     }
 

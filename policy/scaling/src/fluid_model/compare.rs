@@ -257,31 +257,8 @@ pub fn evaluate_scaler(
             })?
             .0
         }
-        "hpa-tuned" => {
-            let windows = [0, 60, 300, 900, 1_800, 3_600];
-            let grid =
-                [10, 60, 180, 600].map(|metric_s| windows.map(|window_s| (metric_s, window_s)));
-            tune_windows(
-                load,
-                (HpaBaseline::DEFAULT_SETTINGS, grid.into_iter().flatten()),
-                HpaBaseline::new,
-            )?
-        }
-        "kpa-tuned" => {
-            let grid_for = |window_s| {
-                [0, 300, 900, 3_600]
-                    .map(|delay_s| [200, 1_000].map(|panic| (window_s, delay_s, panic)))
-            };
-            let grid = [20, 60, 180, 600, 3_600].map(grid_for);
-            tune_windows(
-                load,
-                (
-                    KpaBaseline::DEFAULT_SETTINGS,
-                    grid.into_iter().flatten().flatten(),
-                ),
-                KpaBaseline::new,
-            )?
-        }
+        "hpa-tuned" => tune_hpa(load)?,
+        "kpa-tuned" => tune_kpa(load)?,
         "forecast" => tune_margin(load, &ScalerNetwork::zeros(), &evaluated).1,
         "learned" => tune_margin(load, shipped, &evaluated).1,
         "learned-own" => {
@@ -301,4 +278,29 @@ pub fn evaluate_scaler(
         "reactive" => run_untuned(None),
         _ => return None,
     })
+}
+
+fn tune_hpa(load: &LoadTrace) -> Option<ScalingOutcome> {
+    let windows = [0, 60, 300, 900, 1_800, 3_600];
+    let grid = [10, 60, 180, 600].map(|metric_s| windows.map(|window_s| (metric_s, window_s)));
+    tune_windows(
+        load,
+        (HpaBaseline::DEFAULT_SETTINGS, grid.into_iter().flatten()),
+        HpaBaseline::new,
+    )
+}
+
+fn tune_kpa(load: &LoadTrace) -> Option<ScalingOutcome> {
+    let grid_for = |window_s| {
+        [0, 300, 900, 3_600].map(|delay_s| [200, 1_000].map(|panic| (window_s, delay_s, panic)))
+    };
+    let grid = [20, 60, 180, 600, 3_600].map(grid_for);
+    tune_windows(
+        load,
+        (
+            KpaBaseline::DEFAULT_SETTINGS,
+            grid.into_iter().flatten().flatten(),
+        ),
+        KpaBaseline::new,
+    )
 }

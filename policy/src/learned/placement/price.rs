@@ -67,13 +67,6 @@ impl LearnedPlacer {
                     .map(|(supply, index)| value(supply, *index))
                     .sum::<f64>()
             };
-            let max_bytes = |models: &[(&GpuSupply, usize)]| {
-                models
-                    .iter()
-                    .map(|(supply, _)| supply.model.mem_bytes)
-                    .max()
-                    .unwrap_or(0) as f64
-            };
             let has_memory = max_bytes(fast) >= MAX_FILL * max_bytes(slow)
                 || prediction
                     .peak_bytes
@@ -98,4 +91,10 @@ impl LearnedPlacer {
             .map(|(supply, _)| supply.model.clone())
             .collect()
     }
+}
+
+/// Returns the largest GPU memory among the models.
+fn max_bytes(models: &[(&GpuSupply, usize)]) -> f64 {
+    let sizes = models.iter().map(|(supply, _)| supply.model.mem_bytes);
+    sizes.max().unwrap_or(0) as f64
 }

@@ -187,35 +187,7 @@ impl<'e> PlacementEvaluation<'e> {
             let candidate = evaluation.cost_placement(placer, index, placement, checkpoints);
             evaluation.candidates.push(candidate);
         }
-        let is_avoided = |candidate: &CostedCandidate| match evaluation.compatibility {
-            Some(ModelCompatibility::FailsOn(model)) => candidate.models.contains(&model),
-            Some(ModelCompatibility::WorksOn(_)) | None => false,
-        };
-        let others = evaluation
-            .candidates
-            .iter()
-            .filter(|candidate| !is_avoided(candidate));
-        let max_bytes = others.map(|candidate| candidate.mem_bytes).max();
-        let avoided = Vec::from_iter(
-            evaluation
-                .candidates
-                .iter()
-                .map(|candidate| max_bytes.is_some() && is_avoided(candidate)),
-        );
-        let max_bytes = max_bytes.unwrap_or(0);
-        let has_memory = |candidate: &CostedCandidate| {
-            candidate.fit == ModelFit::Yes
-                || candidate.mem_bytes as f64 >= MAX_FILL * max_bytes as f64
-        };
-        let any_fits =
-            (evaluation.candidates.iter().zip(&avoided)).any(|(candidate, is_avoided)| {
-                !is_avoided && has_memory(candidate) && candidate.fit != ModelFit::No
-            });
-        for (candidate, is_avoided) in evaluation.candidates.iter_mut().zip(avoided) {
-            candidate.is_eligible = !is_avoided
-                && has_memory(candidate)
-                && (candidate.fit != ModelFit::No || !any_fits);
-        }
+        let has_memory = evaluation.mark_eligible();
         if let Some(restart_s) = prediction.restart_s {
             evaluation.price_moves(restart_s + MOVE_S);
         } else if let Some(ahead_milligpu) = available.waiting_ahead {
@@ -226,6 +198,38 @@ impl<'e> PlacementEvaluation<'e> {
             );
         }
         evaluation
+    }
+
+    /// Marks the candidates whose GPU model and memory suit the job. Returns the test for enough memory.
+    fn mark_eligible(&mut self) -> impl Fn(&CostedCandidate) -> bool + use<> {
+        let is_avoided = |candidate: &CostedCandidate| match self.compatibility {
+            Some(ModelCompatibility::FailsOn(model)) => candidate.models.contains(&model),
+            Some(ModelCompatibility::WorksOn(_)) | None => false,
+        };
+        let others = self
+            .candidates
+            .iter()
+            .filter(|candidate| !is_avoided(candidate));
+        let max_bytes = others.map(|candidate| candidate.mem_bytes).max();
+        let avoided = Vec::from_iter(
+            self.candidates
+                .iter()
+                .map(|candidate| max_bytes.is_some() && is_avoided(candidate)),
+        );
+        let max_bytes = max_bytes.unwrap_or(0);
+        let has_memory = move |candidate: &CostedCandidate| {
+            candidate.fit == ModelFit::Yes
+                || candidate.mem_bytes as f64 >= MAX_FILL * max_bytes as f64
+        };
+        let any_fits = (self.candidates.iter().zip(&avoided)).any(|(candidate, is_avoided)| {
+            !is_avoided && has_memory(candidate) && candidate.fit != ModelFit::No
+        });
+        for (candidate, is_avoided) in self.candidates.iter_mut().zip(avoided) {
+            candidate.is_eligible = !is_avoided
+                && has_memory(candidate)
+                && (candidate.fit != ModelFit::No || !any_fits);
+        }
+        has_memory
     }
 
     /// Returns the remaining runtime on an average GPU.

@@ -284,6 +284,36 @@ fn flow_sizes_a_new_job_by_its_family() {
         borrow: Some(true),
         ..elastic_job()
     };
+    let first = cluster.submit(named("resnet-1")).expect("it fits");
+    cluster.round(&mut *flow);
+    assert_eq!(gpus_by_job(&cluster)[&first.0], 1, "nothing is known of it");
+    cluster.now_ms += 60_000;
+    cluster.start_tasks(first);
+    cluster
+        .estimates
+        .insert(first, scalable_estimate(6_000.0, cluster.now_ms));
+    cluster.plan_with(&mut *flow);
+    cluster.end(first);
+    cluster.estimates.remove(&first);
+    let similar = cluster.submit(named("resnet-2")).expect("it fits");
+    cluster.round(&mut *flow);
+    assert_eq!(
+        gpus_by_job(&cluster)[&similar.0],
+        8,
+        "its family makes use of all"
+    );
+    cluster.end(similar);
+    let unrelated = cluster.submit(named("bert-1")).expect("it fits");
+    cluster.round(&mut *flow);
+    assert_eq!(
+        gpus_by_job(&cluster)[&unrelated.0],
+        1,
+        "this one is of another family"
+    );
+}
+
+/// Returns the estimate of a job whose measured steps scale well to more GPUs.
+fn scalable_estimate(done: f64, at_ms: u64) -> Arc<JobEstimate> {
     let limits = BatchLimits {
         initial: 64,
         max_global: 4_096,
@@ -309,46 +339,18 @@ fn flow_sizes_a_new_job_by_its_family() {
         squared_norm: 1.0,
         variance: 10_000.0,
     };
-    let record = |done: f64, at_ms: u64| {
-        let record = TrainingHistory {
-            progress: done,
-            at_ms,
-            noise: Some(noise),
-            models: vec![(model.clone(), Arc::new(observations.to_vec()))],
-            max_batch: 4_096,
-            ..TrainingHistory::default()
-        };
-        Arc::new(JobEstimate {
-            history: Some(Arc::new(record)),
-            ..JobEstimate::default()
-        })
+    let record = TrainingHistory {
+        progress: done,
+        at_ms,
+        noise: Some(noise),
+        models: vec![(model, Arc::new(observations.to_vec()))],
+        max_batch: 4_096,
+        ..TrainingHistory::default()
     };
-    let first = cluster.submit(named("resnet-1")).expect("it fits");
-    cluster.round(&mut *flow);
-    assert_eq!(gpus_by_job(&cluster)[&first.0], 1, "nothing is known of it");
-    cluster.now_ms += 60_000;
-    cluster.start_tasks(first);
-    cluster
-        .estimates
-        .insert(first, record(6_000.0, cluster.now_ms));
-    cluster.plan_with(&mut *flow);
-    cluster.end(first);
-    cluster.estimates.remove(&first);
-    let similar = cluster.submit(named("resnet-2")).expect("it fits");
-    cluster.round(&mut *flow);
-    assert_eq!(
-        gpus_by_job(&cluster)[&similar.0],
-        8,
-        "its family makes use of all"
-    );
-    cluster.end(similar);
-    let unrelated = cluster.submit(named("bert-1")).expect("it fits");
-    cluster.round(&mut *flow);
-    assert_eq!(
-        gpus_by_job(&cluster)[&unrelated.0],
-        1,
-        "this one is of another family"
-    );
+    Arc::new(JobEstimate {
+        history: Some(Arc::new(record)),
+        ..JobEstimate::default()
+    })
 }
 
 #[test]

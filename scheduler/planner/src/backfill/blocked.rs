@@ -143,14 +143,8 @@ impl<'a> SchedulingRound<'a> {
         }
         let now_ms = self.view.now_ms;
         let state = &self.view.state;
-        let waited_ms = now_ms.saturating_sub(job.submitted_ms);
-        let trusts_expected =
-            waited_ms < self.limits.trust_expected_ms && !state.is_overdue(job, now_ms);
         let phase = self.backfill_phase(job);
-        let source = match phase {
-            BackfillPhase::Strict if trusts_expected => RuntimeSource::Expected,
-            _ => runtime_source_for(phase),
-        };
+        let source = self.reservation_source(job, phase);
         let index = u8::try_from(self.reservations.len()).ok()?;
         self.prepare_search(job);
         let (request, capacity) = (self.shapes.get(shape), &mut self.capacity);
@@ -199,6 +193,18 @@ impl<'a> SchedulingRound<'a> {
             },
         });
         Some(WaitReason::new(WaitCode::Resources, text?))
+    }
+
+    /// Returns the runtimes that a job's backfill reservation relies on.
+    fn reservation_source(&self, job: &Job, phase: BackfillPhase) -> RuntimeSource {
+        let (state, now_ms) = (&self.view.state, self.view.now_ms);
+        let waited_ms = now_ms.saturating_sub(job.submitted_ms);
+        let trusts_expected =
+            waited_ms < self.limits.trust_expected_ms && !state.is_overdue(job, now_ms);
+        match phase {
+            BackfillPhase::Strict if trusts_expected => RuntimeSource::Expected,
+            _ => runtime_source_for(phase),
+        }
     }
 
     pub(crate) fn upcoming_releases(

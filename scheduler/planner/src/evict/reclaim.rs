@@ -328,10 +328,8 @@ impl<'a> SchedulingRound<'a> {
             self.shrink_at_checkpoints(requests, reason);
             return false;
         }
-        let is_lossless = |other: &&&Job| match requests
-            .iter()
-            .any(|(shrinking, _)| shrinking.id == other.id)
-        {
+        let shrinks = |id| requests.iter().any(|(job, _)| job.id == id);
+        let is_lossless = |other: &&&Job| match shrinks(other.id) {
             true => self.can_resize_losslessly(other),
             false => self.awaits_checkpoint(other),
         };

@@ -14,6 +14,7 @@ use berth_state::teams::TeamQueueKey;
 use berth_state::{Job, PendingCursor, PendingKey, State};
 use berth_types::JobId;
 
+use crate::capacity::shape::ShapeId;
 use crate::index::pending::RequestGroupRef;
 use crate::queues::depth::QUEUE_DEPTH;
 use crate::round::SchedulingRound;
@@ -162,13 +163,7 @@ impl<'a> SchedulingRound<'a> {
                     continue;
                 };
                 let shape = self.shape_of(oldest);
-                // A job that waits for a limit competes with the jobs on all nodes.
-                let is_limited = oldest.spec.min_milligpu() > self.queues.headroom(&oldest.spec)
-                    || self.queues.free_job_slots(&oldest.spec) == 0;
-                let classes = match is_limited {
-                    true => Vec::from_iter((0..).take(self.capacity.classes.len())),
-                    false => Vec::from_iter(self.shapes.get(shape).classes()),
-                };
+                let classes = self.contended_classes(oldest, shape);
                 if classes.iter().any(|class| used_classes.contains(class))
                     && self.fits_when_empty(shape)
                 {
@@ -207,6 +202,17 @@ impl<'a> SchedulingRound<'a> {
             );
         }
         self.plan.fifo_starts.truncate(MAX_FIFO_STARTS);
+    }
+
+    /// Returns the node classes on which a pending job competes with other jobs.
+    fn contended_classes(&self, job: &Job, shape: ShapeId) -> Vec<u32> {
+        // A job that waits for a limit competes with the jobs on all nodes.
+        let is_limited = job.spec.min_milligpu() > self.queues.headroom(&job.spec)
+            || self.queues.free_job_slots(&job.spec) == 0;
+        match is_limited {
+            true => Vec::from_iter((0..).take(self.capacity.classes.len())),
+            false => Vec::from_iter(self.shapes.get(shape).classes()),
+        }
     }
 
     fn record_fifo_starts(

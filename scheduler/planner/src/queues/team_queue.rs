@@ -192,14 +192,15 @@ impl<'a> TeamQueue<'a> {
                 .push(group);
         }
         for team_queue in team_queues.values_mut() {
-            let mut ranks = Vec::with_capacity(team_queue.user_queues.len());
-            ranks.extend(
-                (0..team_queue.user_queues.len())
-                    .filter_map(|i| team_queue.rank(i, usage).map(Reverse)),
-            );
-            team_queue.heap = ranks.into();
+            team_queue.rank_users(usage);
         }
         team_queues.into_values().collect()
+    }
+
+    fn rank_users(&mut self, usage: &mut UsageTracker<'a>) {
+        let mut ranks = Vec::with_capacity(self.user_queues.len());
+        ranks.extend((0..self.user_queues.len()).filter_map(|i| self.rank(i, usage).map(Reverse)));
+        self.heap = ranks.into();
     }
 
     fn set_pending(&mut self, queue: &'a str, pending: &'a PendingTeamQueue, index: &JobIndex) {

@@ -156,26 +156,16 @@ impl<'a> SchedulingRound<'a> {
                 .models
                 .insert(model.to_owned(), requested.milligpu);
         }
-        let Some(evicted) =
-            self.victims_for_limits(job, &requested, (&candidates, borrowed_count), Vec::new())
-        else {
+        let pool = (&candidates[..], borrowed_count);
+        let Some(evicted) = self.victims_for_limits(job, &requested, pool, Vec::new()) else {
             return false;
         };
         self.reserve_deferred();
         self.add_holds_ahead_of(job);
-        self.preempt_for_team(job, None, (&candidates, borrowed_count), &evicted)
+        self.preempt_for_team(job, None, pool, &evicted)
             || (self.find_victims(job, shape, &candidates))
-                .and_then(|(blocking, _)| {
-                    self.victims_for_limits(
-                        job,
-                        &requested,
-                        (&candidates, borrowed_count),
-                        blocking,
-                    )
-                })
-                .is_some_and(|evicted| {
-                    self.preempt_for_team(job, None, (&candidates, borrowed_count), &evicted)
-                })
+                .and_then(|(blocking, _)| self.victims_for_limits(job, &requested, pool, blocking))
+                .is_some_and(|evicted| self.preempt_for_team(job, None, pool, &evicted))
     }
 
     /// Extends `evicted` with the earliest candidates needed to bring the job within all limits. The first
