@@ -14,8 +14,8 @@ const USERS_PER_TEAM: u64 = 10;
 const TEAMS_PER_DEPARTMENT: u64 = 25;
 const ROUNDS: u32 = 200;
 const BACKGROUND_PASSES: u32 = 5;
-/// Batches of submissions, and the size of each.
-const SUBMISSIONS: (u32, u32) = (200, 64);
+const SUBMISSION_BATCHES: u32 = 200;
+const BATCH_SIZE: u32 = 64;
 
 /// Builds teams with weights, limits and budgets, under departments with quotas.
 fn site_config(teams: u64) -> SiteConfig {
@@ -141,11 +141,11 @@ pub(crate) fn measure(teams: u64) {
         |leader| leader.replace_job(false),
     );
     compare(
-        &format!("{} submissions", SUBMISSIONS.1),
+        &format!("{BATCH_SIZE} submissions"),
         &mut leaders,
-        SUBMISSIONS.0,
+        SUBMISSION_BATCHES,
         |BenchLeader { cluster, .. }| {
-            (0..SUBMISSIONS.1).for_each(|_| cluster.submit());
+            (0..BATCH_SIZE).for_each(|_| cluster.submit());
             cluster.tick(1);
         },
     );

@@ -18,9 +18,10 @@ const DECAY_PER_TICK: f64 = 0.999_92;
 const MAX_CAPACITY_RISE: f64 = 1.02;
 /// Saturated replicas miss the target for at least this share of the requests.
 const LATE_SHARE: f64 = 0.1;
-/// Multiples of the error budget beyond which sustained misses add replicas: under the reactive rule, and under the forecast, whose
-/// margin spends the budget over a day.
-const MISS_TOLERANCE: (f64, f64) = (1.5, 5.0);
+/// The multiple of the error budget beyond which sustained misses add replicas.
+const REACTIVE_MISS_TOLERANCE: f64 = 1.5;
+/// The forecast tolerates more misses, because its margin spends the error budget over a day.
+const FORECAST_MISS_TOLERANCE: f64 = 5.0;
 /// A server that may handle only one request at a time is not scaled down beyond this utilisation.
 const SERIAL_UTILISATION: f64 = 0.8;
 const UNKNOWN_CAPACITY: f64 = 1e12;
@@ -275,9 +276,9 @@ impl ServiceAutoscaler {
             .scaler
             .decide(network, params, &summary.observed, stats);
         let tolerance = if decision.reason == ScalingReason::Learned {
-            MISS_TOLERANCE.1
+            FORECAST_MISS_TOLERANCE
         } else {
-            MISS_TOLERANCE.0
+            REACTIVE_MISS_TOLERANCE
         };
         let floor = self
             .miss_floor

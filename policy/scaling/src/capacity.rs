@@ -18,20 +18,25 @@ use crate::slots::SlotEstimator;
 const REQUEST_WINDOW: f64 = 400.0;
 /// Weight, in requests, of the prior that a bucket's throughput equals that of the previous one.
 const PRIOR_REQUESTS: f64 = 5.0;
-/// A bucket is overloaded if its late requests exceed the base rate by this share, and by at least this count.
-const OVERLOAD_THRESHOLD: (f64, f64) = (0.05, 2.0);
-/// Factors on the observed capacity: while GPUs are mostly idle or unmonitored, and otherwise.
-const ASSUMED_HEADROOM: (f64, f64) = (1.5, 1.15);
-/// `(requests, factor)`: the mix has changed if this many requests were slower or faster than expected by this factor.
-const DRIFT: (f64, f64) = (200.0, 3.0);
-/// `(requests, factor)`: the mix has changed if this many in a row were slower by this factor, as when real work
-/// follows polling.
-const JUMP: (f64, f64) = (3.0, 20.0);
-/// `(requests, factor)`: a bucket with this many requests caps lower buckets at this multiple of its throughput.
-/// Anything faster came from cheaper requests.
-const RATE_CAP: (f64, f64) = (10.0, 1.5);
-/// Requests served under saturation: the minimum for an estimate, and the window size.
-const SATURATED: (f64, f64) = (30.0, 4_000.0);
+/// A bucket is overloaded if its late requests exceed the base rate by this share, and by `OVERLOAD_MIN_LATE`.
+const OVERLOAD_LATE_SHARE: f64 = 0.05;
+const OVERLOAD_MIN_LATE: f64 = 2.0;
+/// Factors on the observed capacity. Unmonitored GPUs count as idle.
+const IDLE_HEADROOM: f64 = 1.5;
+const BUSY_HEADROOM: f64 = 1.15;
+/// The request mix has changed if this many requests were slower or faster than expected by `DRIFT_FACTOR`.
+const DRIFT_REQUESTS: f64 = 200.0;
+const DRIFT_FACTOR: f64 = 3.0;
+/// The request mix has changed if this many in a row were slower by `JUMP_FACTOR`, as when real work follows polling.
+const JUMP_REQUESTS: f64 = 3.0;
+const JUMP_FACTOR: f64 = 20.0;
+/// A bucket with this many requests caps lower buckets at `RATE_CAP_FACTOR` times its throughput. Anything faster came
+/// from cheaper requests.
+const RATE_CAP_REQUESTS: f64 = 10.0;
+const RATE_CAP_FACTOR: f64 = 1.5;
+/// An estimate from saturated replicas needs this many served requests.
+const MIN_SATURATED_REQUESTS: f64 = 30.0;
+const SATURATED_WINDOW_REQUESTS: f64 = 4_000.0;
 /// Requests that must have shared a replica before it counts as serving them in parallel.
 const MIN_SHARED: f64 = 40.0;
 /// Saturated time decays faster than the request count, by this exponent, so that an underestimated capacity is probed
@@ -94,15 +99,15 @@ impl DriftDetector {
         self.requests += requests;
         self.seconds += seconds;
         self.expected += expected;
-        self.slow_streak = if seconds > JUMP.1 * expected {
+        self.slow_streak = if seconds > JUMP_FACTOR * expected {
             self.slow_streak + requests
         } else {
             0.0
         };
         let ratio = (self.seconds / self.expected).max(self.expected / self.seconds);
-        let is_full = self.requests >= DRIFT.0.max(TURNOVERS * peak_in_flight);
-        let has_changed = self.slow_streak >= JUMP.0.max(BURST_TAIL * peak_in_flight)
-            || is_full && ratio > DRIFT.1;
+        let is_full = self.requests >= DRIFT_REQUESTS.max(TURNOVERS * peak_in_flight);
+        let has_changed = self.slow_streak >= JUMP_REQUESTS.max(BURST_TAIL * peak_in_flight)
+            || is_full && ratio > DRIFT_FACTOR;
         if has_changed || is_full {
             *self = Self::default();
         }
@@ -178,7 +183,8 @@ impl CapacityEstimator {
     /// Records that saturated replicas served `requests` in `seconds` of replica time.
     pub fn record_saturated(&mut self, requests: f64, seconds: f64) {
         let (requests, seconds) = (self.saturated.0 + requests, self.saturated.1 + seconds);
-        let factor = (SATURATED.1.max(TURNOVERS * self.peak_in_flight) / requests).min(1.0);
+        let factor =
+            (SATURATED_WINDOW_REQUESTS.max(TURNOVERS * self.peak_in_flight) / requests).min(1.0);
         self.saturated = (factor * requests, factor * seconds);
     }
 
@@ -222,7 +228,7 @@ impl CapacityEstimator {
         self.peak_in_flight *= factor;
         self.slots.update(factor);
         let (requests, seconds) = self.saturated;
-        self.saturated = match requests * factor < SATURATED.0 {
+        self.saturated = match requests * factor < MIN_SATURATED_REQUESTS {
             true => (requests * factor, seconds * factor),
             false => (
                 requests * factor,
@@ -250,15 +256,16 @@ impl CapacityEstimator {
         let is_overloaded = |buckets: &[ConcurrencyBucket]| {
             let sum = |field: fn(&ConcurrencyBucket) -> f64| buckets.iter().map(field).sum::<f64>();
             let (late, requests) = (sum(|bucket| bucket.late), sum(|bucket| bucket.requests));
-            late - base_late * requests >= OVERLOAD_THRESHOLD.1.max(OVERLOAD_THRESHOLD.0 * requests)
+            late - base_late * requests >= OVERLOAD_MIN_LATE.max(OVERLOAD_LATE_SHARE * requests)
         };
         let mut size = f64::from(first.size);
         let mut rate = size * first.requests / first.seconds.max(1e-6 * first.requests);
         let (mut best, mut has_headroom) = (rate, true);
         for (index, bucket) in others.iter().enumerate() {
-            if bucket.requests >= RATE_CAP.0 {
-                best = best
-                    .min(RATE_CAP.1 * f64::from(bucket.size) * bucket.requests / bucket.seconds);
+            if bucket.requests >= RATE_CAP_REQUESTS {
+                best = best.min(
+                    RATE_CAP_FACTOR * f64::from(bucket.size) * bucket.requests / bucket.seconds,
+                );
             }
             // A few long prompts can be late in any bucket, so the next higher buckets must agree.
             if is_overloaded(&others[index..=index])
@@ -271,8 +278,8 @@ impl CapacityEstimator {
             size = f64::from(bucket.size);
             rate = size * (bucket.requests + PRIOR_REQUESTS)
                 / (bucket.seconds + PRIOR_REQUESTS * size / previous);
-            if bucket.requests >= RATE_CAP.0 {
-                rate = rate.min(RATE_CAP.1 * size * bucket.requests / bucket.seconds);
+            if bucket.requests >= RATE_CAP_REQUESTS {
+                rate = rate.min(RATE_CAP_FACTOR * size * bucket.requests / bucket.seconds);
             }
             best = best.max(rate);
             if bucket.requests >= 4.0 * PRIOR_REQUESTS {
@@ -282,14 +289,14 @@ impl CapacityEstimator {
         let slot_rate = self.slots.throughput();
         let headroom = match gpu_busy {
             _ if !has_headroom || slot_rate.is_some() => 1.0,
-            Some(busy) if busy > 0.6 => ASSUMED_HEADROOM.1,
-            _ => ASSUMED_HEADROOM.0,
+            Some(busy) if busy > 0.6 => BUSY_HEADROOM,
+            _ => IDLE_HEADROOM,
         };
         let headroom = limit.map_or(headroom, |limit| {
             (f64::from(limit) / size).clamp(1.0, headroom)
         });
         let (delivered, seconds) = self.saturated;
-        let (rate, assumed) = if delivered >= SATURATED.0 {
+        let (rate, assumed) = if delivered >= MIN_SATURATED_REQUESTS {
             (delivered / seconds, 1.0)
         } else {
             (slot_rate.map_or(best, |max| best.min(max)), headroom)

@@ -21,11 +21,12 @@ const TARGET_BUDGET_SHARE: f64 = 0.8;
 const MARGIN_GAIN: f64 = 1.0;
 /// The margin's largest rise in one tick. An unexpected burst says little about the next one.
 const MAX_MARGIN_RISE: f64 = 0.05;
-const MARGIN_RANGE: (f64, f64) = (-3.0, 16.0);
+const MIN_MARGIN: f64 = -3.0;
+const MAX_MARGIN: f64 = 16.0;
 const INITIAL_MARGIN: f64 = 3.0;
-/// `(threshold, duration)`. The guard trips when bad ticks, which miss at least a tenth of their requests, outnumber
-/// the others by the threshold.
-const GUARD_TICKS: (u32, u32) = (20 * TICKS_PER_MINUTE as u32, 60 * TICKS_PER_MINUTE as u32);
+/// The guard trips when bad ticks, which miss at least a tenth of their requests, outnumber the others by this many.
+const GUARD_THRESHOLD_TICKS: u32 = 20 * TICKS_PER_MINUTE as u32;
+const GUARD_DURATION_TICKS: u32 = 60 * TICKS_PER_MINUTE as u32;
 /// The reactive rule's ratio of capacity to load.
 const HEADROOM: f64 = 1.3;
 /// How long the reactive rule remembers a peak: `(multiple of the start-up time, min seconds, max seconds)`.
@@ -293,13 +294,13 @@ impl ReplicaScaler {
         let excess = (stats.missed - TARGET_BUDGET_SHARE * params.miss_budget * stats.requests)
             / daily_budget;
         let rise = (MARGIN_GAIN * excess).min(MAX_MARGIN_RISE);
-        self.margin.0 = (self.margin.0 + rise).clamp(MARGIN_RANGE.0, MARGIN_RANGE.1);
+        self.margin.0 = (self.margin.0 + rise).clamp(MIN_MARGIN, MAX_MARGIN);
         self.bad_ticks = match stats.missed > stats.requests * params.miss_budget.max(0.02) * 5.0 {
             true => self.bad_ticks + 1,
             false => self.bad_ticks.saturating_sub(1),
         };
-        if self.bad_ticks >= GUARD_TICKS.0 {
-            (self.bad_ticks, self.guarded_until) = (0, self.tick + u64::from(GUARD_TICKS.1));
+        if self.bad_ticks >= GUARD_THRESHOLD_TICKS {
+            (self.bad_ticks, self.guarded_until) = (0, self.tick + u64::from(GUARD_DURATION_TICKS));
         }
     }
 

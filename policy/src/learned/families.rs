@@ -32,9 +32,9 @@ const MAX_FILL: f64 = 0.9;
 const MAX_SHARED_SPEED: f64 = 0.95;
 /// Utilisation above which a GPU may be overloaded.
 const SATURATED: f64 = 0.95;
-/// A family's step count predicts remaining runtime given at least this many finished jobs, and at most this log
-/// standard deviation.
-const STEADY_STEPS: (f64, f64) = (3.0, 0.25);
+/// A family's step count predicts remaining runtime given this many finished jobs, within `STEADY_MAX_LOG_SD`.
+const STEADY_MIN_JOBS: f64 = 3.0;
+const STEADY_MAX_LOG_SD: f64 = 0.25;
 /// Effective number of jobs in the step statistics. Older ones decay.
 const STEPS_WINDOW: f64 = 20.0;
 
@@ -254,7 +254,7 @@ impl FamilyProfiles {
         let monitor = self.monitors.get(&job.id)?;
         let (count, mean, variance) = self.profiles.get(monitor.key)?.steps;
         let is_predictable =
-            count >= STEADY_STEPS.0 && variance.sqrt() <= STEADY_STEPS.1 && done < mean.exp();
+            count >= STEADY_MIN_JOBS && variance.sqrt() <= STEADY_MAX_LOG_SD && done < mean.exp();
         is_predictable
             .then_some((mean.exp() - done).max(variance.sqrt() * mean.exp()) / monitor.steps_per_s?)
     }

@@ -28,12 +28,14 @@ use crate::scratch_capacity::{PreemptionPlan, PreemptorKey, ScratchCapacity};
 
 /// Limit on group heads per round that are found not to fit. The planner takes the remaining groups in queue order.
 const MAX_BLOCKED: usize = 256;
-/// Limits on further groups that are tried because they may preempt by priority: per queue and priority, and per round.
-const MAX_OUTRANKING: (usize, usize) = (64, 512);
+/// Limit, in each queue, on further groups that are tried because they may preempt by priority.
+const MAX_OUTRANKING_PER_PRIORITY: usize = 64;
+const MAX_OUTRANKING_PER_ROUND: usize = 512;
 /// Limit on the victims tried for one start.
 const MAX_VICTIMS: usize = 4_096;
 /// Limits on the running jobs examined for preemptions that only gain speed: per start, and per round.
-const MAX_SPEED_CHECKS: (usize, usize) = (512, 2_048);
+const MAX_SPEED_CHECKS_PER_START: usize = 512;
+const MAX_SPEED_CHECKS: usize = 2_048;
 /// Interval at which a large cluster searches for preemptions that only gain speed.
 const SPEED_SEARCH_INTERVAL_MS: u64 = 1_000;
 /// Interval between searches for jobs to move. Each search walks all running jobs.
@@ -172,7 +174,7 @@ pub(super) fn decide(
         victims,
         has_ranked_victims: false,
         checked_victims: BTreeMap::new(),
-        speed_checks: if skips_speed { MAX_SPEED_CHECKS.1 } else { 0 },
+        speed_checks: if skips_speed { MAX_SPEED_CHECKS } else { 0 },
         used_milligpu: BTreeMap::new(),
         failed_requests: BTreeSet::new(),
         preemptions: PreemptionRules::with_index(view, index),
@@ -268,7 +270,7 @@ impl<'v> OrderingRound<'v, '_> {
                     || (lower.next()).is_some_and(|(priority, _)| priority < head.job.spec.priority)
             });
         let (mut tries, mut total_tries) = (BTreeMap::new(), 0);
-        while total_tries < MAX_OUTRANKING.1
+        while total_tries < MAX_OUTRANKING_PER_ROUND
             && self.order.started.len() < MAX_PLACED
             && let Some(head) = self.ranking.pop()
         {
@@ -276,7 +278,7 @@ impl<'v> OrderingRound<'v, '_> {
             let tries = tries
                 .entry((self.queue_name(job), job.spec.priority, head.tier))
                 .or_insert(0);
-            if *tries >= MAX_OUTRANKING.0 {
+            if *tries >= MAX_OUTRANKING_PER_PRIORITY {
                 continue;
             }
             let failed_before = self.failed_requests.len();
@@ -484,7 +486,7 @@ impl<'v> OrderingRound<'v, '_> {
         shape: ShapeId,
         threshold: (i32, f64),
     ) -> Option<PreemptionPlan<'v>> {
-        let max_checks = (self.speed_checks + MAX_SPEED_CHECKS.0).min(MAX_SPEED_CHECKS.1);
+        let max_checks = (self.speed_checks + MAX_SPEED_CHECKS_PER_START).min(MAX_SPEED_CHECKS);
         let mut victims = Vec::new();
         for batch in [8, 128, MAX_VICTIMS] {
             let tried = victims.len();

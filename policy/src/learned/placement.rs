@@ -31,7 +31,7 @@ use features::{COUNT, ClusterLoad};
 pub(super) use measurements::PlacementMeasurements;
 pub use measurements::measured_speeds;
 use rule::{CostedCandidate, PlacementEvaluation};
-pub(super) use rule::{JobPrediction, MIN_MOVE_GAIN};
+pub(super) use rule::{JobPrediction, MIN_MOVE_SPEEDUP};
 use speeds::FamilySpeedModel;
 
 /// The network may choose a candidate whose log cost exceeds that of the rule's best by at most this much.

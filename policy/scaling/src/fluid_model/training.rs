@@ -16,8 +16,10 @@ use crate::random::ScalingRng;
 use crate::scaler::{ReplicaScaler, SafetyMargin};
 use crate::{MINUTES_PER_DAY, TICK_S, TICKS_PER_MINUTE};
 
-/// The cost of a start in replica-seconds, beyond its loading time: `(base, surcharge while no job wants the GPU)`.
-const START_COST_S: (f64, f64) = (360.0, 360.0);
+/// The cost of a start in replica-seconds, beyond its loading time.
+const START_COST_S: f64 = 360.0;
+/// The extra cost of a start while no job wants the GPU.
+const IDLE_START_SURCHARGE_S: f64 = 360.0;
 /// Standard deviation of the noise on each weight.
 pub const NOISE_STD: f32 = 0.025;
 /// The finite-difference step on the margin, for estimating the price of a miss.
@@ -36,7 +38,7 @@ pub fn cost(load: &LoadTrace, outcome: &ScalingOutcome) -> f64 {
 }
 
 fn start_cost_s(load: &LoadTrace) -> f64 {
-    START_COST_S.0 + (1.0 - load.gpu_price) * START_COST_S.1
+    START_COST_S + (1.0 - load.gpu_price) * IDLE_START_SURCHARGE_S
 }
 
 /// A training environment: part of a load trace, with the margin and miss price that meet the budget under the current

@@ -6,7 +6,7 @@ use berth_types::MILLI;
 
 use super::{MOVE_SEARCH_INTERVAL_MS, OrderingRound};
 use crate::duration;
-use crate::learned::placement::{JobPrediction, LearnedPlacer, MIN_MOVE_GAIN};
+use crate::learned::placement::{JobPrediction, LearnedPlacer, MIN_MOVE_SPEEDUP};
 use crate::learned::victims;
 use crate::scratch_capacity::PreemptionPlan;
 
@@ -26,7 +26,7 @@ impl<'v> OrderingRound<'v, '_> {
             let speedups = (self.is_movable(job)).then(|| placer.speedups(view, job, &free));
             let Some((_, speedup)) = speedups
                 .flatten()
-                .filter(|(potential, _)| *potential >= MIN_MOVE_GAIN.0)
+                .filter(|(potential, _)| *potential >= MIN_MOVE_SPEEDUP)
             else {
                 continue;
             };
@@ -38,7 +38,7 @@ impl<'v> OrderingRound<'v, '_> {
                 duration::worked_ms(job, view.now_ms)
             };
             self.wake_at(view.now_ms + MOVE_SEARCH_INTERVAL_MS.max(unsaved_ms / 4));
-            if speedup >= MIN_MOVE_GAIN.0 && victims::yields_to_urgency(view, job) {
+            if speedup >= MIN_MOVE_SPEEDUP && victims::yields_to_urgency(view, job) {
                 gains.push((
                     (speedup - 1.0) / duration::allocated_milligpu(job) as f64,
                     job,

@@ -33,8 +33,9 @@ const HOT_MARGIN_C: i16 = 3;
 const WORSEN_HALF_LIFE_MS: f64 = 10_000.0;
 const RECOVER_HALF_LIFE_MS: f64 = 600_000.0;
 const IDLE_HALF_LIFE_MS: f64 = 7.0 * DAY_MS;
-/// The speed deficit and the hazard below which hardware is not avoided.
-const NOTABLE: (f64, f64) = (0.03, 0.000_5);
+/// Hardware is avoided only from this speed deficit, or from `NOTABLE_HAZARD`.
+const NOTABLE_DEFICIT: f64 = 0.03;
+const NOTABLE_HAZARD: f64 = 0.000_5;
 /// Limit on the GPUs and nodes that candidate placements avoid.
 const MAX_SUSPECTS: usize = 2_048;
 /// Interval at which the summary is rebuilt to reflect decay.
@@ -110,7 +111,7 @@ impl ConditionRecord {
 
     fn evidence(&self, is_gpu: bool, deficit: f64) -> String {
         let mut parts = Vec::new();
-        if deficit >= NOTABLE.0 {
+        if deficit >= NOTABLE_DEFICIT {
             let reasons = [
                 (clocks::THERMAL, " (thermal throttling)"),
                 (clocks::HW_SLOWDOWN, " (hardware slowdown)"),
@@ -369,7 +370,7 @@ impl ConditionTracker {
             .record(node, Some(digest.gpu))
             .map_or(0.0, |record| record.deficit(now_ms));
         let deficit = deficit.unwrap_or(previous);
-        if !is_hot && deficit.max(previous) < NOTABLE.0 / 2.0 {
+        if !is_hot && deficit.max(previous) < NOTABLE_DEFICIT / 2.0 {
             return;
         }
         let half_life_ms = if deficit > previous {
@@ -427,8 +428,8 @@ impl ConditionTracker {
                 .filter(|(gpu, record)| record.uuid == uuid_hash(node, **gpu))
             {
                 let (deficit, hazard) = (record.deficit(now_ms), record.hazard(now_ms));
-                if deficit >= NOTABLE.0 || hazard >= NOTABLE.1 {
-                    let speed_factor = if deficit >= NOTABLE.0 {
+                if deficit >= NOTABLE_DEFICIT || hazard >= NOTABLE_HAZARD {
+                    let speed_factor = if deficit >= NOTABLE_DEFICIT {
                         1.0 - deficit
                     } else {
                         1.0

@@ -3,7 +3,7 @@
 use berth_planner::{GpuModel, GpuSupply, Job};
 use berth_types::{AttemptEnd, MILLI};
 
-use super::rule::{JobPrediction, MAX_FILL, MIN_WAIT_GAIN};
+use super::rule::{JobPrediction, MAX_FILL, MIN_WAIT_GAIN_S, MIN_WAIT_SPEEDUP};
 use super::speeds::{self, SpeedEstimate};
 use super::{LearnedPlacer, PlacementMode};
 use crate::{duration, priors};
@@ -79,9 +79,9 @@ impl LearnedPlacer {
             let wait_s = prediction.wait_s(gpus, ahead_gpus, release_rate);
             has_memory
                 && sum(&|supply, _| supply.gpus.into()) >= gpus
-                && log_speedup >= MIN_WAIT_GAIN.0.ln()
+                && log_speedup >= MIN_WAIT_SPEEDUP.ln()
                 && weight * loss_s > wait_s
-                && loss_s >= MIN_WAIT_GAIN.1
+                && loss_s >= MIN_WAIT_GAIN_S
         };
         let fast_count = (1..models.len())
             .find(is_worth_waiting)

@@ -14,8 +14,9 @@ use crate::learned::victims::has_checkpointed;
 use crate::{duration, priors};
 
 const DAY_S: f64 = 86_400.0;
-/// Assumed runtime of a job without any estimate, and of a replica.
-const DEFAULT_RUNTIME_S: (f64, f64) = (3_600.0, 7.0 * DAY_S);
+/// Assumed runtime of a job without any estimate.
+const DEFAULT_RUNTIME_S: f64 = 3_600.0;
+const REPLICA_RUNTIME_S: f64 = 7.0 * DAY_S;
 /// Cost of a fault beyond the lost work.
 const RESTART_S: f64 = 600.0;
 /// Work that a checkpointing job loses in a fault.
@@ -39,14 +40,16 @@ const PROBE_MIN_S: f64 = 120.0;
 const PROBE_MAX_COST_S: f64 = 1_800.0;
 /// Below this cluster load, the slower models are not needed.
 const PROBE_MIN_LOAD: f64 = 0.25;
-/// Minimum speed-up, and minimum seconds saved, for which a job waits.
-pub(super) const MIN_WAIT_GAIN: (f64, f64) = (1.25, 60.0);
+/// A job waits for faster GPUs only for this speed-up, and if it saves `MIN_WAIT_GAIN_S`.
+pub(super) const MIN_WAIT_SPEEDUP: f64 = 1.25;
+pub(super) const MIN_WAIT_GAIN_S: f64 = 60.0;
 /// Standard deviations by which the speed-up is discounted before a job waits for it.
 const WAIT_MARGIN_SD: f64 = 1.0;
 /// A job that joins the queue for a model delays later ones, by about this multiple of its own wait.
 const WAIT_EXTERNALITY: f64 = 1.0;
-/// Minimum speed-up, and minimum ratio of time saved to the move's cost, for which a job moves.
-pub(in crate::learned) const MIN_MOVE_GAIN: (f64, f64) = (1.15, 5.0);
+pub(in crate::learned) const MIN_MOVE_SPEEDUP: f64 = 1.15;
+/// A job moves only if it saves this multiple of the move's cost.
+const MIN_MOVE_PAYOFF: f64 = 5.0;
 /// Cost of a move beyond the job's start-up: writing and reading the checkpoint.
 const MOVE_S: f64 = 60.0;
 /// Longest wait for GPUs with enough memory. The family's peak may be that of a larger job.
@@ -81,7 +84,7 @@ impl JobPrediction {
 
     pub(super) fn from_spec(job: &Job) -> Self {
         let remaining_s =
-            duration::declared_ms(job).map_or(DEFAULT_RUNTIME_S.0, |ms| ms as f64 / 1000.0);
+            duration::declared_ms(job).map_or(DEFAULT_RUNTIME_S, |ms| ms as f64 / 1000.0);
         Self {
             remaining_s,
             mean_remaining_s: remaining_s,
@@ -235,7 +238,7 @@ impl<'e> PlacementEvaluation<'e> {
     /// Returns the remaining runtime on an average GPU.
     pub(super) fn remaining_s(&self) -> f64 {
         if self.job.replica.is_some() {
-            DEFAULT_RUNTIME_S.1
+            REPLICA_RUNTIME_S
         } else {
             self.prediction.remaining_s
         }
@@ -439,8 +442,8 @@ impl<'e> PlacementEvaluation<'e> {
                     || other
                         .placement
                         .is_some_and(|index| placements[index].nodes == placements[0].nodes))
-                && speedup >= MIN_MOVE_GAIN.0
-                && gain_s >= MIN_MOVE_GAIN.1 * move_s;
+                && speedup >= MIN_MOVE_SPEEDUP
+                && gain_s >= MIN_MOVE_PAYOFF * move_s;
             other.cost += (move_s / other.expected_s).ln_1p();
             other.expected_s += move_s;
         }
@@ -485,8 +488,8 @@ impl<'e> PlacementEvaluation<'e> {
                 && (!is_other || self.job.spec.restart.change_gpu_type);
             let pays_off = self.prediction.has_evidence
                 && !could_move
-                && speedup >= MIN_WAIT_GAIN.0
-                && gain_s >= MIN_WAIT_GAIN.1
+                && speedup >= MIN_WAIT_SPEEDUP
+                && gain_s >= MIN_WAIT_GAIN_S
                 && waited_s < gain_s;
             let is_possible = f64::from(supply.gpus) >= self.gpus
                 && rate > 0.0

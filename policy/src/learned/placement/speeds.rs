@@ -25,9 +25,11 @@ const MAX_RUNS: f32 = 20.0;
 const MAX_NAME_BYTES: usize = 80;
 /// Standard deviation of a family's deviation from the cluster's average.
 const FAMILY_SD: f64 = 0.35;
-/// For a model with a data sheet, and for one without: the standard deviation of its prior, and how many runs that counts as.
-const LISTED_PRIOR: (f64, f32) = (0.2, 4.0);
-const UNLISTED_PRIOR: (f64, f32) = (0.8, 1.0);
+/// The standard deviation of the prior for a model with a data sheet, and how many runs that prior counts as.
+const LISTED_PRIOR_SD: f64 = 0.2;
+const LISTED_PRIOR_RUNS: f32 = 4.0;
+const UNLISTED_PRIOR_SD: f64 = 0.8;
+const UNLISTED_PRIOR_RUNS: f32 = 1.0;
 /// The speed of a model without a data sheet is taken to grow with its memory to this power.
 const MEMORY_EXPONENT: f64 = 0.5;
 /// Only a cell's first runs correct a model, so that a busy family does not speak for all.
@@ -231,9 +233,9 @@ impl FamilySpeedModel {
             let (log, runs) = self.corrections.entry_mut(model.key);
             *runs = (*runs + 1.0).min(MAX_CORRECTIONS);
             let prior_runs = if model.is_listed {
-                LISTED_PRIOR.1
+                LISTED_PRIOR_RUNS
             } else {
-                UNLISTED_PRIOR.1
+                UNLISTED_PRIOR_RUNS
             };
             *log += (speed.log - speed.average_log) as f32 / (*runs + prior_runs);
         }
@@ -243,10 +245,10 @@ impl FamilySpeedModel {
     pub(super) fn for_family(&self, family: u64) -> Vec<SpeedEstimate> {
         let mut speeds = Vec::from_iter(self.models.iter().map(|model| {
             let (correction, runs) = self.corrections.get(model.key).copied().unwrap_or_default();
-            let (sd, _) = if model.is_listed {
-                LISTED_PRIOR
+            let sd = if model.is_listed {
+                LISTED_PRIOR_SD
             } else {
-                UNLISTED_PRIOR
+                UNLISTED_PRIOR_SD
             };
             let log = model.prior + f64::from(correction);
             SpeedEstimate {

@@ -9,8 +9,9 @@ const DECREASE_TOLERANCE: f64 = 1e-3;
 const CURVATURE_TOLERANCE: f64 = 0.9;
 /// The relative interval width at which the search stops.
 const MIN_RELATIVE_WIDTH: f64 = 0.1;
-/// Minimum and maximum extrapolation factors while no minimum is bracketed.
-const EXTRAPOLATION: (f64, f64) = (1.1, 4.0);
+/// Bounds on the extrapolation factor while no minimum is bracketed.
+const MIN_EXTRAPOLATION: f64 = 1.1;
+const MAX_EXTRAPOLATION: f64 = 4.0;
 
 /// The function's value and slope at one step length.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +57,7 @@ impl LineSearch {
             is_first_stage: true,
             best: start,
             other: start,
-            bounds: (0.0, step + EXTRAPOLATION.1 * step),
+            bounds: (0.0, step + MAX_EXTRAPOLATION * step),
             width: max_step,
             previous_width: 2.0 * max_step,
         }
@@ -127,8 +128,8 @@ impl LineSearch {
         } else {
             let distance = step - best;
             self.bounds = (
-                step + EXTRAPOLATION.0 * distance,
-                step + EXTRAPOLATION.1 * distance,
+                step + MIN_EXTRAPOLATION * distance,
+                step + MAX_EXTRAPOLATION * distance,
             );
         }
         let mut step = step.max(0.0).min(self.max_step);

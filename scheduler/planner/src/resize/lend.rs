@@ -15,8 +15,9 @@ use crate::round::{SchedulingRound, StartRequest};
 
 /// Before it grows, a job must run for this multiple of its resize cost, which bounds the overhead of borrowing.
 const MIN_RUN_TO_RESIZE_RATIO: u64 = 10;
-/// Minimum run time before growing: (in place, by restart). Freed GPUs are often needed again within seconds.
-const MIN_RUN_MS: (u64, u64) = (3_000, 10_000);
+/// Minimum run times before growing. Freed GPUs are often needed again within seconds.
+const IN_PLACE_MIN_RUN_MS: u64 = 3_000;
+const RESTART_MIN_RUN_MS: u64 = 10_000;
 /// The speed-up that additional workers must give, if the job's speed is known.
 const MIN_SPEEDUP: f64 = 1.05;
 
@@ -95,8 +96,8 @@ impl<'a> SchedulingRound<'a> {
     fn earliest_growth_ms(&self, job: &Job) -> u64 {
         let started_ms = job.attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
         let (since_ms, min_run_ms) = match job.generation() {
-            Some(generation) => (generation.since_ms, MIN_RUN_MS.0),
-            None => (started_ms, MIN_RUN_MS.1),
+            Some(generation) => (generation.since_ms, IN_PLACE_MIN_RUN_MS),
+            None => (started_ms, RESTART_MIN_RUN_MS),
         };
         let run_ms = resize_cost_ms(job, self.view).saturating_mul(MIN_RUN_TO_RESIZE_RATIO);
         since_ms.saturating_add(run_ms.max(min_run_ms))

@@ -25,9 +25,10 @@ use crate::teams::{TeamAccounts, diverging_ancestors};
 const MAX_FAIR_SHARE_HOLDS: usize = 32;
 /// A team that lags another by more than this catches up before its users are balanced.
 const TEAM_LAG_PERCENT: u128 = 4;
-/// How long a job may wait, in maximum delays, before predictions stop applying to its hold: (for a team, for a user).
-/// Over weeks, prediction errors would add up to several percent of a share.
-const PREDICTION_CUTOFF_DELAYS: (u64, u64) = (24, 72);
+/// How long a job may wait, in maximum delays, before predictions stop applying to its hold. Over weeks, prediction
+/// errors would add up to several percent of a share.
+const TEAM_CUTOFF_DELAYS: u64 = 24;
+const USER_CUTOFF_DELAYS: u64 = 72;
 
 /// Progress in creating fair-share holds for users and for each [`SkippedHead`].
 #[derive(Default)]
@@ -369,8 +370,8 @@ impl<'a> SchedulingRound<'a> {
     ) -> Option<CapacityHold<'a>> {
         let milligpu = self.shapes.get(shape).min_milligpu();
         let delays = match deficit {
-            ShareDeficit::Team(_) => PREDICTION_CUTOFF_DELAYS.0,
-            ShareDeficit::User(_) => PREDICTION_CUTOFF_DELAYS.1,
+            ShareDeficit::Team(_) => TEAM_CUTOFF_DELAYS,
+            ShareDeficit::User(_) => USER_CUTOFF_DELAYS,
         };
         let phase = match self.has_waited_delays(waiting, delays) {
             true => BackfillPhase::Strict,
