@@ -15,6 +15,15 @@ use berth_state::{Node, State};
 
 const MAX_LINES: usize = 16;
 
+/// Whether a node is in service. The lines of one class appear in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum NodeStatus {
+    Ready,
+    Draining,
+    Lost,
+    Quarantined,
+}
+
 /// Totals over the nodes of one class and status.
 #[derive(Default)]
 struct ClassTally {
@@ -38,23 +47,28 @@ pub(crate) fn class_summaries(state: &State, groups: &[GroupSpec]) -> Vec<String
         return Vec::new();
     };
     let capacity = ClusterCapacity::from_nodes(state.nodes.values(), CapacityMode::Current);
-    let mut tallies: BTreeMap<(u32, u8), ClassTally> = BTreeMap::new();
+    let mut tallies: BTreeMap<(u32, NodeStatus), ClassTally> = BTreeMap::new();
     // Classes ruled out by admission, such as by a pod's selector, are merged if their lines would read the same.
     let mut first_by_text = BTreeMap::new();
     let shown_as = Vec::from_iter((0u32..).zip(&capacity.classes).map(|(index, class)| {
         match group.constraints().mismatch(&*class.spec) {
             Some(NodeMismatch::Admission(_)) => *first_by_text
-                .entry(describe_class(class, 0, group, &ClassTally::default()))
+                .entry(describe_class(
+                    class,
+                    NodeStatus::Ready,
+                    group,
+                    &ClassTally::default(),
+                ))
                 .or_insert(index),
             _ => index,
         }
     }));
     for (index, node) in (0u32..).zip(&capacity.nodes) {
         let status = match node.record.state() {
-            NodeState::Ready if node.record.quarantined => 3,
-            NodeState::Ready => 0,
-            NodeState::Draining => 1,
-            NodeState::Lost => 2,
+            NodeState::Ready if node.record.quarantined => NodeStatus::Quarantined,
+            NodeState::Ready => NodeStatus::Ready,
+            NodeState::Draining => NodeStatus::Draining,
+            NodeState::Lost => NodeStatus::Lost,
         };
         let class = &capacity.classes[node.class as usize];
         let free = NodeFreeResources::for_node(&capacity, groups, index, BackfillMask::ALL);
@@ -115,7 +129,12 @@ impl ClassTally {
     }
 }
 
-fn describe_class(class: &NodeClass, status: u8, group: &GroupSpec, tally: &ClassTally) -> String {
+fn describe_class(
+    class: &NodeClass,
+    status: NodeStatus,
+    group: &GroupSpec,
+    tally: &ClassTally,
+) -> String {
     let mut prefix = format!(
         "{} {} {}",
         tally.nodes,
@@ -135,10 +154,10 @@ fn describe_class(class: &NodeClass, status: u8, group: &GroupSpec, tally: &Clas
         return format!("{prefix}: {mismatch}");
     }
     match status {
-        1 => return format!("{prefix}: out of service, draining"),
-        2 => return format!("{prefix}: out of service, lost"),
-        3 => return format!("{prefix}: out of service, unhealthy"),
-        _ => {}
+        NodeStatus::Draining => return format!("{prefix}: out of service, draining"),
+        NodeStatus::Lost => return format!("{prefix}: out of service, lost"),
+        NodeStatus::Quarantined => return format!("{prefix}: out of service, unhealthy"),
+        NodeStatus::Ready => {}
     }
     let mut text = if tally.gpus > 0 {
         format!(

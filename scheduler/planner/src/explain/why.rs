@@ -132,7 +132,21 @@ fn explain_fencing(state: &State, job: &Job, now_ms: u64) -> JobExplanation {
     }
 }
 
-/// Explains a pending job. The `*_reason` methods return (code, text, remedy), or `None` if their cause does not apply.
+/// Why a job waits, and the smallest change that would let it start.
+struct WaitDiagnosis {
+    code: WaitCode,
+    text: String,
+    remedy: String,
+}
+
+impl WaitDiagnosis {
+    fn new(code: WaitCode, text: impl Into<String>, remedy: impl Into<String>) -> Self {
+        let (text, remedy) = (text.into(), remedy.into());
+        Self { code, text, remedy }
+    }
+}
+
+/// Explains a pending job. The `*_reason` methods return `None` if their cause does not apply.
 struct PendingJobExplainer<'a> {
     state: &'a State,
     now_ms: u64,
@@ -150,7 +164,7 @@ impl<'a> PendingJobExplainer<'a> {
                 ..JobExplanation::default()
             };
         }
-        let (code, text, remedy) = self.wait_reason();
+        let WaitDiagnosis { code, text, remedy } = self.wait_reason();
         let spec = &self.job.spec;
         let queues = QueueAccounts::new(self.state, self.now_ms);
         let mut evidence = evidence::class_summaries(self.state, &spec.groups);
@@ -204,13 +218,13 @@ impl<'a> PendingJobExplainer<'a> {
         in_queue.map(|(_, group)| group.range(before).count()).sum()
     }
 
-    fn wait_reason(&self) -> (WaitCode, String, String) {
+    fn wait_reason(&self) -> WaitDiagnosis {
         if let Some(alarm) = &self.state.alarm {
             let text = format!("scheduling is stopped: {alarm}");
-            return (
+            return WaitDiagnosis::new(
                 WaitCode::Alarm,
                 text,
-                "an operator who looks into the alarm".to_owned(),
+                "an operator who looks into the alarm",
             );
         }
         if let Some(nomination) = self.state.nominations.get(&self.job.id) {
@@ -220,7 +234,7 @@ impl<'a> PendingJobExplainer<'a> {
                 ids => {
                     let jobs = reason::list_jobs(ids);
                     let text = format!("its reserved resources are being vacated by {jobs}");
-                    (WaitCode::Resources, text, format!("the end of {jobs}"))
+                    WaitDiagnosis::new(WaitCode::Resources, text, format!("the end of {jobs}"))
                 }
             };
         }
@@ -230,7 +244,7 @@ impl<'a> PendingJobExplainer<'a> {
                 0 => format!("its begin time is in {wait}"),
                 _ => format!("its back-off after its last attempt ends in {wait}"),
             };
-            return (WaitCode::BeginTime, text, "the end of that wait".to_owned());
+            return WaitDiagnosis::new(WaitCode::BeginTime, text, "the end of that wait");
         }
         (self.team_limit_reason())
             .or_else(|| self.oversized_reason())
@@ -241,10 +255,10 @@ impl<'a> PendingJobExplainer<'a> {
     }
 
     /// Applies if a team or QOS setting, or the queue's state, blocks the job.
-    fn team_limit_reason(&self) -> Option<(WaitCode, String, String)> {
+    fn team_limit_reason(&self) -> Option<WaitDiagnosis> {
         let (state, job) = (self.state, self.job);
         if let Some((code, text, remedy)) = state.suspension_reason(&job.spec) {
-            return Some((WaitCode::Team(code), text, remedy.to_owned()));
+            return Some(WaitDiagnosis::new(WaitCode::Team(code), text, remedy));
         }
         let teams = TeamAccounts::new(state, self.now_ms)?;
         let mut has_other_models = false;
@@ -275,11 +289,15 @@ impl<'a> PendingJobExplainer<'a> {
             text += "; too few GPUs of other models are free";
             remedy.insert_str(0, "free GPUs of another model, ");
         }
-        Some((WaitCode::Team(excess.code()), text, remedy))
+        Some(WaitDiagnosis::new(
+            WaitCode::Team(excess.code()),
+            text,
+            remedy,
+        ))
     }
 
     /// Applies if a queue or user limit was lowered below the job's minimum size.
-    fn oversized_reason(&self) -> Option<(WaitCode, String, String)> {
+    fn oversized_reason(&self) -> Option<WaitDiagnosis> {
         let (queues, spec) = (QueueAccounts::new(self.state, self.now_ms), &self.job.spec);
         let ceiling =
             Some(queues.max_milligpu(spec)).filter(|ceiling| *ceiling < spec.min_milligpu())?;
@@ -292,7 +310,7 @@ impl<'a> PendingJobExplainer<'a> {
             reason::format_milli(spec.min_milligpu()),
             reason::format_milli(ceiling),
         );
-        Some((
+        Some(WaitDiagnosis::new(
             code,
             format!(
                 "it needs {}, and the {} of queue {name} is {ceiling}",
@@ -313,13 +331,13 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
     }
 
     /// Applies if the user's limit or a node reservation blocks the job.
-    fn user_limit_or_reservation_reason(&self) -> Option<(WaitCode, String, String)> {
+    fn user_limit_or_reservation_reason(&self) -> Option<WaitDiagnosis> {
         let (state, spec) = (self.state, &*self.job.spec);
         let at_limit = QueueAccounts::new(state, self.now_ms).user_limit_reason(spec);
         if let Some(WaitReason { code, text }) = at_limit {
-            return Some((
+            return Some(WaitDiagnosis::new(
                 code,
-                text.to_string(),
+                &*text,
                 format!("the end of other jobs of {}", spec.user),
             ));
         }
@@ -340,15 +358,15 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
                         self.now_ms,
                     )
                 })?;
-        Some((
+        Some(WaitDiagnosis::new(
             code,
-            text.to_string(),
-            "once the reservation begins, ends or is changed (`berth reservations`)".to_owned(),
+            &*text,
+            "once the reservation begins, ends or is changed (`berth reservations`)",
         ))
     }
 
     /// Applies if starting the job would exceed its queue's limit.
-    fn queue_limit_reason(&self) -> Option<(WaitCode, String, String)> {
+    fn queue_limit_reason(&self) -> Option<WaitDiagnosis> {
         let queues = QueueAccounts::new(self.state, self.now_ms);
         let spec = &self.job.spec;
         let needs = spec.min_milligpu();
@@ -359,11 +377,11 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
             queues.name_of(spec),
             pluralise(reason::format_milli(missing), "more GPU")
         );
-        (missing > 0).then(|| (code, text.to_string(), remedy))
+        (missing > 0).then(|| WaitDiagnosis::new(code, &*text, remedy))
     }
 
     /// Applies if the job would not fit even if all schedulable nodes were empty.
-    fn unavailable_nodes_reason(&self) -> Option<(WaitCode, String, String)> {
+    fn unavailable_nodes_reason(&self) -> Option<WaitDiagnosis> {
         let nodes = || self.state.nodes.values();
         let fits = |nodes: &mut dyn Iterator<Item = &'a std::sync::Arc<Node>>,
                     mode: CapacityMode| {
@@ -389,7 +407,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         let needs = format!("needs {}", reason::describe_request(&self.job.spec.groups));
         if !fits(&mut nodes(), CapacityMode::EmptyAndHealthy) {
             let (problem, remedy) = evidence::unmet_requirement(self.state, &self.job.spec.groups);
-            return Some((
+            return Some(WaitDiagnosis::new(
                 WaitCode::BadConstraints,
                 format!("{needs}; {problem}"),
                 remedy,
@@ -405,7 +423,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
             .collect();
         let unavailable = reason::list_names(unavailable.iter().map(String::as_str));
         let text = format!("{needs}; required nodes are out of service: {unavailable}");
-        Some((
+        Some(WaitDiagnosis::new(
             WaitCode::ReqNodeNotAvail,
             text,
             format!("the return of {unavailable}"),
@@ -451,7 +469,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         }
     }
 
-    fn capacity_reason(&self) -> (WaitCode, String, String) {
+    fn capacity_reason(&self) -> WaitDiagnosis {
         let mut capacity = ClusterCapacity::from_state(self.state);
         let mut shapes = ShapeTable::new();
         let shape = shapes.intern(&self.job.spec, &capacity);
@@ -500,7 +518,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
             || self.fallback_remedy().to_owned(),
             |(reservation, _)| self.describe_remedy(&capacity, shape, &reservation),
         );
-        (WaitCode::Resources, text, remedy)
+        WaitDiagnosis::new(WaitCode::Resources, text, remedy)
     }
 
     /// Returns the remedy for a job that would not fit even after Berth's running jobs end.
@@ -516,20 +534,18 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
     }
 
     /// Explains a job that fits but has not started.
-    fn held_back_reason(&self) -> (WaitCode, String, String) {
+    fn held_back_reason(&self) -> WaitDiagnosis {
         match self
             .plan_reason
             .map(|reason| (reason.code, reason.text.to_string()))
         {
-            Some((WaitCode::Policy, text)) => (
-                WaitCode::Policy,
-                text,
-                "another decision of the policy".to_owned(),
-            ),
+            Some((WaitCode::Policy, text)) => {
+                WaitDiagnosis::new(WaitCode::Policy, text, "another decision of the policy")
+            }
             Some((WaitCode::Priority, text)) => {
                 let remedy =
                     "the start of the job ahead, or an enforced time limit that ends before it";
-                (WaitCode::Priority, text, remedy.to_owned())
+                WaitDiagnosis::new(WaitCode::Priority, text, remedy)
             }
             _ => starts_next_round("it fits and has not been scheduled yet"),
         }
@@ -576,10 +592,6 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
     }
 }
 
-fn starts_next_round(text: &str) -> (WaitCode, String, String) {
-    (
-        WaitCode::Priority,
-        text.to_owned(),
-        "the next scheduling round".to_owned(),
-    )
+fn starts_next_round(text: &str) -> WaitDiagnosis {
+    WaitDiagnosis::new(WaitCode::Priority, text, "the next scheduling round")
 }
