@@ -222,14 +222,34 @@ impl<'v> ScratchCapacity<'v> {
         shape: ShapeId,
         victims: &[&'v Job],
     ) -> Option<PreemptionPlan<'v>> {
-        let (count, placed) = self.min_victim_prefix(shape, victims)?;
-        let groups = self.shapes.get(shape).groups;
+        if self.trial_moves >= MAX_TRIAL_MOVES {
+            return None;
+        }
+        let (shape, checks) = (self.shapes.get(shape), &mut self.node_checks);
+        let (count, placed) = berth_planner::release_until_placed(
+            &mut self.capacity,
+            victims.len().min(MAX_VICTIMS),
+            |capacity, index, is_released| {
+                self.trial_moves += 1;
+                set_released(capacity, victims[index], is_released);
+            },
+            |capacity| {
+                place(
+                    capacity,
+                    shape,
+                    &shape.min_sizes(),
+                    BackfillMask::ALL,
+                    checks,
+                )
+            },
+        )?;
+        let groups = shape.groups;
         self.capacity
             .allocate(groups, &placed.tasks, BackfillMask::ALL);
         // Reprieve the victims that turn out not to be needed, the last one first.
         let mut evicted = Vec::new();
         for victim in victims[..count].iter().rev() {
-            self.restore(victim);
+            set_released(&mut self.capacity, victim, false);
 
             // GPUs that two jobs share are overcommitted anyway.
             if !live_placements(victim)
@@ -240,7 +260,9 @@ impl<'v> ScratchCapacity<'v> {
                 evicted.push(*victim);
             }
         }
-        evicted.iter().for_each(|victim| self.restore(victim));
+        evicted
+            .iter()
+            .for_each(|victim| set_released(&mut self.capacity, victim, false));
         self.capacity.release(groups, &placed.tasks);
         Some(PreemptionPlan { evicted, placed })
     }
@@ -257,68 +279,23 @@ impl<'v> ScratchCapacity<'v> {
 
     /// Counts the resources of `victim` as free.
     pub(crate) fn release(&mut self, victim: &Job) {
-        live_placements(victim).for_each(|task| self.capacity.release(&victim.spec.groups, task));
-    }
-
-    fn restore(&mut self, victim: &Job) {
-        live_placements(victim).for_each(|task| {
-            self.capacity
-                .allocate(&victim.spec.groups, task, BackfillMask::ALL)
-        });
-    }
-
-    /// Finds the shortest prefix of `victims` whose eviction lets `shape` fit, and returns its length and the
-    /// placement. That prefix stays released. Returns `None`, with the capacity unchanged, if there is no such prefix
-    /// within the limits.
-    fn min_victim_prefix(
-        &mut self,
-        shape: ShapeId,
-        victims: &[&'v Job],
-    ) -> Option<(usize, JobPlacement)> {
-        let max_victims = victims.len().min(MAX_VICTIMS);
-        if self.trial_moves >= MAX_TRIAL_MOVES {
-            return None;
-        }
-        let (mut too_few, mut released) = (0, 0);
-        let mut found = None;
-        while found.is_none() && released < max_victims {
-            too_few = released;
-            self.release_prefix(victims, &mut released, (2 * too_few).clamp(1, max_victims));
-            found = self.place(shape);
-        }
-        let Some(mut placed) = found else {
-            self.release_prefix(victims, &mut released, 0);
-            return None;
-        };
-        let mut enough = released;
-        while enough - too_few > 1 {
-            let middle = too_few + (enough - too_few) / 2;
-            self.release_prefix(victims, &mut released, middle);
-            match self.place(shape) {
-                Some(better) => (enough, placed) = (middle, better),
-                None => too_few = middle,
-            }
-        }
-        self.release_prefix(victims, &mut released, enough);
-        Some((enough, placed))
-    }
-
-    /// Releases or restores victims until exactly the first `target` are released.
-    fn release_prefix(&mut self, victims: &[&'v Job], released: &mut usize, target: usize) {
-        self.trial_moves += released.abs_diff(target);
-        for victim in &victims[(*released).min(target)..(*released).max(target)] {
-            match target > *released {
-                true => self.release(victim),
-                false => self.restore(victim),
-            }
-        }
-        *released = target;
+        set_released(&mut self.capacity, victim, true);
     }
 
     fn place(&mut self, shape: ShapeId) -> Option<JobPlacement> {
         let shape = self.shapes.get(shape);
         let (sizes, checks) = (shape.min_sizes(), &mut self.node_checks);
         place(&self.capacity, shape, &sizes, BackfillMask::ALL, checks)
+    }
+}
+
+/// Releases a victim's resources, or allocates them again.
+fn set_released(capacity: &mut ClusterCapacity, victim: &Job, is_released: bool) {
+    for task in live_placements(victim) {
+        match is_released {
+            true => capacity.release(&victim.spec.groups, task),
+            false => capacity.allocate(&victim.spec.groups, task, BackfillMask::ALL),
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 mod bypass;
 pub(crate) mod cost;
 pub(crate) mod reclaim;
+pub(crate) mod search;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use crate::capacity::shape::{RequestShape, ShapeId};
 use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::evict::cost::{lost_gpu_ms, would_lose_work};
+use crate::evict::search::release_until_placed;
 use crate::evict::{is_evictable, live_placements};
 use crate::guarantees::preemption::{PreemptionCause, is_protected, may_preempt};
 use crate::place::{JobPlacement, place};
@@ -460,61 +461,30 @@ fn select_victims(
     mask: BackfillMask,
     checks: &mut u64,
 ) -> Option<(Vec<usize>, JobPlacement)> {
-    let (jobs, placements): (Vec<&Job>, Vec<&[TaskPlacement]>) = candidates
-        .iter()
-        .map(|(job, tasks)| (*job, &tasks[..]))
-        .unzip();
-    let mut released = 0;
-    let mut release_first = |capacity: &mut ClusterCapacity, count: usize| {
-        for index in released.min(count)..released.max(count) {
-            let groups = &jobs[index].spec.groups;
-            match count > released {
-                true => capacity.release(groups, placements[index]),
-                false => capacity.allocate(groups, placements[index], BackfillMask::ALL),
-            }
+    let set_released = |capacity: &mut ClusterCapacity, index: usize, is_released| {
+        let (job, tasks) = &candidates[index];
+        match is_released {
+            true => capacity.release(&job.spec.groups, tasks),
+            false => capacity.allocate(&job.spec.groups, tasks, BackfillMask::ALL),
         }
-        released = count;
     };
-    let mut try_place =
-        |capacity: &ClusterCapacity| place(capacity, shape, &shape.min_sizes(), mask, checks);
-    let (mut fails, mut fits, mut found) = (0, 0, None);
-    while found.is_none() && fits < jobs.len() {
-        fails = fits;
-        fits = (2 * fits).clamp(1, jobs.len());
-        release_first(capacity, fits);
-        found = try_place(capacity);
-    }
-    while found.is_some() && fits - fails > 1 {
-        let middle = fails + (fits - fails) / 2;
-        release_first(capacity, middle);
-        match try_place(capacity) {
-            Some(better) => (fits, found) = (middle, Some(better)),
-            None => fails = middle,
-        }
-    }
-    let Some(placement) = found else {
-        release_first(capacity, 0);
-        return None;
-    };
-    release_first(capacity, fits);
+    let (count, placement) =
+        release_until_placed(capacity, candidates.len(), set_released, |capacity| {
+            place(capacity, shape, &shape.min_sizes(), mask, checks)
+        })?;
     capacity.allocate(shape.groups, &placement.tasks, BackfillMask::ALL);
     // Spare candidates that do not conflict, most expensive first.
     let mut evicted = Vec::new();
-    for index in (0..fits).rev() {
-        let groups = &jobs[index].spec.groups;
-        capacity.allocate(groups, placements[index], BackfillMask::ALL);
-        if !capacity.is_within_capacity(groups, placements[index]) {
-            capacity.release(groups, placements[index]);
+    for (index, (job, tasks)) in candidates[..count].iter().enumerate().rev() {
+        set_released(capacity, index, false);
+        if !capacity.is_within_capacity(&job.spec.groups, tasks) {
+            set_released(capacity, index, true);
             evicted.push(index);
         }
     }
     capacity.release(shape.groups, &placement.tasks);
     for &index in &evicted {
-        capacity.allocate(
-            &jobs[index].spec.groups,
-            placements[index],
-            BackfillMask::ALL,
-        );
+        set_released(capacity, index, false);
     }
     evicted.reverse();
     Some((evicted, placement))
