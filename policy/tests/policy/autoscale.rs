@@ -7,26 +7,21 @@ use berth_baselines::by_name;
 use berth_planner::policy::{ClusterSnapshot, NodePool, POOL_LABEL, Policy};
 use berth_planner::{Plan, PlanLimits, decide};
 use berth_state::State;
-use berth_state::apply::apply;
-use berth_state::command::{Command, LogEntry, ProposalTag};
-use berth_types::{GroupSpec, JobSpec, NodeSpec, WorkerResources};
+use berth_types::NodeSpec;
+
+use crate::lab::{self, TestCluster};
 
 struct AutoscaleFixture {
-    state: State,
+    cluster: TestCluster,
     policy: Box<dyn Policy>,
-    log_index: u64,
 }
 
 fn node(name: &str) -> NodeSpec {
     NodeSpec {
-        name: name.to_owned(),
-        address: "127.0.0.1".to_owned(),
         millicpu: 1_000,
         mem_bytes: 1 << 30,
-        port_first: 20_000,
-        port_count: 100,
         labels: BTreeMap::from([(POOL_LABEL.to_owned(), "p".to_owned())]),
-        ..NodeSpec::default()
+        ..lab::node(name, 0, "")
     }
 }
 
@@ -47,69 +42,26 @@ fn pool(nodes: u32) -> NodePool {
 impl AutoscaleFixture {
     fn new(nodes: u32) -> Self {
         let policy = by_name("autoscale:scan=10,idle=30+fifo").expect("it is listed");
-        let state = State::new();
-        let mut fixture = Self {
-            state,
-            policy,
-            log_index: 0,
-        };
+        let mut cluster = TestCluster::new();
+        (cluster.state, cluster.now_ms) = (State::new(), 0);
         for number in 0..nodes {
-            fixture.commit(Command::RegisterNode {
-                spec: Arc::new(node(&format!("p-{number}"))),
-                incarnation: 1,
-            });
+            cluster.add_node(node(&format!("p-{number}")));
         }
-        fixture
-    }
-
-    fn commit(&mut self, command: Command) {
-        self.log_index += 1;
-        let entry = LogEntry {
-            tag: ProposalTag::default(),
-            stamp_ms: 0,
-            commands: vec![command],
-        };
-        apply(&mut self.state, self.log_index, &entry);
+        cluster.pools.push(pool(nodes));
+        Self { cluster, policy }
     }
 
     /// Submits a job with one CPU per worker.
     fn submit(&mut self, workers: u32) {
-        let group = GroupSpec {
-            name: "worker".to_owned(),
-            command: vec!["true".to_owned()],
-            min_workers: workers,
-            max_workers: workers,
-            gang: true,
-            resources: WorkerResources {
-                millicpu: 1_000,
-                ..WorkerResources::default()
-            },
-            node_labels: BTreeMap::new(),
-            ..GroupSpec::default()
-        };
-        let spec = Arc::new(JobSpec {
-            name: "job".to_owned(),
-            user: "ada".to_owned(),
-            groups: vec![group],
-            ..JobSpec::default()
-        });
-        self.commit(Command::SubmitJob {
-            key: 7 << 76 | 2 << 62 | u128::from(self.log_index),
-            hash: 0,
-            spec,
-        });
+        let mut spec = lab::job(workers, 0);
+        spec.groups[0].resources.millicpu = 1_000;
+        self.cluster.submit(spec).expect("it is valid");
     }
 
     fn plan_at(&mut self, now_s: u64) -> Plan {
-        let pool = pool(self.state.nodes.len() as u32);
         let view = ClusterSnapshot {
-            round: 1,
-            seed: 1,
             now_ms: now_s * 1_000,
-            state: self.state.clone(),
-            estimates: Default::default(),
-            pools: [pool].into(),
-            telemetry: Default::default(),
+            ..self.cluster.view()
         };
         decide(&mut *self.policy, &view, &PlanLimits::default())
     }
@@ -149,10 +101,9 @@ fn idle_nodes_are_kept_for_a_pending_gang() {
 
 #[test]
 fn consolidation_wakes_at_the_break_even_time() {
-    use crate::lab;
-    let mut cluster = lab::TestCluster::new();
+    let mut cluster = TestCluster::new();
     let mut policy = crate::policy("autoscale:scan=1,consolidate=yes+fifo");
-    let mut round = |cluster: &mut lab::TestCluster| {
+    let mut round = |cluster: &mut TestCluster| {
         let mut view = cluster.view();
         for job in cluster.state.jobs.keys() {
             let estimate = berth_planner::estimate::JobEstimate {

@@ -17,6 +17,8 @@ use berth_types::{
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
+use crate::lab;
+
 /// The limit on clusters per shard.
 const MAX_CLUSTERS: u32 = 10_000;
 /// The eviction count that each policy must exceed in each shard.
@@ -50,6 +52,7 @@ impl JobSpeed for SpeedByModel {
     }
 }
 
+/// Unlike `TestCluster`, this does not check the invariants after each command, since it runs so many clusters.
 struct RandomCluster {
     estimates: JobEstimates,
     state: State,
@@ -95,14 +98,11 @@ impl RandomCluster {
         };
         let gpus = 1 + self.random_below(4);
         let spec = NodeSpec {
-            address: "127.0.0.1".to_owned(),
             millicpu: 1_000 * (1 + self.random_below(8)),
             mem_bytes: 1 << 30,
             gpus: (0..gpus).map(gpu).collect(),
-            port_first: 20_000,
             port_count: 8,
-            name: name.clone(),
-            ..NodeSpec::default()
+            ..lab::node(&name, 0, model)
         };
         Command::RegisterNode {
             spec: Arc::new(spec),
@@ -122,21 +122,14 @@ impl RandomCluster {
             ..WorkerResources::default()
         };
         let spec = JobSpec {
-            name: "job".to_owned(),
-            user: "ann".to_owned(),
             priority: self.random_below(4) as i32,
             expected_ms: 1_000 * u64::from(1 + self.random_below(1_000)),
             groups: vec![GroupSpec {
-                name: "worker".to_owned(),
-                command: vec!["train".to_owned()],
-                min_workers: workers,
                 max_workers: workers + self.random_below(2),
-                gang: true,
                 resources,
-                node_labels: Default::default(),
-                ..GroupSpec::default()
+                ..lab::group(workers, 0)
             }],
-            ..JobSpec::default()
+            ..lab::job(workers, 0)
         };
         let number = u128::from(self.state.next_job) << 32 | u128::from(self.rng.next_u32());
         Command::SubmitJob {

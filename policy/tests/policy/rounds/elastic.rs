@@ -84,7 +84,7 @@ fn flow_moves_a_job_only_if_the_gain_outweighs_the_restart() {
         );
         cluster.end(other);
         cluster.now_ms += 1_000;
-        cluster.start_tasks(first);
+        cluster.report_running(first);
         cluster.round(&mut *flow);
         let after = gpus_by_job(&cluster);
         assert_eq!(
@@ -106,7 +106,7 @@ fn flow_does_not_starve_long_jobs() {
         .insert(short, job_estimate(100_000.0, 99_990.0));
     cluster.estimates.insert(long, job_estimate(100_000.0, 0.0));
     cluster.round(&mut *flow);
-    cluster.start_tasks(short);
+    cluster.report_running(short);
     cluster.checkpoint(short);
     cluster.now_ms += 14_399_000;
     cluster.round(&mut *flow);
@@ -114,7 +114,7 @@ fn flow_does_not_starve_long_jobs() {
     cluster.now_ms += 1_000;
     cluster.round(&mut *flow);
     assert_eq!(cluster.running(), [long.0], "it has waited for four hours");
-    cluster.start_tasks(long);
+    cluster.report_running(long);
     cluster.checkpoint(long);
     cluster.now_ms += 14_399_000;
     cluster.round(&mut *flow);
@@ -131,7 +131,7 @@ fn flow_grows_a_job_after_its_range_is_widened() {
     let id = cluster.submit(job(1, 1_000)).expect("it fits");
     cluster.estimates.insert(id, job_estimate(100_000.0, 0.0));
     cluster.round(&mut *flow);
-    cluster.start_tasks(id);
+    cluster.report_running(id);
     assert_eq!(gpus_by_job(&cluster)[&id.0], 1);
     let result = cluster.commit(Command::ScaleJob {
         job: id,
@@ -161,7 +161,7 @@ fn job_blocked_by_node_labels_blocks_no_others() {
         zoned.groups[0].node_labels.extend([label]);
         let holder = cluster.submit(zoned.clone()).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.start_tasks(holder);
+        cluster.report_running(holder);
         let pending = cluster.submit(zoned).expect("it fits");
         let unconstrained = cluster.submit(job(2, 1_000)).expect("it fits");
         let plan = cluster.decide(policy);
@@ -180,7 +180,7 @@ fn start_proposed_during_restart_backoff_is_not_counted_as_refused() {
     // The first failure has no back-off, so fail twice.
     for _ in 0..2 {
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.start_tasks(id);
+        cluster.report_running(id);
         cluster.fail(id);
     }
     let record = cluster.state.job(id).expect("it starts again");
@@ -203,7 +203,7 @@ fn history_ignores_jobs_whose_end_was_not_observed() {
     let mut predict_after_end = |is_seen: bool| {
         let id = cluster.submit(job(1, 1_000)).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.start_tasks(id);
+        cluster.report_running(id);
         history.observe(&cluster.view());
         cluster.now_ms += 5_000;
         cluster.end(id);
@@ -257,7 +257,7 @@ fn sia_forgets_gpu_kinds_of_lost_nodes() {
     spec.groups[0].min_workers = 2;
     let holder = cluster.submit(job(8, 1_000)).expect("it fits");
     cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    cluster.start_tasks(holder);
+    cluster.report_running(holder);
     let pending = [(); 3].map(|()| cluster.submit(spec.clone()).expect("it fits"));
     for job in pending {
         cluster.estimates.insert(job, job_estimate(100_000.0, 0.0));
@@ -288,7 +288,7 @@ fn flow_sizes_a_new_job_by_its_family() {
     cluster.round(&mut *flow);
     assert_eq!(gpus_by_job(&cluster)[&first.0], 1, "nothing is known of it");
     cluster.now_ms += 60_000;
-    cluster.start_tasks(first);
+    cluster.report_running(first);
     cluster
         .estimates
         .insert(first, scalable_estimate(6_000.0, cluster.now_ms));
@@ -358,7 +358,7 @@ fn family_start_cost_is_learned_from_progress() {
     let mut cluster = RoundCluster::new(&[1]);
     let id = cluster.submit(job(1, 1_000)).expect("it fits");
     cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    cluster.start_tasks(id);
+    cluster.report_running(id);
     let mut priors = FamilyPriors::default();
     // The estimated start cost is 30 s, but after a minute the job has done only 10 s of work.
     for (minute, done) in [(0, 0.0), (1, 100.0), (2, 700.0)] {
@@ -387,7 +387,7 @@ fn job_far_beyond_its_familys_work_is_not_expected_to_end_soon() {
     let mut remaining_after = |done: f64| {
         let id = cluster.submit(job(1, 1_000)).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.start_tasks(id);
+        cluster.report_running(id);
         let record = TrainingHistory {
             progress: done,
             at_ms: cluster.now_ms,

@@ -173,7 +173,7 @@ fn run_until_idle(
             cluster.end(eviction.job);
         }
         for id in cluster.state.active.clone() {
-            cluster.start_tasks(id);
+            cluster.report_running(id);
         }
         let is_active = !bundles.is_empty() || !cluster.state.active.is_empty();
         idle_rounds = if is_active || arrivals.len() > 0 {
@@ -271,7 +271,7 @@ fn gang_starts_beside_an_unmovable_job() {
         blocker.groups[0].resources.gpu_types = vec!["h100".to_owned()];
         let blocker = cluster.submit(blocker).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.start_tasks(blocker);
+        cluster.report_running(blocker);
         // The blocker's speed is unknown, so it is never moved. Without it, the gang would fit on one model.
         let gang = cluster.submit(job(8, 1_000)).expect("it fits");
         assert_eq!(started_jobs(&cluster.decide(name)), [gang.0], "{name}");
@@ -299,7 +299,7 @@ fn job_starts_once_cpus_are_freed() {
     cpu_job.groups[0].resources.millicpu = 15_000;
     let cpu_job = cluster.submit(cpu_job).expect("it fits");
     cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    cluster.start_tasks(cpu_job);
+    cluster.report_running(cpu_job);
     let mut spec = cpu_heavy_gang();
     spec.groups[0].min_workers = 2;
     let pending = cluster.submit(spec).expect("it fits");

@@ -17,14 +17,15 @@ use berth_policy::flow::FlowConfig;
 use berth_policy::history::RuntimeHistory;
 use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, features};
 use berth_state::apply::{CommandResult, apply};
-use berth_state::command::{CLUSTER_VERSION, ProposalTag};
+use berth_state::command::ProposalTag;
 use berth_state::{Command, LogEntry, State};
 use berth_types::{
-    ArraySpec, CheckpointRecord, DependencyKind, GpuInfo, GroupSpec, HealthEvidence, HealthFinding,
-    IndexRanges, JobDependency, JobId, JobSpec, NodeSpec, TaskExit, TaskInventory, TaskKey,
-    WorkerResources,
+    ArraySpec, CheckpointRecord, DependencyKind, HealthEvidence, HealthFinding, IndexRanges,
+    JobDependency, JobId, JobSpec, NodeSpec,
 };
 use proptest::prelude::*;
+
+use crate::lab::{self, START_MS, TestCluster, job};
 
 mod elastic;
 mod gpu_sharing;
@@ -33,8 +34,6 @@ mod migration;
 mod node_constraints;
 mod order;
 mod placement;
-
-const START_MS: u64 = 1_000_000;
 
 /// Policies with settings that change what they do. None blocks for ever behind a job that cannot start.
 const POLICY_VARIANTS: [&str; 7] = [
@@ -47,57 +46,44 @@ const POLICY_VARIANTS: [&str; 7] = [
     "soft:min_run=1+las:queues=1",
 ];
 
+/// A test cluster whose snapshots carry job estimates and GPU telemetry.
 struct RoundCluster {
-    state: State,
-    now_ms: u64,
-    submitted: u128,
+    base: TestCluster,
     estimates: JobEstimates,
     telemetry: berth_state::health::GpuTelemetry,
 }
 
+impl std::ops::Deref for RoundCluster {
+    type Target = TestCluster;
+
+    fn deref(&self) -> &TestCluster {
+        &self.base
+    }
+}
+
+impl std::ops::DerefMut for RoundCluster {
+    fn deref_mut(&mut self) -> &mut TestCluster {
+        &mut self.base
+    }
+}
+
 impl RoundCluster {
     fn new(nodes: &[u16]) -> Self {
-        let mut cluster = Self {
-            state: State {
-                cluster_version: CLUSTER_VERSION,
-                ..State::new()
-            },
-            now_ms: START_MS,
-            submitted: 0,
+        let mut base = TestCluster::new();
+        // An upgraded cluster backfills strictly, and does not probe GPU models.
+        base.state.initial_version = State::new().initial_version;
+        for (index, gpus) in nodes.iter().enumerate() {
+            base.add_node(node(index, *gpus));
+        }
+        Self {
+            base,
             estimates: JobEstimates::new(),
             telemetry: Default::default(),
-        };
-        for (index, gpus) in nodes.iter().enumerate() {
-            let spec = Arc::new(node(index, *gpus));
-            let result = cluster.commit(Command::RegisterNode {
-                spec,
-                incarnation: 1,
-            });
-            assert_eq!(result, CommandResult::Done);
         }
-        cluster
-    }
-
-    fn commit(&mut self, command: Command) -> CommandResult {
-        let entry = LogEntry {
-            tag: ProposalTag::default(),
-            stamp_ms: self.now_ms,
-            commands: vec![command],
-        };
-        let applied = apply(&mut self.state, 1, &entry);
-        assert_eq!(self.state.check(), Ok(()));
-        applied.results.into_iter().next().expect("one command")
     }
 
     fn submit(&mut self, spec: JobSpec) -> Option<JobId> {
-        self.submitted += 1;
-        let key = (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | self.submitted;
-        let hash = berth_state::codec::spec_hash(&spec);
-        let spec = Arc::new(spec);
-        match self.commit(Command::SubmitJob { key, hash, spec }) {
-            CommandResult::Submitted { job, .. } => Some(job),
-            _ => None,
-        }
+        self.base.submit(spec).ok()
     }
 
     fn decide(&self, policy: &str) -> Plan {
@@ -110,13 +96,9 @@ impl RoundCluster {
 
     fn view(&self) -> ClusterSnapshot {
         ClusterSnapshot {
-            round: 1,
-            seed: 1,
-            now_ms: self.now_ms,
-            state: self.state.clone(),
             estimates: self.estimates.clone(),
-            pools: Arc::default(),
             telemetry: self.telemetry.clone(),
+            ..self.base.view()
         }
     }
 
@@ -156,23 +138,6 @@ impl RoundCluster {
         }
     }
 
-    fn start_tasks(&mut self, job: JobId) {
-        let record = Arc::clone(self.state.job(job).expect("it is there"));
-        let attempt = record.attempt.as_ref().expect("it is placed");
-        for task in &attempt.tasks {
-            let key = TaskKey {
-                job,
-                epoch: attempt.epoch,
-                rank: task.placement.rank,
-            };
-            let running = TaskInventory::Running {
-                since_ms: self.now_ms,
-            };
-            let (node, tasks) = (task.placement.node, vec![(key, running)]);
-            self.commit(Command::RecordTasks { node, tasks });
-        }
-    }
-
     fn checkpoint(&mut self, job: JobId) {
         let record = CheckpointRecord {
             epoch: self.state.job(job).expect("it is there").epoch,
@@ -192,7 +157,7 @@ impl RoundCluster {
     /// Starts the tasks of all placed jobs, and marks the jobs as able to checkpoint on request.
     fn start_training(&mut self) {
         for job in self.state.active.clone() {
-            self.start_tasks(job);
+            self.report_running(job);
             self.estimates.insert(
                 job,
                 Arc::new(JobEstimate {
@@ -212,75 +177,16 @@ impl RoundCluster {
     }
 
     fn end(&mut self, job: JobId) {
-        self.exit(job, 0);
+        self.report_exit(job, 0);
     }
 
     fn fail(&mut self, job: JobId) {
-        self.exit(job, 1);
-    }
-
-    fn exit(&mut self, job: JobId, code: i32) {
-        let record = Arc::clone(self.state.job(job).expect("it is there"));
-        let attempt = record.attempt.as_ref().expect("it is placed");
-        for task in &attempt.tasks {
-            let key = TaskKey {
-                job,
-                epoch: attempt.epoch,
-                rank: task.placement.rank,
-            };
-            let exit = TaskExit {
-                code,
-                at_ms: self.now_ms,
-                reason: String::new(),
-                node_fault: false,
-                usage: None,
-            };
-            let (node, tasks) = (task.placement.node, vec![(key, TaskInventory::Ended(exit))]);
-            self.commit(Command::RecordTasks { node, tasks });
-        }
+        self.report_exit(job, 1);
     }
 }
 
 fn node(index: usize, gpus: u16) -> NodeSpec {
-    let gpu = |gpu: u16| GpuInfo {
-        uuid: format!("{index}-{gpu}"),
-        model: "a100".to_owned(),
-        mem_bytes: 40 << 30,
-        nvlink_group: gpu / 4,
-        numa: 0,
-    };
-    NodeSpec {
-        name: format!("n{index}"),
-        address: "127.0.0.1".to_owned(),
-        millicpu: 64_000,
-        mem_bytes: 512 << 30,
-        gpus: (0..gpus).map(gpu).collect(),
-        port_first: 20_000,
-        port_count: 100,
-        ..NodeSpec::default()
-    }
-}
-
-fn job(workers: u32, milligpu: u32) -> JobSpec {
-    let group = GroupSpec {
-        name: "worker".to_owned(),
-        command: vec!["train".to_owned()],
-        min_workers: workers,
-        max_workers: workers,
-        gang: true,
-        resources: WorkerResources {
-            milligpu,
-            ..WorkerResources::default()
-        },
-        node_labels: BTreeMap::new(),
-        ..GroupSpec::default()
-    };
-    JobSpec {
-        name: "job".to_owned(),
-        user: "ann".to_owned(),
-        groups: vec![group],
-        ..JobSpec::default()
-    }
+    lab::node(&format!("n{index}"), gpus, "a100")
 }
 
 fn started_jobs(plan: &Plan) -> Vec<u64> {

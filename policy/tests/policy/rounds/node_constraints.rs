@@ -54,7 +54,7 @@ fn busy_cluster(free: [usize; 4]) -> RoundCluster {
         .filter_map(|_| cluster.submit(timed_job(1, 9_000)))
         .collect();
     cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    jobs.iter().for_each(|job| cluster.start_tasks(*job));
+    jobs.iter().for_each(|job| cluster.report_running(*job));
     for (node, free) in free.into_iter().enumerate() {
         let on_node = jobs
             .iter()
@@ -198,7 +198,7 @@ fn no_job_shrinks_when_two_jobs_compete_for_another_node() {
         elastic.groups[0].max_workers = 4;
         let elastic = cluster.submit(elastic).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.start_tasks(elastic);
+        cluster.report_running(elastic);
         cluster
             .estimates
             .insert(elastic, job_estimate(100_000.0, 0.0));
@@ -248,14 +248,14 @@ fn constrained_job_grows_on_its_nodes_and_yields_to_priority() {
             cluster.round(&mut *by_name("fifo").expect("it is listed"));
             let elastic = cluster.submit(spec).expect("it fits");
             cluster.round(&mut *by_name("fifo").expect("it is listed"));
-            cluster.start_tasks(elastic);
+            cluster.report_running(elastic);
             cluster.end(other);
             cluster.estimates.insert(elastic, job_estimate(1e6, 0.0));
             cluster.now_ms += 3_600_000;
             cluster.checkpoint(elastic);
             assert!(!run_evictions(&mut cluster, name).is_empty(), "{name}");
             assert_eq!(nodes_of(&cluster, elastic), expected, "{name}");
-            cluster.start_tasks(elastic);
+            cluster.report_running(elastic);
             if name != "sia" {
                 let large = cluster.submit(urgent_job(12, |_| ())).expect("it fits");
                 run_evictions(&mut cluster, name);

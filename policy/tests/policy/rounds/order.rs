@@ -33,7 +33,7 @@ impl LearnedHarness {
         self.cluster.now_ms += minutes * MINUTE_MS;
         self.cluster.round(&mut *self.policy);
         for job in self.cluster.state.active.clone() {
-            self.cluster.start_tasks(job);
+            self.cluster.report_running(job);
         }
         self.cluster.running()
     }
