@@ -142,12 +142,7 @@ fn describe_class(
         class.describe()
     );
     if !class.spec.labels.is_empty() && !group.node_labels.is_empty() {
-        let labels: Vec<String> = class
-            .spec
-            .labels
-            .iter()
-            .map(|(k, v)| format!("{k}={v}"))
-            .collect();
+        let labels = Vec::from_iter(class.spec.labels.iter().map(|(k, v)| format!("{k}={v}")));
         prefix = format!("{prefix} ({})", labels.join(", "));
     }
     if let Some(mismatch) = describe_mismatch(class, group) {
