@@ -19,7 +19,7 @@ use crate::queues::QueueAccounts;
 use crate::queues::tournament::FairShareTournament;
 use crate::teams::TeamAccounts;
 use crate::teams::models::UsableModels;
-use berth_state::{GpuUse, HoldCause, Job, Node, State, query};
+use berth_state::{GpuUse, HoldCause, Job, JobKind, Node, State, query};
 
 const MAX_DRAIN_REASON_CHARS: usize = 160;
 
@@ -64,7 +64,7 @@ fn explain_placed(
     job_state: JobState,
     attempt: &Attempt,
 ) -> JobExplanation {
-    let has_pods = job.spec.pods.is_some();
+    let has_pods = job.kind() == JobKind::Pods;
     let mut nodes: Vec<&str> = (attempt.workers())
         .filter(|task| !has_pods || !matches!(task.phase, TaskPhase::Ended { .. }))
         .filter_map(|task| state.nodes.get(&task.placement.node))

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use berth_state::{Job, State};
+use berth_state::{Job, JobKind, State};
 use berth_types::{GpuShare, MILLI, NodeId, Rank, TaskPlacement};
 
 use crate::capacity::models::GpuModel;
@@ -385,7 +385,7 @@ impl CandidateSearch<'_> {
 
     /// False where a device plugin picks the GPUs.
     fn can_pick_gpus(&self, node: NodeId) -> bool {
-        self.job.spec.pods.is_none()
+        self.job.kind() != JobKind::Pods
             || self
                 .state
                 .nodes

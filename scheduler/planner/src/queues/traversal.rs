@@ -9,7 +9,7 @@
 //! [tournament](super::tournament) picks the next one. Jobs that can no longer start in this round do not enter the
 //! tournament.
 
-use berth_state::Job;
+use berth_state::{Job, JobKind};
 
 use super::team_queue::{QueueItem, TeamQueue, is_start};
 use super::tournament::{FairShareTournament, QueueHead};
@@ -246,7 +246,7 @@ impl<'a> SchedulingRound<'a> {
         let is_predicted = self
             .runtimes
             .is_some_and(|runtimes| runtimes.pending_ms.contains_key(&job.id));
-        let mut widest = match job.spec.pods.is_some() || is_predicted {
+        let mut widest = match job.kind() == JobKind::Pods || is_predicted {
             true => self.backfill_mask(job),
             false => BackfillMask::excluding_first(self.reservations.len()),
         };
