@@ -29,7 +29,7 @@ use crate::provider::NodeProvider;
 use crate::readers::ConfirmedRead;
 use crate::sessions::{Outbox, ToAgent};
 use crate::shared::{LeaderStatus, MasterContext};
-use crate::snapshots;
+use crate::snapshots::SnapshotTask;
 
 /// Maximum inputs per step, which share log entries and a flush. Bounds how late a tick can be.
 const MAX_BATCH: usize = 4_096;
@@ -53,7 +53,7 @@ pub(crate) enum LoopExit {
 pub(crate) struct EffectSinks {
     pub(crate) storage: Sender<PersistBatch>,
     pub(crate) history: history::HistorySender,
-    pub(crate) snapshots: Sender<snapshots::SnapshotTask>,
+    pub(crate) snapshots: Sender<SnapshotTask>,
     pub(crate) planning: PolicyThread,
     pub(crate) provider: NodeProvider,
     pub(crate) peers: PeerLinks,
@@ -378,17 +378,12 @@ impl EventLoop {
             } => self.on_leader(leader, term, is_self),
             Effect::MastersChanged(masters) => self.on_masters(masters),
             Effect::TakeSnapshot { index, state } => {
-                let _ = self
-                    .sinks
-                    .snapshots
-                    .send(snapshots::SnapshotTask::Encode(index, state));
-            }
-            Effect::CheckState(state) => {
                 _ = self
                     .sinks
                     .snapshots
-                    .send(snapshots::SnapshotTask::Check(state))
+                    .send(SnapshotTask::Encode(index, state))
             }
+            Effect::CheckState(state) => _ = self.sinks.snapshots.send(SnapshotTask::Check(state)),
             Effect::Stopped(reason) => {
                 error!(reason, "this master has stopped for good");
                 self.exit = Some(LoopExit::Fatal(reason));

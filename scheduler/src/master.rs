@@ -324,10 +324,8 @@ fn start_threads(
     let background = berth_planner::BackgroundPlanner::new(Box::new(
         PolicyGuard::without_deadline(policy_by_name(&configured)?),
     ));
-    let (policy, fallback) = (
-        policy_by_name(&configured)?,
-        policy_by_name(FALLBACK_POLICY)?,
-    );
+    let policy = policy_by_name(&configured)?;
+    let fallback = policy_by_name(FALLBACK_POLICY)?;
     let OpenedStore {
         replica,
         limits,
@@ -365,13 +363,8 @@ fn start_threads(
         history_through,
         shared: shared.clone(),
     };
-    let event_loop = EventLoop::new(
-        replica,
-        SteadyClock::start(),
-        config.timeouts.tick,
-        messages,
-        sinks,
-    );
+    let clock = SteadyClock::start();
+    let event_loop = EventLoop::new(replica, clock, config.timeouts.tick, messages, sinks);
     let (replica_thread, loop_exit) = event_loop.start()?;
     let handles = vec![
         ("replica", replica_thread),

@@ -107,29 +107,7 @@ impl JobEnvironment {
             }
         }
         self.validate_files(spec, errors);
-        for (field, names) in [
-            ("secrets", &self.secrets),
-            ("secret_files", &self.secret_files),
-        ] {
-            for name in names {
-                errors.extend(variable_name_error(field, name));
-                if spec.env.contains_key(name)
-                    || spec
-                        .groups
-                        .iter()
-                        .flat_map(crate::GroupSpec::env)
-                        .any(|(key, _)| key == name)
-                    || self.secret_names().filter(|other| *other == name).count() > 1
-                {
-                    let problem = format!("the variable `{}` is set twice", name.escape_debug());
-                    errors.push(ValidationError::new(
-                        field,
-                        problem,
-                        "name it once in `env`, `secrets` and `secret_files`",
-                    ));
-                }
-            }
-        }
+        self.validate_secrets(spec, errors);
         for (name, source) in &self.datasets {
             errors.extend(variable_name_error("datasets", name));
             let is_url =
@@ -156,6 +134,32 @@ impl JobEnvironment {
                     "a job with an image waits for its import",
                     "drop one of them",
                 ));
+            }
+        }
+    }
+
+    fn validate_secrets(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
+        for (field, names) in [
+            ("secrets", &self.secrets),
+            ("secret_files", &self.secret_files),
+        ] {
+            for name in names {
+                errors.extend(variable_name_error(field, name));
+                if spec.env.contains_key(name)
+                    || spec
+                        .groups
+                        .iter()
+                        .flat_map(crate::GroupSpec::env)
+                        .any(|(key, _)| key == name)
+                    || self.secret_names().filter(|other| *other == name).count() > 1
+                {
+                    let problem = format!("the variable `{}` is set twice", name.escape_debug());
+                    errors.push(ValidationError::new(
+                        field,
+                        problem,
+                        "name it once in `env`, `secrets` and `secret_files`",
+                    ));
+                }
             }
         }
     }

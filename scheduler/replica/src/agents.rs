@@ -42,7 +42,7 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{JobId, JobProgress, NodeId, TaskInventory, TaskKey};
+use berth_types::{CheckpointRecord, JobId, JobProgress, NodeId, TaskInventory, TaskKey};
 use imbl::OrdMap;
 
 use berth_planner::estimate::{JobEstimates, JobEstimator};
@@ -292,26 +292,7 @@ impl AgentTracker {
                         self.end_notice(state, *job, record.epoch);
                     }
                 }
-                let attempt = state.job(*job).and_then(|job| job.attempt.as_ref());
-                let tasks = attempt
-                    .filter(|attempt| attempt.epoch == record.epoch)
-                    .map(|attempt| attempt.tasks.as_slice())
-                    .unwrap_or_default();
-                let copies = state.speculations_of(*job).map(|(_, copy)| &copy.task);
-                let nodes = tasks.iter().chain(copies).map(|task| task.placement.node);
-                let orphan = state.restored.orphans.get(job).into_iter();
-                let nodes = nodes
-                    .chain(orphan.flat_map(|orphan| orphan.tasks.values().map(|task| task.node())));
-                for node in nodes.collect::<BTreeSet<_>>() {
-                    let Some((id, session)) = self.session_of(node) else {
-                        continue;
-                    };
-                    session
-                        .outbox
-                        .checkpoints_recorded
-                        .push((*job, record.epoch, record.step));
-                    self.dirty_sessions.insert(id);
-                }
+                self.acknowledge_checkpoint(state, *job, record);
             }
             Command::RecordCopy {
                 note:
@@ -329,6 +310,30 @@ impl AgentTracker {
                 self.liveness_timers.wake(*node);
             }
             _ => {}
+        }
+    }
+
+    /// Tells the nodes that run the job that its checkpoint is recorded.
+    fn acknowledge_checkpoint(&mut self, state: &State, job: JobId, record: &CheckpointRecord) {
+        let attempt = state.job(job).and_then(|job| job.attempt.as_ref());
+        let tasks = attempt
+            .filter(|attempt| attempt.epoch == record.epoch)
+            .map(|attempt| attempt.tasks.as_slice())
+            .unwrap_or_default();
+        let copies = state.speculations_of(job).map(|(_, copy)| &copy.task);
+        let nodes = tasks.iter().chain(copies).map(|task| task.placement.node);
+        let orphan = state.restored.orphans.get(&job).into_iter();
+        let nodes =
+            nodes.chain(orphan.flat_map(|orphan| orphan.tasks.values().map(|task| task.node())));
+        for node in nodes.collect::<BTreeSet<_>>() {
+            let Some((id, session)) = self.session_of(node) else {
+                continue;
+            };
+            session
+                .outbox
+                .checkpoints_recorded
+                .push((job, record.epoch, record.step));
+            self.dirty_sessions.insert(id);
         }
     }
 }

@@ -63,7 +63,7 @@ struct WorldLayout {
     /// Node addresses, indexed by node rank.
     addresses: Arc<[String]>,
     /// The node rank of each task, run-length encoded.
-    task_runs: Arc<[RankBlock]>,
+    rank_blocks: Arc<[RankBlock]>,
     /// Indexed by group.
     groups: Vec<TaskGroupInfo>,
     /// Indexed by rank.
@@ -84,6 +84,20 @@ struct NodeLayout {
     shared_gpus: Arc<[u16]>,
 }
 
+/// Run-length encodes the node ranks of an attempt's tasks.
+fn rank_blocks(attempt: &Attempt, nodes: &BTreeMap<NodeId, NodeLayout>) -> Arc<[RankBlock]> {
+    let block = |tasks: &[TaskRecord]| RankBlock {
+        node_rank: nodes[&tasks[0].placement.node].rank,
+        tasks: saturating_u32(tasks.len()),
+    };
+    let same_node = |a: &TaskRecord, b: &TaskRecord| a.placement.node == b.placement.node;
+    attempt.tasks.chunk_by(same_node).map(block).collect()
+}
+
+fn saturating_u32(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
 impl WorldLayout {
     fn for_attempt(
         state: &State,
@@ -94,10 +108,10 @@ impl WorldLayout {
         let spec = &job.spec;
         let mut nodes: BTreeMap<NodeId, NodeLayout> = BTreeMap::new();
         let (mut names, mut local_ranks) = (Vec::new(), Vec::with_capacity(attempt.tasks.len()));
-        let (mut addresses, mut task_runs) = (Vec::new(), Vec::<RankBlock>::new());
+        let mut addresses = Vec::new();
         for task in &attempt.tasks {
             let id = task.placement.node;
-            let next = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
+            let next = saturating_u32(nodes.len());
             let local = nodes.entry(id).or_insert_with(|| {
                 let spec = state.nodes.get(&id).map(|node| &node.spec);
                 names.push(spec.map(|spec| spec.name.clone()).unwrap_or_default());
@@ -113,22 +127,13 @@ impl WorldLayout {
             local.tasks += 1;
             let gpus = task.placement.gpus.iter().map(|share| share.gpu);
             local.gpus.extend(gpus);
-            match task_runs.last_mut() {
-                Some(last) if last.node_rank == local.rank => last.tasks += 1,
-                _ => task_runs.push(RankBlock {
-                    node_rank: local.rank,
-                    tasks: 1,
-                }),
-            }
         }
         for local in nodes.values_mut() {
             local.shared_gpus = std::mem::take(&mut local.gpus).into();
         }
         let first = attempt.tasks.iter().find(|task| group_of(spec, task).gang);
-        let first = first
-            .or(attempt.tasks.first())
-            .map(|task| task.placement.node);
-        let master = first.and_then(|node| state.nodes.get(&node));
+        let first = first.or(attempt.tasks.first());
+        let master = first.and_then(|task| state.nodes.get(&task.placement.node));
         // A rank that is launched late must not resume from what its own attempt has saved meanwhile.
         let older = reachable_checkpoints(state, job).filter(|record| record.epoch < attempt.epoch);
         let (mut rendered, element) = render_spec(state, job, attempt);
@@ -140,6 +145,7 @@ impl WorldLayout {
         let groups = groups_of(job, attempt);
         let epoch = format_args!("epoch-{}", attempt.epoch);
         Self {
+            rank_blocks: rank_blocks(attempt, &nodes),
             nodes,
             local_ranks,
             node_names: names.into(),
@@ -153,13 +159,19 @@ impl WorldLayout {
             rendered,
             resume_from: older.cloned().collect(),
             addresses: addresses.into(),
-            task_runs: task_runs.into(),
             peers: peers_of(&groups, &ports),
             secrets: super::secrets::for_job(state, spec),
             batch: batch_launch(state, job, &groups),
             groups,
             ports,
             element,
+        }
+    }
+
+    fn command(&self, group: usize, is_idle: bool) -> Arc<[String]> {
+        match is_idle {
+            true => Arc::clone(&self.idle_command),
+            false => Arc::clone(&self.rendered.commands[group]),
         }
     }
 }
@@ -489,11 +501,7 @@ fn build_launch(
 ) -> LaunchTask {
     let (spec, placement) = (&job.spec, &task.placement);
     let group = usize::from(placement.group);
-    let (resources, command) = (
-        &spec.groups[group].resources,
-        &layout.rendered.commands[group],
-    );
-    let count = |tasks: usize| u32::try_from(tasks).unwrap_or(u32::MAX);
+    let resources = &spec.groups[group].resources;
     let outsiders = RankScope::for_task(spec, task).outside_tasks(spec, attempt, group);
     let rank = placement.rank.0 as usize - outsiders;
     let local = layout.nodes.get(&placement.node);
@@ -507,17 +515,13 @@ fn build_launch(
         },
         job_name: layout.rendered.name.clone(),
         user: spec.user.clone(),
-        command: Arc::clone(if is_idle {
-            &layout.idle_command
-        } else {
-            command
-        }),
+        command: layout.command(group, is_idle),
         env: Arc::clone(&layout.envs[group]),
         work_dir: layout.rendered.work_dir.clone(),
         gpus: placement.gpus.clone(),
         millicpu: resources.millicpu,
         mem_bytes: resources.mem_bytes,
-        world_size: count(layout.local_ranks.len()),
+        world_size: saturating_u32(layout.local_ranks.len()),
         local_rank: layout.local_ranks[rank],
         local_world_size: local.map_or(1, |local| local.tasks),
         node_rank: local.map_or(0, |local| local.rank),
@@ -532,10 +536,10 @@ fn build_launch(
         lost_node: spec.restart.on_lost_node,
         grace_ms: spec.grace_ms,
         addresses: Arc::clone(&layout.addresses),
-        rank_blocks: Arc::clone(&layout.task_runs),
+        rank_blocks: Arc::clone(&layout.rank_blocks),
         group: TaskGroupInfo {
-            rank_offset: count(outsiders),
-            attempt_tasks: count(world::world_size(spec, attempt, task)),
+            rank_offset: saturating_u32(outsiders),
+            attempt_tasks: saturating_u32(world::world_size(spec, attempt, task)),
             ..layout.groups[group].clone()
         },
         node_gpus: local.map_or_else(Arc::default, |local| Arc::clone(&local.shared_gpus)),

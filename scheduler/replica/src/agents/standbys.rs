@@ -63,20 +63,13 @@ impl StandbyTracker {
         self.deferred.contains_key(&job.id) && super::eviction_notices::is_eviction_pending(job)
     }
 
-    /// Adds the standbys to prepare and to drop to the session's next directive. Returns whether anything was added.
-    pub(super) fn refresh(
-        &mut self,
-        launcher: &LaunchBuilder<'_>,
+    /// The jobs that should have a standby on a node, each with whether its start there is planned.
+    fn desired_on(
+        &self,
+        state: &State,
         node: &Node,
-        session: &mut NodeSession,
-        now_ms: u64,
-    ) -> bool {
-        let state = launcher.state();
-        if session.ready_standbys.is_none()
-            || (self.imports.is_empty() && self.planned.is_empty() && session.standbys.is_empty())
-        {
-            return false;
-        }
+        session: &NodeSession,
+    ) -> BTreeMap<JobId, bool> {
         let planned = self
             .planned
             .range((node.id, JobId(0))..=(node.id, JobId(u64::MAX)));
@@ -92,6 +85,24 @@ impl StandbyTracker {
         let mut desired =
             BTreeMap::from_iter(node.jobs.keys().filter(is_due).map(|id| (*id, false)));
         desired.extend(planned.map(|(_, id)| (*id, true)));
+        desired
+    }
+
+    /// Adds the standbys to prepare and to drop to the session's next directive. Returns whether anything was added.
+    pub(super) fn refresh(
+        &mut self,
+        launcher: &LaunchBuilder<'_>,
+        node: &Node,
+        session: &mut NodeSession,
+        now_ms: u64,
+    ) -> bool {
+        let state = launcher.state();
+        if session.ready_standbys.is_none()
+            || (self.imports.is_empty() && self.planned.is_empty() && session.standbys.is_empty())
+        {
+            return false;
+        }
+        let desired = self.desired_on(state, node, session);
         let before = session.outbox.standbys.len() + session.outbox.drop_standbys.len();
         for (id, is_planned) in &desired {
             self.lingering.remove(&(node.id, *id));

@@ -48,12 +48,7 @@ impl ReadSnapshot {
             Request::ListSecrets { user } => {
                 Response::Secrets(crate::secrets::list(&self.state, user.as_deref()))
             }
-            Request::ListServices => {
-                let services = self.state.services.values().flatten();
-                let jobs = services.filter_map(|id| self.state.job(*id));
-                let jobs = jobs.map(|job| self.view_of(job)).collect();
-                Response::Jobs { jobs, next: None }
-            }
+            Request::ListServices => self.list_services(),
             Request::ListKeys { user } => {
                 Response::Keys(self.state.api_keys_of(user).cloned().collect())
             }
@@ -80,6 +75,13 @@ impl ReadSnapshot {
                 ))
             }
         }
+    }
+
+    fn list_services(&self) -> Response {
+        let services = self.state.services.values().flatten();
+        let jobs = services.filter_map(|id| self.state.job(*id));
+        let jobs = jobs.map(|job| self.view_of(job)).collect();
+        Response::Jobs { jobs, next: None }
     }
 
     fn notifications_after(&self, after: u64) -> Response {

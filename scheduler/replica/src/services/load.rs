@@ -171,6 +171,20 @@ impl ServiceLoad {
         }
     }
 
+    /// Discounts the capacity that was measured on an earlier version, once `version` has been ready.
+    fn fade_stale_capacity(&mut self, version: JobId, service: &ServiceStatus, target_ms: u64) {
+        // Replicas that are older than their service were adopted, and are as fast as before.
+        let has_adopted = service.replicas.first().is_some_and(|id| *id < version);
+        let old_target_ms = self.latency_target_ms.replace(target_ms);
+        let has_new_target = old_target_ms.is_some_and(|ms| ms != target_ms);
+        if service.has_been_ready()
+            && std::mem::replace(&mut self.measured_version, version) != version
+            && (!has_adopted || has_new_target)
+        {
+            self.autoscaler.capacity.decay(CAPACITY_FADE_FACTOR);
+        }
+    }
+
     /// Selects the autoscaler's weights, following the rollout of the job scheduling policy.
     fn choose_weights(&mut self, state: &State, job: &Job, name: &ServiceName) {
         let decides = |stage: &&PolicyStage| match &stage.mode {
@@ -319,18 +333,7 @@ impl Leader<'_> {
             .iter()
             .rev()
             .find_map(|(_, service)| service.start_ms);
-        // Replicas that are older than their service were adopted, and are as fast as before.
-        let has_adopted = service.replicas.first().is_some_and(|id| *id < job.id);
-        let has_new_target = load
-            .latency_target_ms
-            .replace(spec.within_ms)
-            .is_some_and(|ms| ms != spec.within_ms);
-        if service.has_been_ready()
-            && std::mem::replace(&mut load.measured_version, job.id) != job.id
-            && (!has_adopted || has_new_target)
-        {
-            load.autoscaler.capacity.decay(CAPACITY_FADE_FACTOR);
-        }
+        load.fade_stale_capacity(job.id, service, spec.within_ms);
         load.choose_weights(self.state, job, name);
         let (ready, [gpu_percent, gpu_milliwatts]) =
             self.serving_replica_stats(versions.iter().map(|(_, service)| *service));

@@ -40,30 +40,8 @@ pub(super) fn job_reason(
         return with_code("NodeDown", text);
     }
     if let Some(attempt) = &job.attempt {
-        return match &attempt.phase {
-            _ if job.awaits_owner() => with_code(
-                "OwnerResult",
-                "its pods have ended; it waits for their owner's result".to_owned(),
-            ),
-            AttemptPhase::Running if job.idle_warned_ms.is_some() => {
-                let limit_ms = state
-                    .limits_for(&job.spec)
-                    .map_or(0, |(_, limits)| limits.idle_limit_ms);
-                let limit = berth_types::units::exact_duration(limit_ms);
-                with_code(
-                    "IdleGpus",
-                    format!("one of its GPUs is idle; its queue evicts it after {limit} of that"),
-                )
-            }
-            AttemptPhase::Starting if let Some(text) = job.role_wait_text() => {
-                with_code("RoleNotReady", text)
-            }
-            AttemptPhase::Starting | AttemptPhase::Running => (String::new(), String::new()),
-            AttemptPhase::Stopping(end) => {
-                let (code, text) = stop_reason(state, end);
-                with_code(code, text)
-            }
-        };
+        let (code, text) = attempt_reason(state, job, &attempt.phase);
+        return with_code(code, text);
     }
     if let Some(service) = job
         .service
@@ -94,6 +72,29 @@ pub(super) fn job_reason(
     }
     let (code, text) = planner_reason(state, job, planner);
     with_code(code, text.to_owned())
+}
+
+/// Returns the reason of a job that has an attempt; empty if it starts or runs normally.
+fn attempt_reason(state: &State, job: &Job, phase: &AttemptPhase) -> (&'static str, String) {
+    match phase {
+        _ if job.awaits_owner() => (
+            "OwnerResult",
+            "its pods have ended; it waits for their owner's result".to_owned(),
+        ),
+        AttemptPhase::Running if job.idle_warned_ms.is_some() => {
+            let limit_ms = state
+                .limits_for(&job.spec)
+                .map_or(0, |(_, limits)| limits.idle_limit_ms);
+            let limit = berth_types::units::exact_duration(limit_ms);
+            (
+                "IdleGpus",
+                format!("one of its GPUs is idle; its queue evicts it after {limit} of that"),
+            )
+        }
+        AttemptPhase::Starting if let Some(text) = job.role_wait_text() => ("RoleNotReady", text),
+        AttemptPhase::Starting | AttemptPhase::Running => ("", String::new()),
+        AttemptPhase::Stopping(end) => stop_reason(state, end),
+    }
 }
 
 /// The planner's reason. A round looks only at the nodes in service, so it cannot tell that no other node would do either.

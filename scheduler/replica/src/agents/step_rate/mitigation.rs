@@ -23,6 +23,23 @@ pub(super) struct PendingSplit {
     pub(super) parts: Vec<f64>,
 }
 
+/// The nodes that a job leaves when it is moved or restarted.
+fn nodes_to_avoid(job: &Job, mitigation: Mitigation, slow: &[DetectedSlowdown]) -> Vec<NodeId> {
+    let nodes: BTreeSet<NodeId> = match mitigation {
+        Mitigation::Restart => job
+            .attempt
+            .iter()
+            .flat_map(|attempt| attempt.workers())
+            .map(|task| task.placement.node)
+            .collect(),
+        _ => slow
+            .iter()
+            .filter_map(|slow| node_of(job, slow.rank?))
+            .collect(),
+    };
+    nodes.into_iter().collect()
+}
+
 impl AttemptMonitor {
     /// Applies a mitigation if one is due. Schedules a new batch split, or returns the bundle that moves the job.
     pub(super) fn mitigate(
@@ -81,19 +98,7 @@ impl AttemptMonitor {
             let text = format!("gives stragglers less of each batch: {reason}");
             return Some((None, (StragglerEvent::Mitigated, text)));
         }
-        let avoid: BTreeSet<NodeId> = match chosen.mitigation {
-            Mitigation::Restart => job
-                .attempt
-                .iter()
-                .flat_map(|attempt| attempt.workers())
-                .map(|task| task.placement.node)
-                .collect(),
-            _ => slow
-                .iter()
-                .filter_map(|slow| node_of(job, slow.rank?))
-                .collect(),
-        };
-        let avoid: Vec<NodeId> = avoid.into_iter().collect();
+        let avoid = nodes_to_avoid(job, chosen.mitigation, &slow);
         // Without free capacity the job stays, and lost time accumulates from zero again.
         let bundle = relocate(state, job, &avoid, &reason, now_ms)?;
         history.record(self, true);

@@ -134,6 +134,41 @@ fn charge_usage(state: &mut State, id: JobId, attempt: &Attempt) {
     state.record_overrun(&spec, now_ms.saturating_sub(attempt.started_ms));
 }
 
+/// Clears what a job records only about its current attempt.
+fn clear_attempt_status(job: &mut Job, now: u64) {
+    job.failure = None;
+    job.lost.clear();
+    job.readiness.clear();
+    job.idle_warned_ms = None;
+    job.checkpointing
+        .iter_mut()
+        .for_each(|status| status.reset_request());
+    if let Some(batch) = &mut job.batch {
+        batch.end_steps(now);
+    }
+}
+
+/// Counts an end that a node caused. Returns the pause before the next attempt, and the number of faults if they are too many.
+fn count_node_fault(job: &mut Job, end: &AttemptEnd) -> (u64, Option<u32>) {
+    let lost = !matches!(end, AttemptEnd::NotStarted { .. });
+    let pause_ms = match lost {
+        true => 0,
+        false => exponential_ms(START_FAULT_PAUSE_MS, job.start_faults),
+    };
+    job.start_faults = job.start_faults.saturating_add(u32::from(!lost));
+    // The job's checkpoints may be only temporarily unreachable, so keep retrying.
+    if !lost && !job.checkpoints.is_empty() {
+        return (pause_ms, None);
+    }
+    job.node_faults = job.node_faults.saturating_add(1);
+    let excess = match (job.start_faults, job.node_faults) {
+        (in_a_row, _) if in_a_row >= MAX_START_FAULTS => Some(in_a_row),
+        (_, total) if total > MAX_NODE_FAULTS => Some(total),
+        _ => None,
+    };
+    (pause_ms, excess)
+}
+
 impl Transition<'_> {
     /// Ends an attempt whose tasks are all gone.
     pub(in crate::apply) fn complete_attempt(&mut self, id: JobId) {
@@ -164,16 +199,7 @@ impl Transition<'_> {
         let Some(job) = state.job_mut(id) else {
             return;
         };
-        job.failure = None;
-        job.lost.clear();
-        job.readiness.clear();
-        job.idle_warned_ms = None;
-        job.checkpointing
-            .iter_mut()
-            .for_each(|status| status.reset_request());
-        if let Some(batch) = &mut job.batch {
-            batch.end_steps(now);
-        }
+        clear_attempt_status(job, now);
         let end = match &attempt.phase {
             AttemptPhase::Stopping(end) => end.clone(),
             AttemptPhase::Starting | AttemptPhase::Running => end.unwrap_or(AttemptEnd::Completed),
@@ -279,26 +305,13 @@ impl Transition<'_> {
             }
             AttemptEnd::NotStarted { .. }
             | AttemptEnd::NodeLost { .. }
-            | AttemptEnd::GpuFault { .. } => {
-                let lost = !matches!(end, AttemptEnd::NotStarted { .. });
-                let pause_ms = match lost {
-                    true => 0,
-                    false => exponential_ms(START_FAULT_PAUSE_MS, job.start_faults),
-                };
-                job.start_faults = job.start_faults.saturating_add(u32::from(!lost));
-                // The job's checkpoints may be only temporarily unreachable, so keep retrying.
-                if !lost && !job.checkpoints.is_empty() {
-                    return Some(retry(pause_ms, reason));
+            | AttemptEnd::GpuFault { .. } => match count_node_fault(job, end) {
+                (pause_ms, None) => retry(pause_ms, reason),
+                (_, Some(times)) => {
+                    let reason = format!("{reason}; nodes failed it {times} times");
+                    NextAction::Finish(end.outcome(), reason)
                 }
-                job.node_faults = job.node_faults.saturating_add(1);
-                let times = match (job.start_faults, job.node_faults) {
-                    (in_a_row, _) if in_a_row >= MAX_START_FAULTS => in_a_row,
-                    (_, total) if total > MAX_NODE_FAULTS => total,
-                    _ => return Some(retry(pause_ms, reason)),
-                };
-                let reason = format!("{reason}; nodes failed it {times} times");
-                NextAction::Finish(end.outcome(), reason)
-            }
+            },
             AttemptEnd::Evicted { .. } => retry(0, reason),
         })
     }

@@ -27,21 +27,7 @@ impl Transition<'_> {
             return;
         };
         state.active.insert(job.id);
-        job.epoch = start.epoch;
-        job.first_started_ms.get_or_insert(now);
-        job.failure = None;
-        job.uncounted_ms = 0;
-        job.delay.window = None;
-        if let Some(fifo_start_ms) = job.delay.fifo_start_ms.take() {
-            job.delay.waited_ms = job
-                .delay
-                .waited_ms
-                .saturating_add(now.saturating_sub(fifo_start_ms));
-        }
-        if let Some(replica) = &mut job.replica {
-            (replica.was_ready, replica.unready, replica.is_outdated) = (false, None, false);
-            replica.models.clear();
-        }
+        reset_for_start(job, start.epoch, now);
         let old_size = job.past.last().map(berth_types::PastAttempt::size);
         let is_one_gang = matches!(job.spec.groups.as_slice(), [group] if group.gang);
         let old_size =
@@ -324,6 +310,25 @@ pub(in crate::apply) fn by_user(user: &str) -> String {
         return String::new();
     }
     format!(" by {}", crate::apply::transition::truncate_reason(user))
+}
+
+/// Ends a job's wait, and clears what its previous attempt left.
+fn reset_for_start(job: &mut Job, epoch: Epoch, now: u64) {
+    job.epoch = epoch;
+    job.first_started_ms.get_or_insert(now);
+    job.failure = None;
+    job.uncounted_ms = 0;
+    job.delay.window = None;
+    if let Some(fifo_start_ms) = job.delay.fifo_start_ms.take() {
+        job.delay.waited_ms = job
+            .delay
+            .waited_ms
+            .saturating_add(now.saturating_sub(fifo_start_ms));
+    }
+    if let Some(replica) = &mut job.replica {
+        (replica.was_ready, replica.unready, replica.is_outdated) = (false, None, false);
+        replica.models.clear();
+    }
 }
 
 fn new_attempt(start: &JobStart, now_ms: u64, resumed_step: Option<u64>) -> Attempt {

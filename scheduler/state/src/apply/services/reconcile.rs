@@ -76,6 +76,24 @@ impl ReplicaSet {
     }
 }
 
+/// How many replicas of each version the whole load needs. Only the count of `scaled` follows the load.
+fn replicas_for_load(
+    state: &State,
+    versions: &[(Arc<Job>, ServiceStatus)],
+    (scaled, load): &(Arc<Job>, ServiceStatus),
+    newest_desired: u32,
+) -> BTreeMap<JobId, usize> {
+    BTreeMap::from_iter(versions.iter().map(|(version, status)| {
+        let total = match state.cluster_version >= RELEASE_0_5 {
+            true => equivalent_count(&scaled.spec, load.desired, &version.spec)
+                .min(load.desired)
+                .max(status.desired),
+            false => newest_desired,
+        };
+        (version.id, total as usize)
+    }))
+}
+
 impl Transition<'_> {
     pub(in crate::apply) fn reconcile_service(&mut self, name: &ServiceName) {
         for id in self.state.services.get(name).cloned().into_iter().flatten() {
@@ -132,18 +150,8 @@ impl Transition<'_> {
         let frees_gpus = in_place && new_ready < target && is_update;
         let covers_load = fallback.is_none() || in_place;
         let covered = if covers_load { new_ready } else { 0 };
-        let keeps_counts = self.state.cluster_version >= RELEASE_0_5;
-        // How many replicas of each version the whole load needs. Only the count of `scaled` follows the load.
-        let (scaled, load) = fallback.unwrap_or(&versions[older.len()]);
-        let totals = BTreeMap::from_iter(versions.iter().map(|(version, status)| {
-            let total = match keeps_counts {
-                true => equivalent_count(&scaled.spec, load.desired, &version.spec)
-                    .min(load.desired)
-                    .max(status.desired),
-                false => service.desired,
-            };
-            (version.id, total as usize)
-        }));
+        let scaled = fallback.unwrap_or(&versions[older.len()]);
+        let totals = replicas_for_load(self.state, &versions, scaled, service.desired);
         let mut uncovered = UncoveredLoad::full(frees_gpus);
         uncovered.cover(covered + usize::from(frees_gpus), desired);
         self.scale_to(job.id, &new.staying, target);
