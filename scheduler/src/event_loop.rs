@@ -35,8 +35,9 @@ use crate::snapshots::SnapshotTask;
 const MAX_BATCH: usize = 4_096;
 /// Interval for dropping abandoned calls and checking clock skew.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
-/// Event count and time window that define a write burst. Large reads yield during a burst.
-const WRITE_BURST: (u64, Duration) = (100, Duration::from_millis(100));
+/// This many events within [`BURST_WINDOW`] are a write burst, during which large reads yield.
+const BURST_EVENTS: u64 = 100;
+const BURST_WINDOW: Duration = Duration::from_millis(100);
 /// How long a stopping leader tries to hand over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
@@ -253,13 +254,13 @@ impl EventLoop {
 
     fn detect_write_burst(&mut self, now: Instant) {
         let (before, since) = self.event_sample;
-        if now.duration_since(since) >= WRITE_BURST.1 {
+        if now.duration_since(since) >= BURST_WINDOW {
             let next = self.replica.state().next_event;
             self.sinks
                 .shared
                 .readers
                 .is_bursting
-                .store(next >= before + WRITE_BURST.0, Ordering::Relaxed);
+                .store(next >= before + BURST_EVENTS, Ordering::Relaxed);
             self.event_sample = (next, now);
         }
     }

@@ -26,8 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 /// A notification goes without its error line if the node takes longer.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Initial and maximum delay between attempts.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
+const FIRST_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// A notification older than this is not retried.
 const MAX_RETRY_AGE_MS: u64 = 24 * 3_600_000;
 const MAX_CONCURRENT_SENDS: usize = 16;
@@ -111,10 +111,7 @@ async fn deliver(shared: &MasterContext, permits: &Semaphore, mut message: Notif
             .map(|(ui_url, job)| format!("{}/#/jobs/{job}", ui_url.trim_end_matches('/'))),
         message: &message,
     };
-    let (mut backoff, receiver) = (
-        BACKOFF_RANGE.0,
-        webhook_origin(&message.to).unwrap_or("mail"),
-    );
+    let (mut backoff, receiver) = (FIRST_BACKOFF, webhook_origin(&message.to).unwrap_or("mail"));
     let error = loop {
         let permit = permits.acquire().await;
         let result = timeout(SEND_TIMEOUT, try_once(shared, &notification)).await;
@@ -129,8 +126,8 @@ async fn deliver(shared: &MasterContext, permits: &Semaphore, mut message: Notif
                     why = reason,
                     "retrying a notification"
                 );
-                sleep(backoff.max(retry_after).min(BACKOFF_RANGE.1)).await;
-                backoff = (backoff * 2).min(BACKOFF_RANGE.1);
+                sleep(backoff.max(retry_after).min(MAX_BACKOFF)).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
             Err(DeliveryError::Transient(reason, _) | DeliveryError::Permanent(reason)) => {
                 break format!("{receiver}: {reason}");
@@ -142,7 +139,7 @@ async fn deliver(shared: &MasterContext, permits: &Semaphore, mut message: Notif
     });
     let request = Request::OrderMessages(NotificationChange::Settle { id, error });
     while !is_done(shared.call(request.clone()).await) {
-        sleep(BACKOFF_RANGE.0).await;
+        sleep(FIRST_BACKOFF).await;
     }
     message.to
 }

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 const DAY_MS: u64 = 86_400_000;
 /// Days from 1 March of the year 0 to 1970.
 const EPOCH_DAYS: u64 = 719_468;
-/// Days and months in 400 years.
-const GREGORIAN_CYCLE: (u64, u64) = (146_097, 4_800);
+const DAYS_PER_400_YEARS: u64 = 146_097;
+const MONTHS_PER_400_YEARS: u64 = 4_800;
 
 /// A recurring calendar period. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ impl CalendarPeriod {
     pub fn containing(self, at_ms: u64) -> Range<u64> {
         let day = at_ms / DAY_MS + EPOCH_DAYS;
         let months = |count: u64| {
-            let latest = day * GREGORIAN_CYCLE.1 / GREGORIAN_CYCLE.0 + 1;
+            let latest = day * MONTHS_PER_400_YEARS / DAYS_PER_400_YEARS + 1;
             let month = (0..=latest).rfind(|month| first_day(*month) <= day);
             let first = (month.unwrap_or(latest) + 2) / count * count - 2;
             [first, first + count].map(first_day)

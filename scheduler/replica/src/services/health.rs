@@ -11,16 +11,18 @@ use crate::leader::Leader;
 
 /// The ejection at which a replica is restarted, that is, after two probes have failed too.
 const RESTART_EJECTIONS: u32 = 3;
-/// `(successes, successes per failure)` that the other replicas must reach before an outlier is restarted. Otherwise
-/// the requests or a dependency may be at fault.
-const HEALTHY_PEERS: (u64, u64) = (5, 10);
+/// The successes that the other replicas must reach before an outlier is restarted. Otherwise the requests or a
+/// dependency may be at fault.
+const PEER_SUCCESSES: u64 = 5;
+const PEER_SUCCESSES_PER_FAILURE: u64 = 10;
 /// Without healthy peers, one replica is replaced at this ejection, after a minute of failed probes.
 const REPLACE_EJECTIONS: u32 = 6;
-/// `(successes for a canary to pass, ejections for a rollback)`.
-const CANARY_THRESHOLDS: (u64, u32) = (3, 2);
-/// The age at which a canary passes anyway: the first value if it has no failure and either a success or no traffic,
-/// otherwise the second.
-const CANARY_MS: (u64, u64) = (30_000, 300_000);
+const CANARY_PASS_SUCCESSES: u64 = 3;
+const CANARY_ROLLBACK_EJECTIONS: u32 = 2;
+/// The age at which a canary passes if it has no failure, and either a success or no traffic.
+const CLEAN_CANARY_MS: u64 = 30_000;
+/// The age at which any canary passes.
+const MAX_CANARY_MS: u64 = 300_000;
 /// The time after its last request in which a replica must pass its liveness probe again.
 const RECOVERY_GRACE_MS: u64 = 15_000;
 
@@ -148,7 +150,8 @@ impl Leader<'_> {
                 .others_at_ejection
                 .get_or_insert((succeeded, failed));
             let (good, bad) = (succeeded - before.0, failed - before.1);
-            let are_peers_healthy = good >= HEALTHY_PEERS.0 && bad * HEALTHY_PEERS.1 <= good;
+            let are_peers_healthy =
+                good >= PEER_SUCCESSES && bad * PEER_SUCCESSES_PER_FAILURE <= good;
             let is_idle = self.services.gateways.open_requests(job.id) == 0;
             (outcome.ejections >= RESTART_EJECTIONS
                 && outcome.is_failing()
@@ -197,7 +200,7 @@ impl Leader<'_> {
         };
         let (new, old) = (outcomes_of(service), outcomes_of(previous));
         let is_broken = |outcome: &&RequestOutcomes| {
-            outcome.ejections >= CANARY_THRESHOLDS.1 && outcome.is_failing()
+            outcome.ejections >= CANARY_ROLLBACK_EJECTIONS && outcome.is_failing()
         };
         let works = |outcome: &&RequestOutcomes| outcome.succeeded > 0 && outcome.ejections == 0;
         if let Some(broken) = new.iter().find(|outcome| is_broken(outcome))
@@ -213,12 +216,12 @@ impl Leader<'_> {
         let has_traffic = (self.services.loads.get(name)).is_some_and(|load| load.has_traffic());
         let passes = |outcome: &&RequestOutcomes| {
             let age_ms = self.clock.steady_ms.abs_diff(outcome.first_seen_ms);
-            outcome.succeeded >= CANARY_THRESHOLDS.0 && outcome.ejections == 0
+            outcome.succeeded >= CANARY_PASS_SUCCESSES && outcome.ejections == 0
                 || age_ms
                     >= if outcome.failed == 0 && (outcome.succeeded > 0 || !has_traffic) {
-                        CANARY_MS.0
+                        CLEAN_CANARY_MS
                     } else {
-                        CANARY_MS.1
+                        MAX_CANARY_MS
                     }
         };
         // An update of a version that fails is likely its fix.

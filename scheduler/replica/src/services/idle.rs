@@ -10,7 +10,8 @@ use berth_types::{GroupSpec, JobId, MILLI, NodeId, ServiceName};
 use crate::leader::Leader;
 
 /// A replica is idle after a quarter of its start time without a request, within these bounds.
-const IDLE_RANGE_MS: (u64, u64) = (5_000, 30_000);
+const MIN_IDLE_MS: u64 = 5_000;
+const MAX_IDLE_MS: u64 = 30_000;
 /// The minimum time between two releases for one service, so that the first can take effect.
 const RELEASE_EVERY_MS: u64 = 15_000;
 
@@ -169,8 +170,7 @@ impl Leader<'_> {
             if service.desired <= min_replicas || self.services.gateways.queued_requests(name) > 0 {
                 continue;
             }
-            let idle_ms =
-                (service.start_ms.unwrap_or(0) / 4).clamp(IDLE_RANGE_MS.0, IDLE_RANGE_MS.1);
+            let idle_ms = (service.start_ms.unwrap_or(0) / 4).clamp(MIN_IDLE_MS, MAX_IDLE_MS);
             let is_idle = |replica: &Job| {
                 let outcome = self.services.outcomes.for_job(replica);
                 outcome.is_some_and(|outcome| {

@@ -19,7 +19,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let recorded = BTreeMap::from_iter(
         recorded.map(|(user, subscription)| (user.as_str(), subscription.waiting)),
     );
-    let is_valid = recorded == counted && outbox.waiting.len() <= MAX_NOTIFICATIONS.0;
+    let is_valid = recorded == counted && outbox.waiting.len() <= MAX_NOTIFICATIONS;
     report.expect(is_valid, "MESSAGE_COUNT", || {
         format!("{recorded:?} are not {counted:?}")
     });

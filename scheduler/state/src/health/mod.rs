@@ -42,9 +42,7 @@ use imbl::OrdMap;
 pub use context::GpuContext;
 pub use failures::TaskFailure;
 pub use monitor::{HealthMonitor, throttled_speed};
-pub use record::{
-    COOLDOWNS, CooldownPolicy, HealthRecord, NodeHealth, OUT_OF_SERVICE_POINTS, SUSPECT_POINTS,
-};
+pub use record::{CooldownPolicy, HealthRecord, NodeHealth, OUT_OF_SERVICE_POINTS, SUSPECT_POINTS};
 pub(crate) use record::{HealthEffect, cooldown_policy};
 pub use rules::{HealthRules, INFINIBAND};
 

@@ -47,20 +47,19 @@ pub struct CooldownPolicy {
     pub strike_expiry_ms: u64,
 }
 
-/// The cooldowns of a GPU and of a whole node. A GPU seldom recovers by itself, whereas a node's trouble is often a
-/// full disk or a mount that comes back.
-pub const COOLDOWNS: (CooldownPolicy, CooldownPolicy) = (
-    CooldownPolicy {
-        first_ms: 300_000,
-        max_ms: 24 * 3_600_000,
-        strike_expiry_ms: 24 * 3_600_000,
-    },
-    CooldownPolicy {
-        first_ms: 60_000,
-        max_ms: 6 * 3_600_000,
-        strike_expiry_ms: 6 * 3_600_000,
-    },
-);
+/// A GPU seldom recovers by itself, so its cooldown is longer than a node's.
+const GPU_COOLDOWN: CooldownPolicy = CooldownPolicy {
+    first_ms: 300_000,
+    max_ms: 24 * 3_600_000,
+    strike_expiry_ms: 24 * 3_600_000,
+};
+
+/// A node often fails because of a full disk, or a mount that comes back.
+const NODE_COOLDOWN: CooldownPolicy = CooldownPolicy {
+    first_ms: 60_000,
+    max_ms: 6 * 3_600_000,
+    strike_expiry_ms: 6 * 3_600_000,
+};
 
 /// The cooldown of a GPU that is slow or forecast to fail. It is long, since such a GPU would pass a test.
 const FORECAST_COOLDOWN: CooldownPolicy = CooldownPolicy {
@@ -618,8 +617,8 @@ pub(super) fn forecast_text(per_mille: u32, text: &str) -> String {
 
 pub(crate) fn cooldown_policy(gpu: Option<u16>) -> CooldownPolicy {
     match gpu {
-        Some(_) => COOLDOWNS.0,
-        None => COOLDOWNS.1,
+        Some(_) => GPU_COOLDOWN,
+        None => NODE_COOLDOWN,
     }
 }
 

@@ -10,7 +10,8 @@ use berth_types::{
 use crate::{Job, ServiceStatus, State};
 
 /// A request waits for a replica twice as long as a start takes, within these bounds.
-const HOLD_RANGE_MS: (u64, u64) = (60_000, 600_000);
+const MIN_HOLD_MS: u64 = 60_000;
+const MAX_HOLD_MS: u64 = 600_000;
 
 pub(super) fn view_without_replicas(service: &ServiceStatus) -> ServiceView {
     ServiceView {
@@ -158,8 +159,8 @@ pub fn routes(state: &State) -> GatewayRoutes {
             .service
             .as_ref()
             .is_some_and(|spec| spec.max_replicas == 0);
-        let hold_ms = start_ms.map_or(HOLD_RANGE_MS.1, |ms| {
-            ms.saturating_mul(2).clamp(HOLD_RANGE_MS.0, HOLD_RANGE_MS.1)
+        let hold_ms = start_ms.map_or(MAX_HOLD_MS, |ms| {
+            ms.saturating_mul(2).clamp(MIN_HOLD_MS, MAX_HOLD_MS)
         });
         table.routes.push(ServiceRoute {
             service: name.clone(),

@@ -71,7 +71,7 @@ pub use job::{
 pub use kind::JobKind;
 pub use learned_state::{LearnedState, MAX_LEARNED_ENTRY_BYTES};
 pub use node::{GpuUse, Node, RESTORE_GRACE_MS};
-pub use outbox::{MAX_NOTIFICATIONS, MAX_SUBSCRIBERS, NotificationOutbox};
+pub use outbox::{MAX_NOTIFICATIONS, MAX_SUBSCRIBERS, MAX_USER_NOTIFICATIONS, NotificationOutbox};
 pub use pending_cursor::PendingCursor;
 pub use ports::ports_of;
 pub(crate) use queue::decayed_usage;

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Job, State, persistent};
 
-/// The maximum number of queued notifications: in total, and per user.
-pub const MAX_NOTIFICATIONS: (usize, u32) = (20_000, 1_000);
+/// The maximum number of queued notifications of all users.
+pub const MAX_NOTIFICATIONS: usize = 20_000;
+pub const MAX_USER_NOTIFICATIONS: u32 = 1_000;
 pub const MAX_SUBSCRIBERS: usize = 20_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

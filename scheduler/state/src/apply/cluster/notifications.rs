@@ -11,11 +11,12 @@ use berth_types::{FinalOutcome, JobId, ValidationError};
 
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, truncate_reason};
-use crate::{Job, MAX_NOTIFICATIONS, MAX_SUBSCRIBERS};
+use crate::{Job, MAX_NOTIFICATIONS, MAX_SUBSCRIBERS, MAX_USER_NOTIFICATIONS};
 
-/// The number of failed elements that a notification lists, and the bytes for each one's values. Discord accepts 2,000
-/// characters in all.
-const FAILED_LIST_LIMITS: (usize, usize) = (5, 160);
+/// The number of failed elements that a notification lists. Discord accepts 2,000 characters in all.
+const MAX_LISTED_ELEMENTS: usize = 5;
+/// The limit for the parameter values of one listed element.
+const MAX_VALUES_BYTES: usize = 160;
 
 /// The job itself, or the first failed element of an array.
 fn first_failed(job: &Job) -> Option<JobId> {
@@ -40,8 +41,8 @@ fn with_failed_elements(job: &Job, text: &str) -> Option<String> {
         let mut values = Vec::from_iter(values)
             .join(", ")
             .replace(char::is_control, " ");
-        if values.len() > FAILED_LIST_LIMITS.1 {
-            values.replace_range(values.floor_char_boundary(FAILED_LIST_LIMITS.1).., "…");
+        if values.len() > MAX_VALUES_BYTES {
+            values.replace_range(values.floor_char_boundary(MAX_VALUES_BYTES).., "…");
         }
         match values.is_empty() {
             true => format!("{}_{index}", job.id),
@@ -52,7 +53,7 @@ fn with_failed_elements(job: &Job, text: &str) -> Option<String> {
         progress
             .failed
             .iter()
-            .take(FAILED_LIST_LIMITS.0)
+            .take(MAX_LISTED_ELEMENTS)
             .map(element),
     );
     let more = match (progress.failures() as usize).saturating_sub(listed.len()) {
@@ -179,11 +180,11 @@ impl Transition<'_> {
             job.filter(|_| kind == crate::JobEvent::Failed.name() && self.state.has_guarantees());
         let failed_job = failed.and_then(|job| first_failed(self.state.job(job)?));
         for address in addresses {
-            let is_full = self.state.outbox.waiting.len() >= MAX_NOTIFICATIONS.0;
+            let is_full = self.state.outbox.waiting.len() >= MAX_NOTIFICATIONS;
             let Some(subscription) = self.subscription_mut(user) else {
                 return;
             };
-            if is_full || subscription.waiting >= MAX_NOTIFICATIONS.1 {
+            if is_full || subscription.waiting >= MAX_USER_NOTIFICATIONS {
                 subscription.failed =
                     Some((at_ms, "too many notifications are pending".to_owned()));
                 return;
