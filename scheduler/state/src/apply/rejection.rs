@@ -2,6 +2,10 @@
 
 use std::slice::from_ref;
 
+use berth_types::ErrorKind::{
+    AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied,
+    ResourceExhausted, Unauthenticated, Unavailable,
+};
 use berth_types::{
     ApiError, CertIdentity, Epoch, ErrorKind, JobId, MasterId, NodeId, Rank, ValidationError,
 };
@@ -187,242 +191,159 @@ pub enum Rejection {
 
 impl Rejection {
     pub fn to_api(&self) -> ApiError {
-        use ErrorKind::{
-            AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted,
-        };
-        let invalid =
-            |reason, errors: &[ValidationError]| ApiError::validation(reason, errors.to_vec());
-        let (kind, reason, hint) = match self {
-            Rejection::BadSpec(errors) => return invalid("JOB_INVALID", errors),
-            Rejection::BadNotify(errors) => return invalid("NOTIFY_INVALID", errors),
-            Rejection::BadSecret(error) => return invalid("SECRET_INVALID", from_ref(error)),
-            Rejection::BadNode(errors) => return invalid("NODE_INVALID", errors),
-            Rejection::BadReservation(errors) => return invalid("RESERVATION_INVALID", errors),
-            Rejection::BadQueue(errors) => return invalid("QUEUE_INVALID", errors),
-            Rejection::BadConfig(errors) => return invalid("CONFIG_INVALID", errors),
-            Rejection::TooManySubmitted(error) => return invalid("QUEUE_REFUSES", from_ref(error)),
-            Rejection::BadPolicy(errors) => return invalid("POLICY_INVALID", errors),
-            Rejection::AlreadyBootstrapped => (AlreadyExists, "ALREADY_BOOTSTRAPPED", ""),
-            Rejection::BadBootstrap => (InvalidArgument, "BOOTSTRAP_INVALID", ""),
-            Rejection::KeyMalformed(_) => (
-                InvalidArgument,
-                "KEY_MALFORMED",
-                "generate a UUIDv7 for each submission",
-            ),
-            Rejection::KeyReused(_) => (
-                AlreadyExists,
-                "KEY_REUSED",
-                "generate a new key for a job that differs in any way",
-            ),
-            Rejection::KeyExpired(_) => (
-                FailedPrecondition,
-                "KEY_EXPIRED",
+        match self {
+            Self::BadSpec(errors) => invalid("JOB_INVALID", errors),
+            Self::BadNotify(errors) => invalid("NOTIFY_INVALID", errors),
+            Self::BadSecret(error) => invalid("SECRET_INVALID", from_ref(error)),
+            Self::BadNode(errors) => invalid("NODE_INVALID", errors),
+            Self::BadReservation(errors) => invalid("RESERVATION_INVALID", errors),
+            Self::BadQueue(errors) => invalid("QUEUE_INVALID", errors),
+            Self::BadConfig(errors) => invalid("CONFIG_INVALID", errors),
+            Self::TooManySubmitted(error) => invalid("QUEUE_REFUSES", from_ref(error)),
+            Self::BadPolicy(errors) => invalid("POLICY_INVALID", errors),
+            Self::AlreadyBootstrapped => self.error(AlreadyExists, "ALREADY_BOOTSTRAPPED"),
+            Self::BadBootstrap => self.error(InvalidArgument, "BOOTSTRAP_INVALID"),
+            Self::KeyMalformed(_) => self.error(InvalidArgument, "KEY_MALFORMED"),
+            Self::KeyReused(_) => self.error(AlreadyExists, "KEY_REUSED"),
+            Self::KeyExpired(_) => self.error(FailedPrecondition, "KEY_EXPIRED"),
+            Self::KeyFromFuture(_) => self.error(InvalidArgument, "KEY_FROM_FUTURE"),
+            Self::ScriptChunkGone => self.error(Unavailable, "TRY_AGAIN"),
+            Self::QueueFull(_) => self.error(ResourceExhausted, "QUEUE_FULL"),
+            Self::NoSuchJob(_) => self.error(NotFound, "JOB_NOT_FOUND"),
+            Self::AlreadyFinished(_) => self.error(FailedPrecondition, "JOB_FINISHED"),
+            Self::NoSuchGroup(_) => self.error(NotFound, "GROUP_NOT_FOUND"),
+            Self::NotRejectable(_) => self.error(FailedPrecondition, "JOB_NOT_REJECTABLE"),
+            Self::StaleEpoch { .. } => self.error(FailedPrecondition, "STALE_EPOCH"),
+            Self::NotExpired(_) => self.error(FailedPrecondition, "NOT_EXPIRED"),
+            Self::BadCheckpoint { .. } => self.error(InvalidArgument, "CHECKPOINT_INVALID"),
+            Self::NoSuchCheckpoint { .. } => self.error(NotFound, "CHECKPOINT_NOT_FOUND"),
+            Self::BadMaster(_) => self.error(NotFound, "MASTER_NOT_FOUND"),
+            Self::BadTime(_) => self.error(InvalidArgument, "BAD_TIME"),
+            Self::VersionBehind(_) => self.error(FailedPrecondition, "VERSION_BEHIND"),
+            Self::NoSpeculation { .. } => self.error(FailedPrecondition, "NO_SPECULATION"),
+            Self::Plan(_) => self.error(FailedPrecondition, "STALE_PLAN"),
+            Self::NotAService(_) => self.error(FailedPrecondition, "NO_SERVICE"),
+            Self::NoSuchApiKey => self.error(NotFound, "KEY_NOT_FOUND"),
+            Self::BadApiKey(_) => self.error(InvalidArgument, "KEY_INVALID"),
+            Self::NotAnArray(_) => self.error(FailedPrecondition, "NO_ARRAY"),
+            Self::NoSuchElement(..) => self.error(NotFound, "ELEMENT_NOT_FOUND"),
+            Self::NoSuchDependency(_) => self.error(NotFound, "DEPENDENCY_NOT_FOUND"),
+            Self::NoSuchName(_) => self.error(NotFound, "DEPENDENCY_NOT_FOUND"),
+            Self::OutcomeForgotten(_) => self.error(FailedPrecondition, "OUTCOME_FORGOTTEN"),
+            Self::AlreadyStarted(_) => self.error(FailedPrecondition, "JOB_RUNS"),
+            Self::NotHeld(_) => self.error(FailedPrecondition, "JOB_NOT_HELD"),
+            Self::NoSuchNode(_) => self.error(NotFound, "NODE_NOT_FOUND"),
+            Self::NoSuchGpu { .. } => self.error(NotFound, "GPU_NOT_FOUND"),
+            Self::NodeNotLost(_) => self.error(FailedPrecondition, "NODE_NOT_LOST"),
+            Self::TooManyNodes(_) => self.error(ResourceExhausted, "TOO_MANY_NODES"),
+            Self::NoSuchReservation(_) => self.error(NotFound, "RESERVATION_NOT_FOUND"),
+            Self::NotRunning(_) => self.error(FailedPrecondition, "JOB_NOT_RUNNING"),
+            Self::ElementNotEligible(_) => self.error(FailedPrecondition, "ELEMENT_TO_COME"),
+            Self::Orphaned(_) => self.error(FailedPrecondition, "JOB_ORPHANED"),
+            Self::RunsOnce(_) => self.error(FailedPrecondition, "JOB_RUNS_ONCE"),
+            Self::NoSuchQueue(_) => self.error(NotFound, "QUEUE_NOT_FOUND"),
+            Self::ConfigChanged => self.error(FailedPrecondition, "CONFIG_CHANGED"),
+            Self::HeldByAdmin(_) => self.error(PermissionDenied, "HELD_BY_ADMIN"),
+            Self::TooManyQueues(_) => self.error(ResourceExhausted, "TOO_MANY_QUEUES"),
+            Self::NoSuchArtifact(_) => self.error(NotFound, "ARTIFACT_NOT_FOUND"),
+            Self::ArtifactExists(_) => self.error(AlreadyExists, "ARTIFACT_EXISTS"),
+            Self::NothingToRollBack => self.error(FailedPrecondition, "NOTHING_BEFORE"),
+            Self::StaleDemotion => self.error(FailedPrecondition, "STALE_DEMOTION"),
+            Self::NodeInContact(_) => self.error(FailedPrecondition, "NODE_IN_CONTACT"),
+            Self::NodeHoldsTasks(_) => self.error(FailedPrecondition, "NODE_HOLDS_TASKS"),
+            Self::TokenExpired => self.error(Unauthenticated, "TOKEN_EXPIRED"),
+            Self::TokenUsed => self.error(Unauthenticated, "TOKEN_USED"),
+            Self::IdentityTaken(_) => self.error(AlreadyExists, "IDENTITY_TAKEN"),
+            Self::CertificateRevoked(_) => self.error(Unauthenticated, "CERTIFICATE_REVOKED"),
+            Self::MasterIrrevocable => self.error(FailedPrecondition, "MASTER_IRREVOCABLE"),
+            Self::TooManyIdentities(..) => self.error(ResourceExhausted, "TOO_MANY_IDENTITIES"),
+            Self::BadIdentity(_) => self.error(InvalidArgument, "IDENTITY_INVALID"),
+        }
+    }
+
+    fn error(&self, kind: ErrorKind, reason: &str) -> ApiError {
+        let hint = self.job_hint().or_else(|| self.cluster_hint());
+        ApiError::new(kind, reason, self.to_string(), hint.unwrap_or_default())
+    }
+
+    fn job_hint(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::KeyMalformed(_) => "generate a UUIDv7 for each submission",
+            Self::KeyReused(_) => "generate a new key for a job that differs in any way",
+            Self::KeyExpired(_) => {
                 "a new key too old? Then this machine's clock is slow: set it (`timedatectl`). For an earlier submission, look for \
-                 its job with `berth jobs` before you submit with a new key",
-            ),
-            Rejection::KeyFromFuture(_) => (
-                InvalidArgument,
-                "KEY_FROM_FUTURE",
-                "set the clock of this machine (`timedatectl`), or those of the masters (`berth masters` shows them)",
-            ),
-            Rejection::ScriptChunkGone => (ErrorKind::Unavailable, "TRY_AGAIN", "submit it again"),
-            Rejection::QueueFull(_) => (
-                ResourceExhausted,
-                "QUEUE_FULL",
-                "wait until jobs have finished",
-            ),
-            Rejection::NoSuchJob(_) => {
-                (NotFound, "JOB_NOT_FOUND", "see `berth jobs` for known ids")
+                 its job with `berth jobs` before you submit with a new key"
             }
-            Rejection::AlreadyFinished(_) => (FailedPrecondition, "JOB_FINISHED", ""),
-            Rejection::NoSuchGroup(_) => (NotFound, "GROUP_NOT_FOUND", ""),
-            Rejection::NotRejectable(_) => (FailedPrecondition, "JOB_NOT_REJECTABLE", ""),
-            Rejection::StaleEpoch { .. } => (FailedPrecondition, "STALE_EPOCH", ""),
-            Rejection::NotExpired(_) => (FailedPrecondition, "NOT_EXPIRED", ""),
-            Rejection::BadCheckpoint { .. } => (InvalidArgument, "CHECKPOINT_INVALID", ""),
-            Rejection::NoSuchCheckpoint { .. } => (NotFound, "CHECKPOINT_NOT_FOUND", ""),
-            Rejection::BadMaster(_) => (
-                NotFound,
-                "MASTER_NOT_FOUND",
-                "see `berth masters` for known ids",
-            ),
-            Rejection::BadTime(_) => (InvalidArgument, "BAD_TIME", ""),
-            Rejection::VersionBehind(_) => (FailedPrecondition, "VERSION_BEHIND", ""),
-            Rejection::NoSpeculation { .. } => (FailedPrecondition, "NO_SPECULATION", ""),
-            Rejection::Plan(_) => (FailedPrecondition, "STALE_PLAN", ""),
-            _ => self.job_details(),
-        };
-        ApiError::new(kind, reason, self.to_string(), hint)
+            Self::KeyFromFuture(_) => {
+                "set the clock of this machine (`timedatectl`), or those of the masters (`berth masters` shows them)"
+            }
+            Self::ScriptChunkGone => "submit it again",
+            Self::QueueFull(_) => "wait until jobs have finished",
+            Self::NoSuchJob(_) => "see `berth jobs` for known ids",
+            Self::NotAService(_) => "`berth services` lists them",
+            Self::NotAnArray(_) => "leave the element out",
+            Self::NoSuchElement(..) => "`berth job ID` shows the indices of an array",
+            Self::NoSuchDependency(_) | Self::NoSuchName(_) => {
+                "see `berth jobs --all` for known ids"
+            }
+            Self::OutcomeForgotten(_) => {
+                "look at it with `berth job ID`, and leave the dependency out or use `any`"
+            }
+            Self::AlreadyStarted(_) => {
+                "`berth requeue --hold ID` stops a job and holds it; `berth scale ID 0` stops the replicas of a service"
+            }
+            Self::NotHeld(_) => "`berth why ID` tells what it waits for",
+            Self::NotRunning(_) => "see `berth why`",
+            Self::ElementNotEligible(_) => "change the whole array, or cancel the element",
+            Self::Orphaned(_) => "wait, or cancel it",
+            Self::RunsOnce(_) => "submit it again",
+            Self::HeldByAdmin(_) => "ask an admin to release it",
+            _ => return None,
+        })
     }
 
-    /// Returns the kind, reason and hint for rejections about services, API keys, arrays, dependencies and holds.
-    fn job_details(&self) -> (ErrorKind, &'static str, &'static str) {
-        use ErrorKind::{FailedPrecondition, NotFound};
-        match self {
-            Rejection::NotAService(_) => (
-                FailedPrecondition,
-                "NO_SERVICE",
-                "`berth services` lists them",
-            ),
-            Rejection::NoSuchApiKey => (NotFound, "KEY_NOT_FOUND", "`berth key list` shows yours"),
-            Rejection::BadApiKey(_) => (
-                ErrorKind::InvalidArgument,
-                "KEY_INVALID",
-                "`berth key list` shows yours",
-            ),
-            Rejection::NotAnArray(_) => (FailedPrecondition, "NO_ARRAY", "leave the element out"),
-            Rejection::NoSuchElement(..) => (
-                NotFound,
-                "ELEMENT_NOT_FOUND",
-                "`berth job ID` shows the indices of an array",
-            ),
-            Rejection::NoSuchDependency(_) | Rejection::NoSuchName(_) => (
-                NotFound,
-                "DEPENDENCY_NOT_FOUND",
-                "see `berth jobs --all` for known ids",
-            ),
-            Rejection::OutcomeForgotten(_) => (
-                FailedPrecondition,
-                "OUTCOME_FORGOTTEN",
-                "look at it with `berth job ID`, and leave the dependency out or use `any`",
-            ),
-            Rejection::AlreadyStarted(_) => (
-                FailedPrecondition,
-                "JOB_RUNS",
-                "`berth requeue --hold ID` stops a job and holds it; `berth scale ID 0` stops the replicas of a service",
-            ),
-            Rejection::NotHeld(_) => (
-                FailedPrecondition,
-                "JOB_NOT_HELD",
-                "`berth why ID` tells what it waits for",
-            ),
-            _ => self.cluster_details(),
-        }
+    fn cluster_hint(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::BadMaster(_) => "see `berth masters` for known ids",
+            Self::NoSuchApiKey => "`berth key list` shows yours",
+            Self::BadApiKey(_) => "`berth key list` shows yours",
+            Self::NoSuchNode(_) => "see `berth nodes` for known names",
+            Self::NoSuchGpu { .. } => "see `berth node NAME` for its GPUs",
+            Self::NodeNotLost(_) => {
+                "only a lost node can be fenced; use `berth drain` to empty one"
+            }
+            Self::NoSuchReservation(_) => "see `berth reservations`",
+            Self::NoSuchQueue(_) => "`berth queues` lists the configured queues",
+            Self::ConfigChanged => "try again",
+            Self::NoSuchArtifact(_) => {
+                "`berth policy list` shows the loaded artifacts; load it with `berth policy load FILE`"
+            }
+            Self::ArtifactExists(_) => "give each artifact a version of its own",
+            Self::NodeInContact(_) => {
+                "drain it, and stop its agent for good: `systemctl disable --now berth-agent`"
+            }
+            Self::NodeHoldsTasks(_) => {
+                "if nothing runs there any more, confirm that with `berth node fence`"
+            }
+            Self::TokenExpired => "ask an admin for a new one: `berth token create`",
+            Self::TokenUsed => {
+                "ask an admin for a new one: `berth token create`, with --uses for several"
+            }
+            Self::IdentityTaken(_) => {
+                "choose another name, or ask an admin for a token for exactly this one"
+            }
+            Self::CertificateRevoked(_) => "join again with a new token from an admin",
+            Self::MasterIrrevocable => {
+                "every master holds the authority's key: remove it with `berth masters remove`, then replace the authority as docs/operate/security.md says"
+            }
+            Self::TooManyIdentities(..) => "wait until some have expired",
+            _ => return None,
+        })
     }
+}
 
-    /// Returns the kind, reason and hint for rejections about nodes, queues, reservations and job changes.
-    fn cluster_details(&self) -> (ErrorKind, &'static str, &'static str) {
-        use ErrorKind::{FailedPrecondition, NotFound, ResourceExhausted};
-        match self {
-            Rejection::NoSuchNode(_) => (
-                NotFound,
-                "NODE_NOT_FOUND",
-                "see `berth nodes` for known names",
-            ),
-            Rejection::NoSuchGpu { .. } => (
-                NotFound,
-                "GPU_NOT_FOUND",
-                "see `berth node NAME` for its GPUs",
-            ),
-            Rejection::NodeNotLost(_) => (
-                FailedPrecondition,
-                "NODE_NOT_LOST",
-                "only a lost node can be fenced; use `berth drain` to empty one",
-            ),
-            Rejection::TooManyNodes(_) => (ResourceExhausted, "TOO_MANY_NODES", ""),
-            Rejection::NoSuchReservation(_) => (
-                NotFound,
-                "RESERVATION_NOT_FOUND",
-                "see `berth reservations`",
-            ),
-            Rejection::NotRunning(_) => (FailedPrecondition, "JOB_NOT_RUNNING", "see `berth why`"),
-            Rejection::ElementNotEligible(_) => (
-                FailedPrecondition,
-                "ELEMENT_TO_COME",
-                "change the whole array, or cancel the element",
-            ),
-            Rejection::Orphaned(_) => (FailedPrecondition, "JOB_ORPHANED", "wait, or cancel it"),
-            Rejection::RunsOnce(_) => (FailedPrecondition, "JOB_RUNS_ONCE", "submit it again"),
-            Rejection::NoSuchQueue(_) => (
-                NotFound,
-                "QUEUE_NOT_FOUND",
-                "`berth queues` lists the configured queues",
-            ),
-            Rejection::ConfigChanged => (FailedPrecondition, "CONFIG_CHANGED", "try again"),
-            Rejection::HeldByAdmin(_) => (
-                ErrorKind::PermissionDenied,
-                "HELD_BY_ADMIN",
-                "ask an admin to release it",
-            ),
-            Rejection::TooManyQueues(_) => (ResourceExhausted, "TOO_MANY_QUEUES", ""),
-            _ => self.rollout_details(),
-        }
-    }
-
-    /// Returns the kind, reason and hint for rejections about the learned policy.
-    fn rollout_details(&self) -> (ErrorKind, &'static str, &'static str) {
-        use ErrorKind::{AlreadyExists, FailedPrecondition, NotFound};
-        match self {
-            Rejection::NoSuchArtifact(_) => (
-                NotFound,
-                "ARTIFACT_NOT_FOUND",
-                "`berth policy list` shows the loaded artifacts; load it with `berth policy load FILE`",
-            ),
-            Rejection::ArtifactExists(_) => (
-                AlreadyExists,
-                "ARTIFACT_EXISTS",
-                "give each artifact a version of its own",
-            ),
-            Rejection::NothingToRollBack => (FailedPrecondition, "NOTHING_BEFORE", ""),
-            Rejection::StaleDemotion => (FailedPrecondition, "STALE_DEMOTION", ""),
-            _ => self.removal_details(),
-        }
-    }
-
-    fn removal_details(&self) -> (ErrorKind, &'static str, &'static str) {
-        let (reason, hint) = match self {
-            Rejection::NodeInContact(_) => (
-                "NODE_IN_CONTACT",
-                "drain it, and stop its agent for good: `systemctl disable --now berth-agent`",
-            ),
-            Rejection::NodeHoldsTasks(_) => (
-                "NODE_HOLDS_TASKS",
-                "if nothing runs there any more, confirm that with `berth node fence`",
-            ),
-            _ => return self.certificate_details(),
-        };
-        (ErrorKind::FailedPrecondition, reason, hint)
-    }
-
-    /// Returns the kind, reason and hint for rejections about certificates.
-    fn certificate_details(&self) -> (ErrorKind, &'static str, &'static str) {
-        use ErrorKind::{
-            AlreadyExists, FailedPrecondition, InvalidArgument, ResourceExhausted, Unauthenticated,
-        };
-        match self {
-            Rejection::TokenExpired => (
-                Unauthenticated,
-                "TOKEN_EXPIRED",
-                "ask an admin for a new one: `berth token create`",
-            ),
-            Rejection::TokenUsed => (
-                Unauthenticated,
-                "TOKEN_USED",
-                "ask an admin for a new one: `berth token create`, with --uses for several",
-            ),
-            Rejection::IdentityTaken(_) => (
-                AlreadyExists,
-                "IDENTITY_TAKEN",
-                "choose another name, or ask an admin for a token for exactly this one",
-            ),
-            Rejection::CertificateRevoked(_) => (
-                Unauthenticated,
-                "CERTIFICATE_REVOKED",
-                "join again with a new token from an admin",
-            ),
-            Rejection::MasterIrrevocable => (
-                FailedPrecondition,
-                "MASTER_IRREVOCABLE",
-                "every master holds the authority's key: remove it with `berth masters remove`, then replace the authority as docs/operate/security.md says",
-            ),
-            Rejection::TooManyIdentities(..) => (
-                ResourceExhausted,
-                "TOO_MANY_IDENTITIES",
-                "wait until some have expired",
-            ),
-            _ => (InvalidArgument, "IDENTITY_INVALID", ""),
-        }
-    }
+fn invalid(reason: &str, errors: &[ValidationError]) -> ApiError {
+    ApiError::validation(reason, errors.to_vec())
 }
 
 fn summarise_errors(errors: &[ValidationError]) -> String {
