@@ -7,15 +7,14 @@ use std::sync::Arc;
 
 use berth_agent_protocol::{ArrayElementInfo, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo};
 use berth_types::{
-    AllocationKind, Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord,
-    GroupSpec, JobId, JobSpec, NodeId, Rank, ServiceProbe, TaskKey, TaskPhase, TaskRecord,
-    TaskSecret,
+    Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord, GroupSpec, JobId,
+    JobSpec, NodeId, Rank, ServiceProbe, TaskKey, TaskPhase, TaskRecord, TaskSecret,
 };
 
 use berth_template::{ExpandedJob, JobInstance};
 
 use berth_state::checkpoint::copies::{nearest_holders, reachable_checkpoints};
-use berth_state::{Job, Node, SpeculativeCopy, State, ports_of};
+use berth_state::{Job, JobKind, Node, SpeculativeCopy, State, ports_of};
 
 use world::{RankScope, group_of, has_mixed_groups};
 
@@ -28,7 +27,10 @@ pub(super) fn attempts_on<'a>(
     node: &'a Node,
 ) -> impl Iterator<Item = (&'a Job, &'a Attempt)> + 'a {
     node.jobs.keys().filter_map(|id| {
-        let job = state.jobs.get(id).filter(|job| job.spec.pods.is_none())?;
+        let job = state
+            .jobs
+            .get(id)
+            .filter(|job| job.kind().is_run_by_agents())?;
         Some((job.as_ref(), job.attempt.as_deref()?))
     })
 }
@@ -480,7 +482,7 @@ impl<'a> LaunchBuilder<'a> {
 }
 
 fn waits_for_steps(spec: &JobSpec, task: &TaskRecord) -> bool {
-    let has_command = spec.batch.is_none() || spec.is_held_for(AllocationKind::Script);
+    let has_command = JobKind::from_spec(spec) != JobKind::Allocation;
     spec.tasks.allocation && (task.placement.rank.0 > 0 || !has_command)
 }
 

@@ -55,7 +55,7 @@ pub fn in_queue(
     queue: &str,
 ) -> Result<Arc<JobSpec>, Vec<ValidationError>> {
     let queue = lookup_queue(state, spec, queue)?;
-    let is_plain = spec.batch.is_none()
+    let is_plain = !JobKind::from_spec(spec).is_slurm()
         && spec.accounting.is_none()
         && spec.requested.is_none()
         && spec.queue == queue
@@ -108,7 +108,7 @@ pub fn in_queue(
 /// Resolves a pending job for another of its queues, if that queue accepts it and could ever run it.
 pub fn moved_spec(state: &State, job: &Job, queue: &str) -> Option<Arc<JobSpec>> {
     // The list of queues is that of the first component, and says nothing of the others.
-    if job.spec.batch.is_some() && job.spec.groups.len() > 1 {
+    if job.kind().is_slurm() && job.spec.groups.len() > 1 {
         return None;
     }
     let spec = in_queue(state, &Arc::new(with_request(state, &job.spec)), queue).ok()?;
@@ -331,7 +331,11 @@ fn apply_settings(
         group.needs.outside_queue = error.is_some();
         errors.extend(error);
     }
-    if let Some(signal) = spec.tasks.signal.filter(|_| spec.batch.is_some()) {
+    if let Some(signal) = spec
+        .tasks
+        .signal
+        .filter(|_| JobKind::from_spec(&spec).is_slurm())
+    {
         let before_ms = signal
             .before_ms
             .min(spec.time_limit_ms.saturating_sub(EARLIEST_SIGNAL_MS));
@@ -420,7 +424,7 @@ pub(crate) fn is_plain_and_current(state: &State, spec: &JobSpec) -> bool {
             })
     });
     is_plain
-        && spec.batch.is_none()
+        && !JobKind::from_spec(spec).is_slurm()
         && spec
             .accounting_field(|accounting| &accounting.reservation)
             .is_empty()

@@ -63,7 +63,7 @@ impl EvictionNotices {
                     && is_worth_checkpointing(job, attempt, checkpoint_ms, now_ms)
             {
                 now_ms.saturating_add(notice_period_ms(job))
-            } else if job.spec.batch.is_some() || job.spec.tasks.signal.is_some() {
+            } else if job.kind().is_slurm() || job.spec.tasks.signal.is_some() {
                 now_ms.saturating_add(REQUEUE_GRACE_MS)
             } else {
                 0

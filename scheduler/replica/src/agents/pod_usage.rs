@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_state::JobKind;
 use berth_types::{GpuDigest, MeasuredUsage, NodeId, TaskKey, TaskPhase, UsageReport};
 
 use crate::leader::Leader;
@@ -68,7 +69,8 @@ impl Leader<'_> {
         let pods = self.agents.pods_on_gpus.entry(node).or_default();
         let mut reports: BTreeMap<TaskKey, UsageReport> = BTreeMap::new();
         let jobs = record.jobs.keys().filter_map(|id| state.job(*id));
-        for job in jobs.filter(|job| job.spec.pods.is_some() && state.has_exact_gpus(job, node)) {
+        for job in jobs.filter(|job| job.kind() == JobKind::Pods && state.has_exact_gpus(job, node))
+        {
             for task in state.tasks_on(job, node) {
                 let key = TaskKey {
                     job: job.id,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_api::Response;
-use berth_state::{State, query};
+use berth_state::{JobKind, State, query};
 use berth_types::MAX_PAGE_SIZE;
 use berth_types::pods::PodQuery;
 
@@ -40,7 +40,7 @@ impl Leader<'_> {
         if let Some(from) = request.reasons_from {
             let mut jobs = self.state.jobs.range(from..).map(|(_, job)| job);
             let page = jobs.by_ref().take(MAX_PAGE_SIZE as usize);
-            let waiting = page.filter(|job| job.spec.pods.is_some() && job.attempt.is_none());
+            let waiting = page.filter(|job| job.kind() == JobKind::Pods && job.attempt.is_none());
             let snapshot = self.snapshot();
             let views = waiting.map(|job| snapshot.view_of(job));
             work.reasons = views

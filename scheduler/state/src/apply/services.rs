@@ -15,7 +15,7 @@ use super::Rejection;
 use super::attempts::lifecycle::by_user;
 use super::transition::{Transition, truncate_reason};
 use crate::command::{RELEASE_0_5, ServiceCommand};
-use crate::{Job, ServiceStatus};
+use crate::{Job, JobKind, ServiceStatus};
 
 pub(super) use replicas::next_backoff_ms;
 
@@ -88,7 +88,7 @@ impl Transition<'_> {
             return;
         }
         let spec = self.state.job(id).map(|job| &job.spec);
-        let spec = spec.filter(|spec| spec.service.is_some());
+        let spec = spec.filter(|spec| JobKind::from_spec(spec) == JobKind::Service);
         self.services_due
             .extend(spec.map(|spec| ServiceName::from_spec(spec)));
     }

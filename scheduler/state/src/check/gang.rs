@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use berth_types::{AttemptPhase, TaskPhase};
 
 use super::ViolationReport;
-use crate::State;
+use crate::{JobKind, State};
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for (id, job) in &state.jobs {
@@ -47,7 +47,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         let phase_holds = match attempt.phase {
             AttemptPhase::Starting => has_unstarted || job.awaits_owner(),
             AttemptPhase::Running => {
-                !has_unstarted || attempt.generation.is_some() || job.spec.pods.is_some()
+                !has_unstarted || attempt.generation.is_some() || job.kind() == JobKind::Pods
             }
             AttemptPhase::Stopping(_) => true,
         };

@@ -111,7 +111,8 @@ fn pod_node(state: &State, node: &Node) -> PodNode {
         name: node.name().to_owned(),
         gpus: gpus.collect(),
         declares_gpus: node.spec.simulated_gpus,
-        has_plain_jobs: jobs.any(|job| job.spec.pods.is_none() && job.spec.min_milligpu() > 0),
+        has_plain_jobs: jobs
+            .any(|job| job.kind().is_run_by_agents() && job.spec.min_milligpu() > 0),
         is_lost: node.lost,
         is_closed: !node.is_schedulable(),
         kubelet: node.kubelet.as_deref().cloned(),

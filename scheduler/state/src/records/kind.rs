@@ -23,6 +23,7 @@ pub enum JobKind {
 }
 
 impl JobKind {
+    /// Validation rejects a spec of two kinds. Code that sees a spec before that must test `service` and `pods` themselves.
     pub fn from_spec(spec: &JobSpec) -> Self {
         match spec.batch.as_ref().map(|batch| batch.held_for) {
             Some(AllocationKind::Script) => Self::Script,
@@ -30,6 +31,22 @@ impl JobKind {
             None if spec.service.is_some() => Self::Service,
             None if spec.pods.is_some() => Self::Pods,
             None => Self::Command,
+        }
+    }
+
+    /// True if agents start and stop the job's tasks. A kubelet runs pods, which go on without the agent.
+    pub fn is_run_by_agents(self) -> bool {
+        match self {
+            Self::Command | Self::Script | Self::Allocation | Self::Service => true,
+            Self::Pods => false,
+        }
+    }
+
+    /// True if the job comes from a Slurm command, and so follows Slurm's rules.
+    pub fn is_slurm(self) -> bool {
+        match self {
+            Self::Script | Self::Allocation => true,
+            Self::Command | Self::Service | Self::Pods => false,
         }
     }
 

@@ -122,7 +122,7 @@ impl State {
         let is_exact = |record: &Arc<Node>| {
             !record.spec.admission.only_pods || allocated() >= record.spec.gpus.len()
         };
-        job.spec.pods.is_none() || self.nodes.get(&node).is_some_and(is_exact)
+        job.kind().is_run_by_agents() || self.nodes.get(&node).is_some_and(is_exact)
     }
 
     /// Gives all nodes extra time to reconnect after a restore from a backup.

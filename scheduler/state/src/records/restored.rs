@@ -176,7 +176,7 @@ impl State {
             Some(job) if job.is_orphaned() => epoch >= job.epoch,
             Some(job) => {
                 let has_tasks =
-                    job.array.is_none() && job.service.is_none() && job.spec.pods.is_none();
+                    job.array.is_none() && job.service.is_none() && job.kind().is_run_by_agents();
                 predates_restore
                     && has_tasks
                     && job.epoch.0 <= self.epoch_floor

@@ -10,7 +10,7 @@ use berth_types::units::exact_duration;
 use berth_types::{GpuBudget, JobSpec, MILLI, TeamId, ValidationError};
 
 use super::{ResourceTotals, TeamCapacity};
-use crate::{Job, State};
+use crate::{Job, JobKind, State};
 
 const MAX_HINT_NAMES: usize = 8;
 
@@ -253,8 +253,8 @@ pub(crate) fn priority_error(state: &State, spec: &JobSpec) -> Option<Validation
         spec.base_priority() > 0,
         limits.is_some_and(|limits| limits.admins_raise),
     );
-    let is_slurm_default =
-        spec.batch.is_some() && limits.is_none_or(|limits| limits.max_priority.is_none());
+    let is_slurm_default = JobKind::from_spec(spec).is_slurm()
+        && limits.is_none_or(|limits| limits.max_priority.is_none());
     (is_raised && (is_strict || is_slurm_default)).then(|| {
         let message = format!("only admins raise it in queue `{}`", spec.queue);
         ValidationError::new(

@@ -414,7 +414,7 @@ impl Transition<'_> {
 
     /// Describes why an attempt ended.
     pub(super) fn end_reason(&self, id: JobId, end: &AttemptEnd) -> String {
-        let pods = self.state.job(id).filter(|job| job.spec.pods.is_some());
+        let pods = self.state.job(id).filter(|job| job.kind() == JobKind::Pods);
         let is_workload =
             |job: &Arc<Job>| job.spec.pods.iter().any(|pods| !pods.workload.is_empty());
         match end {

@@ -40,7 +40,7 @@ impl Transition<'_> {
             LostNodePolicy::Wait => true,
         };
         // A pod runs on without the agent, so its GPUs are not free.
-        if !will_run_again(job) && job.spec.pods.is_none() {
+        if !will_run_again(job) && job.kind().is_run_by_agents() {
             return self.lose_tasks(id, node);
         }
         self.add_awaited_node(id, node, operator_only);

@@ -176,7 +176,7 @@ impl Transition<'_> {
             Some(job) => {
                 let by_cost = self.state.absences.waits.contains_key(&job.id);
                 job.fencing.is_some()
-                    && job.spec.pods.is_none()
+                    && job.kind().is_run_by_agents()
                     && (by_cost || !will_run_again(job))
             }
             None => false,
@@ -213,7 +213,7 @@ impl Transition<'_> {
             self.arrays_due.insert(array);
             return Ok(());
         }
-        if self.require_job(job)?.spec.batch.is_some()
+        if self.require_job(job)?.kind().is_slurm()
             && let Some(batch) = self.batch_mut(job)
             && batch.cancelled_by.is_empty()
         {

@@ -10,7 +10,7 @@ use berth_types::{Epoch, JobId, NodeId};
 
 use crate::apply::transition::{Transition, truncate_reason};
 use crate::command::{Eviction, JobStart};
-use crate::{NominatedPlacement, ResourceClaim, State, milligpu_of};
+use crate::{JobKind, NominatedPlacement, ResourceClaim, State, milligpu_of};
 
 /// Maximum number of concurrent nominations; the end of every attempt scans them all.
 pub const MAX_NOMINATIONS: usize = 1_024;
@@ -23,7 +23,7 @@ impl State {
             .waits_for
             .iter()
             .filter_map(|(id, _)| self.job(*id));
-        self.keeps_requests() && victims.any(|victim| victim.spec.pods.is_some())
+        self.keeps_requests() && victims.any(|victim| victim.kind() == JobKind::Pods)
     }
 }
 

@@ -14,7 +14,7 @@ use berth_types::{
 
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, truncate_reason};
-use crate::{Job, State};
+use crate::{Job, JobKind, State};
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_pods(&mut self, report: &PodReport) -> Result<(), Rejection> {
@@ -61,7 +61,7 @@ impl Transition<'_> {
 
     fn pod_job(&self, id: JobId) -> Option<&Job> {
         let job = self.state.job(id)?;
-        job.spec.pods.is_some().then_some(job)
+        (job.kind() == JobKind::Pods).then_some(job)
     }
 
     /// The node and the pod of a task that holds its placement.

@@ -22,7 +22,7 @@ use super::lifecycle::will_run_again;
 use crate::apply::transition::truncate_reason;
 use crate::apply::{Rejection, transition::Transition};
 use crate::ledger::JobAccount;
-use crate::{Job, ResourceClaim, SpeculativeCopy, State};
+use crate::{Job, JobKind, ResourceClaim, SpeculativeCopy, State};
 
 /// From this cluster version on, a task that its node stopped while out of contact counts as lost with the node, rather
 /// than as a failed start.
@@ -397,7 +397,7 @@ fn is_essential_task(job: &Job, rank: Rank) -> bool {
             || job.awaited_by(group).is_some()
     };
     // For pods, their controller decides what a failure means.
-    job.spec.pods.is_none()
+    job.kind() != JobKind::Pods
         && job
             .task_and_group(rank)
             .is_none_or(|(_, group)| is_needed(group))

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use berth_types::{AdmissionNeeds, JobEnvironment, JobId, JobSpec, NodeSpec};
 
+use crate::JobKind;
 use crate::apply::transition::Transition;
 
 impl Transition<'_> {
@@ -24,7 +25,7 @@ impl Transition<'_> {
             ..AdmissionNeeds::default()
         };
         needs.abilities.services = spec.service.is_some() || spec.has_roles();
-        needs.abilities.scripts = spec.batch.is_some();
+        needs.abilities.scripts = JobKind::from_spec(spec).is_slurm();
         let mut spec = spec
             .without_payload()
             .map_or_else(|| Arc::clone(spec), Arc::new);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use berth_types::{Attempt, JobId, JobSpec};
 
+use crate::JobKind;
 use crate::apply::attempts::lifecycle::by_user;
 use crate::apply::{Rejection, transition::Transition};
 
@@ -21,7 +22,7 @@ impl Transition<'_> {
     ) -> Result<(), Rejection> {
         self.reject_if_orphan(job)?;
         let record = self.require_job(job)?;
-        if record.spec.service.is_some() {
+        if record.kind() == JobKind::Service {
             return self.scale_service(job, workers, user);
         }
         let old_spec = self.state.next_spec(record);

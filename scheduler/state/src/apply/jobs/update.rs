@@ -113,7 +113,9 @@ impl Transition<'_> {
             errors.extend(limits.priority_error(name, &spec));
         }
         errors.extend(self.privilege_error(job, &spec, update));
-        if spec.name != job.spec.name && (spec.starts.one_at_a_time || spec.service.is_some()) {
+        if spec.name != job.spec.name
+            && (spec.starts.one_at_a_time || job.kind() == JobKind::Service)
+        {
             errors.push(ValidationError::new(
                 "name",
                 "others find this job by its name",

@@ -6,6 +6,7 @@ use berth_types::job_rules::RELEASE_0_3;
 use berth_types::workflow::WorkflowGraph;
 use berth_types::{DependencyKind, JobDependency, JobId, JobSpec, ValidationError};
 
+use crate::JobKind;
 use crate::apply::{Rejection, transition::Transition};
 use crate::command::WorkflowSubmission;
 
@@ -64,7 +65,7 @@ impl Transition<'_> {
             let when = after.when;
             let dependency = JobDependency { job, when };
             // As in Slurm, tolerate unknown ids: chains often begin with a dummy id, or one from before the migration.
-            let is_lenient = spec.batch.is_some()
+            let is_lenient = JobKind::from_spec(&spec).is_slurm()
                 && self.state.cluster_version >= RELEASE_0_3
                 && matches!(when, DependencyKind::Any | DependencyKind::Started);
             match target.map_or_else(|| self.check_dependencies(&[dependency]), |_| Ok(())) {

@@ -19,7 +19,7 @@ impl State {
         jobs.filter(|job| {
             let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
             matches!(phase, Some(AttemptPhase::Starting | AttemptPhase::Running))
-                && job.spec.pods.is_none()
+                && job.kind().is_run_by_agents()
         })
         .map(|job| job.id)
     }

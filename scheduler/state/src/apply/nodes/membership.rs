@@ -106,7 +106,7 @@ impl Transition<'_> {
                 && self
                     .state
                     .job(job)
-                    .is_none_or(|job| job.spec.pods.is_none())
+                    .is_none_or(|job| job.kind().is_run_by_agents())
             {
                 true => self.lose_tasks(job, id),
                 false => self.on_node_back(job, id),
