@@ -113,6 +113,7 @@ pub struct SubmissionRecord {
 /// The replicated state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct State {
+    // Stored in snapshots. The order of these fields is part of the format.
     /// A random id from bootstrap; 0 before.
     pub cluster_id: u64,
     /// The version that all masters can apply.
@@ -130,26 +131,8 @@ pub struct State {
     pub epoch_floor: u32,
     /// Unfinished jobs.
     pub jobs: TrackedMap<JobId, Job>,
-    /// Jobs that wait for resources, in queue order. Derived from `jobs`.
-    #[serde(skip)]
-    pub pending: OrdSet<PendingKey>,
-    /// Pending jobs that are past their FIFO start. Derived from `jobs`.
-    #[serde(skip)]
-    pub overtaken: OrdSet<PendingKey>,
-    /// Pending jobs, grouped by user and request. Derived from `jobs`.
-    #[serde(skip)]
-    pub request_groups: OrdMap<RequestKey, OrdSet<PendingKey>>,
-    /// Jobs with a current attempt. Derived from `jobs`.
-    #[serde(skip)]
-    pub active: OrdSet<JobId>,
     /// All nodes ever seen and not removed.
     pub nodes: TrackedMap<NodeId, Node>,
-    /// Node ids by name. Derived from `nodes`.
-    #[serde(skip)]
-    pub node_ids: OrdMap<String, NodeId>,
-    /// How many nodes there are of each shape, lost and draining ones included. Derived from `nodes`.
-    #[serde(skip)]
-    pub shapes: OrdMap<Arc<NodeShape>, u32>,
     /// Resources set aside for jobs whose evictions are under way.
     #[serde(with = "persistent::map", rename = "reservations")]
     pub nominations: OrdMap<JobId, Arc<NominatedPlacement>>,
@@ -169,10 +152,6 @@ pub struct State {
     pub next_event: u64,
     /// Issued and revoked certificates.
     pub certificates: CertificateRegistry,
-    /// A broken invariant that stopped scheduling. Set by the replica that saw it, for itself: neither replicated nor
-    /// read by [`apply`](crate::apply).
-    #[serde(skip)]
-    pub alarm: Option<String>,
     /// The health of GPUs and nodes. Nodes without a health history have no record.
     #[serde(default)]
     pub health: HealthRecords,
@@ -227,21 +206,6 @@ pub struct State {
     /// Users to whom some node is, or once was, dedicated.
     #[serde(default)]
     pub node_users: Arc<BTreeSet<String>>,
-    /// Jobs that wait for their images. Derived from `jobs`.
-    #[serde(skip)]
-    pub importing: OrdSet<JobId>,
-    /// Unfinished arrays. Derived from `jobs`.
-    #[serde(skip)]
-    pub arrays: OrdSet<JobId>,
-    /// The jobs that depend on each job. Derived from `jobs`.
-    #[serde(skip)]
-    pub dependents: OrdMap<JobId, OrdSet<JobId>>,
-    /// Jobs that run one at a time, by user and name. Derived from `jobs`.
-    #[serde(skip)]
-    pub singletons: OrdMap<(String, String), OrdSet<JobId>>,
-    /// The number of times that jobs request or exclude each node name. Derived from `jobs`.
-    #[serde(skip)]
-    pub node_references: OrdMap<String, u32>,
     /// Carries [`Queue::limits`] in snapshots. Empty outside the codec.
     #[serde(default, with = "persistent::map", rename = "stored_terms")]
     pub stored_limits: OrdMap<Arc<str>, Arc<QueueLimits>>,
@@ -253,24 +217,15 @@ pub struct State {
     /// API keys for services, by user and name.
     #[serde(default, with = "persistent::map", rename = "keys")]
     pub api_keys: OrdMap<(String, String), Arc<berth_types::AccessKey>>,
-    /// The unfinished versions of each service. Derived from `jobs`.
-    #[serde(skip)]
-    pub services: OrdMap<berth_types::ServiceName, OrdSet<JobId>>,
     /// Notification subscriptions, and the notifications that have yet to be sent.
     #[serde(default)]
     pub outbox: NotificationOutbox,
-    /// Jobs with an attempt that regroups, or that may borrow GPUs. Derived from `jobs`.
-    #[serde(skip)]
-    pub resizable: OrdSet<JobId>,
     /// Node reservations by name; some may have expired.
     #[serde(default, with = "persistent::map", rename = "windows")]
     pub node_reservations: OrdMap<String, Arc<berth_types::NodeReservation>>,
     /// The decayed usage of ended attempts by queue and user, for queues with fair share.
     #[serde(default, with = "persistent::map", rename = "shares")]
     pub user_usage: OrdMap<(Arc<str>, String), Queue>,
-    /// The jobs of pods, by UID. Derived from `jobs`.
-    #[serde(skip)]
-    pub pods: OrdMap<String, JobId>,
     /// Orphans and skipped job ids, if the cluster was restored from a backup.
     #[serde(default)]
     pub restored: RestoreRecord,
@@ -289,9 +244,6 @@ pub struct State {
     /// Changes of masters, pools and batch splits that are in progress.
     #[serde(default)]
     pub operations: crate::operations::PendingOperations,
-    /// Deadlines, users and counts. Derived.
-    #[serde(skip)]
-    pub index: StateIndexes,
     /// The cluster version before the first job; 0 if that was below 18. A new default that could break a working site applies only to
     /// clusters that began with it.
     #[serde(default)]
@@ -299,6 +251,59 @@ pub struct State {
     /// For users whose jobs have outlasted their `expected`: the recent mean of runtime over estimate, in percent.
     #[serde(default, with = "persistent::map")]
     pub overrun_percent: OrdMap<String, u64>,
+
+    // Derived from the stored fields: `apply` keeps these up to date, and `rebuild_derived` computes them for a snapshot.
+    /// Jobs that wait for resources, in queue order.
+    #[serde(skip)]
+    pub pending: OrdSet<PendingKey>,
+    /// Pending jobs that are past their FIFO start.
+    #[serde(skip)]
+    pub overtaken: OrdSet<PendingKey>,
+    /// Pending jobs, grouped by user and request.
+    #[serde(skip)]
+    pub request_groups: OrdMap<RequestKey, OrdSet<PendingKey>>,
+    /// Jobs with a current attempt.
+    #[serde(skip)]
+    pub active: OrdSet<JobId>,
+    /// Node ids by name.
+    #[serde(skip)]
+    pub node_ids: OrdMap<String, NodeId>,
+    /// How many nodes there are of each shape, lost and draining ones included.
+    #[serde(skip)]
+    pub shapes: OrdMap<Arc<NodeShape>, u32>,
+    /// Jobs that wait for their images.
+    #[serde(skip)]
+    pub importing: OrdSet<JobId>,
+    /// Unfinished arrays.
+    #[serde(skip)]
+    pub arrays: OrdSet<JobId>,
+    /// The jobs that depend on each job.
+    #[serde(skip)]
+    pub dependents: OrdMap<JobId, OrdSet<JobId>>,
+    /// Jobs that run one at a time, by user and name.
+    #[serde(skip)]
+    pub singletons: OrdMap<(String, String), OrdSet<JobId>>,
+    /// The number of times that jobs request or exclude each node name.
+    #[serde(skip)]
+    pub node_references: OrdMap<String, u32>,
+    /// The unfinished versions of each service.
+    #[serde(skip)]
+    pub services: OrdMap<berth_types::ServiceName, OrdSet<JobId>>,
+    /// Jobs with an attempt that regroups, or that may borrow GPUs.
+    #[serde(skip)]
+    pub resizable: OrdSet<JobId>,
+    /// The jobs of pods, by UID.
+    #[serde(skip)]
+    pub pods: OrdMap<String, JobId>,
+    /// Deadlines, users and counts.
+    #[serde(skip)]
+    pub index: StateIndexes,
+
+    // Local to one master.
+    /// A broken invariant that stopped scheduling. Set by the replica that saw it, for itself: neither replicated nor
+    /// read by [`apply`](crate::apply).
+    #[serde(skip)]
+    pub alarm: Option<String>,
 }
 
 /// Index into [`State::finished_by_class`].
