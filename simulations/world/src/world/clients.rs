@@ -431,7 +431,7 @@ impl ChaosSim<'_> {
         self.checkers
             .submissions
             .on_acknowledged(key, planned, job)?;
-        let is_applied = self.latest.1.next_job > job.0;
+        let is_applied = self.latest.state.next_job > job.0;
         ChaosViolation::ensure(
             is_applied,
             "a job is acknowledged when it is committed",

@@ -45,7 +45,7 @@ impl ChaosSim<'_> {
 
     fn knows_a_master(&self, machine: usize) -> bool {
         let machine = &self.machines[machine];
-        let masters = &self.latest.1.masters;
+        let masters = &self.latest.state.masters;
         // A master that lost its disk stays a member until its successor is a voter.
         let exists =
             |info: &&_| MasterHost::number_at(info).is_some_and(|host| !self.hosts[host].removed);
@@ -67,7 +67,7 @@ impl ChaosSim<'_> {
 
     /// Acts as the operator: configures the current masters and restarts the agent.
     fn reconfigure_agent(&mut self, machine: usize) {
-        let masters = self.latest.1.masters.values();
+        let masters = self.latest.state.masters.values();
         self.machines[machine].configured_hosts =
             masters.filter_map(MasterHost::number_at).collect();
         self.machines[machine].stranded_since_ms = None;

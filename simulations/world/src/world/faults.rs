@@ -305,7 +305,7 @@ impl ChaosSim<'_> {
 
     fn inject_drain(&mut self, machine: usize, duration_ms: u64) -> bool {
         let name = self.machines[machine].spec.name.clone();
-        if self.latest.1.node_named(&name).is_none()
+        if self.latest.state.node_named(&name).is_none()
             || self.drained.contains(&name)
             || super::pool::is_member(&name)
         {
@@ -360,7 +360,12 @@ impl ChaosSim<'_> {
     }
 
     fn fence_dead_machine(&mut self) -> bool {
-        let lost = |name: &str| self.latest.1.node_named(name).is_some_and(|node| node.lost);
+        let lost = |name: &str| {
+            self.latest
+                .state
+                .node_named(name)
+                .is_some_and(|node| node.lost)
+        };
         let dead = self
             .machines
             .iter()

@@ -93,7 +93,7 @@ impl ChaosSim<'_> {
                 let verdict = self.checkers.exits.on_forget(
                     &self.machines[agent.machine],
                     key,
-                    &self.latest.1,
+                    &self.latest.state,
                 );
                 self.record_verdict(verdict);
                 self.machines[agent.machine].keeper.forget(key);
@@ -187,7 +187,7 @@ impl ChaosSim<'_> {
             key,
             by_lease,
             now.virtual_ms,
-            &self.latest.1,
+            &self.latest.state,
         );
         self.record_verdict(verdict);
         if !by_lease {

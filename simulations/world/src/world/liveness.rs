@@ -33,12 +33,21 @@ const END_WITHIN_MS: u64 = 900_000;
 /// Interval between comparisons of the masters' states.
 const COMPARE_EVERY_MS: u64 = 3_000;
 
+/// Counters whose change counts as progress.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct ProgressCounters {
+    finished_jobs: u64,
+    next_job: u64,
+    spawned_tasks: u64,
+    answered_submissions: u64,
+    idle_clients: usize,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct LivenessPhase {
     /// When the faults were healed.
     pub(crate) since_ms: u64,
-    /// Counters whose change counts as progress.
-    progress: (u64, u64, u64, u64, usize),
+    progress: ProgressCounters,
     progressed_ms: u64,
     /// When a leader was last seen to serve.
     leader_seen_ms: u64,
@@ -64,7 +73,7 @@ impl ChaosSim<'_> {
             self.compare_states();
         }
         if let Some(replay) = &self.replay {
-            self.done = replay.is_over(now, &self.latest.1);
+            self.done = replay.is_over(now, &self.latest.state);
             return;
         }
         if self.healing.is_none() && now >= self.options.safety_ms {
@@ -93,7 +102,7 @@ impl ChaosSim<'_> {
             Some(since) if now > since + LEADER_WITHIN_MS => RECONCILE_MS,
             _ => RECONCILE_UNDER_FAULTS_MS,
         };
-        let state = &self.latest.1;
+        let state = &self.latest.state;
         let verdict =
             self.checkers
                 .duplicates
@@ -163,7 +172,7 @@ impl ChaosSim<'_> {
         }
         self.healing = Some(LivenessPhase {
             since_ms: now,
-            progress: (0, 0, 0, 0, 0),
+            progress: ProgressCounters::default(),
             progressed_ms: now,
             leader_seen_ms: now,
             connected_ms: now,
@@ -201,7 +210,7 @@ impl ChaosSim<'_> {
         self.check_progress();
         self.cancel_endless_jobs(elapsed_ms);
         let is_idle =
-            self.clients.iter().all(|client| client.is_idle()) && self.latest.1.jobs.is_empty();
+            self.clients.iter().all(|client| client.is_idle()) && self.latest.state.jobs.is_empty();
         if is_idle
             && self.pods.are_done()
             && self.steps.are_done()
@@ -227,7 +236,7 @@ impl ChaosSim<'_> {
             .collect();
         let lost: Vec<String> = self
             .latest
-            .1
+            .state
             .nodes
             .values()
             .filter(|node| node.lost && !pool::is_member(node.name()))
@@ -258,19 +267,15 @@ impl ChaosSim<'_> {
 
     fn check_progress(&mut self) {
         let now = self.now();
-        let state = &self.latest.1;
-        let idle = self
-            .clients
-            .iter()
-            .filter(|client| client.is_idle())
-            .count();
-        let progress = (
-            state.finished,
-            state.next_job,
-            self.counts.spawned,
-            self.counts.acknowledged + self.counts.refused,
-            idle,
-        );
+        let state = &self.latest.state;
+        let idle_clients = self.clients.iter().filter(|client| client.is_idle());
+        let progress = ProgressCounters {
+            finished_jobs: state.finished,
+            next_job: state.next_job,
+            spawned_tasks: self.counts.spawned,
+            answered_submissions: self.counts.acknowledged + self.counts.refused,
+            idle_clients: idle_clients.count(),
+        };
         // The bridge avoids a node for minutes after its kubelet failed to start a pod.
         let mut kubelets = state.nodes.values().flat_map(|node| &node.kubelet);
         let is_backing_off =
@@ -304,7 +309,7 @@ impl ChaosSim<'_> {
         }
         let draining = self
             .latest
-            .1
+            .state
             .nodes
             .values()
             .find(|node| node.drain.is_some() && !pool::is_member(node.name()));
@@ -323,7 +328,7 @@ impl ChaosSim<'_> {
         if !self.clients[operator].is_idle() {
             return;
         }
-        let state = &self.latest.1;
+        let state = &self.latest.state;
         let quarantined = state.health.iter().find_map(|(node, health)| {
             let gpus = health.gpus.iter().map(|(gpu, record)| (Some(*gpu), record));
             let mut records = std::iter::once((None, &health.machine)).chain(gpus);
@@ -350,7 +355,7 @@ impl ChaosSim<'_> {
 
     /// Describes everything that keeps the run from ending.
     fn describe_unfinished(&self) -> String {
-        let state = &self.latest.1;
+        let state = &self.latest.state;
         let mut lines: Vec<String> = state
             .jobs
             .values()
@@ -415,7 +420,7 @@ impl ChaosSim<'_> {
         }
         let endless: Vec<(JobId, JobState)> = self
             .latest
-            .1
+            .state
             .jobs
             .values()
             .filter(|job| {
@@ -453,7 +458,7 @@ impl ChaosSim<'_> {
 
     /// True if all masters are up, have applied the same index and have the full history.
     fn masters_agree(&self) -> bool {
-        let newest = self.latest.0;
+        let newest = self.latest.index;
         self.hosts
             .iter()
             .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
@@ -476,7 +481,7 @@ impl ChaosSim<'_> {
     }
 
     fn final_checks(&self) -> Result<(), ChaosViolation> {
-        leaks::check(&self.latest.1, &self.machines)?;
+        leaks::check(&self.latest.state, &self.machines)?;
         self.checkers.exits.check_against_machines(&self.machines)?;
         self.check_notifications()?;
         (self.checkers.workflows).check(self.checkers.finished.all())?;
@@ -498,7 +503,7 @@ impl ChaosSim<'_> {
             .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
         {
             let stored = host.disk.history().len() as u64;
-            let total = self.latest.1.finished;
+            let total = self.latest.state.finished;
             ChaosViolation::ensure(stored == total, "an acknowledged job is never lost", || {
                 format!(
                     "master {} has {stored} of {total} finished jobs in its history",

@@ -172,15 +172,15 @@ impl ChaosSim<'_> {
         }
         let before = std::mem::replace(&mut host.applied, applied);
         let verdict = self.checkers.replication.on_applied(host, before, applied);
-        let is_latest = applied > self.latest.0;
+        let is_latest = applied > self.latest.index;
         if is_latest {
-            let (_, before) =
-                std::mem::replace(&mut self.latest, (applied, replica.state().clone()));
+            self.latest.index = applied;
+            let before = std::mem::replace(&mut self.latest.state, replica.state().clone());
             self.maybe_interrupt_operation(&before);
         }
         self.record_verdict(verdict);
         if is_latest {
-            let verdict = self.checkers.on_new_state(&self.latest.1);
+            let verdict = self.checkers.on_new_state(&self.latest.state);
             self.record_verdict(verdict);
         }
     }

@@ -76,6 +76,12 @@ pub(crate) struct RngStreams {
     pub(crate) master: SimRng,
 }
 
+/// The replicated state at a log index.
+pub(crate) struct AppliedState {
+    pub(crate) index: u64,
+    pub(crate) state: State,
+}
+
 /// Counters for the report.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RunCounters {
@@ -110,7 +116,7 @@ pub(crate) struct ChaosSim<'p> {
     pub(crate) counts: RunCounters,
     pub(crate) fault_counts: BTreeMap<FaultKind, u64>,
     /// The highest log index that any master of the real cluster has applied, and the state there.
-    pub(crate) latest: (u64, State),
+    pub(crate) latest: AppliedState,
     /// Attempts of which a task has passed a readiness probe.
     passed_probes: std::collections::BTreeSet<(berth_types::JobId, berth_types::Epoch)>,
     /// Nodes that injected faults have drained.
@@ -257,7 +263,7 @@ impl ChaosSim<'_> {
     }
 
     fn into_report(self) -> SeedReport {
-        let state = &self.latest.1;
+        let state = &self.latest.state;
         let jobs = crate::report::ChaosJobCounts {
             planned: self.workload.jobs.len() as u64,
             acknowledged: self.counts.acknowledged,
@@ -280,7 +286,7 @@ impl ChaosSim<'_> {
             elections: self.counts.elections,
             snapshots: self.counts.snapshots,
             lost_writes: self.counts.lost_writes,
-            applied: self.latest.0,
+            applied: self.latest.index,
             faults: self.fault_counts,
             network: self.network.counts,
             jobs,

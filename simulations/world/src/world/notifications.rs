@@ -52,7 +52,7 @@ impl ChaosSim<'_> {
     ) -> Option<Option<(CallPurpose, Request)>> {
         self.sender.client.filter(|client| *client == number)?;
         let order = match self.sender.sent.pop() {
-            _ if self.healing.is_some() && self.latest.1.jobs.is_empty() => return Some(None),
+            _ if self.healing.is_some() && self.latest.state.jobs.is_empty() => return Some(None),
             Some(id) => NotificationChange::Settle {
                 id,
                 error: String::new(),
@@ -76,7 +76,12 @@ impl ChaosSim<'_> {
 
     pub(super) fn on_sender_response(&mut self, response: Response) -> CheckResult {
         match response {
-            Response::Done(_) => _ = self.sender.first_job.get_or_insert(self.latest.1.next_job),
+            Response::Done(_) => {
+                _ = self
+                    .sender
+                    .first_job
+                    .get_or_insert(self.latest.state.next_job)
+            }
             Response::Error(error) if error.reason == "CLUSTER_NOT_UPGRADED" => {}
             Response::Messages(messages) => {
                 for message in messages {
@@ -111,7 +116,7 @@ impl ChaosSim<'_> {
 
     /// Checks notifications and recorded metrics once all jobs have ended.
     pub(super) fn check_notifications(&self) -> CheckResult {
-        let waiting = self.latest.1.outbox.waiting.values().map(Arc::as_ref);
+        let waiting = self.latest.state.outbox.waiting.values().map(Arc::as_ref);
         let waiting = waiting.filter(|message| !self.sender.seen.contains_key(&message.id));
         let messages = Vec::from_iter(self.sender.seen.values().chain(waiting));
         for job in self.checkers.finished.all().map(|done| &done.job) {

@@ -36,7 +36,8 @@ impl ChaosSim<'_> {
     }
 
     pub(super) fn replace_master(&mut self, old: usize) -> bool {
-        if self.member_change.is_some() || !self.latest.1.masters.contains_key(&self.hosts[old].id)
+        if self.member_change.is_some()
+            || !self.latest.state.masters.contains_key(&self.hosts[old].id)
         {
             return false;
         }
@@ -69,11 +70,11 @@ impl ChaosSim<'_> {
 
     fn join_master(&mut self, old: Option<usize>) {
         let new = self.add_host(ClusterKind::Real, None);
-        self.hosts[new].peers = self.latest.1.masters.clone().into_iter().collect();
+        self.hosts[new].peers = self.latest.state.masters.clone().into_iter().collect();
         let change = MemberChange {
             old,
             new: Some(new),
-            needs_operator: self.latest.1.cluster_version < RELEASE_0_5,
+            needs_operator: self.latest.state.cluster_version < RELEASE_0_5,
         };
         self.log_text(
             Actor::World,
@@ -146,7 +147,7 @@ impl ChaosSim<'_> {
                     self.destroy_master(old);
                 }
                 self.member_change = None;
-                self.member_change_index = self.latest.0;
+                self.member_change_index = self.latest.index;
             }
         }
     }
@@ -159,7 +160,7 @@ impl ChaosSim<'_> {
 
     /// May schedule an interruption if an operation has taken a step since `before`.
     pub(super) fn maybe_interrupt_operation(&mut self, before: &State) {
-        let after = &self.latest.1;
+        let after = &self.latest.state;
         let has_stepped = || {
             before.operations != after.operations
                 || before.masters != after.masters

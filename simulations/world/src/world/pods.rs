@@ -165,7 +165,7 @@ impl ChaosSim<'_> {
             .iter()
             .position(|process| process.client == client)?;
         let (now, is_healed) = (self.now(), self.healing.is_some());
-        let is_over = self.pods.are_done() && self.latest.1.jobs.is_empty();
+        let is_over = self.pods.are_done() && self.latest.state.jobs.is_empty();
         if is_healed && (index > 0 || is_over) {
             return Some(None);
         }
@@ -254,7 +254,7 @@ impl ChaosSim<'_> {
         if self.pods.bridges.is_empty() {
             return Ok(());
         }
-        let (now, state) = (self.now(), &self.latest.1);
+        let (now, state) = (self.now(), &self.latest.state);
         let cut_off = state
             .pods
             .iter()
@@ -299,7 +299,12 @@ impl ChaosSim<'_> {
 
     /// Checks the recorded owner results. A simulated owner never fails or aborts, whatever happens to its pods.
     fn check_owner_results(&self) -> CheckResult {
-        let mut jobs = self.latest.1.jobs.values().flat_map(|job| &job.spec.pods);
+        let mut jobs = self
+            .latest
+            .state
+            .jobs
+            .values()
+            .flat_map(|job| &job.spec.pods);
         jobs.try_for_each(|pods| {
             let mut gangs = self.pods.kubernetes.gangs.iter().enumerate();
             let is_correct = match pods.owner_result {
@@ -316,7 +321,10 @@ impl ChaosSim<'_> {
     }
 
     fn check_binding(&self, write: &ApiCall) -> CheckResult {
-        let (state, node) = (&self.latest.1, str_or_empty(&write.body["target"]["name"]));
+        let (state, node) = (
+            &self.latest.state,
+            str_or_empty(&write.body["target"]["name"]),
+        );
         let job = state.pods.get(&write.pod_uid).and_then(|id| state.job(*id));
         let is_placed = job
             .zip(state.node_ids.get(node))
@@ -334,7 +342,7 @@ impl ChaosSim<'_> {
     }
 
     fn check_deletion(&self, uid: &String) -> CheckResult {
-        let (state, objects) = (&self.latest.1, &self.pods.kubernetes.objects);
+        let (state, objects) = (&self.latest.state, &self.pods.kubernetes.objects);
         let job = state.pods.get(uid).and_then(|id| state.job(*id));
         let phase = job.and_then(|job| Some(&job.attempt.as_ref()?.phase));
         let mut members = job

@@ -132,7 +132,7 @@ impl ChaosSim<'_> {
     fn delete_instance(&mut self, machine: usize, name: &str) {
         let is_idle = self
             .latest
-            .1
+            .state
             .node_named(name)
             .is_none_or(|node| node.is_idle());
         self.record_verdict(ChaosViolation::ensure(
@@ -148,7 +148,7 @@ impl ChaosSim<'_> {
 
     /// True if no operation is recorded, and every instance is a live node that its pool keeps.
     pub(super) fn is_pool_settled(&self) -> bool {
-        let state = &self.latest.1;
+        let state = &self.latest.state;
         let is_kept = |machine: &usize| {
             let node = state.node_named(&self.machines[*machine].spec.name);
             node.is_some_and(|node| {
@@ -174,7 +174,7 @@ impl ChaosSim<'_> {
             }
         }
         if (self.healing.as_ref()).is_some_and(|healing| now > healing.since_ms + SETTLED_WITHIN_MS)
-            && self.latest.1.jobs.is_empty()
+            && self.latest.state.jobs.is_empty()
         {
             self.record_verdict(ChaosViolation::ensure(
                 self.is_pool_settled(),
@@ -182,7 +182,7 @@ impl ChaosSim<'_> {
                 || {
                     format!(
                         "machines {:?} exist, and the log has {:?}",
-                        self.pool.instances, self.latest.1.operations
+                        self.pool.instances, self.latest.state.operations
                     )
                 },
             ));

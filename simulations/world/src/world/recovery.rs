@@ -123,17 +123,21 @@ impl ChaosSim<'_> {
     }
 
     fn is_running(&self, job: JobId, epoch: u32) -> bool {
-        (self.latest.1.job(job))
+        (self.latest.state.job(job))
             .is_some_and(|job| job.state() == JobState::Running && job.epoch.0 == epoch)
     }
 
     fn is_lost(&self, machine: usize) -> bool {
-        (self.latest.1.node_named(&self.machines[machine].spec.name)).is_some_and(|node| node.lost)
+        (self
+            .latest
+            .state
+            .node_named(&self.machines[machine].spec.name))
+        .is_some_and(|node| node.lost)
     }
 
     fn has_completed(&self) -> bool {
-        self.latest.1.finished_by_class[0] == 1
-            && self.latest.1.nodes.values().all(|node| node.is_idle())
+        self.latest.state.finished_by_class[0] == 1
+            && self.latest.state.nodes.values().all(|node| node.is_idle())
     }
 
     fn isolate_machine(&mut self, machine: usize) {
@@ -173,7 +177,7 @@ fn cut_leader() {
         });
         sim.network.heal_all();
         sim.expect_within(RECOVERY_BOUND_MS, |sim| {
-            sim.hosts[old].applied == sim.latest.0
+            sim.hosts[old].applied == sim.latest.index
         });
     }
 }

@@ -8,7 +8,7 @@ use berth_state::codec::encode_state;
 use berth_state::{DEFAULT_ID_BUMP, State};
 
 use super::setup::master_id;
-use super::{ChaosEvent, ChaosSim};
+use super::{AppliedState, ChaosEvent, ChaosSim};
 use crate::disk::SimDisk;
 use crate::event_log::Actor;
 use crate::master_host::{ClusterKind, MasterHost};
@@ -36,7 +36,7 @@ impl ChaosSim<'_> {
         }
         if self.restore.backup.is_none() {
             // A restored cluster waits only for the nodes that are in service in its backup.
-            let state = &self.latest.1;
+            let state = &self.latest.state;
             let awaited = state
                 .nodes
                 .values()
@@ -73,7 +73,7 @@ impl ChaosSim<'_> {
             .map(|host| (master_id(*host), MasterHost::address(*host)))
             .collect();
         state.restore(DEFAULT_ID_BUMP);
-        let index = self.latest.0 + 1;
+        let index = self.latest.index + 1;
         let membership = Membership::from_voters(state.masters.keys().map(|id| id.0));
         let meta = SnapshotMeta {
             index,
@@ -105,7 +105,7 @@ impl ChaosSim<'_> {
             machine.configured_hosts.clone_from(&hosts);
             machine.load_masters();
         }
-        self.latest = (index, state);
+        self.latest = AppliedState { index, state };
     }
 
     fn rewind(&mut self, backup: &State) {

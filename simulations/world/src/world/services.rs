@@ -164,7 +164,7 @@ impl ChaosSim<'_> {
         client: usize,
     ) -> Option<Option<(CallPurpose, Request)>> {
         let gateway = self.gateway.client?;
-        let is_over = self.healing.is_some() && self.latest.1.services.is_empty();
+        let is_over = self.healing.is_some() && self.latest.state.services.is_empty();
         match gateway.checked_sub(client)? {
             0 => Some((!is_over).then(|| {
                 (
@@ -300,7 +300,7 @@ impl ChaosSim<'_> {
             .open_requests
             .iter()
             .any(|(attempt, end_ms)| *attempt == (key.job, key.epoch) && now < *end_ms);
-        let drains = (self.latest.1.job(key.job)).is_some_and(|job| {
+        let drains = (self.latest.state.job(key.job)).is_some_and(|job| {
             job.epoch == key.epoch
                 && job.is_draining()
                 && job.task_counts.live() == job.spec.min_workers()

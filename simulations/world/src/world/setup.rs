@@ -7,7 +7,9 @@ use berth_replica::{Bootstrap, ReplicaConfig};
 use berth_state::State;
 use berth_types::{MasterId, NodeSpec};
 
-use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, PowerCycle, RngStreams, RunCounters};
+use super::{
+    AppliedState, CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, PowerCycle, RngStreams, RunCounters,
+};
 use crate::ChaosPolicyFactory;
 use crate::checkers::Checkers;
 use crate::client::SimClient;
@@ -94,7 +96,10 @@ impl<'p> ChaosSim<'p> {
             counts: RunCounters::default(),
             fault_counts: BTreeMap::new(),
             passed_probes: Default::default(),
-            latest: (0, State::new()),
+            latest: AppliedState {
+                index: 0,
+                state: State::new(),
+            },
             drained: BTreeSet::new(),
             member_change: None,
             interruption_armed: false,

@@ -122,7 +122,7 @@ impl ChaosSim<'_> {
 
     fn draw_step(&self, rng: &mut SimRng) -> Option<StepCaller> {
         let state =
-            Some(&self.latest.1).filter(|state| state.cluster_version >= GUARANTEES_SINCE)?;
+            Some(&self.latest.state).filter(|state| state.cluster_version >= GUARANTEES_SINCE)?;
         let processes = self.machines.iter().flat_map(|machine| {
             machine
                 .keeper
@@ -199,7 +199,7 @@ impl ChaosSim<'_> {
         });
         let attempt = self
             .latest
-            .1
+            .state
             .job(conn.key.job)
             .and_then(|job| job.attempt.as_ref());
         let is_over = attempt.is_none_or(|attempt| attempt.epoch != conn.key.epoch);
@@ -272,7 +272,7 @@ impl ChaosSim<'_> {
 
     fn step_record(&self, caller: &StepCaller) -> Option<&StepRecord> {
         self.latest
-            .1
+            .state
             .job(caller.connections[0].key.job)?
             .steps()
             .find(|step| step.key == caller.key)
@@ -359,7 +359,7 @@ impl ChaosSim<'_> {
         else {
             return Ok(());
         };
-        let job = self.latest.1.job(*job);
+        let job = self.latest.state.job(*job);
         let records = Vec::from_iter(
             job.iter()
                 .flat_map(|job| job.steps())

@@ -31,8 +31,8 @@ impl ChaosSim<'_> {
             return;
         }
         let mut rng = SimRng::new(self.options.seed ^ (self.now() << 24), 53);
-        let mut queues = berth_state::query::site_config(&self.latest.1).queues;
-        if self.latest.1.cluster_version >= berth_state::command::RELEASE_0_5 {
+        let mut queues = berth_state::query::site_config(&self.latest.state).queues;
+        if self.latest.state.cluster_version >= berth_state::command::RELEASE_0_5 {
             for queue in queues.values_mut() {
                 queue.limits.strict_backfill = Some(rng.chance(300));
                 queue.limits.strict_fair_share = Some(rng.chance(300));
