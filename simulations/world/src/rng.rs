@@ -1,5 +1,7 @@
 //! The simulators' only source of randomness: seeded ChaCha streams, drawn as integers.
 
+use std::ops::RangeInclusive;
+
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
@@ -28,6 +30,10 @@ impl SimRng {
         let span = u128::from(high.saturating_sub(low)) + 1;
         let scaled = (u128::from(self.bits()) * span) >> 64;
         low + u64::try_from(scaled).expect("less than the span")
+    }
+
+    pub(crate) fn in_range(&mut self, range: RangeInclusive<u64>) -> u64 {
+        self.between(*range.start(), *range.end())
     }
 
     /// A random index below `len`, or 0 if `len` is 0.

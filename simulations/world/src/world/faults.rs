@@ -1,5 +1,6 @@
 //! Fault injection: the effect and duration of each kind of fault, and the simulated operator's requests.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use berth_api::Response;
@@ -15,6 +16,26 @@ use crate::network::NetworkEndpoint;
 use crate::options::FaultKind;
 use crate::report::ChaosViolation;
 use crate::workload;
+
+const FAULT_DURATION_MS: RangeInclusive<u64> = 200..=12_000;
+const MACHINE_ISOLATION_MS: RangeInclusive<u64> = 500..=25_000;
+const AGENT_CRASH_DOWNTIME_MS: RangeInclusive<u64> = 50..=15_000;
+const GPU_CHANGE_DOWNTIME_MS: RangeInclusive<u64> = 50..=1_500;
+/// Time between stepping down and exiting, for a master that is upgraded.
+const UPGRADE_HANDOVER_MS: RangeInclusive<u64> = 100..=2_000;
+const UPGRADE_DOWNTIME_MS: RangeInclusive<u64> = 200..=3_000;
+const STORM_LOSS_PER_MILLE: RangeInclusive<u64> = 100..=600;
+/// Probability that all masters use the same faulty time server.
+const ALL_CLOCKS_PER_MILLE: u32 = 200;
+const DELETE_QUEUE_PER_MILLE: u32 = 150;
+const DRAIN_EVICTS_PER_MILLE: u32 = 500;
+/// Probability that an isolated master loses its clients too. Otherwise it must not serve them stale data.
+const CUT_CLIENTS_PER_MILLE: u32 = 500;
+const MAX_LOST_GPUS: usize = 2;
+/// Added to the seed, so that an impostor's cluster id differs from the real one.
+const IMPOSTOR_ID_OFFSET: u64 = 77;
+/// One in this many slow disks hangs altogether, and one in this many lost machines shuts down in order.
+const RARE_VARIANT_ONE_IN: u64 = 3;
 
 impl ChaosSim<'_> {
     pub(crate) fn on_fault_due(&mut self, kind: FaultKind, interval_ms: u64) {
@@ -45,8 +66,9 @@ impl ChaosSim<'_> {
         let members = self.member_hosts();
         let host = self.rng.fault.pick(&members);
         let machine = self.rng.fault.index(self.machines.len());
-        // Divisibility by 3 also selects a variant of some faults, without another draw.
-        let duration_ms = self.rng.fault.between(200, 12_000);
+        let duration_ms = self.rng.fault.in_range(FAULT_DURATION_MS);
+        // The variant reuses the duration's randomness, because another draw would change every regression seed's run.
+        let is_rare_variant = duration_ms.is_multiple_of(RARE_VARIANT_ONE_IN);
         match (kind, host) {
             (FaultKind::MasterCrash, Some(host)) => self.inject_master_crash(host, duration_ms),
             (FaultKind::LeaderCrash, _) => self
@@ -55,7 +77,7 @@ impl ChaosSim<'_> {
             (FaultKind::MasterUpgrade, Some(host)) => self.upgrade_master(host),
             (FaultKind::KeeperLoss, _) => self.lose_keeper(machine),
             (FaultKind::GpuLoss, _) => {
-                let lost = 1 + self.rng.fault.index(2);
+                let lost = 1 + self.rng.fault.index(MAX_LOST_GPUS);
                 self.change_gpus(machine, lost)
                     && self.recover_after(duration_ms, FaultRecovery::GpusReturn(machine))
             }
@@ -66,22 +88,11 @@ impl ChaosSim<'_> {
             (FaultKind::DiskCrawl, Some(host)) => {
                 let disk = &mut self.hosts[host].disk;
                 disk.is_slow = true;
-                // A third of these disks hang for the whole duration instead.
-                disk.stall_ms = if duration_ms.is_multiple_of(3) {
-                    duration_ms
-                } else {
-                    0
-                };
+                disk.stall_ms = if is_rare_variant { duration_ms } else { 0 };
                 self.recover_after(duration_ms, FaultRecovery::DiskRecovers(host))
             }
-            (FaultKind::AgentCrash, _) => {
-                self.crash_agent(machine);
-                let pause = self.rng.fault.between(50, 15_000);
-                self.calendar
-                    .schedule_in(pause, ChaosEvent::AgentStarts(machine));
-                true
-            }
-            (FaultKind::MachineLoss, _) if duration_ms.is_multiple_of(3) => self.shut_down(machine),
+            (FaultKind::AgentCrash, _) => self.inject_agent_crash(machine, AGENT_CRASH_DOWNTIME_MS),
+            (FaultKind::MachineLoss, _) if is_rare_variant => self.shut_down(machine),
             (FaultKind::MachineLoss, _) => {
                 self.switch_off(machine);
                 true
@@ -94,16 +105,7 @@ impl ChaosSim<'_> {
             (FaultKind::MastersSplit, Some(host)) => {
                 self.split_masters(host, &members, duration_ms)
             }
-            (FaultKind::MachineIsolated, _) => {
-                for host in members {
-                    self.cut_both(
-                        NetworkEndpoint::Machine(machine),
-                        NetworkEndpoint::Master(host),
-                    );
-                }
-                let duration_ms = self.rng.fault.between(500, 25_000);
-                self.recover_after(duration_ms, FaultRecovery::ReconnectMachine(machine))
-            }
+            (FaultKind::MachineIsolated, _) => self.cut_fully(machine, &members),
             (FaultKind::MachineCutPartly, _) => self.cut_partly(machine, &members, duration_ms),
             (FaultKind::StreamReset, _) => self.reset_stream(machine),
             (FaultKind::Storm, _) => self.begin_storm(duration_ms),
@@ -122,7 +124,7 @@ impl ChaosSim<'_> {
     }
 
     fn begin_storm(&mut self, duration_ms: u64) -> bool {
-        let loss = self.rng.fault.between(100, 600);
+        let loss = self.rng.fault.in_range(STORM_LOSS_PER_MILLE);
         self.network.storm_per_mille = u32::try_from(loss).unwrap_or(0);
         self.recover_after(duration_ms, FaultRecovery::StormEnds)
     }
@@ -138,8 +140,7 @@ impl ChaosSim<'_> {
             24 * HOUR_MS,
         ];
         let offset_ms = self.rng.fault.pick(&offsets).unwrap_or(HOUR_MS);
-        // Sometimes all masters use the same faulty time server.
-        let affects_all = self.rng.fault.chance(200);
+        let affects_all = self.rng.fault.chance(ALL_CLOCKS_PER_MILLE);
         let affected = members
             .iter()
             .filter(|member| affects_all || **member == host);
@@ -154,7 +155,7 @@ impl ChaosSim<'_> {
         self.change_teams(true);
         let rng = &mut self.rng.fault;
         let name = rng.pick(&workload::QUEUES[..3]).unwrap_or("default");
-        let keeps_queue = !rng.chance(150);
+        let keeps_queue = !rng.chance(DELETE_QUEUE_PER_MILLE);
         let change =
             keeps_queue.then(|| workload::draw_queue_quota(name, &self.workload.jobs, rng).into());
         let name = name.to_owned();
@@ -214,6 +215,14 @@ impl ChaosSim<'_> {
         true
     }
 
+    fn inject_agent_crash(&mut self, index: usize, downtime_ms: RangeInclusive<u64>) -> bool {
+        self.crash_agent(index);
+        let pause = self.rng.fault.in_range(downtime_ms);
+        self.calendar
+            .schedule_in(pause, ChaosEvent::AgentStarts(index));
+        true
+    }
+
     /// Restarts a master gracefully. A leader hands over first.
     pub(super) fn upgrade_master(&mut self, index: usize) -> bool {
         let host = self.current_boot(index);
@@ -223,8 +232,8 @@ impl ChaosSim<'_> {
         let mut effects = Vec::new();
         replica.step_down(&mut effects);
         self.execute_effects(index, effects);
-        let delay = self.rng.fault.between(100, 2_000);
-        let pause_ms = self.rng.fault.between(200, 3_000);
+        let delay = self.rng.fault.in_range(UPGRADE_HANDOVER_MS);
+        let pause_ms = self.rng.fault.in_range(UPGRADE_DOWNTIME_MS);
         self.calendar
             .schedule_in(delay, ChaosEvent::MasterDies { host, pause_ms });
         true
@@ -240,11 +249,7 @@ impl ChaosSim<'_> {
         }
         spec.gpus.truncate(remaining);
         machine.spec = Arc::new(spec);
-        self.crash_agent(index);
-        let pause = self.rng.fault.between(50, 1_500);
-        self.calendar
-            .schedule_in(pause, ChaosEvent::AgentStarts(index));
-        true
+        self.inject_agent_crash(index, GPU_CHANGE_DOWNTIME_MS)
     }
 
     pub(super) fn cut_both(&mut self, one: NetworkEndpoint, other: NetworkEndpoint) {
@@ -260,8 +265,7 @@ impl ChaosSim<'_> {
         for machine in 0..self.machines.len() {
             self.cut_both(endpoint, NetworkEndpoint::Machine(machine));
         }
-        // Sometimes clients can still reach the master, which must not serve them stale data.
-        if self.rng.fault.chance(500) {
+        if self.rng.fault.chance(CUT_CLIENTS_PER_MILLE) {
             for client in 0..self.clients.len() {
                 self.cut_both(endpoint, NetworkEndpoint::Client(client));
             }
@@ -290,6 +294,17 @@ impl ChaosSim<'_> {
         true
     }
 
+    fn cut_fully(&mut self, machine: usize, members: &[usize]) -> bool {
+        for host in members {
+            self.cut_both(
+                NetworkEndpoint::Machine(machine),
+                NetworkEndpoint::Master(*host),
+            );
+        }
+        let duration_ms = self.rng.fault.in_range(MACHINE_ISOLATION_MS);
+        self.recover_after(duration_ms, FaultRecovery::ReconnectMachine(machine))
+    }
+
     fn cut_partly(&mut self, machine: usize, members: &[usize], duration_ms: u64) -> bool {
         let endpoint = NetworkEndpoint::Machine(machine);
         for host in members {
@@ -312,7 +327,7 @@ impl ChaosSim<'_> {
             return false;
         }
         self.drained.insert(name.clone());
-        let evict = self.rng.fault.chance(500);
+        let evict = self.rng.fault.chance(DRAIN_EVICTS_PER_MILLE);
         self.enqueue_operation(AdminOperation::Drain {
             name,
             drain: true,
@@ -342,7 +357,7 @@ impl ChaosSim<'_> {
         }
         let index = self.hosts.len();
         let bootstrap = Bootstrap {
-            cluster_id: self.options.seed.wrapping_add(77) | 1 << 63,
+            cluster_id: self.options.seed.wrapping_add(IMPOSTOR_ID_OFFSET) | 1 << 63,
             masters: vec![(master_id(index), MasterHost::address(index))],
         };
         let host = self.add_host(ClusterKind::Impostor, Some(bootstrap));
