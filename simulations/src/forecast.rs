@@ -129,6 +129,11 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
         "slow GPUs",
         &warnings.score_slowdowns(gpus, run_ms),
     ));
+    let savings = savings_table(&ignored, &enforced);
+    Ok(format!("{quality}\n\n{savings}\n"))
+}
+
+fn savings_table(ignored: &SimOutcome, enforced: &SimOutcome) -> Table {
     let mut savings = Table::new();
     savings.load_style(ASCII_MARKDOWN).set_header([
         "GPU hours",
@@ -142,27 +147,19 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
         )
     };
     let (without, with) = (ignored.ledger(), enforced.ledger());
-    for (label, without, with) in [
-        (
-            "useful",
-            without[TimeClass::Productive],
-            with[TimeClass::Productive],
-        ),
-        (
-            "repeated work",
-            without[TimeClass::Rework],
-            with[TimeClass::Rework],
-        ),
-        (
-            "restarts",
-            without[TimeClass::Startup],
-            with[TimeClass::Startup],
-        ),
-        ("total allocated", without.total(), with.total()),
+    for (label, class) in [
+        ("useful", TimeClass::Productive),
+        ("repeated work", TimeClass::Rework),
+        ("restarts", TimeClass::Startup),
     ] {
-        savings.add_row([label.to_owned(), hours(without), hours(with)]);
+        savings.add_row([label.to_owned(), hours(without[class]), hours(with[class])]);
     }
-    let metrics = [&ignored, &enforced].map(|outcome| outcome.metrics("fifo", "training"));
+    savings.add_row([
+        "total allocated".to_owned(),
+        hours(without.total()),
+        hours(with.total()),
+    ]);
+    let metrics = [ignored, enforced].map(|outcome| outcome.metrics("fifo", "training"));
     let [without, with] = metrics.map(|run| (run.completed.to_string(), run.avg_jct_s / 3_600.0));
     savings.add_row(["jobs done".to_owned(), without.0, with.0]);
     let jct = |hours: f64| format!("{hours:.2}");
@@ -171,7 +168,7 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
         jct(without.1),
         jct(with.1),
     ]);
-    Ok(format!("{quality}\n\n{savings}\n"))
+    savings
 }
 
 fn score_row(label: &str, score: &WarningScore) -> [String; 9] {

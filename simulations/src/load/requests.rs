@@ -153,6 +153,13 @@ fn rate_period_s(name: &str) -> Option<f64> {
     }
 }
 
+/// Seconds per unit of a time column, going by its name.
+fn time_unit_s(name: &str) -> f64 {
+    let units = [("min", 60.0), ("hour", 3_600.0)];
+    let unit = units.into_iter().find(|(unit, _)| name.contains(unit));
+    unit.map_or(1.0, |(_, seconds)| seconds)
+}
+
 impl SeriesLayout {
     fn detect(lines: &[&str], column: Option<&str>, file: &Arc<str>) -> Result<Self, InputError> {
         let (delimiter, width) = detect_delimiter(lines);
@@ -213,14 +220,10 @@ impl SeriesLayout {
             .filter(|_| dated.is_none())
             .and_then(|index| names.get(index))
             .map_or("", String::as_str);
-        let unit_s = [("min", 60.0), ("hour", 3_600.0)]
-            .into_iter()
-            .find(|(unit, _)| name.contains(unit));
-        let unit_s = unit_s.map_or(1.0, |(_, seconds)| seconds);
         Ok(Self {
             delimiter,
             time,
-            unit_s,
+            unit_s: time_unit_s(name),
             count,
             per_s: count.and_then(|index| rate_period_s(names.get(index)?)),
             first,

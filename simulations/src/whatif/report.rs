@@ -186,35 +186,6 @@ impl WhatIfReport {
     }
 
     fn table(&self, limit: usize) -> String {
-        let mut summaries = Table::new();
-        summaries.load_style(UTF8_BORDERS_ONLY);
-        summaries.set_header(["", "NOW", "WITH THE CHANGE"]);
-        let (now, changed) = (&self.now, &self.changed);
-        let mut row = |label: &str, value: &dyn Fn(&ScenarioSummary) -> String| {
-            summaries.add_row([label.to_owned(), value(now), value(changed)]);
-        };
-        row("policy", &|summary| summary.policy.clone());
-        row("GPUs in service", &|summary| summary.gpus.to_string());
-        row("pending jobs", &|summary| summary.waiting.to_string());
-        row("jobs that never start", &|summary| {
-            summary.never.to_string()
-        });
-        row("mean time to start", &|summary| {
-            summary.format_mean(summary.mean_wait_s)
-        });
-        row("mean time to end", &|summary| {
-            summary.format_mean(summary.mean_end_s)
-        });
-        row("all done in", &|summary| {
-            summary.format_mean(summary.all_done_s)
-        });
-        for service in &self.services {
-            summaries.add_row([
-                format!("replicas of {}", service.service),
-                format_replicas(service.now),
-                format_replicas(service.changed),
-            ]);
-        }
         let mut jobs = Table::new();
         jobs.load_style(UTF8_BORDERS_ONLY);
         jobs.set_header([
@@ -248,7 +219,7 @@ impl WhatIfReport {
             ]);
         }
         let hidden = self.jobs.len().saturating_sub(limit);
-        let mut text = summaries.to_string();
+        let mut text = self.summary_table().to_string();
         if !self.jobs.is_empty() && limit > 0 {
             text += &format!("\n{jobs}");
         }
@@ -259,6 +230,39 @@ impl WhatIfReport {
             text += &format!("\nassumed: {assumption}");
         }
         text
+    }
+
+    fn summary_table(&self) -> Table {
+        let mut summaries = Table::new();
+        summaries.load_style(UTF8_BORDERS_ONLY);
+        summaries.set_header(["", "NOW", "WITH THE CHANGE"]);
+        let (now, changed) = (&self.now, &self.changed);
+        let mut row = |label: &str, value: &dyn Fn(&ScenarioSummary) -> String| {
+            summaries.add_row([label.to_owned(), value(now), value(changed)]);
+        };
+        row("policy", &|summary| summary.policy.clone());
+        row("GPUs in service", &|summary| summary.gpus.to_string());
+        row("pending jobs", &|summary| summary.waiting.to_string());
+        row("jobs that never start", &|summary| {
+            summary.never.to_string()
+        });
+        row("mean time to start", &|summary| {
+            summary.format_mean(summary.mean_wait_s)
+        });
+        row("mean time to end", &|summary| {
+            summary.format_mean(summary.mean_end_s)
+        });
+        row("all done in", &|summary| {
+            summary.format_mean(summary.all_done_s)
+        });
+        for service in &self.services {
+            summaries.add_row([
+                format!("replicas of {}", service.service),
+                format_replicas(service.now),
+                format_replicas(service.changed),
+            ]);
+        }
+        summaries
     }
 }
 

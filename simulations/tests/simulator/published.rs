@@ -393,6 +393,10 @@ fn format_is_detected_from_start_of_file() {
         let mut source = InputSource::from_bytes("x", bytes).expect("memory can be read");
         assert_eq!(detect_format(&mut source).ok(), Some(expected));
     }
+}
+
+#[test]
+fn unknown_format_error_lists_formats() {
     for bytes in ["a,b\n1,2\n", "{}", "[1]", "1 2 3\n"] {
         let mut source = InputSource::from_bytes("x", bytes).expect("memory can be read");
         let error = detect_format(&mut source).expect_err(bytes).to_string();

@@ -270,24 +270,18 @@ impl<'l> JobParser<'l> {
     ) -> Result<JobOrSkipReason, RowError> {
         let columns = &layout.columns;
         let row = SacctRow { columns, fields };
+        let invalid =
+            |column, message: &str| RowError::new(column, message, "correct or drop the row");
         let id = row.text(columns.id);
         if !id.starts_with(|c: char| c.is_ascii_digit()) {
             let message = format!("{} is not a job id", quote_value(id));
-            return Err(RowError::new(
-                columns.id,
-                message,
-                "correct or drop the row",
-            ));
+            return Err(invalid(columns.id, &message));
         }
         if id.contains('.') {
             return Ok(Err(STEP_SKIP_REASON));
         }
         let Some(submit) = row.time(columns.submit)? else {
-            return Err(RowError::new(
-                columns.submit,
-                "no time of submission",
-                "correct or drop the row",
-            ));
+            return Err(invalid(columns.submit, "no time of submission"));
         };
         let (Some(start), end) = (row.time(columns.start)?, row.time(columns.end)?) else {
             return Ok(Err("it never started"));
@@ -313,10 +307,7 @@ impl<'l> JobParser<'l> {
             time_limit_ms: row.limit_s()? * 1_000,
             wait_ms: u64::try_from((start.unix_s - submit.unix_s) * 1_000).ok(),
         };
-        self.jobs += 1;
-        self.with_gpus += u64::from(allocation.gpus + allocation.slices > 0);
-        self.with_shards +=
-            u64::from(allocation.gpus + allocation.slices == 0 && allocation.shards > 0);
+        self.count_job(&allocation);
         self.utc_offset_s = self.utc_offset_s.or(submit.utc_offset_s);
         let optional = |column: Option<usize>| column.map_or("", |column| row.text(column));
         let or_unknown = |text: &str| match text {
@@ -339,6 +330,13 @@ impl<'l> JobParser<'l> {
             times,
             truth: RecordedRun { run_ms, end },
         }))
+    }
+
+    fn count_job(&mut self, allocation: &resources::SacctResources) {
+        let has_devices = allocation.gpus + allocation.slices > 0;
+        self.jobs += 1;
+        self.with_gpus += u64::from(has_devices);
+        self.with_shards += u64::from(!has_devices && allocation.shards > 0);
     }
 
     /// Translates the site's GPU model names, dropping those that the cluster does not have.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use berth_types::{GoodputLedger, PolicyStats};
 
+use super::behaviour::SimAllocation;
 use super::behaviour::SimRequestCounts;
 use super::metrics::{self, SimMetrics};
 use super::series::OccupancySeries;
@@ -32,6 +33,22 @@ pub struct SimJobOutcome {
     pub gpu_models: Vec<Arc<str>>,
     /// Request totals. `None` unless the job is a service.
     pub requests: Option<SimRequestCounts>,
+}
+
+impl SimJobOutcome {
+    pub(super) fn record_start(&mut self, allocation: &SimAllocation, now_ms: u64) {
+        if self.first_start_ms.is_some() {
+            self.restarts += 1;
+        } else {
+            self.first_start_ms = Some(now_ms);
+        }
+        for node in &allocation.nodes {
+            let models = &mut self.gpu_models;
+            if node.gpus > 0 && !models.contains(&node.gpu_model) {
+                models.push(node.gpu_model.clone());
+            }
+        }
+    }
 }
 
 /// A period in which a job was allocated all or part of one GPU.

@@ -221,6 +221,7 @@ impl ChaosSim<'_> {
     }
 
     fn on_agent_effect(&mut self, agent: AgentInstance, effect: AgentEffect) {
+        let machine = agent.machine;
         match effect {
             AgentEffect::Register {
                 session,
@@ -238,17 +239,9 @@ impl ChaosSim<'_> {
             AgentEffect::Report { session, report } => {
                 self.send_to_master(session, StreamFrame::Report(report))
             }
-            AgentEffect::SaveFence(fence) => self.machines[agent.machine].fence = fence,
-            AgentEffect::SaveMasters(learned) => {
-                self.machines[agent.machine].learn_masters(learned)
-            }
-            AgentEffect::Prepare { launch } => {
-                let result = self.prepare(&launch);
-                let (min_ms, max_ms) = self.options.local.prepare_ms;
-                let delay = self.rng.machine.between(min_ms, max_ms);
-                let key = launch.key;
-                self.schedule_agent_input(agent, delay, AgentInput::Prepared { key, result });
-            }
+            AgentEffect::SaveFence(fence) => self.machines[machine].fence = fence,
+            AgentEffect::SaveMasters(learned) => self.machines[machine].learn_masters(learned),
+            AgentEffect::Prepare { launch } => self.schedule_prepared(agent, &launch),
             AgentEffect::Spawn { .. }
             | AgentEffect::Signal { .. }
             | AgentEffect::PersistExit { .. }
@@ -272,9 +265,7 @@ impl ChaosSim<'_> {
                 };
                 self.verify_checkpoint(agent, job, record);
             }
-            AgentEffect::SendToTask { key, message } => {
-                self.send_to_task(agent.machine, key, &message)
-            }
+            AgentEffect::SendToTask { key, message } => self.send_to_task(machine, key, &message),
             // Simulated checkpoints are not sharded.
             AgentEffect::PruneCheckpoints { .. } | AgentEffect::JoinCheckpoint { .. } => {}
             AgentEffect::CopyCheckpoint(order) => self.copy_checkpoint(agent, order),
@@ -292,17 +283,24 @@ impl ChaosSim<'_> {
             | AgentEffect::LogStopCause { .. } => {}
             AgentEffect::Probe(probe) => self.run_probe(agent, &probe),
             AgentEffect::RunCheck { check } => self.run_check(check, agent),
-            AgentEffect::Disconnect { session } => self.on_disconnect(agent.machine, session),
-            AgentEffect::Rejected {
-                session,
-                rejection: refusal,
-            } => self.log_text(
-                Actor::Machine(agent.machine),
-                "refuses a directive of session {}",
-                [session, 0, 0, 0],
-                &refusal.to_string(),
-            ),
+            AgentEffect::Disconnect { session } => self.on_disconnect(machine, session),
+            AgentEffect::Rejected { session, rejection } => {
+                self.log_rejection(machine, session, &rejection.to_string())
+            }
         }
+    }
+
+    fn schedule_prepared(&mut self, agent: AgentInstance, launch: &LaunchTask) {
+        let result = self.prepare(launch);
+        let (min_ms, max_ms) = self.options.local.prepare_ms;
+        let delay = self.rng.machine.between(min_ms, max_ms);
+        let key = launch.key;
+        self.schedule_agent_input(agent, delay, AgentInput::Prepared { key, result });
+    }
+
+    fn log_rejection(&mut self, machine: usize, session: u64, reason: &str) {
+        let text = "refuses a directive of session {}";
+        self.log_text(Actor::Machine(machine), text, [session, 0, 0, 0], reason);
     }
 
     fn on_disconnect(&mut self, index: usize, session: u64) {

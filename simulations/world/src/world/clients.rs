@@ -323,6 +323,7 @@ impl ChaosSim<'_> {
         call: SimClientCall,
         response: Response,
     ) -> Result<(), ChaosViolation> {
+        use CallPurpose::{Look, Missing, Nonsense, ReuseKey};
         let violation = |text: &str, response: &Response| {
             let detail = format!("{:?} was answered {text}: {response:?}", call.purpose);
             Err(ChaosViolation::new(CORRECT_RESPONSES, detail))
@@ -334,33 +335,18 @@ impl ChaosSim<'_> {
             (CallPurpose::SubmitWorkflow(sent), _) => {
                 self.on_workflow_response(client, sent, &response)
             }
-            // Some masters may be down and have not reported their version yet, so retry later.
-            (CallPurpose::Submit { planned, .. }, Response::Error(error))
-                if error.reason == "CLUSTER_NOT_UPGRADED" =>
-            {
-                self.clients[client].unsubmitted.push_back(*planned);
-                Ok(())
-            }
             (CallPurpose::Submit { planned, .. }, Response::Error(error)) => {
-                let misfit = !self.workload.jobs[*planned].fits && error.reason == "JOB_NEVER_FITS";
-                // The dependency ended before all masters were able to record outcomes.
-                let is_forgotten = error.reason == "OUTCOME_FORGOTTEN";
-                if misfit || is_forgotten {
-                    self.counts.refused += 1;
-                    return Ok(());
+                match self.on_submit_error(client, *planned, &error.reason) {
+                    true => Ok(()),
+                    false => violation("with an error", &response),
                 }
-                violation("with an error", &response)
             }
-            (
-                CallPurpose::ReuseKey | CallPurpose::Nonsense | CallPurpose::Missing,
-                Response::Error(error),
-            ) => match error.kind {
+            (ReuseKey | Nonsense | Missing | Look, Response::Error(error)) => match error.kind {
                 ErrorKind::Internal => violation("as an internal error", &response),
                 _ => Ok(()),
             },
-            (CallPurpose::ReuseKey | CallPurpose::Nonsense | CallPurpose::Missing, _) => {
-                violation("as if it were right", &response)
-            }
+            (ReuseKey | Nonsense | Missing, _) => violation("as if it were right", &response),
+            (Look, _) => Ok(()),
             (CallPurpose::Cancel(job), Response::Done(text)) => {
                 if !text.contains("had ended already") {
                     self.on_cancelled(client, *job);
@@ -386,10 +372,6 @@ impl ChaosSim<'_> {
             (CallPurpose::Operate(operation), _) => {
                 self.check_operation_response(operation.clone(), &response)
             }
-            (CallPurpose::Look, Response::Error(error)) if error.kind == ErrorKind::Internal => {
-                violation("as an internal error", &response)
-            }
-            (CallPurpose::Look, _) => Ok(()),
             (CallPurpose::Cancel(_) | CallPurpose::Read(..), Response::Error(error))
                 if error.kind == ErrorKind::NotFound =>
             {
@@ -401,6 +383,19 @@ impl ChaosSim<'_> {
             }
             (_, _) => violation("wrongly", &response),
         }
+    }
+
+    /// Returns false if the submission should not have failed for `reason`.
+    fn on_submit_error(&mut self, client: usize, planned: usize, reason: &str) -> bool {
+        match reason {
+            // Some masters may be down and have not reported their version yet, so retry later.
+            "CLUSTER_NOT_UPGRADED" => self.clients[client].unsubmitted.push_back(planned),
+            "JOB_NEVER_FITS" if !self.workload.jobs[planned].fits => self.counts.refused += 1,
+            // The dependency ended before all masters were able to record outcomes.
+            "OUTCOME_FORGOTTEN" => self.counts.refused += 1,
+            _ => return false,
+        }
+        true
     }
 
     fn on_cancelled(&mut self, client: usize, job: JobId) {

@@ -122,23 +122,7 @@ pub(crate) enum ChaosEvent {
     },
     /// A machine gets its power back.
     MachineStarts(usize),
-    ProcessEnds {
-        machine: PowerCycle,
-        key: TaskKey,
-        /// The event is ignored unless the process still has this version.
-        version: u64,
-    },
-    /// A process of an elastic job polls for a new generation.
-    ProcessPolls {
-        machine: PowerCycle,
-        key: TaskKey,
-    },
-    ProcessReports {
-        machine: PowerCycle,
-        key: TaskKey,
-        /// True for a checkpoint, false for a progress report.
-        checkpoint: bool,
-    },
+    Process(PowerCycle, TaskKey, ProcessEvent),
     /// A keeper checks whether its lease has expired.
     KeeperLease(PowerCycle),
     /// A client chooses its next call.
@@ -167,6 +151,17 @@ pub(crate) enum ChaosEvent {
     StepTick,
     /// Runs the periodic invariant checks and clean-up.
     Check,
+}
+
+/// An action of a task's process.
+#[derive(Debug)]
+pub(crate) enum ProcessEvent {
+    /// The process exits, if it still has this version.
+    Ends { version: u64 },
+    /// A process of an elastic job polls for a new generation.
+    Polls,
+    /// The process reports a checkpoint, or else its progress.
+    Reports { checkpoint: bool },
 }
 
 /// The end of a lasting fault.

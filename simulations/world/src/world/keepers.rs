@@ -4,7 +4,7 @@
 use berth_agent_core::{AgentEffect, AgentInput, StopSignal, TaskMessage};
 use berth_types::{TaskKey, TaskProgress};
 
-use super::{ChaosEvent, ChaosSim, EPOCH_MS, PowerCycle};
+use super::{ChaosEvent, ChaosSim, EPOCH_MS, PowerCycle, ProcessEvent};
 use crate::event_log::Actor;
 use crate::machine::{
     ActualExit, AgentInstance, MachineTime, SimKeeper, SimProcess, SimSpawnResult,
@@ -39,25 +39,24 @@ impl ChaosSim<'_> {
         socket: u64,
         request: AgentEffect,
     ) {
+        let now = self.clock(agent.machine);
+        let machine = &mut self.machines[agent.machine];
         // Requests that a dead agent left in the pipe still arrive, but only until a new agent starts.
-        let machine = &self.machines[agent.machine];
         if machine.socket != socket || !machine.has_power || machine.agent_boot != agent.agent_boot
         {
             return;
         }
-        let now = self.clock(agent.machine);
         match request {
             AgentEffect::Spawn {
                 launch,
                 prepared,
-                meta: memo,
+                meta,
             } => {
                 let key = launch.key;
-                let machine = &mut self.machines[agent.machine];
                 let (answer, started) =
                     machine
                         .keeper
-                        .spawn(&launch, &prepared, memo, &self.workload, now);
+                        .spawn(&launch, &prepared, meta, &self.workload, now);
                 if started {
                     self.on_spawned(agent.machine, key);
                 }
@@ -80,7 +79,6 @@ impl ChaosSim<'_> {
                 by_node,
             } => self.signal(agent.machine, key, signal, by_node),
             AgentEffect::PersistExit { key, exit } => {
-                let machine = &mut self.machines[agent.machine];
                 if let Some(exit) = machine.keeper.persist_exit(key, exit) {
                     machine
                         .exits
@@ -90,18 +88,25 @@ impl ChaosSim<'_> {
                 }
             }
             AgentEffect::Forget { key } => {
-                let verdict = self.checkers.exits.on_forget(
-                    &self.machines[agent.machine],
-                    key,
-                    &self.latest.state,
-                );
+                let verdict = self
+                    .checkers
+                    .exits
+                    .on_forget(machine, key, &self.latest.state);
                 self.record_verdict(verdict);
                 self.machines[agent.machine].keeper.forget(key);
             }
             AgentEffect::RenewLease { lease_ms } => {
-                self.machines[agent.machine].keeper.lease_ends_ms = Some(now.virtual_ms + lease_ms);
+                machine.keeper.lease_ends_ms = Some(now.virtual_ms + lease_ms);
             }
             _ => {}
+        }
+    }
+
+    pub(super) fn on_process_event(&mut self, boot: PowerCycle, key: TaskKey, event: ProcessEvent) {
+        match event {
+            ProcessEvent::Ends { version } => self.on_process_ends(boot, key, version),
+            ProcessEvent::Reports { checkpoint } => self.on_process_report(boot, key, checkpoint),
+            ProcessEvent::Polls => self.on_process_poll(boot, key),
         }
     }
 
@@ -136,17 +141,13 @@ impl ChaosSim<'_> {
             let version = process.version;
             self.calendar.schedule_at(
                 ends_ms,
-                ChaosEvent::ProcessEnds {
-                    machine,
-                    key,
-                    version,
-                },
+                ChaosEvent::Process(machine, key, ProcessEvent::Ends { version }),
             );
         }
         if behaviour.has_imports {
             self.calendar.schedule_in(
                 super::resizing::POLL_INTERVAL_MS,
-                ChaosEvent::ProcessPolls { machine: boot, key },
+                ChaosEvent::Process(boot, key, ProcessEvent::Polls),
             );
         }
         let reports = [
@@ -155,11 +156,7 @@ impl ChaosSim<'_> {
         ];
         for (period, checkpoint) in reports {
             if let (0, Some(period)) = (key.rank.0, period) {
-                let event = ChaosEvent::ProcessReports {
-                    machine: boot,
-                    key,
-                    checkpoint,
-                };
+                let event = ChaosEvent::Process(boot, key, ProcessEvent::Reports { checkpoint });
                 self.calendar.schedule_in(period, event);
             }
         }
@@ -200,11 +197,7 @@ impl ChaosSim<'_> {
             };
             self.calendar.schedule_at(
                 ends_ms,
-                ChaosEvent::ProcessEnds {
-                    machine,
-                    key,
-                    version,
-                },
+                ChaosEvent::Process(machine, key, ProcessEvent::Ends { version }),
             );
         }
     }
@@ -269,11 +262,7 @@ impl ChaosSim<'_> {
             let machine = boot;
             self.calendar.schedule_in(
                 period,
-                ChaosEvent::ProcessReports {
-                    machine,
-                    key,
-                    checkpoint,
-                },
+                ChaosEvent::Process(machine, key, ProcessEvent::Reports { checkpoint }),
             );
         }
     }

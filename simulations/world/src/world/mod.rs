@@ -57,7 +57,7 @@ use crate::rng::SimRng;
 use crate::stream::AgentStreams;
 use crate::workload::ChaosWorkload;
 
-pub(crate) use event::{ChaosEvent, FaultRecovery, HostBoot, PowerCycle};
+pub(crate) use event::{ChaosEvent, FaultRecovery, HostBoot, PowerCycle, ProcessEvent};
 use liveness::LivenessPhase;
 pub use replay::{FullModeResult, MaxLatencies, run_full_mode};
 
@@ -232,17 +232,7 @@ impl ChaosSim<'_> {
                 self.on_keeper_connected(machine, socket)
             }
             ChaosEvent::MachineStarts(machine) => self.on_machine_starts(machine),
-            ChaosEvent::ProcessEnds {
-                machine,
-                key,
-                version,
-            } => self.on_process_ends(machine, key, version),
-            ChaosEvent::ProcessReports {
-                machine,
-                key,
-                checkpoint,
-            } => self.on_process_report(machine, key, checkpoint),
-            ChaosEvent::ProcessPolls { machine, key } => self.on_process_poll(machine, key),
+            ChaosEvent::Process(boot, key, event) => self.on_process_event(boot, key, event),
             ChaosEvent::KeeperLease(machine) => self.on_keeper_lease(machine),
             ChaosEvent::ClientActs(client) => self.on_client_acts(client),
             ChaosEvent::CallArrives {

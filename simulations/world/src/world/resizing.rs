@@ -11,7 +11,7 @@ use berth_types::{
 };
 
 use super::ChaosSim;
-use super::event::{ChaosEvent, PowerCycle};
+use super::event::{ChaosEvent, PowerCycle, ProcessEvent};
 use crate::machine::{AgentInstance, SimProcess};
 use crate::rng::SimRng;
 use crate::workload::{ChaosWorkload, ExitPattern, PlannedJob, ProcessBehaviour, QUEUES};
@@ -137,7 +137,7 @@ impl ChaosSim<'_> {
         };
         self.calendar.schedule_in(
             POLL_INTERVAL_MS,
-            ChaosEvent::ProcessPolls { machine: boot, key },
+            ChaosEvent::Process(boot, key, ProcessEvent::Polls),
         );
         if key.rank.0 == 0 {
             self.send_to_agent(
@@ -239,11 +239,7 @@ impl ChaosSim<'_> {
             let version = process.version;
             self.calendar.schedule_at(
                 ends_ms,
-                ChaosEvent::ProcessEnds {
-                    machine,
-                    key,
-                    version,
-                },
+                ChaosEvent::Process(machine, key, ProcessEvent::Ends { version }),
             );
         }
     }

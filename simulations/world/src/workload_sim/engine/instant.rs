@@ -321,17 +321,7 @@ impl SimEngine<'_> {
         });
         self.running.insert(index);
         self.outcome.starts += 1;
-        if entry.outcome.first_start_ms.is_some() {
-            entry.outcome.restarts += 1;
-        } else {
-            entry.outcome.first_start_ms = Some(now_ms);
-        }
-        for node in &allocation.nodes {
-            let models = &mut entry.outcome.gpu_models;
-            if node.gpus > 0 && !models.contains(&node.gpu_model) {
-                models.push(node.gpu_model.clone());
-            }
-        }
+        entry.outcome.record_start(allocation, now_ms);
         if spec.time_limit_ms > 0 {
             let event = WorkloadEvent::Expires {
                 job: index,
