@@ -12,8 +12,9 @@ use plotters::prelude::*;
 use super::runs::FinishedRun;
 use crate::experiment::PreparedWorkload;
 
-/// Width and height in pixels.
-const PLOT_SIZE: (u32, u32) = (960, 540);
+/// The size of a plot, in pixels.
+const PLOT_WIDTH: u32 = 960;
+const PLOT_HEIGHT: u32 = 540;
 /// Pixels to the left of a chart, for the y-axis labels.
 const LABEL_WIDTH: u32 = 76;
 const LEGEND_ROW_HEIGHT: i32 = 24;
@@ -160,7 +161,7 @@ fn legend_positions(names: &[&str]) -> Vec<(i32, i32)> {
     for name in names {
         let width =
             56 + MAX_CHAR_WIDTH * i32::try_from(name.chars().count()).unwrap_or(i32::MAX / 64);
-        if x > LABEL_WIDTH as i32 && x + width > PLOT_SIZE.0 as i32 {
+        if x > LABEL_WIDTH as i32 && x + width > PLOT_WIDTH as i32 {
             (x, y) = (LABEL_WIDTH as i32, y + LEGEND_ROW_HEIGHT);
         }
         positions.push((x, y));
@@ -230,7 +231,7 @@ where
     let names: Vec<&str> = curves.iter().map(|(name, _)| name.as_str()).collect();
     let mut svg = String::new();
     {
-        let root = SVGBackend::with_string(&mut svg, PLOT_SIZE).into_drawing_area();
+        let root = SVGBackend::with_string(&mut svg, (PLOT_WIDTH, PLOT_HEIGHT)).into_drawing_area();
         root.fill(&WHITE).map_err(draw_error)?;
         let (above, below) = root.split_vertically(heading_height(&names));
         draw_heading(&above, title, &names)?;
@@ -322,7 +323,7 @@ fn gantt(
     };
     let mut svg = String::new();
     {
-        let root = SVGBackend::with_string(&mut svg, PLOT_SIZE).into_drawing_area();
+        let root = SVGBackend::with_string(&mut svg, (PLOT_WIDTH, PLOT_HEIGHT)).into_drawing_area();
         root.fill(&WHITE).map_err(draw_error)?;
         let (above, below) = root.split_vertically(heading_height(&[]));
         draw_heading(&above, &caption, &[])?;
@@ -345,7 +346,7 @@ fn gantt(
             .x_label_formatter(&|value| tick_label(*value))
             .y_label_formatter(&|value| format!("{value:.0}"));
         mesh.draw().map_err(draw_error)?;
-        let pixel = (to - from) / f64::from(PLOT_SIZE.0);
+        let pixel = (to - from) / f64::from(PLOT_WIDTH);
         let bars = bars.iter().map(|(span, row)| bar(span, *row, to, pixel));
         chart.draw_series(bars).map_err(draw_error)?;
         root.present().map_err(draw_error)?;

@@ -8,7 +8,8 @@ use super::{InputError, InputLocation, InputSource};
 /// Size of a tar header. Files are padded to a multiple of it.
 const BLOCK_BYTES: usize = 512;
 /// Offset and value of a header's magic bytes (POSIX.1-1988, ustar).
-const MAGIC: (usize, &[u8]) = (257, b"ustar");
+const MAGIC_OFFSET: usize = 257;
+const MAGIC_BYTES: &[u8] = b"ustar";
 
 impl InputSource {
     /// If the source is a tar archive, narrows it to the first file with one of these names, in any directory. Other
@@ -19,8 +20,8 @@ impl InputSource {
     pub fn enter_archive(&mut self, names: &[&str]) -> Result<(), InputError> {
         let head = self.peek(BLOCK_BYTES as u64)?;
         if !head
-            .get(MAGIC.0..)
-            .is_some_and(|rest| rest.starts_with(MAGIC.1))
+            .get(MAGIC_OFFSET..)
+            .is_some_and(|rest| rest.starts_with(MAGIC_BYTES))
         {
             return Ok(());
         }

@@ -119,9 +119,10 @@ const fn constants(
     }
 }
 
-/// Application, GPU type and maximum micro-batch. The artifact hard-codes this limit because larger batches run out of
-/// memory.
-const MICRO_BATCH_OVERRIDE: (&str, &str, u32) = ("deepspeech2", "rtx", 57);
+/// The artifact caps the micro-batch of one application on one GPU type, because larger batches run out of memory.
+const CAPPED_APP: &str = "deepspeech2";
+const CAPPED_GPU_TYPE: &str = "rtx";
+const CAPPED_MICRO_BATCH: u32 = 57;
 
 /// Applications by name.
 pub type Applications = BTreeMap<String, Arc<TrainingApplication>>;
@@ -230,8 +231,8 @@ fn read_application(
         let key = (gpu_type.artifact_name.to_owned(), app.to_owned());
         let interpolated_curves = interpolated.get(&key).cloned().unwrap_or_default();
         let mut profile = read_profile(gpu_type, placements, scalability, interpolated_curves)?;
-        if (app, gpu_type.artifact_name) == (MICRO_BATCH_OVERRIDE.0, MICRO_BATCH_OVERRIDE.1) {
-            profile.max_local_batch = MICRO_BATCH_OVERRIDE.2;
+        if (app, gpu_type.artifact_name) == (CAPPED_APP, CAPPED_GPU_TYPE) {
+            profile.max_local_batch = CAPPED_MICRO_BATCH;
         }
         profiles.push(Arc::new(profile));
     }

@@ -137,8 +137,9 @@ fn elastic_jobs_use_free_gpus() {
     assert_eq!(job_metric(&report, 1, "jct_s"), 6_000.0);
 }
 
-/// The replacement that gives `CLUSTER` four nodes of one GPU.
-const FOUR_NODES: (&str, &str) = ("nodes = 1\n", "nodes = 4\n");
+fn four_node_cluster() -> String {
+    CLUSTER.replace("nodes = 1\n", "nodes = 4\n")
+}
 
 /// Returns the completion time of an elastic job with 6,000 s of work, alone on the cluster.
 fn elastic_jct_s(cluster: &str, steps: Option<&str>) -> f64 {
@@ -157,7 +158,7 @@ fn elastic_jct_s(cluster: &str, steps: Option<&str>) -> f64 {
 
 #[test]
 fn elastic_speed_follows_family_step_times() {
-    let cluster = CLUSTER.replace(FOUR_NODES.0, FOUR_NODES.1);
+    let cluster = four_node_cluster();
     let linear = "[usual.a]\ncompute = 0.1\nlocal = 0\nwide = 0\n";
     assert_eq!(
         elastic_jct_s(&cluster, Some(linear)),
@@ -174,7 +175,7 @@ fn elastic_speed_follows_family_step_times() {
 
 #[test]
 fn oversubscribed_uplinks_slow_elastic_jobs() {
-    let cluster = CLUSTER.replace(FOUR_NODES.0, FOUR_NODES.1);
+    let cluster = four_node_cluster();
     let racks = "[wiring]\nnodes_per_rack = 1\nrack_oversubscription = 3\n";
     let oversubscribed = format!("{racks}{cluster}");
     assert_eq!(elastic_jct_s(&cluster, None), 1_630.5, "3.68 times as fast");

@@ -11,9 +11,11 @@ use crate::input::InputError;
 
 /// A replay is unreliable if its mean completion time is off by more than this share.
 const MAX_ERROR: f64 = 0.25;
-/// Absolute tolerances, because the simulator omits process start-up and reaping, which add up in a queue of very short
-/// jobs. The first always applies, and the second up to a relative error of 50 %.
-const SLACK_S: (f64, f64) = (2.0, 30.0);
+/// Absolute tolerance, because the simulator omits process start-up and reaping, which add up in a queue of very short
+/// jobs.
+const SLACK_S: f64 = 2.0;
+/// Absolute tolerance up to a relative error of 50 %.
+const WIDE_SLACK_S: f64 = 30.0;
 
 /// The recorded completion times, in milliseconds, by the jobs' keys in the trace.
 #[derive(Clone, Debug, Default)]
@@ -71,7 +73,7 @@ impl ReplayFidelity {
             self.relative_error().abs(),
             (self.simulated_s - self.recorded_s).abs(),
         );
-        share <= MAX_ERROR || error_s <= SLACK_S.0 || error_s <= SLACK_S.1 && share <= 0.5
+        share <= MAX_ERROR || error_s <= SLACK_S || error_s <= WIDE_SLACK_S && share <= 0.5
     }
 }
 

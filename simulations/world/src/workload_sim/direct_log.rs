@@ -15,7 +15,8 @@ use super::run_digest::RunDigest;
 use super::{GuaranteeMode, SimSettings, WorkloadSimError};
 
 /// First port and port count for nodes that specify none. Every gang needs a port.
-const DEFAULT_PORTS: (u16, u16) = (20_000, 40_000);
+const DEFAULT_FIRST_PORT: u16 = 20_000;
+const DEFAULT_PORT_COUNT: u16 = 40_000;
 /// Exit code of a task that was asked to stop.
 pub(super) const EXIT_STOPPED: i32 = 143;
 
@@ -170,7 +171,7 @@ pub(crate) fn with_defaults(spec: &NodeSpec) -> Arc<NodeSpec> {
         spec.address.clone_from(&spec.name);
     }
     if spec.port_count == 0 {
-        (spec.port_first, spec.port_count) = DEFAULT_PORTS;
+        (spec.port_first, spec.port_count) = (DEFAULT_FIRST_PORT, DEFAULT_PORT_COUNT);
     }
     Arc::new(spec)
 }

@@ -10,7 +10,8 @@ pub const DEFAULT_STATE_BYTES: u64 = 1_200_000_000;
 /// A start from a standby takes this fraction of a cold start.
 const STANDBY_SHARE: f64 = 0.2;
 /// Transfer rates for a job's state: through a checkpoint, and directly between workers.
-const BYTES_PER_MS: (u64, u64) = (200_000, 300_000);
+const CHECKPOINT_BYTES_PER_MS: u64 = 200_000;
+const DIRECT_BYTES_PER_MS: u64 = 300_000;
 /// Time to destroy one process group and form another.
 const REGROUP_MS: u64 = 200;
 
@@ -53,13 +54,13 @@ impl AttemptHandover {
             RestartMechanism::InPlace if self.keeps_nodes && after < before => REGROUP_MS,
             RestartMechanism::InPlace if self.keeps_nodes && after > before => {
                 let start_ms = if self.adds_nodes { cold_ms } else { warm_ms };
-                REGROUP_MS + state_bytes / BYTES_PER_MS.1 + idle_ms(start_ms)
+                REGROUP_MS + state_bytes / DIRECT_BYTES_PER_MS + idle_ms(start_ms)
             }
             RestartMechanism::Standby | RestartMechanism::InPlace
                 if self.can_overlap || !self.adds_nodes =>
             {
                 let fetch_ms = if self.adds_nodes { idle_ms(cold_ms) } else { 0 };
-                warm_ms.max(state_bytes / BYTES_PER_MS.0) + fetch_ms
+                warm_ms.max(state_bytes / CHECKPOINT_BYTES_PER_MS) + fetch_ms
             }
             _ => cold_ms,
         };

@@ -19,7 +19,8 @@ use crate::workload::{ChaosWorkload, ExitPattern, PlannedJob, ProcessBehaviour, 
 /// Interval at which an elastic process polls for a new generation.
 pub(super) const POLL_INTERVAL_MS: u64 = 150;
 /// Probability that a process is killed at a poll: normally, and while a generation is forming.
-const KILLS_PER_MILLE: (u32, u32) = (4, 40);
+const STEADY_KILLS_PER_MILLE: u32 = 4;
+const FORMING_KILLS_PER_MILLE: u32 = 40;
 const KILLED_CODE: i32 = 137;
 
 #[derive(Clone, Debug, Default)]
@@ -155,9 +156,9 @@ impl ChaosSim<'_> {
             .as_ref()
             .filter(|order| order.number > generation && !order.is_broken);
         let kill_rate = if upcoming.is_some() {
-            KILLS_PER_MILLE.1
+            FORMING_KILLS_PER_MILLE
         } else {
-            KILLS_PER_MILLE.0
+            STEADY_KILLS_PER_MILLE
         };
         if self.healing.is_none() && self.rng.machine.chance(kill_rate) {
             return self.end_process(boot, key, (self.now(), KILLED_CODE), true);

@@ -11,7 +11,8 @@ use super::{SimEngine, WorkloadSimError, job_id};
 use crate::workload_sim::GpuNeed;
 
 /// Bounds on the reporting interval, which otherwise equals the time since the last change.
-const REPORT_INTERVAL_MS: (u64, u64) = (60_000, 1_800_000);
+const MIN_REPORT_INTERVAL_MS: u64 = 60_000;
+const MAX_REPORT_INTERVAL_MS: u64 = 1_800_000;
 
 /// Tracks a running job's GPU usage between reports.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +78,7 @@ impl SimEngine<'_> {
             now_ms
                 >= gauge.reported_ms
                     + (gauge.reported_ms - gauge.changed_ms)
-                        .clamp(REPORT_INTERVAL_MS.0, REPORT_INTERVAL_MS.1)
+                        .clamp(MIN_REPORT_INTERVAL_MS, MAX_REPORT_INTERVAL_MS)
         };
         let due = Vec::from_iter(
             self.gauges

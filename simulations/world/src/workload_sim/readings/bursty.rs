@@ -13,9 +13,11 @@ const SUDDEN_PER_MILLE: u32 = 500;
 /// Probability that a degrading GPU has two defects.
 const SECOND_DEFECT_PER_MILLE: u32 = 200;
 /// Range of the time from the first symptom to the failure, in hours.
-const LEAD_H: (f64, f64) = (2.0, 336.0);
+const MIN_LEAD_H: f64 = 2.0;
+const MAX_LEAD_H: f64 = 336.0;
 /// Mean hours between bursts at a defect's onset, and just before the failure.
-const QUIET_H: (f64, f64) = (12.0, 1.0);
+const ONSET_QUIET_H: f64 = 12.0;
+const FINAL_QUIET_H: f64 = 1.0;
 /// Rate of defects that clear by themselves, per GPU.
 const TRANSIENTS_PER_HOUR: f64 = 0.2 / 8_766.0;
 /// Mean duration of a transient defect, in hours.
@@ -106,7 +108,7 @@ impl BurstyGpu {
             self.counters = ErrorCounters::default();
             self.defects.clear();
             if let Some(fails_ms) = truth.fails_ms.filter(|_| !rng.chance(SUDDEN_PER_MILLE)) {
-                let lead_h = LEAD_H.0 * exp(uniform(rng) * ln(LEAD_H.1 / LEAD_H.0));
+                let lead_h = MIN_LEAD_H * exp(uniform(rng) * ln(MAX_LEAD_H / MIN_LEAD_H));
                 let since_ms = fails_ms.saturating_sub((lead_h * HOUR_MS) as u64);
                 self.add_defects(rng, (since_ms, fails_ms));
             }
@@ -138,7 +140,7 @@ impl BurstyGpu {
         let (since_ms, until_ms) = self.defect_span_ms;
         let span_ms = until_ms.saturating_sub(since_ms).max(1) as f64;
         let progress = now_ms.saturating_sub(since_ms) as f64 / span_ms;
-        let quiet_h = QUIET_H.0 + progress * (QUIET_H.1 - QUIET_H.0);
+        let quiet_h = ONSET_QUIET_H + progress * (FINAL_QUIET_H - ONSET_QUIET_H);
         self.next_burst_ms = now_ms + (quiet_h * exponential(rng) * HOUR_MS) as u64;
         exp(normal(rng))
     }

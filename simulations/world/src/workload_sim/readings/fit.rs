@@ -14,8 +14,9 @@ use super::{GpuTruth, GradualDegradation, HOUR_MS, READ_INTERVAL_MS, TelemetryMo
 use crate::math::{exp, exponential, ln};
 use crate::rng::SimRng;
 
-/// Seeds of the training set, and of the set that the threshold is chosen on.
-const SEEDS: (u64, u64) = (1, 2);
+const TRAINING_SEED: u64 = 1;
+/// Seed of the set that the threshold is chosen on.
+const VALIDATION_SEED: u64 = 2;
 /// Number of nodes in each of the two sets.
 const NODES: u64 = 200;
 const GPUS_PER_NODE: usize = 8;
@@ -45,8 +46,8 @@ const PARAMS: usize = FEATURES.len() + 1;
 const BIAS: usize = FEATURES.len();
 /// Number of XIDs that a health record keeps.
 const MAX_XIDS: usize = 8;
-/// Mean duration of a job, and of the gap between jobs, in hours.
-const JOB_H: (f64, f64) = (8.0, 1.0);
+const MEAN_JOB_H: f64 = 8.0;
+const MEAN_IDLE_H: f64 = 1.0;
 
 /// The features of a GPU in service, with the time of its next failure.
 struct LabelledReading<'a> {
@@ -70,7 +71,7 @@ pub const TOTAL_NODES: u64 = 2 * NODES;
 pub fn fit(on_progress: &mut dyn FnMut(u64)) -> ForecastWeights {
     let mut rows = Vec::new();
     let mut readings = 0;
-    simulate_fleet(SEEDS.0, on_progress, &mut |reading| {
+    simulate_fleet(TRAINING_SEED, on_progress, &mut |reading| {
         let fails = reading.fails_ms - reading.now_ms <= DAY_MS;
         readings += 1;
         if fails || readings % NEGATIVE_STRIDE == 0 {
@@ -143,7 +144,7 @@ fn gradient_and_hessian(
 /// failure, and one per healthy GPU-day.
 fn fit_threshold(weights: &ForecastWeights, on_progress: &mut dyn FnMut(u64)) -> f64 {
     let mut highest: BTreeMap<(u64, bool, u64), f64> = BTreeMap::new();
-    simulate_fleet(SEEDS.1, on_progress, &mut |reading| {
+    simulate_fleet(VALIDATION_SEED, on_progress, &mut |reading| {
         let left_ms = reading.fails_ms - reading.now_ms;
         let key = match left_ms <= MAX_LEAD_MS {
             true if left_ms < MIN_LEAD_MS => return,
@@ -269,7 +270,11 @@ impl AgeingNode {
         if now_ms >= self.until_ms {
             self.is_busy = !self.is_busy;
             self.job += 1;
-            let mean_h = if self.is_busy { JOB_H.0 } else { JOB_H.1 };
+            let mean_h = if self.is_busy {
+                MEAN_JOB_H
+            } else {
+                MEAN_IDLE_H
+            };
             let hours = mean_h * exponential(&mut self.rng);
             self.until_ms = now_ms + (hours * HOUR_MS) as u64;
         }

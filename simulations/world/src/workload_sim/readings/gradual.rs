@@ -10,7 +10,8 @@ use crate::rng::SimRng;
 /// Probability that a failure has no precursors.
 const SUDDEN_PER_MILLE: u32 = 400;
 /// Range of the time from the first symptom to the failure, in hours.
-const LEAD_H: (f64, f64) = (6.0, 96.0);
+const MIN_LEAD_H: f64 = 6.0;
+const MAX_LEAD_H: f64 = 96.0;
 /// Probability that a GPU has a harmless weak memory cell, and that cell's errors per hour.
 const WEAK_PER_MILLE: u32 = 30;
 const WEAK_ERRORS: f64 = 5.0;
@@ -23,7 +24,8 @@ const MAX_SLOT_OFFSET_C: f64 = 6.0;
 const TRANSIENTS_PER_HOUR: f64 = 0.2 / 8_766.0;
 /// Warm spells of a whole node: their probability per reading, length in readings, and temperature rise.
 const WARM_PER_MILLE: u32 = 3;
-const WARM_READINGS: (u64, u64) = (4, 24);
+const MIN_WARM_READINGS: u64 = 4;
+const MAX_WARM_READINGS: u64 = 24;
 const WARM_C: f64 = 9.0;
 
 /// Generates gradually degrading telemetry for one node's GPUs.
@@ -76,7 +78,7 @@ impl TelemetryModel for GradualDegradation {
     fn read(&mut self, now_ms: u64, truths: &[GpuTruth]) -> SimReadings {
         let rng = &mut self.rng;
         self.warm_readings = match self.warm_readings {
-            0 if rng.chance(WARM_PER_MILLE) => rng.between(WARM_READINGS.0, WARM_READINGS.1),
+            0 if rng.chance(WARM_PER_MILLE) => rng.between(MIN_WARM_READINGS, MAX_WARM_READINGS),
             left => left.saturating_sub(1),
         };
         let warm_c = if self.warm_readings > 0 { WARM_C } else { 0.0 };
@@ -103,7 +105,8 @@ impl GradualGpu {
     /// Starts new defect episodes. A changed failure time means that the GPU was replaced or repaired.
     fn update_episode(&mut self, rng: &mut SimRng, now_ms: u64, truth: &GpuTruth) {
         let hours = |hours: f64| (hours * HOUR_MS) as u64;
-        let lead_ms = |rng: &mut SimRng| hours(LEAD_H.0 + uniform(rng) * (LEAD_H.1 - LEAD_H.0));
+        let lead_ms =
+            |rng: &mut SimRng| hours(MIN_LEAD_H + uniform(rng) * (MAX_LEAD_H - MIN_LEAD_H));
         if truth.fails_ms != self.fails_ms {
             self.fails_ms = truth.fails_ms;
             self.counters = ErrorCounters::default();
