@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
+use anyhow::anyhow;
+
 use crate::output::{InterruptFlag, ProgressReporter};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -80,6 +82,26 @@ pub fn in_parallel<T: Send>(
         }
     });
     results
+}
+
+/// Runs `work` for each key in parallel. Returns `None` after Ctrl-C.
+pub(crate) fn run_each<K: Copy + Ord + Sync, T: Send>(
+    keys: &[K],
+    threads: usize,
+    interrupt: &InterruptFlag,
+    work: impl Fn(K) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Option<BTreeMap<K, T>>> {
+    let mut bar = ProgressReporter::new(keys.len() as u64, "runs");
+    let results = in_parallel(threads, keys.len(), interrupt, &mut bar, |index, _| {
+        work(keys[index])
+    });
+    if interrupt.is_set() {
+        return Ok(None);
+    }
+    let results = results
+        .into_iter()
+        .map(|(index, result)| Ok((keys[index], result.map_err(|error| anyhow!(error))??)));
+    results.collect::<anyhow::Result<_>>().map(Some)
 }
 
 fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use berth_scaling::fluid_model::baselines::FixedReplicas;
 use berth_scaling::fluid_model::load::{LoadTrace, spread_over_ticks};
 use berth_scaling::fluid_model::{BerthController, FluidQueue, ScalingController, simulate};
@@ -21,8 +21,8 @@ use berth_world::workload_sim::{JobTruth, ServiceModel, ServiceProfile, Timeline
 
 use crate::experiment::{PreparedWorkload, measure};
 use crate::load::requests;
-use crate::output::{InterruptFlag, ProgressReporter};
-use crate::parallel::in_parallel;
+use crate::output::InterruptFlag;
+use crate::parallel::run_each;
 
 const TICK_MS: u64 = TICK_S * 1_000;
 const REPLICA_START_MS: u64 = 120_000;
@@ -317,8 +317,8 @@ impl ColocatedServices {
         threads: usize,
         interrupt: &InterruptFlag,
     ) -> anyhow::Result<String> {
-        let run_count = 2 * policies.len();
-        let work = |index: usize, _: &_| {
+        let runs = Vec::from_iter(0..2 * policies.len());
+        let work = |index: usize| {
             self.simulate(
                 &workloads[index / 2],
                 &policies[index / 2],
@@ -326,20 +326,10 @@ impl ColocatedServices {
                 interrupt,
             )
         };
-        let results = in_parallel(
-            threads,
-            run_count,
-            interrupt,
-            &mut ProgressReporter::new(run_count as u64, "runs"),
-            work,
-        );
-        if interrupt.is_set() {
+        let Some(results) = run_each(&runs, threads, interrupt, work)? else {
             return Ok(String::new());
-        }
-        let results = results
-            .into_values()
-            .map(|result| result.map_err(|error| anyhow!(error))?);
-        let results: Vec<ColocationMetrics> = results.collect::<anyhow::Result<_>>()?;
+        };
+        let results = Vec::from_iter(results.into_values());
         let days = (self.span_ms.end - self.span_ms.start) as f64 / HOUR_MS / 24.0;
         let mut text = format!(
             "\n## Sharing with services\n\nGPU-hours in the first {days:.1} days: with a static partition, sized in hindsight to \

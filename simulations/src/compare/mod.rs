@@ -62,11 +62,7 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
         !policies.is_empty(),
         "--policies: empty; hint: such as fifo,srtf"
     );
-    ensure!(
-        options.report.as_os_str() != "-",
-        "--report -: a report with plots cannot go to standard output; hint: name a file, such as report.md"
-    );
-    output::check_writable(&options.report)?;
+    output::check_report_path(&options.report)?;
     let first = PreparedWorkload::open(&options.workload, &policies[0])?;
     print_notes(&first.notes)?;
     // Only Sia's workloads and lending policies make the loaded jobs depend on the policy.
@@ -146,16 +142,9 @@ fn write_report(
     services_table: &str,
 ) -> anyhow::Result<()> {
     let charts = plots::draw(policies, workload, finished)?;
-    let stem = options
-        .report
-        .file_stem()
-        .unwrap_or_default()
-        .to_string_lossy();
     let mut names = Vec::new();
     for chart in &charts {
-        let name = format!("{stem}-{}.svg", chart.name);
-        let path = options.report.with_file_name(&name);
-        output::write(&path, |out| out.write_all(chart.svg.as_bytes()))?;
+        let name = output::write_plot(&options.report, &chart.name, &chart.svg)?;
         names.push((chart.title.clone(), name));
     }
     let report = ComparisonReport {

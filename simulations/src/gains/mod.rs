@@ -8,17 +8,16 @@ mod report;
 mod search;
 mod trials;
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::Context;
 use clap::Args;
 
 use crate::experiment::WorkloadOptions;
-use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
-use crate::parallel::in_parallel;
+use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag};
+use crate::parallel::run_each;
 use limit::{StressAxis, TOLERANCE};
 use trials::{ComparedScheduler, GainsBench, GainsTrial};
 
@@ -54,11 +53,7 @@ pub struct GainsOptions {
 
 /// Runs all trials and writes the report.
 pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
-    ensure!(
-        options.report.as_os_str() != "-",
-        "--report -: a report with plots cannot go to standard output; hint: name a file, such as report.md"
-    );
-    output::check_writable(&options.report)?;
+    output::check_report_path(&options.report)?;
     let bench = GainsBench::open(options)?;
     let interrupt = InterruptFlag::install();
     let run = |trial| bench.run(trial, f64::INFINITY, &interrupt);
@@ -84,24 +79,4 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{table}\nreport: {}", options.report.display())?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Runs `work` for each key in parallel. Returns `None` after Ctrl-C.
-fn run_each<K: Copy + Ord + Sync, T: Send>(
-    keys: &[K],
-    threads: usize,
-    interrupt: &InterruptFlag,
-    work: impl Fn(K) -> anyhow::Result<T> + Sync,
-) -> anyhow::Result<Option<BTreeMap<K, T>>> {
-    let mut bar = ProgressReporter::new(keys.len() as u64, "runs");
-    let results = in_parallel(threads, keys.len(), interrupt, &mut bar, |index, _| {
-        work(keys[index])
-    });
-    if interrupt.is_set() {
-        return Ok(None);
-    }
-    let results = results
-        .into_iter()
-        .map(|(index, result)| Ok((keys[index], result.map_err(|error| anyhow!(error))??)));
-    results.collect::<anyhow::Result<_>>().map(Some)
 }

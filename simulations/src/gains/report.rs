@@ -298,11 +298,7 @@ pub(super) fn write(
     text += &format!("\n{}", describe_setup(bench));
     let report = &bench.options.report;
     for (name, title, svg) in draw_plots(results, limits)? {
-        let stem = report.file_stem().unwrap_or_default().to_string_lossy();
-        let name = format!("{stem}-{name}.svg");
-        output::write(&report.with_file_name(&name), |out| {
-            out.write_all(svg.as_bytes())
-        })?;
+        let name = output::write_plot(report, name, &svg)?;
         text += &format!("\n![{title}](<{name}>)\n");
     }
     output::write(report, |out| out.write_all(text.as_bytes()))?;

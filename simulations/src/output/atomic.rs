@@ -63,6 +63,25 @@ pub fn write(
     })
 }
 
+/// Checks that `--report` names a writable file, beside which plots can go.
+pub(crate) fn check_report_path(report: &Path) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        report.as_os_str() != "-",
+        "--report -: a report with plots cannot go to standard output; hint: name a file, such as report.md"
+    );
+    check_writable(report)?;
+    Ok(())
+}
+
+/// Writes a plot beside `report`, and returns the plot's file name.
+pub(crate) fn write_plot(report: &Path, name: &str, svg: &str) -> anyhow::Result<String> {
+    let stem = report.file_stem().unwrap_or_default().to_string_lossy();
+    let name = format!("{stem}-{name}.svg");
+    let path = report.with_file_name(&name);
+    write(&path, |out| out.write_all(svg.as_bytes()))?;
+    Ok(name)
+}
+
 fn is_stdout(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
