@@ -4,30 +4,23 @@ use anyhow::ensure;
 use berth_proto::v1::{JobState, NodeState};
 
 use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, cancel_job, latest_epoch, sole_task,
-    start_endless, wait_idle,
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, cancel_job, latest_epoch,
+    sole_task, start_endless, wait_idle,
 };
 use crate::client::job_summary;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::procfs;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 2,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let ledger = TaskLedger::new(cluster.dir(), "ledger");

@@ -7,27 +7,23 @@ use anyhow::Context;
 use berth_proto::v1::JobState;
 
 use super::corrupt_master::wait_for_voters;
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec;
 
 /// The masters that the agent's configuration names.
 const INITIAL_MASTERS: [u64; 3] = [1, 2, 3];
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: INITIAL_MASTERS.len() as u64,
         agents: 1,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = replace_all(&mut cluster).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn replace_all(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     run_probe_job(cluster, "before").await?;
     let mut members = INITIAL_MASTERS.to_vec();

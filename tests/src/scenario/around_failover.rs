@@ -6,29 +6,24 @@ use std::time::Instant;
 use anyhow::ensure;
 use berth_proto::v1::JobState;
 
-use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_for, wait_idle};
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_for, wait_idle,
+};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::spec;
 
 const JOBS: usize = 80;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 2,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let ledger = TaskLedger::new(cluster.dir(), "ledger");

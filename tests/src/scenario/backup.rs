@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, NodeState};
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, sole_task, start_endless};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, sole_task, start_endless};
 use crate::client::{TestClient, job_summary};
 use crate::cluster::{ClusterOptions, LiveTask, TestCluster};
 use crate::ledger::TaskLedger;
@@ -16,22 +16,15 @@ use crate::spec::{self, JobSpecExt};
 /// Reconciliation takes a second or two, so a task that survives this long will not be stopped.
 const RECONCILE_WAIT: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 1,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let file = cluster.dir().join("backup").display().to_string();

@@ -5,7 +5,7 @@ use anyhow::ensure;
 use berth_proto::v1;
 use v1::JobState;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_idle};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
 
@@ -14,20 +14,16 @@ const JOBS: usize = 24;
 /// Failures allowed before the node is quarantined, plus jobs already dispatched to it.
 const MAX_FAILED: usize = 5;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 2,
         gpus: 1,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&cluster).await;
-    cluster.keep_on_error(result)
+    }
 }
 
-async fn exercise(cluster: &TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let script = "[ \"$BERTH_NODE_NAME\" = n1 ] && exit 1; sleep 0.5";

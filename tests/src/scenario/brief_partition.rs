@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, NodeState};
 
 use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_for,
-    wait_idle,
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
+    latest_epoch, wait_for, wait_idle,
 };
 use crate::client::{TestClient, job_summary};
 use crate::cluster::{ClusterOptions, TestCluster};
@@ -18,21 +18,20 @@ use crate::spec::{self, JobSpecExt};
 
 const PARTITION_TIME: Duration = Duration::from_secs(7);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 3,
         proxied: true,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let mut metrics = ScenarioMetrics::default();
-    let mut outcome = partition_briefly(&mut cluster, options, &mut metrics).await;
-    if outcome.is_ok() {
-        outcome = lose_node(&mut cluster, options, &mut metrics).await;
     }
-    cluster.keep_on_error(outcome).map(|()| metrics)
+}
+
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
+    let mut metrics = ScenarioMetrics::default();
+    partition_briefly(cluster, options, &mut metrics).await?;
+    lose_node(cluster, options, &mut metrics).await?;
+    Ok(metrics)
 }
 
 /// Starts two workers, on two of the three nodes, that log their steps but never checkpoint.

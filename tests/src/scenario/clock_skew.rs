@@ -5,7 +5,9 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use berth_proto::v1::{self, JobState};
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, sole_task, start_endless};
+use super::{
+    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, sole_task, start_endless,
+};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, LiveTask, TestCluster};
 use crate::ledger::TaskLedger;
@@ -17,20 +19,16 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 /// The job runs for only minutes, so only a skewed clock could reach this limit.
 const TIME_LIMIT_MS: u64 = 1_800_000;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 1,
         skewed_clocks: true,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     wait_for_version(&client).await?;

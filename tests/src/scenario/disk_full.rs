@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::{spec, wait};
 
@@ -20,16 +20,12 @@ const MAX_ELECTIONS: usize = 30;
 /// The master whose disk fills up. All masters share one disk here, so the others get no `disk_reserve`.
 const VICTIM: u64 = 1;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 0,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::prepare(cluster_options).await?;
-    let outcome = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
 fn free_bytes(dir: &Path) -> anyhow::Result<u64> {
@@ -37,10 +33,7 @@ fn free_bytes(dir: &Path) -> anyhow::Result<u64> {
     Ok(stats.f_bavail * stats.f_frsize)
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let reserve = free_bytes(cluster.dir())?
         .checked_sub(FILL_BYTES / 2)

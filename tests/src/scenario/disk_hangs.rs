@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::{spec, wait};
@@ -12,23 +12,16 @@ use crate::{spec, wait};
 const NEXT_WRITE_BOUND: Duration = Duration::from_secs(2);
 const HANG_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 0,
         faulty_disks: true,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let old = cluster.client()?.leader().await?;
     let master = cluster.master(old)?;

@@ -7,7 +7,9 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use berth_proto::v1::{self, JobState};
 
-use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, wait_idle};
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, wait_idle,
+};
 use crate::client::job_summary;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
@@ -38,24 +40,17 @@ for step in range(start, 1_000_000):
         task.save_checkpoint(step + 1, save)
 "#;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 4,
         gpus: 1,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let log = cluster.dir().join("steps");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use berth_proto::v1::{self, JobState};
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_for, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_for, wait_idle};
 use crate::client::{TestClient, job_summary};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
@@ -21,8 +21,8 @@ const STEPS_BETWEEN_CHANGES: usize = 20;
 /// Time within which the job must run again after a scale or drain request.
 const RESIZE_BOUND: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 2,
         gpus: 2,
@@ -30,18 +30,11 @@ pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMet
             policy: Some("fifo:preempt=yes,patience=1"),
             ..MasterSettings::default()
         },
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let job = submit(cluster, STEPS, &[]).await?;

@@ -5,27 +5,22 @@ use std::time::Duration;
 use anyhow::ensure;
 use berth_proto::v1::{JobState, OutcomeKind};
 
-use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_for, wait_idle};
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_for, wait_idle,
+};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::spec::{self, JobSpecExt};
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 1,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let ledger = TaskLedger::new(cluster.dir(), "ledger");

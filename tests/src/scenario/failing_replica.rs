@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::service::{SERVICE, wait_for_replicas};
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{CliOutput, ClusterOptions, TestCluster};
 use crate::streams::{self, is_complete};
 use crate::wait;
@@ -13,15 +13,11 @@ use crate::wait;
 const CLIENTS: usize = 10;
 const REQUESTS: usize = 1_000;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&cluster).await;
-    cluster.keep_on_error(result)
+    }
 }
 
 async fn berth_json(cluster: &TestCluster, args: &[&str]) -> Result<Value, String> {
@@ -32,7 +28,7 @@ async fn berth_json(cluster: &TestCluster, args: &[&str]) -> Result<Value, Strin
     serde_json::from_str(&text).map_err(|error| error.to_string())
 }
 
-async fn exercise(cluster: &TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let (_gateway, address) = streams::start_gateway(cluster).await?;
     std::fs::write(cluster.dir().join("tokens.py"), streams::SERVER_SCRIPT)?;

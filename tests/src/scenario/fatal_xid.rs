@@ -6,7 +6,9 @@ use berth_fake_nvml::scenario::{NvmlScenario, XidEvent};
 use berth_proto::v1;
 use v1::JobState;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_idle};
+use super::{
+    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, latest_epoch, wait_idle,
+};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
 
@@ -14,23 +16,16 @@ const GPUS: u32 = 8;
 /// "Fallen off the bus" in NVIDIA's catalogue. Only a reboot recovers the GPU.
 const FATAL_XID: u64 = 79;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 1,
         nvml_gpus: Some(GPUS),
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(result)
+    }
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let gang = spec::shell("gang", "sleep 600").workers(2).gpus(1);

@@ -7,7 +7,8 @@ use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, LostNodeRule, NodeState};
 
 use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_for,
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
+    latest_epoch, wait_for,
 };
 use crate::client::{TestClient, job_summary};
 use crate::cluster::{ClusterOptions, TestCluster};
@@ -20,28 +21,27 @@ use crate::{procfs, wait};
 /// Longer than the lease, but shorter than the time until the node is fenced.
 const FREEZE_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 2,
         settings: MasterSettings {
             timeouts: vec![("node", "2s"), ("lease", "4s"), ("fence_margin", "8s")],
             ..MasterSettings::default()
         },
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
+    }
+}
+
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let mut outcome = exit_while_frozen(&mut cluster, &client, options, &mut metrics).await;
+    exit_while_frozen(cluster, &client, options, &mut metrics).await?;
     for fault in [KeeperFault::Frozen, KeeperFault::Killed] {
-        if outcome.is_ok() {
-            outcome = lose_agent_and_keeper(&mut cluster, &client, fault, &mut metrics).await;
-        }
+        lose_agent_and_keeper(cluster, &client, fault, &mut metrics).await?;
     }
-    cluster.keep_on_error(outcome).map(|()| metrics)
+    Ok(metrics)
 }
 
 /// A task that exits while its agent is frozen must not run again.

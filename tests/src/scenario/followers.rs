@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use berth_proto::v1::JobState;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec;
@@ -11,18 +11,14 @@ use crate::spec;
 /// Each round writes at one master and reads at the next.
 const ROUNDS: usize = 100;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 1,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&cluster).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(cluster: &TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let clients: Result<Vec<TestClient>, _> = cluster
         .addresses()

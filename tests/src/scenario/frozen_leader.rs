@@ -6,7 +6,8 @@ use anyhow::{Context, ensure};
 use berth_proto::v1::JobState;
 
 use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, sole_task, start_endless,
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, sole_task,
+    start_endless,
 };
 use crate::client::{self, TestClient};
 use crate::cluster::{ClusterOptions, TestCluster};
@@ -14,22 +15,15 @@ use crate::ledger::TaskLedger;
 use crate::process::{self, DaemonProcess};
 use crate::spec;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 1,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let all_masters = cluster.client()?;
     let ledger = TaskLedger::new(cluster.dir(), "ledger");

@@ -10,7 +10,7 @@ use berth_proto::v1;
 use v1::JobState;
 
 use super::fatal_xid::allocated_gpus;
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_idle};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
 
@@ -35,21 +35,18 @@ for step in range(start, steps):
         task.save_checkpoint(step + 1, lambda d: (d / "step").write_text(str(step + 1)))
 "#;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+pub(super) fn cluster_options() -> ClusterOptions {
     let mut cluster_options = ClusterOptions {
         masters: 1,
         agents: 1,
         nvml_gpus: Some(GPUS),
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
     };
     cluster_options.settings.extra_toml = "[health]\nquarantine_on = [\"forecast\"]\n".into();
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&mut cluster).await;
-    cluster.keep_on_error(result)
+    cluster_options
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let steps = cluster.dir().join("steps");

@@ -7,27 +7,23 @@ use berth_proto::v1::{JobSpec, JobState};
 use serde_json::Value;
 
 use super::fatal_xid::allocated_gpus;
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, wait_idle};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::spec::{self, JobSpecExt};
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+pub(super) fn cluster_options() -> ClusterOptions {
     let settings = MasterSettings {
         policy: Some("learned"),
         ..MasterSettings::default()
     };
-    let cluster_options = ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 1,
         nvml_gpus: Some(1),
         settings,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&mut cluster).await;
-    cluster.keep_on_error(result)
+    }
 }
 
 fn set_utilisation(cluster: &mut TestCluster, percent: f64) -> anyhow::Result<()> {
@@ -41,7 +37,7 @@ fn light_job(script: &str) -> JobSpec {
     spec::shell("light", script).gpus(1)
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let (mut metrics, client) = (ScenarioMetrics::default(), cluster.client()?);
     set_utilisation(cluster, 30.0)?;
     let first = client.submit(&light_job("sleep 6")).await?;

@@ -6,25 +6,20 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 
 use super::{
-    ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_for, wait_idle,
+    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, latest_epoch, wait_for,
+    wait_idle,
 };
-use crate::cluster::TestCluster;
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::stragglers::{self, STEP_TIME, TrainingGang};
 
 /// A step by which the job has a checkpoint.
 const CHECKPOINTED_STEP: u64 = 25;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = TrainingGang::cluster_options(options.dir.clone());
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(result)
+pub(super) fn cluster_options() -> ClusterOptions {
+    TrainingGang::cluster_options()
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let gang = TrainingGang::start(&client, u64::MAX, |job| {

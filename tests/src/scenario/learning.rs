@@ -8,7 +8,7 @@ use anyhow::ensure;
 use berth_policy::learned::{shipped, urgency};
 use serde_json::Value;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::{MasterSettings, configure};
@@ -20,24 +20,20 @@ const HISTORY_JOBS: usize = 80;
 /// Time for restarted masters to elect a leader. Without a leader, training is skipped.
 const ELECTION_WAIT: Duration = Duration::from_secs(12);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+pub(super) fn cluster_options() -> ClusterOptions {
     let settings = MasterSettings {
         timeouts: vec![("trial", "1s")],
         ..MasterSettings::default()
     };
-    let cluster_options = ClusterOptions {
+    ClusterOptions {
         agents: 1,
         nvml_gpus: Some(GPUS),
         settings,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&mut cluster).await;
-    cluster.keep_on_error(result)
+    }
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let (mut metrics, client) = (ScenarioMetrics::default(), cluster.client()?);
     learned_order::run_sample_jobs(&client, HISTORY_JOBS).await?;
     schedule_training(cluster, ELECTION_WAIT).await?;

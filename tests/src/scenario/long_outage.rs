@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use super::{ScenarioMetrics, ScenarioOptions, outage};
+pub(super) use super::outage::cluster_options;
+use super::{ScenarioOptions, ScenarioResult, outage};
+use crate::cluster::TestCluster;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    outage::run_with(options, 20, Duration::from_secs(300)).await
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
+    outage::run_with(cluster, 20, Duration::from_secs(300)).await
 }

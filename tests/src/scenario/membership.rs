@@ -8,24 +8,20 @@ use anyhow::ensure;
 use berth_proto::v1::JobState;
 
 use super::corrupt_master::wait_for_voters;
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 1,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let stop = Arc::new(AtomicBool::new(false));
     let load = tokio::spawn(generate_load(cluster.client()?, stop.clone()));

@@ -125,7 +125,8 @@ impl ScenarioMetrics {
     }
 }
 
-type ScenarioFuture<'a> = Pin<Box<dyn Future<Output = anyhow::Result<ScenarioMetrics>> + 'a>>;
+type ScenarioResult = anyhow::Result<ScenarioMetrics>;
+type ScenarioFuture<'a> = Pin<Box<dyn Future<Output = ScenarioResult> + 'a>>;
 
 pub struct FailureScenario {
     /// Name on the `nemesis` command line.
@@ -140,115 +141,123 @@ impl FailureScenario {
     ///
     /// # Errors
     /// If a guarantee is violated. The error says where the logs are kept.
-    pub async fn run(&self, options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    pub async fn run(&self, options: &ScenarioOptions) -> ScenarioResult {
         (self.run)(options).await
     }
 }
 
+/// Each row names a module with `cluster_options` and `run`, and the constructor of its `TestCluster`: `start`, or
+/// `prepare` if the scenario starts the daemons itself.
 macro_rules! scenarios {
-    ($($name:literal: $module:ident, $about:literal;)*) => {
+    ($($name:literal: $module:ident, $create:ident, $about:literal;)*) => {
         pub const ALL: &[FailureScenario] = &[$(FailureScenario {
             name: $name,
             about: $about,
-            run: |options| Box::pin($module::run(options)),
+            run: |options| Box::pin(async move {
+                let mut cluster_options = $module::cluster_options();
+                cluster_options.dir.clone_from(&options.dir);
+                let cluster = &mut TestCluster::$create(cluster_options).await?;
+                let result = $module::run(cluster, options).await;
+                cluster.keep_on_error(result)
+            }),
         }),*];
     };
 }
 
 scenarios! {
-    "short-jobs-around-failover": around_failover,
+    "short-jobs-around-failover": around_failover, start,
         "jobs end while the leader is killed: each ends well, once, and holds nothing";
-    "job-ends-without-master": exit_without_master,
+    "job-ends-without-master": exit_without_master, start,
         "jobs end while no master runs: their ends are known as soon as there is one";
-    "agent-killed-under-task": agent_killed,
+    "agent-killed-under-task": agent_killed, start,
         "the agent is killed and restarted: the same process goes on, and an end in between is not lost";
-    "agent-away-and-back": node_partition,
+    "agent-away-and-back": node_partition, start,
         "a node is cut off until it is lost: the job restarts elsewhere, the old copy ends on contact";
-    "node-away-briefly": brief_partition,
+    "node-away-briefly": brief_partition, start,
         "a node is cut off for 7 s under a gang that saves nothing: no step is lost; a dead one is not waited for much longer";
-    "agent-upgrade-restart": agent_upgrade,
+    "agent-upgrade-restart": agent_upgrade, start,
         "the agent is stopped and started again: its task does not notice";
-    "torn-master": corrupt_master,
+    "torn-master": corrupt_master, start,
         "a master's files are torn or emptied: it does not vote, says what is wrong, and is replaced";
-    "lost-node-fence": fence,
+    "lost-node-fence": fence, start,
         "rule fence: the cut-off copy is gone before the new one starts";
-    "lost-node-fence-alone": fence_without_agent,
+    "lost-node-fence-alone": fence_without_agent, start,
         "rule fence without the agent's help: an end while it is frozen counts, and no copy outlives agent and keeper";
-    "lost-node-wait": wait_rule,
+    "lost-node-wait": wait_rule, start,
         "rule wait: nothing restarts until the node returns or an operator fences it";
-    "leader-cut-off": leader_partition,
+    "leader-cut-off": leader_partition, start,
         "the leader is cut off from the other masters: they go on without it, and it follows when it is back";
-    "leader-frozen": frozen_leader,
+    "leader-frozen": frozen_leader, start,
         "the leader is frozen and wakes up: it takes nothing back that happened meanwhile";
-    "disk-hangs": disk_hangs,
+    "disk-hangs": disk_hangs, start,
         "the leader's disk takes nothing for 5 s: the next write is accepted within 2 s, and the master follows afterwards";
-    "disk-full": disk_full,
+    "disk-full": disk_full, prepare,
         "the leader's disk is nearly full: another one leads, and the master goes on once there is room";
-    "power-cut": power_cut,
+    "power-cut": power_cut, start,
         "everything dies at once and comes back: every acknowledged job goes on";
-    "backup-and-restore": backup,
+    "backup-and-restore": backup, start,
         "all masters are destroyed: a restored one knows every job and kills no task";
-    "restored-elsewhere": restored_elsewhere,
+    "restored-elsewhere": restored_elsewhere, start,
         "all masters are restored on other addresses: agents find them without a restart, and what runs goes on";
-    "quorum-lost": quorum_lost,
+    "quorum-lost": quorum_lost, start,
         "one master's directory is left: a cluster on new addresses is made from it, and no job is lost or runs twice";
-    "reboots": reboots,
+    "reboots": reboots, prepare,
         "a node shuts down and reboots under a training: it saves on the way out each time, and no step is done twice";
-    "driver-upgraded": driver_upgraded,
+    "driver-upgraded": driver_upgraded, start,
         "the driver is upgraded under the only agent: its job is not charged, and runs once the driver is whole";
-    "followers": followers,
+    "followers": followers, start,
         "reads and writes through every master: nobody misses its own write";
-    "members": membership,
+    "members": membership, start,
         "masters are added, removed and replaced while jobs are submitted";
-    "all-masters-replaced": all_masters_replaced,
+    "all-masters-replaced": all_masters_replaced, start,
         "every master is replaced while an agent stays as it is: it finds the new ones, also when it is started again";
-    "fatal-xid": fatal_xid,
+    "fatal-xid": fatal_xid, start,
         "a GPU reports a fatal error under a gang: it goes on elsewhere within 3 s, and nothing is placed on that GPU";
-    "gpu-failing-soon": gpu_failure_forecast,
+    "gpu-failing-soon": gpu_failure_forecast, start,
         "a GPU shows that it will fail: its job moves at its next checkpoint, before the GPU dies";
-    "gpu-vanished": vanished_gpu,
+    "gpu-vanished": vanished_gpu, start,
         "a GPU disappears under a running job: it is noticed, and the job runs elsewhere";
-    "slow-rank": straggler_detection,
+    "slow-rank": straggler_detection, start,
         "ranks of a training gang are slowed down in four ways: each is named within 10 steps, with the cause";
-    "slow-rank-cured": straggler_mitigation,
+    "slow-rank-cured": straggler_mitigation, start,
         "a slow rank gets less of each batch, one with a bad link moves: most of the lost pace comes back";
-    "hang": hang,
+    "hang": hang, start,
         "a training gang makes no more steps: found within 3 steps and 5 s, stacks in the logs, restarted";
-    "bad-node": bad_node,
+    "bad-node": bad_node, start,
         "a node breaks every task at once: it does not swallow a queue of jobs one by one";
-    "quota": quota,
+    "quota": quota, start,
         "a queue borrows what another leaves idle, and gives it back once the owner asks";
-    "elastic": elastic,
+    "elastic": elastic, start,
         "a job shrinks, grows, moves off a node that drains and makes room for an urgent one: no step is lost or done twice";
-    "disk-lost": disk_lost,
+    "disk-lost": disk_lost, start,
         "a gang saves on its node's own disk, and that machine dies with it: it goes on elsewhere from a copy";
-    "pool": pool,
+    "pool": pool, prepare,
         "a pool without nodes: a gang gets those that it needs, once, they go when they idle, and jobs move together for that";
-    "late-task": speculative_copy,
+    "late-task": speculative_copy, start,
         "the last task of a sweep gets nowhere on its node: a copy elsewhere has its result, and the original is stopped";
-    "steps": steps,
+    "steps": steps, start,
         "programs that were started in a running job outlive the leader and the agents, and end when their caller is killed";
-    "outage": outage,
+    "outage": outage, start,
         "a script, an allocation and a service go through kills, a frozen leader, ten seconds without masters and a restore: none fails or restarts";
-    "long-outage": long_outage,
+    "long-outage": long_outage, start,
         "the same with more faults, and five minutes without masters";
-    "workflow-killed": workflow_killed,
+    "workflow-killed": workflow_killed, start,
         "the client, or the leader too, is killed while a workflow is submitted: the cluster has all of its jobs or none";
-    "learning": learning,
+    "learning": learning, start,
         "a night's training on the history goes through shadow and canary to live; the next leader knows as much; a harmful candidate is dropped";
-    "throttled-gpu": throttled_gpu,
+    "throttled-gpu": throttled_gpu, start,
         "a GPU throttles under a job: the next job avoids it, also after the leader's death";
-    "replay": replay,
+    "replay": replay, start,
         "jobs run under user limits and fair share: the replay of a backup is within 10 % of their completion times";
-    "shared-day": shared_day,
+    "shared-day": shared_day, start,
         "a compressed day of five users with gangs: the replay of a backup is within 10 % of their completion times";
-    "sharing": gpu_sharing,
+    "sharing": gpu_sharing, start,
         "use is recorded; jobs that leave a GPU mostly idle share it; one that leaves it wholly idle is warned, then evicted";
-    "service": service,
+    "service": service, start,
         "a service is updated, rolled back, scaled, evicted and loses its leader under streams: none is cut but on a dead node";
-    "failing-replica": failing_replica,
+    "failing-replica": failing_replica, start,
         "one of three replicas fails every request: under 2 % of 1,000 requests fail, it is restarted, and the report has their tokens";
-    "wrong-clock": clock_skew,
+    "wrong-clock": clock_skew, start,
         "masters' clocks are set wrong by an hour and a day, one and all: submissions go on, no limit and no back-off is touched";
 }
 

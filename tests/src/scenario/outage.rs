@@ -8,7 +8,8 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::{
-    ScenarioMetrics, ScenarioOptions, TIMEOUT, restored_elsewhere, service, wait_for, wait_idle,
+    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, restored_elsewhere, service,
+    wait_for, wait_idle,
 };
 use crate::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
@@ -38,31 +39,23 @@ wait
 const JOB_NAMES: [&str; 2] = ["script", "allocation"];
 const FAULT_TIME: Duration = Duration::from_millis(800);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    run_with(options, 4, Duration::from_secs(10)).await
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
+    run_with(cluster, 4, Duration::from_secs(10)).await
+}
+
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
+        agents: 2,
+        short_detectors: true,
+        ..ClusterOptions::default()
+    }
 }
 
 pub(super) async fn run_with(
-    options: &ScenarioOptions,
-    faults: u32,
-    outage: Duration,
-) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
-        agents: 2,
-        dir: options.dir.clone(),
-        short_detectors: true,
-        ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster, faults, outage).await;
-    cluster.keep_on_error(outcome)
-}
-
-async fn exercise(
     cluster: &mut TestCluster,
     faults: u32,
     outage: Duration,
-) -> anyhow::Result<ScenarioMetrics> {
+) -> ScenarioResult {
     let dir = cluster.dir().to_owned();
     let (_gateway, address) = streams::start_gateway(cluster).await?;
     std::fs::write(dir.join("tokens.py"), streams::SERVER_SCRIPT)?;

@@ -13,7 +13,9 @@ use anyhow::{Context, ensure};
 use berth_proto::v1;
 use v1::JobState;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, elastic, latest_epoch};
+use super::{
+    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, elastic, latest_epoch,
+};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
@@ -27,24 +29,20 @@ const MAX_NODES: u16 = 4;
 /// Runs for longer than the pool's idle timeout.
 const GANG_SCRIPT: &str = "sleep 5";
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 0,
         settings: MasterSettings {
             policy: Some("autoscale:scan=1,idle=3,consolidate=yes+fifo"),
             ..MasterSettings::default()
         },
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::prepare(cluster_options).await?;
-    let result = exercise(&mut cluster).await;
-    cluster.keep_on_error(result)
+    }
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let provider = write_provider(cluster)?;
     let master = cluster.master(1)?.config.clone();

@@ -6,8 +6,8 @@ use anyhow::ensure;
 use berth_proto::v1::JobState;
 
 use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, sole_task,
-    start_endless, wait_for, wait_idle,
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
+    latest_epoch, sole_task, start_endless, wait_for, wait_idle,
 };
 use crate::client::job_summary;
 use crate::cluster::{ClusterOptions, TestCluster};
@@ -16,22 +16,15 @@ use crate::spec;
 
 const JOBS: usize = 20;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 2,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let ledger = TaskLedger::new(cluster.dir(), "ledger");

@@ -7,24 +7,22 @@ use anyhow::ensure;
 use berth_proto::v1::{JobState, NodeState};
 
 use super::restored_elsewhere::restore_masters;
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, sole_task, start_endless};
+use super::{
+    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, sole_task, start_endless,
+};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::spec::{self, JobSpecExt};
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 1,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let (client, ledger) = (cluster.client()?, TaskLedger::new(cluster.dir(), "ledger"));
     let short = spec::shell("short", &ledger.script("true")).gpus(1);

@@ -4,7 +4,7 @@
 use anyhow::ensure;
 use berth_proto::v1::JobState;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, start_endless};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, start_endless};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::spec::{self, JobSpecExt};
@@ -12,23 +12,16 @@ use crate::spec::{self, JobSpecExt};
 /// The jobs' grace period, plus the time to deliver the stop request.
 const RECLAIM_BOUND: std::time::Duration = std::time::Duration::from_secs(4);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 2,
         gpus: 2,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(
-    cluster: &TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let ledger = TaskLedger::new(cluster.dir(), "ledger");

@@ -6,7 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use anyhow::ensure;
 use berth_proto::v1::{self, JobState, NodeState};
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_for};
+use super::{
+    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, latest_epoch, wait_for,
+};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
@@ -27,26 +29,27 @@ for step in itertools.count(start):
         task.save_checkpoint(step + 1, lambda d: (d / "step").write_text(str(step + 1)))
 "#;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 1,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::prepare(cluster_options).await?;
+    }
+}
+
+fn install_reboot_hook(cluster: &TestCluster) -> anyhow::Result<()> {
     let hook = cluster.dir().join("reboot");
     std::fs::write(&hook, "#!/bin/sh\ntouch \"$0.asked\"\n")?;
     std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755))?;
     let config = &cluster.agents[0].config;
     let keys = std::fs::read_to_string(config)?;
     std::fs::write(config, format!("{keys}[hooks]\nreboot = {hook:?}\n"))?;
-    cluster.start_all().await?;
-    let outcome = exercise(&mut cluster).await;
-    cluster.keep_on_error(outcome)
+    Ok(())
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
+    install_reboot_hook(cluster)?;
+    cluster.start_all().await?;
     let client = cluster.client()?;
     let mut job = spec::shell("training", "").gpus(1).max_restarts(0);
     let steps = cluster.dir().join("steps").display().to_string();

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use berth_proto::v1::{JobSpec, JobState};
 use serde_json::Value;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::spec::{self, JobSpecExt};
@@ -15,28 +15,21 @@ use crate::spec::{self, JobSpecExt};
 /// A replay that ignored the user limit would be off by more than a third.
 const MAX_ERROR: f64 = 0.1;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+pub(super) fn cluster_options() -> ClusterOptions {
     let settings = MasterSettings {
         policy: Some("learned"),
         ..MasterSettings::default()
     };
-    let cluster_options = ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 1,
         gpus: 3,
         settings,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&cluster, options).await;
-    cluster.keep_on_error(result)
+    }
 }
 
-async fn exercise(
-    cluster: &TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let client = cluster.client()?;
     cluster
         .berth(&["queue", "set", "default", "--user-limit", "2"])
@@ -60,7 +53,7 @@ pub(super) async fn compare_with_replay(
     cluster: &TestCluster,
     options: &ScenarioOptions,
     jobs: &[u64],
-) -> anyhow::Result<ScenarioMetrics> {
+) -> ScenarioResult {
     let (mut metrics, client) = (ScenarioMetrics::default(), cluster.client()?);
     let mut recorded_s = 0.0;
     for job in jobs {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use berth_proto::v1::{JobState, NodeState};
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, sole_task, start_endless};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, sole_task, start_endless};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
@@ -15,19 +15,15 @@ use crate::spec::{self, JobSpecExt};
 /// Longer than a node may usually be silent before its jobs restart elsewhere.
 const OPERATOR_DELAY: Duration = Duration::from_secs(8);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 2,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let mut running = Vec::new();

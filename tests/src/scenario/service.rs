@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_idle};
 use crate::cluster::{CliOutput, ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::spec::{self, JobSpecExt};
@@ -15,20 +15,16 @@ use crate::wait;
 
 pub(super) const SERVICE: &str = "chat";
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+pub(super) fn cluster_options() -> ClusterOptions {
     let settings = MasterSettings {
         policy: Some("learned"),
         ..MasterSettings::default()
     };
-    let cluster_options = ClusterOptions {
+    ClusterOptions {
         settings,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&mut cluster).await;
-    cluster.keep_on_error(result)
+    }
 }
 
 pub(super) async fn submit(cluster: &TestCluster, command: &str) -> anyhow::Result<CliOutput> {
@@ -79,7 +75,7 @@ pub(super) async fn wait_for_replicas(
     )
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let (_gateway, address) = streams::start_gateway(cluster).await?;
     std::fs::write(cluster.dir().join("tokens.py"), streams::SERVER_SCRIPT)?;

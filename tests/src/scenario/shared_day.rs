@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use berth_proto::v1::JobSpec;
 
-use super::{ScenarioMetrics, ScenarioOptions, replay};
+use super::{ScenarioOptions, ScenarioResult, replay};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::spec::{self, JobSpecExt};
@@ -21,8 +21,8 @@ const USERS: [(&str, u32, u32, u64); 5] = [
     ("wide", 3, 2, 4_000),
 ];
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 4,
         gpus: 2,
@@ -30,18 +30,11 @@ pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMet
             policy: Some("learned"),
             ..MasterSettings::default()
         },
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&cluster, options).await;
-    cluster.keep_on_error(result)
+    }
 }
 
-async fn exercise(
-    cluster: &TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     cluster
         .berth(&["queue", "set", "default", "--max-delay", "15s"])
         .await?

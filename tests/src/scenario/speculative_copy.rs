@@ -5,27 +5,23 @@ use anyhow::ensure;
 use berth_proto::v1;
 use v1::JobState;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_for, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_for, wait_idle};
 use crate::client::job_summary;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
 
 const TASKS: u32 = 4;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 2,
         gpus: 2,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&cluster).await;
-    cluster.keep_on_error(result)
+    }
 }
 
-async fn exercise(cluster: &TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     // Only the original hangs, as if its node were the cause.

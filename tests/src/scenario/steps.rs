@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, TaskRules};
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_for, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_for, wait_idle};
 use crate::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
@@ -21,15 +21,11 @@ const KILL_INTERVAL: Duration = Duration::from_millis(1_200);
 /// Time within which a killed caller's guard must stop the program.
 const CLEANUP_BOUND: Duration = Duration::from_secs(8);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 2,
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
 /// Returns a script that counts to standard output and to `file`, then exits with `code`.
@@ -60,10 +56,7 @@ fn line_numbers(output: &Output) -> Vec<usize> {
     numbers.filter_map(|number| number.parse().ok()).collect()
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let mut spec = spec::shell("allocation", "sleep 3600").workers(2);

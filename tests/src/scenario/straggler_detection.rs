@@ -3,30 +3,24 @@
 
 use anyhow::ensure;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, wait_idle};
-use crate::cluster::TestCluster;
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, wait_idle};
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::stragglers::{self, SlowdownKind, TrainingGang};
 
 /// A straggler must be reported within this many steps.
 const DETECTION_STEPS: u64 = 10;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+pub(super) fn cluster_options() -> ClusterOptions {
+    TrainingGang::cluster_options()
+}
+
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     ensure!(
         SlowdownKind::ALL
             .into_iter()
             .all(SlowdownKind::is_supported),
         "no CPU quota can be set. hint: run this as root, on a host whose control groups have the controller `cpu`"
     );
-    let cluster_options = TrainingGang::cluster_options(options.dir.clone());
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(result)
-}
-
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let gang = TrainingGang::start(&client, u64::MAX, |job| {

@@ -3,8 +3,10 @@
 
 use anyhow::ensure;
 
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_idle};
-use crate::cluster::TestCluster;
+use super::{
+    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, latest_epoch, wait_idle,
+};
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::stragglers::{self, SlowdownKind, TrainingGang};
 
 /// Steps over which a step rate is measured.
@@ -14,17 +16,11 @@ const SLOW_STEPS: u64 = 5;
 /// Fraction of the lost step rate that must be recovered on an idle host.
 const MIN_RECOVERED: f64 = 0.6;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = TrainingGang::cluster_options(options.dir.clone());
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&mut cluster, options).await;
-    cluster.keep_on_error(result)
+pub(super) fn cluster_options() -> ClusterOptions {
+    TrainingGang::cluster_options()
 }
 
-async fn exercise(
-    cluster: &mut TestCluster,
-    options: &ScenarioOptions,
-) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     for (slowdown, rank, epoch, mitigation) in [

@@ -1,13 +1,14 @@
 //! A GPU that throttled under one job must not be given to the next, even after a failover.
 
-use super::{ScenarioMetrics, ScenarioOptions};
-use crate::cluster::TestCluster;
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult};
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::throttling;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let mut cluster = TestCluster::start(throttling::cluster_options(options.dir.clone())).await?;
-    let result = throttling::run(&mut cluster, &|_| ()).await;
-    cluster
-        .keep_on_error(result)
-        .map(|()| ScenarioMetrics::default())
+pub(super) fn cluster_options() -> ClusterOptions {
+    throttling::cluster_options(None)
+}
+
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
+    throttling::run(cluster, &|_| ()).await?;
+    Ok(ScenarioMetrics::default())
 }

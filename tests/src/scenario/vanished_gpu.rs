@@ -6,26 +6,24 @@ use berth_proto::v1;
 use v1::JobState;
 
 use super::fatal_xid::allocated_gpus;
-use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_idle};
+use super::{
+    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, latest_epoch, wait_idle,
+};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
 
 const GPUS: u32 = 4;
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         masters: 1,
         agents: 1,
         nvml_gpus: Some(GPUS),
-        dir: options.dir.clone(),
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let result = exercise(&mut cluster).await;
-    cluster.keep_on_error(result)
+    }
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let job = spec::shell("unaware", "sleep 600").gpus(1).max_restarts(0);

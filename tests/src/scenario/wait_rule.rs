@@ -6,8 +6,8 @@ use anyhow::ensure;
 use berth_proto::v1::{JobState, LostNodeRule, NodeState};
 
 use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, sole_task,
-    start_endless, wait_idle,
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
+    latest_epoch, sole_task, start_endless, wait_idle,
 };
 use crate::client::{TestClient, job_summary};
 use crate::cluster::{ClusterOptions, TestCluster};
@@ -18,26 +18,25 @@ use crate::spec::JobSpecExt;
 /// Longer than any other rule would wait, given the lease and fence margin below.
 const OBSERVATION_TIME: Duration = Duration::from_secs(6);
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 2,
         proxied: true,
         settings: MasterSettings {
             timeouts: vec![("node", "2s"), ("lease", "2s"), ("fence_margin", "1s")],
             ..MasterSettings::default()
         },
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
+    }
+}
+
+pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let client = cluster.client()?;
     let mut metrics = ScenarioMetrics::default();
-    let mut outcome = node_returns(&mut cluster, &client, options, &mut metrics).await;
-    if outcome.is_ok() {
-        outcome = operator_fences(&mut cluster, &client, options, &mut metrics).await;
-    }
-    cluster.keep_on_error(outcome).map(|()| metrics)
+    node_returns(cluster, &client, options, &mut metrics).await?;
+    operator_fences(cluster, &client, options, &mut metrics).await?;
+    Ok(metrics)
 }
 
 /// After a mere partition, the original process must continue.

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::ensure;
 
-use super::{ScenarioMetrics, ScenarioOptions};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult};
 use crate::client::{TestClient, new_key};
 use crate::cluster::{ClusterOptions, TestCluster};
 
@@ -16,19 +16,15 @@ const JOBS: usize = 150;
 /// Times of the kill, in eighths of a submission's duration.
 const KILL_POINTS: [u32; 5] = [2, 4, 5, 6, 7];
 
-pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
-    let cluster_options = ClusterOptions {
+pub(super) fn cluster_options() -> ClusterOptions {
+    ClusterOptions {
         agents: 1,
-        dir: options.dir.clone(),
         short_detectors: true,
         ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::start(cluster_options).await?;
-    let outcome = exercise(&mut cluster).await;
-    cluster.keep_on_error(outcome)
+    }
 }
 
-async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let client = cluster.client()?;
     let link = |n: usize| format!("[jobs.j{n}]\nafter = 'j{}'\n", n - 1);
     let chain = String::from_iter((1..JOBS).map(link));

@@ -90,12 +90,11 @@ pub struct TrainingGang {
 
 impl TrainingGang {
     /// Options for a cluster with one node per rank and one spare.
-    pub fn cluster_options(dir: Option<PathBuf>) -> ClusterOptions {
+    pub fn cluster_options() -> ClusterOptions {
         ClusterOptions {
             masters: 1,
             agents: RANKS + 1,
             gpus: 1,
-            dir,
             ..ClusterOptions::default()
         }
     }
