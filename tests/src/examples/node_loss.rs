@@ -97,27 +97,15 @@ impl ExpectedRecovery {
             Self::Resumes(text) => {
                 let (after, step) = wait_for_resume(cluster, job, before, text).await?;
                 let (from, to) = (before.node_count(), after.node_count());
-                (
-                    after,
-                    format!("goes on from step {step}, on {to} nodes after {from}"),
-                )
+                let summary = format!("goes on from step {step}, on {to} nodes after {from}");
+                (after, summary)
             }
             Self::Restarts => (
                 job.wait_for_output(cluster, final_output).await?,
                 "starts again".to_owned(),
             ),
             Self::ReplacesWorker(text) => {
-                let count = |observed: &ObservedJob| {
-                    observed
-                        .logs
-                        .first()
-                        .map_or(0, |log| log.matches(text).count())
-                };
-                // The next round may have begun before the loss.
-                let has_recovered = |observed: &ObservedJob| count(observed) > count(&placed) + 1;
-                let after = job
-                    .wait_until(cluster, "works with a new worker", has_recovered)
-                    .await?;
+                let after = wait_for_full_round(cluster, job, &placed, text).await?;
                 (after, "goes on with a new worker".to_owned())
             }
             Self::RollsBack { restored, .. } => {
@@ -203,4 +191,23 @@ async fn wait_for_resume(
         })
         .await?;
     Ok((after, step))
+}
+
+/// Waits for a round that began after `placed`. The job prints `text` after each round that involved all workers.
+async fn wait_for_full_round(
+    cluster: &TestCluster,
+    job: ExampleJob,
+    placed: &ObservedJob,
+    text: &str,
+) -> anyhow::Result<ObservedJob> {
+    let count = |observed: &ObservedJob| {
+        observed
+            .logs
+            .first()
+            .map_or(0, |log| log.matches(text).count())
+    };
+    // The next round may have begun before the loss.
+    let has_recovered = |observed: &ObservedJob| count(observed) > count(placed) + 1;
+    job.wait_until(cluster, "works with a new worker", has_recovered)
+        .await
 }

@@ -35,17 +35,7 @@ fn free_bytes(dir: &Path) -> anyhow::Result<u64> {
 
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
-    let reserve = free_bytes(cluster.dir())?
-        .checked_sub(FILL_BYTES / 2)
-        .context("this disk is too full to be filled")?;
-    for master in cluster.masters.values() {
-        let reserve = if master.id == VICTIM { reserve } else { 0 };
-        let config = std::fs::read_to_string(&master.config)?;
-        std::fs::write(
-            &master.config,
-            format!("disk_reserve = \"{reserve}B\"\n{config}"),
-        )?;
-    }
+    set_disk_reserves(cluster)?;
     for id in cluster.masters.keys().copied().collect::<Vec<_>>() {
         cluster.start_master(id)?;
     }
@@ -103,6 +93,22 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         read_log()?
     );
     Ok(metrics)
+}
+
+/// Sets `disk_reserve` so that the filler file takes only `VICTIM` below it.
+fn set_disk_reserves(cluster: &TestCluster) -> anyhow::Result<()> {
+    let reserve = free_bytes(cluster.dir())?
+        .checked_sub(FILL_BYTES / 2)
+        .context("this disk is too full to be filled")?;
+    for master in cluster.masters.values() {
+        let reserve = if master.id == VICTIM { reserve } else { 0 };
+        let config = std::fs::read_to_string(&master.config)?;
+        std::fs::write(
+            &master.config,
+            format!("disk_reserve = \"{reserve}B\"\n{config}"),
+        )?;
+    }
+    Ok(())
 }
 
 /// Restarts leaders until `VICTIM` is elected.

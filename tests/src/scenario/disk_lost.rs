@@ -88,22 +88,13 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     client
         .wait(job, "makes steps", TIMEOUT, both_progress)
         .await?;
-    let starts = [
-        logged_steps(&log, "start", 0, 2)?,
-        logged_steps(&log, "start", 1, 2)?,
-    ]
-    .concat();
+    let resumed = resume_step(&log)?;
     ensure!(
-        starts.len() == 2 && starts[0] == starts[1],
-        "ranks start from different steps: {starts:?}"
-    );
-    ensure!(
-        starts[0] >= safe_step,
-        "step {safe_step} had a copy, but it goes on from {}: {}",
-        starts[0],
+        resumed >= safe_step,
+        "step {safe_step} had a copy, but it goes on from {resumed}: {}",
         job_summary(&status)
     );
-    let repeated = done.saturating_sub(starts[0]);
+    let repeated = done.saturating_sub(resumed);
     ensure!(
         repeated <= CHECKPOINT_INTERVAL + 1,
         "{repeated} of {done} steps were lost, with a copy every {CHECKPOINT_INTERVAL}"
@@ -111,24 +102,40 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     metrics.record("steps done when it died", done);
     metrics.record("steps done again", repeated);
     // Later checkpoints must be copied too.
-    let has_new_copy = |status: &v1::Job| copied_step(status).is_some_and(|step| step > starts[0]);
+    let has_new_copy = |status: &v1::Job| copied_step(status).is_some_and(|step| step > resumed);
     client
         .wait(job, "has a new copy", TIMEOUT, has_new_copy)
         .await?;
     cancel_job(cluster, &client, job).await?;
     wait_idle(&client, TIMEOUT).await?;
-    let copy_count = || -> usize {
-        let stores = cluster
-            .agents
-            .iter()
-            .map(|agent| agent.data_dir.join("copies"));
-        stores
-            .filter_map(|dir| Some(std::fs::read_dir(dir).ok()?.count()))
-            .sum()
-    };
-    let cleanup_time = super::wait_for("no copy is left", TIMEOUT, || copy_count() == 0).await?;
+    let cleanup_time =
+        super::wait_for("no copy is left", TIMEOUT, || copy_count(cluster) == 0).await?;
     metrics.record_time("copies deleted after the job's end", cleanup_time);
     Ok(metrics)
+}
+
+/// Returns the step from which both ranks of the second attempt started.
+fn resume_step(log: &Path) -> anyhow::Result<u64> {
+    let starts = [
+        logged_steps(log, "start", 0, 2)?,
+        logged_steps(log, "start", 1, 2)?,
+    ]
+    .concat();
+    ensure!(
+        starts.len() == 2 && starts[0] == starts[1],
+        "ranks start from different steps: {starts:?}"
+    );
+    Ok(starts[0])
+}
+
+fn copy_count(cluster: &TestCluster) -> usize {
+    let stores = cluster
+        .agents
+        .iter()
+        .map(|agent| agent.data_dir.join("copies"));
+    stores
+        .filter_map(|dir| Some(std::fs::read_dir(dir).ok()?.count()))
+        .sum()
 }
 
 /// Returns the latest step whose checkpoint has a copy on another node.

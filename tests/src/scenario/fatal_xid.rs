@@ -50,20 +50,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         .wait(job, "runs elsewhere", deadline, has_moved)
         .await?;
     metrics.record_time("fatal XID to gang restarted", elapsed);
-    ensure!(
-        !allocated_gpus(&status).contains(&bad_gpu),
-        "the gang restarted on GPU {bad_gpu}, which is out of service"
-    );
-    ensure!(status.restarts == 0, "the fault was charged to the job");
-    let past = status.past.last().and_then(|past| past.end.clone());
-    ensure!(
-        matches!(
-            past.and_then(|end| end.kind),
-            Some(v1::attempt_end::Kind::GpuFault(_))
-        ),
-        "the attempt did not end through its GPU: {:?}",
-        status.past
-    );
+    check_restart(&status, bad_gpu)?;
 
     // Five GPUs are free, so the sixth job must wait.
     let mut singles = Vec::new();
@@ -102,6 +89,25 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     }
     wait_idle(&client, TIMEOUT).await?;
     Ok(metrics)
+}
+
+/// Checks that the gang left `bad_gpu`, and that the GPU rather than the job was blamed.
+fn check_restart(status: &v1::Job, bad_gpu: u32) -> anyhow::Result<()> {
+    ensure!(
+        !allocated_gpus(status).contains(&bad_gpu),
+        "the gang restarted on GPU {bad_gpu}, which is out of service"
+    );
+    ensure!(status.restarts == 0, "the fault was charged to the job");
+    let past = status.past.last().and_then(|past| past.end.clone());
+    ensure!(
+        matches!(
+            past.and_then(|end| end.kind),
+            Some(v1::attempt_end::Kind::GpuFault(_))
+        ),
+        "the attempt did not end through its GPU: {:?}",
+        status.past
+    );
+    Ok(())
 }
 
 /// Returns the GPU indices of the job's current attempt, sorted.

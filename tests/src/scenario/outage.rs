@@ -58,13 +58,7 @@ pub(super) async fn run_with(
 ) -> ScenarioResult {
     let dir = cluster.dir().to_owned();
     let (_gateway, address) = streams::start_gateway(cluster).await?;
-    std::fs::write(dir.join("tokens.py"), streams::SERVER_SCRIPT)?;
-    service::submit(
-        cluster,
-        "echo >> replicas; exec python3 tokens.py $BERTH_PORT first",
-    )
-    .await?
-    .ok()?;
+    submit_service(cluster).await?;
     let jobs = submit_jobs(cluster).await?;
     let all_have = |file: &str| {
         JOB_NAMES
@@ -122,6 +116,14 @@ pub(super) async fn run_with(
     metrics.record_time("without masters", outage);
     metrics.record("streams, none of them cut", responses.len());
     Ok(metrics)
+}
+
+/// Submits a service whose replicas each add a line to the file `replicas` when they start.
+async fn submit_service(cluster: &TestCluster) -> anyhow::Result<()> {
+    std::fs::write(cluster.dir().join("tokens.py"), streams::SERVER_SCRIPT)?;
+    let command = "echo >> replicas; exec python3 tokens.py $BERTH_PORT first";
+    service::submit(cluster, command).await?.ok()?;
+    Ok(())
 }
 
 async fn submit_jobs(cluster: &TestCluster) -> anyhow::Result<Vec<u64>> {

@@ -259,14 +259,8 @@ async fn what_if_answers_from_a_live_cluster_and_changes_nothing() {
         "{table}"
     );
 
-    let nodes = ["--add-nodes", "h100x8=1"];
-    assert_fails(
-        &cluster,
-        &[&["what-if"], &nodes[..]].concat(),
-        1,
-        &["h100x8", "a100x2"],
-    )
-    .await;
+    let nodes = ["what-if", "--add-nodes", "h100x8=1"];
+    assert_fails(&cluster, &nodes, 1, &["h100x8", "a100x2"]).await;
     let policy = ["what-if", "--policy", "strf"];
     assert_fails(&cluster, &policy, 1, &["srtf"]).await;
     assert_eq!(client.nodes().await.unwrap().len(), 2);

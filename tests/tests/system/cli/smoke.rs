@@ -63,9 +63,13 @@ async fn job_is_submitted_inspected_and_cancelled() {
     let logs = run_ok(&cluster, &["logs", &id, "--attempt", "1", "--stdout"]).await;
     assert_eq!(logs, "hello\n");
 
-    // No other job used a GPU, so the report must match this job's ledger.
-    let ledger = run_json(&cluster, &["job", &id, "--ledger"]).await;
-    let report = run_json(&cluster, &["report", "--since", "24h"]).await;
+    assert_report_matches_ledger(&cluster, &id).await;
+}
+
+/// Job `id` must be the only one that has used a GPU.
+async fn assert_report_matches_ledger(cluster: &TestCluster, id: &str) {
+    let ledger = run_json(cluster, &["job", id, "--ledger"]).await;
+    let report = run_json(cluster, &["report", "--since", "24h"]).await;
     for usage in [&ledger, &report, &report["rows"][0]] {
         let allocated = usage["held_gpu_seconds"].as_f64().unwrap();
         let classes = usage["gpu_seconds"].as_object().unwrap().values();
