@@ -36,7 +36,9 @@ impl SacctResources {
             .filter(|part| !part.is_empty())
         {
             let (name, value) = part.split_once('=')?;
-            let amount = parse_amount(value)?;
+            // Slurm counts memory in MiB.
+            let default_unit = if name == "mem" { 1 << 20 } else { 1 };
+            let amount = parse_amount(value, default_unit)?;
             match name {
                 "cpu" => parsed.cpus = amount,
                 "mem" => parsed.mem_bytes = amount,
@@ -200,11 +202,11 @@ fn parse_mig_profile(model: &str) -> Option<(&str, u64)> {
     ))
 }
 
-/// Parses a number. With a suffix from `K` to `T`, the result is in bytes.
-fn parse_amount(text: &str) -> Option<u64> {
+/// Parses a number, and scales it by its suffix from `K` to `T`, or else by `default_unit`.
+fn parse_amount(text: &str, default_unit: u64) -> Option<u64> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let factor: u64 = match &text[digits.len()..] {
-        "" => 1,
+        "" => default_unit,
         "K" => 1 << 10,
         "M" => 1 << 20,
         "G" => 1 << 30,
@@ -236,6 +238,14 @@ mod tests {
         assert_eq!(found, Some(expected));
         assert_eq!(SacctResources::from_tres("cpu"), None);
         assert_eq!(SacctResources::from_tres("cpu=many"), None);
+    }
+
+    #[test]
+    fn memory_without_suffix_is_in_mib() {
+        for text in ["cpu=2,mem=4096", "cpu=2,mem=4096M", "cpu=2,mem=4G"] {
+            let found = SacctResources::from_tres(text).expect("it is a list");
+            assert_eq!((found.cpus, found.mem_bytes), (2, 4 << 30), "{text}");
+        }
     }
 
     #[test]
