@@ -88,7 +88,9 @@ impl KillRoundsReport {
             &self.unfounded,
             &self.early,
         ];
-        violations.iter().all(|jobs| jobs.is_empty()) && self.completed == self.acknowledged
+        violations.iter().all(|jobs| jobs.is_empty())
+            && self.repeated == 0
+            && self.completed == self.acknowledged
     }
 }
 

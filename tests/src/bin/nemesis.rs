@@ -305,7 +305,7 @@ fn print_rounds(done: &[KillRound], report: &KillRoundsReport) {
             "started before the job that they wait for",
             format_jobs(&report.early),
         ),
-        ("second jobs from one key", report.repeated.to_string()),
+        ("job ids given out twice", report.repeated.to_string()),
         (
             "ends that died with their node and ran again",
             report.ran_again.to_string(),
