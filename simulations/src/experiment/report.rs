@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use berth_planner::policy::POOL_LABEL;
-use berth_types::{FinalOutcome, TimeClass};
+use berth_types::{FinalOutcome, MILLI, TimeClass};
 use berth_world::workload_sim::{PoolUsage, SimCluster, SimJobOutcome, SimPoolConfig};
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
@@ -344,7 +344,8 @@ fn job_rows(measured: &MeasuredRun, workload: &PreparedWorkload) -> Vec<JobRow> 
     let rows = jobs.zip(&measured.outcome.jobs).map(|(job, outcome)| {
         let gpus = (job.spec.groups.iter())
             .map(|group| {
-                f64::from(group.min_workers) * f64::from(group.resources.milligpu) / SECOND_MS
+                f64::from(group.min_workers) * f64::from(group.resources.milligpu)
+                    / f64::from(MILLI)
             })
             .sum();
         JobRow::new(outcome, &job.spec.user, gpus)
