@@ -67,15 +67,6 @@ fn object_event(mut object: DynamicObject, exists: bool) -> WatchEvent {
     WatchEvent::Object(object.data, exists)
 }
 
-/// True for kinds that RBAC roles written for earlier releases do not allow. Pods must start without them.
-fn is_optional(kind: ObjectKind) -> bool {
-    let (group, plural, _) = kind.resource();
-    matches!(
-        group,
-        "policy" | "kubeflow.org" | "trainer.kubeflow.org" | "ray.io"
-    ) || plural == "resourceclaimtemplates"
-}
-
 /// Sends the events for `kind` until the receiver is dropped.
 pub(crate) async fn watch(
     kube: kube::Client,
@@ -131,7 +122,7 @@ async fn forward_events(
             Ok(Event::Apply(object) | Event::InitApply(object)) => object_event(object, true),
             Ok(Event::Delete(object)) => object_event(object, false),
             Err(InitialListFailed(kube::Error::Api(status)))
-                if status.code == 403 && is_optional(kind) =>
+                if status.code == 403 && kind.is_optional() =>
             {
                 tracing::warn!(
                     ?kind,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_pods::{ApiCall, ApiVerb, CallOutcome, ObjectKind};
+use berth_pods::{ApiCall, ApiVerb, CallOutcome};
 use kube::api::{DeleteParams, GetParams, Patch, PatchParams, PostParams};
 use kube::core::Request;
 use serde_json::Value;
@@ -49,7 +49,7 @@ impl ApiCaller {
                 .is_ok_and(|object| object["metadata"]["uid"] != write.pod_uid)
         };
         let outcome = match timeout(crate::CALL_TIMEOUT, self.send_request(&write)).await {
-            Ok(Ok(text)) if write.kind == ObjectKind::Spark => {
+            Ok(Ok(text)) if write.kind.is_fetched() => {
                 serde_json::from_str(&text).map_or(CallOutcome::Lost, CallOutcome::Found)
             }
             Ok(Ok(pod)) if write.verb == ApiVerb::Get && has_other_uid(&pod) => {
@@ -75,7 +75,7 @@ impl ApiCaller {
             CallOutcome::Refused(reason) | CallOutcome::Failed(reason) => {
                 tracing::warn!(?verb, ?kind, namespace, name, "{reason}")
             }
-            // Not logged: Spark's properties may contain credentials.
+            // Not logged: a ConfigMap may contain credentials.
             CallOutcome::Found(_) => {}
             outcome => tracing::debug!(?verb, ?kind, namespace, name, ?outcome),
         }

@@ -20,7 +20,6 @@ use crate::inter_pod::TopologyView;
 use crate::kubelets::KubeletTracker;
 use crate::pod_request::PodSelector;
 use crate::read::node::TOPOLOGY_LABELS;
-use crate::read::owner::WorkloadOwner;
 use crate::read::workload::{GangId, GangKey, gang_key_text};
 use crate::read::{NamespacedName, ObjectKind};
 use crate::reserved::PodFootprints;
@@ -329,7 +328,7 @@ impl Bridge {
             .get_mut(&key)
             .filter(|sent| sent.version == write.resource_version)
         {
-            let awaits_watch = write.kind != ObjectKind::Spark
+            let awaits_watch = !write.kind.is_fetched()
                 && matches!(
                     outcome,
                     CallOutcome::Done | CallOutcome::Conflict | CallOutcome::Missing
@@ -342,8 +341,8 @@ impl Bridge {
         }
         let reason = match outcome {
             _ if write.is_informational => return,
-            _ if write.kind == ObjectKind::Spark => {
-                return self.on_spark_config(write.pod_uid, outcome);
+            _ if write.kind.is_fetched() => {
+                return self.on_owner_fetched(write.kind, write.pod_uid, outcome);
             }
             CallOutcome::Missing if write.verb == ApiVerb::Get => {
                 return self.cache.mark_deleted(write.pod_uid);
@@ -386,8 +385,8 @@ impl Bridge {
         );
     }
 
-    /// A Spark driver whose ConfigMap cannot be read starts without its executors.
-    fn on_spark_config(&mut self, uid: String, outcome: CallOutcome) {
+    /// Records the ConfigMap that declares a gang. If it cannot be fetched, the driver starts alone.
+    fn on_owner_fetched(&mut self, kind: ObjectKind, uid: String, outcome: CallOutcome) {
         let Some(driver) = self.cache.pods.get(&uid).filter(|pod| pod.is_alive()) else {
             return;
         };
@@ -398,18 +397,9 @@ impl Bridge {
             CallOutcome::Failed(_) | CallOutcome::Refused(_) => Value::Null,
             _ => return,
         };
-        let key = (
-            ObjectKind::Spark,
-            (driver.namespace.clone(), driver.name.clone()),
-        );
-        self.cache.set_workload(
-            key,
-            Some(WorkloadOwner::read(
-                ObjectKind::Spark,
-                &config_map,
-                &self.settings,
-            )),
-        );
+        let key = (kind, (driver.namespace.clone(), driver.name.clone()));
+        self.cache
+            .set_workload(key, kind.adapter().read(&config_map, &self.settings));
     }
 
     /// Delays the pod's next placement, twice as long each time, up to five minutes.

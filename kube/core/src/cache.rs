@@ -144,7 +144,7 @@ impl ObjectCache {
             if let Some(owner) = self
                 .workloads
                 .get(&(kind, name.clone()))
-                .filter(|_| kind.has_result())
+                .filter(|_| kind.rules().has_result)
             {
                 self.results.abort(owner);
             }
@@ -224,9 +224,7 @@ impl ObjectCache {
                 insert_or_remove(&mut self.hints, (kind, name.clone()), hints);
                 self.set_workload(
                     (kind, name),
-                    object
-                        .filter(|_| kind != ObjectKind::TrainJob)
-                        .map(|owner| WorkloadOwner::read(kind, owner, settings)),
+                    object.and_then(|owner| kind.adapter().read(owner, settings)),
                 );
             }
         }
@@ -247,11 +245,8 @@ impl ObjectCache {
     ) -> impl Iterator<Item = &'m SchedulingHints> {
         let member = pod.member.iter().filter(|_| !self.hints.is_empty());
         let owners = member.flat_map(|member| {
-            let parents = [ObjectKind::JobSet, ObjectKind::TrainJob]
-                .into_iter()
-                .filter(|kind| *kind != member.gang.kind);
             std::iter::once((member.gang.kind, member.gang.name.clone()))
-                .chain(parents.filter_map(|kind| Some((kind, member.job_set.clone()?))))
+                .chain(member.parents.iter().cloned())
                 .chain(member.group.clone())
         });
         let inherited = owners
@@ -307,7 +302,7 @@ impl ObjectCache {
             (id.kind, &id.namespace, &id.name) == (kind, &first.namespace, &first.name)
         };
         let has_ended =
-            kind.has_result() && workload.as_ref().is_none_or(|owner| owner.is_inactive);
+            kind.rules().has_result && workload.as_ref().is_none_or(|owner| owner.is_inactive);
         for (id, pods) in self
             .gangs
             .0
@@ -319,7 +314,7 @@ impl ObjectCache {
                 self.dirty.pods.extend(pods.iter().cloned());
             }
         }
-        if kind.has_result() {
+        if kind.rules().has_result {
             self.results
                 .update(self.workloads.get(&key), workload.as_ref());
         }
@@ -337,14 +332,12 @@ impl ObjectCache {
         if let Some(previous) = &previous {
             self.index_pod(previous, false);
             if pod.termination.is_some()
-                && previous
-                    .member
-                    .as_ref()
-                    .is_some_and(|member| member.config_map.is_some())
+                && let Some(member) = &previous.member
+                && member.config_map.is_some()
             {
                 self.set_workload(
                     (
-                        ObjectKind::Spark,
+                        member.gang.kind,
                         (previous.namespace.clone(), previous.name.clone()),
                     ),
                     None,

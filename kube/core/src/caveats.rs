@@ -2,7 +2,6 @@
 //! event on the pod.
 
 use crate::Bridge;
-use crate::read::ObjectKind;
 use crate::read::node::KubeNode;
 use crate::read::pod::Pod;
 
@@ -29,7 +28,7 @@ impl Bridge {
         }
         let is_split = pod
             .gang()
-            .is_some_and(|gang| matches!(gang.kind, ObjectKind::LeaderWorkerSet | ObjectKind::Job));
+            .is_some_and(|gang| gang.kind.rules().splits_group);
         if is_split
             && self
                 .cache

@@ -16,9 +16,10 @@ use crate::explain::PendingReason;
 use crate::min_resources::is_placeholder;
 use crate::pod_request::PodRequest;
 use crate::read::ObjectKind;
-use crate::read::owner::{WorkloadOwner, WorkloadRole};
+use crate::read::owner::WorkloadOwner;
 use crate::read::pod::Pod;
 use crate::read::workload::{GangId, GangKey, GangMember};
+use crate::submit::JobPurpose;
 use crate::takeover::OWNER_INACTIVE_REASON;
 use crate::write::{ApiCall, ApiVerb};
 
@@ -27,8 +28,7 @@ const MISSING_PODS_WAIT_MS: u64 = 60_000;
 /// How long a partial gang keeps its GPUs while a replacement does not fit. Two partial gangs could otherwise wait for
 /// each other.
 const PARTIAL_GANG_TIMEOUT_MS: u64 = 300_000;
-/// How long a pod waits for a watch to show its Kubeflow job or Ray cluster. The bridge may lack permission to read
-/// them.
+/// How long a pod waits for a watch to show an owner that the bridge may lack permission to read.
 const OWNER_WAIT_MS: u64 = 30_000;
 
 /// The pods and jobs of one stage of a gang, by scheduling state.
@@ -44,7 +44,7 @@ struct StageCensus {
     present: u64,
     /// The creation time of the newest pod.
     newest_ms: u64,
-    /// Whether the pods need each other to run. Ray and Spark pods only start together.
+    /// Whether the pods need each other to run. The pods of an elastic workload only start together.
     is_coupled: bool,
     /// A job whose pods are about to be deleted.
     evicted: Option<JobId>,
@@ -55,6 +55,14 @@ struct StageCensus {
 }
 
 impl StageCensus {
+    /// The purpose of a job for the stage's missing pods.
+    fn purpose(&self) -> JobPurpose {
+        match self.placed.is_empty() {
+            true => JobPurpose::Start,
+            false => JobPurpose::CompleteGang,
+        }
+    }
+
     fn from_pods(unassigned: Vec<Arc<Pod>>) -> Self {
         Self {
             unassigned,
@@ -83,51 +91,6 @@ fn is_coupled(pod: &Pod) -> bool {
     pod.member.as_ref().is_some_and(|member| member.is_coupled)
 }
 
-/// How many pods of a JobSet's role will not run again.
-fn finished_count((name, role): (&String, &WorkloadRole), pods: &[Arc<Pod>]) -> u64 {
-    let in_role = pods
-        .iter()
-        .filter(|pod| pod.role() == name && !pod.is_deleting);
-    let succeeded = in_role
-        .clone()
-        .flat_map(|pod| &pod.termination)
-        .filter(|end| end.step == PodTransition::Exited(0));
-    let alive = in_role.filter(|pod| pod.is_alive()).count() as u64;
-    role.succeeded
-        .max(succeeded.count() as u64)
-        .min(role.count.saturating_sub(alive))
-}
-
-/// Returns a stage's size without finished pods, and the name and size of each role whose pods are created late.
-fn remaining_size<'r>(
-    kind: ObjectKind,
-    roles: impl Iterator<Item = (&'r String, &'r WorkloadRole)>,
-    mut size: u64,
-    pods: &[Arc<Pod>],
-    has_succeeded: impl Fn(&String) -> bool,
-) -> (u64, Vec<(String, u64)>) {
-    let mut late = Vec::new();
-    for (name, role) in roles {
-        let count = match kind {
-            ObjectKind::JobSet => {
-                let done = match role.job.as_ref().is_some_and(&has_succeeded) {
-                    true => role.count,
-                    false => finished_count((name, role), pods),
-                };
-                size = size.saturating_sub(done);
-                role.count - done
-            }
-            // A leader gets the workers of its own revision.
-            ObjectKind::LeaderWorkerSet => size.saturating_sub(1),
-            _ => role.count,
-        };
-        late.extend(
-            (role.late_template.is_some() && count > 0).then(|| (name.clone(), count.min(size))),
-        );
-    }
-    (size, late)
-}
-
 impl Bridge {
     pub(crate) fn reconcile_gang(&mut self, id: &GangId) {
         let mut stages: BTreeMap<String, (u64, Vec<Arc<Pod>>)> = BTreeMap::new();
@@ -137,8 +100,8 @@ impl Bridge {
             .lookup(id)
             .filter_map(|uid| self.cache.pods.get(uid));
         for pod in Vec::from_iter(pods.cloned()) {
-            if let Some(name) = self.unread_config_map(&pod) {
-                let object = (ObjectKind::Spark, (pod.namespace.clone(), name.clone()));
+            if let Some((kind, name)) = self.unread_config_map(&pod) {
+                let object = (kind, (pod.namespace.clone(), name.clone()));
                 self.send(ApiCall::new(
                     ApiVerb::Get,
                     object,
@@ -169,23 +132,32 @@ impl Bridge {
         }
     }
 
-    /// Checks one [Job](WorkloadRole::job) of a JobSet directly, because the JobSet's status has only counts.
-    fn has_succeeded(&self, set: &GangId, job: &str) -> bool {
-        self.owner(
-            ObjectKind::Job,
-            &set.namespace,
-            &format!("{}-{job}", set.name),
-        )
-        .is_some_and(|job| job.has_succeeded)
+    fn unread_config_map<'p>(&self, pod: &'p Pod) -> Option<(ObjectKind, &'p String)> {
+        let member = pod.member.as_ref()?;
+        let (kind, name) = (member.gang.kind, member.config_map.as_ref()?);
+        (pod.is_alive() && self.owner(kind, &pod.namespace, &pod.name).is_none())
+            .then_some((kind, name))
     }
 
-    fn unread_config_map<'p>(&self, pod: &'p Pod) -> Option<&'p String> {
-        let name = pod.member.as_ref()?.config_map.as_ref()?;
-        (pod.is_alive()
-            && self
-                .owner(ObjectKind::Spark, &pod.namespace, &pod.name)
-                .is_none())
-        .then_some(name)
+    /// Returns a stage's size without finished pods, and the name and size of each role whose pods are created late.
+    fn remaining_size(
+        &self,
+        id: &GangId,
+        stage: &str,
+        mut size: u64,
+        pods: &[Arc<Pod>],
+    ) -> (u64, Vec<(String, u64)>) {
+        let (adapter, mut late) = (id.kind.adapter(), Vec::new());
+        let owner = self.owner(id.kind, &id.namespace, &id.name);
+        for (name, role) in owner.into_iter().flat_map(|owner| owner.roles_in(stage)) {
+            let finished = adapter.finished_count(self, id, (name, role), pods);
+            size = size.saturating_sub(finished);
+            let count = adapter.late_count(role.count - finished, size);
+            if role.late_template.is_some() && count > 0 {
+                late.push((name.clone(), count.min(size)));
+            }
+        }
+        (size, late)
     }
 
     fn reconcile_stage(&mut self, id: &GangId, stage: &str, size: u64, pods: &[Arc<Pod>]) {
@@ -193,10 +165,7 @@ impl Bridge {
         let identity = owner
             .map(|owner| owner.identity.clone())
             .unwrap_or_default();
-        let roles = owner.into_iter().flat_map(|owner| owner.roles_in(stage));
-        let (size, mut late) = remaining_size(id.kind, roles, size, pods, |job| {
-            self.has_succeeded(id, job)
-        });
+        let (size, mut late) = self.remaining_size(id, stage, size, pods);
         let is_too_large = pods.iter().any(|pod| {
             self.pod_errors
                 .get(&pod.uid)
@@ -210,28 +179,15 @@ impl Bridge {
         let mut kept = Vec::new();
         if self.supports_workloads && (size > 1 || id.kind != ObjectKind::Pod) {
             census.workload = key.encode();
-            // A gang that restarted on only some of its placements would fail repeatedly for lack of the rest.
-            let min_size = if census.present == 0 { size } else { 0 };
-            kept = self.take_over(
-                &id.namespace,
-                &census.workload,
-                &mut census.unassigned,
-                min_size,
-                &census.queued,
-            );
-            census.present += kept.len() as u64;
-            if census.is_coupled && (1..=census.present).contains(&size) {
-                self.complete_sizes
-                    .insert((id.clone(), census.workload.clone()), size);
-            }
+            kept = self.reuse_placements(id, &mut census, size);
         }
-        if size == 1 && census.unassigned.len() == 1 && id.kind == ObjectKind::LeaderWorkerSet {
-            return self.submit_gang(id, census, 1, false);
+        if size == 1 && census.unassigned.len() == 1 && id.kind.rules().keeps_single_placement {
+            return self.submit_gang(id, census, 1, JobPurpose::Start);
         }
         if size <= 1 && self.starts_with_placeholders(id, &census) {
             return self.submit_missing(id, census, 1);
         }
-        if size <= 1 || is_too_large && id.kind.is_elastic() {
+        if size <= 1 || is_too_large && id.kind.rules().is_elastic {
             return self.submit_surplus(id, census);
         }
         let mut missing = size.saturating_sub(census.present);
@@ -263,6 +219,30 @@ impl Bridge {
         }
     }
 
+    /// Gives a stage's kept placements to its unassigned pods, and counts them as present. Returns their roles.
+    fn reuse_placements(
+        &mut self,
+        id: &GangId,
+        census: &mut StageCensus,
+        size: u64,
+    ) -> Vec<String> {
+        // A gang that restarted on only some of its placements would fail repeatedly for lack of the rest.
+        let min_size = if census.present == 0 { size } else { 0 };
+        let kept = self.take_over(
+            &id.namespace,
+            &census.workload,
+            &mut census.unassigned,
+            min_size,
+            &census.queued,
+        );
+        census.present += kept.len() as u64;
+        if census.is_coupled && (1..=census.present).contains(&size) {
+            self.complete_sizes
+                .insert((id.clone(), census.workload.clone()), size);
+        }
+        kept
+    }
+
     /// True if a group of one member has yet to start, and its `minResources` ask for more than that pod.
     fn starts_with_placeholders(&mut self, id: &GangId, census: &StageCensus) -> bool {
         census.present == 0
@@ -286,7 +266,11 @@ impl Bridge {
                 self.covered_count(id, &census.unassigned),
                 self.submissions.len(),
             );
-            self.submit_individually(id, census.unassigned.drain(..covered).collect(), true);
+            self.submit_individually(
+                id,
+                census.unassigned.drain(..covered).collect(),
+                JobPurpose::CompleteGang,
+            );
             // Placeholders that are left will be released for these jobs, so they need no victims.
             for pods in self.submissions[first..]
                 .iter_mut()
@@ -295,11 +279,11 @@ impl Bridge {
                 Arc::make_mut(pods).never_preempts |= has_placeholders;
             }
         }
-        self.submit_individually(id, census.unassigned, false);
+        self.submit_individually(id, census.unassigned, JobPurpose::Start);
     }
 
-    /// Makes a job of each pod, or of each multi-host replica of Ray.
-    fn submit_individually(&mut self, id: &GangId, pods: Vec<Arc<Pod>>, completes: bool) {
+    /// Makes a job of each pod, or of each multi-host replica.
+    fn submit_individually(&mut self, id: &GangId, pods: Vec<Arc<Pod>>, purpose: JobPurpose) {
         let mut replicas: BTreeMap<_, Vec<Arc<Pod>>> = BTreeMap::new();
         for pod in &pods {
             let owner = self.owner(id.kind, &id.namespace, &id.name);
@@ -312,7 +296,7 @@ impl Bridge {
                     id,
                     StageCensus::from_pods(vec![Arc::clone(pod)]),
                     1,
-                    completes,
+                    purpose,
                 ),
             }
         }
@@ -328,13 +312,13 @@ impl Bridge {
             let mut missing = hosts - alive.saturating_sub(unassigned.len()) % hosts;
             while !unassigned.is_empty() {
                 let next = unassigned.drain(..missing.min(unassigned.len())).collect();
-                self.submit_gang(id, StageCensus::from_pods(next), missing, completes);
+                self.submit_gang(id, StageCensus::from_pods(next), missing, purpose);
                 missing = hosts;
             }
         }
     }
 
-    /// Fails if a pod's owner or PodGroup keeps it from starting.
+    /// Fails if a pod's owner or group keeps it from starting.
     fn check_owner(
         &self,
         pod: &Pod,
@@ -351,9 +335,11 @@ impl Bridge {
                 "its owner {} has {problem}: correct it",
                 gang.name
             )))
-        } else if gang.kind.is_kubeflow() && owner.is_some_and(|owner| owner.is_inactive) {
+        } else if gang.kind.rules().leaves_pending_pods
+            && owner.is_some_and(|owner| owner.is_inactive)
+        {
             Err(PendingReason::waiting(OWNER_INACTIVE_REASON.into()))
-        } else if let Some(name) = self.unread_config_map(pod).filter(|_| pod.is_pending()) {
+        } else if let Some((_, name)) = self.unread_config_map(pod).filter(|_| pod.is_pending()) {
             Err(PendingReason::waiting(format!(
                 "waiting for the ConfigMap {name}, which declares its executors"
             )))
@@ -378,27 +364,16 @@ impl Bridge {
         self.check_owner(pod, &member.gang, group)?;
         let (stage, size) = match find(*kind, name).or(group) {
             _ if !is_coupled(pod) => (String::new(), 1),
-            // Only the driver waits for others.
-            owner if *kind == ObjectKind::Spark && (owner.is_none() || !member.is_head()) => {
-                (String::new(), 1)
-            }
-            None if (kind.is_kubeflow() || *kind == ObjectKind::RayCluster)
+            owner if let Some(stage) = kind.adapter().separate_stage(member, owner) => stage,
+            None if kind.rules().starts_without_owner
                 && pod.request.created_ms + OWNER_WAIT_MS <= self.now_ms =>
             {
                 (String::new(), 1)
             }
-            Some(owner) if owner.runs_in_waves && !member.is_forced => (String::new(), 1),
             Some(owner) if let Some(role) = owner.roles.get(&member.role) => (
                 role.stage.clone(),
                 member.size.or(owner.stage_size(&role.stage)).unwrap_or(1),
             ),
-            Some(owner) if owner.is_leader_separate => {
-                let workers = member.size.filter(|_| member.role == "worker");
-                (
-                    member.role.clone(),
-                    workers.map_or(1, |size| size.saturating_sub(1)),
-                )
-            }
             owner => {
                 let (api, plural, _) = kind.resource();
                 let missing = || {
@@ -417,7 +392,7 @@ impl Bridge {
         };
         match size <= MAX_PODS as u64 {
             true => Ok((stage, size)),
-            false if kind.is_elastic() => Ok((stage, 1)),
+            false if kind.rules().is_elastic => Ok((stage, 1)),
             false => Err(PendingReason::unsupported(format!(
                 "a gang of {size} pods: at most {MAX_PODS}. With the annotation berth/gang: \"false\" each starts by itself"
             ))),
@@ -431,7 +406,7 @@ impl Bridge {
             .iter()
             .filter(|pod| pod.termination.is_none() && !pod.is_deleting);
         for pod in live.clone() {
-            census.is_coupled |= is_coupled(pod) && !id.kind.is_elastic();
+            census.is_coupled |= is_coupled(pod) && !id.kind.rules().is_elastic;
             census.newest_ms = census.newest_ms.max(pod.request.created_ms);
             match self.task_of(&pod.uid) {
                 None if pod.is_pending() => census.unassigned.push(Arc::clone(pod)),
@@ -449,7 +424,7 @@ impl Bridge {
                 Some(_) => {}
             }
         }
-        // A group's name may have served an earlier run. The size of a Job or JobSet leaves out what is done.
+        // A group's name may have served an earlier run.
         let owners = BTreeSet::from_iter(
             live.clone()
                 .map(|pod| &pod.request.owner_uid)
@@ -459,7 +434,7 @@ impl Bridge {
         let is_done = |pod: &&Arc<Pod>| {
             let end = pod.termination.as_ref().filter(|end| {
                 end.step == PodTransition::Exited(0)
-                    && !matches!(id.kind, ObjectKind::Job | ObjectKind::JobSet)
+                    && !id.kind.rules().counts_completions
                     && !pod.is_deleting
             });
             end.is_some_and(|end| {
@@ -532,7 +507,8 @@ impl Bridge {
         }
         // Otherwise a gang scaled beyond the free capacity would wait for its own pods to end.
         if census.present > 0 && !census.is_coupled {
-            return self.submit_individually(id, census.unassigned, !census.placed.is_empty());
+            let purpose = census.purpose();
+            return self.submit_individually(id, census.unassigned, purpose);
         }
         let queued: usize = census.queued.values().map(|job| job.tasks.len()).sum();
         if census.present > 0 && self.now_ms >= census.newest_ms + MISSING_PODS_WAIT_MS {
@@ -554,17 +530,8 @@ impl Bridge {
             );
         }
         if let Some(job) = kept {
-            for placed in census.placed.values().filter(|_| is_stalled) {
-                if *self.incomplete_since_ms.entry(job).or_insert(self.now_ms)
-                    + PARTIAL_GANG_TIMEOUT_MS
-                    <= self.now_ms
-                {
-                    self.stop_job(
-                        placed,
-                        PodStopKind::Evict,
-                        format!("job {job}, the rest of its gang, does not fit"),
-                    );
-                }
+            if is_stalled {
+                self.time_out_partial_gang(&census, job);
             }
             let reason = PendingReason::waiting(format!(
                 "the minimum members of its gang are scheduled first, as job {job}"
@@ -574,7 +541,7 @@ impl Bridge {
                 .iter()
                 .for_each(|pod| self.explain(pod, &reason));
         } else if census.queued.is_empty() {
-            if census.present == 0 && (id.kind.is_kubeflow() || id.kind.is_elastic()) {
+            if census.present == 0 && id.kind.rules().has_strict_roles {
                 let reason = PendingReason::waiting(
                     "the minimum members of its gang are scheduled first".into(),
                 );
@@ -583,13 +550,38 @@ impl Bridge {
                     .split_off(census.unassigned.len().saturating_sub(census.surplus));
                 surplus.iter().for_each(|pod| self.explain(pod, &reason));
             }
-            let completes = !census.placed.is_empty() && !has_grown;
-            self.submit_gang(id, census, missing, completes);
+            let purpose = if has_grown {
+                JobPurpose::Start
+            } else {
+                census.purpose()
+            };
+            self.submit_gang(id, census, missing, purpose);
+        }
+    }
+
+    /// Evicts the placed jobs of a gang once `job`, which has its other pods, has waited too long.
+    fn time_out_partial_gang(&mut self, census: &StageCensus, job: JobId) {
+        for placed in census.placed.values() {
+            if *self.incomplete_since_ms.entry(job).or_insert(self.now_ms) + PARTIAL_GANG_TIMEOUT_MS
+                <= self.now_ms
+            {
+                self.stop_job(
+                    placed,
+                    PodStopKind::Evict,
+                    format!("job {job}, the rest of its gang, does not fit"),
+                );
+            }
         }
     }
 
     /// Submits the first `count` schedulable pods as one job, or explains why it cannot.
-    fn submit_gang(&mut self, id: &GangId, census: StageCensus, mut count: usize, completes: bool) {
+    fn submit_gang(
+        &mut self,
+        id: &GangId,
+        census: StageCensus,
+        mut count: usize,
+        purpose: JobPurpose,
+    ) {
         if census.unassigned.len() + census.expected.len() < count && !self.explanations.are_due {
             return;
         }
@@ -626,7 +618,7 @@ impl Bridge {
         };
         let reason = match ready
             .get(..count)
-            .map(|pods| self.submit(id, pods, completes, &census.workload))
+            .map(|pods| self.submit(id, pods, purpose, &census.workload))
         {
             Some(Ok(())) => return,
             Some(Err(reason)) => reason,

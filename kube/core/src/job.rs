@@ -19,7 +19,6 @@ use crate::pod_request::PodSelector;
 use crate::read::ObjectKind;
 use crate::read::amounts::PodConflict;
 use crate::read::pod::{Pod, PodTermination};
-use crate::read::workload::GangMember;
 use crate::write::{ApiCall, ApiVerb};
 
 /// How long a gang avoids a node that cannot hold all its pods. The delay is needed because any one of them would fit
@@ -393,11 +392,11 @@ impl Bridge {
         (self.has_no_claims(pod) && self.borrowers(task).is_empty()).then_some(end)
     }
 
-    /// True for a Ray head or Spark driver that outlives the eviction of its workers. It then counts like another scheduler's pod.
+    /// True for a workload's head pod that outlives the eviction of its workers. It then counts like another scheduler's pod.
     fn is_spared(&self, job: &PodJob, (task, pod): TaskPod) -> bool {
         let holds_no_device = task.gpus.is_empty() && pod.request.claims.is_empty();
         job.is_evicted
-            && pod.member.as_ref().is_some_and(GangMember::is_head)
+            && pod.member.as_ref().is_some_and(|member| member.is_head)
             && pod.is_running
             && holds_no_device
             && job.tasks.iter().filter(|task| !task.has_ended).count() > 1

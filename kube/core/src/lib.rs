@@ -8,9 +8,11 @@
 //! PURE. Must not know: HTTP, gRPC, queue order. Only `steer` estimates where a job fits.
 //!
 //! Start reading at `bridge`. `gang` creates jobs, `job` carries them out, and `joined_node` describes nodes.
+//! `adapter` has the rules for each kind of owner.
 //!
 //! Invariant: a pod is in at most one job, is bound only to a placement that it holds, and has its GPUs to itself.
 
+mod adapter;
 mod bridge;
 mod cache;
 mod caveats;

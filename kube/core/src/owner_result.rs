@@ -8,10 +8,9 @@ use berth_types::pods::OwnerResult::{self, Aborted, Failed, Pending, Succeeded, 
 use berth_types::pods::{PodJob, PodTransition};
 
 use crate::Bridge;
-use crate::read::ObjectKind;
 use crate::read::owner::WorkloadOwner;
 use crate::read::pod::Pod;
-use crate::read::workload::{GangKey, ray_identity};
+use crate::read::workload::GangKey;
 use crate::vacancy::JOB_BACKOFF_WAIT_MS;
 
 /// The minimum time to keep a deleted owner's result, so that the masters can record it.
@@ -131,10 +130,8 @@ impl Bridge {
             return;
         };
         let mut result = match key.kind {
-            ObjectKind::Spark => self.result_of(key.part),
-            ObjectKind::RayCluster => self.result_of(&ray_identity(&job.namespace, key.name)),
-            kind if kind.is_group() => self.group_result(job, pods),
-            _ => self.result_of(key.identity),
+            kind if kind.rules().is_group => self.group_result(job, pods),
+            kind => self.result_of(&kind.adapter().result_identity(&job.namespace, &key)),
         };
         if result == Pending
             && job.tasks.iter().all(|task| task.has_ended)
@@ -168,7 +165,7 @@ impl Bridge {
     pub(crate) fn deletion_step(&self, job: &PodJob, pods: &[Arc<Pod>]) -> PodTransition {
         let has_pods = job.stop.is_none() && job.tasks.iter().any(|task| !task.pod.is_vacant);
         let Some(key) =
-            GangKey::parse(&job.workload).filter(|key| has_pods && key.kind.has_result())
+            GangKey::parse(&job.workload).filter(|key| has_pods && key.kind.rules().has_result)
         else {
             return PodTransition::Left;
         };

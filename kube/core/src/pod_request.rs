@@ -13,7 +13,6 @@ use crate::Bridge;
 use crate::claims::request_mappings;
 use crate::explain::PendingReason;
 use crate::inter_pod::InterPodConstraints;
-use crate::read::ObjectKind;
 use crate::read::amounts::PodLoad;
 use crate::read::claim::{DeviceRequest, whole_gpu_count};
 use crate::read::hints::AccountingNames;
@@ -110,18 +109,7 @@ impl Bridge {
         if let Some(reason) = &pod.request.unsupported {
             return Err(PendingReason::unsupported(reason.clone()));
         }
-        // Wait for the PodGroup, which may require a topology.
-        if let Some((ObjectKind::PodGroup, name)) =
-            pod.member.as_ref().and_then(|member| member.group.as_ref())
-            && !pod.uid.is_empty()
-            && self
-                .owner(ObjectKind::PodGroup, &pod.namespace, name)
-                .is_none()
-        {
-            return Err(PendingReason::waiting(format!(
-                "its PodGroup {name} does not exist"
-            )));
-        }
+        self.check_group_exists(pod)?;
         let claims = pod
             .request
             .claims
@@ -175,6 +163,19 @@ impl Bridge {
         Ok((selector, count, pending_volume))
     }
 
+    fn check_group_exists(&self, pod: &Pod) -> Result<(), PendingReason> {
+        if let Some((kind, name)) = pod.member.as_ref().and_then(|member| member.group.as_ref())
+            && kind.rules().must_exist
+            && !pod.uid.is_empty()
+            && self.owner(*kind, &pod.namespace, name).is_none()
+        {
+            return Err(PendingReason::waiting(format!(
+                "its PodGroup {name} does not exist"
+            )));
+        }
+        Ok(())
+    }
+
     /// Adds the requests of a pod's claims to its selector. Returns how many of their GPUs are allocated for other pods.
     fn add_claims(
         &self,
@@ -212,7 +213,7 @@ impl Bridge {
     pub(crate) fn accounting(&self, pod: &Pod) -> AccountingNames {
         let driver = pod
             .gang()
-            .filter(|gang| gang.kind == ObjectKind::Spark)
+            .filter(|gang| gang.kind.rules().is_owned_by_pod)
             .and_then(|gang| self.cache.pods.get(&gang.part));
         std::array::from_fn(|index| {
             self.cache

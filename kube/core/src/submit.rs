@@ -22,6 +22,38 @@ const SAMPLED_NODES: usize = 16;
 /// capacity anyway.
 const SERIAL_WAIT_MS: u64 = 2_000;
 
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum JobPurpose {
+    /// Starts a gang, or pods beyond its size.
+    Start,
+    /// Adds the pods that a placed gang is missing.
+    CompleteGang,
+}
+
+/// Lists a job's members for the masters. A pod that does not exist yet gets a UID derived from the first of `pods`.
+fn pod_refs(
+    members: Vec<(u64, &Pod)>,
+    pods: &[(Arc<Pod>, PodRequest)],
+    workload: &str,
+) -> Vec<PodRef> {
+    members
+        .into_iter()
+        .enumerate()
+        .map(|(rank, (selector, pod))| PodRef {
+            name: pod.name.clone(),
+            uid: if pod.uid.is_empty() {
+                format!("{}/{rank}", pods[0].0.uid)
+            } else {
+                pod.uid.clone()
+            },
+            selector,
+            role: if workload.is_empty() { "" } else { pod.role() }.into(),
+            is_vacant: pod.uid.is_empty(),
+            is_late: false,
+        })
+        .collect()
+}
+
 fn group_by_request(
     pods: &[(Arc<Pod>, PodRequest)],
 ) -> Result<Vec<(PodRequest, Vec<&Pod>)>, PendingReason> {
@@ -60,7 +92,7 @@ impl Bridge {
         &mut self,
         id: &GangId,
         pods: &[(Arc<Pod>, PodRequest)],
-        completes_gang: bool,
+        purpose: JobPurpose,
         workload: &str,
     ) -> Result<(), PendingReason> {
         if pods
@@ -78,28 +110,13 @@ impl Bridge {
             .map(|(request, pods)| (*request, pods.len() as u64));
         let steering = self.steer(&Vec::from_iter(sizes), false, &[])?;
         let (groups, members) = self.split_groups(&groups, &steering);
-        let members = members
-            .into_iter()
-            .enumerate()
-            .map(|(rank, (selector, pod))| PodRef {
-                name: pod.name.clone(),
-                uid: if pod.uid.is_empty() {
-                    format!("{}/{rank}", pods[0].0.uid)
-                } else {
-                    pod.uid.clone()
-                },
-                selector,
-                role: if workload.is_empty() { "" } else { pod.role() }.into(),
-                is_vacant: pod.uid.is_empty(),
-                is_late: false,
-            });
         let requests = || pods.iter().map(|(pod, _)| &pod.request);
         let pod_set = JobPods {
             cluster: self.settings.cluster.clone(),
             namespace: id.namespace.clone(),
-            members: members.collect(),
+            members: pod_refs(members, pods, workload),
             never_preempts: requests().any(|request| request.never_preempts),
-            completes_gang,
+            completes_gang: purpose == JobPurpose::CompleteGang,
             workload: with_accounting(workload, &accounting),
             ..JobPods::default()
         };

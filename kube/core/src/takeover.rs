@@ -25,7 +25,6 @@ use crate::read::pod::Pod;
 use crate::read::workload::{GangKey, matches_accounting};
 use crate::write::ApiCall;
 
-/// Kubeflow's operators leave pending pods behind, and some of those would never exit.
 pub(crate) const OWNER_INACTIVE_REASON: &str = "its owner has finished or is suspended";
 
 /// A job, a rank, and whether the rank's placement can be taken over now.
@@ -96,7 +95,7 @@ impl Bridge {
         let has_placeholders = job.tasks.iter().any(is_placeholder);
         if let Some(key) = GangKey::parse(&job.workload) {
             let reason = self.explanations.reasons.get(&job.id);
-            if (key.kind.is_elastic() || has_placeholders)
+            if (key.kind.rules().is_elastic || has_placeholders)
                 && pods.len() > 1
                 && reason.is_some_and(|(code, _)| {
                     ["ReqNodeNotAvail", "BadConstraints"].contains(&code.as_str())
@@ -111,9 +110,9 @@ impl Bridge {
                 return Err("its nodes cannot hold all of it, so it starts pod by pod".into());
             }
             match self.owner(key.kind, &job.namespace, key.name) {
-                // A restarted bridge has not read the Spark properties yet, and they never change.
-                None if key.kind == ObjectKind::Spark => return Ok(()),
-                Some(owner) if owner.is_inactive && key.kind.is_kubeflow() => {
+                // A restarted bridge has not fetched the owner yet, and a fetched owner never changes.
+                None if key.kind.is_fetched() => return Ok(()),
+                Some(owner) if owner.is_inactive && key.kind.rules().leaves_pending_pods => {
                     return Err(OWNER_INACTIVE_REASON.into());
                 }
                 _ => {}

@@ -9,9 +9,9 @@ use berth_types::pods::{PodJob, PodTask, PodTransition};
 
 use crate::Bridge;
 use crate::min_resources::is_placeholder;
-use crate::read::ObjectKind;
 use crate::read::pod::Pod;
 use crate::read::workload::GangKey;
+use crate::submit::JobPurpose;
 
 /// How long to wait for a replacement pod, or for a whole gang to restart.
 const REPLACEMENT_WAIT_MS: u64 = 120_000;
@@ -141,8 +141,8 @@ impl Bridge {
             }
             _ if self.unplaced_count(job, task, peers) == Some(0) => return None,
             // A PodGroup does not indicate whether more pods will be created.
-            kind if kind.is_group() => return (alive > 0).then_some(REPLACEMENT_WAIT_MS),
-            ObjectKind::Spark => {
+            kind if kind.rules().is_group => return (alive > 0).then_some(REPLACEMENT_WAIT_MS),
+            kind if kind.rules().is_owned_by_pod => {
                 self.cache
                     .pods
                     .get(key.part)
@@ -166,7 +166,7 @@ impl Bridge {
                 (!is_surplus && !peers.is_other_stage_stuck).then_some(REPLACEMENT_WAIT_MS)
             }
             _ if role.is_some_and(|role| role.late_template.is_some()) => Some(READINESS_WAIT_MS),
-            ObjectKind::Job | ObjectKind::JobSet | ObjectKind::MpiJob => Some(JOB_BACKOFF_WAIT_MS),
+            kind if kind.rules().backs_off => Some(JOB_BACKOFF_WAIT_MS),
             _ => Some(REPLACEMENT_WAIT_MS),
         }
     }
@@ -223,15 +223,20 @@ impl Bridge {
         let sibling = peers.placed.get(role)?.first()?;
         let id = sibling
             .gang()
-            .filter(|id| !id.kind.is_group() && !id.kind.is_elastic())?;
+            .filter(|id| !id.kind.rules().is_group && !id.kind.rules().is_elastic)?;
         let exists = peers.waiting.get(role).map_or(0, Vec::len) as u64
             >= self.unplaced_count(job, task, peers)?;
         if task.pod.is_vacant || exists || self.task_of(&uid).is_some() {
             return None;
         }
         let (request, index) = (self.register_request(sibling).ok()?, self.submissions.len());
-        self.submit(id, &[(Arc::clone(sibling), request)], true, &job.workload)
-            .ok()?;
+        self.submit(
+            id,
+            &[(Arc::clone(sibling), request)],
+            JobPurpose::CompleteGang,
+            &job.workload,
+        )
+        .ok()?;
         let pods = Arc::make_mut(self.submissions.get_mut(index)?.1.pods.as_mut()?);
         // The replacement may never come.
         pods.never_preempts = true;

@@ -81,7 +81,7 @@ impl ResourceAmounts {
         Self::read(resources.requests.iter().chain(limits))
     }
 
-    pub(super) fn read<'v>(list: impl IntoIterator<Item = (&'v String, &'v Value)>) -> Self {
+    pub(crate) fn read<'v>(list: impl IntoIterator<Item = (&'v String, &'v Value)>) -> Self {
         let pairs = list.into_iter().map(|(name, value)| {
             let scale = if name == "cpu" { 3 } else { 0 };
             let amount = match value {

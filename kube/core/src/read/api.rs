@@ -8,7 +8,7 @@ use serde_json::Value;
 
 pub(crate) type Labels = BTreeMap<String, String>;
 /// Resource quantities by name. Values are strings; in a template they may also be numbers.
-pub(super) type Quantities = BTreeMap<String, Value>;
+pub(crate) type Quantities = BTreeMap<String, Value>;
 /// A field of which only the presence matters.
 type Present = Option<IgnoredAny>;
 
@@ -19,7 +19,7 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
 }
 
 /// Deserialises an object that the API server has validated. Any error yields the default value.
-pub(super) fn parse<'v, T: Deserialize<'v> + Default>(object: &'v Value) -> T {
+pub(crate) fn parse<'v, T: Deserialize<'v> + Default>(object: &'v Value) -> T {
     T::deserialize(object).unwrap_or_default()
 }
 
@@ -27,9 +27,9 @@ macro_rules! objects {
     ($($name:ident { $($field:ident $(= $key:literal)?: $type:ty),* $(,)? })*) => {$(
         #[derive(Default, Deserialize)]
         #[serde(rename_all = "camelCase")]
-        pub(super) struct $name {$(
+        pub(crate) struct $name {$(
             #[serde(default, deserialize_with = "or_default" $(, rename = $key)?)]
-            pub(super) $field: $type,
+            pub(crate) $field: $type,
         )*}
     )*};
 }
@@ -148,17 +148,17 @@ objects! {
     GroupTopology { key: String }
 }
 
-pub(super) fn find_condition<'c>(conditions: &'c [Condition], kind: &str) -> Option<&'c Condition> {
+pub(crate) fn find_condition<'c>(conditions: &'c [Condition], kind: &str) -> Option<&'c Condition> {
     conditions.iter().find(|condition| condition.kind == kind)
 }
 
-pub(super) fn is_condition_true(conditions: &[Condition], kind: &str) -> bool {
+pub(crate) fn is_condition_true(conditions: &[Condition], kind: &str) -> bool {
     find_condition(conditions, kind).is_some_and(|condition| condition.status == "True")
 }
 
 impl Metadata {
     /// The controlling owner, or an `Owner` with empty fields if there is none.
-    pub(super) fn controller(&self) -> &Owner {
+    pub(crate) fn controller(&self) -> &Owner {
         static NONE: Owner = Owner {
             api_version: String::new(),
             kind: String::new(),
@@ -173,7 +173,7 @@ impl Metadata {
     }
 
     /// Returns the trimmed value, or `None` if it is empty. A label takes precedence over an annotation.
-    pub(super) fn label_or_annotation(&self, key: &str) -> Option<&str> {
+    pub(crate) fn label_or_annotation(&self, key: &str) -> Option<&str> {
         let value = self.labels.get(key).or(self.annotations.get(key))?.trim();
         (!value.is_empty()).then_some(value)
     }
@@ -181,7 +181,7 @@ impl Metadata {
 
 impl PodSpec {
     /// Lists the containers in start order, each with whether it keeps running alongside later ones.
-    pub(super) fn all_containers(&self) -> impl Iterator<Item = (&Container, bool)> {
+    pub(crate) fn all_containers(&self) -> impl Iterator<Item = (&Container, bool)> {
         let init_containers =
             (self.init_containers.iter()).map(|init| (init, init.restart_policy == "Always"));
         init_containers.chain(self.containers.iter().map(|container| (container, true)))
@@ -189,7 +189,7 @@ impl PodSpec {
 }
 
 impl PodStatus {
-    pub(super) fn containers(&self) -> impl Iterator<Item = &ContainerStatus> + Clone {
+    pub(crate) fn containers(&self) -> impl Iterator<Item = &ContainerStatus> + Clone {
         self.container_statuses
             .iter()
             .chain(&self.init_container_statuses)

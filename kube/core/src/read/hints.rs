@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::api;
-use super::workload::{EXCLUSIVE_TOPOLOGY, exclusive_job};
+use super::{ObjectKind, api};
 use crate::BridgeSettings;
 
 /// The label or annotation keys of [`AccountingNames`], in the same order.
@@ -111,6 +110,13 @@ pub(crate) struct SchedulingHints {
 }
 
 impl RequiredTopology {
+    pub(crate) fn exclusive(key: &str, job: &str) -> Self {
+        Self {
+            key: key.into(),
+            set: Some(format!("{EXCLUSIVE_JOB_PREFIX}{job}")),
+        }
+    }
+
     pub(crate) fn exclusive_job(&self) -> Option<&str> {
         self.set.as_ref()?.strip_prefix(EXCLUSIVE_JOB_PREFIX)
     }
@@ -166,14 +172,10 @@ impl SchedulingHints {
 
     pub(super) fn from_pod(pod: &api::Pod, settings: &BridgeSettings) -> Self {
         let (mut hints, affinity) = (Self::read(&pod.metadata, settings), &pod.spec.affinity);
-        if let Some((job, key)) =
-            exclusive_job(&pod.metadata).zip(pod.metadata.label_or_annotation(EXCLUSIVE_TOPOLOGY))
-        {
-            hints.topologies.push(RequiredTopology {
-                key: key.into(),
-                set: Some(format!("{EXCLUSIVE_JOB_PREFIX}{job}")),
-            });
-        }
+        let adapters = ObjectKind::watched_and_fetched().map(ObjectKind::adapter);
+        hints
+            .topologies
+            .extend(adapters.filter_map(|adapter| adapter.required_topology(&pod.metadata)));
         for (field, terms) in [
             ("nodeAffinity", &affinity.node_affinity.preferred),
             ("podAffinity", &affinity.pod_affinity.preferred),

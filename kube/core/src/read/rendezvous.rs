@@ -196,7 +196,7 @@ fn is_loopback(address: &str) -> bool {
 }
 
 /// False if a container has no rendezvous, or one that stays within its pod.
-pub(super) fn spans_pods(container: &Container) -> bool {
+pub(crate) fn spans_pods(container: &Container) -> bool {
     let names = container.env.iter().map(|variable| &variable.name);
     if !names
         .chain(&container.command)

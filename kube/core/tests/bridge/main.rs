@@ -6,6 +6,7 @@ mod cluster;
 mod devices;
 mod fixture;
 mod foreign;
+mod gang_id;
 mod gangs;
 mod hints;
 mod min_resources;

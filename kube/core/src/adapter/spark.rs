@@ -1,22 +1,89 @@
-//! The executors that a Spark driver will create, from the properties that `spark-submit` has written into its ConfigMap.
+//! Spark. The owning object is the driver's ConfigMap, whose properties declare the executors that it will create.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::api::Pod;
-use super::owner::{WorkloadOwner, WorkloadRole, gang_parts};
+use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
 use crate::BridgeSettings;
+use crate::read::api;
+use crate::read::owner::{WorkloadOwner, WorkloadRole, gang_parts};
+use crate::read::workload::{GangKey, GangMember, metadata_value};
 
-pub(crate) const DRIVER: &str = "driver";
-pub(super) const EXECUTOR: &str = "executor";
+const DRIVER: &str = "driver";
+const EXECUTOR: &str = "executor";
 const MIB: u64 = 1 << 20;
+
+pub(super) struct SparkAdapter;
+
+impl OwnerAdapter for SparkAdapter {
+    fn rules(&self) -> OwnerRules {
+        OwnerRules {
+            is_elastic: true,
+            is_owned_by_pod: true,
+            has_strict_roles: true,
+            ..OwnerRules::default()
+        }
+    }
+
+    fn read(&self, object: &Value, settings: &BridgeSettings) -> Option<WorkloadOwner> {
+        Some(read_config_map(object, settings))
+    }
+
+    fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
+        let (meta, role) = (&pod.metadata, metadata_value(pod, "spark-role")?);
+        let owner = meta.controller();
+        let is_declared = meta
+            .label_or_annotation("spark-exec-resourceprofile-id")
+            .is_none_or(|profile| profile == "0");
+        let (name, uid) = match role.as_str() {
+            DRIVER if config_map_name(pod).is_some() => (&meta.name, &meta.uid),
+            EXECUTOR if owner.kind == "Pod" && is_declared => (&owner.name, &owner.uid),
+            _ => return None,
+        };
+        Some(GangMembership {
+            part: uid.clone(),
+            role,
+            ..GangMembership::new(Precedence::Operator, kind, name.clone())
+        })
+    }
+
+    fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {
+        if member.gang.kind == ObjectKind::Spark {
+            member.config_map = config_map_name(pod);
+        }
+        if is_driver(&pod.metadata) {
+            (member.is_driver, member.is_head) = (true, true);
+        }
+    }
+
+    fn separate_stage(
+        &self,
+        member: &GangMember,
+        owner: Option<&WorkloadOwner>,
+    ) -> Option<(String, u64)> {
+        // Only the driver waits for others.
+        (owner.is_none() || !member.is_head).then(|| (String::new(), 1))
+    }
+
+    fn result_identity(&self, _namespace: &str, key: &GangKey<'_>) -> String {
+        key.part.into()
+    }
+
+    fn result_source(&self, meta: &api::Metadata) -> Option<String> {
+        is_driver(meta).then(|| meta.uid.clone())
+    }
+}
+
+fn is_driver(meta: &api::Metadata) -> bool {
+    meta.label_or_annotation("spark-role") == Some(DRIVER)
+}
 
 /// The contents of `spark.properties`, keyed without the `spark.` prefix.
 struct SparkProperties(BTreeMap<String, String>);
 
 /// The name of a driver's ConfigMap. It becomes part of a URL, and the API server has not validated it.
-pub(super) fn config_map_name(pod: &Pod) -> Option<String> {
+fn config_map_name(pod: &api::Pod) -> Option<String> {
     let volume = pod
         .spec
         .volumes
@@ -157,7 +224,7 @@ impl SparkProperties {
 }
 
 /// Reads a driver's ConfigMap. Without properties, the workload has no executors.
-pub(super) fn read(config_map: &Value, settings: &BridgeSettings) -> WorkloadOwner {
+fn read_config_map(config_map: &Value, settings: &BridgeSettings) -> WorkloadOwner {
     let properties = config_map["data"]["spark.properties"]
         .as_str()
         .map(SparkProperties::parse);

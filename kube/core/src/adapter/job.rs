@@ -1,0 +1,103 @@
+//! Kubernetes' batch Job. Its pods form a gang only if they show signs of working together.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::job_set::is_exclusive;
+use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use crate::BridgeSettings;
+use crate::read::owner::{Object, WorkloadOwner, leader_and_workers, objects, read_as};
+use crate::read::workload::GangMember;
+use crate::read::{api, rendezvous};
+
+objects! {
+    pub(super) struct Job { parallelism: Option<u64>, completions: Option<u64>, suspend: bool, pub(super) template: Value }
+}
+
+pub(super) struct JobAdapter;
+
+impl OwnerAdapter for JobAdapter {
+    fn rules(&self) -> OwnerRules {
+        OwnerRules {
+            has_result: true,
+            counts_completions: true,
+            backs_off: true,
+            splits_group: true,
+            ..OwnerRules::default()
+        }
+    }
+
+    fn read(&self, object: &Value, _settings: &BridgeSettings) -> Option<WorkloadOwner> {
+        read_as(object, read_job)
+    }
+
+    fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
+        let owner = pod.metadata.controller();
+        (owner.kind == "Job" && owner.api_version == "batch/v1").then(|| GangMembership {
+            part: owner.uid.clone(),
+            ..GangMembership::new(Precedence::BuiltIn, kind, owner.name.clone())
+        })
+    }
+
+    fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {
+        if member.gang.kind == ObjectKind::Job {
+            member.is_coupled = member.is_forced || has_peers(pod);
+        }
+    }
+
+    fn separate_stage(
+        &self,
+        member: &GangMember,
+        owner: Option<&WorkloadOwner>,
+    ) -> Option<(String, u64)> {
+        (owner?.runs_in_waves && !member.is_forced).then(|| (String::new(), 1))
+    }
+}
+
+/// True if a pod has a subdomain by which peers can find it, or a rendezvous that spans pods.
+fn has_peers(pod: &api::Pod) -> bool {
+    pod.spec.subdomain.is_some() || pod.spec.containers.iter().any(rendezvous::spans_pods)
+}
+
+impl Job {
+    /// The number of pods that run at a time once `done` completions have finished.
+    pub(super) fn concurrent_pods(&self, done: u64) -> u64 {
+        let parallelism = self.parallelism.unwrap_or(1);
+        match self.completions {
+            Some(completions) => parallelism.min(completions.saturating_sub(done)),
+            // No pod is created after the first success.
+            None if done > 0 => 1,
+            None => parallelism,
+        }
+    }
+}
+
+/// Counts the indices in a list such as `1,3-5`.
+fn count_indices(list: &str) -> u64 {
+    let length = |range: &str| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        (u64::from(last.parse::<u32>().ok()?) + 1).checked_sub(first.parse().ok()?)
+    };
+    list.split(',').filter_map(length).sum()
+}
+
+fn read_job(
+    Object {
+        metadata,
+        spec,
+        status,
+    }: Object<Job>,
+) -> WorkloadOwner {
+    let size = spec.concurrent_pods(status.succeeded + count_indices(&status.failed_indexes));
+    WorkloadOwner {
+        size: Some(size),
+        runs_in_waves: spec.completions > Some(spec.concurrent_pods(0)),
+        is_inactive: spec.suspend,
+        roles: match is_exclusive(|key| metadata.annotations.contains_key(key)) {
+            true => leader_and_workers(size, spec.template),
+            false => BTreeMap::new(),
+        },
+        ..WorkloadOwner::default()
+    }
+}

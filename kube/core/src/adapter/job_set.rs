@@ -1,0 +1,279 @@
+//! JobSet, and Kubeflow's TrainJob, which creates one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_types::job::MAX_GROUPS;
+use berth_types::pods::PodTransition;
+use serde_json::{Value, json};
+
+use super::job::Job;
+use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use crate::read::api;
+use crate::read::hints::RequiredTopology;
+use crate::read::owner::{
+    Metadata, Object, WorkloadOwner, WorkloadRole, gang_parts, leader_and_workers, objects, read_as,
+};
+use crate::read::pod::Pod;
+use crate::read::workload::{GangId, GangMember, metadata_value, role_for_index};
+use crate::{Bridge, BridgeSettings};
+
+const JOBSET_PREFIX: &str = "jobset.sigs.k8s.io";
+const EXCLUSIVE_TOPOLOGY: &str = "alpha.jobset.sigs.k8s.io/exclusive-topology";
+/// The maximum number of exclusive Jobs in one gang. Each takes two groups: leader and workers.
+const MAX_EXCLUSIVE_JOBS: u64 = MAX_GROUPS as u64 / 2;
+
+objects! {
+    struct JobSet { replicated_jobs: Vec<ReplicatedJob>, startup_policy: StartupPolicy, suspend: bool }
+    struct StartupPolicy { startup_policy_order: String }
+    struct ReplicatedJob { name: String, replicas: Option<u64>, depends_on: Vec<Dependency>, template: Object<Job> }
+    struct Dependency { name: String, status: String }
+}
+
+pub(super) struct JobSetAdapter;
+
+impl OwnerAdapter for JobSetAdapter {
+    fn rules(&self) -> OwnerRules {
+        OwnerRules {
+            has_result: true,
+            counts_completions: true,
+            backs_off: true,
+            ..OwnerRules::default()
+        }
+    }
+
+    fn read(&self, object: &Value, settings: &BridgeSettings) -> Option<WorkloadOwner> {
+        read_as(object, |set| read_job_set(set, settings))
+    }
+
+    fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
+        let owner = pod.metadata.controller();
+        let in_set = |role| {
+            Some(GangMembership {
+                part: label(pod, "jobset-uid").unwrap_or_default(),
+                role,
+                ..GangMembership::new(Precedence::Set, kind, label(pod, "jobset-name")?)
+            })
+        };
+        let Some(job) = exclusive_job(&pod.metadata).filter(|_| owner.kind == "Job") else {
+            return in_set(label(pod, "replicatedjob-name").unwrap_or_default());
+        };
+        let role = role_for_index(metadata_value(
+            pod,
+            "batch.kubernetes.io/job-completion-index",
+        ));
+        let jobs = label(pod, "replicatedjob-replicas").and_then(|count| count.parse().ok());
+        let joint = in_set(format!("{job}.{role}")).filter(|_| jobs <= Some(MAX_EXCLUSIVE_JOBS));
+        Some(joint.unwrap_or_else(|| GangMembership {
+            part: owner.uid.clone(),
+            role,
+            ..GangMembership::new(Precedence::Set, ObjectKind::Job, owner.name.clone())
+        }))
+    }
+
+    fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {
+        member.gang.restart.extend(label(pod, "restart-attempt"));
+        if let Some(name) = label(pod, "jobset-name") {
+            if member.gang.kind != ObjectKind::JobSet {
+                member.parents.push((ObjectKind::JobSet, name.clone()));
+            }
+            member.parents.push((ObjectKind::TrainJob, name));
+        }
+    }
+
+    fn required_topology(&self, meta: &api::Metadata) -> Option<RequiredTopology> {
+        let key = meta.label_or_annotation(EXCLUSIVE_TOPOLOGY)?;
+        Some(RequiredTopology::exclusive(key, &exclusive_job(meta)?))
+    }
+
+    fn finished_count(
+        &self,
+        bridge: &Bridge,
+        gang: &GangId,
+        (name, role): (&String, &WorkloadRole),
+        pods: &[Arc<Pod>],
+    ) -> u64 {
+        // Check the role's Job directly, because the JobSet's status has only counts.
+        let job = role.job.as_ref().and_then(|job| {
+            bridge.owner(
+                ObjectKind::Job,
+                &gang.namespace,
+                &format!("{}-{job}", gang.name),
+            )
+        });
+        if job.is_some_and(|job| job.has_succeeded) {
+            return role.count;
+        }
+        let in_role = pods
+            .iter()
+            .filter(|pod| pod.role() == name && !pod.is_deleting);
+        let succeeded = in_role
+            .clone()
+            .flat_map(|pod| &pod.termination)
+            .filter(|end| end.step == PodTransition::Exited(0));
+        let alive = in_role.filter(|pod| pod.is_alive()).count() as u64;
+        role.succeeded
+            .max(succeeded.count() as u64)
+            .min(role.count.saturating_sub(alive))
+    }
+}
+
+/// A TrainJob is read only for its labels and annotations. Its JobSet has the same name.
+pub(super) struct TrainJobAdapter;
+
+impl OwnerAdapter for TrainJobAdapter {
+    fn rules(&self) -> OwnerRules {
+        OwnerRules {
+            is_optional: true,
+            ..OwnerRules::default()
+        }
+    }
+}
+
+fn label(pod: &api::Pod, key: &str) -> Option<String> {
+    metadata_value(pod, &format!("{JOBSET_PREFIX}/{key}"))
+}
+
+/// True if each Job of a JobSet gets a domain to itself and creates its other pods only once the first is bound. The
+/// node-selector strategy, which labels nodes in advance, does not count.
+pub(super) fn is_exclusive(has_annotation: impl Fn(&str) -> bool) -> bool {
+    has_annotation(EXCLUSIVE_TOPOLOGY) && !has_annotation("alpha.jobset.sigs.k8s.io/node-selector")
+}
+
+/// The replicated job and index of a pod's Job, if the Job has an exclusive domain.
+fn exclusive_job(meta: &api::Metadata) -> Option<String> {
+    let value = |key: &str| {
+        meta.label_or_annotation(&format!("{JOBSET_PREFIX}/{key}"))
+            .unwrap_or("0")
+    };
+    is_exclusive(|key| meta.label_or_annotation(key).is_some())
+        .then(|| format!("{}.{}", value("replicatedjob-name"), value("job-index")))
+}
+
+impl ReplicatedJob {
+    /// The exclusive-topology node label, if each Job gets a domain to itself.
+    fn exclusive_key<'m>(&'m self, set: &'m Metadata) -> Option<&'m String> {
+        let annotation = |key: &str| {
+            self.template
+                .metadata
+                .annotations
+                .get(key)
+                .or(set.annotations.get(key))
+        };
+        annotation(EXCLUSIVE_TOPOLOGY).filter(|_| is_exclusive(|key| annotation(key).is_some()))
+    }
+
+    /// The stage of a role that joins no other. Roles with the same dependencies share it.
+    fn own_stage(&self) -> String {
+        let mut awaited = Vec::from_iter(
+            self.depends_on
+                .iter()
+                .map(|dependency| dependency.name.as_str()),
+        );
+        awaited.sort_unstable();
+        awaited.join(",")
+    }
+
+    /// Splits the role `whole` into a leader and workers for each exclusive Job. Unless `is_joint`, each Job is a stage.
+    fn exclusive_roles(
+        &self,
+        key: &str,
+        whole: &WorkloadRole,
+        is_joint: bool,
+    ) -> Vec<(String, WorkloadRole)> {
+        let (spec, mut roles) = (&self.template.spec, Vec::new());
+        for index in 0..self.replicas.unwrap_or(1) {
+            let (job, meta) = (format!("{}.{index}", self.name), &spec.template["metadata"]);
+            let mut annotations = meta["annotations"].as_object().cloned().unwrap_or_default();
+            annotations.insert(EXCLUSIVE_TOPOLOGY.into(), key.into());
+            annotations.insert(
+                format!("{JOBSET_PREFIX}/replicatedjob-name"),
+                self.name.as_str().into(),
+            );
+            annotations.insert(
+                format!("{JOBSET_PREFIX}/job-index"),
+                index.to_string().into(),
+            );
+            let template = json!({ "metadata": { "labels": meta["labels"], "annotations": annotations }, "spec": spec.template["spec"] });
+            for (name, mut role) in leader_and_workers(spec.concurrent_pods(0), template) {
+                role.stage
+                    .clone_from(if is_joint { &whole.stage } else { &job });
+                role.count = role.count.min(whole.count);
+                role.job = Some(format!("{}-{index}", self.name));
+                roles.push((format!("{job}.{name}"), role));
+            }
+        }
+        roles
+    }
+}
+
+/// Assigns a JobSet's roles to stages. A role that waits for another to be ready joins that role's stage. A role that
+/// waits for completion starts a new stage, so that no GPU idles during a download.
+fn read_job_set(
+    Object {
+        metadata,
+        spec: set,
+        status,
+    }: Object<JobSet>,
+    settings: &BridgeSettings,
+) -> WorkloadOwner {
+    let exclusive_count = |job: &ReplicatedJob| {
+        job.exclusive_key(&metadata)
+            .map(|_| job.replicas.unwrap_or(1))
+    };
+    let mut jobs = gang_parts(
+        set.replicated_jobs,
+        |job| &job.template.spec.template,
+        settings,
+    );
+    // Beyond this limit, each exclusive Job is a separate gang.
+    jobs.retain(|job| exclusive_count(job) <= Some(MAX_EXCLUSIVE_JOBS));
+    let fit_one_gang = jobs
+        .iter()
+        .map(|job| exclusive_count(job).unwrap_or(1))
+        .sum::<u64>()
+        <= MAX_EXCLUSIVE_JOBS;
+    let is_in_order = set.startup_policy.startup_policy_order == "InOrder";
+    let (mut roles, mut stages) = (BTreeMap::new(), BTreeMap::<&String, String>::new());
+    for job in &jobs {
+        let mut ready = job
+            .depends_on
+            .iter()
+            .filter(|dependency| dependency.status == "Ready");
+        let joined_stage = ready
+            .find_map(|dependency| stages.get(&dependency.name))
+            .or(stages.values().next().filter(|_| is_in_order));
+        let pods = |jobs| job.template.spec.concurrent_pods(0).saturating_mul(jobs);
+        let status = status
+            .replicated_jobs_status
+            .iter()
+            .find(|role| role.name == job.name);
+        let role = WorkloadRole {
+            stage: joined_stage.map_or_else(|| job.own_stage(), String::clone),
+            count: pods(job.replicas.unwrap_or(1)),
+            succeeded: pods(status.map_or(0, |status| status.succeeded)),
+            hosts_per_replica: None,
+            job: None,
+            late_template: joined_stage.map(|_| job.template.spec.template.clone()),
+        };
+        // A template lacks the anti-affinity that keeps late Jobs apart.
+        let (key, is_joint) = (
+            job.exclusive_key(&metadata),
+            fit_one_gang && joined_stage.is_none(),
+        );
+        if key.is_none() || is_joint {
+            stages.insert(&job.name, role.stage.clone());
+        }
+        match key {
+            Some(key) => roles.extend(job.exclusive_roles(key, &role, is_joint)),
+            None => _ = roles.insert(job.name.clone(), role),
+        }
+    }
+    WorkloadOwner {
+        size: Some(1),
+        roles,
+        may_be_sequential: is_in_order,
+        is_inactive: set.suspend,
+        ..WorkloadOwner::default()
+    }
+}

@@ -1,0 +1,118 @@
+//! The jobs of Kubeflow's training and MPI operators.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use crate::BridgeSettings;
+use crate::read::api;
+use crate::read::owner::{WorkloadOwner, WorkloadRole, gang_parts, objects, read_as};
+use crate::read::workload::{controller_name, metadata_value};
+
+objects! {
+    struct TrainingJob {
+        #[serde(alias = "pytorchReplicaSpecs", alias = "tfReplicaSpecs", alias = "mpiReplicaSpecs")]
+        #[serde(alias = "jaxReplicaSpecs", alias = "xgbReplicaSpecs", alias = "paddleReplicaSpecs")]
+        replica_specs: BTreeMap<String, Replicas>,
+        elastic_policy: Option<Replicas>,
+        run_policy: RunPolicy,
+    }
+    struct RunPolicy { suspend: bool, scheduling_policy: SchedulingPolicy }
+    struct SchedulingPolicy { min_available: Option<u64> }
+    struct Replicas { replicas: Option<u64>, min_replicas: Option<u64>, template: Value }
+}
+
+#[derive(PartialEq)]
+pub(super) enum KubeflowAdapter {
+    Training,
+    Mpi,
+}
+
+impl OwnerAdapter for KubeflowAdapter {
+    fn rules(&self) -> OwnerRules {
+        OwnerRules {
+            is_optional: true,
+            starts_without_owner: true,
+            has_result: true,
+            has_strict_roles: true,
+            leaves_pending_pods: true,
+            backs_off: *self == Self::Mpi,
+            ..OwnerRules::default()
+        }
+    }
+
+    fn read(&self, object: &Value, settings: &BridgeSettings) -> Option<WorkloadOwner> {
+        read_as(object, |job| read_training_job(job.spec, settings))
+    }
+
+    fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
+        let (name, role) = match self {
+            _ if !is_mpi_pod(pod) => (
+                controller_name(pod, kind)?,
+                label(pod, "replica-type")?.to_lowercase(),
+            ),
+            // An MPIJob's launcher is owned by a Job, so use the labels instead of the owner.
+            Self::Mpi => (label(pod, "job-name")?, label(pod, "job-role")?),
+            Self::Training => return None,
+        };
+        Some(GangMembership {
+            role,
+            ..GangMembership::new(Precedence::Operator, kind, name)
+        })
+    }
+}
+
+fn label(pod: &api::Pod, key: &str) -> Option<String> {
+    metadata_value(pod, &format!("training.kubeflow.org/{key}"))
+}
+
+pub(super) fn is_mpi_pod(pod: &api::Pod) -> bool {
+    pod.metadata
+        .label_or_annotation("training.kubeflow.org/operator-name")
+        == Some("mpi-operator")
+}
+
+fn read_training_job(job: TrainingJob, settings: &BridgeSettings) -> WorkloadOwner {
+    let parts = gang_parts(
+        Vec::from_iter(job.replica_specs),
+        |(_, part)| &part.template,
+        settings,
+    );
+    let elastic = job.elastic_policy.and_then(|policy| policy.min_replicas);
+    let min_pods = elastic
+        .into_iter()
+        .chain(job.run_policy.scheduling_policy.min_available)
+        .min();
+    let has_launcher = parts
+        .iter()
+        .any(|(name, _)| name.eq_ignore_ascii_case("launcher"));
+    let non_workers = parts
+        .iter()
+        .filter(|(name, _)| !name.eq_ignore_ascii_case("worker"));
+    let non_workers = non_workers
+        .map(|(_, part)| part.replicas.unwrap_or(1))
+        .fold(0, u64::saturating_add);
+    let roles = parts.into_iter().map(|(name, part)| {
+        let (name, replicas) = (name.to_lowercase(), part.replicas.unwrap_or(1));
+        let role = WorkloadRole {
+            // Only workers can be missing. A minimum that equals their number leaves out a launcher that waits for them.
+            count: match min_pods
+                .filter(|min_pods| name == "worker" && !(has_launcher && *min_pods == replicas))
+            {
+                Some(min_pods) => replicas.min(min_pods.saturating_sub(non_workers)),
+                None => replicas,
+            },
+            // Whether the launcher waits for the workers depends on the operator and its settings.
+            late_template: (name == "launcher").then_some(part.template),
+            ..WorkloadRole::default()
+        };
+        (name, role)
+    });
+    WorkloadOwner {
+        size: Some(1),
+        roles: roles.collect(),
+        is_inactive: job.run_policy.suspend,
+        ..WorkloadOwner::default()
+    }
+}

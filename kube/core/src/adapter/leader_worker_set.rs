@@ -1,0 +1,122 @@
+//! LeaderWorkerSet. Each of its groups is a gang.
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use crate::BridgeSettings;
+use crate::read::api;
+use crate::read::hints::ACCOUNTING_KEYS;
+use crate::read::owner::{Object, WorkloadOwner, gang_parts, leader_and_workers, objects, read_as};
+use crate::read::workload::{GangMember, metadata_value, parse_size, role_for_index};
+
+const LWS_PREFIX: &str = "leaderworkerset.sigs.k8s.io";
+
+objects! {
+    struct LeaderWorkerSet { replicas: Option<u64>, startup_policy: String, leader_worker_template: GroupTemplate }
+    struct GroupTemplate { size: Option<u64>, leader_template: Option<Value>, worker_template: Value }
+}
+
+pub(super) struct LeaderWorkerSetAdapter;
+
+impl OwnerAdapter for LeaderWorkerSetAdapter {
+    fn rules(&self) -> OwnerRules {
+        OwnerRules {
+            keeps_single_placement: true,
+            splits_group: true,
+            ..OwnerRules::default()
+        }
+    }
+
+    fn read(&self, object: &Value, settings: &BridgeSettings) -> Option<WorkloadOwner> {
+        read_as(object, |set| read_leader_worker_set(set, settings))
+    }
+
+    fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
+        let name = label(pod, "name")?;
+        Some(GangMembership {
+            part: label(pod, "group-index").unwrap_or_default(),
+            role: role_for_index(label(pod, "worker-index")),
+            size: parse_size(pod, &format!("{LWS_PREFIX}/size")),
+            ..GangMembership::new(Precedence::Set, kind, name)
+        })
+    }
+
+    fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {
+        member
+            .gang
+            .restart
+            .extend(label(pod, "template-revision-hash"));
+    }
+
+    fn separate_stage(
+        &self,
+        member: &GangMember,
+        owner: Option<&WorkloadOwner>,
+    ) -> Option<(String, u64)> {
+        let group_size = member.size.filter(|_| member.role == "worker");
+        let size = group_size.map_or(1, |size| size.saturating_sub(1));
+        owner?
+            .is_leader_separate
+            .then(|| (member.role.clone(), size))
+    }
+
+    fn late_count(&self, _unfinished: u64, stage_size: u64) -> u64 {
+        // A leader gets the workers of its own revision.
+        stage_size.saturating_sub(1)
+    }
+}
+
+fn label(pod: &api::Pod, key: &str) -> Option<String> {
+    metadata_value(pod, &format!("{LWS_PREFIX}/{key}"))
+}
+
+/// Hashes the size, accounting, resources and priority class with which a group is admitted. A rolling update that
+/// changes none of them keeps the group's placements.
+fn admission_digest(size: Option<u64>, templates: &[&Value], settings: &BridgeSettings) -> String {
+    let fields = templates.iter().map(|template| {
+        let (meta, spec) = (&template["metadata"], &template["spec"]);
+        let keys = ACCOUNTING_KEYS
+            .into_iter()
+            .chain(settings.queue_labels.iter().map(String::as_str));
+        let names = keys.flat_map(|key| [&meta["labels"][key], &meta["annotations"][key]]);
+        let resources = spec["containers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|container| &container["resources"]);
+        Vec::from_iter(names.chain(resources).chain([&spec["priorityClassName"]]))
+    });
+    let digest = Sha256::digest(json!([size, Vec::from_iter(fields)]).to_string());
+    u32::from_be_bytes([0, 1, 2, 3].map(|index| digest[index])).to_string()
+}
+
+fn read_leader_worker_set(
+    Object { metadata, spec, .. }: Object<LeaderWorkerSet>,
+    settings: &BridgeSettings,
+) -> WorkloadOwner {
+    let GroupTemplate {
+        size,
+        leader_template,
+        worker_template,
+    } = spec.leader_worker_template;
+    let templates = vec![
+        leader_template.as_ref().unwrap_or(&worker_template),
+        &worker_template,
+    ];
+    let mut workload = WorkloadOwner {
+        identity: admission_digest(size, &templates, settings),
+        is_leader_separate: gang_parts(templates, |template| *template, settings).len() == 1,
+        group_count: spec.replicas,
+        ..WorkloadOwner::default()
+    };
+    // With an exclusive topology, the controller copies the domain of the leader's node into the workers.
+    let are_late = spec.startup_policy == "LeaderReady"
+        || metadata
+            .annotations
+            .contains_key("leaderworkerset.sigs.k8s.io/exclusive-topology");
+    if are_late && !workload.is_leader_separate {
+        workload.roles = leader_and_workers(size.unwrap_or(1), worker_template);
+    }
+    workload
+}

@@ -1,0 +1,94 @@
+//! The PodGroups of Kubernetes, the coscheduling plugin and Volcano.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use crate::BridgeSettings;
+use crate::read::amounts::ResourceAmounts;
+use crate::read::api;
+use crate::read::api::Quantities;
+use crate::read::owner::{Object, WorkloadOwner, objects, read_as};
+use crate::read::workload::{GangMember, metadata_value};
+
+/// Keys that name a PodGroup.
+const POD_GROUP_KEYS: [(ObjectKind, &str); 4] = [
+    (ObjectKind::Coscheduling, "scheduling.x-k8s.io/pod-group"),
+    (ObjectKind::Coscheduling, "pod-group.scheduling.sigs.k8s.io"),
+    (ObjectKind::Volcano, "scheduling.k8s.io/group-name"),
+    (ObjectKind::Volcano, "scheduling.volcano.sh/group-name"),
+];
+
+objects! {
+    struct PodGroup {
+        min_member: Option<u64>,
+        min_resources: Option<Quantities>,
+        scheduling_policy: SchedulingPolicy,
+        #[serde(flatten)]
+        others: BTreeMap<String, Value>,
+    }
+    struct SchedulingPolicy { gang: Gang }
+    struct Gang { min_count: Option<u64> }
+}
+
+#[derive(PartialEq)]
+pub(super) enum PodGroupAdapter {
+    Native,
+    /// A custom resource, which pods name in a label or annotation.
+    Custom,
+}
+
+impl OwnerAdapter for PodGroupAdapter {
+    fn rules(&self) -> OwnerRules {
+        OwnerRules {
+            is_group: true,
+            must_exist: *self == Self::Native,
+            ..OwnerRules::default()
+        }
+    }
+
+    fn read(&self, object: &Value, _settings: &BridgeSettings) -> Option<WorkloadOwner> {
+        read_as(object, read_pod_group)
+    }
+
+    fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
+        let (_, name) = pod_group(pod).filter(|(named, _)| *named == kind)?;
+        Some(GangMembership::new(Precedence::Group, kind, name))
+    }
+
+    fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {
+        member.group = member.group.take().or_else(|| pod_group(pod));
+    }
+}
+
+/// The PodGroup that a pod names.
+fn pod_group(pod: &api::Pod) -> Option<(ObjectKind, String)> {
+    let native = pod.spec.scheduling_group.pod_group_name.as_deref();
+    let mut keys = POD_GROUP_KEYS.into_iter();
+    (native.map(|name| (ObjectKind::PodGroup, name.into())))
+        .or_else(|| keys.find_map(|(kind, key)| Some((kind, metadata_value(pod, key)?))))
+}
+
+fn read_pod_group(Object { spec, .. }: Object<PodGroup>) -> WorkloadOwner {
+    let unchecked = [
+        "resourceClaims",
+        "parentCompositePodGroupName",
+        "networkTopology",
+    ];
+    let is_required = |key: &&str| {
+        spec.others
+            .get(*key)
+            .is_some_and(|field| !field.is_null() && field["mode"] != "soft")
+    };
+    WorkloadOwner {
+        size: Some(
+            spec.min_member
+                .or(spec.scheduling_policy.gang.min_count)
+                .unwrap_or(1),
+        ),
+        unsupported: unchecked.into_iter().find(is_required),
+        min_resources: ResourceAmounts::read(spec.min_resources.iter().flatten()),
+        ..WorkloadOwner::default()
+    }
+}

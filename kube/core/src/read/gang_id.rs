@@ -1,0 +1,16 @@
+//! The identity of a gang.
+
+use super::ObjectKind;
+
+/// Identifies a gang. The `Debug` form is hashed into stored selectors, so it must never change.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GangId {
+    /// The kind of the object that declares the gang's size; [`ObjectKind::Pod`] if the pods declare it.
+    pub(crate) kind: ObjectKind,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    /// Distinguishes the gangs of one object, and objects with the same name.
+    pub(crate) part: String,
+    /// Changes when the controller replaces all pods.
+    pub(crate) restart: String,
+}
