@@ -415,7 +415,7 @@ impl Bridge {
         let Some(joined) = self.joined_node(&task.node) else {
             return false;
         };
-        let [_, millicpu, mem_bytes] = joined.capacity_tiers()[1];
+        let free = joined.free_capacity().without_jobs;
         let waiting = self
             .cache
             .pending
@@ -427,9 +427,10 @@ impl Bridge {
         higher
             .filter_map(|other| self.task_of(&other.uid))
             .any(|(_, other)| {
-                let remaining = millicpu
+                let remaining = free
+                    .millicpu
                     .checked_sub(other.millicpu.into())
-                    .zip(mem_bytes.checked_sub(other.mem_bytes));
+                    .zip(free.mem_bytes.checked_sub(other.mem_bytes));
                 remaining.is_some_and(|(millicpu, mem_bytes)| {
                     millicpu < task.millicpu.into() || mem_bytes < task.mem_bytes
                 }) && other.node.is_empty()

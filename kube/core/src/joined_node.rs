@@ -6,11 +6,11 @@ use berth_types::node::MAX_GPUS;
 use berth_types::pods::{ForeignUsage, KubeletStatus, MAX_SELECTORS, PodNode};
 
 use crate::Bridge;
+use crate::capacity::{FreeCapacity, ResourceVector};
 use crate::pod_request::{GpuRequestMode, PodSelector};
 use crate::read::amounts::{PodConflict, PodLoad};
 use crate::read::node::{DraDevice, KubeNode};
 use crate::read::pod::Pod;
-use crate::steer::ResourceVector;
 
 const ANTI_AFFINITY_REASON: &str = "it has a pod that podAntiAffinity rules out";
 
@@ -276,27 +276,24 @@ impl JoinedNode<'_> {
             .count() as u64
     }
 
-    /// Returns the free capacity now, without Berth's jobs, and without other schedulers' pods as well. The CPUs and
-    /// memory of non-Kubernetes jobs are not known here.
-    pub(crate) fn capacity_tiers(&self) -> [ResourceVector; 3] {
+    /// The CPUs and memory of non-Kubernetes jobs are not known here, and count as free.
+    pub(crate) fn free_capacity(&self) -> FreeCapacity {
         let taken = self.taken_gpus();
         let usable = (0..)
             .zip(&self.agent.gpus)
             .filter(|(index, gpu)| !gpu.is_out && !taken.contains(index));
         let free = usable.clone().filter(|(_, gpu)| !gpu.is_used).count();
         let (usable, foreign) = (usable.count(), self.foreign_gpus(&taken).len());
-        [
-            (free, &self.load(|_| true)),
-            (usable, &self.foreign_load),
-            (usable + foreign, &self.system_load),
-        ]
-        .map(|(gpus, load)| {
-            [
-                gpus as u64,
-                self.remaining("cpu", load),
-                self.remaining("memory", load),
-            ]
-        })
+        let beside = |gpus: usize, load: &PodLoad| ResourceVector {
+            gpus: gpus as u64,
+            millicpu: self.remaining("cpu", load),
+            mem_bytes: self.remaining("memory", load),
+        };
+        FreeCapacity {
+            now: beside(free, &self.load(|_| true)),
+            without_jobs: beside(usable, &self.foreign_load),
+            when_empty: beside(usable + foreign, &self.system_load),
+        }
     }
 
     fn device_shortage(&self, selector: &PodSelector, is_current: bool) -> Option<String> {

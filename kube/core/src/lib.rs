@@ -15,6 +15,7 @@
 mod adapter;
 mod bridge;
 mod cache;
+mod capacity;
 mod caveats;
 mod claims;
 mod devices;

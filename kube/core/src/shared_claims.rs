@@ -11,13 +11,13 @@ use berth_types::JobId;
 use berth_types::pods::{PodJob, PodStopKind, PodTask};
 
 use crate::Bridge;
+use crate::capacity::ResourceVector;
 use crate::explain::PendingReason;
 use crate::joined_node::JoinedNode;
 use crate::pod_request::PodRequest;
 use crate::read::claim::{ResourceClaim, whole_gpu_count};
 use crate::read::pod::Pod;
 use crate::read::{NamespacedName, ObjectKind};
-use crate::steer::ResourceVector;
 use crate::write::ApiVerb;
 
 /// The number of attempts in which a claim's first user looks for a node that fits the other users too. It is bounded
@@ -75,11 +75,11 @@ impl Bridge {
             .unallocated_shared_claims(pod)
             .map(ResourceClaim::supported_requests);
         let gpus = u64::from(gpus).saturating_sub(shared.map(whole_gpu_count).sum());
-        Some([
+        Some(ResourceVector {
             gpus,
-            pod.load.amounts.amount("cpu"),
-            pod.load.amounts.amount("memory"),
-        ])
+            millicpu: pod.load.amounts.amount("cpu"),
+            mem_bytes: pod.load.amounts.amount("memory"),
+        })
     }
 
     /// True if a node fits `extra` plus the pending pods that share claims with `pod` or with earlier jobs on that
@@ -111,11 +111,7 @@ impl Bridge {
             .filter_map(|other| self.unshared_demand(other))
             .chain([extra]);
         demands
-            .try_fold(site.capacity_tiers()[0], |free, demand| {
-                let [gpus, millicpu, mem_bytes] =
-                    [0, 1, 2].map(|index| free[index].checked_sub(demand[index]));
-                Some([gpus?, millicpu?, mem_bytes?])
-            })
+            .try_fold(site.free_capacity().now, ResourceVector::checked_sub)
             .is_some()
     }
 
@@ -137,13 +133,17 @@ impl Bridge {
         if !may_relocate
             || self.unallocated_shared_claims(pod).next().is_none()
             || !self.has_no_claims(pod)
-            || self
-                .joined_node(&task.node)
-                .is_none_or(|site| self.fits_sharers(&site, (job.id, pod), [0; 3]))
+            || self.joined_node(&task.node).is_none_or(|site| {
+                self.fits_sharers(&site, (job.id, pod), ResourceVector::default())
+            })
         {
             return Ok(());
         }
-        let demand = [task.gpus.len() as u64, task.millicpu.into(), task.mem_bytes];
+        let demand = ResourceVector {
+            gpus: task.gpus.len() as u64,
+            millicpu: task.millicpu.into(),
+            mem_bytes: task.mem_bytes,
+        };
         let open = self
             .agents
             .values()

@@ -10,6 +10,7 @@ use berth_types::pods::{PodJob, PodStopKind};
 use berth_types::{JobId, TopologyScope};
 
 use crate::Bridge;
+use crate::capacity::{CapacityTier, FreeCapacity, ResourceVector};
 use crate::explain::PendingReason;
 use crate::inter_pod::TopologyView;
 use crate::pod_request::{PodRequest, PodSelector};
@@ -19,14 +20,12 @@ use crate::subgroups::{self, MAX_PER_NODE, SpreadSubgroup, SubgroupsBySelector};
 
 /// The interval between searches for one job. Each steered selector adds 5 %.
 const REPLAN_MS: u64 = 2_000;
-/// How often the search rotates to the next domain, by capacity tier. The masters may withhold nodes from a job, as for
-/// a reservation, so free domains are tried in rotation, and busy ones more slowly.
-const ROTATION_MS: [u64; 3] = [30_000, 1_800_000, 1_800_000];
+/// How often the search rotates to the next free domain. The masters may withhold nodes from a job, as for a reservation.
+const FREE_ROTATION_MS: u64 = 30_000;
+/// How often the search rotates to the next domain if all are busy.
+const BUSY_ROTATION_MS: u64 = 1_800_000;
 /// The maximum number of domains that one search tries to fill.
 const MAX_TRIES: u32 = 1_024;
-
-/// GPUs, thousandths of CPUs, and bytes of memory.
-pub(crate) type ResourceVector = [u64; 3];
 
 /// The selector IDs that each node matches: the group's own, or those of the subgroups assigned to the node.
 type SelectorsByNode = BTreeMap<String, BTreeSet<u64>>;
@@ -116,8 +115,7 @@ struct PodGroupDemand<'b> {
 
 struct SteeringHost<'b> {
     node: &'b KubeNode,
-    /// The free capacity in each of the [tiers](crate::joined_node::JoinedNode::capacity_tiers).
-    free: [ResourceVector; 3],
+    free: FreeCapacity,
     /// The number of pods of each group that fit, as far as the group's selector is concerned.
     max_pods: Vec<u64>,
 }
@@ -190,16 +188,13 @@ impl ArrangementSearch<'_> {
         }));
         let mut domains: BTreeMap<_, Vec<(usize, u64)>> = BTreeMap::new();
         for (index, host) in self.hosts.iter().enumerate() {
-            let [gpus, millicpu, mem_bytes] = draft.free[index];
-            let Some(gpus) = gpus.checked_sub(group.shared_gpus) else {
+            let free = draft.free[index];
+            let Some(gpus) = free.gpus.checked_sub(group.shared_gpus) else {
                 continue;
             };
-            let free = [gpus, millicpu, mem_bytes];
-            let by_capacity = free
-                .iter()
-                .zip(group.per_pod)
-                .filter_map(|(free, per_pod)| free.checked_div(per_pod));
-            let max_pods = by_capacity
+            let max_pods = ResourceVector { gpus, ..free }
+                .max_pods(group.per_pod)
+                .into_iter()
                 .chain(group.is_scattered.then_some(self.per_node.into()))
                 .fold(host.max_pods[group_index], u64::min);
             if max_pods > 0
@@ -228,7 +223,7 @@ impl ArrangementSearch<'_> {
         sets.sort_by_cached_key(|set| {
             Reverse(
                 set.iter()
-                    .map(|host| self.hosts[host.0].free[0][0])
+                    .map(|host| self.hosts[host.0].free.now.gpus)
                     .sum::<u64>(),
             )
         });
@@ -254,13 +249,10 @@ impl ArrangementSearch<'_> {
                 .iter_mut()
                 .find(|(host, left)| *left > 0 && is_valid(*host))?;
             *left -= 1;
-            draft.free[*host]
-                .iter_mut()
-                .zip(group.per_pod)
-                .for_each(|(free, per_pod)| *free -= per_pod);
+            draft.free[*host] = draft.free[*host].checked_sub(group.per_pod)?;
             let on_host = draft.pod_counts.entry((group_index, *host)).or_default();
             if *on_host == 0 {
-                draft.free[*host][0] -= group.shared_gpus;
+                draft.free[*host].gpus -= group.shared_gpus;
             }
             *on_host += 1;
             for (view, viewer) in draft.views.iter_mut().zip(self.groups) {
@@ -311,11 +303,11 @@ impl Bridge {
                     id: request.selector,
                     selector,
                     count: *count,
-                    per_pod: [
-                        selector.inter_pod.gang.as_ref()?.1.into(),
-                        request.millicpu.into(),
-                        request.mem_bytes,
-                    ],
+                    per_pod: ResourceVector {
+                        gpus: selector.inter_pod.gang.as_ref()?.1.into(),
+                        millicpu: request.millicpu.into(),
+                        mem_bytes: request.mem_bytes,
+                    },
                     is_scattered: resolved
                         .iter()
                         .any(|(.., other)| scatters(selector, other) || scatters(other, selector)),
@@ -396,12 +388,12 @@ impl Bridge {
                 );
                 SteeringHost {
                     node: joined.node,
-                    free: joined.capacity_tiers(),
+                    free: joined.free_capacity(),
                     max_pods: max_pods.collect(),
                 }
             },
         ));
-        hosts.sort_by_key(|host| Reverse(host.free[0][0]));
+        hosts.sort_by_key(|host| Reverse(host.free.now.gpus));
         hosts
     }
 
@@ -419,9 +411,13 @@ impl Bridge {
                 .iter()
                 .map(|group| self.topology_view(group.selector, &[])),
         );
-        let arrange = |tier: usize, per_node| {
+        let arrange = |tier, per_node| {
+            let rotation_ms = match tier {
+                CapacityTier::Now => FREE_ROTATION_MS,
+                CapacityTier::WithoutJobs | CapacityTier::WhenEmpty => BUSY_ROTATION_MS,
+            };
             let draft = Arrangement {
-                free: hosts.iter().map(|host| host.free[tier]).collect(),
+                free: hosts.iter().map(|host| host.free.in_tier(tier)).collect(),
                 views: views.clone(),
                 pod_counts: BTreeMap::new(),
             };
@@ -429,7 +425,7 @@ impl Bridge {
                 groups,
                 hosts,
                 per_node,
-                rotation: (waited_ms / ROTATION_MS[tier]) as usize,
+                rotation: (waited_ms / rotation_ms) as usize,
                 tries_left: MAX_TRIES,
             }
             .arrange(0, draft)
@@ -439,11 +435,12 @@ impl Bridge {
         } else {
             1
         };
-        let (per_node, fallback) = (1..=2).find_map(|tier| {
+        let busy_tiers = [CapacityTier::WithoutJobs, CapacityTier::WhenEmpty];
+        let (per_node, fallback) = busy_tiers.into_iter().find_map(|tier| {
             (1..=max_per_node).find_map(|per_node| Some((per_node, arrange(tier, per_node)?)))
         })?;
         let drafts = (per_node..=max_per_node)
-            .find_map(|per_node| arrange(0, per_node))
+            .find_map(|per_node| arrange(CapacityTier::Now, per_node))
             .into_iter()
             .chain([fallback]);
         drafts
