@@ -25,7 +25,8 @@ use crate::{CALL_TIMEOUT, RETRY_DELAY};
 /// Where the API server records the Node of the pod that a token is bound to.
 const NODE_NAME_KEY: &str = "authentication.kubernetes.io/node-name";
 /// The label that distinguishes the chart's agents from agents installed on hosts.
-const POD_AGENT_LABEL: (&str, &str) = ("agent", "pod");
+const AGENT_LABEL: &str = "agent";
+const AGENT_IN_POD: &str = "pod";
 
 /// Creates a Secret with a new certificate authority, unless the Secret exists.
 pub(crate) async fn create_authority(kube: kube::Client, name: String) -> Result<()> {
@@ -147,8 +148,8 @@ impl AgentRegistrar {
             .and_then(|extra| extra.get(NODE_NAME_KEY)?.first())
             .ok_or("the requester's token is not bound to a pod on a Node")?;
         let node = nodes.iter().find(|node| node.spec.name == *name);
-        let label = node.map(|node| node.spec.labels.get(POD_AGENT_LABEL.0).map(String::as_str));
-        if label.is_some_and(|label| label != Some(POD_AGENT_LABEL.1)) {
+        let label = node.map(|node| node.spec.labels.get(AGENT_LABEL).map(String::as_str));
+        if label.is_some_and(|label| label != Some(AGENT_IN_POD)) {
             return Err(format!(
                 "node {name} has an agent on its host; hint: keep it with `kubectl label node {name} berth/agent=host`, or uninstall it and run `berth node remove {name}`"
             ));

@@ -17,9 +17,9 @@ use crate::metrics::BridgeMetrics;
 use crate::watches::{WatchEvent, watch};
 use crate::writes::ApiCaller;
 
-/// The intervals between polls of the leader: when busy, and when idle.
-const POLL_INTERVALS: (Duration, Duration) =
-    (Duration::from_millis(25), Duration::from_millis(200));
+/// The interval between polls of the leader while there is work.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Concurrent submissions can share one flush of the Raft log.
 const MAX_CONCURRENT_SUBMISSIONS: usize = 64;
 
@@ -51,7 +51,7 @@ pub(crate) async fn run(
                 }
                 runner.on_watch_event(kind, event);
                 if last_error.is_none() {
-                    next_round = next_round.min(Instant::now() + POLL_INTERVALS.0);
+                    next_round = next_round.min(Instant::now() + BUSY_POLL_INTERVAL);
                 }
                 continue;
             }
@@ -68,29 +68,20 @@ pub(crate) async fn run(
             () = sleep_until(next_round), if unlisted.is_empty() => {}
         }
         if lease_deadline.get() <= std::time::Instant::now() {
-            next_round = Instant::now() + POLL_INTERVALS.1;
+            next_round = Instant::now() + IDLE_POLL_INTERVAL;
             continue;
         }
         let (pause, round_error) = match runner.run_round(berth).await {
-            Ok(is_busy) => {
+            Ok(pause) => {
                 metrics.rounds.inc();
                 metrics.set_counts(Some(&runner.bridge.stats()));
-                (
-                    if is_busy {
-                        POLL_INTERVALS.0
-                    } else {
-                        POLL_INTERVALS.1
-                    },
-                    None,
-                )
+                (pause, None)
             }
             Err(error) => {
                 metrics.master_errors.inc();
                 runner.bridge.resync();
-                (
-                    crate::RETRY_DELAY,
-                    Some(crate::with_hint(error).to_string()),
-                )
+                let reason = crate::with_hint(error).to_string();
+                (crate::RETRY_DELAY, Some(reason))
             }
         };
         match &round_error {
@@ -127,13 +118,13 @@ impl BridgeRunner {
         }
     }
 
-    /// Polls the leader, decides, and executes the decision. Returns true if anything was reported or submitted.
-    async fn run_round(&mut self, berth: &Client) -> Result<bool, Error> {
+    /// Polls the leader, decides, and executes the decision. Returns the pause before the next round.
+    async fn run_round(&mut self, berth: &Client) -> Result<Duration, Error> {
         let work = berth.list_pods(self.bridge.query()).await?;
         // Keep timers advancing, slowly, if the clock is set back.
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        self.now_ms =
-            (since_epoch.as_millis() as u64).max(self.now_ms + POLL_INTERVALS.0.as_millis() as u64);
+        self.now_ms = (since_epoch.as_millis() as u64)
+            .max(self.now_ms + BUSY_POLL_INTERVAL.as_millis() as u64);
         let decision = self.bridge.decide(self.now_ms, work);
         for report in &decision.reports {
             if let Err(error) = berth.report_pods(report).await {
@@ -157,6 +148,9 @@ impl BridgeRunner {
                 Err(error) => return Err(error),
             }
         }
-        Ok(!decision.reports.is_empty() || !decision.submissions.is_empty())
+        match decision.reports.is_empty() && decision.submissions.is_empty() {
+            true => Ok(IDLE_POLL_INTERVAL),
+            false => Ok(BUSY_POLL_INTERVAL),
+        }
     }
 }

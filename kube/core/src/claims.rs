@@ -5,7 +5,7 @@ use berth_types::pods::PodTask;
 use serde_json::{Value, json};
 
 use crate::Bridge;
-use crate::devices::DevicePicks;
+use crate::devices::{DevicePicks, TakenBy};
 use crate::explain::WAITING;
 use crate::job::abandon_reason;
 use crate::read::claim::{
@@ -101,7 +101,7 @@ impl Bridge {
                 let request = match request.filters.is_empty() {
                     true => request,
                     false => self
-                        .device_inventory(&task.node, false)
+                        .device_inventory(&task.node, TakenBy::ForeignPods)
                         .gpu_alternative(request)?,
                 };
                 for _ in 0..request.count.unwrap_or(0) {

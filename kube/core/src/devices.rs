@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::Bridge;
-use crate::job::TaskPod;
+use crate::job::{FilledBy, TaskPod};
 use crate::read::NamespacedName;
 use crate::read::cel::CelValue;
 use crate::read::claim::{DeviceRequest, ResourceClaim};
@@ -232,22 +232,25 @@ impl<'b> DeviceInventory<'b> {
     }
 }
 
+/// Whose devices count as taken.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum TakenBy {
+    AnyPod,
+    /// Pods that Berth has not placed.
+    ForeignPods,
+}
+
 impl Bridge {
-    /// Returns a node's devices. Those of pods that Berth has placed count as taken only with `include_placed`.
-    pub(crate) fn device_inventory(
-        &self,
-        node: &String,
-        include_placed: bool,
-    ) -> DeviceInventory<'_> {
+    pub(crate) fn device_inventory(&self, node: &String, taken_by: TakenBy) -> DeviceInventory<'_> {
         let devices = self.published_devices(node);
-        let allocated = devices.iter().filter(|device| match include_placed {
-            true => self.cache.allocated.lookup(&device.id).next().is_some(),
-            false => self.is_claimed_by_others(device),
+        let allocated = devices.iter().filter(|device| match taken_by {
+            TakenBy::AnyPod => self.cache.allocated.lookup(&device.id).next().is_some(),
+            TakenBy::ForeignPods => self.is_claimed_by_others(device),
         });
         let pods = self
             .chosen_devices
             .get(node)
-            .filter(|_| include_placed)
+            .filter(|_| taken_by == TakenBy::AnyPod)
             .into_iter()
             .flat_map(BTreeMap::values);
         let chosen = pods
@@ -285,7 +288,9 @@ impl Bridge {
                 Some((job, task)) if !task.pod.is_late => self
                     .unreserved_devices(node, Some(job.id))
                     .allocate(requests),
-                _ => self.device_inventory(node, true).allocate(requests),
+                _ => self
+                    .device_inventory(node, TakenBy::AnyPod)
+                    .allocate(requests),
             },
         }
     }
@@ -352,7 +357,11 @@ impl Bridge {
             match self.choose_for(pod, &task.node) {
                 Ok(()) => _ = served.insert(&task.node),
                 Err(reason) => {
-                    self.avoid_node(task, served.contains(&task.node));
+                    let cause = match served.contains(&task.node) {
+                        true => FilledBy::OwnGang,
+                        false => FilledBy::OtherPods,
+                    };
+                    self.avoid_node(task, cause);
                     result = Err(format!("node {}: {reason}", task.node));
                 }
             }

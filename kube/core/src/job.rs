@@ -27,6 +27,12 @@ const AVOID_FULL_NODE_MS: u64 = 30_000;
 
 pub(crate) type TaskPod<'j> = (&'j PodTask, &'j Arc<Pod>);
 
+/// Why a pod does not fit on its node.
+pub(crate) enum FilledBy {
+    OwnGang,
+    OtherPods,
+}
+
 /// The message written to an unbound pod before its placement is released. After that write, no bridge binds the pod
 /// there.
 pub(crate) fn abandon_mark(job: &PodJob, reason: &str) -> String {
@@ -304,7 +310,11 @@ impl Bridge {
                 return Err(reason);
             }
             if let Some(reason) = joined.shortage(&pod.load, &later) {
-                self.avoid_node(task, index > 0);
+                let cause = match index {
+                    0 => FilledBy::OtherPods,
+                    _ => FilledBy::OwnGang,
+                };
+                self.avoid_node(task, cause);
                 return Err(reason);
             }
             fits &= joined.shortage(&pod.load, &now).is_none();
@@ -325,11 +335,10 @@ impl Bridge {
 
     /// Keeps pods with the task's selector off its node while none fits, and for longer if their own gang fills the
     /// node.
-    pub(crate) fn avoid_node(&mut self, task: &PodTask, by_gang: bool) {
-        let until_ms = if by_gang {
-            self.now_ms + AVOID_FULL_NODE_MS
-        } else {
-            0
+    pub(crate) fn avoid_node(&mut self, task: &PodTask, cause: FilledBy) {
+        let until_ms = match cause {
+            FilledBy::OwnGang => self.now_ms + AVOID_FULL_NODE_MS,
+            FilledBy::OtherPods => 0,
         };
         let crowded = self.avoided.entry(task.node.clone()).or_default();
         crowded.insert(task.pod.selector, until_ms);
@@ -355,11 +364,12 @@ impl Bridge {
                 return Some(PodTermination::DELETED);
             }
             (None, Some(reason)) if is_bound => {
-                self.evict(
-                    pod,
-                    &format!("job {} of Berth stops: {reason}", job.id),
-                    job.is_disrupted,
-                );
+                let reason = format!("job {} of Berth stops: {reason}", job.id);
+                if job.is_disrupted {
+                    self.evict(pod, &reason);
+                } else if !pod.is_deleting {
+                    self.send(ApiCall::delete(pod).with_event("Stopped", &reason, self.now_ms));
+                }
                 return None;
             }
             (None, Some(_)) if abandon_reason(pod, job).is_some() => PodTermination::DELETED,
@@ -441,7 +451,7 @@ impl Bridge {
             })
     }
 
-    pub(crate) fn evict(&mut self, pod: &Pod, reason: &str, is_disruption: bool) {
+    pub(crate) fn evict(&mut self, pod: &Pod, reason: &str) {
         let was_refused = self
             .pod_errors
             .get(&pod.uid)
@@ -450,12 +460,9 @@ impl Bridge {
         if pod.is_deleting {
             return;
         }
-        self.send(match is_disruption {
-            true if !pod.is_disrupted && !was_refused => {
-                ApiCall::mark_disrupted(pod, reason, self.now_ms)
-            }
+        self.send(match pod.is_disrupted || was_refused {
             true => ApiCall::delete(pod).with_event("Preempted", reason, self.now_ms),
-            false => ApiCall::delete(pod).with_event("Stopped", reason, self.now_ms),
+            false => ApiCall::mark_disrupted(pod, reason, self.now_ms),
         });
     }
 }

@@ -7,6 +7,7 @@ use berth_types::pods::{ForeignUsage, KubeletStatus, MAX_SELECTORS, PodNode};
 
 use crate::Bridge;
 use crate::capacity::{FreeCapacity, ResourceVector};
+use crate::devices::TakenBy;
 use crate::pod_request::{GpuRequestMode, PodSelector};
 use crate::read::amounts::{PodConflict, PodLoad};
 use crate::read::node::{DraDevice, KubeNode};
@@ -201,7 +202,7 @@ impl Bridge {
                 .filter_map(|uid| self.cache.pods.get(uid))
                 .filter(|pod| pod.member.is_some() && pod.bound_attempt.is_some());
             for pod in Vec::from_iter(orphans.cloned()) {
-                self.evict(&pod, "its node is lost, and was given up", true);
+                self.evict(&pod, "its node is lost, and was given up");
             }
         }
     }
@@ -267,7 +268,9 @@ impl JoinedNode<'_> {
         {
             return limit;
         }
-        let mut devices = self.bridge.device_inventory(&self.node.name, false);
+        let mut devices = self
+            .bridge
+            .device_inventory(&self.node.name, TakenBy::ForeignPods);
         if devices.allocation_error(selector.shared.values()).is_some() {
             return 0;
         }
@@ -296,17 +299,17 @@ impl JoinedNode<'_> {
         }
     }
 
-    fn device_shortage(&self, selector: &PodSelector, is_current: bool) -> Option<String> {
+    fn device_shortage(&self, selector: &PodSelector, taken_by: TakenBy) -> Option<String> {
         let claims = selector.shared.values().chain(&selector.devices);
         claims.clone().next()?;
-        match is_current {
-            true => self
+        match taken_by {
+            TakenBy::AnyPod => self
                 .bridge
                 .unreserved_devices(&self.node.name, None)
                 .allocation_error(claims),
-            false => self
+            TakenBy::ForeignPods => self
                 .bridge
-                .device_inventory(&self.node.name, false)
+                .device_inventory(&self.node.name, TakenBy::ForeignPods)
                 .allocation_error(claims),
         }
     }
@@ -316,7 +319,7 @@ impl JoinedNode<'_> {
         let mut load = self.load(|_| true);
         load.add(&self.bridge.reserved_load(&self.node.name, None));
         self.shortage(&selector.load, &load)
-            .or_else(|| self.device_shortage(selector, true))
+            .or_else(|| self.device_shortage(selector, TakenBy::AnyPod))
     }
 
     /// Explains why the node would not match `selector` even if Berth's pods left it.
@@ -344,7 +347,7 @@ impl JoinedNode<'_> {
             })
             .or_else(|| self.shortage(&selector.load, &self.foreign_load))
             .or_else(|| self.gpu_mismatch(&selector.gpus))
-            .or_else(|| self.device_shortage(selector, false))
+            .or_else(|| self.device_shortage(selector, TakenBy::ForeignPods))
             .or_else(|| (self.bridge.cache.volumes).shortage(&selector.volume_requests, self.node))
     }
 

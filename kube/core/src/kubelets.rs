@@ -153,7 +153,7 @@ impl Bridge {
         });
         for pod in Vec::from_iter(orphans.cloned()) {
             if let Some(reason) = self.check_start_timeout(&pod) {
-                self.evict(&pod, &reason, true);
+                self.evict(&pod, &reason);
             }
         }
     }

@@ -9,7 +9,7 @@ use berth_types::JobId;
 use berth_types::pods::{PodJob, PodTask, PodTransition};
 
 use crate::Bridge;
-use crate::devices::DeviceInventory;
+use crate::devices::{DeviceInventory, TakenBy};
 use crate::job::TaskPod;
 use crate::pod_request::PodSelector;
 use crate::read::amounts::PodLoad;
@@ -154,7 +154,7 @@ impl Bridge {
         node: &String,
         except: Option<JobId>,
     ) -> DeviceInventory<'_> {
-        let mut devices = self.device_inventory(node, true);
+        let mut devices = self.device_inventory(node, TakenBy::AnyPod);
         for (uid, footprint) in self.kept_placements(node, except) {
             // Skip a task whose previous pod's devices still count as taken.
             if self

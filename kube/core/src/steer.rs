@@ -448,12 +448,12 @@ impl Bridge {
             .min_by_key(|steering| !steering.matches_submitted(submitted))
     }
 
-    /// Steers a job, given each group's request and size. `was_misplaced` is true if the masters' domains have proved
-    /// to differ from the node labels. `submitted` holds the pods' selectors once the masters have the job.
+    /// Steers a job, given each group's request and size. Once the masters have the job, `job` is its ID and `submitted`
+    /// holds its pods' selectors.
     pub(crate) fn steer(
         &mut self,
         requests: &[(PodRequest, u64)],
-        was_misplaced: bool,
+        job: Option<JobId>,
         submitted: &[u64],
     ) -> Result<SteeringPlan, PendingReason> {
         if matches!(requests, [(_, 1)]) {
@@ -478,7 +478,7 @@ impl Bridge {
             self.within_for_key(key).filter(|_| is_common)
         }));
         let within = layers.iter().flatten().min().copied();
-        if !was_misplaced
+        if job.is_none_or(|id| !self.misplaced.contains(&id))
             && !layers.contains(&None)
             && groups.iter().all(|group| !group.is_scattered)
         {
@@ -564,7 +564,7 @@ impl Bridge {
             .get(&id)
             .cloned()
             .unwrap_or_else(|| requests.iter().map(|request| request.selector).collect());
-        if let Err(reason) = self.steer(&groups, self.misplaced.contains(&id), &submitted) {
+        if let Err(reason) = self.steer(&groups, Some(id), &submitted) {
             self.stop_job(&job, PodStopKind::Withdraw, reason.text);
         }
     }

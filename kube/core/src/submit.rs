@@ -108,7 +108,7 @@ impl Bridge {
         let sizes = groups
             .iter()
             .map(|(request, pods)| (*request, pods.len() as u64));
-        let steering = self.steer(&Vec::from_iter(sizes), false, &[])?;
+        let steering = self.steer(&Vec::from_iter(sizes), None, &[])?;
         let (groups, members) = self.split_groups(&groups, &steering);
         let requests = || pods.iter().map(|(pod, _)| &pod.request);
         let pod_set = JobPods {

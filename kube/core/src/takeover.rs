@@ -30,6 +30,12 @@ pub(crate) const OWNER_INACTIVE_REASON: &str = "its owner has finished or is sus
 /// A job, a rank, and whether the rank's placement can be taken over now.
 type KeptPlacement = (Arc<PodJob>, usize, bool);
 
+/// Whether a pod takes a placement or leaves it vacant.
+enum Handover {
+    ToPod,
+    FromPod,
+}
+
 /// The UID that a task keeps after releasing its pod.
 fn released_uid(pod: &Pod) -> String {
     format!("{}/left", pod.uid)
@@ -241,7 +247,7 @@ impl Bridge {
             let (job, rank, is_free) = kept.remove(index);
             roles.push(pod.role().to_owned());
             if is_free {
-                self.hand_over(&job, rank, &pod, false);
+                self.hand_over(&job, rank, &pod, Handover::ToPod);
             } else {
                 let reason = format!(
                     "job {} keeps a placement for it on {}, which is not free yet",
@@ -301,7 +307,7 @@ impl Bridge {
             };
             let found = kept.iter().position(fits).map(|index| kept.remove(index));
             if let Some((job, rank, true)) = &found {
-                self.hand_over(job, *rank, pod, false);
+                self.hand_over(job, *rank, pod, Handover::ToPod);
             }
             found.is_none()
         });
@@ -349,7 +355,8 @@ impl Bridge {
             && job.tasks.iter().all(|task| task.pod.uid != released)
     }
 
-    fn hand_over(&mut self, job: &PodJob, rank: usize, pod: &Pod, is_released: bool) {
+    fn hand_over(&mut self, job: &PodJob, rank: usize, pod: &Pod, handover: Handover) {
+        let is_released = matches!(handover, Handover::FromPod);
         let pod = PodRef {
             name: pod.name.clone(),
             uid: if is_released {
@@ -381,7 +388,7 @@ impl Bridge {
         let pod = placed.1;
         if abandon_reason(pod, job).is_some() {
             if self.has_no_claims(pod) {
-                self.hand_over(job, rank, pod, true);
+                self.hand_over(job, rank, pod, Handover::FromPod);
             }
         } else if let Err(reason) = self.advance_binding(job, &[placed]) {
             self.send(ApiCall::unscheduled(

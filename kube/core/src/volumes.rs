@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::Bridge;
 use crate::cache::{DirtySet, MultiIndex, insert_or_remove};
 use crate::explain::PendingReason;
-use crate::job::TaskPod;
+use crate::job::{FilledBy, TaskPod};
 use crate::read::node::KubeNode;
 use crate::read::node_constraints::SelectorTerms;
 use crate::read::pod::Pod;
@@ -332,7 +332,7 @@ impl Bridge {
         }
         shortages
             .iter()
-            .for_each(|(task, _)| self.avoid_node(task, true));
+            .for_each(|(task, _)| self.avoid_node(task, FilledBy::OwnGang));
         if let Some((task, reason)) = shortages.first() {
             return Err(format!("node {}: {reason}", task.node));
         }
