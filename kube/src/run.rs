@@ -120,6 +120,9 @@ impl BridgeRunner {
 
     /// Polls the leader, decides, and executes the decision. Returns the pause before the next round.
     async fn run_round(&mut self, berth: &Client) -> Result<Duration, Error> {
+        for error in self.bridge.take_read_errors() {
+            tracing::warn!("{error}");
+        }
         let work = berth.list_pods(self.bridge.query()).await?;
         // Keep timers advancing, slowly, if the clock is set back.
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();

@@ -20,6 +20,7 @@ use crate::inter_pod::TopologyView;
 use crate::kubelets::KubeletTracker;
 use crate::pod_request::PodSelector;
 use crate::read::node::TOPOLOGY_LABELS;
+use crate::read::owner::{UNREADABLE, WorkloadOwner};
 use crate::read::workload::{GangId, GangKey, gang_key_text};
 use crate::read::{NamespacedName, ObjectKind};
 use crate::reserved::PodFootprints;
@@ -216,6 +217,12 @@ impl Bridge {
         self.cache.apply_event(kind, object, exists, &self.settings);
     }
 
+    /// Returns a message for each object that has become unreadable since the last call. The bridge goes on with the
+    /// last readable version of such an object, if it has one.
+    pub fn take_read_errors(&mut self) -> Vec<String> {
+        self.cache.take_read_errors()
+    }
+
     /// Starts a full list of `kind`, whose objects are then passed to `on_object`.
     pub fn begin_list(&mut self, kind: ObjectKind) {
         self.cache.begin_list(kind);
@@ -397,9 +404,17 @@ impl Bridge {
             CallOutcome::Failed(_) | CallOutcome::Refused(_) => Value::Null,
             _ => return,
         };
+        let owner = kind
+            .adapter()
+            .read(&config_map, &self.settings)
+            .unwrap_or_else(|_| {
+                Some(WorkloadOwner {
+                    unsupported: Some(UNREADABLE),
+                    ..WorkloadOwner::default()
+                })
+            });
         let key = (kind, (driver.namespace.clone(), driver.name.clone()));
-        self.cache
-            .set_workload(key, kind.adapter().read(&config_map, &self.settings));
+        self.cache.set_workload(key, owner);
     }
 
     /// Delays the pod's next placement, twice as long each time, up to five minutes.

@@ -13,11 +13,11 @@ use crate::read::claim::{ClaimRequests, DeviceClass, ResourceClaim, read_templat
 use crate::read::hints::SchedulingHints;
 use crate::read::node::{DeviceId, DraDevice, KubeNode};
 use crate::read::node_constraints::SelectorTerms;
-use crate::read::owner::WorkloadOwner;
+use crate::read::owner::{UNREADABLE, WorkloadOwner};
 use crate::read::pod::{Pod, PodTermination};
 use crate::read::volume::{PersistentVolume, StorageClass, VolumeClaim};
 use crate::read::workload::{GangId, GangKey};
-use crate::read::{NamespacedName, ObjectKind, string_or_empty};
+use crate::read::{NamespacedName, ObjectKind, api, string_or_empty};
 use crate::volumes::VolumeCache;
 
 /// Maps keys to non-empty sets of values.
@@ -109,6 +109,8 @@ pub(crate) struct ObjectCache {
     pub(crate) budgets: BTreeMap<NamespacedName, SelectorTerms>,
     /// All known objects, and whether the list in progress has included each.
     listed: BTreeMap<(ObjectKind, NamespacedName), bool>,
+    /// Objects whose latest version cannot be deserialised, each with its error until that is reported.
+    unreadable: BTreeMap<(ObjectKind, NamespacedName), Option<String>>,
     pub(crate) dirty: DirtySet,
 }
 
@@ -145,6 +147,7 @@ impl ObjectCache {
                 .workloads
                 .get(&(kind, name.clone()))
                 .filter(|_| kind.rules().has_result)
+                .filter(|owner| owner.unsupported != Some(UNREADABLE))
             {
                 self.results.abort(owner);
             }
@@ -174,60 +177,110 @@ impl ObjectCache {
         settings: &BridgeSettings,
     ) {
         insert_or_remove(&mut self.listed, (kind, name.clone()), object.map(|_| true));
+        let Err(error) = self.read_object(kind, name.clone(), object, settings) else {
+            self.unreadable.remove(&(kind, name));
+            return;
+        };
+        let object_name = object.map(|object| string_or_empty(&object["metadata"]["name"]));
+        let path = format!("{}/{}", name.0, object_name.unwrap_or_default());
+        let message = format!(
+            "cannot read {kind:?} {}: {error}",
+            path.trim_start_matches('/')
+        );
+        self.unreadable.entry((kind, name)).or_insert(Some(message));
+    }
+
+    pub(crate) fn take_read_errors(&mut self) -> Vec<String> {
+        self.unreadable
+            .values_mut()
+            .filter_map(Option::take)
+            .collect()
+    }
+
+    /// True if a pod's cached state is outdated or missing, and so is no reason to stop anything.
+    pub(crate) fn is_pod_unreadable(&self, namespace: &str, uid: &str) -> bool {
+        self.unreadable
+            .contains_key(&(ObjectKind::Pod, (namespace.into(), uid.into())))
+    }
+
+    /// Stores or removes an object. On an error, the object's last readable version stays.
+    fn read_object(
+        &mut self,
+        kind: ObjectKind,
+        name: NamespacedName,
+        object: Option<&Value>,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<()> {
         match kind {
             ObjectKind::Pod => match object {
-                Some(pod) => self.set_pod(Pod::read(pod, settings)),
+                Some(pod) => self.set_pod(Pod::read(pod, settings)?),
                 None => self.mark_deleted(name.1),
             },
             ObjectKind::Node => {
-                self.set_node(name.1, object.map(|node| KubeNode::read(node, settings)))
+                let node = api::parse(object)?.map(|node| KubeNode::read(node, settings));
+                self.set_node(name.1, node);
             }
             ObjectKind::Volume => {
-                let volume = object.map(PersistentVolume::read);
+                let volume = api::parse(object)?.map(PersistentVolume::read);
                 (self.volumes).set_volume(name.1, volume, &self.nodes, &mut self.dirty);
             }
             ObjectKind::VolumeClaim => {
-                (self.volumes).set_claim(name, object.map(VolumeClaim::read), &mut self.dirty)
+                let claim = api::parse(object)?.map(VolumeClaim::read);
+                self.volumes.set_claim(name, claim, &mut self.dirty);
             }
             ObjectKind::StorageClass => {
-                let class = object.map(StorageClass::read);
+                let class = api::parse(object)?.map(StorageClass::read);
                 insert_or_remove(&mut self.volumes.classes, name.1, class);
                 self.dirty.all_nodes = true;
             }
             ObjectKind::Claim => {
+                let claim = api::parse(object)?.map(|claim| ResourceClaim::read(claim, settings));
                 self.index_claim(&name, false);
-                insert_or_remove(
-                    &mut self.claims,
-                    name.clone(),
-                    object.map(|claim| ResourceClaim::read(claim, settings)),
-                );
+                insert_or_remove(&mut self.claims, name.clone(), claim);
                 self.index_claim(&name, true);
             }
-            ObjectKind::ClaimTemplate => insert_or_remove(
-                &mut self.claim_templates,
-                name,
-                object.map(|template| read_template(template, settings)),
-            ),
+            ObjectKind::ClaimTemplate => {
+                let requests =
+                    api::parse(object)?.map(|template| read_template(template, settings));
+                insert_or_remove(&mut self.claim_templates, name, requests);
+            }
             ObjectKind::Slice => {
-                let slice = object.map(|slice| DraDevice::read_slice(slice, settings));
+                let slice = api::parse(object)?.map(|slice| DraDevice::read_slice(slice, settings));
                 self.index_slice(&name.1, false);
                 insert_or_remove(&mut self.slices, name.1.clone(), slice);
                 self.index_slice(&name.1, true);
             }
             ObjectKind::DeviceClass => {
-                insert_or_remove(&mut self.classes, name.1, object.map(DeviceClass::read));
+                let class = api::parse(object)?.map(DeviceClass::read);
+                insert_or_remove(&mut self.classes, name.1, class);
                 self.dirty.all_nodes = true;
             }
-            ObjectKind::DisruptionBudget => self.set_budget(name, object),
+            ObjectKind::DisruptionBudget => self.set_budget(name, object)?,
             _ => {
-                let hints = object.and_then(|owner| SchedulingHints::from_owner(owner, settings));
-                insert_or_remove(&mut self.hints, (kind, name.clone()), hints);
-                self.set_workload(
-                    (kind, name),
-                    object.and_then(|owner| kind.adapter().read(owner, settings)),
-                );
+                if let Err(error) = self.set_owner(kind, name.clone(), object, settings) {
+                    // Pending pods wait with this reason, while the owner keeps its identity and so its placements.
+                    let owner = self.workloads.entry((kind, name)).or_default();
+                    owner.unsupported = Some(UNREADABLE);
+                    return Err(error);
+                }
             }
         }
+        Ok(())
+    }
+
+    fn set_owner(
+        &mut self,
+        kind: ObjectKind,
+        name: NamespacedName,
+        object: Option<&Value>,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<()> {
+        let hints =
+            api::parse(object)?.and_then(|owner| SchedulingHints::from_owner(owner, settings));
+        let owner = object.map_or(Ok(None), |owner| kind.adapter().read(owner, settings))?;
+        insert_or_remove(&mut self.hints, (kind, name.clone()), hints);
+        self.set_workload((kind, name), owner);
+        Ok(())
     }
 
     fn set_node(&mut self, name: String, node: Option<KubeNode>) {
@@ -273,13 +326,20 @@ impl ObjectCache {
             .filter_map(|uid| self.pods.get(uid))
     }
 
-    fn set_budget(&mut self, name: NamespacedName, budget: Option<&Value>) {
+    fn set_budget(
+        &mut self,
+        name: NamespacedName,
+        budget: Option<&Value>,
+    ) -> serde_json::Result<()> {
         let selector = budget
             .map(|budget| &budget["spec"]["selector"])
-            .filter(|selector| selector.is_object())
-            .map(SelectorTerms::from_label_selector_json);
+            .filter(|selector| selector.is_object());
+        let selector = api::parse(selector)?
+            .as_ref()
+            .map(SelectorTerms::from_label_selector);
         self.dirty.all_jobs |= self.budgets.get(&name) != selector.as_ref();
         insert_or_remove(&mut self.budgets, name, selector);
+        Ok(())
     }
 
     pub(crate) fn set_workload(

@@ -531,7 +531,7 @@ impl Bridge {
         }
         if let Some(job) = kept {
             if is_stalled {
-                self.time_out_partial_gang(&census, job);
+                self.time_out_partial_gang(id, &census, job);
             }
             let reason = PendingReason::waiting(format!(
                 "the minimum members of its gang are scheduled first, as job {job}"
@@ -560,7 +560,12 @@ impl Bridge {
     }
 
     /// Evicts the placed jobs of a gang once `job`, which has its other pods, has waited too long.
-    fn time_out_partial_gang(&mut self, census: &StageCensus, job: JobId) {
+    fn time_out_partial_gang(&mut self, id: &GangId, census: &StageCensus, job: JobId) {
+        // The pod that seems to be missing may be running.
+        let mut tasks = census.placed.values().flat_map(|placed| &placed.tasks);
+        if tasks.any(|task| self.cache.is_pod_unreadable(&id.namespace, &task.pod.uid)) {
+            return;
+        }
         for placed in census.placed.values() {
             if *self.incomplete_since_ms.entry(job).or_insert(self.now_ms) + PARTIAL_GANG_TIMEOUT_MS
                 <= self.now_ms

@@ -122,7 +122,11 @@ impl Bridge {
         // Nothing would create a bare pod again, and nobody waits for it.
         let is_bare = pod.request.owner_uid.is_empty() && pod.gang().is_none();
         let is_awaited = pod.is_alive() && timeout_ms > 0 && !is_bare;
-        let Some(state) = pod.stall_reason.as_ref().filter(|_| is_awaited) else {
+        let Some(state) = pod
+            .stall_reason
+            .as_ref()
+            .filter(|_| is_awaited && !self.cache.is_pod_unreadable(&pod.namespace, &pod.uid))
+        else {
             self.kubelets.stalled_since_ms.remove(&pod.uid);
             return None;
         };

@@ -19,8 +19,12 @@ pub(crate) trait OwnerAdapter {
     }
 
     /// Reads the owning object; `None` if objects of this kind declare no gang.
-    fn read(&self, _object: &Value, _settings: &BridgeSettings) -> Option<WorkloadOwner> {
-        None
+    fn read(
+        &self,
+        _object: &Value,
+        _settings: &BridgeSettings,
+    ) -> serde_json::Result<Option<WorkloadOwner>> {
+        Ok(None)
     }
 
     /// The gang that a pod's metadata puts it in. `kind` is the kind that the adapter is registered for.

@@ -28,7 +28,11 @@ impl OwnerAdapter for JobAdapter {
         }
     }
 
-    fn read(&self, object: &Value, _settings: &BridgeSettings) -> Option<WorkloadOwner> {
+    fn read(
+        &self,
+        object: &Value,
+        _settings: &BridgeSettings,
+    ) -> serde_json::Result<Option<WorkloadOwner>> {
         read_as(object, read_job)
     }
 

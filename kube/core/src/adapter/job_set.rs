@@ -42,7 +42,11 @@ impl OwnerAdapter for JobSetAdapter {
         }
     }
 
-    fn read(&self, object: &Value, settings: &BridgeSettings) -> Option<WorkloadOwner> {
+    fn read(
+        &self,
+        object: &Value,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<Option<WorkloadOwner>> {
         read_as(object, |set| read_job_set(set, settings))
     }
 

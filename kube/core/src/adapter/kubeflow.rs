@@ -42,7 +42,11 @@ impl OwnerAdapter for KubeflowAdapter {
         }
     }
 
-    fn read(&self, object: &Value, settings: &BridgeSettings) -> Option<WorkloadOwner> {
+    fn read(
+        &self,
+        object: &Value,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<Option<WorkloadOwner>> {
         read_as(object, |job| read_training_job(job.spec, settings))
     }
 

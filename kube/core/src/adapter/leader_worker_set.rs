@@ -28,7 +28,11 @@ impl OwnerAdapter for LeaderWorkerSetAdapter {
         }
     }
 
-    fn read(&self, object: &Value, settings: &BridgeSettings) -> Option<WorkloadOwner> {
+    fn read(
+        &self,
+        object: &Value,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<Option<WorkloadOwner>> {
         read_as(object, |set| read_leader_worker_set(set, settings))
     }
 

@@ -48,7 +48,11 @@ impl OwnerAdapter for PodGroupAdapter {
         }
     }
 
-    fn read(&self, object: &Value, _settings: &BridgeSettings) -> Option<WorkloadOwner> {
+    fn read(
+        &self,
+        object: &Value,
+        _settings: &BridgeSettings,
+    ) -> serde_json::Result<Option<WorkloadOwner>> {
         read_as(object, read_pod_group)
     }
 

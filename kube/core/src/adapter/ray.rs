@@ -37,7 +37,11 @@ impl OwnerAdapter for RayClusterAdapter {
         }
     }
 
-    fn read(&self, object: &Value, settings: &BridgeSettings) -> Option<WorkloadOwner> {
+    fn read(
+        &self,
+        object: &Value,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<Option<WorkloadOwner>> {
         read_as(object, |ray| read_ray_cluster(ray.spec, settings))
     }
 
@@ -78,8 +82,12 @@ impl OwnerAdapter for RayJobAdapter {
         }
     }
 
-    fn read(&self, object: &Value, _settings: &BridgeSettings) -> Option<WorkloadOwner> {
-        Some(read_ray_job(object))
+    fn read(
+        &self,
+        object: &Value,
+        _settings: &BridgeSettings,
+    ) -> serde_json::Result<Option<WorkloadOwner>> {
+        Ok(Some(read_ray_job(object)))
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {

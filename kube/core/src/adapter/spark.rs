@@ -26,8 +26,12 @@ impl OwnerAdapter for SparkAdapter {
         }
     }
 
-    fn read(&self, object: &Value, settings: &BridgeSettings) -> Option<WorkloadOwner> {
-        Some(read_config_map(object, settings))
+    fn read(
+        &self,
+        object: &Value,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<Option<WorkloadOwner>> {
+        Ok(Some(read_config_map(object, settings)))
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {

@@ -18,9 +18,11 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     Option::deserialize(field).map(Option::unwrap_or_default)
 }
 
-/// Deserialises an object that the API server has validated. Any error yields the default value.
-pub(crate) fn parse<'v, T: Deserialize<'v> + Default>(object: &'v Value) -> T {
-    T::deserialize(object).unwrap_or_default()
+/// Deserialises an object, unless it was deleted.
+pub(crate) fn parse<'v, T: Deserialize<'v>>(
+    object: Option<&'v Value>,
+) -> serde_json::Result<Option<T>> {
+    object.map(T::deserialize).transpose()
 }
 
 macro_rules! objects {

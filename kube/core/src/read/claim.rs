@@ -192,20 +192,20 @@ fn read_exact_request(
     })
 }
 
-pub(crate) fn read_template(template: &Value, settings: &BridgeSettings) -> ClaimRequests {
-    read_requests(
-        &api::parse::<api::ClaimTemplate>(template).spec.spec.devices,
-        settings,
-    )
+pub(crate) fn read_template(
+    template: api::ClaimTemplate,
+    settings: &BridgeSettings,
+) -> ClaimRequests {
+    read_requests(&template.spec.spec.devices, settings)
 }
 
 impl ResourceClaim {
-    pub(crate) fn read(claim: &Value, settings: &BridgeSettings) -> Self {
+    pub(crate) fn read(claim: api::Claim, settings: &BridgeSettings) -> Self {
         let api::Claim {
             metadata,
             spec,
             status,
-        } = api::parse(claim);
+        } = claim;
         let nodes = status
             .allocation
             .as_ref()
@@ -266,8 +266,7 @@ impl ResourceClaim {
 }
 
 impl DeviceClass {
-    pub(crate) fn read(class: &Value) -> Self {
-        let api::DeviceClass { spec } = api::parse(class);
+    pub(crate) fn read(api::DeviceClass { spec }: api::DeviceClass) -> Self {
         Self {
             resource: spec.extended_resource_name,
             filters: parse_selectors(&spec.selectors),

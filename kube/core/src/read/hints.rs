@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use serde_json::Value;
 
 use super::{ObjectKind, api};
 use crate::BridgeSettings;
@@ -208,8 +207,8 @@ impl SchedulingHints {
     }
 
     /// Reads the hints of an object that owns or groups pods. Returns `None` if it has none.
-    pub(crate) fn from_owner(object: &Value, settings: &BridgeSettings) -> Option<Self> {
-        let api::Group { mut metadata, spec } = api::parse(object);
+    pub(crate) fn from_owner(owner: api::Group, settings: &BridgeSettings) -> Option<Self> {
+        let api::Group { mut metadata, spec } = owner;
         // Volcano fills in `default`.
         if !["", "default"].contains(&spec.queue.as_str()) {
             metadata

@@ -1,7 +1,6 @@
 //! Nodes, their topology, and the devices that DRA drivers publish for them.
 
 use berth_types::TopologyLayer;
-use serde_json::Value;
 
 use super::amounts::{ResourceAmounts, parse_quantity};
 use super::api::{self, Labels};
@@ -101,12 +100,12 @@ pub(crate) struct DraDevice {
 }
 
 impl KubeNode {
-    pub(crate) fn read(node: &Value, settings: &BridgeSettings) -> Self {
+    pub(crate) fn read(node: api::Node, settings: &BridgeSettings) -> Self {
         let api::Node {
             metadata,
             spec,
             status,
-        } = api::parse(node);
+        } = node;
         let capacity = ResourceAmounts::read(&status.capacity);
         let mut topology = Labels::new();
         for (layer, key) in &settings.topology_labels {
@@ -182,8 +181,10 @@ impl DraDevice {
     }
 
     /// Returns a ResourceSlice's node name and devices.
-    pub(crate) fn read_slice(slice: &Value, settings: &BridgeSettings) -> (String, Vec<Self>) {
-        let api::Slice { spec } = api::parse(slice);
+    pub(crate) fn read_slice(
+        api::Slice { spec }: api::Slice,
+        settings: &BridgeSettings,
+    ) -> (String, Vec<Self>) {
         let devices = spec.devices.into_iter().map(|device| {
             let properties = device_properties(&device, &spec.driver);
             let text = |name: &str| match properties

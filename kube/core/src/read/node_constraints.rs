@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use serde_json::Value;
 
 use super::api::{self, Labels};
 use super::node::KubeNode;
@@ -138,11 +137,7 @@ impl SelectorTerms {
         }
     }
 
-    pub(crate) fn from_label_selector_json(selector: &Value) -> Self {
-        Self::from_label_selector(&api::parse(selector))
-    }
-
-    pub(super) fn from_label_selector(selector: &api::LabelSelector) -> Self {
+    pub(crate) fn from_label_selector(selector: &api::LabelSelector) -> Self {
         Self::all_of(SelectorRequirement::from_selector(selector))
     }
 

@@ -9,6 +9,9 @@ use serde_json::Value;
 use super::amounts::ResourceAmounts;
 use crate::BridgeSettings;
 
+/// The problem of an owner that cannot be deserialised, as its pods report it.
+pub(crate) const UNREADABLE: &str = "a negative number or a value of the wrong type";
+
 /// The gang structure and status that an owning object declares.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct WorkloadOwner {
@@ -108,13 +111,8 @@ pub(crate) fn leader_and_workers(size: u64, template: Value) -> BTreeMap<String,
 pub(crate) fn read_as<'v, S: Default + Deserialize<'v>>(
     object: &'v Value,
     read: impl FnOnce(Object<S>) -> WorkloadOwner,
-) -> Option<WorkloadOwner> {
-    let Ok(object) = Object::<S>::deserialize(object) else {
-        return Some(WorkloadOwner {
-            unsupported: Some("a negative number or a value of the wrong type"),
-            ..WorkloadOwner::default()
-        });
-    };
+) -> serde_json::Result<Option<WorkloadOwner>> {
+    let object = Object::<S>::deserialize(object)?;
     let has_condition = |types: &[&str]| {
         let mut conditions = object.status.conditions.iter().flatten();
         conditions.any(|condition| {
@@ -131,7 +129,7 @@ pub(crate) fn read_as<'v, S: Default + Deserialize<'v>>(
     workload.is_inactive |= is_inactive;
     workload.has_succeeded = has_succeeded;
     workload.has_failed = has_failed;
-    Some(workload)
+    Ok(Some(workload))
 }
 
 impl WorkloadOwner {

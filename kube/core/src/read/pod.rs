@@ -347,12 +347,13 @@ impl SchedulingRequest {
 }
 
 impl Pod {
-    pub(crate) fn read(object: &Value, settings: &BridgeSettings) -> Self {
-        Self::new(
-            &api::parse(object),
-            settings.schedules(&object["spec"]),
+    pub(crate) fn read(object: &Value, settings: &BridgeSettings) -> serde_json::Result<Self> {
+        let uses_berth = settings.schedules(&object["spec"]);
+        Ok(Self::new(
+            &api::Pod::deserialize(object)?,
+            uses_berth,
             settings,
-        )
+        ))
     }
 
     /// Builds a stand-in, without a UID, for the pods of `role` in `sibling`'s gang that have not been created yet.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use serde_json::Value;
 
 use super::amounts::ResourceAmounts;
 use super::node_constraints::SelectorTerms;
@@ -82,8 +81,7 @@ impl StorageSpec {
 }
 
 impl PersistentVolume {
-    pub(crate) fn read(volume: &Value) -> Self {
-        let volume: api::Volume = api::parse(volume);
+    pub(crate) fn read(volume: api::Volume) -> Self {
         Self {
             node_affinity: SelectorTerms::from_volume(&volume),
             storage: StorageSpec::read(&volume, &volume.spec.capacity),
@@ -117,8 +115,7 @@ impl PersistentVolume {
 }
 
 impl VolumeClaim {
-    pub(crate) fn read(claim: &Value) -> Self {
-        let mut claim: api::Volume = api::parse(claim);
+    pub(crate) fn read(mut claim: api::Volume) -> Self {
         Self {
             request: VolumeRequest {
                 storage: StorageSpec::read(&claim, &claim.spec.resources.requests),
@@ -141,8 +138,7 @@ impl VolumeClaim {
 }
 
 impl StorageClass {
-    pub(crate) fn read(class: &Value) -> Self {
-        let class: api::StorageClass = api::parse(class);
+    pub(crate) fn read(class: api::StorageClass) -> Self {
         Self {
             waits_for_consumer: class.volume_binding_mode == "WaitForFirstConsumer",
             provisioning_topology: (class.provisioner != "kubernetes.io/no-provisioner")

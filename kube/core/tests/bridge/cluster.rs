@@ -24,7 +24,7 @@ pub(crate) struct BridgeCluster {
     pub(crate) objects: BTreeMap<(ObjectKind, String), Value>,
     /// The settings that take effect when the bridge restarts.
     pub(crate) settings: BridgeSettings,
-    bridge: Bridge,
+    pub(crate) bridge: Bridge,
     version: u64,
     /// The state most recently sent to the bridge.
     last_sent: Option<State>,

@@ -18,5 +18,6 @@ mod shared_claims;
 mod slices;
 mod spark;
 mod topology;
+mod unreadable;
 mod volumes;
 mod workloads;
