@@ -7,8 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use ignore::WalkBuilder;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use ignore::{Match, WalkBuilder};
 
 /// Returns the forced includes that are not `listed` yet, relative to `root`. Each walked directory adds at most
 /// `limit`.
@@ -23,64 +23,70 @@ pub(super) fn find(
         by_directory: BTreeMap::new(),
     };
     let mut found = tracked_by_git(root, warnings);
-    found.retain(|name| !listed.contains(name.as_path()) && rules.includes(name) != Some(false));
-    let files = listed.iter().filter(|name| name.ends_with(".berthignore"));
-    let mut dirs: BTreeSet<&Path> = files.filter_map(|name| name.parent()).collect();
-    dirs.insert(Path::new(""));
-    let starts = dirs
-        .iter()
-        .flat_map(|dir| include_roots(root, dir, listed, warnings));
-    for start in BTreeSet::from_iter(starts) {
-        let walk = WalkBuilder::new(root.join(start))
-            .standard_filters(false)
-            .build();
-        let files = walk
-            .flatten()
-            .filter(|entry| entry.file_type().is_some_and(|kind| !kind.is_dir()));
-        let names =
-            files.filter_map(|entry| Some(entry.path().strip_prefix(root).ok()?.to_owned()));
-        // In a directory that was walked, the ordinary rules have already been applied.
-        let is_unwalked = |name: &PathBuf| {
-            name.parent()
-                .is_some_and(|dir| dir != Path::new("") && !listed.contains(dir))
-        };
-        found.extend(
-            names
-                .filter(|name| is_unwalked(name) && rules.includes(name) == Some(true))
-                .take(limit),
-        );
+    found.retain(|name| {
+        !listed.contains(name.as_path()) && rules.verdict(name) != Verdict::Excluded
+    });
+    for start in all_include_roots(root, listed, warnings) {
+        let included = files_under(root, &start)
+            .filter(|name| is_in_skipped_directory(name, listed))
+            .filter(|name| rules.verdict(name) == Verdict::Included);
+        found.extend(included.take(limit));
     }
     found
 }
 
+/// Yields everything but directories under `start`, ignored or not, relative to `root`.
+fn files_under(root: &Path, start: &Path) -> impl Iterator<Item = PathBuf> {
+    WalkBuilder::new(root.join(start))
+        .standard_filters(false)
+        .build()
+        .flatten()
+        .filter(|entry| entry.file_type().is_some_and(|kind| !kind.is_dir()))
+        .filter_map(move |entry| Some(entry.path().strip_prefix(root).ok()?.to_owned()))
+}
+
+/// Whether the ordinary walk skipped a file's directory. Elsewhere, it has already applied the rules.
+fn is_in_skipped_directory(name: &Path, listed: &BTreeSet<&Path>) -> bool {
+    name.parent()
+        .is_some_and(|dir| dir != Path::new("") && !listed.contains(dir))
+}
+
 /// Returns the files that git tracks. Empty outside a repository.
 fn tracked_by_git(root: &Path, warnings: &mut Vec<String>) -> BTreeSet<PathBuf> {
-    let mut git = Command::new("git");
-    git.current_dir(root)
-        .args(["ls-files", "-z", "--cached", "--recurse-submodules"]);
-    let output = git.output().map_err(|error| error.to_string());
-    let listed = output.and_then(|output| match output.status.success() {
-        true => Ok(output.stdout),
-        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
-    });
-    let listed = listed.unwrap_or_else(|error| {
-        let error = error.lines().next().unwrap_or_default();
-        let warning = format!(
-            "files that git tracks and ignores stay behind, since git does not list them: {error}"
-        );
-        warnings.extend(super::repository_of(root).map(|_| warning));
-        Vec::new()
-    });
-    let names = listed
+    let stdout = match git_ls_files(root) {
+        Ok(stdout) => stdout,
+        Err(message) => {
+            if super::repository_of(root).is_some() {
+                let error = message.lines().next().unwrap_or_default();
+                warnings.push(format!(
+                    "files that git tracks and ignores stay behind, since git does not list them: {error}"
+                ));
+            }
+            return BTreeSet::new();
+        }
+    };
+    stdout
         .split(|byte| *byte == 0)
-        .map(|name| PathBuf::from(OsStr::from_bytes(name)));
-    names
+        .map(|name| PathBuf::from(OsStr::from_bytes(name)))
         .filter(|name| {
             root.join(name)
                 .symlink_metadata()
                 .is_ok_and(|metadata| !metadata.is_dir())
         })
         .collect()
+}
+
+/// Returns the NUL-separated names in git's index, or the error message.
+fn git_ls_files(root: &Path) -> Result<Vec<u8>, String> {
+    let output = Command::new("git")
+        .current_dir(root)
+        .args(["ls-files", "-z", "--cached", "--recurse-submodules"])
+        .output()
+        .map_err(|error| error.to_string())?;
+    if !output.status.success() {
+        return Err(String::from_utf8_lossy(&output.stderr).into_owned());
+    }
+    Ok(output.stdout)
 }
 
 /// Warns about submodules that are not checked out.
@@ -91,7 +97,8 @@ pub(super) fn warn_empty_submodules(root: &Path, warnings: &mut Vec<String>) {
     let text = std::fs::read_to_string(top.join(".gitmodules")).unwrap_or_default();
     let keys = text.lines().filter_map(|line| line.split_once('='));
     for (_, name) in keys.filter(|(key, _)| key.trim() == "path") {
-        let (name, path) = (name.trim(), top.join(name.trim()));
+        let name = name.trim();
+        let path = top.join(name);
         if path.starts_with(root)
             && path
                 .read_dir()
@@ -102,6 +109,22 @@ pub(super) fn warn_empty_submodules(root: &Path, warnings: &mut Vec<String>) {
             ));
         }
     }
+}
+
+/// Returns the [`include_roots`] of `root` and of every directory with a listed `.berthignore`.
+fn all_include_roots(
+    root: &Path,
+    listed: &BTreeSet<&Path>,
+    warnings: &mut Vec<String>,
+) -> BTreeSet<PathBuf> {
+    let rule_files = listed.iter().filter(|name| name.ends_with(".berthignore"));
+    let mut rule_dirs: BTreeSet<&Path> = rule_files.filter_map(|name| name.parent()).collect();
+    rule_dirs.insert(Path::new(""));
+    let mut starts = BTreeSet::new();
+    for dir in rule_dirs {
+        starts.extend(include_roots(root, dir, listed, warnings));
+    }
+    starts
 }
 
 /// Returns the paths of the `!` rules in a directory's `.berthignore`, up to their first wildcard.
@@ -116,28 +139,44 @@ fn include_roots(
         .trim_start_matches('\u{feff}')
         .lines()
         .filter_map(|line| line.trim_end().strip_prefix('!'));
-    let is_fixed = |part: &&str| !part.contains(['*', '?', '[', '\\']) && *part != "..";
-    let starts = rules.map(|rule| {
-        let start = PathBuf::from_iter(rule.trim_start_matches('/').split('/').take_while(is_fixed));
-        let leads_nowhere = start == Path::new("") || !root.join(dir).join(&start).exists();
+    let mut starts = BTreeSet::new();
+    for rule in rules {
+        let prefix = literal_prefix(rule);
+        let has_prefix = prefix != Path::new("");
+        let leads_nowhere = !has_prefix || !root.join(dir).join(&prefix).exists();
         if leads_nowhere && !matches_any(dir, rule, listed) {
             warnings.push(format!("`!{rule}` in .berthignore takes nothing along; for files in an ignored directory, begin the rule with its name"));
         }
-        start
-    });
+        if has_prefix {
+            starts.insert(dir.join(prefix));
+        }
+    }
     starts
-        .filter(|start| start != Path::new(""))
-        .map(|start| dir.join(start))
+}
+
+/// Returns a rule's leading components, up to the first wildcard, escape or `..`.
+fn literal_prefix(rule: &str) -> PathBuf {
+    rule.trim_start_matches('/')
+        .split('/')
+        .take_while(|part| !part.contains(['*', '?', '[', '\\']) && *part != "..")
         .collect()
 }
 
 fn matches_any(dir: &Path, rule: &str, names: &BTreeSet<&Path>) -> bool {
     let mut names = names.iter().filter_map(|name| name.strip_prefix(dir).ok());
-    let mut matcher = GitignoreBuilder::new("");
-    let matcher = matcher
+    let mut builder = GitignoreBuilder::new("");
+    let matcher = builder
         .add_line(None, rule)
-        .and_then(|matcher| matcher.build());
+        .and_then(|builder| builder.build());
     matcher.is_ok_and(|matcher| names.any(|name| matcher.matched(name, true).is_ignore()))
+}
+
+/// What the `.berthignore` files say about a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Included,
+    Excluded,
+    Unmatched,
 }
 
 /// The `.berthignore` files, each read once.
@@ -147,20 +186,25 @@ struct BerthignoreRules<'a> {
 }
 
 impl BerthignoreRules<'_> {
-    /// Whether the nearest matching `.berthignore` includes or excludes a file. `None` if none matches.
-    fn includes(&mut self, name: &Path) -> Option<bool> {
+    /// Returns the verdict of the nearest `.berthignore` that matches a file.
+    fn verdict(&mut self, name: &Path) -> Verdict {
         let path = self.root.join(name);
         let top = super::repository_of(self.root).unwrap_or(self.root);
-        let mut ancestors = path
+        let ancestors = path
             .ancestors()
             .skip(1)
             .take_while(|dir| dir.starts_with(top));
-        ancestors.find_map(|dir| {
+        for dir in ancestors {
             let read = || Gitignore::new(dir.join(".berthignore")).0;
             let rules = self.by_directory.entry(dir.to_owned()).or_insert_with(read);
-            let verdict = rules.matched_path_or_any_parents(&path, false);
-            (!verdict.is_none()).then(|| verdict.is_whitelist())
-        })
+            let is_dir = false;
+            match rules.matched_path_or_any_parents(&path, is_dir) {
+                Match::Whitelist(_) => return Verdict::Included,
+                Match::Ignore(_) => return Verdict::Excluded,
+                Match::None => {}
+            }
+        }
+        Verdict::Unmatched
     }
 }
 
@@ -169,8 +213,8 @@ mod tests {
     use super::super::UploadListing;
     use super::*;
 
-    #[test]
-    fn upload_includes_tracked_files_and_negated_rules() {
+    /// A repository with ignored files, two symbolic links and an empty submodule.
+    fn sample_repository() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in [
             (".gitignore", "*.json\nraw/\nlib/\n"),
@@ -205,14 +249,33 @@ mod tests {
         std::fs::create_dir(root.join("apex")).unwrap();
         std::os::unix::fs::symlink("raw/b.tsv", root.join("ignored")).unwrap();
         std::os::unix::fs::symlink(root.join("config.json"), root.join("absolute")).unwrap();
-        let inside = super::super::link_target(&root, Path::new("absolute"));
-        assert_eq!(inside.unwrap(), Path::new("./config.json"));
+        dir
+    }
+
+    #[test]
+    fn absolute_link_within_the_upload_becomes_relative() {
+        let dir = sample_repository();
+        let root = dir.path().canonicalize().unwrap();
+        let target = super::super::link_target(&root, Path::new("absolute")).unwrap();
+        assert_eq!(target, Path::new("./config.json"));
+    }
+
+    #[test]
+    fn upload_warns_of_unused_rule_dangling_link_and_empty_submodule() {
+        let dir = sample_repository();
         let listing = UploadListing::scan(dir.path()).unwrap();
-        let subjects = listing
-            .warnings
-            .iter()
-            .map(|warning| warning.split(' ').next().unwrap());
-        assert_eq!(Vec::from_iter(subjects), ["`!*.csv`", "ignored", "the"]);
+        let expected = [
+            "`!*.csv` in .berthignore takes nothing along; for files in an ignored directory, begin the rule with its name",
+            "ignored is uploaded as a symbolic link, without its target",
+            "the submodule apex is empty; `git submodule update --init` fills it",
+        ];
+        assert_eq!(listing.warnings, expected);
+    }
+
+    #[test]
+    fn upload_includes_tracked_files_and_negated_rules() {
+        let dir = sample_repository();
+        let listing = UploadListing::scan(dir.path()).unwrap();
         let files: Vec<&Path> = listing.files().map(|(name, _)| name).collect();
         let expected = [
             ".berthignore",

@@ -2,6 +2,7 @@
 
 use berth_pods::ObjectKind;
 use berth_types::pods::KubeletStatus;
+use berth_types::{JobId, Resources};
 use serde_json::{Value, json};
 
 use crate::fixture::{BridgeFixture, condition_text, container_with, merged, reported_kubelet};
@@ -14,58 +15,273 @@ fn foreign_pod(requests: Value) -> Value {
     json!({ "spec": { "schedulerName": "default-scheduler", "nodeName": "n1", "containers": [container_with(requests)] } })
 }
 
+fn requested_resources(pod_spec: Value) -> Resources {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_pod("a", json!({ "spec": pod_spec }));
+    fixture.decide().submissions[0].groups[0].resources.clone()
+}
+
 #[test]
-#[rustfmt::skip]
+fn quantities_are_parsed_as_the_kubelet_does() {
+    struct Case {
+        name: &'static str,
+        spec: Value,
+        want_millicpu: u32,
+        want_mem_bytes: u64,
+    }
+    let cases = [
+        Case {
+            name: "fractions and binary suffixes",
+            spec: json!({ "containers": [container_with(json!({ "cpu": "0.1", "memory": "1.5Gi" }))] }),
+            want_millicpu: 100,
+            want_mem_bytes: 1_536 * 1_024 * 1_024,
+        },
+        Case {
+            name: "CPU rounds up to a millicore; memory has an exponent",
+            spec: json!({ "containers": [container_with(json!({ "cpu": "100u", "memory": "129e6" }))] }),
+            want_millicpu: 1,
+            want_mem_bytes: 129_000_000,
+        },
+        Case {
+            name: "1.5 bytes round up to 2, and add to 2,000",
+            spec: json!({ "containers": [
+                container_with(json!({ "memory": "1500m" })),
+                container_with(json!({ "memory": "2k" })),
+            ] }),
+            want_millicpu: 0,
+            want_mem_bytes: 2_002,
+        },
+        Case {
+            name: "overflow saturates",
+            spec: json!({ "containers": [container_with(json!({ "memory": "99E" }))] }),
+            want_millicpu: 0,
+            want_mem_bytes: u64::MAX,
+        },
+    ];
+    for case in cases {
+        let resources = requested_resources(case.spec);
+        assert_eq!(resources.millicpu, case.want_millicpu, "{}", case.name);
+        assert_eq!(resources.mem_bytes, case.want_mem_bytes, "{}", case.name);
+    }
+}
+
+/// The fixture's main container requests one CPU and no memory.
+#[test]
 fn requests_are_summed_as_the_kubelet_does() {
-    let sidecar = merged(container_with(json!({ "cpu": "500m" })), &json!({ "restartPolicy": "Always" }));
-    for (spec, expected) in [
-        (json!({ "containers": [container_with(json!({ "cpu": "0.1", "memory": "1.5Gi" }))] }), (100, 3 << 29)),
-        (json!({ "containers": [container_with(json!({ "cpu": "100u", "memory": "129e6" }))] }), (1, 129_000_000)),
-        (json!({ "containers": [container_with(json!({ "memory": "1500m" })), container_with(json!({ "memory": "2k" }))] }), (0, 2_002)),
-        (json!({ "containers": [container_with(json!({ "memory": "99E" }))] }), (0, u64::MAX)),
-        (json!({ "initContainers": [sidecar] }), (1_500, 0)),
-        (json!({ "initContainers": [container_with(json!({ "cpu": "2" })), sidecar] }), (2_000, 0)),
-        (json!({ "initContainers": [sidecar, container_with(json!({ "cpu": "2" }))] }), (2_500, 0)),
-        (json!({ "resources": { "requests": { "cpu": "4" } }, "overhead": { "cpu": "250m" } }), (4_250, 0)),
-    ] {
-        let mut fixture = BridgeFixture::new();
-        fixture.put_pod("a", json!({ "spec": spec }));
-        let resources = fixture.decide().submissions[0].groups[0].resources.clone();
-        assert_eq!((resources.millicpu, resources.mem_bytes), expected, "{spec}");
+    let sidecar = merged(
+        container_with(json!({ "cpu": "500m" })),
+        &json!({ "restartPolicy": "Always" }),
+    );
+    struct Case {
+        name: &'static str,
+        spec: Value,
+        want_millicpu: u32,
+        want_mem_bytes: u64,
+    }
+    let cases = [
+        Case {
+            name: "a sidecar adds to the main container",
+            spec: json!({ "initContainers": [sidecar] }),
+            want_millicpu: 1_500,
+            want_mem_bytes: 0,
+        },
+        Case {
+            name: "an init container before a sidecar runs alone",
+            spec: json!({ "initContainers": [container_with(json!({ "cpu": "2" })), sidecar] }),
+            want_millicpu: 2_000,
+            want_mem_bytes: 0,
+        },
+        Case {
+            name: "an init container after a sidecar runs beside it",
+            spec: json!({ "initContainers": [sidecar, container_with(json!({ "cpu": "2" }))] }),
+            want_millicpu: 2_500,
+            want_mem_bytes: 0,
+        },
+        Case {
+            name: "pod-level requests replace the sum, and overhead is added",
+            spec: json!({ "resources": { "requests": { "cpu": "4" } }, "overhead": { "cpu": "250m" } }),
+            want_millicpu: 4_250,
+            want_mem_bytes: 0,
+        },
+    ];
+    for case in cases {
+        let resources = requested_resources(case.spec);
+        assert_eq!(resources.millicpu, case.want_millicpu, "{}", case.name);
+        assert_eq!(resources.mem_bytes, case.want_mem_bytes, "{}", case.name);
+    }
+}
+
+fn tainted_node(key: &str, effect: &str) -> Value {
+    json!({ "spec": { "taints": [{ "key": key, "value": "v", "effect": effect }] } })
+}
+
+fn term(key: &str, operator: &str, value: &str) -> Value {
+    json!({ "matchExpressions": [{ "key": key, "operator": operator, "values": [value] }] })
+}
+
+fn node_affinity(terms: Value) -> Value {
+    let required =
+        json!({ "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": terms } });
+    json!({ "affinity": { "nodeAffinity": required } })
+}
+
+/// One pending pod, one node labelled `zone=a` and `cores=8`, and the claim `data`, whose volume is in zone `b`.
+fn fixture_with(node_patch: Value, pod_spec: Value) -> BridgeFixture {
+    let mut fixture = BridgeFixture::new();
+    let claim = json!({ "spec": { "volumeName": "v" }, "status": { "phase": "Bound" } });
+    let in_zone_b = json!({ "nodeSelectorTerms": [term("zone", "In", "b")] });
+    let volume = json!({ "spec": { "nodeAffinity": { "required": in_zone_b } } });
+    fixture.put(ObjectKind::VolumeClaim, "data", claim);
+    fixture.put(ObjectKind::Volume, "v", volume);
+    fixture.put_node(node_patch);
+    fixture.put_pod("a", json!({ "spec": pod_spec }));
+    fixture
+}
+
+/// Accepts the next submission as job 1, without placing it.
+fn queue_job(fixture: &mut BridgeFixture) -> JobId {
+    let is_placed = false;
+    fixture.accept_job(1, is_placed).id
+}
+
+#[test]
+fn suitable_node_matches_the_pod() {
+    struct Case {
+        name: &'static str,
+        node: Value,
+        pod_spec: Value,
+    }
+    let cases = [
+        Case {
+            name: "Berth's own taint needs no toleration",
+            node: tainted_node("berth/only", "NoSchedule"),
+            pod_spec: json!({}),
+        },
+        Case {
+            name: "a soft taint needs no toleration",
+            node: tainted_node("t", "PreferNoSchedule"),
+            pod_spec: json!({}),
+        },
+        Case {
+            name: "a toleration without a key covers every taint",
+            node: tainted_node("t", "NoSchedule"),
+            pod_spec: json!({ "tolerations": [{ "operator": "Exists" }] }),
+        },
+        Case {
+            name: "one matching term is enough",
+            node: json!({}),
+            pod_spec: node_affinity(json!([term("zone", "In", "b"), term("cores", "Lt", "10")])),
+        },
+        Case {
+            name: "NotIn matches an absent label",
+            node: json!({}),
+            pod_spec: node_affinity(json!([term("other", "NotIn", "b")])),
+        },
+    ];
+    for case in cases {
+        let mut fixture = fixture_with(case.node, case.pod_spec);
+        let kubelet = next_kubelet_report(&mut fixture);
+        assert_eq!(kubelet.selectors.len(), 1, "{}", case.name);
+        queue_job(&mut fixture);
+        let conditions = condition_text(&fixture.decide());
+        assert!(
+            !conditions.contains("Unschedulable"),
+            "{}: {conditions}",
+            case.name
+        );
+    }
+}
+
+struct Mismatch {
+    name: &'static str,
+    node: Value,
+    pod_spec: Value,
+    want_reason: &'static str,
+}
+
+fn assert_mismatch_is_reported(case: Mismatch) {
+    let mut fixture = fixture_with(case.node, case.pod_spec);
+    let kubelet = next_kubelet_report(&mut fixture);
+    assert_eq!(kubelet.selectors.len(), 0, "{}", case.name);
+    queue_job(&mut fixture);
+    let conditions = condition_text(&fixture.decide());
+    assert!(
+        conditions.contains(case.want_reason),
+        "{}: {conditions}",
+        case.name
+    );
+}
+
+#[test]
+fn pod_reports_why_a_node_is_closed_to_it() {
+    let cases = [
+        Mismatch {
+            name: "toleration of another value",
+            node: tainted_node("t", "NoSchedule"),
+            pod_spec: json!({ "tolerations": [{ "key": "t", "value": "w" }] }),
+            want_reason: "taint t:NoSchedule",
+        },
+        Mismatch {
+            name: "toleration of another effect",
+            node: tainted_node("t", "NoExecute"),
+            pod_spec: json!({ "tolerations": [{ "key": "t", "value": "v", "effect": "NoSchedule" }] }),
+            want_reason: "taint t:NoExecute",
+        },
+        Mismatch {
+            name: "cordoned node",
+            node: json!({ "spec": { "unschedulable": true } }),
+            pod_spec: json!({}),
+            want_reason: "cordoned",
+        },
+        Mismatch {
+            name: "no Ready condition",
+            node: json!({ "status": { "conditions": [] } }),
+            pod_spec: json!({}),
+            want_reason: "not ready",
+        },
+    ];
+    for case in cases {
+        assert_mismatch_is_reported(case);
     }
 }
 
 #[test]
-#[rustfmt::skip]
-fn node_matches_or_pod_reports_reason() {
-    let taint = |key, effect| json!({ "spec": { "taints": [{ "key": key, "value": "v", "effect": effect }] } });
-    let term = |key, operator, value| json!({ "matchExpressions": [{ "key": key, "operator": operator, "values": [value] }] });
-    let node_affinity = |terms| json!({ "affinity": { "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": terms } } } });
-    let surplus = json!({ "status": { "capacity": { "nvidia.com/gpu": "5" }, "allocatable": { "nvidia.com/gpu": "5" } } });
-    for (node, pod, expected) in [
-        (taint("berth/only", "NoSchedule"), json!({}), ""),
-        (taint("t", "PreferNoSchedule"), json!({}), ""),
-        (taint("t", "NoSchedule"), json!({ "tolerations": [{ "operator": "Exists" }] }), ""),
-        (taint("t", "NoSchedule"), json!({ "tolerations": [{ "key": "t", "value": "w" }] }), "taint t:NoSchedule"),
-        (taint("t", "NoExecute"), json!({ "tolerations": [{ "key": "t", "value": "v", "effect": "NoSchedule" }] }), "taint t:NoExecute"),
-        (json!({ "spec": { "unschedulable": true } }), json!({}), "cordoned"),
-        (json!({ "status": { "conditions": [] } }), json!({}), "not ready"),
-        (json!({}), json!({ "nodeSelector": { "zone": "b" } }), "zone=b"),
-        (json!({}), node_affinity(json!([term("zone", "In", "b"), term("cores", "Lt", "10")])), ""),
-        (json!({}), node_affinity(json!([term("other", "NotIn", "b")])), ""),
-        (json!({}), node_affinity(json!([term("cores", "Gt", "8"), {}])), "node affinity"),
-        (json!({}), json!({ "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] }), "volume is out of reach"),
-        (json!({}), json!({ "containers": [container_with(json!({ "rdma/hca": "2" }))] }), "rdma/hca"),
-        (surplus, json!({ "containers": [container_with(json!({ "nvidia.com/gpu": "1" }))] }), "more GPUs than its agent"),
-    ] {
-        let mut fixture = BridgeFixture::new();
-        fixture.put(ObjectKind::VolumeClaim, "data", json!({ "spec": { "volumeName": "v" }, "status": { "phase": "Bound" } }));
-        fixture.put(ObjectKind::Volume, "v", json!({ "spec": { "nodeAffinity": { "required": { "nodeSelectorTerms": [term("zone", "In", "b")] } } } }));
-        fixture.put_node(node.clone());
-        fixture.put_pod("a", json!({ "spec": pod }));
-        assert_eq!(next_kubelet_report(&mut fixture).selectors.len(), usize::from(expected.is_empty()), "{node} {pod}");
-        fixture.accept_job(1, false);
-        assert!(condition_text(&fixture.decide()).contains(expected), "{node} {pod}");
+fn pod_reports_which_requirement_a_node_misses() {
+    let five_gpus = json!({ "nvidia.com/gpu": "5" });
+    let cases = [
+        Mismatch {
+            name: "selector for another zone",
+            node: json!({}),
+            pod_spec: json!({ "nodeSelector": { "zone": "b" } }),
+            want_reason: "zone=b",
+        },
+        Mismatch {
+            name: "Gt is strict, and an empty term matches nothing",
+            node: json!({}),
+            pod_spec: node_affinity(json!([term("cores", "Gt", "8"), {}])),
+            want_reason: "node affinity",
+        },
+        Mismatch {
+            name: "volume in another zone",
+            node: json!({}),
+            pod_spec: json!({ "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] }),
+            want_reason: "volume is out of reach",
+        },
+        Mismatch {
+            name: "two adapters requested, one allocatable",
+            node: json!({}),
+            pod_spec: json!({ "containers": [container_with(json!({ "rdma/hca": "2" }))] }),
+            want_reason: "rdma/hca",
+        },
+        Mismatch {
+            name: "five GPUs advertised, four known to the agent",
+            node: json!({ "status": { "capacity": five_gpus, "allocatable": five_gpus } }),
+            pod_spec: json!({ "containers": [container_with(json!({ "nvidia.com/gpu": "1" }))] }),
+            want_reason: "more GPUs than its agent",
+        },
+    ];
+    for case in cases {
+        assert_mismatch_is_reported(case);
     }
 }
 
@@ -99,22 +315,46 @@ fn resources_of_foreign_pods_are_not_offered() {
         json!({ "status": { "allocation": { "devices": { "results": results } } } }),
     );
     let kubelet = next_kubelet_report(&mut fixture);
-    assert_eq!(
-        (kubelet.millicpu, kubelet.picks_gpus, kubelet.taken_gpus),
-        (5_000, false, vec![0, 2])
-    );
+    // Of 8 CPUs, `daemon` holds 2, `greedy` keeps 1 since its resize is infeasible, and `done` holds none.
+    assert_eq!(kubelet.millicpu, 5_000);
+    assert!(!kubelet.picks_gpus, "under DRA, Berth picks the GPUs");
+    // `part` is a slice of GPU 0. The driver numbers in reverse, so its `gpu-1` is GPU 2.
+    assert_eq!(kubelet.taken_gpus, [0, 2]);
 }
 
 #[test]
 fn device_plugin_gets_no_pod_while_it_might_pick_the_wrong_gpu() {
-    for (is_out, has_plain_jobs, matching) in
-        [(false, false, 1), (true, false, 0), (false, true, 0)]
-    {
+    struct Case {
+        name: &'static str,
+        is_gpu_out: bool,
+        has_plain_jobs: bool,
+        want_matching_selectors: usize,
+    }
+    let cases = [
+        Case {
+            name: "any free GPU will do",
+            is_gpu_out: false,
+            has_plain_jobs: false,
+            want_matching_selectors: 1,
+        },
+        Case {
+            name: "a GPU is out of service",
+            is_gpu_out: true,
+            has_plain_jobs: false,
+            want_matching_selectors: 0,
+        },
+        Case {
+            name: "a job without pods uses a GPU",
+            is_gpu_out: false,
+            has_plain_jobs: true,
+            want_matching_selectors: 0,
+        },
+    ];
+    for case in cases {
         let mut fixture = BridgeFixture::new();
-        (
-            fixture.work.nodes[0].gpus[0].is_out,
-            fixture.work.nodes[0].has_plain_jobs,
-        ) = (is_out, has_plain_jobs);
+        let agent = &mut fixture.work.nodes[0];
+        agent.gpus[0].is_out = case.is_gpu_out;
+        agent.has_plain_jobs = case.has_plain_jobs;
         fixture.put_node(json!({ "status": { "capacity": { "nvidia.com/gpu": "4" }, "allocatable": { "nvidia.com/gpu": "3" } } }));
         fixture.put_pod("theirs", foreign_pod(json!({ "nvidia.com/gpu": "1" })));
         fixture.put_pod(
@@ -122,27 +362,49 @@ fn device_plugin_gets_no_pod_while_it_might_pick_the_wrong_gpu() {
             json!({ "spec": { "containers": [container_with(json!({ "nvidia.com/gpu": "1" }))] } }),
         );
         let kubelet = next_kubelet_report(&mut fixture);
+        assert!(kubelet.picks_gpus, "{}", case.name);
+        // One GPU is not allocatable, and the foreign pod holds another.
+        assert_eq!(kubelet.taken_gpus.len(), 2, "{}", case.name);
         assert_eq!(
-            (
-                kubelet.picks_gpus,
-                kubelet.taken_gpus.len(),
-                kubelet.selectors.len()
-            ),
-            (true, 2, matching)
+            kubelet.selectors.len(),
+            case.want_matching_selectors,
+            "{}",
+            case.name
         );
     }
 }
 
 #[test]
 fn quota_wait_does_not_trigger_autoscalers() {
-    for (code, reason) in [("Resources", "Unschedulable"), ("QOSGrpGRES", "Waiting")] {
+    struct Case {
+        name: &'static str,
+        code: &'static str,
+        want_reason: &'static str,
+    }
+    let cases = [
+        Case {
+            name: "more nodes would help",
+            code: "Resources",
+            want_reason: "Unschedulable",
+        },
+        Case {
+            name: "more nodes would not lift a quota",
+            code: "QOSGrpGRES",
+            want_reason: "Waiting",
+        },
+    ];
+    for case in cases {
+        let Case {
+            name,
+            code,
+            want_reason,
+        } = case;
         let mut fixture = BridgeFixture::new();
         fixture.put_pod("a", json!({}));
-        let id = fixture.accept_job(1, false).id;
+        let id = queue_job(&mut fixture);
         fixture.work.reasons.push((id, code.into(), "words".into()));
-        assert!(
-            condition_text(&fixture.decide())
-                .contains(&format!("\"{reason}\" \"job 1 waits: {code}: words"))
-        );
+        let conditions = condition_text(&fixture.decide());
+        let want = format!(r#""{want_reason}" "job 1 waits: {code}: words"#);
+        assert!(conditions.contains(&want), "{name}: {conditions}");
     }
 }

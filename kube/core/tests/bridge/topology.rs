@@ -10,19 +10,21 @@ use serde_json::{Value, json};
 use crate::fixture::{BridgeFixture, condition_text, container_with, merged, pod_job, verbs};
 
 const CLIQUE: &str = "nvidia.com/gpu.clique";
-const PODSET: &str = "kueue.x-k8s.io/podset-required-topology";
+const REQUIRED_TOPOLOGY: &str = "kueue.x-k8s.io/podset-required-topology";
+/// What `allowed_nodes` returns for a pod that may run nowhere.
+const NO_NODES: &str = "";
 
 /// A fixture of four-GPU nodes. The first letter of a node's name is its zone and NVLink clique; `n1` has neither.
 struct ZonedCluster {
     fixture: BridgeFixture,
-    agent: PodNode,
+    agent_template: PodNode,
     kubelets: BTreeMap<String, KubeletStatus>,
 }
 
 impl ZonedCluster {
     fn new(names: &str) -> Self {
         let mut fixture = BridgeFixture::new();
-        let agent = fixture.work.nodes[0].clone();
+        let agent_template = fixture.work.nodes[0].clone();
         fixture.work.knows_workloads = true;
         fixture.put(ObjectKind::Node, "n1", json!({}));
         let capacity = json!({ "cpu": "8", "pods": "110", "nvidia.com/gpu": "4" });
@@ -36,12 +38,12 @@ impl ZonedCluster {
             );
             fixture.work.nodes.push(PodNode {
                 name: name.into(),
-                ..agent.clone()
+                ..agent_template.clone()
             });
         }
         Self {
             fixture,
-            agent,
+            agent_template,
             kubelets: BTreeMap::new(),
         }
     }
@@ -68,7 +70,7 @@ impl ZonedCluster {
         decision.submissions.remove(0)
     }
 
-    /// The nodes that the masters may choose for a pod.
+    /// The nodes that the masters may choose for a pod, separated by spaces.
     fn allowed_nodes(&self, spec: &JobSpec, rank: usize) -> String {
         let selector = spec.pods.as_ref().expect("pods").members[rank].selector;
         let matching = self
@@ -78,8 +80,16 @@ impl ZonedCluster {
         Vec::from_iter(matching.map(|(name, _)| name.as_str())).join(" ")
     }
 
+    /// Has the masters report a job as pending.
+    fn queue(&mut self, id: u64, spec: &JobSpec) {
+        let is_placed = false;
+        self.fixture.work.jobs.push(pod_job(id, spec, is_placed));
+    }
+
+    /// Has the masters place a job on `nodes`, in rank order.
     fn place(&mut self, id: u64, spec: &JobSpec, nodes: &str) {
-        let mut job = pod_job(id, spec, true);
+        let is_placed = true;
+        let mut job = pod_job(id, spec, is_placed);
         for (task, node) in job.tasks.iter_mut().zip(nodes.split(' ')) {
             task.node = node.into();
         }
@@ -87,6 +97,7 @@ impl ZonedCluster {
     }
 }
 
+/// A pod labelled `app=a` that needs all four GPUs of a node.
 fn worker(patch: Value) -> Value {
     let containers = [container_with(json!({ "nvidia.com/gpu": "4" }))];
     merged(
@@ -95,27 +106,33 @@ fn worker(patch: Value) -> Value {
     )
 }
 
-fn term(key: &str) -> Value {
+fn term_selecting_workers(key: &str) -> Value {
     json!({ "topologyKey": key, "labelSelector": { "matchLabels": { "app": "a" } } })
 }
 
-fn affinity(kind: &str, key: &str) -> Value {
-    let terms = json!({ "requiredDuringSchedulingIgnoredDuringExecution": [term(key)] });
+fn worker_with_affinity(kind: &str, key: &str) -> Value {
+    let terms =
+        json!({ "requiredDuringSchedulingIgnoredDuringExecution": [term_selecting_workers(key)] });
     worker(json!({ "spec": { "affinity": { kind: terms } } }))
 }
 
-fn spread(overrides: Value) -> Value {
+fn zone_spread_worker(overrides: Value) -> Value {
     let required = merged(
-        term("zone"),
+        term_selecting_workers("zone"),
         &json!({ "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule" }),
     );
     worker(json!({ "spec": { "topologySpreadConstraints": [merged(required, &overrides)] } }))
 }
 
-fn annotated(key: &str, value: &str) -> Value {
+fn annotated_worker(key: &str, value: &str) -> Value {
     worker(json!({ "metadata": { "annotations": { key: value } } }))
 }
 
+fn labelled(pod: Value, labels: Value) -> Value {
+    merged(pod, &json!({ "metadata": { "labels": labels } }))
+}
+
+/// Binds a pod and drops its containers, so that it takes no capacity.
 fn bound_to(node: &str, pod: Value) -> Value {
     merged(
         pod,
@@ -125,55 +142,160 @@ fn bound_to(node: &str, pod: Value) -> Value {
 
 #[test]
 fn topology_is_delegated_only_to_masters_that_support_it() {
-    for (is_supported, domain, nodes) in [(true, Some("x"), "x1 y1 y2"), (false, None, "y1 y2")] {
+    struct Case {
+        name: &'static str,
+        is_supported: bool,
+        want_x1_domain: Option<&'static str>,
+        want_nodes: &'static str,
+    }
+    let cases = [
+        Case {
+            name: "the masters choose the clique",
+            is_supported: true,
+            want_x1_domain: Some("x"),
+            want_nodes: "x1 y1 y2",
+        },
+        Case {
+            name: "the bridge chooses the only clique with two nodes",
+            is_supported: false,
+            want_x1_domain: None,
+            want_nodes: "y1 y2",
+        },
+    ];
+    for case in cases {
         let mut cluster = ZonedCluster::new("x1 y1 y2");
-        cluster.fixture.work.knows_workloads = is_supported;
+        cluster.fixture.work.knows_workloads = case.is_supported;
         cluster
             .fixture
-            .put_gang(2, &["a", "b"], annotated(PODSET, CLIQUE));
+            .put_gang(2, &["a", "b"], annotated_worker(REQUIRED_TOPOLOGY, CLIQUE));
         let spec = cluster.next_submission();
+        let domain = cluster.kubelets["x1"].topology.get("nvlink");
         assert_eq!(
-            cluster.kubelets["x1"]
-                .topology
-                .get("nvlink")
-                .map(String::as_str),
-            domain
+            domain.map(String::as_str),
+            case.want_x1_domain,
+            "{}",
+            case.name
         );
+        assert_eq!(spec.within().is_some(), case.is_supported, "{}", case.name);
         assert_eq!(
-            (spec.within().is_some(), &*cluster.allowed_nodes(&spec, 0)),
-            (is_supported, nodes)
+            cluster.allowed_nodes(&spec, 0),
+            case.want_nodes,
+            "{}",
+            case.name
         );
     }
 }
 
+struct GangCase {
+    name: &'static str,
+    pod: Value,
+    want_within: Option<TopologyScope>,
+    want_offered: &'static str,
+    valid_placement: &'static str,
+    invalid_placement: &'static str,
+}
+
+fn submit_and_check_offer(case: &GangCase) -> (ZonedCluster, JobSpec) {
+    let mut cluster = ZonedCluster::new("x1 y1 y2");
+    cluster.fixture.put_gang(2, &["a", "b"], case.pod.clone());
+    let spec = cluster.next_submission();
+    assert_eq!(spec.within(), case.want_within, "{}", case.name);
+    assert_eq!(
+        cluster.allowed_nodes(&spec, 0),
+        case.want_offered,
+        "{}",
+        case.name
+    );
+    (cluster, spec)
+}
+
+fn assert_valid_placement_is_bound(case: &GangCase) {
+    let (mut cluster, spec) = submit_and_check_offer(case);
+    cluster.place(1, &spec, case.valid_placement);
+    let want_writes = [(ApiVerb::TryBind, "a"), (ApiVerb::TryBind, "b")];
+    assert_eq!(verbs(&cluster.decide()), want_writes, "{}", case.name);
+    cluster.queue(1, &spec);
+    cluster.decide();
+    assert_eq!(
+        cluster.allowed_nodes(&spec, 0),
+        case.want_offered,
+        "{}",
+        case.name
+    );
+}
+
+fn assert_invalid_placement_is_refused(case: &GangCase) {
+    let (mut cluster, spec) = submit_and_check_offer(case);
+    cluster.place(1, &spec, case.invalid_placement);
+    let want_writes = [(ApiVerb::PatchStatus, "a"), (ApiVerb::PatchStatus, "b")];
+    assert_eq!(verbs(&cluster.decide()), want_writes, "{}", case.name);
+    // The next attempt is steered, since agents may name other domains than the labels.
+    cluster.queue(1, &spec);
+    cluster.decide();
+    assert_eq!(
+        cluster.allowed_nodes(&spec, 0),
+        case.valid_placement,
+        "{}",
+        case.name
+    );
+}
+
 #[test]
-#[rustfmt::skip]
 fn gang_is_offered_and_bound_to_valid_nodes_only() {
-    for (pod, within, offered, valid, invalid) in [
-        (affinity("podAffinity", CLIQUE), Some(TopologyScope::Nvlink), "x1 y1 y2", "y1 y2", "x1 y1"),
-        (affinity("podAffinity", "zone"), None, "y1 y2", "y1 y2", "x1 y1"),
-        (annotated("kai.scheduler/topology-required-placement", "zone"), None, "y1 y2", "y1 y2", "x1 y1"),
-        (affinity("podAntiAffinity", "zone"), None, "x1 y1", "x1 y1", "y1 y2"),
-        (spread(json!({})), None, "x1 y1", "x1 y1", "y1 y2"),
-    ] {
-        for (nodes, verb) in [(valid, ApiVerb::TryBind), (invalid, ApiVerb::PatchStatus)] {
-            let mut cluster = ZonedCluster::new("x1 y1 y2");
-            cluster.fixture.put_gang(2, &["a", "b"], pod.clone());
-            let spec = cluster.next_submission();
-            assert_eq!((spec.within(), &*cluster.allowed_nodes(&spec, 0)), (within, offered), "{pod}");
-            cluster.place(1, &spec, nodes);
-            assert_eq!(verbs(&cluster.decide()), [(verb, "a"), (verb, "b")], "{pod}");
-            // The next attempt is steered, since agents may name other domains than the labels.
-            cluster.fixture.work.jobs.push(pod_job(1, &spec, false));
-            cluster.decide();
-            assert_eq!(cluster.allowed_nodes(&spec, 0), if nodes == valid { offered } else { valid });
-        }
+    let cases = [
+        GangCase {
+            name: "clique affinity is left to the masters",
+            pod: worker_with_affinity("podAffinity", CLIQUE),
+            want_within: Some(TopologyScope::Nvlink),
+            want_offered: "x1 y1 y2",
+            valid_placement: "y1 y2",
+            invalid_placement: "x1 y1",
+        },
+        GangCase {
+            name: "zone affinity needs the zone with two nodes",
+            pod: worker_with_affinity("podAffinity", "zone"),
+            want_within: None,
+            want_offered: "y1 y2",
+            valid_placement: "y1 y2",
+            invalid_placement: "x1 y1",
+        },
+        GangCase {
+            name: "KAI's annotation acts as zone affinity",
+            pod: annotated_worker("kai.scheduler/topology-required-placement", "zone"),
+            want_within: None,
+            want_offered: "y1 y2",
+            valid_placement: "y1 y2",
+            invalid_placement: "x1 y1",
+        },
+        GangCase {
+            name: "anti-affinity gets one node per zone",
+            pod: worker_with_affinity("podAntiAffinity", "zone"),
+            want_within: None,
+            want_offered: "x1 y1",
+            valid_placement: "x1 y1",
+            invalid_placement: "y1 y2",
+        },
+        GangCase {
+            name: "spread gets one node per zone",
+            pod: zone_spread_worker(json!({})),
+            want_within: None,
+            want_offered: "x1 y1",
+            valid_placement: "x1 y1",
+            invalid_placement: "y1 y2",
+        },
+    ];
+    for case in &cases {
+        assert_valid_placement_is_bound(case);
+        assert_invalid_placement_is_refused(case);
     }
 }
 
 #[test]
 fn unconstrained_launcher_may_use_any_node() {
-    for pod in [annotated(PODSET, CLIQUE), affinity("podAffinity", CLIQUE)] {
+    for pod in [
+        annotated_worker(REQUIRED_TOPOLOGY, CLIQUE),
+        worker_with_affinity("podAffinity", CLIQUE),
+    ] {
         let mut cluster = ZonedCluster::new("x1 y1 y2");
         cluster.fixture.put_gang(3, &["a", "b"], pod);
         cluster.fixture.put_gang(
@@ -183,10 +305,8 @@ fn unconstrained_launcher_may_use_any_node() {
         );
         let spec = cluster.next_submission();
         assert_eq!(spec.within(), None);
-        assert_eq!(
-            [0, 2].map(|rank| cluster.allowed_nodes(&spec, rank)),
-            ["y1 y2", "x1 y1 y2"]
-        );
+        assert_eq!(cluster.allowed_nodes(&spec, 0), "y1 y2", "worker");
+        assert_eq!(cluster.allowed_nodes(&spec, 2), "x1 y1 y2", "launcher");
     }
 }
 
@@ -195,12 +315,14 @@ fn pending_gang_is_steered_to_free_domain() {
     let mut cluster = ZonedCluster::new("x1 x2 y1 y2");
     cluster
         .fixture
-        .put_gang(2, &["a", "b"], annotated(PODSET, "zone"));
+        .put_gang(2, &["a", "b"], annotated_worker(REQUIRED_TOPOLOGY, "zone"));
     let spec = cluster.next_submission();
     assert_eq!(cluster.allowed_nodes(&spec, 0), "x1 x2");
-    (cluster.agent.name, cluster.agent.gpus[0].is_used) = ("x1".into(), true);
-    cluster.fixture.work.nodes.push(cluster.agent.clone());
-    cluster.fixture.work.jobs.push(pod_job(1, &spec, false));
+    let mut busy_agent = cluster.agent_template.clone();
+    busy_agent.name = "x1".into();
+    busy_agent.gpus[0].is_used = true;
+    cluster.fixture.work.nodes.push(busy_agent);
+    cluster.queue(1, &spec);
     cluster.decide();
     assert_eq!(cluster.allowed_nodes(&spec, 0), "y1 y2");
 }
@@ -210,7 +332,7 @@ fn gang_that_fits_no_domain_is_unschedulable() {
     let mut cluster = ZonedCluster::new("x1 y1");
     cluster
         .fixture
-        .put_gang(2, &["a", "b"], annotated(PODSET, "zone"));
+        .put_gang(2, &["a", "b"], annotated_worker(REQUIRED_TOPOLOGY, "zone"));
     assert!(
         condition_text(&cluster.decide())
             .contains("\"Unschedulable\" \"the nodes cannot hold its gang")
@@ -219,11 +341,30 @@ fn gang_that_fits_no_domain_is_unschedulable() {
 
 #[test]
 fn pod_joining_running_gang_stays_in_its_domain() {
-    for (pod, nodes) in [
-        (annotated(PODSET, "zone"), "y1 y2 y3"),
-        (annotated("berth/within", "nvlink"), "y1 y2 y3"),
-        (annotated("berth/within", "rack"), "y1 y2"),
-    ] {
+    struct Case {
+        name: &'static str,
+        pod: Value,
+        want_nodes: &'static str,
+    }
+    let cases = [
+        Case {
+            name: "the gang's zone",
+            pod: annotated_worker(REQUIRED_TOPOLOGY, "zone"),
+            want_nodes: "y1 y2 y3",
+        },
+        Case {
+            name: "the gang's clique",
+            pod: annotated_worker("berth/within", "nvlink"),
+            want_nodes: "y1 y2 y3",
+        },
+        Case {
+            name: "without rack labels, only the gang's own nodes",
+            pod: annotated_worker("berth/within", "rack"),
+            want_nodes: "y1 y2",
+        },
+    ];
+    for case in cases {
+        let pod = case.pod;
         let mut cluster = ZonedCluster::new("x1 y1 y2 y3");
         cluster
             .fixture
@@ -233,33 +374,126 @@ fn pod_joining_running_gang_stays_in_its_domain() {
             .put_gang(2, &["b"], bound_to("y2", pod.clone()));
         cluster.fixture.put_gang(2, &["c"], pod);
         let spec = cluster.next_submission();
-        assert_eq!(cluster.allowed_nodes(&spec, 0), nodes);
+        assert_eq!(
+            cluster.allowed_nodes(&spec, 0),
+            case.want_nodes,
+            "{}",
+            case.name
+        );
+    }
+}
+
+struct BoundPodCase {
+    name: &'static str,
+    bound_to_y1: Value,
+    pending: Value,
+    want_while_running: &'static str,
+    want_after_end: &'static str,
+}
+
+fn assert_constrained_until_bound_pod_ends(case: BoundPodCase) {
+    let mut cluster = ZonedCluster::new("x1 y1 y2");
+    cluster
+        .fixture
+        .put_pod("first", bound_to("y1", case.bound_to_y1));
+    cluster.fixture.put_pod("second", case.pending);
+    let spec = cluster.next_submission();
+    assert_eq!(
+        cluster.allowed_nodes(&spec, 0),
+        case.want_while_running,
+        "{}",
+        case.name
+    );
+
+    let ended = json!({ "status": { "phase": "Succeeded" } });
+    cluster.fixture.put_pod("first", bound_to("y1", ended));
+    cluster.decide();
+    assert_eq!(
+        cluster.allowed_nodes(&spec, 0),
+        case.want_after_end,
+        "{}",
+        case.name
+    );
+}
+
+#[test]
+fn bound_pods_constrain_others_until_they_end() {
+    let cases = [
+        BoundPodCase {
+            name: "affinity needs a running pod",
+            bound_to_y1: worker(json!({})),
+            pending: labelled(
+                worker_with_affinity("podAffinity", "zone"),
+                json!({ "app": "b" }),
+            ),
+            want_while_running: "y1 y2",
+            want_after_end: NO_NODES,
+        },
+        BoundPodCase {
+            name: "the pending pod's anti-affinity",
+            bound_to_y1: worker(json!({})),
+            pending: worker_with_affinity("podAntiAffinity", "zone"),
+            want_while_running: "x1",
+            want_after_end: "x1 y1 y2",
+        },
+        BoundPodCase {
+            name: "the bound pod's anti-affinity",
+            bound_to_y1: worker_with_affinity("podAntiAffinity", "zone"),
+            pending: worker(json!({})),
+            want_while_running: "x1",
+            want_after_end: "x1 y1 y2",
+        },
+    ];
+    for case in cases {
+        assert_constrained_until_bound_pod_ends(case);
     }
 }
 
 #[test]
-#[rustfmt::skip]
-fn bound_pods_constrain_others_until_they_end() {
-    let plain = || worker(json!({}));
-    let labelled = |pod, labels| merged(pod, &json!({ "metadata": { "labels": labels } }));
-    for (first, second, while_running, after) in [
-        (plain(), labelled(affinity("podAffinity", "zone"), json!({ "app": "b" })), "y1 y2", ""),
-        (plain(), affinity("podAntiAffinity", "zone"), "x1", "x1 y1 y2"),
-        (affinity("podAntiAffinity", "zone"), plain(), "x1", "x1 y1 y2"),
-        (plain(), spread(json!({})), "x1", "x1 y1 y2"),
-        (plain(), spread(json!({ "maxSkew": 2 })), "x1 y1 y2", "x1 y1 y2"),
-        (plain(), labelled(spread(json!({ "matchLabelKeys": ["rev"] })), json!({ "rev": "2" })), "x1 y1 y2", "x1 y1 y2"),
-        (plain(), merged(spread(json!({})), &json!({ "spec": { "nodeSelector": { "zone": "y" } } })), "y1 y2", "y1 y2"),
-        (plain(), merged(spread(json!({ "minDomains": 2 })), &json!({ "spec": { "nodeSelector": { "zone": "y" } } })), "", "y1 y2"),
-    ] {
-        let mut cluster = ZonedCluster::new("x1 y1 y2");
-        cluster.fixture.put_pod("first", bound_to("y1", first));
-        cluster.fixture.put_pod("second", second.clone());
-        let spec = cluster.next_submission();
-        assert_eq!(cluster.allowed_nodes(&spec, 0), while_running, "{second}");
-        cluster.fixture.put_pod("first", bound_to("y1", json!({ "status": { "phase": "Succeeded" } })));
-        cluster.decide();
-        assert_eq!(cluster.allowed_nodes(&spec, 0), after, "{second}");
+fn bound_pods_count_towards_spread_until_they_end() {
+    let in_zone_y = json!({ "spec": { "nodeSelector": { "zone": "y" } } });
+    let cases = [
+        BoundPodCase {
+            name: "a second pod in zone y exceeds a skew of 1",
+            bound_to_y1: worker(json!({})),
+            pending: zone_spread_worker(json!({})),
+            want_while_running: "x1",
+            want_after_end: "x1 y1 y2",
+        },
+        BoundPodCase {
+            name: "a skew of 2 allows a second pod",
+            bound_to_y1: worker(json!({})),
+            pending: zone_spread_worker(json!({ "maxSkew": 2 })),
+            want_while_running: "x1 y1 y2",
+            want_after_end: "x1 y1 y2",
+        },
+        BoundPodCase {
+            name: "pods of other revisions do not count",
+            bound_to_y1: worker(json!({})),
+            pending: labelled(
+                zone_spread_worker(json!({ "matchLabelKeys": ["rev"] })),
+                json!({ "rev": "2" }),
+            ),
+            want_while_running: "x1 y1 y2",
+            want_after_end: "x1 y1 y2",
+        },
+        BoundPodCase {
+            name: "unselected zones do not count",
+            bound_to_y1: worker(json!({})),
+            pending: merged(zone_spread_worker(json!({})), &in_zone_y),
+            want_while_running: "y1 y2",
+            want_after_end: "y1 y2",
+        },
+        BoundPodCase {
+            name: "with fewer zones than minDomains, the minimum is 0",
+            bound_to_y1: worker(json!({})),
+            pending: merged(zone_spread_worker(json!({ "minDomains": 2 })), &in_zone_y),
+            want_while_running: NO_NODES,
+            want_after_end: "y1 y2",
+        },
+    ];
+    for case in cases {
+        assert_constrained_until_bound_pod_ends(case);
     }
 }
 
@@ -268,7 +502,7 @@ fn only_one_of_two_conflicting_jobs_is_bound() {
     let mut cluster = ZonedCluster::new("y1 y2");
     cluster
         .fixture
-        .put_pod("a", affinity("podAntiAffinity", "zone"));
+        .put_pod("a", worker_with_affinity("podAntiAffinity", "zone"));
     cluster.fixture.put_pod("b", worker(json!({})));
     let specs = cluster.decide().submissions;
     cluster.place(1, &specs[0], "y1");
@@ -287,44 +521,59 @@ fn owner_topology_applies_to_uncreated_pods() {
     cluster.fixture.put(
         ObjectKind::LeaderWorkerSet,
         "w",
-        merged(annotated(&key("exclusive-topology"), "zone"), &set),
+        merged(annotated_worker(&key("exclusive-topology"), "zone"), &set),
     );
     let labels = json!({ key("name"): "w", key("size"): "2", key("worker-index"): "0" });
     cluster.fixture.put_pod(
         "a",
         merged(
-            affinity("podAffinity", "zone"),
+            worker_with_affinity("podAffinity", "zone"),
             &json!({ "metadata": { "labels": labels } }),
         ),
     );
     let spec = cluster.next_submission();
-    assert_eq!(
-        [0, 1].map(|rank| cluster.allowed_nodes(&spec, rank)),
-        ["y1 y2"; 2]
-    );
+    assert_eq!(cluster.allowed_nodes(&spec, 0), "y1 y2", "leader");
+    assert_eq!(cluster.allowed_nodes(&spec, 1), "y1 y2", "uncreated worker");
 }
 
 #[test]
 fn first_pod_with_affinity_must_select_itself() {
-    let (mut cluster, pod) = (ZonedCluster::new("x1"), affinity("podAffinity", "zone"));
+    let mut cluster = ZonedCluster::new("x1");
+    let pod = worker_with_affinity("podAffinity", "zone");
     cluster.fixture.put_pod("a", pod.clone());
     cluster.fixture.put_pod(
         "b",
         merged(pod, &json!({ "metadata": { "labels": { "app": "b" } } })),
     );
     let specs = cluster.decide().submissions;
-    assert_eq!(
-        [0, 1].map(|index| cluster.allowed_nodes(&specs[index], 0)),
-        ["x1", ""]
-    );
+    // Both pods select `app=a`, a label that only the first has.
+    assert_eq!(cluster.allowed_nodes(&specs[0], 0), "x1");
+    assert_eq!(cluster.allowed_nodes(&specs[1], 0), NO_NODES);
 }
 
 #[test]
 fn pod_group_topology_is_enforced() {
-    for (key, within, nodes) in [
-        ("zone", None, "y1 y2"),
-        (CLIQUE, Some(TopologyScope::Nvlink), "x1 y1 y2"),
-    ] {
+    struct Case {
+        name: &'static str,
+        key: &'static str,
+        want_within: Option<TopologyScope>,
+        want_nodes: &'static str,
+    }
+    let cases = [
+        Case {
+            name: "the bridge chooses a zone",
+            key: "zone",
+            want_within: None,
+            want_nodes: "y1 y2",
+        },
+        Case {
+            name: "the masters choose a clique",
+            key: CLIQUE,
+            want_within: Some(TopologyScope::Nvlink),
+            want_nodes: "x1 y1 y2",
+        },
+    ];
+    for case in cases {
         let mut cluster = ZonedCluster::new("x1 y1 y2");
         for name in ["a", "b"] {
             cluster.fixture.put_pod(
@@ -332,32 +581,35 @@ fn pod_group_topology_is_enforced() {
                 worker(json!({ "spec": { "schedulingGroup": { "podGroupName": "g" } } })),
             );
         }
-        let spec = json!({ "schedulingPolicy": { "gang": { "minCount": 2 } }, "schedulingConstraints": { "topology": [{ "key": key }] } });
+        let spec = json!({ "schedulingPolicy": { "gang": { "minCount": 2 } }, "schedulingConstraints": { "topology": [{ "key": case.key }] } });
         cluster
             .fixture
             .put(ObjectKind::PodGroup, "g", json!({ "spec": spec }));
         let spec = cluster.next_submission();
+        assert_eq!(spec.within(), case.want_within, "{}", case.name);
         assert_eq!(
-            (spec.within(), &*cluster.allowed_nodes(&spec, 0)),
-            (within, nodes)
+            cluster.allowed_nodes(&spec, 0),
+            case.want_nodes,
+            "{}",
+            case.name
         );
         cluster.place(1, &spec, "x1 y1");
         assert!(condition_text(&cluster.decide()).contains("the gang's domain"));
     }
 }
 
-fn spread_gang(nodes: &str, size: usize) -> (ZonedCluster, JobSpec) {
+fn cluster_with_queued_spread_gang(nodes: &str, size: usize) -> (ZonedCluster, JobSpec) {
     let mut cluster = ZonedCluster::new(nodes);
     let small = json!({ "spec": { "containers": [container_with(json!({}))] } });
     for name in 0..size {
         cluster.fixture.put_gang(
             size as u32,
             &[&name.to_string()],
-            merged(spread(json!({})), &small),
+            merged(zone_spread_worker(json!({})), &small),
         );
     }
     let spec = cluster.next_submission();
-    cluster.fixture.work.jobs.push(pod_job(1, &spec, false));
+    cluster.queue(1, &spec);
     (cluster, spec)
 }
 
@@ -365,7 +617,7 @@ fn spread_gang(nodes: &str, size: usize) -> (ZonedCluster, JobSpec) {
 fn spread_gang_of_any_size_allows_only_valid_placements() {
     for nodes in ["x1 y1 z1", "x1 y1 y2", "w1 x1 x2 y1 y2 y3 z1"] {
         for size in 2..14 {
-            let (mut cluster, spec) = spread_gang(nodes, size);
+            let (mut cluster, spec) = cluster_with_queued_spread_gang(nodes, size);
             assert!(
                 cluster
                     .decide()
@@ -389,7 +641,7 @@ fn spread_gang_of_any_size_allows_only_valid_placements() {
 
 #[test]
 fn spread_gang_is_resubmitted_if_subgroups_no_longer_fit() {
-    let (mut cluster, _) = spread_gang("x1 y1 z1", 4);
+    let (mut cluster, _) = cluster_with_queued_spread_gang("x1 y1 z1", 4);
     cluster.fixture.put(ObjectKind::Node, "z1", json!({}));
     assert_eq!(
         cluster.decide().reports[0].stops[0].kind,
@@ -425,23 +677,21 @@ fn spread_gang_shares_idle_nodes_instead_of_waiting_for_busy_ones() {
         .for_each(|gpu| gpu.is_used = true);
     let small =
         json!({ "spec": { "containers": [container_with(json!({ "nvidia.com/gpu": "1" }))] } });
-    cluster
-        .fixture
-        .put_gang(4, &["a", "b", "c", "d"], merged(spread(json!({})), &small));
-    let spec = cluster.next_submission();
-    assert_eq!(
-        (
-            spec.groups[0].resources.per_node,
-            &*cluster.allowed_nodes(&spec, 0)
-        ),
-        (2, "x1 y1")
+    cluster.fixture.put_gang(
+        4,
+        &["a", "b", "c", "d"],
+        merged(zone_spread_worker(json!({})), &small),
     );
+    let spec = cluster.next_submission();
+    // Four pods share the two idle nodes.
+    assert_eq!(spec.groups[0].resources.per_node, 2);
+    assert_eq!(cluster.allowed_nodes(&spec, 0), "x1 y1");
 }
 
 #[test]
 fn exclusive_jobs_of_job_set_start_together_in_separate_domains() {
     let mut cluster = ZonedCluster::new("a1 a2 b1 c1 c2");
-    let exclusive = annotated("alpha.jobset.sigs.k8s.io/exclusive-topology", CLIQUE);
+    let exclusive = annotated_worker("alpha.jobset.sigs.k8s.io/exclusive-topology", CLIQUE);
     let jobs = json!([{ "name": "w", "replicas": 3, "template": { "spec": { "parallelism": 2, "template": worker(json!({})) } } }]);
     cluster.fixture.put(
         ObjectKind::JobSet,
@@ -473,10 +723,11 @@ fn exclusive_jobs_of_job_set_start_together_in_separate_domains() {
             .put_pod(index, merged(exclusive.clone(), &leader));
     }
     let spec = cluster.next_submission();
-    assert_eq!(
-        [0, 1, 2, 3].map(|rank| cluster.allowed_nodes(&spec, rank)),
-        ["c1", "a1", "c1 c2", "a1 a2"]
-    );
+    // Job 2 is complete. The others need two nodes each, which rules out clique b.
+    assert_eq!(cluster.allowed_nodes(&spec, 0), "c1", "first leader");
+    assert_eq!(cluster.allowed_nodes(&spec, 1), "a1", "second leader");
+    assert_eq!(cluster.allowed_nodes(&spec, 2), "c1 c2", "first follower");
+    assert_eq!(cluster.allowed_nodes(&spec, 3), "a1 a2", "second follower");
     cluster.place(1, &spec, "c1 a1 c2 a2");
     assert_eq!(
         verbs(&cluster.decide()),
@@ -497,22 +748,49 @@ fn pending_pod_keeps_queue_position_while_exclusive_pods_change() {
         .put(ObjectKind::Pod, "a1", exclusive("a1", "Running"));
     cluster.fixture.put_pod("p", worker(json!({})));
     let spec = cluster.next_submission();
-    cluster.fixture.work.jobs.push(pod_job(1, &spec, false));
+    cluster.queue(1, &spec);
     cluster.fixture.put_pod(
         "exempt",
         worker(json!({ "metadata": { "labels": { "app": "a1" } } })),
     );
     let exempt = cluster.next_submission();
     assert_eq!(cluster.allowed_nodes(&exempt, 0), "a1 b1 c1");
-    for (node, phase, nodes) in [
-        ("b1", "Running", "c1"),
-        ("a1", "Failed", "a1 c1"),
-        ("b1", "Failed", "a1 b1 c1"),
-    ] {
+    struct Step {
+        name: &'static str,
+        node: &'static str,
+        phase: &'static str,
+        want_nodes: &'static str,
+    }
+    let steps = [
+        Step {
+            name: "a second exclusive pod closes zone b",
+            node: "b1",
+            phase: "Running",
+            want_nodes: "c1",
+        },
+        Step {
+            name: "zone a reopens",
+            node: "a1",
+            phase: "Failed",
+            want_nodes: "a1 c1",
+        },
+        Step {
+            name: "zone b reopens",
+            node: "b1",
+            phase: "Failed",
+            want_nodes: "a1 b1 c1",
+        },
+    ];
+    for step in steps {
         cluster
             .fixture
-            .put(ObjectKind::Pod, node, exclusive(node, phase));
-        assert_eq!(cluster.decide().reports[0].stops, []);
-        assert_eq!(cluster.allowed_nodes(&spec, 0), nodes);
+            .put(ObjectKind::Pod, step.node, exclusive(step.node, step.phase));
+        assert_eq!(cluster.decide().reports[0].stops, [], "{}", step.name);
+        assert_eq!(
+            cluster.allowed_nodes(&spec, 0),
+            step.want_nodes,
+            "{}",
+            step.name
+        );
     }
 }
