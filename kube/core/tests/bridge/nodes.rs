@@ -2,7 +2,7 @@
 
 use berth_pods::ObjectKind;
 use berth_types::pods::KubeletStatus;
-use berth_types::{JobId, Resources};
+use berth_types::{JobId, WorkerResources};
 use serde_json::{Value, json};
 
 use crate::fixture::{BridgeFixture, condition_text, container_with, merged, reported_kubelet};
@@ -15,7 +15,7 @@ fn foreign_pod(requests: Value) -> Value {
     json!({ "spec": { "schedulerName": "default-scheduler", "nodeName": "n1", "containers": [container_with(requests)] } })
 }
 
-fn requested_resources(pod_spec: Value) -> Resources {
+fn requested_resources(pod_spec: Value) -> WorkerResources {
     let mut fixture = BridgeFixture::new();
     fixture.put_pod("a", json!({ "spec": pod_spec }));
     fixture.decide().submissions[0].groups[0].resources.clone()
