@@ -66,9 +66,11 @@ impl RaftNode {
     ///
     /// # Errors
     /// [`RaftError::Config`], or [`RaftError::Recovered`] if `recovered` is inconsistent.
-    pub fn new(config: RaftConfig, recovered: RecoveredLog) -> Result<RaftNode, RaftError> {
+    pub fn new(config: RaftConfig, mut recovered: RecoveredLog) -> Result<RaftNode, RaftError> {
         config.validate()?;
         recovered.validate().map_err(RaftError::Recovered)?;
+        let stored_hard_state = recovered.hard_state;
+        crate::member_change::commit_last_peer_removal(config.id, &mut recovered);
         let applied = recovered.snapshot.as_ref().map_or(0, |s| s.meta.index);
         let tail = LogTail::new(&recovered);
         let membership = recovered
@@ -85,7 +87,7 @@ impl RaftNode {
         .map_err(|e| RaftError::Recovered(e.to_string()))?;
         let first_start = recovered.is_blank() && !membership.is_empty();
         let mut raft = RaftNode {
-            emitted_hard_state: eraft::hard_state_from_pb(&node.raft.hard_state()),
+            emitted_hard_state: stored_hard_state,
             reported_role: (RaftRole::Follower, node.raft.term, None),
             backoff: ElectionBackoff::new(config.election_ticks, node.raft.term),
             node,

@@ -14,7 +14,8 @@ use raft::eraftpb as pb;
 use crate::facade::RaftNode;
 use crate::message::WireConfState;
 use crate::{
-    EntryKind, Membership, MembershipChange, ProposeError, RaftEntry, RaftError, RaftRole,
+    EntryKind, Membership, MembershipChange, PeerId, ProposeError, RaftEntry, RaftError, RaftRole,
+    RecoveredLog,
 };
 use bytes::Bytes;
 
@@ -78,6 +79,24 @@ fn decode(entry: &RaftEntry) -> Option<(MembershipChange, Membership)> {
         learners: after.learners,
     };
     (after.is_valid() && !after.voters.is_empty() && single.node_id != 0).then_some((change, after))
+}
+
+/// Treats a logged removal that leaves `id` as the only voter as committed. A crash can lose the commit index, and the
+/// removed peer may by then be gone, so that no election could succeed.
+///
+/// The entry can never be overwritten: the one other voter needs this member's vote to lead, and so needs the entry.
+pub(crate) fn commit_last_peer_removal(id: PeerId, log: &mut RecoveredLog) {
+    for entry in log
+        .entries
+        .iter()
+        .filter(|entry| entry.kind == EntryKind::Membership)
+    {
+        if let Some((MembershipChange::Remove(_), after)) = decode(entry)
+            && after.voters == [id]
+        {
+            log.hard_state.commit = log.hard_state.commit.max(entry.index);
+        }
+    }
 }
 
 impl RaftNode {

@@ -310,3 +310,17 @@ fn too_many_uncommitted_bytes_make_the_leader_busy() {
     }
     assert!(group.propose(leader, "again").is_ok());
 }
+
+#[test]
+fn last_voter_leads_after_a_crash_right_behind_the_removal_of_its_peer() {
+    let (mut group, leader) = with_leader(2);
+    let peer = 3 - leader;
+    group
+        .change_membership(leader, MembershipChange::Remove(peer))
+        .unwrap();
+    group.deliver_all();
+    group.crash(peer);
+    group.crash(leader);
+    group.restart(leader);
+    assert!(group.run_until(100, |group| group.leader() == Some(leader)));
+}
