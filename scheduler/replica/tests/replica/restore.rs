@@ -332,3 +332,18 @@ fn starting_attempt_unknown_to_agents_gets_new_epoch() {
             .all(|task| task.epoch.0 > cluster.state().epoch_floor)
     );
 }
+
+#[test]
+fn cancellation_also_stops_a_later_orphan_attempt_that_is_reported_afterwards() {
+    let mut cluster = restored_cluster(Vec::new(), false);
+    cluster.reconnect_node(1, vec![(task_key(ORPHAN, 1, 0), running())]);
+    cluster.request(
+        cluster.leader(),
+        Request::Cancel {
+            job: ORPHAN,
+            user: "bob".into(),
+        },
+    );
+    cluster.reconnect_node(2, vec![(task_key(ORPHAN, 2, 0), running())]);
+    assert_eq!(cluster.job(ORPHAN).state, JobState::Stopping);
+}

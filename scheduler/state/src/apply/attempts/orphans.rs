@@ -61,6 +61,16 @@ impl Transition<'_> {
         if self.state.job(id)?.epoch == task.key.epoch {
             return Some(());
         }
+        // A node may report a later attempt after the job was cancelled.
+        let previous_end = self
+            .state
+            .restored
+            .orphans
+            .get(&id)
+            .and_then(|orphan| orphan.end.clone());
+        let cancellation = previous_end.filter(|end| {
+            *end == AttemptEnd::Cancelled && self.state.cluster_version >= RELEASE_0_5
+        });
         self.drop_orphan(id);
         self.give_up_attempt(id, format!("attempt {} has replaced it", task.key.epoch));
         self.state.job(id).filter(|job| job.attempt.is_none())?;
@@ -78,10 +88,11 @@ impl Transition<'_> {
         if task.allocation {
             job.skip_step_numbers();
         }
-        // An orphaned replica is stopped: its port is unknown, so no gateway could reach it.
-        let end = job.replica.is_some().then(|| AttemptEnd::Evicted {
+        // An orphaned replica is stopped: it has no attempt record, so no gateway could reach it.
+        let eviction = job.replica.is_some().then(|| AttemptEnd::Evicted {
             reason: "the cluster was restored".to_owned(),
         });
+        let end = cancellation.or(eviction);
         let orphan = OrphanAttempt {
             started_ms,
             stops: end.is_some(),
