@@ -409,7 +409,10 @@ impl<'a> SchedulingRound<'a> {
                 self.capacity.set_closed(&taken, true);
                 let disjoint = self.earliest_start(hold.job, shape, source);
                 self.capacity.set_closed(&taken, false);
-                disjoint.or_else(|| self.earliest_start(hold.job, shape, source))
+                disjoint
+                    .or_else(|| self.earliest_start(hold.job, shape, source))
+                    // A policy may predict no end for a replica that is already stopping.
+                    .or_else(|| self.earliest_start(hold.job, shape, RuntimeSource::Enforced))
             })?;
         let is_reserved = self.reservations.iter().any(|reservation| {
             reservation.details == found
