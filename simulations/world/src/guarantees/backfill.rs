@@ -34,7 +34,10 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
             {
                 continue;
             }
-            if !is_left_waiting(view, plan, waiting) || required_size(view, waiting).is_some() {
+            if !is_left_waiting(view, plan, waiting)
+                || required_size(view, waiting).is_some()
+                || completes_awaited_gang(view, plan, job, waiting)
+            {
                 continue;
             }
             let [without, with] = worst_case_starts(view, plan, (job, start), waiting);
@@ -63,6 +66,20 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
         }
     }
     Ok(())
+}
+
+/// True if `waiting` waits for a gang of pods that cannot end until `job` has started.
+fn completes_awaited_gang(view: &ClusterSnapshot, plan: &Plan, job: &Job, waiting: &Job) -> bool {
+    let reservations = plan.reservation.iter().chain(&plan.other_reservations);
+    let mut awaited = reservations
+        .filter(|reservation| reservation.job == waiting.id)
+        .flat_map(|reservation| &reservation.waits_for)
+        .filter_map(|id| view.state.job(*id));
+    job.spec
+        .pods
+        .as_ref()
+        .is_some_and(|pods| pods.completes_gang)
+        && awaited.any(|other| other.spec.user == job.spec.user && other.spec.name == job.spec.name)
 }
 
 fn may_be_delayed(view: &ClusterSnapshot, plan: &Plan, overdue: &Job, is_first: bool) -> bool {
