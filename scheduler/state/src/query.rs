@@ -45,6 +45,10 @@ pub use uploads::{importers, pending_imports, referenced_uploads};
 pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobView {
     let (reason, reason_text) = reason::job_reason(state, job, reason);
     let orphan = state.orphan_attempt(job);
+    let job_state = match orphan.as_ref().map(|orphan| &orphan.phase) {
+        Some(berth_types::AttemptPhase::Stopping(_)) => berth_types::JobState::Stopping,
+        _ => job.state(),
+    };
     let current = job
         .attempt
         .as_deref()
@@ -63,7 +67,7 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
     JobView {
         id: job.id,
         spec: Arc::clone(&job.spec),
-        state: job.state(),
+        state: job_state,
         reason,
         reason_text,
         submitted_ms: job.submitted_ms,
