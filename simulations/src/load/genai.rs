@@ -152,8 +152,8 @@ mod tests {
             panic!("it is a service")
         };
         let debug = format!("{model:?}");
-        assert!(debug.contains("life_ms: 4800000"), "{debug}");
-        assert!(debug.contains("each: 0.0333"), "{debug}");
+        assert!(debug.contains("lifetime_ms: 4800000"), "{debug}");
+        assert!(debug.contains("worker_rps: 0.0333"), "{debug}");
         let steps = "load: [(0, 0.006666666666666667), (300000, 0.0033333333333333335), (600000, 0.0), \
             (1200000, 0.0033333333333333335), (1500000, 0.0)]";
         assert!(debug.contains(steps), "{debug}");
