@@ -1,6 +1,6 @@
 //! `berth bench`: measures a cluster's throughput, latency and resource cost.
 //!
-//! [`load`] is the load generator; [`submit`], [`memory`], [`mod@run`] and [`array`] are the benchmarks. Unless the
+//! [`load`] is the load generator; [`submit`], [`memory`], [`mod@run`] and `array` are the benchmarks. Unless the
 //! user selects a cluster, a temporary one is started for the benchmark and removed afterwards.
 
 mod array;

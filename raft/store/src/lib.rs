@@ -23,7 +23,7 @@
 //! Why redb is the default engine: a power cut can leave sled with a file that it refuses to open, so a store on sled is
 //! rebuilt from synced files at each start.
 //!
-//! Start reading at [`open`], then [`LogStore`] and `store.rs`.
+//! Start reading at [`open()`], then [`LogStore`] and `store.rs`.
 
 mod acked;
 mod applier;

@@ -6,11 +6,11 @@
 //!    if nodes report them.
 //! 3. As few nodes as possible anywhere, with the tightest fit last.
 //!
-//! Within a node, [`gpu_pick`](crate::place::gpu_pick) prefers a single NVLink group.
+//! Within a node, `gpu_pick` prefers a single NVLink group.
 //!
 //! For one worker group, this finds a placement whenever one exists. Several groups are placed one after another,
 //! largest workers first; failing that, the group with the fewest matching nodes first; failing that, by bounded
-//! [`backtracking`](crate::place::backtracking). Ranks always follow the spec's order.
+//! `backtracking`. Ranks always follow the spec's order.
 
 pub(crate) mod backtracking;
 pub(crate) mod candidates;

@@ -1,6 +1,6 @@
 //! Idealised bounds that no real policy could reach. Only `berth-sim` accepts their names.
 //!
-//! - `alone`: each job on an otherwise empty cluster ([`workload_sim::alone`](berth_world::workload_sim::alone)).
+//! - `alone`: each job on an otherwise empty cluster ([`run_solo`](berth_world::workload_sim::run_solo)).
 //! - `sia-true`: `sia` with every job's true speed known from the start, and no limit on its first size.
 //! - `sia-oracle`: `sia` with throughput models fitted to all measurements in advance. Gradient noise must still be
 //!   observed.

@@ -20,7 +20,7 @@ pub struct ResizeOptions {
     pub growing: u32,
 }
 
-/// See [`Mechanism`].
+/// See [`RestartMechanism`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum ResizeMethod {
     /// A cold restart, which costs as much as a start.

@@ -5,9 +5,9 @@
 //!
 //! | immediate action | class |
 //! | --- | --- |
-//! | `RESTART_APP`, then check the program | [`TrainingApplication`] |
+//! | `RESTART_APP`, then check the program | [`Application`] |
 //! | `RESTART_APP`, then contact support, or a contained memory error | [`Contained`] |
-//! | a workflow for NVLink | [`PeerLink`] |
+//! | a workflow for NVLink | [`Link`] |
 //! | `RESET_GPU` and the workflow of 48 | [`ResetGpu`] |
 //! | `RESTART_BM` | [`RestartMachine`] |
 //! | `RESTART_VM`, `UPDATE_SWFW`, `CHECK_MECHANICALS` | [`DrainMachine`] |

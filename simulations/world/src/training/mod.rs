@@ -1,5 +1,5 @@
 //! Synthetic training gangs with injected slowdowns, for tuning and evaluating the straggler detection in
-//! [`berth_replica::pace`].
+//! [`berth_replica::stragglers`].
 //!
 //! The models differ on purpose. Thresholds were tuned on [`lockstep`] gangs ([`StragglerTrials::tuning`]), and
 //! reported results come from the others.
