@@ -29,7 +29,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         files.iter().map(String::as_str).chain(UNSERVED_FILES),
         ["."],
     )?;
-    let (mut code, mut messages) = (String::new(), BTreeSet::new());
+    let mut code = String::new();
+    let mut messages = BTreeSet::new();
     for service in all_descriptors.file.iter().flat_map(|file| &file.service) {
         for method in &service.method {
             let [request, response] = [method.input_type(), method.output_type()]

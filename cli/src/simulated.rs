@@ -31,7 +31,8 @@ fn pseudo_random(seed: u64, salt: u64) -> f64 {
 }
 
 async fn start(address: &ClusterAddress, nodes: u32, jobs: u32) -> Result<(), CliError> {
-    let (client, mut node_tasks) = (address.client(TIMEOUT)?, JoinSet::new());
+    let client = address.client(TIMEOUT)?;
+    let mut node_tasks = JoinSet::new();
     let interval = Duration::from_secs((nodes / 300).clamp(1, 30).into());
     for first in (0..nodes).step_by(NODES_PER_CONNECTION as usize) {
         let channel = client

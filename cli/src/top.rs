@@ -61,7 +61,8 @@ impl TopState {
             limit: MAX_JOBS,
             ..JobFilter::default()
         };
-        let (placed, pending) = (filter(&JobState::PLACED), filter(&[JobState::Pending]));
+        let placed = filter(&JobState::PLACED);
+        let pending = filter(&[JobState::Pending]);
         self.jobs = client.list(&placed).await?.0;
         self.jobs.extend(client.list(&pending).await?.0);
         self.selected = self.selected.or(self.jobs.first().map(|job| job.id));
@@ -85,7 +86,8 @@ impl TopState {
                 cluster::why_pending(&client.why_pending(id).await?).text
             }
             DetailPane::Logs => {
-                let (mut output, tail_bytes) = (Vec::new(), Some(TAIL_BYTES));
+                let mut output = Vec::new();
+                let tail_bytes = Some(TAIL_BYTES);
                 let request = LogsRequest {
                     job: job.id.0,
                     tail_bytes,
@@ -163,7 +165,8 @@ fn write(text: &str) -> std::io::Result<()> {
 }
 
 async fn event_loop(top: &mut TopState, client: &Client, user: &str) -> CliResult {
-    let (mut keys, mut is_due) = (spawn_key_reader(), false);
+    let mut keys = spawn_key_reader();
+    let mut is_due = false;
     let mut shows_refresh_error = false;
     loop {
         let lines = FrameLayout::for_terminal().render(top).join("\x1b[K\r\n");
@@ -196,11 +199,9 @@ async fn event_loop(top: &mut TopState, client: &Client, user: &str) -> CliResul
 
 /// Runs `berth top`. Without a terminal, prints a single frame.
 pub(crate) async fn run(context: &CommandContext) -> CliResult {
-    let (client, user, mut top) = (
-        context.address()?.client(5 * REFRESH_INTERVAL)?,
-        context.user(),
-        TopState::default(),
-    );
+    let client = context.address()?.client(5 * REFRESH_INTERVAL)?;
+    let user = context.user();
+    let mut top = TopState::default();
     top.refresh(&client, &user).await?;
     let Some(_raw) = terminal::is_interactive()
         .then(terminal::RawModeGuard::enable)

@@ -68,7 +68,9 @@ impl ClusterAddress {
             .masters
             .iter()
             .all(|master| channel::is_unix_socket(master));
-        if let Some(dir) = self.tls_dir.as_deref().filter(|_| !is_at_socket) {
+        if let Some(dir) = self.tls_dir.as_deref()
+            && !is_at_socket
+        {
             return Ok(client.with_dialler(Dialler::from_dir(dir)?));
         }
         let is_remote =

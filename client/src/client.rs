@@ -191,7 +191,8 @@ impl Client {
         let masters = self.addresses.len();
         let mut next = (0..masters).map(|offset| (first + offset) % masters);
         let mut dials = FuturesUnordered::new();
-        let (mut last_error, mut left) = (String::new(), masters);
+        let mut last_error = String::new();
+        let mut left = masters;
         let deadline = tokio::time::sleep(timeout);
         tokio::pin!(deadline);
         while left > 0 {

@@ -63,7 +63,8 @@ pub async fn retained_since_ms(client: &Client) -> Result<Option<u64>, Error> {
 /// Returns the sequence number of the first event at or after `at_ms`, which is at least 1.
 pub async fn first_seq_since(client: &Client, at_ms: u64) -> Result<u64, Error> {
     // Events are ordered by time: search exponentially for a bound, then bisect.
-    let (mut low, mut step) = (0, 1);
+    let mut low = 0;
+    let mut step = 1;
     while is_older(client, low + step, at_ms).await? {
         low += step;
         step *= 2;
@@ -71,9 +72,10 @@ pub async fn first_seq_since(client: &Client, at_ms: u64) -> Result<u64, Error> 
     let mut high = low + step;
     while high - low > 1 {
         let middle = low + (high - low) / 2;
-        match is_older(client, middle, at_ms).await? {
-            true => low = middle,
-            false => high = middle,
+        if is_older(client, middle, at_ms).await? {
+            low = middle
+        } else {
+            high = middle
         }
     }
     Ok(high)

@@ -110,7 +110,11 @@ pub async fn fetch(
         options,
         summary: FetchSummary::default(),
         on_missed,
-        array: (job.spec.array.as_ref().map(|_| job.id))
+        array: job
+            .spec
+            .array
+            .as_ref()
+            .map(|_| job.id)
             .or(job.element.map(|element| element.array)),
         uploaded: Vec::new(),
         seen_paths: BTreeSet::new(),
@@ -211,10 +215,13 @@ async fn fetch_job(
             }
             None => {}
         }
-        (received.names).retain(|name| !is_fetched_copy(name, fetch.array));
+        received
+            .names
+            .retain(|name| !is_fetched_copy(name, fetch.array));
         let uploaded = received.take_uploaded(job);
         for name in received.names {
-            let (source, path) = (received.staging.path().join(&name), dest.join(name));
+            let source = received.staging.path().join(&name);
+            let path = dest.join(name);
             fetch
                 .install(&source, &path, rank)
                 .map_err(|e| Error::file(path, e))?;
@@ -277,9 +284,11 @@ async fn fetch_earlier_attempts(
             let aside = dest.join(format!("attempt-{}", past.epoch));
             let mut has_older = false;
             for name in names {
-                let (source, mut path) = (staging.path().join(&name), dest.join(&name));
+                let source = staging.path().join(&name);
+                let mut path = dest.join(&name);
                 if fetch.summary.files.contains(&path) && !files_are_equal(&source, &path)? {
-                    (path, has_older) = (aside.join(name), true);
+                    path = aside.join(name);
+                    has_older = true;
                 }
                 fetch
                     .install(&source, &path, rank)
@@ -318,9 +327,11 @@ impl<F: FnMut(FetchMiss)> FetchState<'_, F> {
         let written = std::mem::take(&mut self.seen_paths);
         for (rank, staging, names) in std::mem::take(&mut self.uploaded) {
             for name in names {
-                let (source, path) = (staging.path().join(&name), dest.join(name));
+                let source = staging.path().join(&name);
+                let path = dest.join(name);
                 if !written.contains(&path) {
-                    (self.install(&source, &path, rank)).map_err(|e| Error::file(path, e))?;
+                    self.install(&source, &path, rank)
+                        .map_err(|e| Error::file(path, e))?;
                 }
             }
         }
@@ -329,15 +340,17 @@ impl<F: FnMut(FetchMiss)> FetchState<'_, F> {
 
     fn install(&mut self, source: &Path, path: &Path, rank: u32) -> io::Result<()> {
         self.seen_paths.insert(path.to_owned());
-        let (bytes, is_fetched) = (source.metadata()?.len(), self.summary.files.contains(path));
+        let bytes = source.metadata()?.len();
+        let is_fetched = self.summary.files.contains(path);
         if !path.exists() || self.options.force && !is_fetched {
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
             // A directory on the way may be a link to another disk.
             fs::rename(source, path).or_else(|_| fs::copy(source, path).map(drop))?;
         } else if !files_are_equal(source, path)? {
-            self.record_miss(match is_fetched {
-                true => FetchMiss::Differs(rank, path.to_owned()),
-                false => FetchMiss::Exists(path.to_owned()),
+            self.record_miss(if is_fetched {
+                FetchMiss::Differs(rank, path.to_owned())
+            } else {
+                FetchMiss::Exists(path.to_owned())
             });
             return Ok(());
         }
@@ -351,12 +364,11 @@ impl<F: FnMut(FetchMiss)> FetchState<'_, F> {
 }
 
 fn files_are_equal(left: &Path, right: &Path) -> io::Result<bool> {
-    let (mut left, mut right) = (
-        BufReader::new(File::open(left)?),
-        BufReader::new(File::open(right)?),
-    );
+    let mut left = BufReader::new(File::open(left)?);
+    let mut right = BufReader::new(File::open(right)?);
     loop {
-        let (a, b) = (left.fill_buf()?, right.fill_buf()?);
+        let a = left.fill_buf()?;
+        let b = right.fill_buf()?;
         let common = a.len().min(b.len());
         if common == 0 || a[..common] != b[..common] {
             return Ok(a == b);
@@ -382,7 +394,8 @@ async fn receive(
     let staging = fs::create_dir_all(dest)
         .and_then(|()| tempfile::TempDir::with_prefix_in(STAGING_PREFIX, dest))
         .map_err(|e| Error::file(dest, e))?;
-    let ((mut reader, mut writer), dir) = (io::pipe()?, staging.path().to_owned());
+    let (mut reader, mut writer) = io::pipe()?;
+    let dir = staging.path().to_owned();
     let unpacked = tokio::task::spawn_blocking(move || {
         let mut names = Vec::new();
         // Drain the stream, because the node's final status follows the end of the archive.

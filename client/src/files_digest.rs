@@ -25,7 +25,8 @@ const MAX_ENTRIES: usize = 10_000;
 /// The digest for a service that is submitted from `job_file`, which itself does not count. `None` if its upload cannot be read.
 pub fn service_digest(spec: &JobSpec, job_file: &Path) -> Option<u64> {
     let job_file = job_file.canonicalize().unwrap_or_default();
-    let (mut hasher, mut files) = (Sha256::new(), BTreeSet::new());
+    let mut hasher = Sha256::new();
+    let mut files = BTreeSet::new();
     let mut work_dir = PathBuf::new();
     if let Some(upload) = spec
         .setup
@@ -98,7 +99,8 @@ fn has_extension(path: &Path, extensions: &str) -> bool {
 
 /// Adds the files with these extensions below `root`, the shallow ones first.
 fn collect_inputs(root: &Path, extensions: &[&str], files: &mut BTreeSet<PathBuf>) {
-    let (mut queue, mut entries_left) = (VecDeque::from([(root.to_owned(), 0)]), MAX_ENTRIES);
+    let mut queue = VecDeque::from([(root.to_owned(), 0)]);
+    let mut entries_left = MAX_ENTRIES;
     while entries_left > 0
         && let Some((dir, depth)) = queue.pop_front()
     {
@@ -115,7 +117,8 @@ fn collect_inputs(root: &Path, extensions: &[&str], files: &mut BTreeSet<PathBuf
             .take(entries_left)
         {
             entries_left -= 1;
-            let (path, name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let name = entry.file_name();
             if name.as_encoded_bytes().starts_with(b".") || name == "node_modules" {
                 continue;
             }

@@ -77,7 +77,8 @@ pub async fn follow_to_end(
 /// Returns a warning for the job's owner if its GPUs are idle, it is being evicted, or it was held without their
 /// asking.
 pub fn warning(job: &JobView) -> Option<String> {
-    let (id, text) = (job.id, &job.reason_text);
+    let id = job.id;
+    let text = &job.reason_text;
     let is_evicted = |attempt: &Attempt| {
         matches!(
             attempt.phase,

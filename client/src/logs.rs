@@ -182,7 +182,8 @@ async fn last_lines_offset(
             follow: false,
             ..*request
         };
-        let (mut start, mut data) = (None, Vec::new());
+        let mut start = None;
+        let mut data = Vec::new();
         let mut stream = client.logs(&end).await?;
         while let Some(chunk) = stream.message().await.map_err(|s| from_status(&s))? {
             if let Some(source) = &chunk.source {

@@ -231,7 +231,8 @@ pub async fn list_for_teams(
 ) -> Result<(Vec<JobView>, Option<u64>), Error> {
     let mut filter = filter.clone();
     let mut remaining = filter.limit;
-    let (mut listed, is_from_start) = (Vec::new(), filter.page_token.is_none());
+    let mut listed = Vec::new();
+    let is_from_start = filter.page_token.is_none();
     let next = loop {
         filter.limit = remaining.clamp(1, MAX_PAGE_SIZE);
         let (jobs, next) = teams.list(client, &filter).await?;
@@ -247,7 +248,9 @@ pub async fn list_for_teams(
         let mut seen = BTreeSet::new();
         listed.retain(|job| seen.insert(job.id));
         if is_from_start && next.is_none() {
-            (filter.in_queue_order, filter.finished, filter.page_token) = (false, false, None);
+            filter.in_queue_order = false;
+            filter.finished = false;
+            filter.page_token = None;
             filter.limit = MAX_PAGE_SIZE;
             let by_id = client.list_all(&filter, false).await?.jobs.into_iter();
             let by_id = by_id.filter(|job| teams.matches(job));

@@ -53,7 +53,7 @@ impl OverviewCache {
             .map_or(0, |(id, _)| *id);
         if self.jobs.len() as u64 > 2 * self.last.running + 1_000 {
             let gpus = self.nodes.values().flat_map(|(_, node)| &node.gpus);
-            let allocated = BTreeSet::from_iter(gpus.flat_map(|gpu| &gpu.jobs));
+            let allocated: BTreeSet<_> = gpus.flat_map(|gpu| &gpu.jobs).collect();
             self.jobs.retain(|id, _| allocated.contains(id));
         }
         Ok(())

@@ -81,9 +81,10 @@ pub async fn resubmit(
             None => unfinished_indices(client, job, &array.indices).await?,
         };
     }
-    let from_jobs = match fresh {
-        true => Vec::new(),
-        false => checkpoint_sources(client, job, &spec).await?,
+    let from_jobs = if fresh {
+        Vec::new()
+    } else {
+        checkpoint_sources(client, job, &spec).await?
     };
     spec.checkpoint.inherits = (!from_jobs.is_empty()).then(|| {
         Arc::new(CheckpointInheritance {
@@ -93,7 +94,9 @@ pub async fn resubmit(
     });
     set_first_run(&mut spec, job, fresh);
     let starts = &mut spec.starts;
-    (starts.held, starts.begin_ms, starts.workflow) = (held, 0, String::new());
+    starts.held = held;
+    starts.begin_ms = 0;
+    starts.workflow = String::new();
     // If the job has run, its dependencies were met. Keep only those that are being rerun too.
     starts
         .after
@@ -121,7 +124,8 @@ pub async fn resubmit(
     starts.after = after;
     // The process that supplied its input is gone.
     if let Some(origin) = spec.origin.as_mut().map(Arc::make_mut) {
-        (origin.input, origin.terminal) = (None, None);
+        origin.input = None;
+        origin.terminal = None;
     }
     Ok((submit_as_owner(client, job.id, &spec).await?, spec))
 }
@@ -246,7 +250,8 @@ async fn last_run(client: &Client, job: &JobView) -> Result<JobView, Error> {
             last = successor;
         }
     }
-    let (id, successor) = (job.id, last.id);
+    let id = job.id;
+    let successor = last.id;
     match last.state {
         JobState::Completed => Err(Error::invalid(
             format!("job {id} went on as job {successor}, which has completed"),
@@ -265,11 +270,14 @@ async fn last_run(client: &Client, job: &JobView) -> Result<JobView, Error> {
 async fn replacement_runs(client: &Client, id: JobId) -> Result<Vec<JobId>, Error> {
     let job = client.job(id).await.ok();
     let job = job.filter(|job| job.state.is_final() && job.state != JobState::Completed);
-    let Some((job, array)) = (job.as_ref()).and_then(|job| Some((job, job.spec.array.as_ref()?)))
+    let Some((job, array)) = job
+        .as_ref()
+        .and_then(|job| Some((job, job.spec.array.as_ref()?)))
     else {
         return Ok(vec![id]);
     };
-    let (mut covered, mut running) = (completed_indices(client, id).await?, Vec::new());
+    let mut covered = completed_indices(client, id).await?;
+    let mut running = Vec::new();
     for run in later_runs(client, job).await? {
         if run.state.is_final() {
             covered.extend(completed_indices(client, run.id).await?);
@@ -300,7 +308,8 @@ async fn unfinished_indices(
     let remaining = IndexRanges::from_sorted(indices.iter().filter(|index| !done.contains(index)));
     match later.first() {
         Some(last) if remaining.index_at(0).is_none() => {
-            let (id, last) = (array.id, last.id);
+            let id = array.id;
+            let last = last.id;
             let message =
                 format!("all elements of array {id} have completed, the last in array {last}");
             Err(Error::invalid(
@@ -320,7 +329,8 @@ async fn verified_completed(client: &Client, array: &JobView) -> Result<BTreeSet
         .as_ref()
         .map_or(0, |view| view.completed as usize);
     if done.len() < count {
-        let (id, missing) = (array.id, count - done.len());
+        let id = array.id;
+        let missing = count - done.len();
         return Err(Error::invalid(
             format!("the history lacks {missing} of the completed elements of array {id}"),
             "`history.keep` may have deleted them; submit the job file with the indices that you need",

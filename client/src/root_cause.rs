@@ -80,7 +80,8 @@ pub fn find<'a>(
             }
             found = tails.swap_remove(blamed.unwrap_or(0));
         }
-        let (rank, mut lines) = (found.0, excerpt(&found.1));
+        let rank = found.0;
+        let mut lines = excerpt(&found.1);
         // Many programs log their errors to standard output, and have only old warnings on the other.
         if find_error_line(&found.1).is_none() {
             let out = tail_stream(
@@ -112,7 +113,7 @@ fn find_culprit(tails: &[(u32, Vec<String>)]) -> Option<usize> {
     let without_digits = |line: &String| line.replace(|c: char| c.is_ascii_digit(), "");
     let sets = tails
         .iter()
-        .map(|(_, lines)| BTreeSet::from_iter(lines.iter().map(without_digits)));
+        .map(|(_, lines)| lines.iter().map(without_digits).collect::<BTreeSet<_>>());
     let common = sets
         .reduce(|common, lines| &common & &lines)
         .unwrap_or_default();

@@ -32,7 +32,8 @@ const MIN_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Generates an idempotency key with this timestamp.
 fn key_at(now_ms: u64) -> uuid::Uuid {
-    let (seconds, nanos) = (now_ms / 1_000, now_ms % 1_000 * 1_000_000);
+    let seconds = now_ms / 1_000;
+    let nanos = now_ms % 1_000 * 1_000_000;
     let nanos = u32::try_from(nanos).expect("less than a second");
     uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, nanos))
 }
@@ -74,9 +75,10 @@ impl Client {
             {
                 downgrade_spec(spec.to_mut());
             }
-            let since = match berth_template::needs_full_expansion(&spec) {
-                true => spec.min_cluster_version().max(RELEASE_0_3),
-                false => spec.min_cluster_version(),
+            let since = if berth_template::needs_full_expansion(&spec) {
+                spec.min_cluster_version().max(RELEASE_0_3)
+            } else {
+                spec.min_cluster_version()
             };
             self.require_version(since).await?;
             self.send_submit(v1::SubmitRequest::new(key.as_u128(), &spec))
@@ -137,9 +139,10 @@ impl Client {
         self.require_version(workflow.min_cluster_version()).await?;
         let response = self.unary(rpc::JOBS_SUBMIT_WORKFLOW, request);
         let accepted = AcceptedWorkflow::from(response.await?);
-        match accepted.jobs.len() == workflow.jobs.len() {
-            true => Ok(accepted),
-            false => Err(DecodeError::new("jobs", "not one id for each job", "").into()),
+        if accepted.jobs.len() == workflow.jobs.len() {
+            Ok(accepted)
+        } else {
+            Err(DecodeError::new("jobs", "not one id for each job", "").into())
         }
     }
 

@@ -247,7 +247,8 @@ async fn threads_share_a_client_whose_first_master_is_gone() {
             // No jobs are served, so these calls fail at once. They check that the futures are `Send`, so that a server
             // can spawn them.
             assert!(crate::lookup::find(&client, "train").await.is_err());
-            let (id, mut sink) = (berth_types::JobId(1), NullSink);
+            let id = berth_types::JobId(1);
+            let mut sink = NullSink;
             assert!(
                 crate::follow::follow_to_end(
                     &client,
@@ -264,7 +265,7 @@ async fn threads_share_a_client_whose_first_master_is_gone() {
             client.masters().await.unwrap().len()
         })
     };
-    for task in Vec::from_iter((0..8).map(call)) {
+    for task in (0..8).map(call).collect::<Vec<_>>() {
         assert_eq!(task.await.unwrap(), 3);
     }
 }

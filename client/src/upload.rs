@@ -201,9 +201,10 @@ impl UploadListing {
 
     /// Refuses what is too large for an upload.
     pub fn check_size(&self) -> Result<(), Error> {
-        match self.bytes > MAX_UPLOAD_BYTES || self.entries.len() > MAX_FILES {
-            true => Err(too_large()),
-            false => Ok(()),
+        if self.bytes > MAX_UPLOAD_BYTES || self.entries.len() > MAX_FILES {
+            Err(too_large())
+        } else {
+            Ok(())
         }
     }
 
@@ -216,7 +217,8 @@ impl UploadListing {
             .filter(|(name, _)| self.root.join(name) != skipped)
         {
             let path = self.root.join(name);
-            let (link, mode) = (path.read_link().ok(), path.symlink_metadata()?.mode());
+            let link = path.read_link().ok();
+            let mode = path.symlink_metadata()?.mode();
             hasher.update(format!("{:?}", (name, size, link, mode)));
             if size.is_some() {
                 let mut file = File::open(path)?;
@@ -268,7 +270,8 @@ fn append_entry(
     name: &Path,
 ) -> io::Result<()> {
     let path = &root.join(name);
-    let (metadata, mut header) = (path.symlink_metadata()?, tar::Header::new_gnu());
+    let metadata = path.symlink_metadata()?;
+    let mut header = tar::Header::new_gnu();
     header.set_metadata_in_mode(&metadata, tar::HeaderMode::Deterministic);
     if metadata.is_symlink() {
         return archive.append_link(&mut header, name, link_target(root, name)?);
@@ -301,7 +304,9 @@ pub async fn send(
     if upload.bytes > MAX_UPLOAD_BYTES {
         return Err(too_large());
     }
-    let (mut hasher, mut index, mut ranges) = (Sha256::new(), Vec::new(), BTreeMap::new());
+    let mut hasher = Sha256::new();
+    let mut index = Vec::new();
+    let mut ranges = BTreeMap::new();
     for chunk in StreamCDC::new(
         &archive,
         MIN_CHUNK_BYTES,
@@ -316,8 +321,12 @@ pub async fn send(
     }
     (upload.sha256, upload.index) = (hex(&hasher.finalize()), hex(&Sha256::digest(&index)));
     let mut missing = Vec::new();
-    for names in
-        Vec::from_iter(ranges.keys().chain([&upload.index]).cloned()).chunks(MAX_QUERY_CHUNKS)
+    for names in ranges
+        .keys()
+        .chain([&upload.index])
+        .cloned()
+        .collect::<Vec<_>>()
+        .chunks(MAX_QUERY_CHUNKS)
     {
         let response = client
             .missing_chunks(v1::ChunkNames {
@@ -333,7 +342,8 @@ pub async fn send(
         );
     }
     let total: u64 = missing.iter().map(|(_, length)| *length as u64).sum();
-    let (mut batch, mut sent) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut sent = 0;
     let put = |data| {
         client.put_chunks(v1::Chunks {
             user: user.to_owned(),

@@ -25,16 +25,17 @@ pub fn count_with_output(job: &JobView, epoch: Epoch) -> u32 {
     };
     let is_shared =
         |file: &str| !file.is_empty() && !file.split('%').skip(1).any(is_rank_placeholder);
-    match job
+    if job
         .spec
         .setup
         .as_ref()
         .is_some_and(|environment| is_shared(&environment.output))
     {
-        true => 1,
-        false => counts
+        1
+    } else {
+        counts
             .next()
-            .map_or(1, |count| u32::try_from(count).unwrap_or(u32::MAX)),
+            .map_or(1, |count| u32::try_from(count).unwrap_or(u32::MAX))
     }
 }
 
@@ -62,7 +63,8 @@ impl<'a, S: OutputSink> LabelledSink<'a, S> {
 
     fn flush_lines(&mut self, stderr: bool, bytes: usize) -> io::Result<()> {
         let lines: Vec<u8> = self.pending[usize::from(stderr)].drain(..bytes).collect();
-        let (label, mut text) = (format!("{}: ", self.rank), Vec::new());
+        let label = format!("{}: ", self.rank);
+        let mut text = Vec::new();
         // A progress bar begins anew after each carriage return.
         for line in lines.split_inclusive(|byte| matches!(byte, b'\n' | b'\r')) {
             if !(line == b"\n" && text.ends_with(b"\r")) {
@@ -129,8 +131,8 @@ mod tests {
     #[test]
     fn lines_of_workers_do_not_mix() {
         let output = Mutex::new(Vec::new());
-        let (mut first, mut second) =
-            (LabelledSink::new(&output, 0), LabelledSink::new(&output, 1));
+        let mut first = LabelledSink::new(&output, 0);
+        let mut second = LabelledSink::new(&output, 1);
         first.write(false, b"a\r\nhal").unwrap();
         second.write(false, b"10%\r20%\rdone\nlast").unwrap();
         first.write(false, b"f\n").unwrap();

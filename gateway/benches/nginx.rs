@@ -65,7 +65,8 @@ async fn run_gateway(address: SocketAddr, backend: String) {
 
 async fn serve_backend(stream: TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
-    let (mut stream, mut request) = (BufReader::new(stream), Vec::new());
+    let mut stream = BufReader::new(stream);
+    let mut request = Vec::new();
     let response = format!(
         "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: 500\r\n\r\n{{{:498}}}",
         ""
@@ -112,12 +113,10 @@ async fn connect(address: SocketAddr) -> Connection {
 
 /// Sends `count` sequential requests, and returns their latencies in microseconds.
 async fn time_requests(address: SocketAddr, count: usize) -> Vec<f64> {
-    let (mut connection, request, mut response, mut times) = (
-        connect(address).await,
-        request(false),
-        Vec::new(),
-        Vec::new(),
-    );
+    let mut connection = connect(address).await;
+    let request = request(false);
+    let mut response = Vec::new();
+    let mut times = Vec::new();
     for _ in 0..count {
         let started = Instant::now();
         connection.write_all(request.as_bytes()).await.unwrap();
@@ -197,7 +196,8 @@ impl ProxyProcess {
 }
 
 fn start_nginx(backend: SocketAddr) -> ProxyProcess {
-    let (address, dir) = (any_port().0, concat!(env!("CARGO_TARGET_TMPDIR"), "/nginx"));
+    let address = any_port().0;
+    let dir = concat!(env!("CARGO_TARGET_TMPDIR"), "/nginx");
     let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("{kind}_temp_path {dir};"))
         .concat();

@@ -26,7 +26,9 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
 pub(crate) fn looks_like_id(text: &[u8]) -> bool {
     (8..=128).contains(&text.len())
         && text.iter().any(u8::is_ascii_digit)
-        && (text.iter()).all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
+        && text
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
 }
 
 /// Hashes the method and path, ignoring path segments with digits, such as ids.
@@ -54,12 +56,16 @@ pub(crate) fn cookie(service: &ServiceName, replica: JobId) -> Option<HeaderValu
 
 /// Detects browsers. API clients also keep cookies, and would send all their traffic to one replica if given one.
 pub(crate) fn accepts_html(headers: &HeaderMap) -> bool {
-    (headers.get(ACCEPT)).is_some_and(|accepted| accepted.as_bytes().starts_with(b"text/html"))
+    headers
+        .get(ACCEPT)
+        .is_some_and(|accepted| accepted.as_bytes().starts_with(b"text/html"))
 }
 
 /// True for Gradio's client, whose uploads and downloads name no session. It keeps the cookies of its first response.
 pub(crate) fn is_gradio(headers: &HeaderMap) -> bool {
-    (headers.get(USER_AGENT)).is_some_and(|agent| agent.as_bytes().starts_with(b"gradio_client/"))
+    headers
+        .get(USER_AGENT)
+        .is_some_and(|agent| agent.as_bytes().starts_with(b"gradio_client/"))
 }
 
 fn query_pairs(head: &Parts) -> impl Iterator<Item = (&str, &str)> {
@@ -73,13 +79,17 @@ fn query_pairs(head: &Parts) -> impl Iterator<Item = (&str, &str)> {
 
 /// Returns the hashes of all strings that may be ids from earlier responses.
 pub(crate) fn candidate_ids(head: &Parts, payload: &RequestPayload) -> Vec<u64> {
-    let explicit = (payload
+    let explicit = payload
         .previous_response
         .as_deref()
         .map(str::as_bytes)
-        .into_iter())
-    .chain(head.headers.get(&MCP_SESSION).map(HeaderValue::as_bytes));
-    let words = (head.uri.path().split('/')).chain(query_pairs(head).map(|(_, value)| value));
+        .into_iter()
+        .chain(head.headers.get(&MCP_SESSION).map(HeaderValue::as_bytes));
+    let words = head
+        .uri
+        .path()
+        .split('/')
+        .chain(query_pairs(head).map(|(_, value)| value));
     let guessed = words.map(str::as_bytes).filter(|word| looks_like_id(word));
     explicit.chain(guessed).take(MAX_IDS).map(hash).collect()
 }
@@ -90,14 +100,18 @@ pub(crate) fn from_request(
     service: &ServiceName,
 ) -> ReplicaAffinity {
     let cookies = head.headers.get_all(COOKIE).iter();
-    let mut cookies = (cookies.filter_map(|line| line.to_str().ok()))
+    let mut cookies = cookies
+        .filter_map(|line| line.to_str().ok())
         .flat_map(|line| line.split(';'))
         .filter_map(|pair| pair.trim().split_once('='));
     let replica =
         cookies.find(|(name, _)| name.starts_with("berth-") && *name == cookie_name(service));
     let in_query = || query_pairs(head).find(|(name, _)| *name == "session_hash");
     let in_path = || head.uri.path().rsplit_once("/heartbeat/");
-    let session = (head.headers.get(&SESSION_HEADER).map(HeaderValue::as_bytes))
+    let session = head
+        .headers
+        .get(&SESSION_HEADER)
+        .map(HeaderValue::as_bytes)
         .or(payload.session.as_deref().map(str::as_bytes))
         .or_else(|| Some(in_query().or_else(in_path)?.1.as_bytes()));
     ReplicaAffinity {

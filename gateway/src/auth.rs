@@ -79,12 +79,13 @@ impl Gateway {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
-        match key.has_expired(now.as_millis() as u64) {
-            true => Err(unauthorised(format!(
+        if key.has_expired(now.as_millis() as u64) {
+            Err(unauthorised(format!(
                 "the key `{}` has expired; ask {} for a new one",
                 key.name, key.user
-            ))),
-            false => Ok(CallerKey(Some(key))),
+            )))
+        } else {
+            Ok(CallerKey(Some(key)))
         }
     }
 }

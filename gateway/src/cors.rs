@@ -18,7 +18,9 @@ pub(crate) fn is_local(value: &HeaderValue) -> bool {
     };
     host.is_some_and(|host| {
         host.eq_ignore_ascii_case("localhost")
-            || (host.parse::<std::net::IpAddr>()).is_ok_and(|ip| ip.is_loopback())
+            || host
+                .parse::<std::net::IpAddr>()
+                .is_ok_and(|ip| ip.is_loopback())
     })
 }
 

@@ -42,7 +42,9 @@ pub(crate) fn router(table: Arc<Mutex<RoutingTable>>) -> Router {
         .route("/v1/models/{*model}", get(crate::models::retrieve))
         .route("/metrics", get(metrics))
         .route("/targets", get(targets));
-    (router.fallback(async || not_found().into_http_response())).with_state(table)
+    router
+        .fallback(async || not_found().into_http_response())
+        .with_state(table)
 }
 
 /// Rejects restricted keys. Replicas do not check keys, so their addresses would let a caller bypass a key's scope or
@@ -85,7 +87,8 @@ async fn metrics(
     Extension(caller): Extension<CallerKey>,
 ) -> Response<Body> {
     visible_services(&table, &caller).map_or_else(GatewayError::into_http_response, |services| {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(ServiceCollector(services)));
         // Writing to a `String` cannot fail.
         let _ = prometheus_client::encoding::text::encode(&mut text, &registry);

@@ -14,7 +14,9 @@ pub(crate) struct GatewayError {
 
 pub(crate) fn json_response(value: &Value) -> Response<Body> {
     let mut response = Response::new(Body::from(value.to_string()));
-    (response.headers_mut()).insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
@@ -46,7 +48,8 @@ impl GatewayError {
             StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, "Bearer")),
             _ => None,
         };
-        (response.headers_mut())
+        response
+            .headers_mut()
             .extend(extra_header.map(|(name, value)| (name, HeaderValue::from_static(value))));
         response
     }

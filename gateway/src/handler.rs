@@ -67,7 +67,8 @@ fn model_in_query(uri: &Uri) -> Option<String> {
 }
 
 fn has_content_type(head: &Parts, kind: &str) -> bool {
-    (head.headers.get(CONTENT_TYPE))
+    head.headers
+        .get(CONTENT_TYPE)
         .is_some_and(|value| value.as_bytes().starts_with(kind.as_bytes()))
 }
 
@@ -91,8 +92,13 @@ fn split_service_path(target: &str) -> Option<(&str, &str, &str)> {
 impl ResolvedRequest {
     /// Registers the request with its service's load balancer.
     fn admit(self, caller: CallerKey) -> (ActiveRequest, Box<UpstreamRequest>) {
-        let (service, head, payload) = (self.service, self.head, self.payload);
-        let model = (payload.model.as_ref().map(|model| model.name.clone()))
+        let service = self.service;
+        let head = self.head;
+        let payload = self.payload;
+        let model = payload
+            .model
+            .as_ref()
+            .map(|model| model.name.clone())
             .or_else(|| model_in_query(&head.uri));
         let (lists_models, replicas) = {
             let state = lock(&service.state);
@@ -106,9 +112,10 @@ impl ResolvedRequest {
         let info = RequestInfo {
             kind: affinity::request_kind(&head),
             is_stream: payload.is_stream,
-            prompt: match payload.is_chat || lists_models {
-                true => payload.prompt(replicas != 1),
-                false => Default::default(),
+            prompt: if payload.is_chat || lists_models {
+                payload.prompt(replicas != 1)
+            } else {
+                Default::default()
             },
             model,
             affinity: affinity::from_request(&head, &payload, &service.name),
@@ -145,7 +152,9 @@ impl Gateway {
         let origin = origin.cloned();
         let mut response = match origin.as_ref().and_then(|_| cors::preflight(&request)) {
             Some(allowed) => allowed.map(Either::Right),
-            None => (self.try_handle(request, client).await)
+            None => self
+                .try_handle(request, client)
+                .await
                 .unwrap_or_else(|error| error.into_http_response().map(Either::Right)),
         };
         if let Some(origin) = origin {
@@ -159,9 +168,11 @@ impl Gateway {
         request: Request<Incoming>,
         client: HeaderValue,
     ) -> Result<GatewayResponse, GatewayError> {
-        let (arrived, (mut head, body)) = (Instant::now(), request.into_parts());
+        let arrived = Instant::now();
+        let (mut head, body) = request.into_parts();
         if let Some(host) = head.uri.authority() {
-            (head.headers).extend(HeaderValue::from_str(host.as_str()).map(|host| (HOST, host)));
+            head.headers
+                .extend(HeaderValue::from_str(host.as_str()).map(|host| (HOST, host)));
         }
         let header = head.headers.remove(&SERVICE_HEADER);
         if head.uri.path() == crate::endpoints::HEALTH_PATH && header.is_none() {
@@ -175,7 +186,7 @@ impl Gateway {
         }
         let uri = head.uri.clone();
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
-        let header = (header.as_ref()).map(|header| {
+        let header = header.as_ref().map(|header| {
             header
                 .to_str()
                 .ok()
@@ -231,9 +242,10 @@ impl Gateway {
         (mut head, body): (Parts, Incoming),
         rest: &str,
     ) -> Result<Box<ResolvedRequest>, GatewayError> {
-        let rest = match rest.starts_with('/') {
-            true => rest.parse(),
-            false => format!("/{rest}").parse::<Uri>(),
+        let rest = if rest.starts_with('/') {
+            rest.parse()
+        } else {
+            format!("/{rest}").parse::<Uri>()
         };
         head.uri = rest.map_err(|error| bad_request("bad_path", error.to_string()))?;
         let may_name_model = || {
@@ -283,7 +295,11 @@ impl Gateway {
             _ => return Err(crate::endpoints::not_found()),
         };
         let in_query = model_in_query(&head.uri);
-        let name = (payload.model.as_ref().map(|model| &*model.name)).or(in_query.as_deref());
+        let name = payload
+            .model
+            .as_ref()
+            .map(|model| &*model.name)
+            .or(in_query.as_deref());
         let by_id =
             || lock(&self.table).find_by_id(caller, &affinity::candidate_ids(&head, &payload));
         let service = match name.is_none().then(by_id).flatten() {
@@ -291,7 +307,12 @@ impl Gateway {
             None => (self.look_up(arrived, |table| table.find_by_model(caller, name))).await?,
         };
         if head.uri.authority().is_some() {
-            head.uri = (head.uri.path_and_query().cloned().map(Uri::from)).unwrap_or_default();
+            head.uri = head
+                .uri
+                .path_and_query()
+                .cloned()
+                .map(Uri::from)
+                .unwrap_or_default();
         }
         Ok(Box::new(ResolvedRequest {
             service,
@@ -321,7 +342,8 @@ impl Gateway {
     }
 
     async fn read_body(&self, mut body: Incoming) -> Result<BufferedBody, GatewayError> {
-        let (mut buffer, mut permit) = (BytesMut::new(), None::<OwnedSemaphorePermit>);
+        let mut buffer = BytesMut::new();
+        let mut permit = None::<OwnedSemaphorePermit>;
         while !body.is_end_stream() {
             let frame = tokio::time::timeout(BODY_IDLE_TIMEOUT, body.frame()).await;
             let frame = frame.map_err(|_| {

@@ -146,7 +146,9 @@ fn is_role_only(event: &Value) -> bool {
                     .all(|(name, value)| name == "role" || is_empty(value))
             })
     };
-    (event["choices"].as_array()).is_some_and(|choices| choices.iter().all(has_no_content))
+    event["choices"]
+        .as_array()
+        .is_some_and(|choices| choices.iter().all(has_no_content))
 }
 
 impl ResponseInspector {
@@ -201,7 +203,8 @@ impl ResponseInspector {
         let begins = !self.has_begun
             && (self.format != BodyFormat::ServerSentEvents || self.scan_for_token(data));
         if begins {
-            (self.has_begun, self.line) = (true, Vec::new());
+            self.has_begun = true;
+            self.line = Vec::new();
         }
         begins
     }
@@ -249,10 +252,10 @@ impl ResponseInspector {
             return ResponseSummary::default();
         }
         let [input, output] = self.reported_usage();
-        let error = (ERROR_MARKERS
+        let error = ERROR_MARKERS
             .iter()
-            .filter(|_| self.format == BodyFormat::ServerSentEvents))
-        .find_map(|marker| memmem::find(tail, marker));
+            .filter(|_| self.format == BodyFormat::ServerSentEvents)
+            .find_map(|marker| memmem::find(tail, marker));
         let is_invalid = |offset: usize| {
             last_number(&tail[offset..], &[b"\"code\""])
                 .is_some_and(|code| (400..500).contains(&code))
@@ -277,7 +280,7 @@ mod tests {
             CONTENT_TYPE,
             content_type.parse().unwrap(),
         )]));
-        let firsts = Vec::from_iter(body.bytes().map(|byte| inspector.feed(&[byte])));
+        let firsts: Vec<_> = body.bytes().map(|byte| inspector.feed(&[byte])).collect();
         (
             firsts.iter().position(|is_first| *is_first),
             inspector.summary(),

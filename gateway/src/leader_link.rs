@@ -23,13 +23,16 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
     log: impl Fn(&str),
 ) {
-    let (id, mut serial) = (uuid::Uuid::now_v7().as_u64_pair().1, 0);
-    let (mut usage, mut usage_serial) = (Vec::new(), 0);
+    let id = uuid::Uuid::now_v7().as_u64_pair().1;
+    let mut serial = 0;
+    let mut usage = Vec::new();
+    let mut usage_serial = 0;
     // A batch of usage is repeated until a leader has answered it.
     let mut next_report = |is_last, was_answered| {
         serial += 1;
         if was_answered {
-            (usage, usage_serial) = (lock(&gateway.table).take_usage(), serial);
+            usage = lock(&gateway.table).take_usage();
+            usage_serial = serial;
         }
         GatewayReport {
             gateway: id,
@@ -58,11 +61,13 @@ pub async fn run(
                 (Some(_), None) => log("a leader answers"),
                 _ => {}
             }
-            (was_answered, last_error) = (error.is_none(), error);
+            was_answered = error.is_none();
+            last_error = error;
             let has_queued = report.counts.iter().any(|counts| counts.held > 0);
-            let interval = match has_queued {
-                true => QUEUED_REPORT_INTERVAL,
-                false => REPORT_INTERVAL,
+            let interval = if has_queued {
+                QUEUED_REPORT_INTERVAL
+            } else {
+                REPORT_INTERVAL
             };
             let _ = tokio::time::timeout(interval, gateway.report_now.notified()).await;
         }

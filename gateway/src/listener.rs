@@ -76,7 +76,8 @@ fn adopt(socket: OwnedFd, address: SocketAddr) -> Option<TcpListener> {
 
 /// Returns true if the peer runs as root or as this process's user.
 fn is_trusted(stream: &UnixStream) -> bool {
-    (stream.peer_cred())
+    stream
+        .peer_cred()
         .is_ok_and(|peer| [0, rustix::process::geteuid().as_raw()].contains(&peer.uid()))
 }
 
@@ -89,7 +90,8 @@ async fn request_handover(address: SocketAddr, request: u8) -> Option<HandoverLi
     stream.write_u8(request).await.ok()?;
     let receive = || {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let (mut control, mut byte) = (RecvAncillaryBuffer::new(&mut space), [0]);
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let mut byte = [0];
         let data = &mut [IoSliceMut::new(&mut byte)];
         rustix::net::recvmsg(&stream, data, &mut control, RecvFlags::CMSG_CLOEXEC)?;
         let socket = control.drain().find_map(|message| match message {
@@ -160,8 +162,9 @@ impl HandoverListener {
 
     /// Completes when a successor has taken over the socket.
     pub(crate) async fn wait_for_successor(&self, mut stopping: watch::Receiver<bool>) {
-        let control =
-            (self.address()).and_then(|address| UnixListener::bind(control_path(address)));
+        let control = self
+            .address()
+            .and_then(|address| UnixListener::bind(control_path(address)));
         let Ok(control) = control else {
             return std::future::pending().await;
         };
@@ -196,8 +199,8 @@ impl HandoverListener {
         }
         {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let (mut control, sockets) =
-                (SendAncillaryBuffer::new(&mut space), [self.socket.as_fd()]);
+            let mut control = SendAncillaryBuffer::new(&mut space);
+            let sockets = [self.socket.as_fd()];
             control.push(SendAncillaryMessage::ScmRights(&sockets));
             rustix::net::sendmsg(
                 &*successor,

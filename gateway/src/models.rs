@@ -46,10 +46,12 @@ async fn cached_cards(service: &RoutedService) -> Arc<Vec<Value>> {
     let mut cards = service.model_cards.lock().await;
     let replica = {
         let state = lock(&service.state);
-        (state.ready_replica()).filter(|_| !state.balancer.route().models.is_empty())
+        state
+            .ready_replica()
+            .filter(|_| !state.balancer.route().models.is_empty())
     };
-    if let Some(replica) =
-        replica.filter(|_| cards.fetched_at.is_none_or(|at| at.elapsed() >= CACHE_TTL))
+    if let Some(replica) = replica
+        && cards.fetched_at.is_none_or(|at| at.elapsed() >= CACHE_TTL)
     {
         cards.fetched_at = Some(Instant::now());
         if let Ok(Some(entries)) = tokio::time::timeout(FETCH_TIMEOUT, fetch_cards(&replica)).await
@@ -62,7 +64,9 @@ async fn cached_cards(service: &RoutedService) -> Arc<Vec<Value>> {
 
 /// The service's own name stands for its first model.
 fn model_entry(id: &str, service: &RoutedService, cards: &[Value]) -> Value {
-    let card = (cards.iter().find(|card| card["id"] == id))
+    let card = cards
+        .iter()
+        .find(|card| card["id"] == id)
         .or(cards.first().filter(|_| service.has_name(id)));
     let mut entry = card
         .filter(|card| card.is_object())

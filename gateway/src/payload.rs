@@ -114,12 +114,17 @@ impl RequestPayload {
             };
         }
         let mut hasher = DefaultHasher::new();
-        hasher.write((self.model.as_ref()).map_or(&[], |model| model.name.as_bytes()));
+        hasher.write(
+            self.model
+                .as_ref()
+                .map_or(&[], |model| model.name.as_bytes()),
+        );
         let mut parts = self
             .prompt_spans
             .iter()
             .map(|part| &self.bytes[part.clone()]);
-        let (mut part, mut hashed): (&[u8], usize) = (&[], 0);
+        let mut part: &[u8] = &[];
+        let mut hashed: usize = 0;
         let hashes = prefix_lengths(tokens).map(|boundary| {
             while hashed < boundary as usize * BYTES_PER_TOKEN {
                 if part.is_empty() {
@@ -129,7 +134,8 @@ impl RequestPayload {
                 let (head, rest) =
                     part.split_at(part.len().min(boundary as usize * BYTES_PER_TOKEN - hashed));
                 hasher.write(head);
-                (part, hashed) = (rest, hashed + head.len());
+                part = rest;
+                hashed = hashed + head.len();
             }
             hasher.finish()
         });
@@ -155,9 +161,10 @@ impl ModelField {
 
     /// Returns `body` with the model name replaced and all other bytes unchanged.
     pub(crate) fn renamed(&self, body: &[u8], name: &str) -> Bytes {
-        let name = match self.is_json {
-            true => serde_json::Value::from(name).to_string(),
-            false => name.replace(['\r', '\n'], ""),
+        let name = if self.is_json {
+            serde_json::Value::from(name).to_string()
+        } else {
+            name.replace(['\r', '\n'], "")
         };
         [
             &body[..self.span.start],
@@ -208,7 +215,8 @@ mod tests {
             );
             parse(body.as_bytes(), false).unwrap().prompt(true)
         };
-        let (first, later) = (prompt("a", 1, ""), prompt("a", 3, r#""seed":7,"#));
+        let first = prompt("a", 1, "");
+        let later = prompt("a", 3, r#""seed":7,"#);
         assert!((250..270).contains(&first.tokens) && first.hashes.len() > 15);
         assert!(later.hashes.starts_with(&first.hashes) && later.hashes.len() > first.hashes.len());
         assert_ne!(prompt("b", 1, "").hashes[0], first.hashes[0]);

@@ -75,7 +75,11 @@ fn drop_hop_headers(headers: &mut HeaderMap, upgrades: bool) {
 
 /// HTTP/2 may split cookies over several headers, but HTTP/1.1 needs a single one (RFC 9113, section 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
-    let cookies = Vec::from_iter(headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes));
+    let cookies: Vec<_> = headers
+        .get_all(COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
     if cookies.len() > 1
         && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
     {
@@ -90,11 +94,15 @@ pub(crate) async fn forward(
     prefix: &str,
 ) -> Result<GatewayResponse, GatewayError> {
     let request = &mut outgoing.request;
-    let is_websocket = (request.headers().get(UPGRADE))
+    let is_websocket = request
+        .headers()
+        .get(UPGRADE)
         .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
     let upgrade = is_websocket.then(|| hyper::upgrade::on(&mut *request));
     let is_grpc = request.version() == Version::HTTP_2
-        && (request.headers().get(CONTENT_TYPE))
+        && request
+            .headers()
+            .get(CONTENT_TYPE)
             .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
     drop_hop_headers(request.headers_mut(), is_websocket);
     request.headers_mut().remove(EXPECT);
@@ -103,10 +111,13 @@ pub(crate) async fn forward(
         join_cookies(request.headers_mut());
         *request.version_mut() = Version::HTTP_11;
     }
-    let host = (request.headers().get(HOST))
+    let host = request
+        .headers()
+        .get(HOST)
         .filter(|_| !prefix.is_empty())
         .cloned();
-    let (may_create, pinned) = (!request.method().is_safe(), outgoing.cookie_replica);
+    let may_create = !request.method().is_safe();
+    let pinned = outgoing.cookie_replica;
     let is_browser = pinned.is_some()
         || affinity::accepts_html(request.headers())
         || affinity::is_gradio(request.headers());
@@ -125,7 +136,10 @@ pub(crate) async fn forward(
             .into_iter(),
     );
     // A server that sets a cookie keeps a session.
-    if let Some(replica) = (active.replica.as_ref()).filter(|replica| Some(replica.job) != pinned)
+    if let Some(replica) = active
+        .replica
+        .as_ref()
+        .filter(|replica| Some(replica.job) != pinned)
         && (is_browser || headers.contains_key(SET_COOKIE))
         && let Some(cookie) = affinity::cookie(&active.service.name, replica.job)
     {
@@ -163,9 +177,12 @@ fn rename_model(request: &mut Request<UpstreamBody>, payload: &RequestPayload, n
     }
     let name = String::from_iter(form_urlencoded::byte_serialize(name.as_bytes()));
     let pairs = request.uri().query().unwrap_or_default().split('&');
-    let pairs = pairs.map(|pair| match pair.starts_with("model=") {
-        true => format!("model={name}"),
-        false => pair.to_owned(),
+    let pairs = pairs.map(|pair| {
+        if pair.starts_with("model=") {
+            format!("model={name}")
+        } else {
+            pair.to_owned()
+        }
     });
     let target = format!(
         "{}?{}",
@@ -195,7 +212,9 @@ async fn send(
     outgoing: Box<UpstreamRequest>,
     is_grpc: bool,
 ) -> Result<Response<Incoming>, GatewayError> {
-    let (mut request, alias, mut is_renamed) = (outgoing.request, outgoing.alias.as_deref(), false);
+    let mut request = outgoing.request;
+    let alias = outgoing.alias.as_deref();
+    let mut is_renamed = false;
     loop {
         let (replica, name) = active.await_replica(alias).await?;
         let (mut connection, is_new) = match replica.take_idle(is_grpc, Instant::now()).await {
@@ -213,13 +232,16 @@ async fn send(
             is_renamed = true;
         }
         if is_grpc
-            && let Some(uri) = (request.uri().path_and_query())
+            && let Some(uri) = request
+                .uri()
+                .path_and_query()
                 .and_then(|path| format!("http://{}{path}", replica.address).parse().ok())
         {
             *request.uri_mut() = uri;
             request.headers_mut().remove(HOST);
         } else if !request.headers().contains_key(HOST) {
-            (request.headers_mut())
+            request
+                .headers_mut()
                 .extend(HeaderValue::from_str(&replica.address).map(|host| (HOST, host)));
         }
         let copy = outgoing
@@ -264,19 +286,20 @@ fn connection_error(active: &mut ActiveRequest, job: JobId, error: &hyper::Error
     } else {
         ReplicaOutcome::Failed
     };
-    match std::error::Error::source(error).is_some_and(|cause| cause.is::<LengthLimitError>()) {
-        true => GatewayError::new(
+    if std::error::Error::source(error).is_some_and(|cause| cause.is::<LengthLimitError>()) {
+        GatewayError::new(
             StatusCode::PAYLOAD_TOO_LARGE,
             "body_too_large",
             "the body is too large",
-        ),
-        false => GatewayError::new(
+        )
+    } else {
+        GatewayError::new(
             StatusCode::BAD_GATEWAY,
             "replica_failed",
             format!(
                 "replica {job} dropped the connection, and may have started on the request: {error}"
             ),
-        ),
+        )
     }
 }
 

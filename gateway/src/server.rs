@@ -99,7 +99,9 @@ impl Gateway {
 
     fn check_routes(&self) -> Result<(), GatewayError> {
         let message = "this gateway has not heard from the masters yet";
-        (self.routes_as_of.borrow().map(drop))
+        self.routes_as_of
+            .borrow()
+            .map(drop)
             .ok_or_else(|| GatewayError::unavailable("no_leader", message))
     }
 
@@ -117,12 +119,13 @@ impl Gateway {
 
     /// Tells a load balancer in front whether to send requests here.
     pub(crate) fn check_health(&self) -> Result<(), GatewayError> {
-        match *self.stopping.borrow() {
-            true => Err(GatewayError::unavailable(
+        if *self.stopping.borrow() {
+            Err(GatewayError::unavailable(
                 "stopping",
                 "this gateway is draining",
-            )),
-            false => self.check_routes(),
+            ))
+        } else {
+            self.check_routes()
         }
     }
 
@@ -188,10 +191,8 @@ impl Gateway {
         mut listener: HandoverListener,
         shutdown: impl Future<Output = ()>,
     ) {
-        let (permits, closing) = (
-            Arc::new(Semaphore::new(MAX_CONNECTIONS)),
-            watch::Sender::new(false),
-        );
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let closing = watch::Sender::new(false);
         let mut shutdown = std::pin::pin!(shutdown);
         tokio::select! {
             () = listener.take_over(self.routes_received()) => {}

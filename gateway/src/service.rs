@@ -110,7 +110,9 @@ impl RoutedService {
 
     /// Adds the counters since the last report, and the replicas still in use.
     pub(crate) fn report(&self, report: &mut GatewayReport) {
-        let (mut state, now, offset) = (lock(&self.state), Instant::now(), report.holds.len());
+        let mut state = lock(&self.state);
+        let now = Instant::now();
+        let offset = report.holds.len();
         let counts = state.balancer.report(micros(now), &mut report.holds);
         state.wake_decided();
         let in_use = report.holds[offset..]
@@ -118,7 +120,10 @@ impl RoutedService {
             .map(|endpoint| (endpoint.job, endpoint.epoch));
         let in_use = in_use.filter_map(|attempt| Some((attempt, state.replicas.remove(&attempt)?)));
         state.replicas = in_use.collect();
-        (state.replicas.values()).for_each(|replica| replica.close_idle(now));
+        state
+            .replicas
+            .values()
+            .for_each(|replica| replica.close_idle(now));
         report
             .counts
             .extend((counts != RequestCounts::default()).then(|| RequestCounts {
@@ -141,7 +146,8 @@ impl RoutedService {
     }
 
     fn rejection_error(&self, reason: RejectReason) -> GatewayError {
-        let (name, short) = (&self.name, &self.name.name);
+        let name = &self.name;
+        let short = &self.name.name;
         let (code, message) = match reason {
             RejectReason::QueueFull => (
                 "too_many_waiting",
@@ -180,7 +186,8 @@ impl ActiveRequest {
         key: Option<Arc<AccessKey>>,
         info: RequestInfo,
     ) -> Self {
-        let (arrived, mut state) = (Instant::now(), lock(&service.state));
+        let arrived = Instant::now();
+        let mut state = lock(&service.state);
         let (ticket, decision) = state.balancer.arrive(micros(arrived), info);
         state.wake_decided();
         if state.balancer.queued() == 1 && state.balancer.route().endpoints.is_empty() {
@@ -230,7 +237,8 @@ impl ActiveRequest {
         let decided = Arc::new(Notify::new());
         loop {
             {
-                let (mut state, now) = (lock(&self.service.state), micros(Instant::now()));
+                let mut state = lock(&self.service.state);
+                let now = micros(Instant::now());
                 if now >= state.ticked_at + TICK_INTERVAL.as_micros() as Micros / 2 {
                     state.ticked_at = now;
                     state.balancer.tick(now);
@@ -249,7 +257,8 @@ impl ActiveRequest {
 
     /// Reroutes the request. Call this only if none of it reached the replica.
     pub(crate) fn retry(&mut self, is_unreachable: bool) {
-        let (mut state, now) = (lock(&self.service.state), micros(Instant::now()));
+        let mut state = lock(&self.service.state);
+        let now = micros(Instant::now());
         self.decision = state.balancer.retry(now, self.ticket, is_unreachable);
         self.replica = None;
         state.wake_decided();
@@ -257,11 +266,14 @@ impl ActiveRequest {
 
     /// Reroutes a follow-up request whose replica lacks its state. Returns false if there is no other replica to try.
     pub(crate) fn try_next_replica(&mut self) -> bool {
-        let (mut state, now) = (lock(&self.service.state), micros(Instant::now()));
+        let mut state = lock(&self.service.state);
+        let now = micros(Instant::now());
         let Some(decision) = state.balancer.try_next_replica(now, self.ticket) else {
             return false;
         };
-        (self.decision, self.replica, self.connection) = (decision, None, None);
+        self.decision = decision;
+        self.replica = None;
+        self.connection = None;
         state.wake_decided();
         true
     }
@@ -274,12 +286,15 @@ impl ActiveRequest {
     }
 
     pub(crate) fn record_first_byte(&self) {
-        (self.service.first_byte).observe(self.arrived.elapsed().as_secs_f64());
+        self.service
+            .first_byte
+            .observe(self.arrived.elapsed().as_secs_f64());
     }
 
     /// Records the first token of a stream, or the first byte of any other successful response.
     pub(crate) fn record_response(&self, is_stream: bool) {
-        let (mut state, now) = (lock(&self.service.state), micros(Instant::now()));
+        let mut state = lock(&self.service.state);
+        let now = micros(Instant::now());
         if let Some(latency) = state.balancer.record_response(now, self.ticket, is_stream) {
             self.service.latency.observe(latency as f64 / 1e6);
         }

@@ -72,11 +72,11 @@ impl RoutingTable {
             service.update(ServiceRoute::default());
             self.removed.push(service);
         }
-        self.keys = (routes
+        self.keys = routes
             .keys
             .into_iter()
-            .map(|key| (key.sha256.clone(), Arc::new(key))))
-        .collect();
+            .map(|key| (key.sha256.clone(), Arc::new(key)))
+            .collect();
     }
 
     /// Includes removed services.
@@ -114,9 +114,12 @@ impl RoutingTable {
         &'t self,
         caller: &'t CallerKey,
     ) -> impl Iterator<Item = &'t Arc<RoutedService>> {
-        let users = (self.services.iter())
+        let users = self
+            .services
+            .iter()
             .filter(|(user, _)| caller.0.as_ref().is_none_or(|key| key.user == **user));
-        (users.flat_map(|(_, services)| services.values()))
+        users
+            .flat_map(|(_, services)| services.values())
             .filter(|service| caller.may_call(service))
     }
 
@@ -151,10 +154,9 @@ impl RoutingTable {
 
     /// Finds the service that issued one of `ids`.
     pub(crate) fn find_by_id(&self, caller: &CallerKey, ids: &[u64]) -> Option<Arc<RoutedService>> {
-        (self
-            .visible_to(caller)
-            .find(|service| lock(&service.state).balancer.knows_any_id(ids)))
-        .cloned()
+        self.visible_to(caller)
+            .find(|service| lock(&service.state).balancer.knows_any_id(ids))
+            .cloned()
     }
 
     /// Resolves `model` to exactly one service. Service names take precedence over listed models.
@@ -164,7 +166,7 @@ impl RoutingTable {
         model: Option<&str>,
     ) -> Result<Arc<RoutedService>, GatewayError> {
         let matching = |matches: fn(&RoutedService, &str) -> bool| {
-            (self.visible_to(caller))
+            self.visible_to(caller)
                 .filter(move |service| model.is_none_or(|model| matches(service, model)))
         };
         let matches = match matching(RoutedService::has_name).next() {

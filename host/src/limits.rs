@@ -40,7 +40,8 @@ pub fn apply(
     command: &mut std::process::Command,
     mut take_variable: impl FnMut(&str) -> Option<String>,
 ) -> Vec<String> {
-    let (mut limits, mut warnings) = (Vec::new(), Vec::new());
+    let mut limits = Vec::new();
+    let mut warnings = Vec::new();
     for (name, resource) in RESOURCES {
         let Some(requested) = take_variable(&format!("{VARIABLE_PREFIX}{name}"))
             .and_then(|text| text.parse::<u64>().ok())

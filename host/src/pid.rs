@@ -26,7 +26,8 @@ pub fn exec_with_pid(command: &mut Command, arg0: &str, variable: &str) -> io::R
     let mut entry = [variable.as_bytes(), b"=", &[0; 11]].concat();
     let digits_offset = variable.len() + 1;
     // Addresses, because pointers cannot be sent to the closure. The last of each list stays null.
-    let (mut argv, mut envp) = (vec![0usize; args.len() + 1], vec![0usize; env.len() + 2]);
+    let mut argv = vec![0usize; args.len() + 1];
+    let mut envp = vec![0usize; env.len() + 2];
     let exec = move || {
         write!(&mut entry[digits_offset..], "{}", std::process::id())?;
         for (slot, word) in argv.iter_mut().zip(&args).chain(envp.iter_mut().zip(&env)) {

@@ -72,8 +72,9 @@ pub fn take_stored_socket(name: &str) -> Option<OwnedFd> {
         return None;
     }
     taken.push(name.to_owned());
-    let (socket, _) =
-        (sd_notify::listen_fds_with_names().ok()?).find(|(_, fd_name)| fd_name == name)?;
+    let (socket, _) = sd_notify::listen_fds_with_names()
+        .ok()?
+        .find(|(_, fd_name)| fd_name == name)?;
     // SAFETY: the service manager has passed this descriptor to this process, and `TAKEN` gives it one owner.
     Some(unsafe { OwnedFd::from_raw_fd(socket) })
 }

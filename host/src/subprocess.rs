@@ -76,7 +76,8 @@ impl Drop for KillGroupOnDrop {
 impl Subprocess<'_> {
     /// Runs `command` until it exits. Background processes that hold its pipes open do not delay the result.
     pub async fn run(self, command: Command) -> ProcessOutput {
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
         let status = self.supervise(command, &mut stdout, &mut stderr).await;
         ProcessOutput {
             status,

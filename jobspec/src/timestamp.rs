@@ -42,7 +42,8 @@ pub struct TimestampError {
 }
 
 fn invalid(message: impl Into<String>, hint: impl Into<String>) -> TimestampError {
-    let (message, hint) = (message.into(), hint.into());
+    let message = message.into();
+    let hint = hint.into();
     TimestampError { message, hint }
 }
 
@@ -62,7 +63,8 @@ pub fn parse(
     files: &dyn SubmitterFiles,
 ) -> Result<Option<Duration>, TimestampError> {
     let mut rest = text.trim();
-    let (day, time) = (take_day(&mut rest)?, take_time(&mut rest)?);
+    let day = take_day(&mut rest)?;
+    let time = take_time(&mut rest)?;
     if day.is_none() && time.is_none() {
         return Ok(None);
     }
@@ -109,7 +111,8 @@ fn offset_at(
     is_whole_day: bool,
 ) -> Result<Offset, TimestampError> {
     let name = zone.iana_name().unwrap_or("its zone");
-    let (day, time) = (local.date(), local.strftime("%H:%M"));
+    let day = local.date();
+    let time = local.strftime("%H:%M");
     match (zone.to_ambiguous_timestamp(local).offset(), explicit) {
         (AmbiguousOffset::Unambiguous { offset }, _)
             if explicit.is_none_or(|explicit| explicit == offset) =>

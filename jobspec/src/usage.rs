@@ -106,7 +106,9 @@ fn resource_advice(job: &JobView) -> Vec<RequestAdvice> {
     let mut suggest =
         |key, value: String, reason: String| suggestions.push(RequestAdvice { key, value, reason });
     // Workers may differ, as rank 0 often does, and only the mean is known.
-    if let Some(cpus) = used.cpus().filter(|_| !requested.cpus_by_gpus) {
+    if let Some(cpus) = used.cpus()
+        && !requested.cpus_by_gpus
+    {
         let needed = (2.0 * cpus).ceil().max(1.0);
         if needed * f64::from(MILLI) < f64::from(requested.millicpu) {
             suggest(
@@ -147,17 +149,13 @@ fn gpu_advice(
     used: &MeasuredUsage,
 ) -> Option<RequestAdvice> {
     let workers = (last.nodes.len() as u32).max(1);
-    let (gpus, runtime_ms) = (
-        requested.devices() * workers,
-        last.ended_ms.saturating_sub(last.started_ms),
-    );
+    let gpus = requested.devices() * workers;
+    let runtime_ms = last.ended_ms.saturating_sub(last.started_ms);
     // GPUs that were sampled for only part of the run may have been busy in the rest.
     let is_well_sampled = 2 * last.usage.as_ref()?.read_ms >= runtime_ms * u64::from(gpus);
     let utilisation = used.utilisation().filter(|_| is_well_sampled)?;
-    let (percent, needed) = (
-        (100.0 * utilisation).round(),
-        used.busy_gpus.div_ceil(workers),
-    );
+    let percent = (100.0 * utilisation).round();
+    let needed = used.busy_gpus.div_ceil(workers);
     let has_spare_memory = used.gpu_mem_peak_bytes.saturating_mul(2) < used.gpu_mem_total_bytes;
     let is_cpu_bound = used
         .cpu_utilisation()

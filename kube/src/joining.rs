@@ -75,7 +75,8 @@ pub(crate) async fn join(kube: kube::Client, signer: String, dir: &Path) -> Resu
     request.spec.usages = Some(usages.map(String::from).into());
     let api = Api::<Request>::all(kube);
     request = timeout(CALL_TIMEOUT, api.create(&PostParams::default(), &request)).await??;
-    let (name, mut pause) = (request.name_any(), RETRY_DELAY);
+    let name = request.name_any();
+    let mut pause = RETRY_DELAY;
     tracing::info!(request = name, "waits for the registrar");
     let blocks = loop {
         if let Some(chain) = issued_chain(&request) {
@@ -144,7 +145,10 @@ impl AgentRegistrar {
         if request.spec.username.as_ref() != Some(&self.account) {
             return Err(format!("only {} may join", self.account));
         }
-        let name = (request.spec.extra.as_ref())
+        let name = request
+            .spec
+            .extra
+            .as_ref()
             .and_then(|extra| extra.get(NODE_NAME_KEY)?.first())
             .ok_or("the requester's token is not bound to a pod on a Node")?;
         let node = nodes.iter().find(|node| node.spec.name == *name);
@@ -201,7 +205,8 @@ impl AgentRegistrar {
         subresource: &str,
         status: serde_json::Value,
     ) -> Result<()> {
-        let (name, params) = (request.name_any(), PatchParams::default());
+        let name = request.name_any();
+        let params = PatchParams::default();
         let patch = Patch::Merge(json!({ "status": status }));
         let call = self
             .api

@@ -61,10 +61,8 @@ impl BridgeLease {
         if self.last_observed.0 != lease.metadata.resource_version {
             self.last_observed = (lease.metadata.resource_version.clone(), Instant::now());
         }
-        let (spec, now) = (
-            lease.spec.get_or_insert_default(),
-            Some(MicroTime(Timestamp::now())),
-        );
+        let spec = lease.spec.get_or_insert_default();
+        let now = Some(MicroTime(Timestamp::now()));
         let holder = spec
             .holder_identity
             .replace(self.holder.clone())
@@ -81,8 +79,8 @@ impl BridgeLease {
                     .map_or(0, |count| count.saturating_add(1)),
             );
         }
-        (spec.renew_time, spec.lease_duration_seconds) =
-            (now, Some(self.duration.as_secs() as i32));
+        spec.renew_time = now;
+        spec.lease_duration_seconds = Some(self.duration.as_secs() as i32);
         match lease.metadata.name.replace(self.name.clone()) {
             Some(_) => {
                 self.api

@@ -204,7 +204,8 @@ async fn serve(mut args: Args) -> Result<()> {
     if args.forget {
         return forget(&berth).await.map_err(with_hint);
     }
-    let (kube, metrics) = (kube_client().await?, BridgeMetrics::default());
+    let kube = kube_client().await?;
+    let metrics = BridgeMetrics::default();
     if let Some(address) = args.metrics {
         metrics.serve(address).await?;
     }
@@ -235,9 +236,9 @@ async fn run_command(command: Command, args: &Args) -> Result<()> {
     let kube = kube_client().await?;
     match command {
         Command::Init { secret } => joining::create_authority(kube, secret).await,
-        Command::Join { signer, into } => {
-            (until_signal(joining::join(kube, signer, &into)).await?).context("interrupted")
-        }
+        Command::Join { signer, into } => until_signal(joining::join(kube, signer, &into))
+            .await?
+            .context("interrupted"),
         Command::Registrar { signer, account } => {
             let address = args.address()?;
             let berth = address.client(CALL_TIMEOUT).map_err(with_hint)?;

@@ -73,12 +73,14 @@ impl BridgeMetrics {
     pub(crate) fn watch_errors(&self, kind: ObjectKind) -> Counter {
         let (group, plural, _) = kind.resource();
         let resource = format!("{plural}.{group}").trim_end_matches('.').to_owned();
-        (self.watch_errors).get_or_create_owned(&[("resource", resource)])
+        self.watch_errors
+            .get_or_create_owned(&[("resource", resource)])
     }
 
     /// Listens, and serves in the background.
     pub(crate) async fn serve(&self, address: SocketAddr) -> Result<()> {
-        let listener = (TcpListener::bind(address).await)
+        let listener = TcpListener::bind(address)
+            .await
             .with_context(|| format!("--metrics: cannot listen on {address}"))?;
         let registry = Arc::new(self.clone().registry());
         let metrics = move || {

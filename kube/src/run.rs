@@ -42,7 +42,8 @@ pub(crate) async fn run(
     }));
     let mut runner = BridgeRunner::new(kube, settings);
     let mut unlisted = BTreeSet::from(ObjectKind::ALL);
-    let (mut next_round, mut last_error) = (Instant::now(), Some(String::new()));
+    let mut next_round = Instant::now();
+    let mut last_error = Some(String::new());
     loop {
         tokio::select! {
             Some((kind, event)) = events.recv() => {
@@ -89,7 +90,8 @@ pub(crate) async fn run(
             Some(reason) => tracing::warn!("pods wait for the masters: {reason}"),
             None => tracing::info!("schedules pods"),
         }
-        (next_round, last_error) = (Instant::now() + pause, round_error);
+        next_round = Instant::now() + pause;
+        last_error = round_error;
     }
 }
 
@@ -131,7 +133,9 @@ impl BridgeRunner {
         let decision = self.bridge.decide(self.now_ms, work);
         for report in &decision.reports {
             if let Err(error) = berth.report_pods(report).await {
-                (decision.writes.into_iter())
+                decision
+                    .writes
+                    .into_iter()
                     .for_each(|write| self.bridge.on_outcome(write, CallOutcome::Lost));
                 return Err(error);
             }
@@ -151,9 +155,10 @@ impl BridgeRunner {
                 Err(error) => return Err(error),
             }
         }
-        match decision.reports.is_empty() && decision.submissions.is_empty() {
-            true => Ok(IDLE_POLL_INTERVAL),
-            false => Ok(BUSY_POLL_INTERVAL),
+        if decision.reports.is_empty() && decision.submissions.is_empty() {
+            Ok(IDLE_POLL_INTERVAL)
+        } else {
+            Ok(BUSY_POLL_INTERVAL)
         }
     }
 }

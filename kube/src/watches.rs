@@ -111,10 +111,8 @@ async fn forward_events(
 ) -> Result<(), SendError<WatchMessage>> {
     use watcher::Error::{InitialListFailed, WatchFailed, WatchStartFailed};
     // The timeout detects a connection that has died silently.
-    let (mut events, mut failures) = (
-        watcher(api, watcher::Config::default().timeout(60)).boxed(),
-        0,
-    );
+    let mut events = watcher(api, watcher::Config::default().timeout(60)).boxed();
+    let mut failures = 0;
     while let Some(event) = events.next().await {
         let event = match event {
             Ok(Event::Init) => WatchEvent::ListStarted,

@@ -70,7 +70,9 @@ impl ApiCaller {
             },
             Ok(Err(_)) | Err(_) => CallOutcome::Lost,
         };
-        let (verb, kind, (namespace, name)) = (write.verb, write.kind, &write.name);
+        let verb = write.verb;
+        let kind = write.kind;
+        let (namespace, name) = &write.name;
         match &outcome {
             CallOutcome::Refused(reason) | CallOutcome::Failed(reason) => {
                 tracing::warn!(?verb, ?kind, namespace, name, "{reason}")
@@ -90,16 +92,16 @@ impl ApiCaller {
     }
 
     async fn send_request(&self, write: &ApiCall) -> kube::Result<String> {
-        let ((group, plural, _), (namespace, name)) = (write.kind.resource(), &write.name);
+        let (group, plural, _) = write.kind.resource();
+        let (namespace, name) = &write.name;
         let root = if group.is_empty() { "api" } else { "apis/" };
-        let url = Request::new(match namespace.is_empty() {
-            true => format!("/{root}{group}/v1/{plural}"),
-            false => format!("/{root}{group}/v1/namespaces/{namespace}/{plural}"),
+        let url = Request::new(if namespace.is_empty() {
+            format!("/{root}{group}/v1/{plural}")
+        } else {
+            format!("/{root}{group}/v1/namespaces/{namespace}/{plural}")
         });
-        let (body, patch) = (
-            || write.body.to_string().into_bytes(),
-            Patch::Strategic(&write.body),
-        );
+        let body = || write.body.to_string().into_bytes();
+        let patch = Patch::Strategic(&write.body);
         let request = match write.verb {
             ApiVerb::Get => url.get(name, &GetParams::default()),
             ApiVerb::Create => url.create(&PostParams::default(), body()),

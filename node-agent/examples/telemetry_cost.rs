@@ -200,7 +200,8 @@ async fn measure_phase(
     heartbeats: &Heartbeats,
 ) -> Result<()> {
     let pid = agent.child.id();
-    let (initial_cpu_s, began) = (cpu_s(pid)?, Instant::now());
+    let initial_cpu_s = cpu_s(pid)?;
+    let began = Instant::now();
     let mut probes = ProbeCpuTracker::default();
     if let Ok(mut heartbeats) = heartbeats.lock() {
         heartbeats.clear();

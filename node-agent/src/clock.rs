@@ -15,9 +15,7 @@ pub fn wall_ms() -> u64 {
 /// Milliseconds since boot, including time spent suspended. Monotonic, and the same for all processes.
 pub fn boot_ms() -> u64 {
     let elapsed = clock_gettime(ClockId::Boottime);
-    let (seconds, nanos) = (
-        elapsed.tv_sec.unsigned_abs(),
-        elapsed.tv_nsec.unsigned_abs(),
-    );
+    let seconds = elapsed.tv_sec.unsigned_abs();
+    let nanos = elapsed.tv_nsec.unsigned_abs();
     seconds * 1_000 + nanos / 1_000_000
 }

@@ -343,10 +343,8 @@ fn read_gpus(root: &mut ConfigSection<'_>, node: &str) -> Vec<GpuInfo> {
         }
     }
     if gpus.len() > MAX_GPUS {
-        let (message, hint) = (
-            format!("{} GPUs", gpus.len()),
-            format!("at most {MAX_GPUS}"),
-        );
+        let message = format!("{} GPUs", gpus.len());
+        let hint = format!("at most {MAX_GPUS}");
         root.add_error("gpus", message, hint);
         gpus.truncate(MAX_GPUS);
     }

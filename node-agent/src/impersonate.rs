@@ -81,10 +81,8 @@ pub(crate) fn append_to(path: &Path, mode: u32) -> io::Result<File> {
 }
 
 fn open_restricted(path: &Path, flags: OFlags, mode: u32, links: ResolveFlags) -> io::Result<File> {
-    let (flags, mode) = (
-        flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC,
-        Mode::from_raw_mode(mode),
-    );
+    let flags = flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let mode = Mode::from_raw_mode(mode);
     Ok(File::from(match openat2(CWD, path, flags, mode, links) {
         // `openat2` is unavailable before Linux 5.6, and under system call filters of that age.
         Err(Errno::NOSYS | Errno::PERM) => {
@@ -103,9 +101,10 @@ fn open_restricted(path: &Path, flags: OFlags, mode: u32, links: ResolveFlags) -
 }
 
 fn require_regular(file: File) -> io::Result<File> {
-    match file.metadata()?.is_file() {
-        true => Ok(file),
-        false => Err(io::Error::other("it is no regular file")),
+    if file.metadata()?.is_file() {
+        Ok(file)
+    } else {
+        Err(io::Error::other("it is no regular file"))
     }
 }
 

@@ -198,7 +198,8 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             only,
         }) => probe::run(probe::ProbeOptions {
             interval,
-            library: (library.or_else(|| DriverLocation::find(Path::new("/")).library()))
+            library: library
+                .or_else(|| DriverLocation::find(Path::new("/")).library())
                 .map(PathBuf::into_os_string),
             sysfs,
             tasks_dir: tasks_dir.map(PathBuf::into_os_string),
@@ -221,9 +222,10 @@ fn shut_down(config: &Path, timeout: Duration, cancel: bool) -> Result<()> {
             config.display()
         ),
     };
-    match cancel {
-        true => shutdown::cancel(&dir),
-        false => shutdown::run(&dir, timeout)?,
+    if cancel {
+        shutdown::cancel(&dir)
+    } else {
+        shutdown::run(&dir, timeout)?
     }
     Ok(())
 }

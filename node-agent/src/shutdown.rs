@@ -37,7 +37,8 @@ pub fn run(dir: &Path, timeout: Duration) -> Result<(), KeeperError> {
     if !dir.exists() {
         return Ok(());
     }
-    let (layout, deadline) = (DataLayout::new(dir), Instant::now() + timeout);
+    let layout = DataLayout::new(dir);
+    let deadline = Instant::now() + timeout;
     cancel(dir);
     // If a full disk prevents the write, the tasks are still signalled below.
     if std::fs::write(layout.shutdown_marker(), boot_id()).is_ok() {
@@ -48,9 +49,10 @@ pub fn run(dir: &Path, timeout: Duration) -> Result<(), KeeperError> {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
-    match is_marker_set(&layout.vacated_marker()) {
-        true => Ok(()),
-        false => stop::stop(dir, GRACE).map(drop),
+    if is_marker_set(&layout.vacated_marker()) {
+        Ok(())
+    } else {
+        stop::stop(dir, GRACE).map(drop)
     }
 }
 

@@ -269,10 +269,8 @@ fn main() {
             median_ms(runs.iter().map(|run| time(&run[phase])).collect())
         };
         let format_phase = |phase: usize| {
-            let (sum, longest) = (
-                phase_median(phase, |t| t.event_loop),
-                phase_median(phase, |t| t.longest_step),
-            );
+            let sum = phase_median(phase, |t| t.event_loop);
+            let longest = phase_median(phase, |t| t.longest_step);
             format!("{sum:.1} ({longest:.1})")
         };
         let planned = phase_median(0, |t| t.planning);

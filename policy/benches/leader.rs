@@ -35,7 +35,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const JOB_END_INTERVAL: Duration = Duration::from_millis(25);
 
 fn main() {
-    match Vec::from_iter(std::env::args().filter_map(|arg| arg.parse().ok()))[..] {
+    match std::env::args()
+        .filter_map(|arg| arg.parse().ok())
+        .collect::<Vec<_>>()[..]
+    {
         [nodes, pending, seconds] => measure(nodes, pending, seconds),
         [teams] => teams::measure(teams),
         _ => {
@@ -91,11 +94,10 @@ fn measure(nodes: u64, pending: u64, seconds: u64) {
         cluster.replica.state().pending.len()
     );
     let reader = spawn_reader();
-    let (mut latencies, mut verdicts) = (Vec::new(), Vec::new());
-    let (started, ends) = (
-        Instant::now(),
-        (seconds * 1_000 / JOB_END_INTERVAL.as_millis() as u64) as u32,
-    );
+    let mut latencies = Vec::new();
+    let mut verdicts = Vec::new();
+    let started = Instant::now();
+    let ends = (seconds * 1_000 / JOB_END_INTERVAL.as_millis() as u64) as u32;
     for number in 0..ends {
         // Latency counts from the job's scheduled end, so that it includes any lag of the leader.
         let due = started + JOB_END_INTERVAL * number;
@@ -124,10 +126,8 @@ fn measure(nodes: u64, pending: u64, seconds: u64) {
     }
     latencies.sort_unstable();
     let [median, p99] = [50, 99].map(|percent| latencies[latencies.len() * percent / 100]);
-    let (state, fallbacks) = (
-        cluster.replica.state(),
-        Vec::from_iter(verdicts.iter().flatten()),
-    );
+    let state = cluster.replica.state();
+    let fallbacks: Vec<_> = verdicts.iter().flatten().collect();
     println!(
         "  {} of {ends} ends let a job start: median {median:.1?}, 99th percentile {p99:.1?}",
         latencies.len()

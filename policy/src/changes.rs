@@ -59,7 +59,8 @@ impl JobChangeTracker {
                     let runtime_ms =
                         runtime_ms(job, &lifecycle).filter(|runtime_ms| *runtime_ms > 0);
                     if let Some(runtime_ms) = runtime_ms
-                        .filter(|_| lifecycle.has_completed && lifecycle.started_ms.is_none())
+                        && lifecycle.has_completed
+                        && lifecycle.started_ms.is_none()
                     {
                         emit(JobDelta::Completed(job, runtime_ms));
                     }
@@ -88,8 +89,8 @@ impl JobChangeTracker {
                     | JobEvent::TimedOut),
                 ) => {
                     let lifecycle = lifecycles.entry(job).or_default();
-                    (lifecycle.ended_ms, lifecycle.has_completed) =
-                        (Some(event.at_ms), end == JobEvent::Completed);
+                    lifecycle.ended_ms = Some(event.at_ms);
+                    lifecycle.has_completed = end == JobEvent::Completed;
                 }
                 Some(JobEvent::Importing) | None => {}
             }

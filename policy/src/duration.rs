@@ -28,7 +28,9 @@ pub fn declared_ms(job: &Job) -> Option<u64> {
 
 /// Returns the job's GPU request at its minimum size.
 pub fn requested_milligpu(job: &Job) -> u64 {
-    (job.spec.groups.iter())
+    job.spec
+        .groups
+        .iter()
         .map(|group| u64::from(group.min_workers) * u64::from(group.resources.milligpu))
         .sum()
 }
@@ -54,12 +56,14 @@ pub fn attained_gpu_ms(job: &Job, now_ms: u64) -> u64 {
 pub fn worked_ms(job: &Job, now_ms: u64) -> u64 {
     let is_failure = |end: &AttemptEnd| !matches!(end, AttemptEnd::Evicted { .. });
     let has_lost_work =
-        (job.past.iter()).any(|past| is_failure(&past.end)) && job.checkpoints.is_empty();
+        job.past.iter().any(|past| is_failure(&past.end)) && job.checkpoints.is_empty();
     let current = job.attempt.as_ref().map(|a| a.started_ms);
     let current_ms = current.map_or(0, |started| now_ms.saturating_sub(started));
     match requested_milligpu(job) {
         _ if has_lost_work => current_ms,
-        0 => (job.past.iter())
+        0 => job
+            .past
+            .iter()
             .map(|past| past.ended_ms.saturating_sub(past.started_ms))
             .fold(current_ms, u64::saturating_add),
         milligpu => {

@@ -56,7 +56,8 @@ pub struct RuntimeHistory {
 impl RuntimeHistory {
     /// Learns from the jobs that have ended since the previous snapshot, and returns their ids.
     pub fn observe(&mut self, view: &ClusterSnapshot) -> Vec<JobId> {
-        let (mut changes, mut ended) = (std::mem::take(&mut self.changes), Vec::new());
+        let mut changes = std::mem::take(&mut self.changes);
+        let mut ended = Vec::new();
         changes.observe(view, |change| {
             if let JobDelta::Ended(job, runtime_ms) = change {
                 ended.push(job.id);
@@ -105,7 +106,8 @@ impl RuntimeHistory {
 
 fn similarity_keys(job: &Job) -> [SimilarityKey; 7] {
     let spec = &job.spec;
-    let (user, queue) = (spec.user.clone(), spec.queue.clone());
+    let user = spec.user.clone();
+    let queue = spec.queue.clone();
     let name = family_name(&spec.name);
     let size = duration::requested_milligpu(job);
     [

@@ -23,7 +23,7 @@ pub(crate) fn decode_entries<'n, V: DeserializeOwned>(
     state: &'n LearnedState,
     subject: &str,
 ) -> impl Iterator<Item = (&'n str, V)> {
-    (state.entries_for(subject)).filter_map(|(key, bytes)| {
+    state.entries_for(subject).filter_map(|(key, bytes)| {
         Some((
             key,
             berth_codec::from_slice(RecordLayout::Growing, bytes).ok()?,
@@ -87,11 +87,11 @@ impl<V: Default + Serialize + DeserializeOwned, const CAPACITY: usize> LearnedMa
 
     pub(crate) fn entry_mut(&mut self, key: u64) -> &mut V {
         if self.entries.len() >= CAPACITY {
-            let mut versions = Vec::from_iter(
-                self.entries
-                    .iter()
-                    .map(|(key, (version, _))| (*version, *key)),
-            );
+            let mut versions: Vec<_> = self
+                .entries
+                .iter()
+                .map(|(key, (version, _))| (*version, *key))
+                .collect();
             let cutoff = *versions.select_nth_unstable(CAPACITY / 2).1;
             self.entries
                 .retain(|key, (version, _)| (*version, *key) > cutoff);
@@ -138,7 +138,8 @@ mod tests {
             *map.entry_mut(0) += 1;
         }
         assert!(map.entries.len() <= 2_000 && map.get(0) == Some(&9_999));
-        let (mut state, mut updates) = (LearnedState::default(), Vec::new());
+        let mut state = LearnedState::default();
+        let mut updates = Vec::new();
         (0..4).for_each(|_| map.export_state("even", &mut updates));
         updates
             .iter()

@@ -179,9 +179,10 @@ impl PolicyOptions {
 
     /// Takes `yes` or `no`.
     pub fn flag(&mut self, key: &'static str, default: bool) -> Result<bool, PolicyNameError> {
-        match default {
-            true => self.choice(key, &[("yes", true), ("no", false)]),
-            false => self.choice(key, &[("no", false), ("yes", true)]),
+        if default {
+            self.choice(key, &[("yes", true), ("no", false)])
+        } else {
+            self.choice(key, &[("no", false), ("yes", true)])
         }
     }
 

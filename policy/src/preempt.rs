@@ -33,7 +33,10 @@ pub fn by_rank(view: &ClusterSnapshot, ranked: &[JobId], reason: &str) -> Propos
         scratch: ScratchCapacity::from_view(view),
         preemptions: PreemptionRules::new(view),
         failed: BTreeMap::new(),
-        victims: (jobs.iter().zip(&admitted).rev())
+        victims: jobs
+            .iter()
+            .zip(&admitted)
+            .rev()
             .filter(|(job, admitted)| !**admitted && berth_planner::is_evictable(&view.state, job))
             .filter(|(job, _)| job.kind().yields_for_speed())
             .map(|(job, _)| *job)
@@ -98,7 +101,7 @@ impl<'v> RankPreemptionRound<'v> {
         if self.failed.get(&key) == Some(&self.victims.len()) {
             return None;
         }
-        let found = (self.scratch.fit_largest(shape)).or_else(|| {
+        let found = self.scratch.fit_largest(shape).or_else(|| {
             let allowed = self
                 .victims
                 .iter()

@@ -122,11 +122,14 @@ pub fn propose(
         .map(|victim| victim.job.spec.priority)
         .min();
     let outranks = |priority: i32| lowest.is_some_and(|lowest| priority > lowest);
-    let preemptors = (state.pending.iter())
+    let preemptors = state
+        .pending
+        .iter()
         .take_while(|key| outranks(key.priority.0))
         .filter_map(|key| state.jobs.get(&key.job))
         .filter(|job| job.not_before_ms <= view.now_ms && !state.nominations.contains_key(&job.id));
-    let (mut bundles, mut needed) = (Vec::new(), 0);
+    let mut bundles = Vec::new();
+    let mut needed = 0;
     for job in preemptors.take(MAX_PLACED) {
         let (bundle, evicts) = round.propose_start(job);
         bundles.push(bundle);

@@ -208,18 +208,21 @@ pub fn family_of(job: &Job) -> String {
 impl FamilyPriors {
     /// Learns from the jobs that have progressed or completed since the previous snapshot.
     pub fn observe(&mut self, view: &ClusterSnapshot) {
-        let ended: Vec<JobId> = (self.tracked.keys().copied())
+        let ended: Vec<JobId> = self
+            .tracked
+            .keys()
+            .copied()
             .filter(|id| !view.state.jobs.contains_key(id))
             .collect();
-        let finished: BTreeMap<JobId, u64> = (view
+        let finished: BTreeMap<JobId, u64> = view
             .state
             .events
             .iter()
             .rev()
-            .take(if ended.is_empty() { 0 } else { 4096 }))
-        .filter(|event| berth_planner::JobEvent::Completed.matches(event))
-        .filter_map(|event| Some((event.job?, event.at_ms)))
-        .collect();
+            .take(if ended.is_empty() { 0 } else { 4096 })
+            .filter(|event| berth_planner::JobEvent::Completed.matches(event))
+            .filter_map(|event| Some((event.job?, event.at_ms)))
+            .collect();
         for id in ended {
             if let (Some(tracked), Some(&at_ms)) = (self.tracked.remove(&id), finished.get(&id)) {
                 self.record_completion(&tracked, at_ms);
@@ -418,7 +421,10 @@ fn direction_index(direction: Ordering) -> usize {
 impl FamilyPrior {
     /// Adds observations, and returns whether the family's speeds have changed.
     fn learn(&mut self, model: &GpuSpeedModel, observations: &[StepObservation]) -> bool {
-        let existing = (self.models.iter()).position(|m| m.model.gpu_model == model.gpu_model);
+        let existing = self
+            .models
+            .iter()
+            .position(|m| m.model.gpu_model == model.gpu_model);
         let index = existing.unwrap_or_else(|| {
             let fitted = None;
             let model = GpuSpeedModel {

@@ -225,7 +225,8 @@ impl<'v> ScratchCapacity<'v> {
         if self.trial_moves >= MAX_TRIAL_MOVES {
             return None;
         }
-        let (shape, checks) = (self.shapes.get(shape), &mut self.node_checks);
+        let shape = self.shapes.get(shape);
+        let checks = &mut self.node_checks;
         let (count, placed) = berth_planner::release_until_placed(
             &mut self.capacity,
             victims.len().min(MAX_VICTIMS),
@@ -284,7 +285,8 @@ impl<'v> ScratchCapacity<'v> {
 
     fn place(&mut self, shape: ShapeId) -> Option<JobPlacement> {
         let shape = self.shapes.get(shape);
-        let (sizes, checks) = (shape.min_sizes(), &mut self.node_checks);
+        let sizes = shape.min_sizes();
+        let checks = &mut self.node_checks;
         place(&self.capacity, shape, &sizes, BackfillMask::ALL, checks)
     }
 }
@@ -292,9 +294,10 @@ impl<'v> ScratchCapacity<'v> {
 /// Releases a victim's resources, or allocates them again.
 fn set_released(capacity: &mut ClusterCapacity, victim: &Job, is_released: bool) {
     for task in live_placements(victim) {
-        match is_released {
-            true => capacity.release(&victim.spec.groups, task),
-            false => capacity.allocate(&victim.spec.groups, task, BackfillMask::ALL),
+        if is_released {
+            capacity.release(&victim.spec.groups, task)
+        } else {
+            capacity.allocate(&victim.spec.groups, task, BackfillMask::ALL)
         }
     }
 }

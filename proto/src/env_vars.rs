@@ -66,7 +66,9 @@ pub fn set_legacy_stdin_vars(origin: &SubmitContext, env: &mut BTreeMap<String, 
 
 /// True for a worker of an allocation that runs none of the job's commands, and so needs no checkpoint supervisor.
 pub fn is_idle_worker(launch: &LaunchTask) -> bool {
-    let has_command = (launch.batch.as_ref())
+    let has_command = launch
+        .batch
+        .as_ref()
         .is_none_or(|batch| batch.spec.is_held_for(berth_types::AllocationKind::Script));
     launch.rules.allocation && (launch.key.rank.0 > 0 || !has_command)
 }

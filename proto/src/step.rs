@@ -88,7 +88,8 @@ mod tests {
         let sent = [message(1), message(2)];
         let bytes: Vec<u8> = sent.iter().flat_map(encode).collect();
         for size in [1, 2, 7, 299, 1_000] {
-            let (mut decoder, mut decoded) = (FrameDecoder::default(), Vec::new());
+            let mut decoder = FrameDecoder::default();
+            let mut decoded = Vec::new();
             for chunk in bytes.chunks(size) {
                 decoder.push(chunk);
                 while let Some(message) = decoder.next_message::<v1::Typed>().unwrap() {

@@ -55,25 +55,28 @@ impl ElectionBackoff {
     ) -> bool {
         let timeouts = (tick - self.changed_at) / (self.timeout * self.factor);
         if timeouts >= STREAK_TIMEOUTS {
-            (self.streak, self.is_thrashing) = (0, false);
+            self.streak = 0;
+            self.is_thrashing = false;
         }
-        self.leaderless_terms = match knows_leader {
-            true => 0,
-            false => self
-                .leaderless_terms
-                .saturating_add(u32::from(term != self.term)),
+        self.leaderless_terms = if knows_leader {
+            0
+        } else {
+            self.leaderless_terms
+                .saturating_add(u32::from(term != self.term))
         };
         let was_leader = std::mem::replace(&mut self.is_leader, is_leader);
         self.is_thrashing |=
             was_leader && !self.is_leader || self.leaderless_terms > MAX_LEADERLESS_TERMS;
         if term != self.term {
-            (self.term, self.changed_at) = (term, tick);
+            self.term = term;
+            self.changed_at = tick;
             self.streak = self.streak.saturating_add(1);
             if self.streak > GRACE_ELECTIONS && self.is_thrashing {
                 self.factor = (self.factor * 2).min(MAX_FACTOR);
             }
         } else if timeouts >= DECAY_TIMEOUTS && self.factor > 1 {
-            (self.changed_at, self.factor) = (tick, self.factor / 2);
+            self.changed_at = tick;
+            self.factor = self.factor / 2;
         }
         tick.is_multiple_of(self.factor)
     }
@@ -89,7 +92,8 @@ mod tests {
 
     /// Runs elections `interval` ticks apart and returns the factor after each. This member wins every other one.
     fn factors(backoff: &mut ElectionBackoff, interval: u64, elections: u64) -> Vec<u64> {
-        let (start, first_term) = (backoff.changed_at, backoff.term);
+        let start = backoff.changed_at;
+        let first_term = backoff.term;
         let factors = (1..=elections).map(|n| {
             backoff.on_tick(start + n * interval, first_term + n, n % 2 == 1, true);
             backoff.factor()
@@ -113,7 +117,8 @@ mod tests {
         let mut backoff = ElectionBackoff::new(10, 0);
         assert_eq!(factors(&mut backoff, 200, 6), [1; 6]);
         assert_eq!(factors(&mut backoff, 30, 6), [1, 2, 4, 8, 8, 8]);
-        let (start, term) = (backoff.changed_at, backoff.term);
+        let start = backoff.changed_at;
+        let term = backoff.term;
         let counted = (1..=80).filter(|n| backoff.on_tick(start + n, term, false, true));
         assert_eq!(counted.count(), 10);
         for tick in start + 81..start + 10 * DECAY_TIMEOUTS * 14 + 1 {

@@ -134,10 +134,8 @@ impl RaftNode {
         let timeout = self.config.snapshot_timeout_ticks;
         let stalled = self.stalled_snapshots(timeout);
         let raft = &self.node.raft;
-        let (is_leader, knows_leader) = (
-            raft.state == StateRole::Leader,
-            raft.leader_id != raft::INVALID_ID,
-        );
+        let is_leader = raft.state == StateRole::Leader;
+        let knows_leader = raft.leader_id != raft::INVALID_ID;
         let tick_counts = self
             .backoff
             .on_tick(self.ticks, raft.term, is_leader, knows_leader);

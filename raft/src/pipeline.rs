@@ -134,7 +134,8 @@ impl RaftNode {
     }
 
     fn drain(&mut self, out: &mut RaftReady) -> Result<(), RaftError> {
-        let (mut immediate, mut deferred) = (Vec::new(), Vec::new());
+        let mut immediate = Vec::new();
+        let mut deferred = Vec::new();
         let mut eraft_number = 0;
         while self.node.has_ready() {
             let mut ready = self.catch_panic(raft::RawNode::ready)?;

@@ -66,7 +66,8 @@ impl ResendFilter {
             .filter(|append| append.term == message.term && append.prev_index <= message.index);
         if let Some(append) = earlier {
             if message.index < append.last_index {
-                (message.index, message.log_term) = (append.last_index, append.last_term);
+                message.index = append.last_index;
+                message.log_term = append.last_term;
                 message.entries.clear();
             }
             return;

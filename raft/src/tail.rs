@@ -40,14 +40,16 @@ impl LogTail {
         hard_state.commit = hard_state.commit.max(snapshot_index);
         let mut entries: VecDeque<pb::Entry> =
             recovered.entries.iter().map(eraft::entry_to_pb).collect();
-        let (mut base_index, mut base_term) = (snapshot_index, snapshot_term);
+        let mut base_index = snapshot_index;
+        let mut base_term = snapshot_term;
         // If the retained tail begins before the snapshot, its first entry becomes the base.
         if entries
             .front()
             .is_some_and(|first| first.index <= snapshot_index)
             && let Some(first) = entries.pop_front()
         {
-            (base_index, base_term) = (first.index, first.term);
+            base_index = first.index;
+            base_term = first.term;
         }
         let bytes = entries.iter().map(payload_bytes).sum();
         let bytes_covered = entries
@@ -114,11 +116,13 @@ impl LogTail {
     /// Replaces the whole log with a snapshot from the leader.
     pub(crate) fn reset_to(&mut self, snapshot: pb::Snapshot) {
         let meta = snapshot.get_metadata();
-        (self.base_index, self.base_term) = (meta.index, meta.term);
+        self.base_index = meta.index;
+        self.base_term = meta.term;
         self.memberships =
             VecDeque::from([(meta.index, eraft::membership_from_pb(meta.get_conf_state()))]);
         self.entries.clear();
-        (self.bytes, self.bytes_covered) = (0, 0);
+        self.bytes = 0;
+        self.bytes_covered = 0;
         self.snapshot = Some(snapshot);
     }
 
@@ -149,7 +153,8 @@ impl LogTail {
             let Some(removed) = self.entries.pop_front() else {
                 break;
             };
-            (self.base_index, self.base_term) = (removed.index, removed.term);
+            self.base_index = removed.index;
+            self.base_term = removed.term;
             self.bytes -= payload_bytes(&removed);
             self.bytes_covered -= payload_bytes(&removed);
         }

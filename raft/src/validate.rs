@@ -96,7 +96,8 @@ fn check_well_formed(message: &RaftMessage, local: &ValidationContext) -> Result
     if message.request_snapshot != 0 {
         return Err("asks for a snapshot, which this version never does");
     }
-    let (has_entries, has_snapshot) = (!message.entries.is_empty(), message.snapshot.is_some());
+    let has_entries = !message.entries.is_empty();
+    let has_snapshot = message.snapshot.is_some();
     match message.kind() {
         RaftMessageKind::Unspecified => Err("unknown kind of message"),
         RaftMessageKind::Append if has_snapshot => Err("carries a snapshot"),
@@ -131,7 +132,8 @@ fn check_entries(message: &RaftMessage) -> Result<(), &'static str> {
     if (message.index == 0) != (message.log_term == 0) || message.log_term > message.term {
         return Err("a position that no log has");
     }
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     for entry in &message.entries {
         if entry.index != index + 1 {
             return Err("entries are not consecutive");
@@ -142,7 +144,8 @@ fn check_entries(message: &RaftMessage) -> Result<(), &'static str> {
         if entry.entry_type != 0 && entry.entry_type != CONF_CHANGE_V2 {
             return Err("unknown kind of entry");
         }
-        (index, term) = (entry.index, entry.term);
+        index = entry.index;
+        term = entry.term;
     }
     Ok(())
 }

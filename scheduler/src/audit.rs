@@ -115,8 +115,9 @@ pub(crate) fn describe_request(request: &Request) {
                 format!("queue {name}")
             }
             Request::ApplyConfig { config, .. } => {
-                let (queues, teams, qos) =
-                    (config.queues.len(), config.teams.len(), config.qos.len());
+                let queues = config.queues.len();
+                let teams = config.teams.len();
+                let qos = config.qos.len();
                 format!("configuration with {queues} queues, {teams} teams and {qos} QOS")
             }
             Request::AddMaster { id, .. } | Request::RemoveMaster { id } => format!("master {id}"),

@@ -57,7 +57,8 @@ where
     let mut calls: FuturesUnordered<_> = clients
         .map(|client| tokio::spawn(tokio::time::timeout(PEER_TIMEOUT, call(client))))
         .collect();
-    let (mut responses, mut last_error) = (Vec::new(), "no answer".to_owned());
+    let mut responses = Vec::new();
+    let mut last_error = "no answer".to_owned();
     while masters.is_empty() || responses.len() < required(masters.len()) {
         match calls.next().await {
             Some(Ok(Ok(Ok(response)))) => responses.push(response.into_inner()),
@@ -83,7 +84,8 @@ pub(crate) async fn get_or_fetch(
     user: &str,
     sha256: &str,
 ) -> Option<Bytes> {
-    let (owner, name) = (user.to_owned(), sha256.to_owned());
+    let owner = user.to_owned();
+    let name = sha256.to_owned();
     if let Ok(Some(data)) = with_local(shared, move |store| store.get(&owner, &name)).await {
         return Some(data);
     }

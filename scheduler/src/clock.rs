@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn wall_clock_jump_is_reported_once_and_leaves_steady_time_unchanged() {
-        let (began, wall) = (Instant::now(), UNIX_EPOCH + 500_000 * HOUR);
+        let began = Instant::now();
+        let wall = UNIX_EPOCH + 500_000 * HOUR;
         let mut clock = SteadyClock::started_at(began, wall);
         let later = |ms| Duration::from_millis(ms);
         assert_eq!(

@@ -240,7 +240,8 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
     let config = MasterConfig {
         join: root.flag("join").unwrap_or(false),
         metrics: metrics.and_then(|text| root.ok_or_report("metrics", metrics_address(&text))),
-        storage: (root.choice("storage", &STORAGE_BACKENDS))
+        storage: root
+            .choice("storage", &STORAGE_BACKENDS)
             .unwrap_or(STORAGE_BACKENDS[0])
             .to_owned(),
         disk_reserve_bytes: root.bytes("disk_reserve"),
@@ -248,9 +249,12 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
             Some("json") => LogFormat::Json,
             _ => LogFormat::Text,
         },
-        snapshot_entries: (root.count("snapshot_entries", 1..=u64::MAX))
+        snapshot_entries: root
+            .count("snapshot_entries", 1..=u64::MAX)
             .unwrap_or(default.snapshot_entries),
-        check_every: (root.count("check_every", 0..=u64::MAX)).unwrap_or(default.check_every),
+        check_every: root
+            .count("check_every", 0..=u64::MAX)
+            .unwrap_or(default.check_every),
         timeouts: read_timeouts(root.table("timeouts")),
         masters: read_masters(root.tables("masters"), tls),
         pools: pools::read(root.tables("pools")),

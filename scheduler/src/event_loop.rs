@@ -133,7 +133,8 @@ impl EventLoop {
     fn run(mut self) -> LoopExit {
         self.apply_effects();
         let now = Instant::now();
-        let (mut next_tick, mut next_sweep) = (now + self.tick, now + SWEEP_EVERY);
+        let mut next_tick = now + self.tick;
+        let mut next_sweep = now + SWEEP_EVERY;
         loop {
             if let Some(exit) = self.exit.take() {
                 self.sinks.planning.stop();
@@ -288,9 +289,12 @@ impl EventLoop {
     }
 
     fn apply_effects(&mut self) {
-        let (state, shared) = (self.replica.state(), &self.sinks.shared);
+        let state = self.replica.state();
+        let shared = &self.sinks.shared;
         shared.cluster_id.store(state.cluster_id, Ordering::Relaxed);
-        (shared.cluster_version).store(state.cluster_version, Ordering::Relaxed);
+        shared
+            .cluster_version
+            .store(state.cluster_version, Ordering::Relaxed);
         if self.site_revision != state.teams.revision {
             self.site_revision = state.teams.revision;
             shared
@@ -400,7 +404,8 @@ impl EventLoop {
     }
 
     fn dispatch_read(&mut self, dispatch_read: Box<PreparedRead>) {
-        let (history, shared) = (self.sinks.history.clone(), &self.sinks.shared);
+        let history = self.sinks.history.clone();
+        let shared = &self.sinks.shared;
         let confirmed = ConfirmedRead {
             read: dispatch_read,
             history,

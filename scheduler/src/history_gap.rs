@@ -50,7 +50,8 @@ pub(crate) async fn fill(
                 Ok(records) if !records.is_empty() => {
                     info!(master = %id, from, records = records.len(), "fetched finished jobs");
                     if import(&tasks, records).await {
-                        (empty_replies, backoff) = (0, MIN_BACKOFF);
+                        empty_replies = 0;
+                        backoff = MIN_BACKOFF;
                         continue;
                     }
                 }
@@ -61,7 +62,8 @@ pub(crate) async fn fill(
             }
             if empty_replies >= others.len() {
                 warn!(from, to, "no master has these finished jobs any more");
-                (lost_through, empty_replies) = (to, 0);
+                lost_through = to;
+                empty_replies = 0;
                 continue;
             }
             peer_index += 1;

@@ -17,12 +17,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Drives imports whenever this master leads. Never returns.
 pub(crate) async fn run(shared: &MasterContext) {
-    let (mut events, mut polls) = (
-        shared.events.subscribe(),
-        tokio::time::interval(POLL_INTERVAL),
-    );
+    let mut events = shared.events.subscribe();
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
     polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut active_keys, mut in_flight) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut active_keys = BTreeSet::new();
+    let mut in_flight = FuturesUnordered::new();
     loop {
         let is_due = tokio::select! {
             _ = polls.tick() => true,
@@ -38,14 +37,12 @@ pub(crate) async fn run(shared: &MasterContext) {
         // A user's jobs with the same image share one registry lookup.
         let mut grouped: BTreeMap<_, (ImageImport, Vec<JobId>)> = BTreeMap::new();
         for import in imports {
-            let (key, job) = (
-                (
-                    import.user.clone(),
-                    import.source.clone(),
-                    import.nodes.clone(),
-                ),
-                import.job,
+            let key = (
+                import.user.clone(),
+                import.source.clone(),
+                import.nodes.clone(),
             );
+            let job = import.job;
             grouped
                 .entry(key)
                 .or_insert((import, Vec::new()))

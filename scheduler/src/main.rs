@@ -140,7 +140,8 @@ fn restore(args: RestoreArgs) -> ExitCode {
             index,
             next_job,
         }) => {
-            let (dir, id) = (options.data_dir.display(), options.id);
+            let dir = options.data_dir.display();
+            let id = options.id;
             println!(
                 "made {dir} for master {id}: {jobs} unfinished and {finished} finished jobs as of log index {index}; the next job id is {next_job}"
             );
@@ -160,7 +161,9 @@ fn restore(args: RestoreArgs) -> ExitCode {
 fn backup(data_dir: &Path, file: &Path) -> ExitCode {
     match berth_scheduler::salvage::salvage(data_dir, file) {
         Ok(backup) => {
-            let (bytes, file, index) = (backup.bytes, file.display(), backup.meta.index);
+            let bytes = backup.bytes;
+            let file = file.display();
+            let index = backup.meta.index;
             println!("saved {bytes} bytes to {file}: the state at log index {index}");
             ExitCode::SUCCESS
         }

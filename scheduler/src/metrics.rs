@@ -114,7 +114,8 @@ async fn read(shared: &MasterContext, request: Request) -> Result<Response, ApiE
 }
 
 fn unexpected_response() -> ApiError {
-    let (reason, message) = ("NO_METRICS", "unexpected answer to a request for metrics");
+    let reason = "NO_METRICS";
+    let message = "unexpected answer to a request for metrics";
     ApiError::new(ErrorKind::Internal, reason, message, "report this")
 }
 

@@ -62,7 +62,8 @@ pub(crate) async fn run(shared: &MasterContext) {
 }
 
 async fn send_all(shared: &MasterContext) {
-    let (mut after, mut polls) = (0, tokio::time::interval(POLL_INTERVAL));
+    let mut after = 0;
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
     polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     // A recipient has an entry here while a notification to it is in flight.
     let mut backlogs = BTreeMap::<String, VecDeque<Notification>>::new();
@@ -107,11 +108,13 @@ async fn deliver(shared: &MasterContext, permits: &Semaphore, mut message: Notif
             message.id,
             message.at_ms
         ),
-        link: (ui_url.zip(message.job))
+        link: ui_url
+            .zip(message.job)
             .map(|(ui_url, job)| format!("{}/#/jobs/{job}", ui_url.trim_end_matches('/'))),
         message: &message,
     };
-    let (mut backoff, receiver) = (FIRST_BACKOFF, webhook_origin(&message.to).unwrap_or("mail"));
+    let mut backoff = FIRST_BACKOFF;
+    let receiver = webhook_origin(&message.to).unwrap_or("mail");
     let error = loop {
         let permit = permits.acquire().await;
         let result = timeout(SEND_TIMEOUT, try_once(shared, &notification)).await;
@@ -134,9 +137,8 @@ async fn deliver(shared: &MasterContext, permits: &Semaphore, mut message: Notif
             }
         }
     };
-    let (id, is_done) = (message.id, |response| {
-        matches!(response, Ok(Response::Done(_)))
-    });
+    let id = message.id;
+    let is_done = |response| matches!(response, Ok(Response::Done(_)));
     let request = Request::OrderMessages(NotificationChange::Settle { id, error });
     while !is_done(shared.call(request.clone()).await) {
         sleep(FIRST_BACKOFF).await;
@@ -148,7 +150,8 @@ async fn try_once(
     shared: &MasterContext,
     notification: &OutgoingNotification<'_>,
 ) -> Result<(), DeliveryError> {
-    let (to, config) = (&notification.message.to, &shared.notifications);
+    let to = &notification.message.to;
+    let config = &shared.notifications;
     if let Some((reason, _)) = config.rejection_reason(to) {
         return Err(DeliveryError::Permanent(reason));
     }

@@ -239,7 +239,8 @@ impl LinkTask {
 
     fn report_lost_snapshot(&self, message: &OutgoingMessage) {
         if is_snapshot(message) {
-            let (to, ok) = (self.to, false);
+            let to = self.to;
+            let ok = false;
             self.inbox
                 .try_send(InboxMessage::Input(Input::SnapshotSent { to, ok }));
         }
@@ -302,7 +303,9 @@ impl LinkTask {
         client: &PeersClient<Channel>,
         batch: &mut Vec<OutgoingMessage>,
     ) -> Vec<v1::PeerFrame> {
-        let (mut frames, mut messages, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut messages = Vec::new();
+        let mut bytes = 0;
         for message in batch.drain(..) {
             let snapshot = is_snapshot(&message);
             let encoded = match message {
@@ -332,7 +335,9 @@ impl LinkTask {
         mut data: Bytes,
         snapshot: bool,
     ) -> impl Future<Output = ()> + Send + 'static {
-        let (local_id, to, inbox) = (self.local_id, self.to, self.inbox.clone());
+        let local_id = self.local_id;
+        let to = self.to;
+        let inbox = self.inbox.clone();
         let cluster_id = self.cluster_id.load(Ordering::Relaxed);
         let address = self.local_address.borrow().clone();
         async move {

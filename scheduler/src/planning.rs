@@ -83,7 +83,9 @@ impl PolicyThread {
     /// stale parts are rejected when it is applied.
     pub(crate) fn check_deadline(&mut self, now: Instant) {
         let deadline = self.deadline;
-        let late = (self.in_flight).take_if(|(_, since)| now.duration_since(*since) > deadline);
+        let late = self
+            .in_flight
+            .take_if(|(_, since)| now.duration_since(*since) > deadline);
         if let Some((round, _)) = late {
             warn!(round, ?deadline, "the policy takes longer than it should");
         }
@@ -131,7 +133,8 @@ impl PolicyWorker {
 
     fn plan(&mut self, view: &ClusterSnapshot) -> Option<Plan> {
         let name = self.policy.name().to_owned();
-        let (planner, limits) = (&mut self.planner, &self.limits);
+        let planner = &mut self.planner;
+        let limits = &self.limits;
         try_plan(planner, &name, self.policy.as_mut(), view, limits).or_else(|| {
             let fallback = self.fallback.as_mut();
             try_plan(planner, "the fallback", fallback, view, limits)
@@ -142,7 +145,9 @@ impl PolicyWorker {
 /// Logs the guard's verdict on the learned policy.
 fn log_verdict(round: u64, verdict: &GuardVerdict) {
     let fallback = verdict.fallback.map(|fallback| fallback.as_str());
-    let (jobs, differing, regret) = (verdict.jobs, verdict.differing, verdict.regret);
+    let jobs = verdict.jobs;
+    let differing = verdict.differing;
+    let regret = verdict.regret;
     match fallback {
         Some(fallback) => info!(round, fallback, regret, "fell back from the learned policy"),
         None => debug!(

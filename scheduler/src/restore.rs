@@ -131,7 +131,9 @@ fn build_data_dir(options: &RestoreOptions, dir: &Path) -> Result<RestoreSummary
     // Replace the old cluster's members with the new ones.
     state.masters = options.masters.iter().cloned().collect();
     state.restore(options.bump);
-    let (jobs, finished, index) = (state.jobs.len(), state.finished, meta.index - 1);
+    let jobs = state.jobs.len();
+    let finished = state.finished;
+    let index = meta.index - 1;
     let mut hard_state = recovered.hard_state;
     hard_state.commit = meta.index + 1;
     let meta = SnapshotMeta {

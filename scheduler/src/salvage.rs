@@ -55,7 +55,12 @@ pub fn salvage(dir: &Path, file: &Path) -> Result<BackupInfo, SalvageError> {
     for entry in entries.filter(|entry| entry.index > snapshot_index && !entry.data.is_empty()) {
         let applied = apply(&mut state, entry.index, &codec::decode_entry(&entry.data)?);
         let layout = codec::layout(state.cluster_version);
-        finished.extend((applied.finished.iter()).map(|job| history::encode_record(job, layout)));
+        finished.extend(
+            applied
+                .finished
+                .iter()
+                .map(|job| history::encode_record(job, layout)),
+        );
     }
     if state.cluster_id == 0 {
         return Err(empty());

@@ -220,7 +220,8 @@ impl AgentSessions {
         else {
             return;
         };
-        let (request, eof) = (data.request_id, data.eof);
+        let request = data.request_id;
+        let eof = data.eof;
         let is_closed = agent
             .logs
             .get(&request)

@@ -111,7 +111,8 @@ impl SubmitHookRunner {
 
     async fn run(&self, input: &Value) -> Result<HookVerdict, ApiError> {
         let limit = self.settings.timeout;
-        let (program, input) = (&self.settings.command, format!("{input}\n"));
+        let program = &self.settings.command;
+        let input = format!("{input}\n");
         let subprocess = Subprocess {
             timeout: limit,
             input: input.as_bytes(),

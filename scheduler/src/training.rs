@@ -69,10 +69,8 @@ async fn train(shared: &MasterContext, folder: &Path, policy: &str) -> Result<()
         .create(folder)
         .map_err(io_error)?;
     let history = folder.join("history");
-    let (mut file, mut chunks) = (
-        std::fs::File::create(&history).map_err(io_error)?,
-        backup::backup(shared).await.map_err(|e| e.message)?,
-    );
+    let mut file = std::fs::File::create(&history).map_err(io_error)?;
+    let mut chunks = backup::backup(shared).await.map_err(|e| e.message)?;
     let write = move || -> std::io::Result<()> {
         while let Some(chunk) = chunks.blocking_recv() {
             file.write_all(&chunk.map_err(std::io::Error::other)?.data)?;

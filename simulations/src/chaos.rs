@@ -89,9 +89,10 @@ pub fn policy(choice: u64) -> Box<dyn Policy> {
         .cycle()
         .nth(usize::try_from(choice % count).unwrap_or(0));
     let name = name.unwrap_or(registry::NAMES[0]);
-    let policy = match PERIODIC_POLICIES.contains(&name) {
-        true => registry::by_name(&format!("{name}:interval=1")),
-        false => registry::by_name(name),
+    let policy = if PERIODIC_POLICIES.contains(&name) {
+        registry::by_name(&format!("{name}:interval=1"))
+    } else {
+        registry::by_name(name)
     };
     policy.expect("every name listed is that of a policy, and these have an interval")
 }

@@ -220,8 +220,8 @@ mod tests {
             failures_per_s: 1.0 / 7_200.0,
         };
         for work_s in [300.0, 900.0, 3_600.0] {
-            let (predicted, simulated) =
-                (costs.wasted_fraction(work_s), waste(&gaps, work_s, 60.0));
+            let predicted = costs.wasted_fraction(work_s);
+            let simulated = waste(&gaps, work_s, 60.0);
             assert!(
                 (predicted - simulated).abs() < 0.01,
                 "{predicted}, but {simulated}"

@@ -148,7 +148,8 @@ impl WorkloadSummary {
         let span_ms = jobs.last().map_or(0, |job| job.submit_ms) - first_ms;
         let arrivals = ArrivalPattern::new(jobs, loaded.began_s);
         let mut run_ms = Vec::new();
-        let (mut gpu_ms, mut endless) = (0.0, 0);
+        let mut gpu_ms = 0.0;
+        let mut endless = 0;
         let mut gpus: BTreeMap<u64, u64> = BTreeMap::new();
         let mut ends: BTreeMap<&'static str, u64> = BTreeMap::new();
         for job in jobs {
@@ -199,7 +200,8 @@ impl WorkloadSummary {
             mean_run_s: is_recorded.then(|| total_ms / run_ms.len() as f64 / 1_000.0),
             endless,
             mean_gpus: total_milligpu as f64 / 1_000.0 / count.max(1.0),
-            gpus: (gpus.into_iter())
+            gpus: gpus
+                .into_iter()
                 .map(|(size, jobs)| (format!("{}", size as f64 / 1_000.0), jobs))
                 .collect(),
             gpu_hours: is_recorded.then_some(gpu_ms / 1_000.0 / HOUR_MS as f64),
@@ -292,12 +294,13 @@ impl WorkloadSummary {
         let title = format!("arrivals by hour of the day, 1 is the mean{origin}");
         print_bars(&mut out, &title, &hours.collect::<Vec<_>>())?;
         let names = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
-        let days = (0..)
-            .zip(&self.by_day)
-            .map(|(day, share)| match self.has_calendar {
-                true => (names[day % 7].to_owned(), *share),
-                false => (format!("day {}", day + 1), *share),
-            });
+        let days = (0..).zip(&self.by_day).map(|(day, share)| {
+            if self.has_calendar {
+                (names[day % 7].to_owned(), *share)
+            } else {
+                (format!("day {}", day + 1), *share)
+            }
+        });
         print_bars(
             &mut out,
             "arrivals by day of the week, 1 is the mean",
@@ -340,7 +343,8 @@ impl ArrivalPattern {
                 .entry((job.submit_ms + offset_ms) / HOUR_MS)
                 .or_default() += 1;
         }
-        let (mut by_hour, mut by_day) = ([0u64; 24], [0u64; 7]);
+        let mut by_hour = [0u64; 24];
+        let mut by_day = [0u64; 7];
         for (hour, count) in &hours {
             by_hour[(hour % 24) as usize] += count;
             by_day[(hour / 24 % 7) as usize] += count;

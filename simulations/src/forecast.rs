@@ -146,7 +146,8 @@ fn savings_table(ignored: &SimOutcome, enforced: &SimOutcome) -> Table {
             milligpu_ms as f64 / (MILLI as f64 * HOUR_MS as f64)
         )
     };
-    let (without, with) = (ignored.ledger(), enforced.ledger());
+    let without = ignored.ledger();
+    let with = enforced.ledger();
     for (label, class) in [
         ("useful", TimeClass::Productive),
         ("repeated work", TimeClass::Rework),
@@ -258,7 +259,8 @@ fn cluster(nodes: u64) -> SimCluster {
 fn trace(options: ScoreOptions) -> WorkloadTrace {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
     let mut uniform = || (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
-    let (mut jobs, mut at_ms) = (Vec::new(), 0.0);
+    let mut jobs = Vec::new();
+    let mut at_ms = 0.0;
     while at_ms < (options.days * DAY_MS) as f64 {
         let nodes = JOB_NODES[(uniform() * JOB_NODES.len() as f64) as usize];
         let run_ms = 2.0 * MEAN_JOB_MS * uniform();

@@ -50,7 +50,10 @@ pub fn in_parallel<T: Send>(
     let mut results = BTreeMap::new();
     std::thread::scope(|scope| {
         for _ in 0..threads.clamp(1, count.max(1)) {
-            let (sender, next, work, progress) = (sender.clone(), &next, &work, &progress);
+            let sender = sender.clone();
+            let next = &next;
+            let work = &work;
+            let progress = &progress;
             scope.spawn(move || {
                 loop {
                     let index = next.fetch_add(1, Ordering::Relaxed);

@@ -86,7 +86,9 @@ fn load_series(options: &ScaleOptions) -> anyhow::Result<RequestSeries> {
         options.step.as_secs_f64(),
     )?;
     let rows = |days: u32| (f64::from(days) * 86_400.0 / series.step_s).ceil() as usize;
-    (series.counts).truncate(options.days.map_or(usize::MAX, rows));
+    series
+        .counts
+        .truncate(options.days.map_or(usize::MAX, rows));
     if series.counts.len() < rows(4) {
         series
             .notes
@@ -110,9 +112,10 @@ fn selected_scalers(options: &ScaleOptions) -> anyhow::Result<Vec<(&'static str,
     let is_requested = |name: &str| {
         options.scalers.is_empty() || options.scalers.iter().any(|scaler| scaler == name)
     };
-    Ok(Vec::from_iter(SCALERS.into_iter().filter(|(name, _)| {
-        is_supported(name) && is_requested(name)
-    })))
+    Ok(SCALERS
+        .into_iter()
+        .filter(|(name, _)| is_supported(name) && is_requested(name))
+        .collect::<Vec<_>>())
 }
 
 /// Runs the scalers and prints a row for each.
@@ -122,13 +125,12 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
         .as_deref()
         .map(output::check_writable)
         .transpose()?;
-    let (selected, series, network) = (
-        selected_scalers(options)?,
-        load_series(options)?,
-        ScalerNetwork::shipped(),
-    );
+    let selected = selected_scalers(options)?;
+    let series = load_series(options)?;
+    let network = ScalerNetwork::shipped();
     let lengths = options.lengths.as_deref().map(prompts::load).transpose()?;
-    let (server, budget) = (options.server.server()?, options.missed / 100.0);
+    let server = options.server.server()?;
+    let budget = options.missed / 100.0;
     let workload = lengths.as_deref().map(|lengths| {
         let demand = ServiceDemand {
             replicas: options.replicas,
@@ -149,10 +151,8 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
         let ticks = spread_over_ticks(&series.counts, series.step_s, options.seed);
         LoadTrace::for_replicas(ticks, options.replicas, options.start.as_secs_f64(), budget)
     });
-    let (interrupt, mut bar) = (
-        InterruptFlag::install(),
-        ProgressReporter::new(selected.len() as u64, "scalers"),
-    );
+    let interrupt = InterruptFlag::install();
+    let mut bar = ProgressReporter::new(selected.len() as u64, "scalers");
     let work = |index: usize, _: &_| match &workload {
         Some(workload) => workload.outcome(selected[index].0, &network),
         None => evaluate_scaler(selected[index].0, &load, &network, options.seed),
@@ -176,12 +176,11 @@ fn print_results<'n>(
     outcomes: impl Iterator<Item = ((&'n str, &'n str), Result<Option<ScalingOutcome>, String>)>,
     days: f64,
 ) -> anyhow::Result<()> {
-    let (mut metrics, mut text) = (
-        Map::new(),
-        format!("{:<16}  replica-hours  missed %   starts\n", "scaler"),
-    );
+    let mut metrics = Map::new();
+    let mut text = format!("{:<16}  replica-hours  missed %   starts\n", "scaler");
     for ((name, description), result) in outcomes {
-        let outcome = (result.map_err(anyhow::Error::msg)?)
+        let outcome = result
+            .map_err(anyhow::Error::msg)?
             .with_context(|| format!("{name} has no result"))?;
         text += &format!(
             "{name:<16}  {:>13.1}  {:>8.2}  {:>7}  {description}\n",

@@ -79,7 +79,8 @@ pub struct ServeOptions {
 
 fn parse_replica_range(text: &str) -> Option<(u32, u32)> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
-    let (min, max) = (min.trim().parse().ok()?, max.trim().parse().ok()?);
+    let min = min.trim().parse().ok()?;
+    let max = max.trim().parse().ok()?;
     (min <= max && (1..=MAX_REPLICAS).contains(&max)).then_some((min, max))
 }
 
@@ -118,8 +119,13 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
         (1..=3_600).contains(&options.start.as_secs()),
         "--start is from 1s to 1h"
     );
-    (options.json.as_deref().map(output::check_writable)).transpose()?;
-    let (server, requests) = (options.server.server()?, prompts::load(&options.file)?);
+    options
+        .json
+        .as_deref()
+        .map(output::check_writable)
+        .transpose()?;
+    let server = options.server.server()?;
+    let requests = prompts::load(&options.file)?;
     let mut setup = ServingConfig {
         server,
         router: RoutingPolicy::Berth,
@@ -135,7 +141,8 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
     let mut text =
         "router          mean TTFT s  p99 TTFT s  missed %  cache hits %  replica-hours  starts\n"
             .to_owned();
-    let (mut metrics, forecast) = (Map::new(), ScalerNetwork::zeros());
+    let mut metrics = Map::new();
+    let forecast = ScalerNetwork::zeros();
     let routers = [
         ("berth", RoutingPolicy::Berth),
         ("least-requests", RoutingPolicy::LeastRequests),

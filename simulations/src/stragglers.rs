@@ -119,7 +119,8 @@ fn measure(
     let thresholds = SlowdownThresholds::default();
     let run_batch = |index: usize, _: &WorkProgress| {
         let (kind, trial, seeds) = batches[index].clone();
-        let (trials, mut totals) = (&kinds[kind], TrialTotals::default());
+        let trials = &kinds[kind];
+        let mut totals = TrialTotals::default();
         match trial {
             TrialKind::Detection => totals.score = trials.score_detection(seeds, thresholds),
             TrialKind::Healthy => {
@@ -229,8 +230,9 @@ fn sweep_thresholds() -> anyhow::Result<ExitCode> {
                 let score = trials.score_detection(TUNING_SEEDS, thresholds);
                 let steps = score.detection_steps as f64 / f64::from(score.detected.max(1));
                 let healthy_alarms = trials.count_false_alarms(0..10, HOURS_PER_GANG, thresholds);
-                let (detected, total, false_alarms) =
-                    (score.detected, score.injected, score.false_alarms);
+                let detected = score.detected;
+                let total = score.injected;
+                let false_alarms = score.false_alarms;
                 writeln!(
                     out,
                     "| {tolerated} | {log_odds} | {min_samples} | {detected} of {total} | {steps:.1} | {false_alarms} | {healthy_alarms} |"

@@ -53,13 +53,16 @@ async fn config_with_group_members(
     host: &CommandHost,
     words: &[String],
 ) -> SlurmResult<SiteConfig> {
-    let (mut config, caller) = (fetch_config(host).await?, host.context.user());
+    let mut config = fetch_config(host).await?;
+    let caller = host.context.user();
     let names = words
         .iter()
         .flat_map(|word| word.split(['=', ',']))
         .chain([caller.as_str()]);
     let users = std::cell::LazyCell::new(|| {
-        Vec::from_iter(names.filter_map(|name| User::from_name(name).ok()?))
+        names
+            .filter_map(|name| User::from_name(name).ok()?)
+            .collect::<Vec<_>>()
     });
     for team in config.teams.values_mut() {
         for group in team

@@ -72,9 +72,10 @@ pub(super) fn dependencies(draft: &JobDraft) -> Vec<NamedDependency> {
     let mut after = Vec::new();
     for (id, when) in &draft.dependencies {
         let names = match &id.elements {
-            Some(indices) => {
-                Vec::from_iter(indices.iter().map(|index| format!("{}_{index}", id.job)))
-            }
+            Some(indices) => indices
+                .iter()
+                .map(|index| format!("{}_{index}", id.job))
+                .collect::<Vec<_>>(),
             None => vec![id.job.to_string()],
         };
         after.extend(
@@ -167,9 +168,10 @@ pub(super) fn submission_error(error: Error, prefix: &str, options: &SlurmOption
         _ => (error_messages::UNREACHABLE, None),
     };
     let reason = partition.unwrap_or_default() + &describe_failure(&error.into());
-    match options.has("test-only") {
-        true => SlurmError::bare(format!("{reason}\nallocation failure: {message}")),
-        false => SlurmError::new(format!("{reason}\n{prefix}: {message}")),
+    if options.has("test-only") {
+        SlurmError::bare(format!("{reason}\nallocation failure: {message}"))
+    } else {
+        SlurmError::new(format!("{reason}\n{prefix}: {message}"))
     }
 }
 
@@ -213,7 +215,8 @@ async fn poll_until_started(
     id: JobId,
     (is_quiet, timeout): (bool, Duration),
 ) -> SlurmResult<Option<JobView>> {
-    let (start, mut has_waited) = (Instant::now(), false);
+    let start = Instant::now();
+    let mut has_waited = false;
     loop {
         let job = client.job(id).await?;
         // Masters reject only a job that waits for resources.
@@ -326,7 +329,8 @@ impl SlurmAllocation {
             attempt: self.epoch.0,
             exit: Some(exit.into()),
         };
-        let (user, mut terminate) = (host.context.user(), signal(SignalKind::terminate())?);
+        let user = host.context.user();
+        let mut terminate = signal(SignalKind::terminate())?;
         let unreleased = format!(
             "Job allocation {0} is not released: `scancel {0}` does that",
             self.job.id
@@ -363,22 +367,22 @@ async fn host_names(client: &Client, names: &[String]) -> SlurmResult<Vec<String
             .iter()
             .map(|node| (node.spec.name.clone(), node.spec.address.clone())),
     );
-    let addresses = Vec::from_iter(
-        names
-            .iter()
-            .map(|name| addresses.get(name).unwrap_or(name).clone()),
-    );
+    let addresses: Vec<_> = names
+        .iter()
+        .map(|name| addresses.get(name).unwrap_or(name).clone())
+        .collect();
     let pairs = names
         .iter()
         .zip(&addresses)
         .map(|(name, address)| (&**name, &**address));
     Ok(
-        match has_unresolvable_names(
+        if has_unresolvable_names(
             pairs,
             &std::fs::read_to_string("/etc/hosts").unwrap_or_default(),
         ) {
-            true => addresses,
-            false => names.to_vec(),
+            addresses
+        } else {
+            names.to_vec()
         },
     )
 }

@@ -49,7 +49,8 @@ impl CommandHost {
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let (env, mut context) = (EnvMap::from_iter(variables), CommandContext::new(global));
+        let env = EnvMap::from_iter(variables);
+        let mut context = CommandContext::new(global);
         use_node_credentials(&mut context, &env);
         Self {
             command,
@@ -107,10 +108,8 @@ impl CommandHost {
     /// Prints warnings that Slurm would not give, unless `--parsable` output shares a pipe with stderr.
     pub(super) fn warn_caveats(&self, options: &SlurmOptions, caveats: &[String]) {
         let is_one_pipe = || {
-            let (out, errors) = (
-                rustix::fs::fstat(std::io::stdout()).ok()?,
-                rustix::fs::fstat(std::io::stderr()).ok()?,
-            );
+            let out = rustix::fs::fstat(std::io::stdout()).ok()?;
+            let errors = rustix::fs::fstat(std::io::stderr()).ok()?;
             Some(
                 out.st_ino == errors.st_ino
                     && rustix::fs::FileType::from_raw_mode(out.st_mode).is_fifo(),
@@ -229,7 +228,8 @@ impl CommandHost {
         let ids = |name: &String| {
             let account = User::from_name(name).ok()??;
             let group = Group::from_gid(account.gid).ok().flatten();
-            let (uid, gid) = (account.uid.as_raw(), account.gid.as_raw());
+            let uid = account.uid.as_raw();
+            let gid = account.gid.as_raw();
             Some((
                 name.clone(),
                 UnixIds {

@@ -45,9 +45,10 @@ pub(crate) async fn run(context: &CommandContext, args: ImportArgs) -> Result<u8
     if let Some(directory) = &args.nodes {
         write_nodes(&imported, directory)?;
     }
-    let kept = match args.apply {
-        true => Some(apply(&context.client()?, &imported).await?),
-        false => None,
+    let kept = if args.apply {
+        Some(apply(&context.client()?, &imported).await?)
+    } else {
+        None
     };
     context
         .printer
@@ -128,7 +129,12 @@ fn write_nodes(imported: &ImportedSite, directory: &Path) -> Result<(), CliError
 }
 
 fn format_setting(setting: &SettingReport) -> String {
-    let closes = Vec::from_iter(setting.closes.iter().map(String::as_str)).join(", ");
+    let closes = setting
+        .closes
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(", ");
     let verb = if closes.is_empty() { "" } else { " closes " };
     format!(
         "{}: {}={}{verb}{closes}",
@@ -138,7 +144,8 @@ fn format_setting(setting: &SettingReport) -> String {
 
 /// The settings of one outcome, under their notes. Those that need no attention appear only by their keys.
 fn render_section(settings: &[&SettingReport]) -> String {
-    let (mut keys, mut by_note) = (BTreeSet::new(), BTreeMap::<&str, String>::new());
+    let mut keys = BTreeSet::new();
+    let mut by_note = BTreeMap::<&str, String>::new();
     for setting in settings {
         match (setting.outcome, setting.note.as_str()) {
             (ImportOutcome::NotNeeded, _) | (ImportOutcome::Imported, "") => {
@@ -188,21 +195,21 @@ fn render_agents(imported: &ImportedSite, as_comments: bool) -> String {
             format!("\n# {text}")
         }
     }));
-    match as_comments {
-        true => blocks,
-        false => format!("\n: <<'# End of the agents.'{blocks}\n# End of the agents.\n"),
+    if as_comments {
+        blocks
+    } else {
+        format!("\n: <<'# End of the agents.'{blocks}\n# End of the agents.\n")
     }
 }
 
 fn render_report(imported: &ImportedSite, kept: Option<&[String]>) -> String {
     let mut parts = Vec::new();
     for (heading, (_, outcome)) in HEADINGS.into_iter().zip(ImportOutcome::ALL) {
-        let settings = Vec::from_iter(
-            imported
-                .settings
-                .iter()
-                .filter(|setting| setting.outcome == outcome),
-        );
+        let settings: Vec<_> = imported
+            .settings
+            .iter()
+            .filter(|setting| setting.outcome == outcome)
+            .collect();
         parts.extend((!settings.is_empty()).then(|| {
             format!(
                 "{heading} ({}):\n{}",
@@ -253,7 +260,7 @@ fn render_script(imported: &ImportedSite, commands: &[String], kept: Option<&[St
 /// `kept` is `None` in a dry run.
 fn view(imported: &ImportedSite, kept: Option<&[String]>, as_site_file: bool) -> CommandOutput {
     let config = berth_job::site::write(&imported.config);
-    let nodes = (imported.nodes.iter()).map(|(name, node)| json!({ "name": name, "rack": node.rack, "labels": node.labels, "hooks": node.hooks }));
+    let nodes = imported.nodes.iter().map(|(name, node)| json!({ "name": name, "rack": node.rack, "labels": node.labels, "hooks": node.hooks }));
     let settings = imported.settings.iter().map(|SettingReport { location: place, key, value, outcome, note, closes }| {
         let (outcome, _) = ImportOutcome::ALL[*outcome as usize];
         json!({ "place": place, "key": key, "value": value, "outcome": outcome, "note": note, "closes": closes })

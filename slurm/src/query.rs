@@ -123,7 +123,8 @@ async fn list_distinct(
     since_ms: Option<u64>,
     detail: DetailLevel,
 ) -> Result<JobListing, Error> {
-    (filter.finished, filter.ended_since_ms) = (since_ms.is_some(), since_ms.unwrap_or(0));
+    filter.finished = since_ms.is_some();
+    filter.ended_since_ms = since_ms.unwrap_or(0);
     let mut listing = client
         .list_all(&filter, detail <= DetailLevel::Outline)
         .await?;
@@ -198,7 +199,11 @@ fn requested_ids(options: &SlurmOptions, rest: &[String]) -> SlurmResult<String>
         [word, ..] if !options.has("jobs") && !options.has("steps") => {
             fail(format!("Unrecognized option: {word}"))
         }
-        _ => Ok(Vec::from_iter(named.into_iter().chain(rest.iter().map(String::as_str))).join(",")),
+        _ => Ok(named
+            .into_iter()
+            .chain(rest.iter().map(String::as_str))
+            .collect::<Vec<_>>()
+            .join(",")),
     }
 }
 
@@ -291,17 +296,16 @@ pub(super) async fn sinfo(host: &CommandHost, words: &[String]) -> SlurmResult {
     print(&verbose::all_options(&SINFO, options))?;
     handle_field_help(options, show::sinfo::FIELDS)?;
     let render = async || {
-        let (cluster, display) = (
-            fetch_cluster(host).await?,
-            host.display_context(options, &[]),
-        );
-        Ok(match options.has("json") {
-            true => json::response(
+        let cluster = fetch_cluster(host).await?;
+        let display = host.display_context(options, &[]);
+        Ok(if options.has("json") {
+            json::response(
                 "sinfo",
                 json::sinfo_records(&cluster, options, &display)?,
                 &display,
-            ),
-            false => show::sinfo::render(&cluster, options, &display)?,
+            )
+        } else {
+            show::sinfo::render(&cluster, options, &display)?
         })
     };
     print_repeatedly(host, options, render).await
@@ -338,15 +342,16 @@ pub(super) async fn sacct(host: &CommandHost, words: &[String]) -> SlurmResult {
         &display,
     )?;
     host.warn(show::sacct::window_warning(&rows, &selection, &options, until_ms).as_slice());
-    print(&match options.has("json") {
-        true => json::response(
+    print(&if options.has("json") {
+        json::response(
             "jobs",
             rows.iter()
                 .map(|row| json::sacct_job(row, &options, &display))
                 .collect(),
             &display,
-        ),
-        false => show::sacct::render(&rows, &selection, &options, &display)?,
+        )
+    } else {
+        show::sacct::render(&rows, &selection, &options, &display)?
     })?;
     Ok(0)
 }

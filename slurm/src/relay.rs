@@ -47,7 +47,8 @@ impl<'a> SrunStep<'a> {
         parts: Vec<StepPart>,
         env: EnvMap,
     ) -> SlurmResult<Self> {
-        let (options, caller) = (parts[0].options.clone(), host.caller_context()?);
+        let options = parts[0].options.clone();
+        let caller = host.caller_context()?;
         if !["none", "pmi2"].contains(&options.get("mpi").unwrap_or("none"))
             && !options
                 .get("mpi")
@@ -126,7 +127,8 @@ impl<'a> SrunStep<'a> {
     }
 
     fn step_request(&self) -> SlurmResult<StepInvocation> {
-        let (options, parts) = (&self.options, self.parts.clone());
+        let options = &self.options;
+        let parts = self.parts.clone();
         // A dry run, so that invalid options are rejected before the step is recorded.
         let workers =
             step::choose_all_workers(&parts, &BTreeSet::new()).expect("the job has enough nodes");
@@ -193,7 +195,8 @@ impl<'a> SrunStep<'a> {
     }
 
     fn launch(&self, placed: PlacedStep) -> SlurmResult<StepLaunch> {
-        let (hosts, options) = (self.hosts(&placed.workers), &self.options);
+        let hosts = self.hosts(&placed.workers);
+        let options = &self.options;
         let (tasks, mut variables) = self.build_tasks(placed.number, &placed.workers)?;
         self.log_launch(&placed, &tasks);
         variables.extend(placed.variables);
@@ -202,7 +205,8 @@ impl<'a> SrunStep<'a> {
             variables.extend(names.map(|name| (name.to_owned(), address.to_string())));
         }
         let mut plan = self.common_plan(&tasks, variables)?;
-        (plan.key, plan.step) = (placed.key, placed.number);
+        plan.key = placed.key;
+        plan.step = placed.number;
         let mut planned = vec![Vec::new(); hosts.len()];
         let slots = Vec::from_iter(step::slots_on(&self.parts, &placed.workers));
         for (rank, task) in (0..).zip(&tasks) {
@@ -257,10 +261,8 @@ impl<'a> SrunStep<'a> {
                 } else {
                     ranks.to_string()
                 };
-                let (job, name) = (
-                    self.allocation.job.id,
-                    &self.allocation.node_names[*worker as usize],
-                );
+                let job = self.allocation.job.id;
+                let name = &self.allocation.node_names[*worker as usize];
                 self.host.info(&format!(
                     "launching StepId={job}.{} on host {name}, {} tasks: {ranks}",
                     placed.number, slot.tasks
@@ -283,12 +285,12 @@ impl<'a> SrunStep<'a> {
     }
 
     fn hosts(&self, workers: &[u32]) -> Vec<String> {
-        let hosts = Vec::from_iter(
-            self.allocation
-                .components
-                .iter()
-                .flat_map(|component| &component.hosts),
-        );
+        let hosts: Vec<_> = self
+            .allocation
+            .components
+            .iter()
+            .flat_map(|component| &component.hosts)
+            .collect();
         workers
             .iter()
             .map(|rank| hosts[*rank as usize].clone())
@@ -323,11 +325,10 @@ impl<'a> SrunStep<'a> {
             },
             workers,
             hosts: &self.hosts(workers),
-            names: &Vec::from_iter(
-                workers
-                    .iter()
-                    .map(|rank| self.allocation.node_names[*rank as usize].clone()),
-            ),
+            names: &workers
+                .iter()
+                .map(|rank| self.allocation.node_names[*rank as usize].clone())
+                .collect::<Vec<_>>(),
             directory: &job::absolute_path(
                 self.options.get("chdir").unwrap_or("."),
                 &self.host.caller_context()?.directory,

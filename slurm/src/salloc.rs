@@ -100,10 +100,8 @@ async fn run_in_allocation(
     program.current_dir(&allocation.job.spec.work_dir);
     // Keyboard signals are meant for the command, so `salloc` ignores them.
     let _quit = signal(SignalKind::quit())?;
-    let (mut terminate, mut hangup) = (
-        signal(SignalKind::terminate())?,
-        signal(SignalKind::hangup())?,
-    );
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
     let mut child = program.spawn().or_else(|error| {
         fail(format!(
             "Unable to exec command \"{}\": {error}",

@@ -93,9 +93,10 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     }
     // Clients that read both streams together expect the id first.
     host.warn_caveats(&options, &caveats);
-    match options.has("wait") {
-        true => wait_for_exit_code(&client, id).await,
-        false => Ok(0),
+    if options.has("wait") {
+        wait_for_exit_code(&client, id).await
+    } else {
+        Ok(0)
     }
 }
 
@@ -192,7 +193,8 @@ fn draft_from_script(
         draft.caveats.push(PBS_IGNORED_WARNING.to_owned());
     }
     for group in &mut draft.spec.groups {
-        (group.node_labels, group.within) = (base_group.node_labels.clone(), base_group.within);
+        group.node_labels = base_group.node_labels.clone();
+        group.within = base_group.within;
         group.resources.gpu_mem_bytes = base_group.resources.gpu_mem_bytes;
         group.resources.counted = base_group
             .resources
@@ -207,9 +209,16 @@ fn draft_from_script(
         Arc::make_mut(batch).payload = payload.pack();
     }
     let errors = berth_template::validate_job(&draft.spec);
-    match errors.is_empty() {
-        true => Ok((draft, after, options)),
-        false => fail(Vec::from_iter(errors.iter().map(ToString::to_string)).join("\n")),
+    if errors.is_empty() {
+        Ok((draft, after, options))
+    } else {
+        fail(
+            errors
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join("\n"),
+        )
     }
 }
 
@@ -243,7 +252,8 @@ fn base_spec(
             "#BERTH takes no `{name}`: a script says that with #SBATCH"
         ));
     }
-    let (has_restarts, has_grace) = (has("/restart/max_restarts"), has("/grace"));
+    let has_restarts = has("/restart/max_restarts");
+    let has_grace = has("/grace");
     let placeholders = ["command=true".to_owned(), "gpus=1".to_owned()];
     let job = read_document(
         document,

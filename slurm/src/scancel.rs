@@ -35,17 +35,16 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
         })
         .transpose()?;
     let (selection, is_by_id) = parse_selection(host, options, &ids)?;
-    let (targets, mut code) = match is_by_id && !options.has("interactive") {
-        true => (selection.ids.clone(), 0),
-        false => {
-            filter_targets(
-                host,
-                &selection,
-                options,
-                signal.is_some_and(|number| number != KILL),
-            )
-            .await?
-        }
+    let (targets, mut code) = if is_by_id && !options.has("interactive") {
+        (selection.ids.clone(), 0)
+    } else {
+        filter_targets(
+            host,
+            &selection,
+            options,
+            signal.is_some_and(|number| number != KILL),
+        )
+        .await?
     };
     let common_job = targets
         .iter()
@@ -96,7 +95,11 @@ fn parse_selection(
     if selection.is_empty() {
         return fail("No job identification provided");
     }
-    if (selection.ids.iter()).any(|target| target.step.is_none() && target.component > Some(0)) {
+    if selection
+        .ids
+        .iter()
+        .any(|target| target.step.is_none() && target.component > Some(0))
+    {
         return fail("the components of a job end together: name the job without `+`");
     }
     let is_by_id = JobSelection::from_options(options, "", &display)?.is_empty();
@@ -126,7 +129,8 @@ async fn filter_targets(
         only_running,
     );
     rows.retain(|row| row.sacct_state() != "CANCELLED");
-    let (mut targets, mut code) = (Vec::new(), 0);
+    let mut targets = Vec::new();
+    let mut code = 0;
     if rows.is_empty() && options.has("verbose") {
         host.error("No active jobs match ALL job filters");
     }
@@ -143,13 +147,13 @@ async fn filter_targets(
         }
     }
     for row in &rows {
-        let steps = match selection.selects_whole_job(row) {
-            true => vec![None],
-            false => row
-                .steps()
+        let steps = if selection.selects_whole_job(row) {
+            vec![None]
+        } else {
+            row.steps()
                 .filter(|step| selection.selects_step(row, step))
                 .map(|step| Some(step.number))
-                .collect(),
+                .collect()
         };
         for step in steps {
             if !options.has("interactive") || confirm(row, step)? {
@@ -169,10 +173,8 @@ fn confirm(row: &SlurmRow<'_>, step: Option<u32>) -> SlurmResult<bool> {
         Some(number) => format!("step_id={}.{number}", row.id()),
         None => format!("job_id={}", row.id()),
     };
-    let (name, queue) = (
-        crate::console::printable(&row.job.spec.name),
-        &row.job.spec.queue,
-    );
+    let name = crate::console::printable(&row.job.spec.name);
+    let queue = &row.job.spec.queue;
     loop {
         super::print(&format!(
             "Cancel {label} name={name} partition={queue} [y/n]? "
@@ -219,15 +221,16 @@ pub(super) async fn expand_job_ids(
             .filter_map(|index| array.indices.position(index))
     });
     let ids = Vec::from_iter(ids.map(|position| JobId(job_ref.job.0 + 1 + u64::from(position))));
-    match ids.is_empty() {
-        true => Err(berth_types::ApiError::new(
+    if ids.is_empty() {
+        Err(berth_types::ApiError::new(
             ErrorKind::NotFound,
             "JOB_NOT_FOUND",
             error_messages::UNKNOWN_JOB,
             "",
         )
-        .into()),
-        false => Ok(ids),
+        .into())
+    } else {
+        Ok(ids)
     }
 }
 
@@ -261,15 +264,14 @@ fn live_rows<'a>(
             && row.component.unwrap_or(0) == 0
             && !(only_running && row.state() == "PENDING")
     };
-    let mut rows = Vec::from_iter(
-        job_rows(jobs, false)
-            .into_iter()
-            .filter(is_live)
-            .filter_map(|row| {
-                let state = row.state();
-                selection.apply(row, state, display)
-            }),
-    );
+    let mut rows: Vec<_> = job_rows(jobs, false)
+        .into_iter()
+        .filter(is_live)
+        .filter_map(|row| {
+            let state = row.state();
+            selection.apply(row, state, display)
+        })
+        .collect();
     rows.sort_by_key(|row| row.state() != "PENDING");
     rows
 }

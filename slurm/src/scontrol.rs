@@ -72,7 +72,8 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
 
 /// Runs commands from standard input. At a terminal there is a prompt, and an error does not end the session.
 async fn read_commands(host: &CommandHost, mut options: SlurmOptions) -> SlurmResult {
-    let (mut code, is_terminal) = (0, std::io::stdin().is_terminal());
+    let mut code = 0;
+    let is_terminal = std::io::stdin().is_terminal();
     let mut words = Vec::new();
     loop {
         print(if is_terminal { "scontrol: " } else { "" })?;
@@ -223,9 +224,10 @@ async fn ping(host: &CommandHost, options: &SlurmOptions) -> SlurmResult {
     let is_up = host.any_client()?.queues().await.is_ok();
     let state = if is_up { "UP" } else { "DOWN" };
     let record = serde_json::json!({"hostname": name, "pinged": state, "responding": is_up});
-    print(&match options.has("json") {
-        true => json::response("pings", vec![record], &host.display_context(options, &[])),
-        false => format!("Slurmctld(primary) at {name} is {state}\n"),
+    print(&if options.has("json") {
+        json::response("pings", vec![record], &host.display_context(options, &[]))
+    } else {
+        format!("Slurmctld(primary) at {name} is {state}\n")
     })?;
     Ok(u8::from(!is_up))
 }
@@ -260,11 +262,9 @@ async fn show(host: &CommandHost, words: &[String], options: &SlurmOptions) -> S
     {
         return Err(SlurmError::bare(format!("invalid entity:{entity} for keyword:show ")).into());
     }
-    let (cluster, mut names) = (
-        query::fetch_cluster(host).await?,
-        values::nodes(&argument)
-            .ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {argument}")))?,
-    );
+    let cluster = query::fetch_cluster(host).await?;
+    let mut names = values::nodes(&argument)
+        .ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {argument}")))?;
     if options.has("verbose") && !options.has("json") {
         print(&format!(
             "last_update_time={}\n",
@@ -301,7 +301,7 @@ fn show_hosts(host: &CommandHost, entity: &str, argument: &str) -> SlurmResult<S
     };
     let names =
         values::nodes(&list).ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {list}")))?;
-    let names = Vec::from_iter(names.iter().map(String::as_str));
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
     if names.is_empty() {
         host.error("host list is empty");
         return Ok(String::new());
@@ -339,18 +339,17 @@ async fn show_jobs(
         .ids
         .iter()
         .any(|job_ref| job_ref.elements.is_some());
-    let rows = Vec::from_iter(
-        job_rows(&jobs, false)
-            .into_iter()
-            // Slurm keeps no record of elements that were cancelled while others still wait.
-            .filter(|row| !row.is_cancelled || row.job.state != JobState::Pending)
-            .filter_map(|row| selection.apply(row, "", &display))
-            // A caller who acts on the id of one element must not reach the whole array.
-            .map(|row| SlurmRow {
-                is_last_element: row.is_last_element && (row.has_ended() || !names_elements),
-                ..row
-            }),
-    );
+    let rows: Vec<_> = job_rows(&jobs, false)
+        .into_iter()
+        // Slurm keeps no record of elements that were cancelled while others still wait.
+        .filter(|row| !row.is_cancelled || row.job.state != JobState::Pending)
+        .filter_map(|row| selection.apply(row, "", &display))
+        // A caller who acts on the id of one element must not reach the whole array.
+        .map(|row| SlurmRow {
+            is_last_element: row.is_last_element && (row.has_ended() || !names_elements),
+            ..row
+        })
+        .collect();
     Ok(match () {
         () if rows.is_empty() && !ids.is_empty() => return Err(unknown().into()),
         () if steps && options.has("json") => json::running_steps(&rows, &selection, &display),

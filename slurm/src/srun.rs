@@ -49,7 +49,8 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
 
 /// Splits the command line at each `:`. A part without a command takes that of the next.
 fn parse_programs(words: &[String]) -> SlurmResult<Vec<SrunProgram>> {
-    let (mut programs, mut rest) = (Vec::<SrunProgram>::new(), words.to_vec());
+    let mut programs = Vec::<SrunProgram>::new();
+    let mut rest = words.to_vec();
     loop {
         let (options, mut command) = parse_args(&SRUN, &rest)?;
         let end = command.iter().position(|word| word == ":");
@@ -111,20 +112,17 @@ async fn apply_constraint(
     let Some(features) = options.parse_with("constraint", values::features)? else {
         return Ok(options.clone());
     };
-    let (options, nodes) = (
-        allocation::with_nodefile(options.clone())?,
-        client.nodes().await?,
-    );
+    let options = allocation::with_nodefile(options.clone())?;
+    let nodes = client.nodes().await?;
     let lacking = nodes.iter().filter(|node| {
         allocation.node_names.contains(&node.spec.name)
             && !berth_types::layout::has_features(&*node.spec, &features)
     });
-    let excluded = Vec::from_iter(
-        lacking
-            .map(|node| node.spec.name.as_str())
-            .chain(options.get("exclude")),
-    )
-    .join(",");
+    let excluded = lacking
+        .map(|node| node.spec.name.as_str())
+        .chain(options.get("exclude"))
+        .collect::<Vec<_>>()
+        .join(",");
     Ok(options.with("exclude", &excluded))
 }
 
@@ -270,7 +268,8 @@ async fn run_step(
     programs: &[SrunProgram],
     (inherited, mut env): (&EnvMap, EnvMap),
 ) -> SlurmResult<StepExit> {
-    let (mut parts, mut used) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut used = Vec::new();
     let is_shared = programs.len() > 1 && allocation.components.len() == 1;
     for (index, (options, command)) in programs.iter().enumerate() {
         if is_shared {
@@ -371,11 +370,9 @@ fn log_parts(host: &CommandHost, allocation: &SlurmAllocation, parts: &[StepPart
         .iter()
         .filter(|_| first.verbosity() > 0)
     {
-        let (nodes, list, cpus) = (
-            component.node_count(),
-            component.host_list(),
-            component.share.cpus,
-        );
+        let nodes = component.node_count();
+        let list = component.host_list();
+        let cpus = component.share.cpus;
         host.info(&format!(
             "jobid {}: nodes({nodes}):`{list}', cpu counts: {cpus}(x{nodes})",
             allocation.job.id
@@ -397,12 +394,14 @@ fn lay_out_part(
         ));
     };
     let job_env = allocation.variables();
-    let variable = |name: &str| match group > 0 && job_env.contains_key(name) {
-        true => env.get(&format!("{name}_HET_GROUP_{group}")).cloned(),
-        false => env
-            .get(name)
-            .or_else(|| env.get(&format!("{name}_HET_GROUP_{group}")))
-            .cloned(),
+    let variable = |name: &str| {
+        if group > 0 && job_env.contains_key(name) {
+            env.get(&format!("{name}_HET_GROUP_{group}")).cloned()
+        } else {
+            env.get(name)
+                .or_else(|| env.get(&format!("{name}_HET_GROUP_{group}")))
+                .cloned()
+        }
     };
     let inherited = allocation::with_nodefile(options_from_env(explicit, &variable))?;
     let request = StepRequest {

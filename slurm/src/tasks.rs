@@ -72,7 +72,8 @@ pub(super) async fn run(host: &CommandHost) -> SlurmResult {
             .filter_map(|task| task.input.take())
             .collect(),
     );
-    let (mut exits, mut is_stopped) = (Vec::new(), false);
+    let mut exits = Vec::new();
+    let mut is_stopped = false;
     while exits.len() < plan.tasks.len()
         && let Some(event) = inbox.recv().await
     {
@@ -118,7 +119,8 @@ fn watch_signals(events: &UnboundedSender<LauncherEvent>) -> std::io::Result<()>
         Signal::USR1,
         Signal::USR2,
     ] {
-        let (mut signals, events) = (signal(SignalKind::from_raw(kind.as_raw()))?, events.clone());
+        let mut signals = signal(SignalKind::from_raw(kind.as_raw()))?;
+        let events = events.clone();
         tokio::spawn(async move {
             while signals.recv().await.is_some() && events.send(LauncherEvent::Signal(kind)).is_ok()
             {
@@ -137,7 +139,8 @@ fn is_out_of_time(host: &CommandHost) -> bool {
 }
 
 fn read_messages(events: &UnboundedSender<LauncherEvent>) -> Option<()> {
-    let (mut incoming, mut chunk) = (FrameDecoder::default(), vec![0; CHUNK_BYTES]);
+    let mut incoming = FrameDecoder::default();
+    let mut chunk = vec![0; CHUNK_BYTES];
     while let Ok(bytes @ 1..) = std::io::stdin().read(&mut chunk) {
         incoming.push(&chunk[..bytes]);
         while let Ok(Some(ToTasks { kind })) = incoming.next_message() {
@@ -175,7 +178,8 @@ fn forward_input(mut readers: Vec<std::fs::File>) -> std::sync::mpsc::Sender<Byt
 
 /// Records the step's end with the masters, since `srun` may have been killed or stopped with its job.
 async fn record_step_end(host: &CommandHost, plan: &TaskPlan, exit: StepExit) {
-    let (job, user) = (JobId(plan.job), host.context.user());
+    let job = JobId(plan.job);
+    let user = host.context.user();
     let record = StepRecord {
         key: plan.key.clone(),
         exit: Some(exit),

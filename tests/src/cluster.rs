@@ -285,9 +285,10 @@ impl TestCluster {
         let home = self.dir().join(format!("master-{id}"));
         std::fs::create_dir_all(&home)?;
         let data_dir = home.join("data");
-        let disk = match self.options.faulty_disks {
-            true => Some(FaultyDisk::new(&data_dir, &home.join("synced"))?),
-            false => None,
+        let disk = if self.options.faulty_disks {
+            Some(FaultyDisk::new(&data_dir, &home.join("synced"))?)
+        } else {
+            None
         };
         let master = TestMaster {
             id,

@@ -165,7 +165,8 @@ async fn generate_load(
     acknowledged: Acknowledgements,
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
-    let (mut count, mut previous) = (0_usize, None);
+    let mut count = 0_usize;
+    let mut previous = None;
     while !stop.load(Ordering::Relaxed) {
         let work = format!("sleep 0.{}", (count * 7 + number) % 10);
         // Allow many restarts, since a job's node may be killed repeatedly.
@@ -174,7 +175,9 @@ async fn generate_load(
         let elements = if count % 5 == 3 { ARRAY_SIZE } else { 0 };
         if elements > 0 {
             spec = spec.array(elements);
-        } else if let Some(previous) = previous.filter(|_| count % 5 == 1) {
+        } else if let Some(previous) = previous
+            && count % 5 == 1
+        {
             spec = spec.after(previous);
         }
         let job = client.submit(&spec).await?;
@@ -405,9 +408,10 @@ fn respects_dependency(
         let element = ended.get(id).and_then(|job| job.element.as_ref());
         element.is_some_and(|element| element.array == upstream)
     });
-    let dependencies: Vec<u64> = match ended.contains_key(&upstream) {
-        true => vec![upstream],
-        false => elements.collect(),
+    let dependencies: Vec<u64> = if ended.contains_key(&upstream) {
+        vec![upstream]
+    } else {
+        elements.collect()
     };
     !dependencies.is_empty()
         && dependencies.iter().all(|dependency| {

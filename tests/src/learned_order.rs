@@ -65,10 +65,8 @@ pub async fn verify_short_job_first(
             .await?;
         blockers.push(blocker);
     }
-    let (long, short) = (
-        client.submit(&long_job()).await?,
-        client.submit(&short_job()).await?,
-    );
+    let long = client.submit(&long_job()).await?;
+    let short = client.submit(&short_job()).await?;
     let (explanation, _) = wait::until(
         "the long job is told why it is behind",
         TIMEOUT,
@@ -78,9 +76,10 @@ pub async fn verify_short_job_first(
                 .await
                 .map_err(|error| error.to_string())?
                 .stdout;
-            match explanation.contains("of this user and name") {
-                true => Ok(explanation),
-                false => Err(explanation),
+            if explanation.contains("of this user and name") {
+                Ok(explanation)
+            } else {
+                Err(explanation)
             }
         },
     )

@@ -22,10 +22,8 @@ pub struct PortAllocator {
 impl PortAllocator {
     /// Picks the first port by PID and nextest slot, so that concurrent processes rarely collide, and tests never.
     pub fn new() -> Self {
-        let (span, pid_hash) = (
-            u32::from(LAST_PORT - FIRST_PORT),
-            std::process::id().wrapping_mul(2_654_435_761),
-        );
+        let span = u32::from(LAST_PORT - FIRST_PORT);
+        let pid_hash = std::process::id().wrapping_mul(2_654_435_761);
         let slot = std::env::var("NEXTEST_TEST_GROUP_SLOT").ok();
         let start = match slot.and_then(|slot| slot.parse::<u32>().ok()) {
             Some(slot) => slot % SLOTS * (span / SLOTS) + pid_hash % (span / SLOTS / 2),

@@ -91,13 +91,12 @@ async fn run_cuts(
     options: &PowerCutOptions,
     on_progress: &mut (dyn FnMut(usize) + Send),
 ) -> anyhow::Result<PowerCutReport> {
-    let (acknowledged, stop) = (
-        AcknowledgedJobs::default(),
-        Arc::new(AtomicBool::new(false)),
-    );
+    let acknowledged = AcknowledgedJobs::default();
+    let stop = Arc::new(AtomicBool::new(false));
     let mut load = JoinSet::new();
     for number in 0..CLIENTS as u64 {
-        let (client, rng) = (cluster.client()?, SeededRng::new(options.seed ^ number));
+        let client = cluster.client()?;
+        let rng = SeededRng::new(options.seed ^ number);
         load.spawn(generate_load(
             client,
             rng,
@@ -129,7 +128,11 @@ async fn run_cuts(
     while let Some(result) = load.join_next().await {
         result??;
     }
-    let stored: BTreeMap<u64, v1::Job> = (cluster.client()?.jobs(true).await?.into_iter())
+    let stored: BTreeMap<u64, v1::Job> = cluster
+        .client()?
+        .jobs(true)
+        .await?
+        .into_iter()
         .map(|job| (job.id, job))
         .collect();
     let acknowledged = acknowledged

@@ -135,7 +135,8 @@ pub fn connection_owner(port: u16, remote_port: u16, candidates: &[i32]) -> Opti
 
 fn connection_inode(port: u16, remote_port: u16) -> Option<String> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let (local, remote) = (format!(":{port:04X}"), format!(":{remote_port:04X}"));
+    let local = format!(":{port:04X}");
+    let remote = format!(":{remote_port:04X}");
     table.lines().skip(1).find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         // A listener has no peer; 01 is an established connection.

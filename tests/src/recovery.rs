@@ -152,7 +152,8 @@ pub async fn kill_leader(
     process::kill(pid);
     let mut jobs = Vec::new();
     let survivors = cluster.masters.len() - 1;
-    let (mut next_write, mut in_flight) = (None, BTreeMap::new());
+    let mut next_write = None;
+    let mut in_flight = BTreeMap::new();
     let _ = tokio::time::timeout(FAILOVER_TIMEOUT, async {
         while next_write.is_none() || in_flight.len() < survivors {
             let Some(write) = writes.recv().await else {

@@ -96,11 +96,9 @@ impl StreamingLoad {
             clients: JoinSet::new(),
         };
         for index in 0..count {
-            let (address, responses, stopped) = (
-                address.to_owned(),
-                Arc::clone(&load.responses),
-                Arc::clone(&load.stopped),
-            );
+            let address = address.to_owned();
+            let responses = Arc::clone(&load.responses);
+            let stopped = Arc::clone(&load.stopped);
             load.clients.spawn(async move {
                 tokio::time::sleep(Duration::from_millis(170) * index).await;
                 while !stopped.load(Ordering::Relaxed) {

@@ -92,12 +92,11 @@ pub async fn run(cluster: &mut TestCluster, log: &dyn Fn(&str)) -> anyhow::Resul
         .await?;
     let (status, _) = client.wait_state(next, JobState::Running, TIMEOUT).await?;
     let tasks = status.attempt.iter().flat_map(|attempt| &attempt.tasks);
-    let gpus = Vec::from_iter(
-        tasks
-            .flat_map(|task| &task.placement)
-            .flat_map(|placement| &placement.gpus)
-            .map(|share| share.gpu),
-    );
+    let gpus: Vec<_> = tasks
+        .flat_map(|task| &task.placement)
+        .flat_map(|placement| &placement.gpus)
+        .map(|share| share.gpu)
+        .collect();
     let explanation = cluster
         .berth(&["why", "--placed", &next.to_string()])
         .await?

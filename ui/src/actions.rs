@@ -22,7 +22,8 @@ pub(super) async fn handle(
     segments: &[&str],
     params: &RequestParams,
 ) -> Result<Value, UiError> {
-    let (client, user) = (&*caller.client, &*caller.name);
+    let client = &*caller.client;
+    let user = &*caller.name;
     let change_policy = async |change| client.change_policy(&change, "in the web UI", user).await;
     let text = match segments {
         ["jobs", id, "cancel"] => client.cancel(parse_job_id(id)?, user).await?,
@@ -78,7 +79,8 @@ fn hypothetical_job(
     let Some(gpus) = params.number::<u16>("gpus")? else {
         return Ok(None);
     };
-    let (workers, default) = (params.number("workers")?.unwrap_or(1), JobSpec::default());
+    let workers = params.number("workers")?.unwrap_or(1);
+    let default = JobSpec::default();
     let invalid = |(message, hint)| UiError::bad_request(format!("duration: {message}"), hint);
     Ok(Some(JobSpec {
         name: "the new job".to_owned(),

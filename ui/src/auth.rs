@@ -81,17 +81,18 @@ pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), UiError> {
         single_header(headers, "origin"),
     ) {
         (Some(site), _) => site == "same-origin",
-        (None, Some(origin)) => {
-            (origin.split_once("://")).is_some_and(|(_, host)| hosts.contains(&Some(host)))
-        }
+        (None, Some(origin)) => origin
+            .split_once("://")
+            .is_some_and(|(_, host)| hosts.contains(&Some(host))),
         (None, None) => true,
     };
-    match is_same_origin && headers.contains_key(SESSION_KEY_HEADER) {
-        true => Ok(()),
-        false => Err(forbidden(
+    if is_same_origin && headers.contains_key(SESSION_KEY_HEADER) {
+        Ok(())
+    } else {
+        Err(forbidden(
             "only the web UI itself may call this endpoint",
             "open the web UI's URL in a browser",
-        )),
+        ))
     }
 }
 
@@ -230,7 +231,8 @@ impl UiAuthenticator {
             } => {
                 let is_valid = single_header(headers, SESSION_KEY_HEADER)
                     .is_some_and(|key| lock(session_keys).contains(&hash(key)));
-                let ((name, role), client) = (owner.clone(), Arc::clone(client));
+                let (name, role) = owner.clone();
+                let client = Arc::clone(client);
                 return is_valid
                     .then_some(SessionUser { name, role, client })
                     .ok_or_else(Self::not_signed_in);

@@ -44,7 +44,8 @@ impl ResponseCache {
         fetch: impl Future<Output = Result<Value, UiError>>,
     ) -> Result<CacheableBody, UiError> {
         let (slot, slow_count) = {
-            let (mut entries, now) = (lock(&self.0), Instant::now());
+            let mut entries = lock(&self.0);
+            let now = Instant::now();
             entries.retain(|_, (used_at, ..)| now - *used_at < MAX_TTL);
             let slow_count = entries
                 .values()

@@ -41,7 +41,9 @@ impl AllocationHistory {
             after_finished,
             page_token: None,
         };
-        let (start, mut finished, mut fetched) = (Instant::now(), None, Vec::new());
+        let start = Instant::now();
+        let mut finished = None;
+        let mut fetched = Vec::new();
         while fetched.len() < MAX_CACHED_ATTEMPTS {
             let page = client.gpu_allocations(request).await?;
             finished.get_or_insert(page.finished);
@@ -52,12 +54,12 @@ impl AllocationHistory {
             }
         }
         let oldest_ms = now_ms.saturating_sub(MAX_HOURS * HOUR_MS);
-        (self.attempts).retain(|_, attempt| {
+        self.attempts.retain(|_, attempt| {
             attempt
                 .ended_ms
                 .is_some_and(|ended_ms| ended_ms >= oldest_ms)
         });
-        (self.attempts).extend(
+        self.attempts.extend(
             fetched
                 .into_iter()
                 .map(|attempt| ((attempt.job, attempt.epoch), attempt)),
@@ -100,10 +102,8 @@ fn wait_stats(attempts: &[&Holding], from_ms: u64) -> Value {
 }
 
 pub(super) async fn handle(server: &UiServer, params: &RequestParams) -> Result<Value, UiError> {
-    let (hours, first) = (
-        params.number("hours")?.unwrap_or(24),
-        params.number("first")?.unwrap_or(0),
-    );
+    let hours = params.number("hours")?.unwrap_or(24);
+    let first = params.number("first")?.unwrap_or(0);
     let tiles = tiles::current(server).await?;
     let nodes = tiles.nodes.values().map(|(_, node)| node);
     let nodes = nodes.filter(|node| {
@@ -113,25 +113,38 @@ pub(super) async fn handle(server: &UiServer, params: &RequestParams) -> Result<
     let now_ms = tiles.last.time_ms;
     drop(tiles);
     nodes.sort_by(|a, b| (a.0.len(), &a.0).cmp(&(b.0.len(), &b.0)));
-    let (count, nodes) = (
-        nodes.len(),
-        Vec::from_iter(nodes.into_iter().skip(first).take(NODES_PER_PAGE)),
-    );
+    let count = nodes.len();
+    let nodes: Vec<_> = nodes.into_iter().skip(first).take(NODES_PER_PAGE).collect();
     let from_ms = now_ms.saturating_sub(MAX_HOURS.min(hours) * HOUR_MS);
     let mut history = server.history.lock().await;
     history.refresh(&server.client, from_ms, now_ms).await?;
     let matches = |key: &str, actual: &str| params.text(key).is_none_or(|filter| filter == actual);
-    let attempts = Vec::from_iter(history.attempts.values().filter(|attempt| {
-        let is_selected = (attempt.name.iter())
-            .all(|name| matches("user", &name.user) && matches("queue", &name.queue));
-        is_selected && attempt.ended_ms.is_none_or(|ended_ms| ended_ms >= from_ms)
-    }));
-    let rows = BTreeMap::from_iter(nodes.iter().enumerate().map(|(row, node)| (node.1, row)));
-    let mut bars = Vec::from_iter(attempts.iter().filter_map(|attempt| {
-        let gpus = attempt.nodes.iter().zip(&attempt.gpus);
-        let gpus = Vec::from_iter(gpus.filter_map(|(node, gpu)| Some((*rows.get(node)?, *gpu))));
-        (!gpus.is_empty()).then_some((attempt, gpus))
-    }));
+    let attempts: Vec<_> = history
+        .attempts
+        .values()
+        .filter(|attempt| {
+            let is_selected = attempt
+                .name
+                .iter()
+                .all(|name| matches("user", &name.user) && matches("queue", &name.queue));
+            is_selected && attempt.ended_ms.is_none_or(|ended_ms| ended_ms >= from_ms)
+        })
+        .collect();
+    let rows: BTreeMap<_, _> = nodes
+        .iter()
+        .enumerate()
+        .map(|(row, node)| (node.1, row))
+        .collect();
+    let mut bars: Vec<_> = attempts
+        .iter()
+        .filter_map(|attempt| {
+            let gpus = attempt.nodes.iter().zip(&attempt.gpus);
+            let gpus: Vec<_> = gpus
+                .filter_map(|(node, gpu)| Some((*rows.get(node)?, *gpu)))
+                .collect();
+            (!gpus.is_empty()).then_some((attempt, gpus))
+        })
+        .collect();
     // If there are too many bars, drop the shortest: they are narrower than a pixel.
     bars.sort_by_key(|(attempt, _)| {
         std::cmp::Reverse(

@@ -80,7 +80,7 @@ async fn route(
         return assets::serve(path, &head.headers);
     };
     auth::check_origin(&head.headers)?;
-    let segments = Vec::from_iter(endpoint.split('/'));
+    let segments: Vec<_> = endpoint.split('/').collect();
     if head.method == Method::POST && segments == ["session"] {
         let key = server
             .auth
@@ -236,7 +236,8 @@ pub fn run<'a>(context: &'a CommandContext, args: &'a UiArgs) -> LocalBoxFuture<
 }
 
 async fn listen_and_serve(context: &CommandContext, args: &UiArgs) -> CliResult {
-    let (shutdown, address) = (shutdown_signal()?, context.address()?);
+    let shutdown = shutdown_signal()?;
+    let address = context.address()?;
     let client = Arc::new(address.client(CALL_TIMEOUT)?);
     let caller = client.caller().await?;
     let listener = listen(args).await?;

@@ -63,7 +63,8 @@ impl LineSink {
 impl OutputSink for LineSink {
     fn write(&mut self, stderr: bool, data: &[u8]) -> std::io::Result<()> {
         for piece in data.split_inclusive(|byte| *byte == b'\n') {
-            let (stream, line) = (usize::from(stderr), piece.strip_suffix(b"\n"));
+            let stream = usize::from(stderr);
+            let line = piece.strip_suffix(b"\n");
             let partial = &mut self.partial[stream];
             partial.extend(line.unwrap_or(piece));
             partial.drain(..partial.len().saturating_sub(MAX_LINE_BYTES));
@@ -85,7 +86,10 @@ pub(super) async fn follow(
     let job = client
         .resolve_replica(client.job(parse_job_id(id)?).await?)
         .await?;
-    let newest = (job.attempt.as_ref().map(|attempt| attempt.epoch))
+    let newest = job
+        .attempt
+        .as_ref()
+        .map(|attempt| attempt.epoch)
         .or(job.past.last().map(|attempt| attempt.epoch));
     let attempt = params
         .number("attempt")?
@@ -149,11 +153,8 @@ async fn stream_logs(
     let send = async {
         while !sender.is_closed() {
             tokio::time::sleep(SEND_INTERVAL).await;
-            if let Some(permit) = sender
-                .reserve()
-                .await
-                .ok()
-                .filter(|_| !lock(&queue).is_empty())
+            if let Some(permit) = sender.reserve().await.ok()
+                && !lock(&queue).is_empty()
             {
                 permit.send(take_batch());
             }

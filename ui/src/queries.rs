@@ -140,7 +140,7 @@ async fn list_jobs(client: &Client, params: &RequestParams) -> Result<Value, UiE
         ..job_filter(params, states, JOBS_PER_PAGE)
     };
     let (jobs, next) = client.list(&filter).await?;
-    let jobs = Vec::from_iter(jobs.iter().map(summary));
+    let jobs: Vec<_> = jobs.iter().map(summary).collect();
     Ok(json!({ "jobs": jobs, "next": next.map(|token| token.to_string()) }))
 }
 
@@ -214,18 +214,19 @@ async fn group_detail(client: &Client, id: JobId) -> Result<Value, UiError> {
         jobs.sort_by_key(|job| job.id);
         let with_edges = |job: &JobView| {
             let mut value = summary(job);
-            value["after"] = (job
+            value["after"] = job
                 .spec
                 .starts
                 .after
                 .iter()
-                .map(|dependency| dependency.job.to_string()))
-            .collect();
+                .map(|dependency| dependency.job.to_string())
+                .collect();
             value
         };
-        Ok::<_, UiError>(Vec::from_iter(jobs.iter().map(with_edges)))
+        Ok::<_, UiError>(jobs.iter().map(with_edges).collect::<Vec<_>>())
     };
-    let (mut elements, mut workflow) = (Vec::new(), Vec::new());
+    let mut elements = Vec::new();
+    let mut workflow = Vec::new();
     // An exact limit saves the master from searching the whole history for more elements.
     if let Some(array) = job.array.as_ref().filter(|array| array.jobs > 0) {
         let limit = array.jobs.min(MAX_PAGE_SIZE);
@@ -237,7 +238,8 @@ async fn group_detail(client: &Client, id: JobId) -> Result<Value, UiError> {
         .await?;
     }
     if let Some(name) = Some(job.spec.starts.workflow.clone()).filter(|name| !name.is_empty()) {
-        let (user, limit) = (Some(job.spec.user.clone()), MAX_PAGE_SIZE);
+        let user = Some(job.spec.user.clone());
+        let limit = MAX_PAGE_SIZE;
         workflow = members(JobFilter {
             workflow: Some(name),
             user,

@@ -38,7 +38,8 @@ impl UiError {
         message: impl Into<String>,
         hint: impl Into<String>,
     ) -> Self {
-        let (message, hint) = (message.into(), hint.into());
+        let message = message.into();
+        let hint = hint.into();
         Self {
             status,
             message,
@@ -129,10 +130,9 @@ impl RequestParams {
                 "give a whole number",
             )
         };
-        (self
-            .text(key)
-            .map(|text| text.trim().parse().map_err(|_| invalid(text))))
-        .transpose()
+        self.text(key)
+            .map(|text| text.trim().parse().map_err(|_| invalid(text)))
+            .transpose()
     }
 }
 

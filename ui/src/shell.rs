@@ -62,11 +62,13 @@ pub(super) async fn open(
     id: &str,
     params: &RequestParams,
 ) -> Result<Response, UiError> {
-    let (server, client) = (Arc::clone(server), user.client);
+    let server = Arc::clone(server);
+    let client = user.client;
     let job = client
         .resolve_replica(client.job(parse_job_id(id)?).await?)
         .await?;
-    let (rank, id) = (params.number("rank")?.unwrap_or(0), new_step_id());
+    let rank = params.number("rank")?.unwrap_or(0);
+    let id = new_step_id();
     let target = AttachTo {
         job: job.id.0,
         rank,

@@ -83,10 +83,8 @@ pub(super) async fn handle(
     server: &UiServer,
     params: &RequestParams,
 ) -> Result<CacheableBody, UiError> {
-    let (since, tiles) = (
-        params.number::<u64>("since")?.unwrap_or(0),
-        current(server).await?,
-    );
+    let since = params.number::<u64>("since")?.unwrap_or(0);
+    let tiles = current(server).await?;
     let changed = || {
         tiles
             .nodes

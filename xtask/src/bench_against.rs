@@ -133,7 +133,8 @@ fn resolve_commit(commit: &str) -> anyhow::Result<String> {
 /// Builds a commit's binaries unless they are cached, and returns their directory.
 fn build_commit(hash: &str, target: &Path) -> anyhow::Result<PathBuf> {
     let commit_dir = target.join("against").join(hash);
-    let (source, bin_dir) = (commit_dir.join("source"), commit_dir.join("bin"));
+    let source = commit_dir.join("source");
+    let bin_dir = commit_dir.join("bin");
     if bin_dir.is_dir() {
         return Ok(bin_dir);
     }
@@ -221,12 +222,14 @@ fn row(metric: &BenchMetric, baseline: &[Value], candidate: &[Value]) -> anyhow:
     let summary = |results: &[Value]| {
         let mut values: Vec<f64> = results.iter().map(metric.read).collect::<Option<_>>()?;
         values.sort_by(f64::total_cmp);
-        let (min, max) = (values.first()?, values.last()?);
+        let min = values.first()?;
+        let max = values.last()?;
         let median = f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2]);
         Some((median, format!("{median:.0} ({min:.0} to {max:.0})")))
     };
     let name = metric.name;
-    let ((before, baseline), (after, candidate)) = (summary(baseline).zip(summary(candidate)))
+    let ((before, baseline), (after, candidate)) = summary(baseline)
+        .zip(summary(candidate))
         .with_context(|| format!("`berth bench` did not tell {}", name.trim()))?;
     let is_worse = after != before && (after > before) != metric.higher_is_better;
     let verdict = if is_worse { "  worse" } else { "" };

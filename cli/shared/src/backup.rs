@@ -25,14 +25,17 @@ pub async fn save(client: &Client, path: &Path) -> Result<SavedSnapshot, CliErro
     // The snapshot contains every user's commands and environment variables.
     let mut target = OutputTarget::with_mode(path, 0o600).map_err(failed)?;
     let mut hash = Sha256::new();
-    let (mut index, mut total, mut bytes) = (0, 0, 0u64);
+    let mut index = 0;
+    let mut total = 0;
+    let mut bytes = 0u64;
     let progress = ProgressLine::for_bytes("copying the cluster's state");
     while let Some(chunk) = stream
         .message()
         .await
         .map_err(|s| CliError::from(berth_proto::from_status(&s)))?
     {
-        (index, total) = (chunk.index, chunk.total_bytes);
+        index = chunk.index;
+        total = chunk.total_bytes;
         bytes += chunk.data.len() as u64;
         progress.update(bytes, total);
         hash.update(&chunk.data);

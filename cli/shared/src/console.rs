@@ -19,7 +19,8 @@ pub fn note_in_raw_mode(text: &str) {
 
 /// Asks a yes/no question. Returns false if stdin is not a terminal.
 pub fn confirm(question: &str) -> std::io::Result<bool> {
-    let (stdin, mut answer) = (std::io::stdin(), String::new());
+    let stdin = std::io::stdin();
+    let mut answer = String::new();
     if stdin.is_terminal() {
         write!(std::io::stderr(), "{question} [y/N] ")?;
         stdin.read_line(&mut answer)?;
@@ -62,12 +63,11 @@ pub fn may_colour(terminal: bool) -> bool {
 /// Writes a program's output unchanged.
 pub fn write_output(data: &[u8], is_stderr: bool) {
     // Errors are ignored, because the reader may have gone.
-    let _ = match is_stderr {
-        true => std::io::stderr().write_all(data),
-        false => {
-            let mut out = std::io::stdout().lock();
-            out.write_all(data).and_then(|()| out.flush())
-        }
+    let _ = if is_stderr {
+        std::io::stderr().write_all(data)
+    } else {
+        let mut out = std::io::stdout().lock();
+        out.write_all(data).and_then(|()| out.flush())
     };
 }
 

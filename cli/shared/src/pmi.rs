@@ -120,7 +120,8 @@ impl PmiServer {
 
     /// Ends a barrier, with the data that all hosts have put.
     pub fn release(&self, data: &[u8]) {
-        let (text, mut state) = (String::from_utf8_lossy(data), self.state());
+        let text = String::from_utf8_lossy(data);
+        let mut state = self.state();
         let words = Vec::from_iter(text.split_terminator('\0').map(str::to_owned));
         state.job_values.extend(
             words
@@ -247,7 +248,8 @@ impl PmiServer {
                 self.changed.notify_all();
             }
             "info-getnodeattr" => {
-                let (key, should_wait) = (field("key")?, field("wait") == Some("TRUE"));
+                let key = field("key")?;
+                let should_wait = field("wait") == Some("TRUE");
                 let state = self
                     .changed
                     .wait_while(self.state(), |state| {

@@ -20,11 +20,17 @@ pub fn server_attributes(worker: usize, dir: &str) -> [(&'static str, PmixValue)
 
 /// Returns the attributes from which the library derives all others. `ranks` is indexed by host.
 pub fn job_attributes(job: &str, dir: &str, ranks: &[Vec<u32>]) -> Vec<(&'static str, PmixValue)> {
-    let to_strings = |ranks: &Vec<u32>| Vec::from_iter(ranks.iter().map(u32::to_string));
+    let to_strings = |ranks: &Vec<u32>| ranks.iter().map(u32::to_string).collect::<Vec<_>>();
     let size = ranks.iter().flatten().max().map_or(0, |last| last + 1);
-    let hosts = Vec::from_iter((0..ranks.len()).map(host_name)).join(",");
-    let process_map =
-        Vec::from_iter(ranks.iter().map(|ranks| to_strings(ranks).join(","))).join(";");
+    let hosts = (0..ranks.len())
+        .map(host_name)
+        .collect::<Vec<_>>()
+        .join(",");
+    let process_map = ranks
+        .iter()
+        .map(|ranks| to_strings(ranks).join(","))
+        .collect::<Vec<_>>()
+        .join(";");
     let size_keys = ["pmix.univ.size", "pmix.job.size", "pmix.max.size"];
     let mut attributes = Vec::from(size_keys.map(|key| (key, PmixValue::Number(size))));
     attributes.extend([

@@ -14,9 +14,10 @@ pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
 
 /// Rejects the ambiguous unit `M`: `humantime` would read `5M` as five months.
 pub fn reject_months(text: &str) -> Result<(), String> {
-    match is_minutes_or_months(text.trim()) {
-        true => Err("`M` may mean minutes or months: write `m`, or give days".to_owned()),
-        false => Ok(()),
+    if is_minutes_or_months(text.trim()) {
+        Err("`M` may mean minutes or months: write `m`, or give days".to_owned())
+    } else {
+        Ok(())
     }
 }
 
@@ -27,11 +28,10 @@ pub fn is_unlimited(text: &str) -> bool {
 
 /// Parses a time limit in job-file syntax into milliseconds. `none` gives 0.
 pub fn parse_time_limit(text: &str) -> Result<u64, String> {
-    match is_unlimited(text) {
-        true => Ok(0),
-        false => {
-            duration_ms(text).map_err(|(message, hint)| format!("{message}; {hint}, or `none`"))
-        }
+    if is_unlimited(text) {
+        Ok(0)
+    } else {
+        duration_ms(text).map_err(|(message, hint)| format!("{message}; {hint}, or `none`"))
     }
 }
 

@@ -130,9 +130,10 @@ impl QueueSetArgs {
 
 /// Trims the names. `*` gives an empty list, which allows all.
 fn allow_list(names: &[String]) -> Vec<String> {
-    match names.iter().any(|name| name == "*") {
-        true => Vec::new(),
-        false => names.iter().map(|name| name.trim().to_owned()).collect(),
+    if names.iter().any(|name| name == "*") {
+        Vec::new()
+    } else {
+        names.iter().map(|name| name.trim().to_owned()).collect()
     }
 }
 
@@ -181,9 +182,10 @@ fn parse_sharing(text: &str) -> Result<GpuSharing, String> {
 fn parse_max_delay(text: &str) -> Result<std::time::Duration, String> {
     let hint =
         "the maximum delay cannot be turned off; give a duration, such as 2h (the default) or 30d";
-    match is_unlimited(text) {
-        true => Err(hint.to_owned()),
-        false => parse_duration(text),
+    if is_unlimited(text) {
+        Err(hint.to_owned())
+    } else {
+        parse_duration(text)
     }
 }
 

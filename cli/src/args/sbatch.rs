@@ -15,7 +15,8 @@ pub(super) fn route_to_slurm(
     arguments: Vec<String>,
     parse_error: &clap::Error,
 ) -> Option<(GlobalArgs, Vec<String>)> {
-    let (mut connection, mut words) = (Vec::new(), Vec::new());
+    let mut connection = Vec::new();
+    let mut words = Vec::new();
     let mut arguments = arguments.into_iter();
     while let Some(word) = arguments.next() {
         match word.split_once('=') {
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     fn route(line: &str) -> Option<(Option<String>, String)> {
-        let words = Vec::from_iter(line.split(' ').map(String::from));
+        let words: Vec<_> = line.split(' ').map(String::from).collect();
         let parse_error = Cli::try_parse_from(&words).err()?;
         let (global, words) = route_to_slurm(words[1..].to_vec(), &parse_error)?;
         Some((global.addr, words.join(" ")))

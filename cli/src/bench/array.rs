@@ -128,7 +128,8 @@ async fn measure_step_latency(
         ..TaskRules::default()
     };
     for group in &mut spec.groups {
-        (group.min_workers, group.max_workers) = (STEP_RANKS, STEP_RANKS);
+        group.min_workers = STEP_RANKS;
+        group.max_workers = STEP_RANKS;
         group.command = vec!["sleep".into(), "infinity".into()];
     }
     let (id, _) = client.submit_new(&spec).await?;

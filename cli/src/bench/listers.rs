@@ -46,7 +46,8 @@ pub(super) async fn compare(
         ..
     } = load::run(&load).await?;
     latency_us.reset();
-    let (mut latencies, mut pages) = ([latency_us.clone(), latency_us], 0);
+    let mut latencies = [latency_us.clone(), latency_us];
+    let mut pages = 0;
     for round in 0..args.seconds.saturating_mul(2) {
         // The queue grows all the time, so each variant goes first equally often.
         let with_listers = matches!(round % 4, 1 | 2);
@@ -57,7 +58,9 @@ pub(super) async fn compare(
             Client::new(vec![load.master.clone()], context.global.timeout)
                 .with_dialler(client.dialler())
         };
-        let clients = Vec::from_iter((0..if with_listers { listers } else { 0 }).map(lister));
+        let clients: Vec<_> = (0..if with_listers { listers } else { 0 })
+            .map(lister)
+            .collect();
         let listing = tokio::task::spawn_blocking(move || list_until(&clients, end));
         let result = load::run(&load).await?;
         pages += listing
@@ -127,7 +130,8 @@ fn report(
 /// thread and decode no jobs, so that their work is not mistaken for the master's latency.
 fn list_until(clients: &[Client], end: Instant) -> Result<u64, CliError> {
     let list = async |client: &Client| {
-        let (mut pages, mut page_token) = (0, None);
+        let mut pages = 0;
+        let mut page_token = None;
         while Instant::now() < end {
             let request = ListJobsRequest {
                 page_size: MAX_PAGE_SIZE,

@@ -311,7 +311,8 @@ fn encode_template(spec: &JobSpec) -> Bytes {
 
 /// Assembles a complete gRPC frame from the template and a key.
 fn encode_frame(template: &[u8], key: Uuid, mix: RequestMix) -> Bytes {
-    let (mut text, (_, random)) = ([0; KEY_LEN], key.as_u64_pair());
+    let mut text = [0; KEY_LEN];
+    let (_, random) = key.as_u64_pair();
     let key = &*key.hyphenated().encode_lower(&mut text);
     let mut frame = [
         &[0; FRAME_HEADER_LEN][..],

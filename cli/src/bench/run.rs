@@ -132,7 +132,8 @@ fn read_cpu_ticks(processes: &[(&'static str, ProcessId)]) -> Option<Vec<(&'stat
 fn bare_spawn_ticks(program: &str) -> Option<u64> {
     let this_process = ProcessId::from_pid(i32::try_from(std::process::id()).ok()?)?;
     let ticks = || this_process.cpu().map(|cpu| cpu.process + cpu.children);
-    let (mut command, before) = (std::process::Command::new(program), ticks()?);
+    let mut command = std::process::Command::new(program);
+    let before = ticks()?;
     for _ in 0..SPAWNS {
         command.status().ok()?;
     }

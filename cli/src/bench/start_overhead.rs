@@ -23,10 +23,8 @@ pub(super) fn append_to(
     let costs = agent_start_costs().unwrap_or_default();
     let overhead_ms =
         |key: &str| Some((costs[key].as_f64()? - costs["plain_us"].as_f64()?) / 1000.0);
-    let (account, devices) = (
-        overhead_ms("account_us"),
-        overhead_ms("account_and_devices_us"),
-    );
+    let account = overhead_ms("account_us");
+    let devices = overhead_ms("account_and_devices_us");
     let hidden = devices
         .map(|ms| format!(", {ms:+.2} ms with 7 GPUs hidden"))
         .unwrap_or_default();

@@ -74,7 +74,8 @@ pub(super) async fn compare(
         };
         clusters.push((target, load));
     }
-    let (mut times, mut submitted) = ([Duration::ZERO; 2], 0);
+    let mut times = [Duration::ZERO; 2];
+    let mut submitted = 0;
     while times[0].as_secs() < args.seconds {
         for index in [0, 1, 1, 0] {
             let start = Instant::now();

@@ -14,7 +14,8 @@ pub(super) const MAX_CLOCK_SKEW_MS: u64 = 2_000;
 pub(super) fn check_masters(masters: &[MasterView], alarm: &str) -> Vec<Diagnosis> {
     let mut findings = Vec::new();
     for master in masters {
-        let (id, address) = (master.id, &master.info.address);
+        let id = master.id;
+        let address = &master.info.address;
         if !master.reachable {
             let fix = format!("start berth-scheduler there, or `berth masters replace {id}`");
             findings.push(Diagnosis::new(
@@ -81,7 +82,8 @@ pub(super) fn check_only_pods(node: &NodeView) -> Option<Diagnosis> {
 }
 
 pub(super) fn check_node(node: &NodeView) -> Vec<Diagnosis> {
-    let (name, reason) = (&node.spec.name, &node.reason);
+    let name = &node.spec.name;
+    let reason = &node.reason;
     if reason.starts_with(CERTIFICATE_EXPIRED) {
         let fix = "`berth join` there with a new token; see docs/operate/repairs.md";
         return vec![Diagnosis::new("agent", Failed, CERTIFICATE_EXPIRED, fix)];
@@ -103,7 +105,11 @@ pub(super) fn check_node(node: &NodeView) -> Vec<Diagnosis> {
         );
         findings.push(Diagnosis::new("agent", Failed, finding, fix));
     }
-    findings.extend((node.health.iter()).filter_map(|health| check_health(health, name)));
+    findings.extend(
+        node.health
+            .iter()
+            .filter_map(|health| check_health(health, name)),
+    );
     if node.isolation.kind != IsolationKind::Cgroup {
         let fix = "run the agent by its systemd unit, or set `isolation.cgroup`";
         findings.push(Diagnosis::new(

@@ -145,9 +145,10 @@ impl TestJobRunner<'_> {
 
     /// Runs `berth-agent doctor` as a task on the node, and checks the node's clock.
     async fn check_from_inside(&self, node: &NodeView) -> Vec<Diagnosis> {
-        let offered = match has_declared_gpus(node) {
-            true => String::new(),
-            false => format!(" --offered {}", node.spec.gpus.len()),
+        let offered = if has_declared_gpus(node) {
+            String::new()
+        } else {
+            format!(" --offered {}", node.spec.gpus.len())
         };
         let command = format!("berth-agent doctor{offered} && date +%s");
         let keys = json!({ "command": command, "nodes": [node.spec.name] });
@@ -156,7 +157,8 @@ impl TestJobRunner<'_> {
             Ok(job) => job,
             // Refusing root's jobs is not a fault of the node.
             Err(refused) if refused.finding.contains("is root, which runs no tasks") => {
-                let (finding, fix) = ("root runs no jobs there", "run `berth doctor` without sudo");
+                let finding = "root runs no jobs there";
+                let fix = "run `berth doctor` without sudo";
                 return vec![Diagnosis::new("a job", Untested, finding, fix)];
             }
             Err(finding) => return vec![finding],
@@ -204,10 +206,8 @@ impl TestJobRunner<'_> {
     /// Runs an all-reduce with `per_node` workers on each node: over NCCL if all have GPUs, otherwise over Gloo.
     async fn all_reduce(&self, check: &str, nodes: &[&NodeView], per_node: usize) -> Diagnosis {
         let on_gpus = nodes.iter().all(|node| has_real_gpus(node));
-        let (backend, workers) = (
-            if on_gpus { "nccl" } else { "gloo" },
-            nodes.len() * per_node,
-        );
+        let backend = if on_gpus { "nccl" } else { "gloo" };
+        let workers = nodes.len() * per_node;
         let mut keys = json!({
             "command": ["python3", "-c", include_str!("all_reduce.py"), backend],
             "nodes": Vec::from_iter(nodes.iter().map(|node| &node.spec.name)),

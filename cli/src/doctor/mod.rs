@@ -54,12 +54,15 @@ pub(crate) async fn run(context: &CommandContext, args: &DoctorArgs) -> CliResul
         std::fs::write(path, report).map_err(|e| CliError::file(path, e))?;
         let file = path.display().to_string();
         let message = format!("wrote the hardware report to {file}");
-        (context.printer).print_message(&message, json!({ "file": file }), &file)?;
+        context
+            .printer
+            .print_message(&message, json!({ "file": file }), &file)?;
         return Ok(0);
     }
-    let findings = match args.local {
-        true => with_location("this machine", parse_diagnoses(&run_agent_doctor(&[])?)),
-        false => check_cluster(context, args).await?,
+    let findings = if args.local {
+        with_location("this machine", parse_diagnoses(&run_agent_doctor(&[])?))
+    } else {
+        check_cluster(context, args).await?
     };
     context.printer.print(&render(&findings))?;
     let has_fault = findings
@@ -73,16 +76,17 @@ fn run_agent_doctor(options: &[&str]) -> Result<Vec<u8>, CliError> {
     let program = find_binary(AGENT)?;
     let output = Command::new(&program).arg("doctor").args(options).output();
     let output = output.map_err(|e| CliError::file(&program, e))?;
-    match output.status.success() {
-        true => Ok(output.stdout),
-        false => Err(CliError::local(
+    if output.status.success() {
+        Ok(output.stdout)
+    } else {
+        Err(CliError::local(
             format!(
                 "{} doctor: {}",
                 program.display(),
                 String::from_utf8_lossy(&output.stderr).trim()
             ),
             "upgrade it to the version of `berth`",
-        )),
+        ))
     }
 }
 
@@ -168,7 +172,8 @@ fn render(findings: &LocatedFindings) -> CommandOutput {
     groups.sort_by_key(|(diagnosis, _)| diagnosis.verdict);
     let mut text = String::new();
     for (diagnosis, locations) in groups {
-        let (verdict, locations) = (diagnosis.verdict.name(), hostlist::fold(locations));
+        let verdict = diagnosis.verdict.name();
+        let locations = hostlist::fold(locations);
         // The JSON keeps the check's released name.
         let check = diagnosis.check.replace("control groups", "cgroups");
         text += &printable(&format!(

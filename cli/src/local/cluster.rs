@@ -110,9 +110,10 @@ fn write_configs(dir: &Path, spec: &LocalClusterSpec) -> Result<LocalClusterFile
     let agents: Vec<AgentEntry> = (1..=spec.agents)
         .zip(0..)
         .map(|(n, index)| AgentEntry {
-            name: match spec.name_by_address {
-                true => daemons::agent_address(index),
-                false => format!("n{n}"),
+            name: if spec.name_by_address {
+                daemons::agent_address(index)
+            } else {
+                format!("n{n}")
             },
         })
         .collect();

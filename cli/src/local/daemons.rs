@@ -145,7 +145,12 @@ pub(crate) fn upgrade_configs(
             config.extend(invited.map(|users| {
                 (
                     "users".to_owned(),
-                    Vec::from_iter(users.iter().filter(|name| !name.is_empty()).cloned()).into(),
+                    users
+                        .iter()
+                        .filter(|name| !name.is_empty())
+                        .cloned()
+                        .collect::<Vec<_>>()
+                        .into(),
                 )
             }));
         })?;
@@ -190,10 +195,11 @@ fn edit_config(paths: &DaemonPaths, change: impl FnOnce(&mut toml::Table)) -> Re
         .map_err(|e| CliError::file(&paths.dir, e))?;
     let mut new = old.clone();
     change(&mut new);
-    match new == old {
-        true => Ok(()),
-        false => berth_host::write_atomically(&paths.config(), new.to_string().as_bytes())
-            .map_err(|e| CliError::file(paths.config(), e)),
+    if new == old {
+        Ok(())
+    } else {
+        berth_host::write_atomically(&paths.config(), new.to_string().as_bytes())
+            .map_err(|e| CliError::file(paths.config(), e))
     }
 }
 

@@ -20,9 +20,8 @@ pub(crate) fn has_real() -> Result<bool, CliError> {
         .output();
     let stdout = output.map_err(|e| CliError::file(&program, e))?.stdout;
     let visible: GpuProbeCounts = serde_json::from_slice(&stdout).unwrap_or_default();
-    if let Some(reason) = visible
-        .failure
-        .filter(|_| visible.on_bus > 0 || std::path::Path::new("/dev/nvidiactl").exists())
+    if let Some(reason) = visible.failure
+        && (visible.on_bus > 0 || std::path::Path::new("/dev/nvidiactl").exists())
     {
         note(&format!(
             "note: NVIDIA's driver cannot be used ({reason}); `berth doctor --local` says more"
@@ -41,7 +40,7 @@ pub(crate) fn has_declared_gpus(node: &NodeView) -> bool {
 
 /// Summarises the nodes' GPUs, such as `this machine's 8 GPUs (h100)`.
 pub(crate) fn describe(nodes: &[NodeView]) -> String {
-    let gpus = Vec::from_iter(nodes.iter().flat_map(|node| &node.spec.gpus));
+    let gpus: Vec<_> = nodes.iter().flat_map(|node| &node.spec.gpus).collect();
     let noun = if gpus.len() == 1 { "GPU" } else { "GPUs" };
     match gpus.first() {
         None => "no GPUs".to_owned(),
@@ -49,7 +48,7 @@ pub(crate) fn describe(nodes: &[NodeView]) -> String {
             format!("{} simulated {noun} (not visible to CUDA)", gpus.len())
         }
         Some(_) => {
-            let models = BTreeSet::from_iter(gpus.iter().map(|gpu| gpu.model.as_str()));
+            let models: BTreeSet<_> = gpus.iter().map(|gpu| gpu.model.as_str()).collect();
             let models = Vec::from_iter(models).join(", ");
             format!("this machine's {} {noun} ({models})", gpus.len())
         }

@@ -124,7 +124,8 @@ pub(super) async fn submit_continuously(
     jobs: u32,
 ) -> Result<(), CliError> {
     submit_initial(client).await?;
-    let (mut submitted, interval) = (0, Duration::from_secs((nodes / 1_000).max(1).into()));
+    let mut submitted = 0;
+    let interval = Duration::from_secs((nodes / 1_000).max(1).into());
     for round in 0u64.. {
         let counts = client.status().await?.jobs.into_iter();
         let unfinished =

@@ -190,13 +190,11 @@ pub(super) async fn run(channel: Channel, spec: v1::NodeSpec, interval: Duration
     let session = AgentsClient::new(channel)
         .session(UnboundedReceiverStream::new(outbox_rx))
         .await;
-    let (mut inbound, mut node) = (
-        session.ok()?.into_inner(),
-        DemoNode {
-            seed,
-            ..DemoNode::default()
-        },
-    );
+    let mut inbound = session.ok()?.into_inner();
+    let mut node = DemoNode {
+        seed,
+        ..DemoNode::default()
+    };
     let mut ticks = interval_at(
         Instant::now() + interval.mul_f64(pseudo_random(seed, 9)),
         interval,
@@ -211,11 +209,11 @@ pub(super) async fn run(channel: Channel, spec: v1::NodeSpec, interval: Duration
                 _ => {}
             }
         }
-        let events = Vec::from_iter(
-            node.events
-                .drain(..)
-                .map(|kind| v1::TaskEvent { kind: Some(kind) }),
-        );
+        let events: Vec<_> = node
+            .events
+            .drain(..)
+            .map(|kind| v1::TaskEvent { kind: Some(kind) })
+            .collect();
         if !events.is_empty() {
             send(agent_message::Kind::Report(v1::AgentReport {
                 full_inventory: false,

@@ -118,7 +118,8 @@ impl DemoTask {
         let new_steps = Vec::from_iter(std::mem::replace(&mut self.reported_step, step) + 1..=step);
         let is_slow =
             self.mode == "slow" && self.key.rank == STRAGGLER_RANK && step > STRAGGLES_AFTER_STEP;
-        let (count, step_us) = (new_steps.len() as u64, STEP_MS * 1_000);
+        let count = new_steps.len() as u64;
+        let step_us = STEP_MS * 1_000;
         let compute_us = step_us * if is_slow { 9 } else { 6 } / 10;
         self.times.total_us += count * step_us;
         self.times.compute_us += count * compute_us;
@@ -131,7 +132,8 @@ impl DemoTask {
             busy_gpus: self.gpus.len() as u32,
             ..v1::Usage::default()
         };
-        let (key, usage) = (Some(self.key), Some(usage));
+        let key = Some(self.key);
+        let usage = Some(usage);
         let mut events = vec![Kind::Usage(v1::TaskUsage {
             key,
             usage,
@@ -151,10 +153,10 @@ impl DemoTask {
         if self.key.rank == 0 {
             events.push(self.metrics_event(&new_steps));
             events.extend(
-                (new_steps
+                new_steps
                     .iter()
-                    .rfind(|step| *step % STEPS_PER_CHECKPOINT == 0))
-                .map(|step| self.checkpoint_event(*step)),
+                    .rfind(|step| *step % STEPS_PER_CHECKPOINT == 0)
+                    .map(|step| self.checkpoint_event(*step)),
             );
         }
         events

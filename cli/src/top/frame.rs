@@ -37,7 +37,7 @@ fn gpu_symbol(gpu: &GpuTile) -> char {
 }
 
 fn node_cell(node: &NodeTiles) -> String {
-    let readings = Vec::from_iter(node.gpus.iter().filter_map(|gpu| gpu.util_pct));
+    let readings: Vec<_> = node.gpus.iter().filter_map(|gpu| gpu.util_pct).collect();
     let hottest = node.gpus.iter().filter_map(|gpu| gpu.temp_c).max();
     let summary = match readings
         .iter()
@@ -65,9 +65,8 @@ fn node_cell(node: &NodeTiles) -> String {
 pub(super) fn rank_table(job: &JobView, series: &JobCurves, tiles: &OverviewCache) -> String {
     let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
     let mut rows = Vec::from_iter(tasks.map(|task| {
-        let (placement, or_dash) = (&task.placement, |text: Option<String>| {
-            text.unwrap_or("-".into())
-        });
+        let placement = &task.placement;
+        let or_dash = |text: Option<String>| text.unwrap_or("-".into());
         let rate = series
             .ranks
             .iter()
@@ -142,7 +141,8 @@ impl FrameLayout {
     }
 
     pub(super) fn render(&self, top: &TopState) -> Vec<String> {
-        let (all_nodes, last) = (&top.tiles.nodes, &top.tiles.last);
+        let all_nodes = &top.tiles.nodes;
+        let last = &top.tiles.last;
         let gpus = || all_nodes.values().flat_map(|(_, node)| &node.gpus);
         let allocated = gpus().filter(|gpu| gpu.milligpu > 0).count();
         let mut lines = vec![format!(
@@ -153,7 +153,7 @@ impl FrameLayout {
             last.waiting,
             printable(&last.alarm)
         )];
-        let mut nodes = Vec::from_iter(all_nodes.values().map(|(_, node)| node));
+        let mut nodes: Vec<_> = all_nodes.values().map(|(_, node)| node).collect();
         nodes.sort_by_key(|node| (node.name.len(), &node.name));
         let shown = nodes
             .into_iter()

@@ -71,9 +71,10 @@ pub async fn wait_until_started(
 /// The attempt that can be attached to.
 pub fn running_attempt(job: &JobView) -> Result<&Attempt, Error> {
     job.attempt.as_ref().ok_or_else(|| {
-        let hint = match job.state.is_final() {
-            true => format!("`berth job {}` tells how it ended", job.id),
-            false => format!("`berth why {}` tells what it waits for", job.id),
+        let hint = if job.state.is_final() {
+            format!("`berth job {}` tells how it ended", job.id)
+        } else {
+            format!("`berth why {}` tells what it waits for", job.id)
         };
         let message = format!("job {} does not run", job.id);
         Error::NotFound { message, hint }

@@ -71,7 +71,8 @@ impl Client {
                 ..filter.into()
             })
         };
-        let (mut listing, mut page) = (JobListing::default(), fetch_page(filter.page_token).await?);
+        let mut listing = JobListing::default();
+        let mut page = fetch_page(filter.page_token).await?;
         loop {
             let last = page.jobs().next_back().transpose()?;
             if page.next_page_token.is_none() || last.as_ref().is_some_and(ended_too_early) {

@@ -39,7 +39,8 @@ impl Client {
         user: &str,
         notify: Option<&NotifySettings>,
     ) -> Result<String, Error> {
-        let (user, notify) = (user.to_owned(), notify.map(Into::into));
+        let user = user.to_owned();
+        let notify = notify.map(Into::into);
         let call = self.unary(
             rpc::MESSAGES_SUBSCRIBE,
             v1::SubscribeRequest { user, notify },

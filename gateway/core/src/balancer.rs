@@ -129,7 +129,8 @@ impl LoadBalancer {
     pub fn update(&mut self, now: Micros, route: ServiceRoute) {
         let mut ids = BTreeMap::new();
         for (id, replica) in &mut self.replicas {
-            (replica.is_ready, replica.remote_in_flight) = (false, 0);
+            replica.is_ready = false;
+            replica.remote_in_flight = 0;
             ids.insert(replica.attempt, *id);
         }
         for endpoint in &route.endpoints {
@@ -142,21 +143,24 @@ impl LoadBalancer {
                 trials_left: TRIAL_REQUESTS * u32::from(self.last_ticket.0 > 0),
                 ..ReplicaState::default()
             });
-            (replica.attempt, replica.is_ready) = (attempt, true);
+            replica.attempt = attempt;
+            replica.is_ready = true;
             replica.remote_in_flight = endpoint.open;
             replica.canary_since = endpoint
                 .is_canary
                 .then(|| replica.canary_since.unwrap_or(now));
             replica.models.clone_from(&endpoint.models);
         }
-        (self.route, self.updated_at) = (route, now);
+        self.route = route;
+        self.updated_at = now;
         self.dispatch(now);
     }
 
     /// Registers a new request, and sends, queues or rejects it.
     pub fn arrive(&mut self, now: Micros, info: RequestInfo) -> (RequestTicket, RoutingDecision) {
         self.last_ticket.0 += 1;
-        let (ticket, class) = (self.last_ticket, self.classes.classify(&info));
+        let ticket = self.last_ticket;
+        let class = self.classes.classify(&info);
         let is_light = self.classes.is_light(class);
         self.classes.slots[class].requests += 1;
         self.counts.requests = self.counts.requests.saturating_add(1);
@@ -235,7 +239,8 @@ impl LoadBalancer {
                 Err(_) => {}
             }
             heads.extend(
-                (self.first_queued(class, RequestTicket(ticket.0 + 1))).map(|next| (next, class)),
+                self.first_queued(class, RequestTicket(ticket.0 + 1))
+                    .map(|next| (next, class)),
             );
         }
     }
@@ -252,10 +257,13 @@ impl LoadBalancer {
             other => return Err(other),
         };
         let may_probe = !self.knows_any_id(&request.info.affinity.ids);
-        let (request, replica) = (self.requests.get_mut(&ticket))
+        let (request, replica) = self
+            .requests
+            .get_mut(&ticket)
             .zip(self.replicas.get_mut(&id))
             .ok_or(ReplicaChoice::Wait)?;
-        let (info, is_probe) = (&request.info, may_probe && replica.health.is_probe_due(now));
+        let info = &request.info;
+        let is_probe = may_probe && replica.health.is_probe_due(now);
         if is_probe {
             replica.health.back_off(now);
             replica.health.is_probing = true;
@@ -297,7 +305,9 @@ impl LoadBalancer {
 
     pub fn decision(&self, ticket: RequestTicket) -> RoutingDecision {
         match self.requests.get(&ticket).map(|request| request.stage) {
-            Some(RequestStage::Sent(assignment)) => (self.replicas.get(&assignment.replica))
+            Some(RequestStage::Sent(assignment)) => self
+                .replicas
+                .get(&assignment.replica)
                 .map_or(RoutingDecision::Queued, |replica| {
                     RoutingDecision::Send(replica.attempt)
                 }),
@@ -394,8 +404,8 @@ impl LoadBalancer {
             let class = request.class;
             request.stage = RequestStage::Queued;
             assignment.release(class, &mut self.replicas);
-            if let Some(replica) =
-                (self.replicas.get_mut(&assignment.replica)).filter(|_| is_unreachable)
+            if let Some(replica) = (self.replicas.get_mut(&assignment.replica))
+                && is_unreachable
             {
                 replica.unreachable_until = now + UNREACHABLE_BACKOFF;
             }
@@ -427,7 +437,9 @@ impl LoadBalancer {
     pub fn tick(&mut self, now: Micros) {
         if now > self.updated_at + PEER_LOAD_TTL {
             self.route.waited_ms = 0;
-            (self.replicas.values_mut()).for_each(|replica| replica.remote_in_flight = 0);
+            self.replicas
+                .values_mut()
+                .for_each(|replica| replica.remote_in_flight = 0);
         }
         self.dispatch(now);
         // A single-threaded server fails its readiness probe while it works on a long request.
@@ -437,12 +449,13 @@ impl LoadBalancer {
                     .replicas
                     .values()
                     .any(|replica| replica.concurrency() > 0));
-        let (max_wait, reason) = match is_busy {
-            true => (MAX_BUSY_WAIT, RejectReason::Overloaded),
-            false => (
+        let (max_wait, reason) = if is_busy {
+            (MAX_BUSY_WAIT, RejectReason::Overloaded)
+        } else {
+            (
                 self.route.hold_ms.saturating_mul(1_000),
                 RejectReason::NoReplica,
-            ),
+            )
         };
         if is_busy {
             self.busy_at = now;

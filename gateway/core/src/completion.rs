@@ -41,8 +41,8 @@ impl LoadBalancer {
         assignment.response = Some((waited, at_replica));
         let latency = assignment.sent_at.saturating_sub(request.arrived_at) + at_replica;
         assignment.clear_pending(request.class, &mut self.replicas);
-        if let Some(replica) =
-            (self.replicas.get_mut(&assignment.replica)).filter(|_| !request.is_light)
+        if let Some(replica) = (self.replicas.get_mut(&assignment.replica))
+            && !request.is_light
         {
             replica.answered_at = Some(now);
         }
@@ -115,10 +115,8 @@ impl LoadBalancer {
         else {
             return outcome;
         };
-        let (class, waited) = (
-            &mut self.classes.slots[request.class],
-            now.saturating_sub(sent.sent_at),
-        );
+        let class = &mut self.classes.slots[request.class];
+        let waited = now.saturating_sub(sent.sent_at);
         let is_replica_fault = match outcome {
             ReplicaOutcome::Abandoned if sent.response.is_none() && waited >= HANG_THRESHOLD => {
                 let is_overdue = |mean_s| waited as f64 > 2.0 * mean_s * SECOND as f64;
@@ -157,12 +155,14 @@ impl LoadBalancer {
         if outcome != ReplicaOutcome::Served && uses_state {
             return;
         }
-        let (mut others, mut errors, mut in_flight) = (0.0f64, 0.0, 0.0);
+        let mut others = 0.0f64;
+        let mut errors = 0.0;
+        let mut in_flight = 0.0;
         if matches!(
             outcome,
             ReplicaOutcome::Failed | ReplicaOutcome::Unavailable
         ) {
-            for (_, other) in (self.replicas.iter()).filter(|(id, _)| **id != sent.replica) {
+            for (_, other) in self.replicas.iter().filter(|(id, _)| **id != sent.replica) {
                 others += 1.0;
                 errors += other.health.error_rate;
                 in_flight += f64::from(other.concurrency());
@@ -177,7 +177,9 @@ impl LoadBalancer {
             || outcome == ReplicaOutcome::Unavailable && has_capacity
         {
             replica.failed = replica.failed.saturating_add(1);
-            (replica.health).record_failure(now, sent.is_probe, errors / others.max(1.0));
+            replica
+                .health
+                .record_failure(now, sent.is_probe, errors / others.max(1.0));
         } else if outcome == ReplicaOutcome::Served && !request.is_light {
             replica.succeeded = replica.succeeded.saturating_add(1);
             replica.health.record_success();
@@ -195,7 +197,8 @@ impl LoadBalancer {
         sent: &ReplicaAssignment,
         outcome: ReplicaOutcome,
     ) {
-        let (elapsed, target) = (now.saturating_sub(sent.sent_at), self.latency_target());
+        let elapsed = now.saturating_sub(sent.sent_at);
+        let target = self.latency_target();
         let is_late = match (outcome, sent.response) {
             (ReplicaOutcome::Throttled | ReplicaOutcome::Unavailable, _) => sent.concurrency > 1,
             (ReplicaOutcome::Abandoned, None) => elapsed > target,
@@ -250,7 +253,8 @@ impl LoadBalancer {
                 request.record_miss(&mut self.counts);
             }
         }
-        (self.replicas).retain(|_, replica| replica.is_ready || replica.in_flight > 0);
+        self.replicas
+            .retain(|_, replica| replica.is_ready || replica.in_flight > 0);
         endpoints.extend(
             self.replicas
                 .values_mut()

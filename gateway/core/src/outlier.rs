@@ -49,7 +49,8 @@ impl ReplicaHealth {
     }
 
     pub(crate) fn record_success(&mut self) {
-        (self.failures, self.probe_at) = (0, None);
+        self.failures = 0;
+        self.probe_at = None;
         self.error_rate *= 1.0 - EWMA_WEIGHT;
         self.successes = self.successes.wrapping_add(1);
         if self.successes.is_multiple_of(RECOVERY_STREAK) {
@@ -59,7 +60,8 @@ impl ReplicaHealth {
 
     /// Requests that were already in flight at an ejection do not prolong it.
     pub(crate) fn record_failure(&mut self, now: Micros, is_probe: bool, peer_error_rate: f64) {
-        (self.failures, self.successes) = (self.failures.saturating_add(1), 0);
+        self.failures = self.failures.saturating_add(1);
+        self.successes = 0;
         self.error_rate += EWMA_WEIGHT * (1.0 - self.error_rate);
         let is_outlier =
             self.error_rate > OUTLIER_ERROR_RATE.max(OUTLIER_PEER_FACTOR * peer_error_rate);

@@ -33,6 +33,6 @@ impl<K: Ord + Clone, V, const GENERATION: usize> RecentMap<K, V, GENERATION> {
 
     /// A key that was written in both generations comes twice, with its newer value first.
     pub(crate) fn range(&self, keys: RangeInclusive<K>) -> impl Iterator<Item = (&K, &V)> {
-        (self.newer.range(keys.clone())).chain(self.older.range(keys))
+        self.newer.range(keys.clone()).chain(self.older.range(keys))
     }
 }

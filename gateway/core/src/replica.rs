@@ -47,9 +47,10 @@ impl ReplicaState {
 
     /// Returns true if the next request should test whether this replica works.
     pub(crate) fn needs_trial(&self, now: Micros) -> bool {
-        match self.health.is_ejected() {
-            true => self.health.is_probe_due(now),
-            false => self.trials_left > 0 && self.in_flight == 0,
+        if self.health.is_ejected() {
+            self.health.is_probe_due(now)
+        } else {
+            self.trials_left > 0 && self.in_flight == 0
         }
     }
 

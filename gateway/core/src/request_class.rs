@@ -64,13 +64,16 @@ impl RequestClass {
         let Some(limit) = self.limit else {
             return u32::MAX;
         };
-        if let Some(since) = self.first_sent.filter(|_| self.responses == 0) {
+        if let Some(since) = self.first_sent
+            && self.responses == 0
+        {
             return limit << self.doublings(now.saturating_sub(since));
         }
         let round = self.responses / (u64::from(limit) * replicas.max(1) as u64);
-        match round % PROBE_EVERY == PROBE_EVERY - 1 {
-            true => limit.saturating_mul(2),
-            false => limit,
+        if round % PROBE_EVERY == PROBE_EVERY - 1 {
+            limit.saturating_mul(2)
+        } else {
+            limit
         }
     }
 
@@ -94,7 +97,9 @@ impl RequestClass {
         if waited > SECOND / 10 || self.responses.is_multiple_of(UPDATE_EVERY) {
             self.update_limit(target);
         }
-        let ahead = (self.knee).map_or(0, |knee| pending.saturating_sub(knee.pending));
+        let ahead = self
+            .knee
+            .map_or(0, |knee| pending.saturating_sub(knee.pending));
         waited * u64::from(ahead) / u64::from(pending.max(1))
     }
 
@@ -105,14 +110,18 @@ impl RequestClass {
                 let target_floor = TARGET_SHARE * target as f64 / SECOND as f64 / knee.interval;
                 Some((2 * knee.pending).max(target_floor as u32))
             }
-            None => (self.initial_limit).map(|initial| initial.max(2 * self.curve.max_measured())),
+            None => self
+                .initial_limit
+                .map(|initial| initial.max(2 * self.curve.max_measured())),
         };
     }
 
     /// Returns how long a pending request counts against the limit.
     pub(crate) fn pending_timeout(&self) -> Micros {
-        let typical_s =
-            (self.knee.zip(self.limit)).map(|(knee, limit)| knee.interval * f64::from(limit));
+        let typical_s = self
+            .knee
+            .zip(self.limit)
+            .map(|(knee, limit)| knee.interval * f64::from(limit));
         MIN_PENDING_TIMEOUT.max((8.0 * typical_s.unwrap_or(0.0) * SECOND as f64) as Micros)
     }
 
@@ -144,10 +153,7 @@ impl RequestClasses {
         }
         let unused = (0..MAX_CLASSES - 1).filter(|index| self.slots[*index].requests == 0);
         let rank = |index: &usize| (self.slots[*index].key.is_some(), self.slots[*index].work.0);
-        let victim = unused.reduce(|a, b| match rank(&b) < rank(&a) {
-            true => b,
-            false => a,
-        });
+        let victim = unused.reduce(|a, b| if rank(&b) < rank(&a) { b } else { a });
         let Some(index) = victim else {
             return MAX_CLASSES - 1;
         };
@@ -163,7 +169,10 @@ impl RequestClasses {
 
     /// Returns true if the class's requests are too cheap to indicate a replica's capacity or health.
     pub(crate) fn is_light(&self, index: usize) -> bool {
-        let heaviest = (self.slots.iter()).max_by(|a, b| a.work.0.total_cmp(&b.work.0));
+        let heaviest = self
+            .slots
+            .iter()
+            .max_by(|a, b| a.work.0.total_cmp(&b.work.0));
         let costs = self.slots[index]
             .mean_cost_s()
             .zip(heaviest.and_then(RequestClass::mean_cost_s));

@@ -65,10 +65,8 @@ impl ThroughputCurve {
     /// Records a request that was one of `pending` when sent, and waited `seconds` for its response.
     pub(crate) fn record(&mut self, pending: u32, seconds: f64) {
         let index = pending.max(1).next_power_of_two().ilog2() as usize;
-        let (level, interval) = (
-            &mut self.0[index.min(LEVELS - 1)],
-            seconds / f64::from(pending.max(1)),
-        );
+        let level = &mut self.0[index.min(LEVELS - 1)];
+        let interval = seconds / f64::from(pending.max(1));
         level.samples = (level.samples + 1.0).min(WINDOW_SAMPLES);
         level.pending += (f64::from(pending) - level.pending) / level.samples;
         level.interval += (interval - level.interval) / level.samples;

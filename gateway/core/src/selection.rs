@@ -43,9 +43,10 @@ fn mix(key: u64, salt: u64) -> u64 {
 
 impl LoadBalancer {
     pub(crate) fn serves_model(&self, replica: &ReplicaState, model: &str) -> bool {
-        let listed = match replica.models.is_empty() {
-            true => &self.route.models,
-            false => &replica.models,
+        let listed = if replica.models.is_empty() {
+            &self.route.models
+        } else {
+            &replica.models
         };
         listed.iter().any(|listed| listed == model)
     }
@@ -55,10 +56,13 @@ impl LoadBalancer {
         &'b self,
         request: &'b TrackedRequest,
     ) -> impl Iterator<Item = (u32, &'b ReplicaState)> + Clone {
-        let ready = (self.replicas.iter()).filter(|(_, replica)| replica.is_ready);
+        let ready = self.replicas.iter().filter(|(_, replica)| replica.is_ready);
         // If no replica lists the model, each may give its own error.
-        let model = (request.info.model.as_deref())
-            .filter(|model| (ready.clone()).any(|(_, replica)| self.serves_model(replica, model)));
+        let model = request.info.model.as_deref().filter(|model| {
+            ready
+                .clone()
+                .any(|(_, replica)| self.serves_model(replica, model))
+        });
         ready
             .filter(move |(_, replica)| model.is_none_or(|model| self.serves_model(replica, model)))
             .filter(|(id, _)| !request.tried.contains(id))
@@ -76,32 +80,39 @@ impl LoadBalancer {
         if self.route.waited_ms.saturating_mul(1_000) > waited + YIELD_MARGIN {
             return ReplicaChoice::ClassFull;
         }
-        let reachable =
-            (self.candidates(request)).filter(|(_, replica)| now >= replica.unreachable_until);
+        let reachable = self
+            .candidates(request)
+            .filter(|(_, replica)| now >= replica.unreachable_until);
         let limit = self.classes.slots[request.class].limit(now, self.route.endpoints.len());
         let has_capacity = |replica: &ReplicaState| match self.route.max_concurrency {
             Some(max) => replica.concurrency() < max,
             None => ignore_limit || replica.pending[request.class] < limit,
         };
-        let has_healthy = (reachable.clone()).any(|(_, replica)| !replica.health.is_ejected());
+        let has_healthy = reachable
+            .clone()
+            .any(|(_, replica)| !replica.health.is_ejected());
         let usable = |replica: &ReplicaState| !has_healthy || !replica.health.is_ejected();
         let pinned = self.pinned_replica(&request.info.affinity, &reachable, usable);
         let may_try = |replica: &ReplicaState| {
             pinned.is_none()
-                || (replica.canary_since)
+                || replica
+                    .canary_since
                     .is_some_and(|tokens_since| now >= tokens_since + CANARY_WAIT)
                     && !self.knows_any_id(&request.info.affinity.ids)
         };
-        let mut trials = (reachable.clone()).filter(|(_, replica)| {
+        let mut trials = reachable.clone().filter(|(_, replica)| {
             replica.needs_trial(now) && has_capacity(replica) && may_try(replica)
         });
-        if let Some((id, _)) = trials.next().filter(|_| !request.is_light) {
+        if let Some((id, _)) = trials.next()
+            && !request.is_light
+        {
             return ReplicaChoice::Replica(id, 0);
         }
         if let Some((id, replica)) = pinned {
-            return match has_capacity(replica) {
-                true => ReplicaChoice::Replica(id, 0),
-                false => ReplicaChoice::Wait,
+            return if has_capacity(replica) {
+                ReplicaChoice::Replica(id, 0)
+            } else {
+                ReplicaChoice::Wait
             };
         }
         let available = reachable.filter(|(_, replica)| usable(replica) && has_capacity(replica));
@@ -115,9 +126,10 @@ impl LoadBalancer {
                 replica.is_ready && usable(replica) && has_capacity(replica)
             };
             let is_full = || !self.replicas.values().any(is_free);
-            return match !is_restricted || is_full() {
-                true => ReplicaChoice::ClassFull,
-                false => ReplicaChoice::Wait,
+            return if !is_restricted || is_full() {
+                ReplicaChoice::ClassFull
+            } else {
+                ReplicaChoice::Wait
             };
         };
         let prefixes = self.prefixes.longest_matches(&request.info.prompt);
@@ -128,7 +140,7 @@ impl LoadBalancer {
                 + u64::from(request.info.prompt.tokens - cached);
             ((work, replica.last_ticket), id, cached)
         });
-        (costs.min()).map_or(ReplicaChoice::Wait, |(_, id, cached)| {
+        costs.min().map_or(ReplicaChoice::Wait, |(_, id, cached)| {
             ReplicaChoice::Replica(id, cached)
         })
     }
@@ -175,7 +187,9 @@ impl LoadBalancer {
                 let current = pinned_to(&session)
                     .filter(|current| usable.clone().any(|entry| entry.0 == current.0));
                 current.or_else(|| {
-                    (usable.clone()).max_by_key(|(_, replica)| mix(session, replica.attempt.0.0))
+                    usable
+                        .clone()
+                        .max_by_key(|(_, replica)| mix(session, replica.attempt.0.0))
                 })
             })
         })

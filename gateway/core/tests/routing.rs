@@ -202,13 +202,12 @@ fn silent_replica_gets_full_batch_but_not_whole_backlog() {
 fn measured_limit_preserves_throughput_for_varied_lengths() {
     for slots in [1, 6, 64] {
         for request in [stream(), conversation(1, 4), RequestInfo::default()] {
-            let (mut service, mut work) = (SimulatedService::new(2, slots), 0);
+            let mut service = SimulatedService::new(2, slots);
+            let mut work = 0;
             // Start with light traffic, which must not produce a limit.
             for _ in 0..300 {
-                let (duration, pause) = (
-                    service.sample_exponential(3 * SECOND),
-                    service.sample_exponential(2 * SECOND),
-                );
+                let duration = service.sample_exponential(3 * SECOND);
+                let pause = service.sample_exponential(2 * SECOND);
                 service.arrive(request.clone(), duration);
                 service.run_until(service.now + pause);
             }
@@ -293,8 +292,9 @@ fn streams_miss_target_while_waiting_and_other_requests_only_by_queueing() {
 #[test]
 fn queue_is_bounded_in_length_and_wait() {
     let mut empty = balancer(route(0));
-    let tickets =
-        Vec::from_iter((0..MAX_QUEUED).map(|_| empty.arrive(0, RequestInfo::default()).0));
+    let tickets: Vec<_> = (0..MAX_QUEUED)
+        .map(|_| empty.arrive(0, RequestInfo::default()).0)
+        .collect();
     assert_eq!(
         empty.arrive(0, RequestInfo::default()).1,
         RoutingDecision::Reject(RejectReason::QueueFull)
@@ -317,7 +317,7 @@ fn queue_is_bounded_in_length_and_wait() {
             max_concurrency,
             ..route(1)
         });
-        let arrivals = Vec::from_iter((0..3_000).map(|_| busy.arrive(0, stream())));
+        let arrivals: Vec<_> = (0..3_000).map(|_| busy.arrive(0, stream())).collect();
         assert_eq!(
             (busy.queued() as usize, arrivals[2_999].1),
             (MAX_QUEUED, last)
@@ -361,12 +361,16 @@ fn failing_replica_is_ejected_probed_and_restored() {
 
 #[test]
 fn replica_failing_every_other_request_is_ejected() {
-    let (mut service, toggle, mut sent_to_flaky) =
-        (balancer(route(3)), std::cell::Cell::new(false), 0);
+    let mut service = balancer(route(3));
+    let toggle = std::cell::Cell::new(false);
+    let mut sent_to_flaky = 0;
     for number in 0..3_000 {
-        let outcome = |job| match job == 1 && toggle.replace(!toggle.get()) {
-            true => ReplicaOutcome::Failed,
-            false => ReplicaOutcome::Served,
+        let outcome = |job| {
+            if job == 1 && toggle.replace(!toggle.get()) {
+                ReplicaOutcome::Failed
+            } else {
+                ReplicaOutcome::Served
+            }
         };
         sent_to_flaky += usize::from(
             round_trip(
@@ -482,7 +486,11 @@ fn unknown_id_is_tried_once_on_each_replica() {
     let mut service = balancer(route(3));
     let (ticket, first) = service.arrive(0, RequestInfo::default());
     let others = std::iter::from_fn(|| service.try_next_replica(0, ticket));
-    let chosen = Vec::from_iter([first].into_iter().chain(others).map(chosen_replica));
+    let chosen: Vec<_> = [first]
+        .into_iter()
+        .chain(others)
+        .map(chosen_replica)
+        .collect();
     assert_eq!(
         (
             chosen.len(),
@@ -522,7 +530,8 @@ fn model_is_routed_to_replicas_that_list_it() {
 
 #[test]
 fn hung_replica_loses_conversation_and_gets_one_probe_at_a_time() {
-    let (mut service, mut now) = (balancer(route(2)), 0);
+    let mut service = balancer(route(2));
+    let mut now = 0;
     let hung = round_trip(&mut service, 0, conversation(1, 900), |_| {
         ReplicaOutcome::Served
     });
@@ -534,10 +543,8 @@ fn hung_replica_loses_conversation_and_gets_one_probe_at_a_time() {
         for _ in 0..4 {
             let (ticket, decision) = service.arrive(now, request.clone());
             let hangs = chosen_replica(decision) == hung;
-            (timeouts, now) = (
-                timeouts + u32::from(hangs),
-                now + u64::from(hangs) * 10 * SECOND,
-            );
+            timeouts = timeouts + u32::from(hangs);
+            now = now + u64::from(hangs) * 10 * SECOND;
             service.end(
                 now,
                 ticket,
@@ -568,9 +575,11 @@ fn canary_is_ejected_for_failing_sessions_or_rejecting_valid_requests() {
         (Some(5), ReplicaOutcome::Served, ReplicaOutcome::Failed, 1),
         (Some(5), ReplicaOutcome::Served, ReplicaOutcome::Invalid, 0),
     ] {
-        let (mut service, mut updated, mut request) =
-            (balancer(route(1)), route(2), RequestInfo::default());
-        (updated.endpoints[1].is_canary, request.affinity.session) = (true, session);
+        let mut service = balancer(route(1));
+        let mut updated = route(2);
+        let mut request = RequestInfo::default();
+        updated.endpoints[1].is_canary = true;
+        request.affinity.session = session;
         for second in 0..60 {
             if second == 20 {
                 service.update(second * SECOND, updated.clone());
@@ -594,8 +603,10 @@ fn gateways_share_max_concurrency_by_age_and_drop_stale_peer_load() {
         route.endpoints[0].open = open;
         route
     };
-    let (mut first, mut second) = (balancer(peer_route(0, 0)), balancer(peer_route(1, 0)));
-    let (running, older) = (first.arrive(0, stream()).0, second.arrive(0, stream()).0);
+    let mut first = balancer(peer_route(0, 0));
+    let mut second = balancer(peer_route(1, 0));
+    let running = first.arrive(0, stream()).0;
+    let older = second.arrive(0, stream()).0;
     let now = 3 * SECOND;
     let newer = first.arrive(now, stream()).0;
     first.update(
@@ -630,8 +641,10 @@ fn polls_count_as_replica_use_only_with_known_id() {
     service.record_response(SECOND, ticket, false);
     service.end(SECOND, ticket, ReplicaOutcome::Served);
     let reported = [vec![], vec![], vec![77]].map(|ids| {
-        let (mut poll, mut endpoints) = (RequestInfo::default(), Vec::new());
-        (poll.kind, poll.affinity.ids) = (7, ids);
+        let mut poll = RequestInfo::default();
+        let mut endpoints = Vec::new();
+        poll.kind = 7;
+        poll.affinity.ids = ids;
         round_trip(&mut service, SECOND, poll, |_| ReplicaOutcome::Served);
         service.report(SECOND, &mut endpoints);
         endpoints[0].succeeded

@@ -30,7 +30,8 @@ async fn answer_at_either(
 
 #[tokio::test]
 async fn model_name_is_rewritten_per_replica_in_body_and_query() {
-    let ((old, address_a), (new, address_b)) = (listen().await, listen().await);
+    let (old, address_a) = listen().await;
+    let (new, address_b) = listen().await;
     let mut mixed = route("ada/chat", &[address_a, address_b]);
     mixed.models.push("org/next".into());
     mixed.endpoints[0].models = vec!["org/chat-7b".into()];
@@ -90,15 +91,14 @@ async fn model_list_includes_replica_metadata() {
 
 #[tokio::test]
 async fn follow_up_reaches_replica_with_its_state_through_any_gateway() {
-    let ((first, address_a), (second, address_b)) = (listen().await, listen().await);
+    let (first, address_a) = listen().await;
+    let (second, address_b) = listen().await;
     let routes = vec![
         route("ada/chat", &[address_a, address_b]),
         route("ada/code", &[]),
     ];
-    let (gateway, replicas) = (
-        TestGateway::start(false, routes.clone()).await,
-        [&first, &second],
-    );
+    let gateway = TestGateway::start(false, routes.clone()).await;
+    let replicas = [&first, &second];
     let client = gateway
         .request("POST /v1/responses", "", r#"{"model":"chat"}"#)
         .await;
@@ -133,7 +133,8 @@ async fn follow_up_reaches_replica_with_its_state_through_any_gateway() {
 
 #[tokio::test]
 async fn browser_gets_affinity_cookie_and_api_client_does_not() {
-    let ((first, address_a), (second, address_b)) = (listen().await, listen().await);
+    let (first, address_a) = listen().await;
+    let (second, address_b) = listen().await;
     let gateway = TestGateway::start(false, vec![route("ada/chat", &[address_a, address_b])]).await;
     let visit = async |headers: &str| {
         let client = gateway.request(CHAT, headers, "").await;

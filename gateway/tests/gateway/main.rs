@@ -189,7 +189,8 @@ async fn client_disconnect_before_first_byte_reaches_replica() {
 
 #[tokio::test]
 async fn replica_with_fewest_in_flight_requests_is_chosen() {
-    let ((busy, address_a), (free, address_b)) = (listen().await, listen().await);
+    let (busy, address_a) = listen().await;
+    let (free, address_b) = listen().await;
     let gateway = TestGateway::start(false, vec![route("ada/chat", &[address_a])]).await;
     let _long = (
         gateway.request(CHAT, "", "").await,
@@ -206,10 +207,8 @@ async fn replica_with_fewest_in_flight_requests_is_chosen() {
 #[tokio::test]
 async fn queued_requests_are_reported_and_time_out() {
     let gateway = TestGateway::start(false, vec![route("ada/chat", &[])]).await;
-    let (stays, leaves) = (
-        gateway.request(CHAT, "", "").await,
-        gateway.request(CHAT, "", "").await,
-    );
+    let stays = gateway.request(CHAT, "", "").await;
+    let leaves = gateway.request(CHAT, "", "").await;
     gateway
         .wait_for_report(|report| report.counts.iter().any(|counts| counts.held == 2))
         .await;
@@ -276,7 +275,8 @@ async fn truncated_response_does_not_look_complete() {
 
 #[tokio::test]
 async fn model_selects_service_and_is_renamed_for_its_server() {
-    let ((_chat, address_a), (code, address_b)) = (listen().await, listen().await);
+    let (_chat, address_a) = listen().await;
+    let (code, address_b) = listen().await;
     let gateway = TestGateway::start(
         false,
         vec![

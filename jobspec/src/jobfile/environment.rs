@@ -110,10 +110,10 @@ fn read_datasets(
             location,
             errors,
         );
-        *source = match location.contains("://") || paths.starts_with_absolute_parameter(&location)
-        {
-            true => location + query,
-            false => paths.make_absolute(&location),
+        *source = if location.contains("://") || paths.starts_with_absolute_parameter(&location) {
+            location + query
+        } else {
+            paths.make_absolute(&location)
         };
     }
     let mut variables = BTreeSet::new();

@@ -50,7 +50,7 @@ impl MissingEnv {
                     .iter()
                     .any(|suffix| word.ends_with(suffix))
             });
-            let scripts = Vec::from_iter(scripts.filter_map(&mut *read_script));
+            let scripts: Vec<_> = scripts.filter_map(&mut *read_script).collect();
             let uses = first_uses([&command].into_iter().chain(&scripts));
             let missing = submitter.iter().filter(|(name, value)| {
                 let is_needed = uses
@@ -99,10 +99,12 @@ fn first_uses<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeMap<&'a str, 
         .flat_map(|text| text.lines())
         .filter(|line| !line.trim_start().starts_with('#'));
     for statement in lines.flat_map(|line| line.split([';', '&'])) {
-        let (mut offset, mut assigned) = (0, Vec::new());
+        let mut offset = 0;
+        let mut assigned = Vec::new();
         for piece in statement.split_inclusive(|c| !is_name_char(c)) {
             let name = piece.trim_end_matches(|c| !is_name_char(c));
-            let (before, after) = (&statement[..offset], &statement[offset + name.len()..]);
+            let before = &statement[..offset];
+            let after = &statement[offset + name.len()..];
             offset += piece.len();
             if name.is_empty() {
                 continue;

@@ -153,10 +153,12 @@ fn read_job(
     }
     spec.split_off_head();
     validate_spec(&spec, is_short_form, &mut errors);
-    let (key, spec) = (key.to_owned(), Arc::new(spec));
-    match errors.is_empty() {
-        true => Ok(WorkflowJob { key, spec, after }),
-        false => Err(errors),
+    let key = key.to_owned();
+    let spec = Arc::new(spec);
+    if errors.is_empty() {
+        Ok(WorkflowJob { key, spec, after })
+    } else {
+        Err(errors)
     }
 }
 
@@ -185,8 +187,12 @@ pub(crate) fn read_keys(
         }
     }
     let mut spec = JobSpec {
-        name: (table.string("name", errors)).unwrap_or_else(|| submitter.job_name.clone()),
-        user: (table.string("user", errors)).unwrap_or_else(|| submitter.user.clone()),
+        name: table
+            .string("name", errors)
+            .unwrap_or_else(|| submitter.job_name.clone()),
+        user: table
+            .string("user", errors)
+            .unwrap_or_else(|| submitter.user.clone()),
         queue: table.string("queue", errors).unwrap_or(defaults.queue),
         priority: table.integer("priority", errors).unwrap_or(0),
         groups,
@@ -200,13 +206,16 @@ pub(crate) fn read_keys(
         restart: read_restart(&table.table("restart", errors), errors),
         time_limit_ms: table.duration_ms("time_limit", errors).unwrap_or(0),
         expected_ms: table.duration_ms("expected", errors).unwrap_or(0),
-        grace_ms: (table.duration_ms("grace", errors)).unwrap_or(defaults.grace_ms),
+        grace_ms: table
+            .duration_ms("grace", errors)
+            .unwrap_or(defaults.grace_ms),
         start_now: table.boolean("start_now", errors).unwrap_or(false),
         labels: table.map("labels", errors).unwrap_or_default().into(),
         speculation: table.boolean("speculation", errors),
         borrow: table.boolean("borrow", errors),
         preemptible: table.boolean("preemptible", errors),
-        gradient_compression: (table.string("gradient_compression", errors))
+        gradient_compression: table
+            .string("gradient_compression", errors)
             .and_then(|name| berth_types::GradientCompression::from_name(&name)),
         share_gpus: table.boolean("share_gpus", errors),
         starts: scheduling::read_start_rules(&table, submitter, errors),
@@ -245,7 +254,9 @@ fn read_launcher(
     let name = document.get("launcher")?.as_str()?;
     let key = ("launcher", ExpansionScope::Submission);
     let name = PathExpander::new(submitter, &BTreeMap::new(), None).expand(key, name, errors);
-    let result = (submitter.launchers).load(&name, &submitter.directory, submitter.files);
+    let result = submitter
+        .launchers
+        .load(&name, &submitter.directory, submitter.files);
     result.map_err(|error| errors.push(error)).ok()
 }
 

@@ -38,7 +38,8 @@ pub(super) fn read(
     errors: &mut Vec<ValidationError>,
 ) -> Option<NotifySettings> {
     job.get("notify")?;
-    let (table, default) = (job.table("notify", errors), NotifySettings::default());
+    let table = job.table("notify", errors);
+    let default = NotifySettings::default();
     let on = table.strings("on", errors).map(|names| {
         let triggers = names.iter().filter_map(|name| {
             let trigger = NotifyTrigger::from_name(name);

@@ -105,7 +105,9 @@ impl<'a> PathExpander<'a> {
         // A single-word `env` value may refer to other `env` variables, as in `run-${MODEL}`.
         let is_word = !defining.is_empty() && !text.contains(char::is_whitespace);
         let mut text = text.to_owned();
-        if let Some(home) = self.home().filter(|_| is_path) {
+        if let Some(home) = self.home()
+            && is_path
+        {
             text = format!(":{text}")
                 .replace(":~/", &format!(":{home}/"))
                 .split_off(1);
@@ -276,9 +278,10 @@ impl<'a> PathExpander<'a> {
     ) -> String {
         let path = self.expand(key, text, errors);
         errors.extend(berth_template::reject_url(key.0, &path));
-        match self.starts_with_absolute_parameter(&path) {
-            true => path,
-            false => self.make_absolute(&path),
+        if self.starts_with_absolute_parameter(&path) {
+            path
+        } else {
+            self.make_absolute(&path)
         }
     }
 

@@ -214,9 +214,10 @@ impl<'a> KeyReader<'a> {
             Value::Number(n) if n.as_f64() == Some(0.0) => Ok(0),
             Value::Number(n) => {
                 let is_bytes = n.as_f64().is_some_and(|n| n >= MIN_BARE_BYTES);
-                let hint = match is_bytes {
-                    true => format!("such as \"{n}B\""),
-                    false => units::memory_unit_hint(&n.to_string()),
+                let hint = if is_bytes {
+                    format!("such as \"{n}B\"")
+                } else {
+                    units::memory_unit_hint(&n.to_string())
                 };
                 Err((format!("{n} has no unit"), hint))
             }

@@ -205,7 +205,9 @@ fn axis_from_values(
 ) -> Result<ParameterAxis, ValidationError> {
     let row = |value, path: &dyn Fn() -> String| Ok(vec![parameter_value(value, path)?]);
     let rows: Result<_, ValidationError> = match values {
-        Value::Array(values) => (values.iter().enumerate())
+        Value::Array(values) => values
+            .iter()
+            .enumerate()
             .map(|(index, value)| row(value, &|| format!("{path}.{name}[{index}]")))
             .collect(),
         single => row(single, &|| format!("{path}.{name}")).map(|row| vec![row]),

@@ -66,7 +66,8 @@ fn property_schema(key: &KeySpec) -> Value {
 
 /// `[text](parse_target)` becomes `text`: an editor cannot follow links into the manual.
 fn without_links(markdown: &str) -> String {
-    let (mut text, mut rest) = (String::new(), markdown);
+    let mut text = String::new();
+    let mut rest = markdown;
     while let Some((head, tail)) = rest.split_once("](")
         && let Some((before, label)) = head.rsplit_once('[')
         && let Some((_, after)) = tail.split_once(')')

@@ -106,13 +106,14 @@ pub(super) fn read_probe(
         });
     }
     let field = table.path(key);
-    let (error_count, table) = (errors.len(), table.table(key, errors));
+    let error_count = errors.len();
+    let table = table.table(key, errors);
     let probes = [
         table.string("http", errors).map(ServiceProbe::Http),
         table.string("grpc", errors).map(ServiceProbe::Grpc),
         table.command("command", errors).map(ServiceProbe::Command),
     ];
-    let mut probes = Vec::from_iter(probes.into_iter().flatten());
+    let mut probes: Vec<_> = probes.into_iter().flatten().collect();
     if probes.len() != 1 && errors.len() == error_count {
         let message = format!("{} checks", probes.len());
         errors.push(ValidationError::new(

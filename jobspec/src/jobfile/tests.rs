@@ -505,7 +505,8 @@ fn every_key_has_an_effect() {
             .find(|(name, ..)| *name == key.name)
         {
             let mut with_other = base.clone();
-            (with_other[other], changed[other]) = (json!(value), json!(value));
+            with_other[other] = json!(value);
+            changed[other] = json!(value);
             before = read(&with_other.into(), &submitter()).unwrap();
         }
         let after = read(&changed.into(), &submitter()).unwrap();

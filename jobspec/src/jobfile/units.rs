@@ -134,9 +134,10 @@ fn split_while(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
 
 /// Suggests a unit for a bare number. Slurm's bare numbers are in MiB.
 pub(super) fn memory_unit_hint(number: &str) -> String {
-    match number.parse::<f64>().is_ok_and(|number| number >= 1000.0) {
-        true => format!("such as \"{number}MiB\""),
-        false => format!("such as \"{number}GiB\" or \"{number}MiB\""),
+    if number.parse::<f64>().is_ok_and(|number| number >= 1000.0) {
+        format!("such as \"{number}MiB\"")
+    } else {
+        format!("such as \"{number}GiB\" or \"{number}MiB\"")
     }
 }
 

@@ -78,8 +78,11 @@ fn read_jobs(
     };
     let shared = file.iter().filter(|(key, _)| is_shared(key));
     let shared: Map<String, Value> = shared.map(|(k, v)| (k.clone(), v.clone())).collect();
-    let (mut parsed, mut errors, mut reported) = (Vec::new(), Vec::new(), BTreeSet::new());
-    let (mut bytes, mut invalid_jobs) = (0, 0);
+    let mut parsed = Vec::new();
+    let mut errors = Vec::new();
+    let mut reported = BTreeSet::new();
+    let mut bytes = 0;
+    let mut invalid_jobs = 0;
     for (key, job_keys) in jobs {
         match merge_shared_keys(&shared, job_keys, key)
             .and_then(|value| read_job(&value, key, submitter))
@@ -158,7 +161,8 @@ fn with_source_path(
     (key, job_keys): (&str, &Value),
 ) -> ValidationError {
     let mut parts = error.field.split(['.', '[']);
-    let (first, second) = (parts.next().unwrap_or_default(), parts.next());
+    let first = parts.next().unwrap_or_default();
+    let second = parts.next();
     let is_in = |table: Option<&Value>| match (table, second) {
         (Some(Value::Object(table)), Some(second)) => table.contains_key(second),
         (table, _) => table.is_some(),

@@ -22,7 +22,8 @@ fn tables_are_merged_with_the_shared_ones() {
         [jobs.b]
         env = {}";
     let jobs = read(text).unwrap().jobs;
-    let (a, b) = (&jobs[0].spec, &jobs[1].spec);
+    let a = &jobs[0].spec;
+    let b = &jobs[1].spec;
     assert_eq!(
         (a.env["DATA"].as_str(), a.env["LR"].as_str()),
         ("full", "2")

@@ -39,7 +39,7 @@ pub(super) fn view_value(view: &ServiceView) -> Value {
             "reason_text": replica.text,
         })
     };
-    let traffic = (view.traffic).map(|traffic| json!({ "seconds": seconds(traffic.span_ms), "requests": traffic.requests, "missed": traffic.missed, "held": traffic.held }));
+    let traffic = view.traffic.map(|traffic| json!({ "seconds": seconds(traffic.span_ms), "requests": traffic.requests, "missed": traffic.missed, "held": traffic.held }));
     json!({
         "wanted": view.desired,
         "ready": view.ready().count(),

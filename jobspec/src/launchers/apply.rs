@@ -163,11 +163,9 @@ fn apply_defaults(
         .into_iter()
         .chain(job_labels)
         .collect();
-    let (from_launcher, baseline, default) = (
-        &from_launcher.groups[0],
-        &baseline.groups[0],
-        GroupSpec::default(),
-    );
+    let from_launcher = &from_launcher.groups[0];
+    let baseline = &baseline.groups[0];
+    let default = GroupSpec::default();
     for (index, group) in spec.groups.iter_mut().enumerate() {
         if only.map_or(group.has_own_world(), |only| only != index) {
             continue;

@@ -83,7 +83,8 @@ impl LauncherRegistry {
         for directory in &self.directories {
             for file in files.list(directory) {
                 let name = file.file_stem().and_then(|name| name.to_str());
-                if let Some(name) = name.filter(|_| file.extension().is_some_and(|e| e == "toml"))
+                if let Some(name) = name
+                    && file.extension().is_some_and(|e| e == "toml")
                     && !sources.iter().any(|source| source.name == name)
                     && let Ok(text) = files.read(&file)
                 {

@@ -154,7 +154,9 @@ fn head_worker_becomes_a_separate_group() {
     let spec = read_with_built_ins(
         json!({ "launcher": "ray", "command": "python tune.py", "workers": 3, "gpus": 2 }),
     );
-    let sizes: Vec<(&str, u32, u32)> = (spec.groups.iter())
+    let sizes: Vec<(&str, u32, u32)> = spec
+        .groups
+        .iter()
         .map(|group| (group.name.as_str(), group.min_workers, group.max_workers))
         .collect();
     assert_eq!(sizes, [("head", 1, 1), ("worker", 2, 2)]);
@@ -232,7 +234,8 @@ fn torchrun_receives_the_size_of_each_attempt() {
     let mut spec =
         read_with_built_ins(json!({ "launcher": "torchrun", "command": "train.py", "workers": 4 }));
     assert_eq!(spec.groups[0].command, ["/bin/sh", "-c", "train.py"]);
-    (spec.groups[0].min_workers, spec.groups[0].max_workers) = (2, 2);
+    spec.groups[0].min_workers = 2;
+    spec.groups[0].max_workers = 2;
     let output = run_worker(&spec, &[("WORLD_SIZE", "2"), ("RANK", "0")]);
     assert!(output.starts_with("torchrun --nnodes=2 "), "{output}");
 }

@@ -186,12 +186,13 @@ fn parse_names(value: &Value) -> Result<Vec<String>, SettingError> {
 
 /// Removing the last name from an access list must not grant access to everyone.
 fn require_non_empty(names: Vec<String>) -> Result<Vec<String>, SettingError> {
-    match names.is_empty() {
-        true => Err((
+    if names.is_empty() {
+        Err((
             "an empty list would restrict nothing".into(),
             "list some names, or write \"*\" to lift the restriction".into(),
-        )),
-        false => Ok(names),
+        ))
+    } else {
+        Ok(names)
     }
 }
 
@@ -237,9 +238,10 @@ fn merge_amounts(
             }
             _ => unknown(name, TrackedResource::NAMES.split(", ")),
         })?;
-        match means_unset(text) {
-            true => amounts.remove(name),
-            false => amounts.insert(name.to_owned(), read(resource, text)?),
+        if means_unset(text) {
+            amounts.remove(name)
+        } else {
+            amounts.insert(name.to_owned(), read(resource, text)?)
         };
     }
     Ok(())

@@ -12,7 +12,8 @@ pub trait SiteEntry: Clone + Default {
 
     /// The settings that differ from their defaults.
     fn settings(&self) -> Vec<(&'static str, Value)> {
-        let (mut entry, mut default) = (self.clone(), Self::default());
+        let mut entry = self.clone();
+        let mut default = Self::default();
         let pairs = entry.fields().into_iter().zip(default.fields());
         let changed = pairs.filter(|(field, default)| field != default);
         changed

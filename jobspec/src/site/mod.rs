@@ -84,7 +84,8 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
         let error = ValidationError::new("not valid TOML", error.message(), hint);
         SiteFileErrors::new(text, vec![LocatedError { line, error }])
     })?;
-    let (mut config, mut reader) = (SiteConfig::default(), SiteReader::default());
+    let mut config = SiteConfig::default();
+    let mut reader = SiteReader::default();
     let result = document.read(|root| {
         config = reader.read_site(root);
         Some(())
@@ -108,9 +109,10 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
             .map(|error| reader.locate(error)),
     );
     errors.sort_by_key(|error| error.line);
-    match errors.is_empty() {
-        true => Ok((config, kept)),
-        false => Err(SiteFileErrors::new(text, errors)),
+    if errors.is_empty() {
+        Ok((config, kept))
+    } else {
+        Err(SiteFileErrors::new(text, errors))
     }
 }
 
@@ -213,7 +215,8 @@ fn stringify_scalars(value: &DeValue<'_>) -> Value {
             .iter()
             .map(|item| stringify_scalars(item.get_ref()))
             .collect(),
-        DeValue::Table(table) => (table.iter())
+        DeValue::Table(table) => table
+            .iter()
             .map(|(key, value)| {
                 (
                     key.get_ref().to_string(),

@@ -55,7 +55,9 @@ pub fn write(config: &SiteConfig) -> String {
         text += &format!("\n[{path}]\n");
         for (name, value) in settings {
             let mut rendered = inline_toml(&value);
-            if let Some(items) = value.as_array().filter(|_| rendered.len() > MAX_LIST_BYTES) {
+            if let Some(items) = value.as_array()
+                && rendered.len() > MAX_LIST_BYTES
+            {
                 let lines = items
                     .iter()
                     .map(|item| format!("    {},\n", inline_toml(item)));
@@ -69,9 +71,10 @@ pub fn write(config: &SiteConfig) -> String {
 
 fn toml_key(name: &str) -> String {
     let is_bare = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    match !name.is_empty() && name.bytes().all(is_bare) {
-        true => name.to_owned(),
-        false => inline_toml(&name.into()),
+    if !name.is_empty() && name.bytes().all(is_bare) {
+        name.to_owned()
+    } else {
+        inline_toml(&name.into())
     }
 }
 
@@ -106,13 +109,12 @@ pub fn flag_text(value: &Value) -> String {
     match shortened(value) {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
-        Value::Array(items) => Vec::from_iter(items.iter().map(flag_text)).join(","),
-        Value::Object(table) => Vec::from_iter(
-            table
-                .iter()
-                .map(|(name, value)| format!("{name}={}", flag_text(value))),
-        )
-        .join(","),
+        Value::Array(items) => items.iter().map(flag_text).collect::<Vec<_>>().join(","),
+        Value::Object(table) => table
+            .iter()
+            .map(|(name, value)| format!("{name}={}", flag_text(value)))
+            .collect::<Vec<_>>()
+            .join(","),
         scalar => scalar.to_string(),
     }
 }
@@ -173,8 +175,8 @@ impl fmt::Display for SiteChange {
                 write!(f, "{sign} {path} = {}", inline_toml(value))
             }
             (Value::Array(before), Value::Array(after)) => {
-                let [before, after] =
-                    [before, after].map(|list| BTreeSet::from_iter(list.iter().map(inline_toml)));
+                let [before, after] = [before, after]
+                    .map(|list| list.iter().map(inline_toml).collect::<BTreeSet<_>>());
                 write!(
                     f,
                     "~ {path}:{}",

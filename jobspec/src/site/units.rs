@@ -52,7 +52,8 @@ pub(super) fn scaled_value(amount: u64, scale: u64) -> Value {
         return whole.into();
     }
     let decimal = |decimals: u32| {
-        let (unit, scale) = (10u128.pow(decimals), u128::from(scale));
+        let unit = 10u128.pow(decimals);
+        let scale = u128::from(scale);
         let digits = (u128::from(amount) * unit + scale / 2) / scale;
         format!("{}.{:02$}", digits / unit, digits % unit, decimals as usize)
     };

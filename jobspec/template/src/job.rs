@@ -113,7 +113,10 @@ pub(crate) fn expand_with(
     env.extend(instance.parameters.clone());
     ExpandedJob {
         commands: spec.groups.iter().enumerate().map(command).collect(),
-        watch: (spec.checkpoint.watch.as_deref())
+        watch: spec
+            .checkpoint
+            .watch
+            .as_deref()
             .map(|watch| Arc::new(expand_watch(watch, values))),
         role_envs: roles.map(role_env).collect(),
         name: values.name.clone(),

@@ -116,7 +116,8 @@ impl WorkerScript<'_> {
     /// Expands a part of the launcher's template. The inserted command is not rescanned, and `${name}` is left to the
     /// shell.
     fn expand(&mut self, text: &str) -> String {
-        let (mut expanded, mut start) = (String::new(), 0);
+        let mut expanded = String::new();
+        let mut start = 0;
         let offsets = text
             .match_indices(COMMAND_PLACEHOLDER)
             .map(|(offset, _)| offset);
@@ -129,7 +130,8 @@ impl WorkerScript<'_> {
     }
 
     fn expand_sizes(&mut self, text: &str) -> String {
-        let (group, resources) = (self.group, &self.group.resources);
+        let group = self.group;
+        let resources = &self.group.resources;
         let gpus = resources.milligpu.div_ceil(MILLI);
         let cpus = resources.millicpu.div_ceil(MILLI).max(1);
         let spec = self.values.spec;

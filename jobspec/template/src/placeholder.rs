@@ -51,7 +51,8 @@ pub fn replace<'a>(
     text: &'a str,
     mut lookup: impl FnMut(Placeholder<'a>) -> Option<String>,
 ) -> String {
-    let (mut expanded, mut rest) = (String::with_capacity(text.len()), text);
+    let mut expanded = String::with_capacity(text.len());
+    let mut rest = text;
     while let Some(offset) = rest.find(['{', '$']) {
         expanded.push_str(&rest[..offset]);
         rest = &rest[offset..];

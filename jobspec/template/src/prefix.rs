@@ -27,9 +27,9 @@ pub(crate) fn split(
     values: &TemplateValues<'_>,
 ) -> Option<(String, Vec<String>)> {
     let Some(text) = shell_script(command) else {
-        let (prefix, rest) = command.split_at(wrapper_word_count(&Vec::from_iter(
-            command.iter().map(String::as_str),
-        ))?);
+        let (prefix, rest) = command.split_at(wrapper_word_count(
+            &command.iter().map(String::as_str).collect::<Vec<_>>(),
+        )?);
         return Some((
             format!("exec env {}", resume::to_shell_line(prefix, values)),
             rest.to_vec(),

@@ -93,9 +93,15 @@ fn resume_arguments(values: &TemplateValues<'_>) -> String {
         None => "BERTH_RESUME_FROM",
     };
     let literal = |part: &str| quote(&values.expand_text(part, str::to_owned));
-    let with_step = |part: &str| match has_parameter(values.spec, "step") {
-        true => literal(part),
-        false => Vec::from_iter(part.split(STEP_PLACEHOLDER).map(literal)).join(STEP_REFERENCE),
+    let with_step = |part: &str| {
+        if has_parameter(values.spec, "step") {
+            literal(part)
+        } else {
+            part.split(STEP_PLACEHOLDER)
+                .map(literal)
+                .collect::<Vec<_>>()
+                .join(STEP_REFERENCE)
+        }
     };
     let words = checkpoint.resume.iter().map(|word| {
         let parts = word.split(PATH_PLACEHOLDER).map(with_step);
@@ -109,7 +115,9 @@ pub(crate) fn expand_in_script(text: &str, values: &TemplateValues<'_>) -> Strin
     if values.spec.checkpoint.resume.is_empty() {
         return text.to_owned();
     }
-    let (mut expanded, mut start, arguments) = (String::new(), 0, resume_arguments(values));
+    let mut expanded = String::new();
+    let mut start = 0;
+    let arguments = resume_arguments(values);
     for offset in resume_offsets(text) {
         expanded += &text[start..offset];
         expanded += values.charge(&arguments);
@@ -123,9 +131,10 @@ pub(crate) fn to_shell_line(command: &[String], values: &TemplateValues<'_>) -> 
     let has_resume = !values.spec.checkpoint.resume.is_empty();
     let words = shell::expand_arguments(command, values);
     let words = words.iter().zip(command).map(|(word, written)| {
-        match has_resume && written == RESUME_PLACEHOLDER {
-            true => resume_arguments(values),
-            false => quote(word),
+        if has_resume && written == RESUME_PLACEHOLDER {
+            resume_arguments(values)
+        } else {
+            quote(word)
         }
     });
     Vec::from_iter(words).join(" ")

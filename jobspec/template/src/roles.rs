@@ -11,9 +11,12 @@ use crate::{MAX_EXPANDED_BYTES, placeholder};
 pub type WorkerEndpoint<'a> = (&'a str, Option<u16>);
 
 fn address((host, port): &WorkerEndpoint<'_>) -> Option<String> {
-    port.map(|port| match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    port.map(|port| {
+        if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        }
     })
 }
 
@@ -73,7 +76,7 @@ pub(crate) fn check_variables(spec: &JobSpec, field: &str, text: &str) -> Option
             && !defined.contains_key(found.name)
             && !spec.env.contains_key(found.name)
     })?;
-    let hint = match Vec::from_iter(defined.into_keys()).join(", ") {
+    let hint = match defined.into_keys().collect::<Vec<_>>().join(", ") {
         names if names.is_empty() => {
             "give the server's group `ready`, or `world = \"group\"`".to_owned()
         }

@@ -30,7 +30,8 @@ fn shell_options<'a>(before: impl Iterator<Item = &'a str>) -> Option<bool> {
         let flags = word.strip_prefix(['-', '+']);
         flags.is_some_and(|flags| flags.chars().all(|c| c.is_ascii_alphabetic()) && test(flags))
     };
-    let (mut before, mut has_c_flag) = (before.take(MAX_OPTIONS + 1).peekable(), false);
+    let mut before = before.take(MAX_OPTIONS + 1).peekable();
+    let mut has_c_flag = false;
     while let Some(word) = before.next() {
         let takes_value = |option: &&str| is_short(option, |flags| flags.ends_with(['o', 'O']));
         let name = word.rsplit(['/', '(', '`', ';', '|', '&']).next();
@@ -247,9 +248,10 @@ impl<'a> ScriptExpander<'a> {
 
     /// Expands a piece that begins outside any quotes.
     pub(crate) fn expand(&mut self, text: &str) -> String {
-        match self.values.has_parameters() {
-            true => self.scan(text, QuoteContext::Words('\0')),
-            false => text.to_owned(),
+        if self.values.has_parameters() {
+            self.scan(text, QuoteContext::Words('\0'))
+        } else {
+            text.to_owned()
         }
     }
 
@@ -270,7 +272,8 @@ impl<'a> ScriptExpander<'a> {
     /// Expands the script of a nested shell, which gets its own assignments.
     fn expand_nested(&mut self, text: &str) -> String {
         let mut nested = ScriptExpander::new(self.values);
-        (nested.depth, nested.uses) = (self.depth, std::mem::take(&mut self.uses));
+        nested.depth = self.depth;
+        nested.uses = std::mem::take(&mut self.uses);
         let expanded = nested.expand(text);
         self.uses = std::mem::take(&mut nested.uses);
         nested.finish(&expanded)

@@ -66,7 +66,9 @@ pub(crate) fn is_suffixed_parameter(found: Placeholder<'_>, parameter: &str, tex
     let Some(rest) = found.name.strip_prefix(parameter) else {
         return false;
     };
-    if let Some(format) = rest.strip_prefix(':').filter(|_| !found.has_dollar()) {
+    if let Some(format) = rest.strip_prefix(':')
+        && !found.has_dollar()
+    {
         let kind = format.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
         return kind.len() < format.len() && ["d", "e", "f", "g"].contains(&kind);
     }
@@ -82,9 +84,12 @@ pub(crate) fn is_suffixed_parameter(found: Placeholder<'_>, parameter: &str, tex
 /// does not count.
 pub(crate) fn is_assigned(text: &str, name: &str) -> bool {
     text.match_indices(name).any(|(offset, _)| {
-        let (before, after) = (&text[..offset], &text[offset + name.len()..]);
+        let before = &text[..offset];
+        let after = &text[offset + name.len()..];
         let is_word = !after.starts_with(is_name_char)
-            && (before.chars().next_back())
+            && before
+                .chars()
+                .next_back()
                 .is_none_or(|c| c.is_whitespace() || ";(,'\"".contains(c));
         if !is_word {
             return false;

@@ -76,12 +76,11 @@ pub fn validate_job(spec: &JobSpec) -> Vec<ValidationError> {
 /// Refuses a URL where a directory belongs: it would become a local folder such as `s3:`.
 pub fn reject_url(field: &str, path: &str) -> Option<ValidationError> {
     let (scheme, _) = path.split_once("://")?;
-    let hint = match field.ends_with("checkpoint.dir") {
-        true => {
-            "mount the bucket on all nodes, as with JuiceFS or rclone, and give that path; or drop the key, so that \
+    let hint = if field.ends_with("checkpoint.dir") {
+        "mount the bucket on all nodes, as with JuiceFS or rclone, and give that path; or drop the key, so that \
          Berth copies checkpoints between nodes, and upload the result at the end of the command"
-        }
-        false => "give a path on the nodes",
+    } else {
+        "give a path on the nodes"
     };
     // Report only the scheme: the rest of the URL may hold credentials.
     (!scheme.contains('/')).then(|| {
@@ -116,9 +115,10 @@ pub fn needs_full_expansion(spec: &JobSpec) -> bool {
     let parameters = collect_parameters(spec, &mut Vec::new());
     let is_new = |field: &str, found: &Placeholder<'_>| {
         let is_parameter = parameters.contains_key(found.name);
-        match field.ends_with(".command") {
-            true => is_parameter && found.raw.starts_with("${"),
-            false => is_parameter || (found.has_dollar() && JOB_VARIABLES.contains(&found.name)),
+        if field.ends_with(".command") {
+            is_parameter && found.raw.starts_with("${")
+        } else {
+            is_parameter || (found.has_dollar() && JOB_VARIABLES.contains(&found.name))
         }
     };
     let has_new = |(field, _, text): &(String, FieldKind, &str)| {
@@ -154,10 +154,8 @@ fn collect_parameters<'a>(
         }
     }
     if parameters.len() > MAX_PARAMETERS {
-        let (problem, hint) = (
-            format!("{} of them", parameters.len()),
-            format!("at most {MAX_PARAMETERS}"),
-        );
+        let problem = format!("{} of them", parameters.len());
+        let hint = format!("at most {MAX_PARAMETERS}");
         errors.push(ValidationError::new("parameters", problem, hint));
     }
     parameters
@@ -261,7 +259,9 @@ fn check_spelling(
     spec: &JobSpec,
 ) -> Option<(String, String)> {
     let written = normalise_name(found.name);
-    let suggestion = (names.iter()).find(|(_, name)| is_likely_typo(found, &written, name));
+    let suggestion = names
+        .iter()
+        .find(|(_, name)| is_likely_typo(found, &written, name));
     let is_prefix = |(name, _): &&(&str, String)| is_suffixed_parameter(found, name, text);
     let (suggestion, _) = suggestion.or_else(|| names.iter().find(is_prefix))?;
     let mut secrets = spec.setup.iter().flat_map(|setup| setup.secret_names());
@@ -289,7 +289,8 @@ fn check_shared_input(spec: &JobSpec) -> Option<ValidationError> {
 
 /// The elements of an array must not find each other's checkpoints.
 fn check_shared_checkpoints(spec: &JobSpec) -> Option<ValidationError> {
-    let (array, watch) = (spec.array.as_ref()?, spec.checkpoint.watch.as_ref()?);
+    let array = spec.array.as_ref()?;
+    let watch = spec.checkpoint.watch.as_ref()?;
     let is_relative = !watch.pattern.starts_with(['/', '~']);
     let has_upload = spec.setup.iter().any(|setup| setup.upload.is_some());
     let mut found = placeholder::find_all(&watch.pattern);
@@ -412,7 +413,8 @@ fn widest_instance<'a>(
     spec: &JobSpec,
     parameters: &'a BTreeMap<String, String>,
 ) -> JobInstance<'a> {
-    let (id, index) = (JobId(u64::MAX), u32::MAX);
+    let id = JobId(u64::MAX);
+    let index = u32::MAX;
     JobInstance {
         id,
         element: spec
@@ -485,12 +487,17 @@ pub fn find_unsplit_options(spec: &JobSpec) -> Option<(&str, &str)> {
     let parameters = collect_parameters(spec, &mut Vec::new());
     let uses = shell_uses(spec, &parameters);
     let is_option = |value: &&str| value.starts_with('-') || value.contains('=');
-    let mut unquoted =
-        (uses.unquoted.iter()).filter_map(|name| parameters.get_key_value(name.as_str()));
+    let mut unquoted = uses
+        .unquoted
+        .iter()
+        .filter_map(|name| parameters.get_key_value(name.as_str()));
     unquoted.find_map(|(name, values)| {
-        let expects_splitting = |value: &&&str| match value.is_empty() {
-            true => values.iter().any(is_option),
-            false => value.contains(' ') && (is_option(value) || value.contains(" -")),
+        let expects_splitting = |value: &&&str| {
+            if value.is_empty() {
+                values.iter().any(is_option)
+            } else {
+                value.contains(' ') && (is_option(value) || value.contains(" -"))
+            }
         };
         Some((*name, *values.iter().find(expects_splitting)?))
     })

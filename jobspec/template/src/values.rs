@@ -68,9 +68,10 @@ impl<'a> TemplateValues<'a> {
     pub(crate) fn charge<'v>(&self, value: &'v str) -> &'v str {
         self.used_bytes
             .set(self.used_bytes().saturating_add(value.len()));
-        match self.used_bytes() <= MAX_EXPANDED_BYTES {
-            true => value,
-            false => "",
+        if self.used_bytes() <= MAX_EXPANDED_BYTES {
+            value
+        } else {
+            ""
         }
     }
 
@@ -102,9 +103,10 @@ impl<'a> TemplateValues<'a> {
 
     /// Expands parameters, and also job variables if the value is a single word.
     pub(crate) fn expand_env_value(&self, text: &str) -> String {
-        match is_word(text) {
-            true => self.expand_path(text, &BTreeMap::new(), str::to_owned),
-            false => self.expand_text(text, str::to_owned),
+        if is_word(text) {
+            self.expand_path(text, &BTreeMap::new(), str::to_owned)
+        } else {
+            self.expand_text(text, str::to_owned)
         }
     }
 
@@ -112,9 +114,10 @@ impl<'a> TemplateValues<'a> {
     /// '$SLURM_JOB_ID'` keeps its pattern.
     pub(crate) fn expand_argument(&self, text: &str) -> String {
         let value = text.split_once('=').map_or(text, |(_, value)| value);
-        match self.instance.element.is_some() || is_path(text) || is_path(value) {
-            true => self.expand_env_value(text),
-            false => self.expand_text(text, str::to_owned),
+        if self.instance.element.is_some() || is_path(text) || is_path(value) {
+            self.expand_env_value(text)
+        } else {
+            self.expand_text(text, str::to_owned)
         }
     }
 

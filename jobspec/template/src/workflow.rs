@@ -62,7 +62,8 @@ fn mismatch(array: &ArraySpec, other: &ArraySpec, name: &str) -> Option<String> 
     if array.indices == other.indices && array.axes == other.axes {
         return None;
     }
-    let (name, len) = (name.escape_debug(), array.len());
+    let name = name.escape_debug();
+    let len = array.len();
     let positions = (0..len.min(COMPARED_ELEMENTS))
         .chain(len.saturating_sub(COMPARED_ELEMENTS).max(COMPARED_ELEMENTS)..len);
     let mut indices = positions.filter_map(|position| array.indices.index_at(position));

@@ -435,7 +435,7 @@ impl Bridge {
         self.cluster_version = work.cluster_version;
         self.initial_version = work.initial_version;
         work.jobs.retain(|job| job.cluster == self.settings.cluster);
-        let mut jobs = BTreeMap::from_iter(work.jobs.into_iter().map(|job| (job.id, job)));
+        let mut jobs: BTreeMap<_, _> = work.jobs.into_iter().map(|job| (job.id, job)).collect();
         if work.is_whole {
             work.ended
                 .extend(self.jobs.keys().filter(|id| !jobs.contains_key(id)));
@@ -453,7 +453,9 @@ impl Bridge {
             .reasons
             .into_iter()
             .filter(|entry| self.jobs.contains_key(&entry.0));
-        (self.explanations.reasons).extend(reasons.map(|(job, code, text)| (job, (code, text))));
+        self.explanations
+            .reasons
+            .extend(reasons.map(|(job, code, text)| (job, (code, text))));
     }
 
     fn set_job(&mut self, id: JobId, mut job: Option<PodJob>) {
@@ -467,10 +469,8 @@ impl Bridge {
         self.awaiting_volumes.remove(&id);
         let previous = self.jobs.remove(&id).unwrap_or_default();
         for (rank, task) in previous.tasks.iter().enumerate() {
-            let (uid, current) = (
-                &task.pod.uid,
-                job.as_ref().and_then(|job| job.tasks.get(rank)),
-            );
+            let uid = &task.pod.uid;
+            let current = job.as_ref().and_then(|job| job.tasks.get(rank));
             if current.is_none_or(|current| {
                 current.node != task.node || current.pod.uid != *uid || current.has_ended
             }) {
@@ -518,9 +518,10 @@ impl Bridge {
 
     fn sweep(&mut self) {
         self.sweep_kubelets();
-        let (now_ms, cache) = (self.now_ms, &mut self.cache);
+        let now_ms = self.now_ms;
+        let cache = &mut self.cache;
         self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS + self.jobs.len() as u64 / 10;
-        self.query.reasons_from = (self.query.reasons_from).or(self.jobs.keys().next().copied());
+        self.query.reasons_from = self.query.reasons_from.or(self.jobs.keys().next().copied());
         let finished = cache
             .deleted
             .iter()
@@ -568,11 +569,11 @@ impl Bridge {
             .selectors
             .extract_if(.., |_, entry| entry.1 + SELECTOR_TTL_MS <= now_ms);
         cache.dirty.all_nodes |= unused.count() > 0;
-        let used = BTreeSet::from_iter(
-            self.selectors
-                .values()
-                .flat_map(|(selector, _)| &selector.inter_pod.repelled_by),
-        );
+        let used: BTreeSet<_> = self
+            .selectors
+            .values()
+            .flat_map(|(selector, _)| &selector.inter_pod.repelled_by)
+            .collect();
         cache
             .anti_affinity_forms
             .retain(|form, terms| !terms.is_empty() || used.contains(form));
@@ -664,7 +665,8 @@ pub fn removal_reports(work: &PodSync) -> Vec<PodReport> {
         ..PodReport::default()
     };
     for pod_job in &work.jobs {
-        let (job, epoch) = (pod_job.id, pod_job.epoch);
+        let job = pod_job.id;
+        let epoch = pod_job.epoch;
         if pod_job.owner_result == Some(OwnerResult::Pending) {
             report.owner_results.insert(job, OwnerResult::Unknown);
         }
@@ -703,7 +705,8 @@ fn split_report(report: PodReport) -> Vec<PodReport> {
         *free_bytes = free_bytes.saturating_sub(bytes);
         parts.last_mut().expect("nothing is left before the first")
     }
-    let (mut parts, mut free_bytes) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut free_bytes = 0;
     for node in report.kubelets {
         let selectors = node.1.as_ref().map_or(0, |kubelet| kubelet.selectors.len());
         part_for(&mut parts, &mut free_bytes, 1_200 + 10 * selectors)

@@ -222,7 +222,8 @@ impl ObjectCache {
             }
             ObjectKind::Volume => {
                 let volume = api::parse(object)?.map(PersistentVolume::read);
-                (self.volumes).set_volume(name.1, volume, &self.nodes, &mut self.dirty);
+                self.volumes
+                    .set_volume(name.1, volume, &self.nodes, &mut self.dirty);
             }
             ObjectKind::VolumeClaim => {
                 let claim = api::parse(object)?.map(VolumeClaim::read);
@@ -472,9 +473,10 @@ impl ObjectCache {
             self.gangs.set(&member.gang, &pod.uid, is_present);
             self.dirty.gangs.insert(member.gang.clone());
         }
-        match is_present && pod.is_pending() {
-            true => self.pending.insert(pod.uid.clone()),
-            false => self.pending.remove(&pod.uid),
+        if is_present && pod.is_pending() {
+            self.pending.insert(pod.uid.clone())
+        } else {
+            self.pending.remove(&pod.uid)
         };
         for name in pod.claim_names() {
             self.claimants.set(&name, &pod.uid, is_present);

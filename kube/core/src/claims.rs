@@ -53,7 +53,8 @@ impl Bridge {
     /// Returns the next writes that give a pod its task's GPUs and its other devices. The list is empty once it has
     /// them.
     pub(crate) fn claim_devices(&self, pod: &Pod, task: &PodTask) -> Result<Vec<ApiCall>, String> {
-        let (agent, mut writes) = (self.agents.get(&task.node), Vec::new());
+        let agent = self.agents.get(&task.node);
+        let mut writes = Vec::new();
         let node = pod
             .claim_names()
             .next()
@@ -98,11 +99,11 @@ impl Bridge {
                     .is_some_and(|(_, lender)| lender.pod.uid != pod.uid);
             let mut gpus = DevicePicks::new();
             for request in requests.iter().filter(|request| request.is_gpu && !is_lent) {
-                let request = match request.filters.is_empty() {
-                    true => request,
-                    false => self
-                        .device_inventory(&task.node, TakenBy::ForeignPods)
-                        .gpu_alternative(request)?,
+                let request = if request.filters.is_empty() {
+                    request
+                } else {
+                    self.device_inventory(&task.node, TakenBy::ForeignPods)
+                        .gpu_alternative(request)?
                 };
                 for _ in 0..request.count.unwrap_or(0) {
                     let gpu = devices
@@ -179,10 +180,8 @@ impl Bridge {
 
     /// The claim has no finalizer, so it is deleted with its pod even if the bridge is gone.
     fn create_claim(&self, pod: &Pod, name: NamespacedName) -> ApiCall {
-        let (class, containers) = (
-            &self.settings.device_class,
-            pod.request.gpu_containers.iter(),
-        );
+        let class = &self.settings.device_class;
+        let containers = pod.request.gpu_containers.iter();
         let requests = containers.filter(|container| container.is_long_running).map(|container| {
             json!({ "name": container.container, "exactly": { "deviceClassName": class, "count": container.count } })
         });
@@ -293,7 +292,8 @@ impl Bridge {
         let Some(claim) = self.cache.claims.get(name) else {
             return;
         };
-        let (mut leaving, mut writes) = (Vec::new(), Vec::new());
+        let mut leaving = Vec::new();
+        let mut writes = Vec::new();
         let holders = claim
             .holders()
             .iter()
@@ -323,9 +323,10 @@ impl Bridge {
                 let removals = leaving
                     .iter()
                     .map(|uid| json!({ "$patch": "delete", "uid": uid }));
-                let status = match leaving.len() < claim.holders().len() {
-                    true => json!({ "reservedFor": Vec::from_iter(removals) }),
-                    false => json!({ "allocation": null, "reservedFor": null, "devices": null }),
+                let status = if leaving.len() < claim.holders().len() {
+                    json!({ "reservedFor": Vec::from_iter(removals) })
+                } else {
+                    json!({ "allocation": null, "reservedFor": null, "devices": null })
                 };
                 let body = json!({ "status": status });
                 writes.push(conditional_write(

@@ -144,7 +144,7 @@ impl<'b> DeviceInventory<'b> {
                     || device.is_withheld
                     || device.is_divisible
                     || self.overlaps_gpu(device))
-                    && (request.shared_attribute.as_ref()).is_none_or(|path| {
+                    && request.shared_attribute.as_ref().is_none_or(|path| {
                         shared.is_some() && device.properties.get(path) == shared
                     })
             });
@@ -168,7 +168,10 @@ impl<'b> DeviceInventory<'b> {
     pub(crate) fn allocate(&mut self, requests: &[DeviceRequest]) -> Result<DevicePicks, String> {
         self.allocate_first(
             &[],
-            &Vec::from_iter(requests.iter().filter(|request| !request.is_gpu)),
+            &requests
+                .iter()
+                .filter(|request| !request.is_gpu)
+                .collect::<Vec<_>>(),
         )
     }
 
@@ -191,20 +194,19 @@ impl<'b> DeviceInventory<'b> {
 
     /// The request with the fewest candidates chooses first.
     fn allocate_exact(&mut self, requests: &[&DeviceRequest]) -> Result<DevicePicks, String> {
-        let mut candidates = Vec::from_iter(
-            requests
-                .iter()
-                .map(|request| (*request, self.matching(request))),
-        );
+        let mut candidates: Vec<_> = requests
+            .iter()
+            .map(|request| (*request, self.matching(request)))
+            .collect();
         candidates.sort_by_key(|(_, matching)| matching.len());
         let path = requests
             .iter()
             .find_map(|request| request.shared_attribute.as_ref());
-        let values = BTreeSet::from_iter(
-            self.devices
-                .iter()
-                .filter_map(|device| device.properties.get(path?)),
-        );
+        let values: BTreeSet<_> = self
+            .devices
+            .iter()
+            .filter_map(|device| device.properties.get(path?))
+            .collect();
         let agreed = values
             .into_iter()
             .find_map(|value| self.pick(&candidates, Some(value)).ok());
@@ -348,7 +350,8 @@ impl Bridge {
     /// Chooses the devices of placed pods. Continues after a failure, so that the next attempt avoids every node that
     /// lacks devices.
     pub(crate) fn choose_devices(&mut self, placed: &[TaskPod]) -> Result<(), String> {
-        let (mut result, mut served) = (Ok(()), BTreeSet::new());
+        let mut result = Ok(());
+        let mut served = BTreeSet::new();
         for (task, pod) in placed
             .iter()
             .filter(|(_, pod)| !pod.request.claims.is_empty())
@@ -357,9 +360,10 @@ impl Bridge {
             match self.choose_for(pod, &task.node) {
                 Ok(()) => _ = served.insert(&task.node),
                 Err(reason) => {
-                    let cause = match served.contains(&task.node) {
-                        true => FilledBy::OwnGang,
-                        false => FilledBy::OtherPods,
+                    let cause = if served.contains(&task.node) {
+                        FilledBy::OwnGang
+                    } else {
+                        FilledBy::OtherPods
                     };
                     self.avoid_node(task, cause);
                     result = Err(format!("node {}: {reason}", task.node));

@@ -62,9 +62,15 @@ impl PendingReason {
         let never_fits = error.reason == "JOB_NEVER_FITS";
         let by_queue = error.fields.iter().any(|(field, ..)| field == "queue");
         // The fields and their hints are those of a job file.
-        let details = match never_fits {
-            true => Vec::from_iter(error.fields.iter().map(|field| &*field.1)).join("; "),
-            false => error.message.clone(),
+        let details = if never_fits {
+            error
+                .fields
+                .iter()
+                .map(|field| &*field.1)
+                .collect::<Vec<_>>()
+                .join("; ")
+        } else {
+            error.message.clone()
         };
         let mut text = format!("Berth refuses it: {details}");
         if error
@@ -122,16 +128,17 @@ impl Bridge {
         if !self.explanations.are_due {
             return;
         }
-        let nodes = Vec::from_iter(
-            job.tasks
-                .iter()
-                .map(|task| self.node_summary(task.pod.selector)),
-        );
+        let nodes: Vec<_> = job
+            .tasks
+            .iter()
+            .map(|task| self.node_summary(task.pod.selector))
+            .collect();
         let unmatched = pods
             .iter()
             .zip(&nodes)
             .find(|(_, (has_match, _))| !has_match);
-        let (id, job_reason) = (job.id, self.explanations.reasons.get(&job.id).cloned());
+        let id = job.id;
+        let job_reason = self.explanations.reasons.get(&job.id).cloned();
         for (pod, (_, details)) in pods.iter().zip(&nodes) {
             let (reason, text) = match (unmatched, &job_reason) {
                 (Some((pod, (_, mismatches))), _) => (
@@ -169,7 +176,8 @@ impl Bridge {
         let Some(pod) = self.cache.pods.get(&write.pod_uid).filter(is_due) else {
             return;
         };
-        let ([queue, ..], mut ignored) = (self.accounting(pod), BTreeSet::new());
+        let [queue, ..] = self.accounting(pod);
+        let mut ignored = BTreeSet::new();
         let queue = queue.as_ref().unwrap_or(&pod.namespace);
         for hints in self.cache.hints_of(pod) {
             ignored.extend(hints.ignored.iter().cloned());
@@ -211,16 +219,18 @@ impl Bridge {
         if let Some(cached) = self.explanations.node_summaries.get(&id) {
             return cached.clone();
         }
-        let (mut counts, mut has_match) = (BTreeMap::<String, u32>::new(), false);
+        let mut counts = BTreeMap::<String, u32>::new();
+        let mut has_match = false;
         for (name, node) in &self.cache.nodes {
             // Most nodes are ruled out before their pods are counted.
             let refusal = self.selectors.get(&id).and_then(|(selector, _)| {
-                match self.agents.contains_key(name) {
-                    true => selector
+                if self.agents.contains_key(name) {
+                    selector
                         .rules
                         .mismatch_reason(node)
-                        .or_else(|| self.joined_node(name)?.exclusion_reason(id, selector)),
-                    false => Some("no Berth agent has this node's name".into()),
+                        .or_else(|| self.joined_node(name)?.exclusion_reason(id, selector))
+                } else {
+                    Some("no Berth agent has this node's name".into())
                 }
             });
             match refusal {
@@ -243,7 +253,8 @@ impl Bridge {
 
     /// Writes the queued explanations, starting with the pods that were updated least recently.
     pub(crate) fn write_explanations(&mut self) {
-        let (state, now_ms) = (&mut self.explanations, self.now_ms);
+        let state = &mut self.explanations;
+        let now_ms = self.now_ms;
         if !state.are_due {
             return;
         }

@@ -57,9 +57,10 @@ struct StageCensus {
 impl StageCensus {
     /// The purpose of a job for the stage's missing pods.
     fn purpose(&self) -> JobPurpose {
-        match self.placed.is_empty() {
-            true => JobPurpose::Start,
-            false => JobPurpose::CompleteGang,
+        if self.placed.is_empty() {
+            JobPurpose::Start
+        } else {
+            JobPurpose::CompleteGang
         }
     }
 
@@ -134,7 +135,8 @@ impl Bridge {
 
     fn unread_config_map<'p>(&self, pod: &'p Pod) -> Option<(ObjectKind, &'p String)> {
         let member = pod.member.as_ref()?;
-        let (kind, name) = (member.gang.kind, member.config_map.as_ref()?);
+        let kind = member.gang.kind;
+        let name = member.config_map.as_ref()?;
         (pod.is_alive() && self.owner(kind, &pod.namespace, &pod.name).is_none())
             .then_some((kind, name))
     }
@@ -147,7 +149,8 @@ impl Bridge {
         mut size: u64,
         pods: &[Arc<Pod>],
     ) -> (u64, Vec<(String, u64)>) {
-        let (adapter, mut late) = (id.kind.adapter(), Vec::new());
+        let adapter = id.kind.adapter();
+        let mut late = Vec::new();
         let owner = self.owner(id.kind, &id.namespace, &id.name);
         for (name, role) in owner.into_iter().flat_map(|owner| owner.roles_in(stage)) {
             let finished = adapter.finished_count(self, id, (name, role), pods);
@@ -172,10 +175,8 @@ impl Bridge {
                 .is_some_and(|errors| errors.is_too_large)
         });
         let is_sequential = is_too_large && owner.is_some_and(|owner| owner.may_be_sequential);
-        let (key, mut census) = (
-            GangKey::new(id, stage, &identity),
-            self.take_census(id, pods),
-        );
+        let key = GangKey::new(id, stage, &identity);
+        let mut census = self.take_census(id, pods);
         let mut kept = Vec::new();
         if self.supports_workloads && (size > 1 || id.kind != ObjectKind::Pod) {
             census.workload = key.encode();
@@ -213,9 +214,10 @@ impl Bridge {
                 }
             }
         }
-        match missing > 0 {
-            true => self.submit_missing(id, census, missing as usize),
-            false => self.submit_surplus(id, census),
+        if missing > 0 {
+            self.submit_missing(id, census, missing as usize)
+        } else {
+            self.submit_surplus(id, census)
         }
     }
 
@@ -262,10 +264,8 @@ impl Bridge {
         if !census.unassigned.is_empty() && census.placed.values().any(has_reserved) {
             let has_placeholders =
                 self.take_placeholders(&id.namespace, &census.workload, &mut census.unassigned);
-            let (covered, first) = (
-                self.covered_count(id, &census.unassigned),
-                self.submissions.len(),
-            );
+            let covered = self.covered_count(id, &census.unassigned);
+            let first = self.submissions.len();
             self.submit_individually(
                 id,
                 census.unassigned.drain(..covered).collect(),
@@ -339,7 +339,9 @@ impl Bridge {
             && owner.is_some_and(|owner| owner.is_inactive)
         {
             Err(PendingReason::waiting(OWNER_INACTIVE_REASON.into()))
-        } else if let Some((_, name)) = self.unread_config_map(pod).filter(|_| pod.is_pending()) {
+        } else if let Some((_, name)) = self.unread_config_map(pod)
+            && pod.is_pending()
+        {
             Err(PendingReason::waiting(format!(
                 "waiting for the ConfigMap {name}, which declares its executors"
             )))
@@ -492,9 +494,9 @@ impl Bridge {
     fn submit_missing(&mut self, id: &GangId, mut census: StageCensus, mut missing: usize) {
         let has_grown = self.has_grown(id, &census);
         let is_stalled = census.is_coupled && !has_grown;
-        if let Some(evicted) = census
-            .evicted
-            .filter(|_| is_stalled && !census.placed.is_empty())
+        if let Some(evicted) = census.evicted
+            && is_stalled
+            && !census.placed.is_empty()
         {
             for job in census.placed.values() {
                 self.stop_job(
@@ -590,7 +592,8 @@ impl Bridge {
         if census.unassigned.len() + census.expected.len() < count && !self.explanations.are_due {
             return;
         }
-        let (mut ready, mut error) = (Vec::new(), None);
+        let mut ready = Vec::new();
+        let mut error = None;
         for pod in census.unassigned {
             // A new job must not take over a claim that is about to be freed.
             let releasing = self.release_mark(&pod).map(PendingReason::waiting);
@@ -608,7 +611,10 @@ impl Bridge {
             ready.extend(census.expected);
         }
         if census.present == 0 && !census.workload.is_empty() && ready.len() >= count {
-            let first = Vec::from_iter(ready[..count].iter().map(|(pod, _)| Arc::clone(pod)));
+            let first: Vec<_> = ready[..count]
+                .iter()
+                .map(|(pod, _)| Arc::clone(pod))
+                .collect();
             let placeholders = self.placeholders(id, &first).unwrap_or_default();
             let end = count;
             count += placeholders.len();

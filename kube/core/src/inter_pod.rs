@@ -73,22 +73,23 @@ impl PodSelector {
     pub(crate) fn has_affinity_to(&self, term: &PodAffinityTerm, other: &Self) -> bool {
         let is_unknown = (self.inter_pod.is_expected || other.inter_pod.is_expected)
             && self.exclusive_job() == other.exclusive_job();
-        let mut keys = (other
+        let mut keys = other
             .inter_pod
             .affinity
             .affinity_terms
             .iter()
-            .map(|term| &term.key))
-        .chain(
-            other
-                .inter_pod
-                .together
-                .iter()
-                .map(|topology| &topology.key),
-        );
-        match keys.any(|key| *key == term.key) {
-            true => is_unknown || term.matches(other.load.labels()),
-            false => term.matches(other.load.labels()) && !term.matches(self.load.labels()),
+            .map(|term| &term.key)
+            .chain(
+                other
+                    .inter_pod
+                    .together
+                    .iter()
+                    .map(|topology| &topology.key),
+            );
+        if keys.any(|key| *key == term.key) {
+            is_unknown || term.matches(other.load.labels())
+        } else {
+            term.matches(other.load.labels()) && !term.matches(self.load.labels())
         }
     }
 
@@ -319,15 +320,13 @@ impl Bridge {
         selector: &PodSelector,
         assumed: &[(&Pod, &String)],
     ) -> TopologyView {
-        let (
-            cache,
-            InterPodConstraints {
-                affinity,
-                together,
-                gang,
-                ..
-            },
-        ) = (&self.cache, &selector.inter_pod);
+        let cache = &self.cache;
+        let InterPodConstraints {
+            affinity,
+            together,
+            gang,
+            ..
+        } = &selector.inter_pod;
         let mut view = TopologyView {
             affinity: vec![BTreeSet::new(); affinity.affinity_terms.len()],
             required: vec![BTreeSet::new(); together.len()],
@@ -387,10 +386,8 @@ impl Bridge {
 
     /// Recounts the views that have changed, because pods have come or gone or nodes were labelled.
     pub(crate) fn update_topologies(&mut self) {
-        let (moved, recount_all) = (
-            take(&mut self.cache.dirty.moved),
-            take(&mut self.cache.dirty.all_topologies),
-        );
+        let moved = take(&mut self.cache.dirty.moved);
+        let recount_all = take(&mut self.cache.dirty.all_topologies);
         let mut views = take(&mut self.topologies);
         views.retain(|id, view| {
             let Some((selector, _)) = self.selectors.get(id) else {
@@ -430,9 +427,10 @@ impl Bridge {
 
     /// Returns the pods other than `placed` that are about to be bound, with their nodes.
     fn assumed_pods(&self, placed: &[TaskPod]) -> Vec<(&Pod, &String)> {
-        let uids = BTreeSet::from_iter(placed.iter().map(|(_, pod)| &pod.uid));
+        let uids: BTreeSet<_> = placed.iter().map(|(_, pod)| &pod.uid).collect();
         let assumed = |uid: &String| {
-            let (pod, (_, task)) = (self.cache.pods.get(uid)?, self.placement_of(uid)?);
+            let pod = self.cache.pods.get(uid)?;
+            let (_, task) = self.placement_of(uid)?;
             let is_assumed =
                 !uids.contains(uid) && self.assumed.lookup(&task.node).any(|seated| seated == uid);
             is_assumed.then_some((&**pod, &task.node))
@@ -458,7 +456,8 @@ impl Bridge {
             return Ok(());
         }
         let assumed = self.assumed_pods(placed);
-        let (mut views, mut remaining) = (BTreeMap::new(), Vec::new());
+        let mut views = BTreeMap::new();
+        let mut remaining = Vec::new();
         for (task, pod) in placed {
             let mut selector = self.current_selector(pod, task)?;
             if job.tasks.len() > 1 {

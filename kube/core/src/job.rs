@@ -58,11 +58,15 @@ impl Bridge {
         let Some(job) = self.jobs.get(&id).cloned() else {
             return;
         };
-        let pods = Vec::from_iter(job.tasks.iter().map(|task| self.pod_of(&job, task)));
+        let pods: Vec<_> = job
+            .tasks
+            .iter()
+            .map(|task| self.pod_of(&job, task))
+            .collect();
         let Some(pods) = pods.into_iter().collect::<Option<Vec<_>>>() else {
             return;
         };
-        let pairs = Vec::from_iter(job.tasks.iter().zip(&pods));
+        let pairs: Vec<_> = job.tasks.iter().zip(&pods).collect();
         if job.tasks.iter().all(|task| task.node.is_empty()) {
             let mut existing = pairs.iter().filter(|(task, _)| !task.pod.is_vacant);
             let unchanged =
@@ -84,7 +88,8 @@ impl Bridge {
             .into_iter()
             .enumerate()
             .filter(|(_, pair)| !pair.0.has_ended);
-        let (peers, deletion) = (OnceCell::new(), OnceCell::new());
+        let peers = OnceCell::new();
+        let deletion = OnceCell::new();
         for (rank, pair @ (task, pod)) in live {
             if task.pod.is_late && job.stop.is_none() && is_unbound(&pair) {
                 self.start_late_pod(&job, rank, pair);
@@ -192,7 +197,8 @@ impl Bridge {
                 ..Pod::default()
             }));
         }
-        let (uid, pods) = (&task.pod.uid, &self.cache.pods);
+        let uid = &task.pod.uid;
+        let pods = &self.cache.pods;
         let pod = pods
             .get(uid)
             .cloned()
@@ -226,10 +232,15 @@ impl Bridge {
                 pairs.push((task, pod));
             }
         }
-        let to_bind = Vec::from_iter(by_node.values().flat_map(|(pairs, _)| pairs).copied());
+        let to_bind: Vec<_> = by_node
+            .values()
+            .flat_map(|(pairs, _)| pairs)
+            .copied()
+            .collect();
         self.check_inter_pod_constraints(job, &to_bind)
             .inspect_err(|_| _ = self.misplaced.insert(job.id))?;
-        let (mut is_ready, mut error) = (true, None);
+        let mut is_ready = true;
+        let mut error = None;
         // Check every node, so that the next attempt avoids all unusable ones.
         for (node, (pairs, selectors)) in &by_node {
             match self.check_node_fit(node, pairs, selectors) {
@@ -287,10 +298,9 @@ impl Bridge {
             .joined_node(node)
             .ok_or("Kubernetes no longer has it")?;
         let is_other = |pod: &Pod| pairs.iter().all(|(_, member)| member.uid != pod.uid);
-        let (mut now, mut later) = (
-            joined.load(is_other),
-            joined.load(|pod| is_other(pod) && (!pod.is_deleting || self.is_stuck(pod))),
-        );
+        let mut now = joined.load(is_other);
+        let mut later =
+            joined.load(|pod| is_other(pod) && (!pod.is_deleting || self.is_stuck(pod)));
         later.add(&self.reserved_for_other_jobs(pairs).unwrap_or_default());
         let mut fits = true;
         for (index, (task, pod)) in pairs.iter().enumerate() {
@@ -298,7 +308,8 @@ impl Bridge {
                 return Err(reason);
             }
             let conflict = |(_, other): &TaskPod| {
-                (pod.load.conflict_with(&other.load))
+                pod.load
+                    .conflict_with(&other.load)
                     .or_else(|| other.load.conflict_with(&pod.load))
             };
             if let Some(conflict) = pairs[..index].iter().find_map(conflict) {
@@ -460,9 +471,10 @@ impl Bridge {
         if pod.is_deleting {
             return;
         }
-        self.send(match pod.is_disrupted || was_refused {
-            true => ApiCall::delete(pod).with_event("Preempted", reason, self.now_ms),
-            false => ApiCall::mark_disrupted(pod, reason, self.now_ms),
+        self.send(if pod.is_disrupted || was_refused {
+            ApiCall::delete(pod).with_event("Preempted", reason, self.now_ms)
+        } else {
+            ApiCall::mark_disrupted(pod, reason, self.now_ms)
         });
     }
 }

@@ -36,12 +36,12 @@ pub(crate) struct JoinedNode<'b> {
 impl Bridge {
     /// Returns `None` unless both Kubernetes and the masters know the node.
     pub(crate) fn joined_node(&self, name: &String) -> Option<JoinedNode<'_>> {
-        let (node, agent) = (self.cache.nodes.get(name)?, self.agents.get(name)?);
-        let (mut foreign_load, mut has_plugin) = (
-            PodLoad::default(),
-            node.plugin_gpus > 0 || node.has_renamed_replicas,
-        );
-        let (is_replicated, mut system_load) = (self.replicated.contains(name), PodLoad::default());
+        let node = self.cache.nodes.get(name)?;
+        let agent = self.agents.get(name)?;
+        let mut foreign_load = PodLoad::default();
+        let mut has_plugin = node.plugin_gpus > 0 || node.has_renamed_replicas;
+        let is_replicated = self.replicated.contains(name);
+        let mut system_load = PodLoad::default();
         for pod in self.pods_bound_to(name) {
             let amounts = &pod.load.amounts;
             // Pods keep their GPUs while the plugin is down.
@@ -146,12 +146,11 @@ impl Bridge {
         agent: &PodNode,
         published: &[&'b DraDevice],
     ) -> Vec<Option<&'b DraDevice>> {
-        let mut newest = Vec::from_iter(
-            published
-                .iter()
-                .copied()
-                .filter(|device| device.is_whole_gpu),
-        );
+        let mut newest: Vec<_> = published
+            .iter()
+            .copied()
+            .filter(|device| device.is_whole_gpu)
+            .collect();
         newest.sort_by_key(|gpu| (gpu.id.name.len(), &gpu.id.name));
         // Matching by order is only meaningful if no device is missing.
         if agent.declares_gpus && newest.len() == agent.gpus.len() {
@@ -168,7 +167,9 @@ impl Bridge {
 
     pub(crate) fn reconcile_node(&mut self, name: &String) {
         let mut crowded = self.avoided.remove(name).unwrap_or_default();
-        if let Some(node) = self.joined_node(name).filter(|_| !crowded.is_empty()) {
+        if let Some(node) = self.joined_node(name)
+            && !crowded.is_empty()
+        {
             let shortage = |id: &u64| node.current_shortage(&self.selectors.get(id)?.0);
             crowded.retain(|id, until_ms| self.now_ms < *until_ms || shortage(id).is_some());
             self.avoided.insert(name.clone(), crowded);
@@ -211,13 +212,14 @@ impl Bridge {
 impl JoinedNode<'_> {
     /// Sums the load of the pods that pass `include` and are bound, or about to be bound, to this node.
     pub(crate) fn load(&self, include: impl Fn(&Pod) -> bool) -> PodLoad {
-        let (mirror, name, mut load) = (&self.bridge.cache, &self.node.name, PodLoad::default());
-        let uids = BTreeSet::from_iter(
-            mirror
-                .bound
-                .lookup(name)
-                .chain(self.bridge.assumed.lookup(name)),
-        );
+        let mirror = &self.bridge.cache;
+        let name = &self.node.name;
+        let mut load = PodLoad::default();
+        let uids: BTreeSet<_> = mirror
+            .bound
+            .lookup(name)
+            .chain(self.bridge.assumed.lookup(name))
+            .collect();
         let pods = uids.into_iter().filter_map(|uid| mirror.pods.get(uid));
         pods.filter(|pod| pod.termination.is_none() && include(pod))
             .for_each(|pod| load.add(&pod.load));
@@ -286,7 +288,8 @@ impl JoinedNode<'_> {
             .zip(&self.agent.gpus)
             .filter(|(index, gpu)| !gpu.is_out && !taken.contains(index));
         let free = usable.clone().filter(|(_, gpu)| !gpu.is_used).count();
-        let (usable, foreign) = (usable.count(), self.foreign_gpus(&taken).len());
+        let usable = usable.count();
+        let foreign = self.foreign_gpus(&taken).len();
         let beside = |gpus: usize, load: &PodLoad| ResourceVector {
             gpus: gpus as u64,
             millicpu: self.remaining("cpu", load),
@@ -324,7 +327,7 @@ impl JoinedNode<'_> {
 
     /// Explains why the node would not match `selector` even if Berth's pods left it.
     pub(crate) fn mismatch_reason(&self, selector: &PodSelector) -> Option<String> {
-        (selector.rules.mismatch_reason(self.node))
+        selector.rules.mismatch_reason(self.node)
             .or_else(|| {
                 self.bridge
                     .active_rejection(&self.node.name)
@@ -348,7 +351,7 @@ impl JoinedNode<'_> {
             .or_else(|| self.shortage(&selector.load, &self.foreign_load))
             .or_else(|| self.gpu_mismatch(&selector.gpus))
             .or_else(|| self.device_shortage(selector, TakenBy::ForeignPods))
-            .or_else(|| (self.bridge.cache.volumes).shortage(&selector.volume_requests, self.node))
+            .or_else(|| self.bridge.cache.volumes.shortage(&selector.volume_requests, self.node))
     }
 
     /// Explains why the node does not match `selector` now, including constraints across nodes.
@@ -387,13 +390,12 @@ impl JoinedNode<'_> {
     }
 
     fn gpu_mismatch(&self, gpus: &GpuRequestMode) -> Option<String> {
-        let (class, agent_gpus) = (
-            self.bridge
-                .cache
-                .classes
-                .get(&self.bridge.settings.device_class),
-            &self.agent.gpus,
-        );
+        let class = self
+            .bridge
+            .cache
+            .classes
+            .get(&self.bridge.settings.device_class);
+        let agent_gpus = &self.agent.gpus;
         let has_devices = self.devices.iter().any(Option::is_some);
         Some(match (gpus, self.has_plugin) {
             (GpuRequestMode::None, _) => return None,
@@ -462,7 +464,8 @@ impl JoinedNode<'_> {
     /// Returns every possible GPU index if an overdue pod holds a GPU that the agent has lost, since that GPU may
     /// reappear under any index.
     fn ambiguous_gpus(&self) -> Option<Vec<u16>> {
-        let (bridge, name) = (self.bridge, &self.node.name);
+        let bridge = self.bridge;
+        let name = &self.node.name;
         let overdue = bridge
             .pods_bound_to(name)
             .filter(|pod| pod.member.is_some() && bridge.is_overdue(pod));

@@ -181,7 +181,8 @@ impl Bridge {
         if entry.until_ms <= self.now_ms && entry.last.0 != pod.uid {
             entry.until_ms =
                 self.now_ms + (NODE_BACKOFF_MS << entry.count.clamp(min_doublings, MAX_DOUBLINGS));
-            (entry.count, entry.last) = (entry.count + 1, (pod.uid.clone(), reason.to_owned()));
+            entry.count = entry.count + 1;
+            entry.last = (pod.uid.clone(), reason.to_owned());
             self.cache.dirty.nodes.insert(task.node.clone());
         }
     }

@@ -95,12 +95,16 @@ impl Bridge {
             return None;
         }
         let sibling = first.iter().min_by_key(|pod| &pod.uid)?;
-        let requests = BTreeMap::from_iter(size.0.iter().map(|(name, amount)| {
-            (
-                name,
-                format!("{amount}{}", if name == "cpu" { "m" } else { "" }),
-            )
-        }));
+        let requests: BTreeMap<_, _> = size
+            .0
+            .iter()
+            .map(|(name, amount)| {
+                (
+                    name,
+                    format!("{amount}{}", if name == "cpu" { "m" } else { "" }),
+                )
+            })
+            .collect();
         // GPU nodes are commonly tainted with the name of their resource.
         let gpus = size
             .0
@@ -127,7 +131,11 @@ impl Bridge {
         job: &PodJob,
         pods: &[Arc<Pod>],
     ) -> Result<(), String> {
-        let first = Vec::from_iter(pods.iter().filter(|pod| !pod.uid.is_empty()).cloned());
+        let first: Vec<_> = pods
+            .iter()
+            .filter(|pod| !pod.uid.is_empty())
+            .cloned()
+            .collect();
         let expected = first
             .first()
             .and_then(|pod| self.placeholders(pod.gang()?, &first));
@@ -136,10 +144,10 @@ impl Bridge {
             .flatten()
             .map(|(_, request)| (request.selector, request.millicpu, request.mem_bytes));
         let submitted = job.tasks.iter().filter(|task| is_placeholder(task));
-        match expected.eq(submitted.map(|task| (task.pod.selector, task.millicpu, task.mem_bytes)))
-        {
-            true => Ok(()),
-            false => Err("the minResources of its PodGroup have changed".into()),
+        if expected.eq(submitted.map(|task| (task.pod.selector, task.millicpu, task.mem_bytes))) {
+            Ok(())
+        } else {
+            Err("the minResources of its PodGroup have changed".into())
         }
     }
 

@@ -116,7 +116,8 @@ impl Bridge {
             .iter()
             .map(|claim| self.claim_requests(pod, claim));
         let claims: Vec<_> = claims.collect::<Result<_, _>>()?;
-        let ((gpus, mut count), mut pending_volume) = (self.gpu_request(pod, &claims)?, None);
+        let (gpus, mut count) = self.gpu_request(pod, &claims)?;
+        let mut pending_volume = None;
         let mut selector = PodSelector {
             rules: pod.request.rules.clone(),
             gpus,
@@ -154,7 +155,7 @@ impl Bridge {
             return Err(reason.clone());
         }
         let are_replicas = matches!(selector.gpus, GpuRequestMode::Replicas { .. });
-        (selector.load.amounts.0).retain(|name, _| {
+        selector.load.amounts.0.retain(|name, _| {
             name != "cpu"
                 && name != "memory"
                 && (are_replicas || !self.settings.gpu_resources.contains(name))
@@ -373,11 +374,8 @@ impl Bridge {
                 PendingReason::waiting(format!("the ResourceClaim {name} does not exist"))
             })?;
             &claim.requests
-        } else if let Some(template) = self
-            .cache
-            .claim_templates
-            .get(&key)
-            .filter(|_| pod.uid.is_empty())
+        } else if let Some(template) = self.cache.claim_templates.get(&key)
+            && pod.uid.is_empty()
         {
             template
         } else {

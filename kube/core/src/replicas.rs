@@ -37,9 +37,10 @@ impl Bridge {
                     node.plugin_gpus > gpus
                         && replicas.map_or(node.plugin_gpus.is_multiple_of(gpus), |count| count > 1)
                 });
-            match is_replicated {
-                true => self.replicated.insert(name.clone()),
-                false => self.replicated.remove(name),
+            if is_replicated {
+                self.replicated.insert(name.clone())
+            } else {
+                self.replicated.remove(name)
             };
         }
     }
@@ -53,7 +54,8 @@ impl Bridge {
         if let Some((_, task)) = self.placement_of(&pod.uid) {
             return task.gpus.is_empty();
         }
-        let (nodes, rules) = (&self.cache.nodes, &pod.request.rules);
+        let nodes = &self.cache.nodes;
+        let rules = &pod.request.rules;
         self.replicated
             .iter()
             .filter_map(|name| nodes.get(name))

@@ -77,7 +77,7 @@ impl Bridge {
         {
             return Some(PodFootprint::from_selector(&selector));
         }
-        let present = Vec::from_iter(job.tasks.iter().filter_map(pod_of).cloned());
+        let present: Vec<_> = job.tasks.iter().filter_map(pod_of).cloned().collect();
         let (_, request) = self
             .expected_pod(
                 &GangKey::parse(&job.workload)?,

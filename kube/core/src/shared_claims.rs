@@ -97,12 +97,11 @@ impl Bridge {
         let users = earlier
             .filter_map(|uid| Some(&**self.cache.pods.get(uid)?))
             .chain([pod]);
-        let claims = BTreeSet::from_iter(users.flat_map(Pod::claim_names));
-        let uids = BTreeSet::from_iter(
-            claims
-                .iter()
-                .flat_map(|name| self.cache.claimants.lookup(name)),
-        );
+        let claims: BTreeSet<_> = users.flat_map(Pod::claim_names).collect();
+        let uids: BTreeSet<_> = claims
+            .iter()
+            .flat_map(|name| self.cache.claimants.lookup(name))
+            .collect();
         let pending = uids
             .into_iter()
             .filter_map(|uid| self.cache.pods.get(uid))
@@ -246,7 +245,8 @@ impl Bridge {
 
     /// The claims through which other pods use a task's GPUs.
     fn lent_claims(&self, task: &PodTask) -> BTreeMap<&NamespacedName, &ResourceClaim> {
-        let (devices, mut lent) = (self.gpu_devices(&task.node), BTreeMap::new());
+        let devices = self.gpu_devices(&task.node);
+        let mut lent = BTreeMap::new();
         for gpu in &task.gpus {
             let device = devices.get(usize::from(*gpu)).copied().flatten();
             let names = device
@@ -370,11 +370,11 @@ impl Bridge {
             }
             // If the task ends while the claim stays allocated, the same report must withhold the GPUs.
             self.cache.dirty.nodes.insert(task.node.clone());
-            let mut borrowers = Vec::from_iter(
-                self.borrowers(task)
-                    .into_iter()
-                    .map(|(job, _)| Arc::clone(job)),
-            );
+            let mut borrowers: Vec<_> = self
+                .borrowers(task)
+                .into_iter()
+                .map(|(job, _)| Arc::clone(job))
+                .collect();
             borrowers.sort_by_key(|other| other.id);
             borrowers.dedup_by_key(|other| other.id);
             if has_terminated && !borrowers.is_empty() {

@@ -49,19 +49,18 @@ impl Bridge {
             let has_slices = self.replicated.contains(name)
                 || resources.any(|resource| resource.ends_with(".shared"))
                 || self.slice_devices(name).next().is_some();
-            match has_slices {
-                true => self.sliced.insert(name.clone()),
-                false => self.sliced.remove(name),
+            if has_slices {
+                self.sliced.insert(name.clone())
+            } else {
+                self.sliced.remove(name)
             };
         }
     }
 
     /// Thousandths of a GPU for one replica; `None` if the node offers no replicas under this name.
     fn replica_milligpu(&self, node: &KubeNode, resource: &str) -> Option<u64> {
-        let (name, count) = (
-            resource.trim_end_matches(".shared"),
-            node.capacity.amount(resource),
-        );
+        let name = resource.trim_end_matches(".shared");
+        let count = node.capacity.amount(resource);
         let is_gpu = self.settings.gpu_resources.iter().any(|gpu| gpu == name);
         if count == 0 || name == resource && !(is_gpu && self.replicated.contains(&node.name)) {
             return None;

@@ -163,11 +163,16 @@ fn no_arrangement_message(groups: &[PodGroupDemand], keys: BTreeSet<&String>) ->
     let terms = groups
         .iter()
         .flat_map(|group| group.selector.inter_pod.affinity.terms());
-    let keys = BTreeSet::from_iter(terms.map(|term| &term.key).chain(keys).map(String::as_str));
+    let keys: BTreeSet<_> = terms
+        .map(|term| &term.key)
+        .chain(keys)
+        .map(String::as_str)
+        .collect();
     let keys = Vec::from_iter(keys).join(", ");
-    let or_wait = match groups.iter().any(|group| group.is_scattered) {
-        true => "wait for the pods that it must avoid, ",
-        false => "",
+    let or_wait = if groups.iter().any(|group| group.is_scattered) {
+        "wait for the pods that it must avoid, "
+    } else {
+        ""
     };
     format!(
         "the nodes cannot hold its gang as its affinity, spread, required topology or shared claim asks by {keys}: {or_wait}label or add nodes, or relax that constraint"
@@ -182,10 +187,14 @@ impl ArrangementSearch<'_> {
     /// The sets of hosts that can hold a group, each host with its number of pods.
     fn candidates(&self, group_index: usize, draft: &Arrangement) -> Vec<Vec<(usize, u64)>> {
         let group = &self.groups[group_index];
-        let keys = Vec::from_iter(self.groups.iter().flat_map(|other| {
-            shared_keys(group.selector, other.selector)
-                .chain(shared_keys(other.selector, group.selector))
-        }));
+        let keys: Vec<_> = self
+            .groups
+            .iter()
+            .flat_map(|other| {
+                shared_keys(group.selector, other.selector)
+                    .chain(shared_keys(other.selector, group.selector))
+            })
+            .collect();
         let mut domains: BTreeMap<_, Vec<(usize, u64)>> = BTreeMap::new();
         for (index, host) in self.hosts.iter().enumerate() {
             let free = draft.free[index];
@@ -215,11 +224,10 @@ impl ArrangementSearch<'_> {
                     .push((index, max_pods));
             }
         }
-        let mut sets = Vec::from_iter(
-            domains
-                .into_values()
-                .filter(|set| set.iter().map(|host| host.1).sum::<u64>() >= group.count),
-        );
+        let mut sets: Vec<_> = domains
+            .into_values()
+            .filter(|set| set.iter().map(|host| host.1).sum::<u64>() >= group.count)
+            .collect();
         sets.sort_by_cached_key(|set| {
             Reverse(
                 set.iter()
@@ -278,16 +286,18 @@ impl ArrangementSearch<'_> {
 
 impl Bridge {
     fn constrained_groups(&self, requests: &[(PodRequest, u64)]) -> Vec<PodGroupDemand<'_>> {
-        let resolved = Vec::from_iter(requests.iter().enumerate().filter_map(
-            |(index, (request, count))| {
+        let resolved: Vec<_> = requests
+            .iter()
+            .enumerate()
+            .filter_map(|(index, (request, count))| {
                 Some((
                     index,
                     request,
                     *count,
                     &self.selectors.get(&request.selector)?.0,
                 ))
-            },
-        ));
+            })
+            .collect();
         let scatters = |pod: &PodSelector, other: &PodSelector| {
             pod.inter_pod
                 .affinity
@@ -372,8 +382,9 @@ impl Bridge {
             .agents
             .values()
             .filter(|agent| !agent.is_closed && !agent.is_lost);
-        let mut hosts = Vec::from_iter(open.filter_map(|agent| self.joined_node(&agent.name)).map(
-            |joined| {
+        let mut hosts: Vec<_> = open
+            .filter_map(|agent| self.joined_node(&agent.name))
+            .map(|joined| {
                 let max_pods = groups.iter().map(
                     |PodGroupDemand {
                          id,
@@ -391,8 +402,8 @@ impl Bridge {
                     free: joined.free_capacity(),
                     max_pods: max_pods.collect(),
                 }
-            },
-        ));
+            })
+            .collect();
         hosts.sort_by_key(|host| Reverse(host.free.now.gpus));
         hosts
     }
@@ -406,11 +417,10 @@ impl Bridge {
         submitted: &[u64],
     ) -> Option<SteeringPlan> {
         let hosts = &self.candidate_hosts(groups);
-        let views = Vec::from_iter(
-            groups
-                .iter()
-                .map(|group| self.topology_view(group.selector, &[])),
-        );
+        let views: Vec<_> = groups
+            .iter()
+            .map(|group| self.topology_view(group.selector, &[]))
+            .collect();
         let arrange = |tier, per_node| {
             let rotation_ms = match tier {
                 CapacityTier::Now => FREE_ROTATION_MS,
@@ -472,11 +482,14 @@ impl Bridge {
                 .flatten()
                 .filter(|key| !key.starts_with(WITHIN_KEY_PREFIX)),
         );
-        let layers = Vec::from_iter(keys.iter().map(|key| {
-            let is_common = groups.len() == requests.len()
-                && pairs().all(|mut keys| keys.any(|other| other == *key));
-            self.within_for_key(key).filter(|_| is_common)
-        }));
+        let layers: Vec<_> = keys
+            .iter()
+            .map(|key| {
+                let is_common = groups.len() == requests.len()
+                    && pairs().all(|mut keys| keys.any(|other| other == *key));
+                self.within_for_key(key).filter(|_| is_common)
+            })
+            .collect();
         let within = layers.iter().flatten().min().copied();
         if job.is_none_or(|id| !self.misplaced.contains(&id))
             && !layers.contains(&None)
@@ -547,13 +560,17 @@ impl Bridge {
             return;
         }
         // `gpus` can be 0, since a steered selector already includes the GPU count.
-        let requests = Vec::from_iter(job.tasks.iter().map(|task| PodRequest {
-            selector: task.pod.selector,
-            gpus: 0,
-            slice_milligpu: task.slice_milligpu,
-            millicpu: task.millicpu,
-            mem_bytes: task.mem_bytes,
-        }));
+        let requests: Vec<_> = job
+            .tasks
+            .iter()
+            .map(|task| PodRequest {
+                selector: task.pod.selector,
+                gpus: 0,
+                slice_milligpu: task.slice_milligpu,
+                millicpu: task.millicpu,
+                mem_bytes: task.mem_bytes,
+            })
+            .collect();
         let groups = Vec::from_iter(
             requests
                 .chunk_by(PodRequest::eq)

@@ -161,7 +161,8 @@ impl Bridge {
         &self,
         pods: &[(Arc<Pod>, PodRequest)],
     ) -> Result<Vec<(Arc<Pod>, PodRequest)>, PendingReason> {
-        let (mut pods, mut seen) = (pods.to_vec(), BTreeMap::new());
+        let mut pods = pods.to_vec();
+        let mut seen = BTreeMap::new();
         for (pod, request) in &mut pods {
             let Some((selector, _)) = self.selectors.get(&request.selector) else {
                 continue;
@@ -205,7 +206,8 @@ impl Bridge {
         groups: &[(PodRequest, Vec<&'p Pod>)],
         steering: &SteeringPlan,
     ) -> (Vec<GroupSpec>, Vec<(u64, &'p Pod)>) {
-        let (mut specs, mut members) = (Vec::new(), Vec::new());
+        let mut specs = Vec::new();
+        let mut members = Vec::new();
         for (index, (request, pods)) in groups.iter().enumerate() {
             let mut add = |selector: u64, pods: &[&'p Pod], per_node| {
                 specs.push(Self::group_spec(
@@ -335,7 +337,8 @@ impl Bridge {
         {
             return Some(1);
         }
-        let (volumes, pod_count) = (&self.cache.volumes, pods.len() as u64);
+        let volumes = &self.cache.volumes;
+        let pod_count = pods.len() as u64;
         let volume_requests = volumes.unshared_requests(pods.first()?, pods.last()?);
         let nodes = self.agents.keys().filter_map(|name| self.joined_node(name));
         let suitable = nodes.filter(|node| node.mismatch_reason(selector).is_none());

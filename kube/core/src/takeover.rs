@@ -127,12 +127,12 @@ impl Bridge {
         if has_placeholders {
             return self.check_placeholders(job, pods);
         }
-        let mut vacant = Vec::from_iter(
-            job.tasks
-                .iter()
-                .map(|task| &task.pod)
-                .filter(|pod| pod.is_vacant),
-        );
+        let mut vacant: Vec<_> = job
+            .tasks
+            .iter()
+            .map(|task| &task.pod)
+            .filter(|pod| pod.is_vacant)
+            .collect();
         vacant.dedup_by_key(|pod| &pod.role);
         vacant.into_iter().try_for_each(|pod| {
             let key = GangKey::parse(&job.workload).ok_or("its workload is of an unknown kind")?;
@@ -222,7 +222,8 @@ impl Bridge {
         min_pods: u64,
         queued: &BTreeMap<JobId, Arc<PodJob>>,
     ) -> Vec<String> {
-        let (mut kept, mut roles) = (self.open_placements(namespace, workload), Vec::new());
+        let mut kept = self.open_placements(namespace, workload);
+        let mut roles = Vec::new();
         kept.retain(|(job, rank, _)| !is_placeholder(&job.tasks[*rank]));
         if min_pods > 0
             && ((kept.len() + self.occupied_count(namespace, workload)) as u64) < min_pods
@@ -256,7 +257,7 @@ impl Bridge {
                 self.explain(&pod, &PendingReason::waiting(reason));
             }
         }
-        let mut queued = Vec::from_iter(queued.values());
+        let mut queued: Vec<_> = queued.values().collect();
         for (job, rank, is_free) in kept {
             let task = &job.tasks[rank];
             match unmatched.iter().position(|role| *role == task.pod.role) {
@@ -320,10 +321,12 @@ impl Bridge {
         pod: &Pod,
         request: PodRequest,
     ) -> Option<usize> {
-        let mut order = Vec::from_iter((0..kept.len()).filter(|index| {
-            let task = &kept[*index].0.tasks[kept[*index].1];
-            task.pod.role == pod.role() && task.gpus.len() >= request.gpus as usize
-        }));
+        let mut order: Vec<_> = (0..kept.len())
+            .filter(|index| {
+                let task = &kept[*index].0.tasks[kept[*index].1];
+                task.pod.role == pod.role() && task.gpus.len() >= request.gpus as usize
+            })
+            .collect();
         order.sort_by_key(|index| {
             let (job, rank, is_free) = &kept[*index];
             (
@@ -348,7 +351,8 @@ impl Bridge {
         if !self.has_gpus_for(&job.tasks[rank], pod, request) {
             return false;
         }
-        let (node, released) = (self.joined_node(&job.tasks[rank].node), released_uid(pod));
+        let node = self.joined_node(&job.tasks[rank].node);
+        let released = released_uid(pod);
         node.zip(self.selectors.get(&request.selector))
             .is_some_and(|(node, (selector, _))| node.mismatch_reason(selector).is_none())
             && matches_accounting(&job.workload, &self.accounting(pod))

@@ -64,17 +64,18 @@ impl Bridge {
                     && pod.request.created_ms + STUCK_PENDING_MS <= self.now_ms;
                 continue;
             }
-            match pod.node.is_empty() && self.placement_of(&pod.uid).is_none() {
-                true => peers
+            if pod.node.is_empty() && self.placement_of(&pod.uid).is_none() {
+                peers
                     .waiting
                     .entry(pod.role().into())
                     .or_default()
-                    .push(self.task_of(&pod.uid).is_some()),
-                false => peers
+                    .push(self.task_of(&pod.uid).is_some())
+            } else {
+                peers
                     .placed
                     .entry(pod.role().into())
                     .or_default()
-                    .push(Arc::clone(pod)),
+                    .push(Arc::clone(pod))
             }
         }
         let has_pod = |task: &PodTask| {
@@ -124,7 +125,8 @@ impl Bridge {
 
     /// How long a task without a pod waits for one; `None` if no pod is expected.
     fn vacancy_timeout_ms(&self, job: &PodJob, task: &PodTask, peers: &GangPeers) -> Option<u64> {
-        let (key, alive) = (GangKey::parse(&job.workload)?, peers.placed_count());
+        let key = GangKey::parse(&job.workload)?;
+        let alive = peers.placed_count();
         let owner = self.owner(key.kind, &job.namespace, key.name);
         let role = owner.and_then(|owner| owner.roles.get(&task.pod.role));
         match key.kind {
@@ -191,7 +193,8 @@ impl Bridge {
         if job.stop.is_some() || matches!(step, PodTransition::Runs | PodTransition::Exited(0)) {
             return false;
         }
-        let (task, peers) = (&job.tasks[rank], peers.get_or_init(|| self.peers(job)));
+        let task = &job.tasks[rank];
+        let peers = peers.get_or_init(|| self.peers(job));
         let Some((timeout_ms, kept_ms)) = self
             .vacancy_timeout_ms(job, task, peers)
             .and_then(|ms| Some((ms, self.kept_for_ms(task)?)))
@@ -219,7 +222,8 @@ impl Bridge {
         task: &PodTask,
         peers: &GangPeers,
     ) -> Option<()> {
-        let (uid, role) = (format!("{}/next", task.pod.uid), &task.pod.role);
+        let uid = format!("{}/next", task.pod.uid);
+        let role = &task.pod.role;
         let sibling = peers.placed.get(role)?.first()?;
         let id = sibling
             .gang()
@@ -229,7 +233,8 @@ impl Bridge {
         if task.pod.is_vacant || exists || self.task_of(&uid).is_some() {
             return None;
         }
-        let (request, index) = (self.register_request(sibling).ok()?, self.submissions.len());
+        let request = self.register_request(sibling).ok()?;
+        let index = self.submissions.len();
         self.submit(
             id,
             &[(Arc::clone(sibling), request)],
@@ -241,8 +246,9 @@ impl Bridge {
         // The replacement may never come.
         pods.never_preempts = true;
         let pod = pods.members.first_mut()?;
-        (pod.name, pod.uid, pod.is_vacant) =
-            (format!("{:.200}-replacement", task.pod.name), uid, true);
+        pod.name = format!("{:.200}-replacement", task.pod.name);
+        pod.uid = uid;
+        pod.is_vacant = true;
         Some(())
     }
 

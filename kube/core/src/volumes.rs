@@ -69,9 +69,10 @@ impl VolumeCache {
                 dirty.nodes.extend(reachable.map(|node| node.name.clone()));
             }
         }
-        match volume.as_ref().is_some_and(|volume| volume.is_free) {
-            true => self.free.insert(name.clone()),
-            false => self.free.remove(&name),
+        if volume.as_ref().is_some_and(|volume| volume.is_free) {
+            self.free.insert(name.clone())
+        } else {
+            self.free.remove(&name)
         };
         insert_or_remove(&mut self.by_name, name, volume);
         dirty.volumes = true;
@@ -156,7 +157,9 @@ impl VolumeCache {
             waiting("is being deleted")
         } else if owner.is_some_and(|uid| *uid != claim.owner_uid) {
             waiting("was not made for this pod")
-        } else if let Some(volume) = self.by_name.get(&claim.volume).filter(|_| claim.is_bound) {
+        } else if let Some(volume) = self.by_name.get(&claim.volume)
+            && claim.is_bound
+        {
             Ok(VolumeClaimState::Bound(&volume.node_affinity))
         } else if let Some(volume) = named.or(reserved) {
             pending(format!("is not bound to the volume {volume} yet"))
@@ -211,7 +214,10 @@ impl VolumeCache {
         node: &KubeNode,
         taken: &mut BTreeSet<&'v String>,
     ) -> Result<Option<(&'v String, &'v PersistentVolume)>, String> {
-        let free = (self.free.iter().filter(|name| !taken.contains(name)))
+        let free = self
+            .free
+            .iter()
+            .filter(|name| !taken.contains(name))
             .filter_map(|name| self.by_name.get_key_value(name))
             .filter(|(_, volume)| volume.node_affinity.matches_node(node));
         let fitting = free.filter_map(|entry| Some((entry.1.surplus_bytes(request)?, entry)));
@@ -236,14 +242,19 @@ impl VolumeCache {
     /// Explains why `node` cannot satisfy all of `requests`; `None` if it can.
     pub(crate) fn shortage(&self, requests: &[VolumeRequest], node: &KubeNode) -> Option<String> {
         let mut taken = BTreeSet::new();
-        (requests.iter()).find_map(|request| self.pick(request, node, &mut taken).err())
+        requests
+            .iter()
+            .find_map(|request| self.pick(request, node, &mut taken).err())
     }
 
     /// The number of pods, up to `limit`, that can each have `requests` satisfied on `node`.
     pub(crate) fn max_pods(&self, requests: &[&VolumeRequest], node: &KubeNode, limit: u64) -> u64 {
         let mut taken = BTreeSet::new();
-        let mut fits =
-            || (requests.iter()).all(|request| self.pick(request, node, &mut taken).is_ok());
+        let mut fits = || {
+            requests
+                .iter()
+                .all(|request| self.pick(request, node, &mut taken).is_ok())
+        };
         (0..limit).take_while(|_| fits()).count() as u64
     }
 
@@ -268,7 +279,8 @@ fn prebind_volume(
     to: (&NamespacedName, &VolumeClaim),
     pod: &Pod,
 ) -> ApiCall {
-    let ((namespace, claim), uid) = (to.0, &to.1.uid);
+    let (namespace, claim) = to.0;
+    let uid = &to.1.uid;
     let body = json!({
         "metadata": { "resourceVersion": volume.resource_version, "annotations": { "pv.kubernetes.io/bound-by-controller": "yes" } },
         "spec": { "claimRef": { "apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": namespace, "name": claim, "uid": uid } },
@@ -306,8 +318,12 @@ impl Bridge {
         job: &PodJob,
         placed: &[TaskPod],
     ) -> Result<bool, String> {
-        let (volumes, mut writes, mut pending) = (&self.cache.volumes, Vec::new(), Vec::new());
-        let (mut taken, mut seen, mut shortages) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let volumes = &self.cache.volumes;
+        let mut writes = Vec::new();
+        let mut pending = Vec::new();
+        let mut taken = BTreeSet::new();
+        let mut seen = BTreeSet::new();
+        let mut shortages = Vec::new();
         for (task, pod) in placed {
             for state in volumes.claim_states(pod).map_err(|reason| reason.text)? {
                 match (state, self.cache.nodes.get(&task.node)) {

@@ -102,7 +102,8 @@ impl ApiCall {
 
     pub(crate) fn unscheduled(pod: &Pod, reason: &str, message: &str, now_ms: u64) -> Self {
         let mut condition = json!({ "type": "PodScheduled", "status": "False" });
-        (condition["reason"], condition["message"]) = (reason.into(), message.into());
+        condition["reason"] = reason.into();
+        condition["message"] = message.into();
         if pod.scheduled_condition.0.is_empty() {
             condition["lastTransitionTime"] = timestamp(now_ms).into();
         }
@@ -139,7 +140,11 @@ impl ApiCall {
             && !task.gpus.is_empty()
             && (pod.has_extended_claim || pod.request.gpu_containers.is_empty())
         {
-            annotations[GPUS_ANNOTATION] = Vec::from_iter(task.gpus.iter().map(u16::to_string))
+            annotations[GPUS_ANNOTATION] = task
+                .gpus
+                .iter()
+                .map(u16::to_string)
+                .collect::<Vec<_>>()
                 .join(",")
                 .into();
         }

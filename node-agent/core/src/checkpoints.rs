@@ -296,7 +296,8 @@ impl AttemptCheckpoints {
         key: TaskKey,
         reported: ReportedCheckpoint,
     ) -> Result<ReportedCheckpoint, String> {
-        let (shard, shards) = (reported.shard, reported.shards);
+        let shard = reported.shard;
+        let shards = reported.shards;
         if shards > MAX_SHARDS || shard >= shards {
             return Err(format!(
                 "shard {shard} of {shards} is not possible (at most {MAX_SHARDS} shards)"

@@ -54,7 +54,12 @@ impl AgentCore {
             directive.revoked,
             directive.revoked_people,
         ));
-        effects.extend((directive.stop_notes.iter()).filter_map(|note| self.on_stop_note(*note)));
+        effects.extend(
+            directive
+                .stop_notes
+                .iter()
+                .filter_map(|note| self.on_stop_note(*note)),
+        );
         self.on_stops(now_ms, &directive.stop, &directive.stop_tasks, effects);
         for notice in directive.notices {
             self.on_notice(now_ms, notice, effects);
@@ -64,13 +69,25 @@ impl AgentCore {
         }
         self.on_standby_orders(directive.standbys, &directive.drop_standbys, effects);
         self.on_launches(now_ms, session, directive.launch, effects);
-        (directive.generations.into_iter()).for_each(|order| self.on_generation(order, effects));
+        directive
+            .generations
+            .into_iter()
+            .for_each(|order| self.on_generation(order, effects));
         for interval in directive.intervals {
             self.on_interval(interval, effects);
         }
-        (directive.signals.into_iter()).for_each(|time| self.on_signal_time(time));
-        (directive.deliveries.into_iter()).for_each(|delivery| self.on_delivery(delivery, effects));
-        (directive.check_orders.into_iter()).for_each(|order| self.on_check_order(order));
+        directive
+            .signals
+            .into_iter()
+            .for_each(|time| self.on_signal_time(time));
+        directive
+            .deliveries
+            .into_iter()
+            .for_each(|delivery| self.on_delivery(delivery, effects));
+        directive
+            .check_orders
+            .into_iter()
+            .for_each(|order| self.on_check_order(order));
         for (job, epoch, step) in directive.checkpoints_recorded {
             self.on_checkpoint_recorded(job, epoch, step, effects);
         }

@@ -112,7 +112,8 @@ fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailabil
         return GpuAvailability::Free;
     }
     let mut accounted = Some(0u64);
-    let (mut foreign, mut graphics_total) = (0u64, 0u64);
+    let mut foreign = 0u64;
+    let mut graphics_total = 0u64;
     // A foreign process whose memory use is unknown.
     let mut unmeasured = None;
     for process in observed.processes.iter().flatten() {

@@ -158,9 +158,9 @@ impl AgentCore {
                 .stages
                 .iter()
                 .filter(|(_, stage)| **stage == HookStage::Epilog);
-            let keys = Vec::from_iter(
-                epilogs.filter_map(|(attempt, _)| Some(*self.attempt_tasks(*attempt).next()?.0)),
-            );
+            let keys: Vec<_> = epilogs
+                .filter_map(|(attempt, _)| Some(*self.attempt_tasks(*attempt).next()?.0))
+                .collect();
             self.events
                 .extend(keys.into_iter().map(TaskEvent::Completing));
         }

@@ -39,7 +39,8 @@ impl AgentCore {
     pub(crate) fn report_progress(&mut self) {
         for (key, task) in &mut self.tasks {
             let metrics = task.metrics.take_reports(0).into_iter();
-            (self.events).extend(metrics.map(|report| TaskEvent::Metrics(*key, report)));
+            self.events
+                .extend(metrics.map(|report| TaskEvent::Metrics(*key, report)));
             if let LocalTask {
                 progress: Some(progress),
                 ..

@@ -262,7 +262,8 @@ impl AgentCore {
         task.phase = LocalPhase::Ended(exit);
         let has_new_progress = task.progress.is_some_and(|p| p.is_unreported);
         let metrics = task.metrics.take_reports(0).into_iter();
-        (self.events).extend(metrics.map(|report| TaskEvent::Metrics(key, report)));
+        self.events
+            .extend(metrics.map(|report| TaskEvent::Metrics(key, report)));
         if has_new_progress {
             self.report_progress();
         }

@@ -43,7 +43,8 @@ impl AgentCore {
         });
         let is_shutting_down = self.unhealthy.contains_key(&HealthSource::Shutdown);
         self.update_host_report(|host| {
-            (host.unhealthy_reason, host.is_shutting_down) = (unhealthy, is_shutting_down);
+            host.unhealthy_reason = unhealthy;
+            host.is_shutting_down = is_shutting_down;
             host.is_checking &= source != HealthSource::HealthCheck;
         });
     }

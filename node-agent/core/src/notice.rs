@@ -71,11 +71,8 @@ impl AgentCore {
     /// Reschedules the time-limit signal. If the limit was extended, a task that already got the signal gets it again.
     pub(crate) fn on_signal_time(&mut self, time: SignalTime) {
         for (key, task) in self.tasks.range_mut(job_range(time.job)) {
-            if let Some((_, after_ms)) = task
-                .meta
-                .warning
-                .as_mut()
-                .filter(|_| key.epoch == time.epoch)
+            if let Some((_, after_ms)) = task.meta.warning.as_mut()
+                && key.epoch == time.epoch
             {
                 if time.after_ms > *after_ms {
                     task.limit_signal = SignalState::Scheduled;

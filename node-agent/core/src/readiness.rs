@@ -116,7 +116,8 @@ impl ReadinessTracker {
         {
             return None;
         }
-        (self.status, self.reported_ms) = (Some(status.clone()), now_ms);
+        self.status = Some(status.clone());
+        self.reported_ms = now_ms;
         self.order.was_ready |= self.is_ready();
         Some(status)
     }
@@ -140,7 +141,7 @@ impl AgentCore {
                 listed_ms: 0,
             })
         });
-        (self.events).extend(
+        self.events.extend(
             tracker
                 .status
                 .clone()
@@ -155,7 +156,8 @@ impl AgentCore {
             .filter(|task| task.readiness.is_some())
         {
             let is_running = task.pid().is_some() && task.stop.is_none();
-            if let Some(tracker) = task.readiness.as_mut().filter(|_| is_running)
+            if let Some(tracker) = task.readiness.as_mut()
+                && is_running
                 && tracker
                     .next_ms
                     .take_if(|next_ms| *next_ms <= now_ms)
@@ -259,11 +261,9 @@ mod tests {
 
     #[test]
     fn probes_tolerate_slow_start_and_load_but_detect_dead_server() {
-        let (pass, fail, timeout) = (
-            ProbeResult::Passed(Vec::new()),
-            ProbeResult::Failed("503".into()),
-            ProbeResult::TimedOut("5 s".into()),
-        );
+        let pass = ProbeResult::Passed(Vec::new());
+        let fail = ProbeResult::Failed("503".into());
+        let timeout = ProbeResult::TimedOut("5 s".into());
         let timeline = [
             (900, fail.clone()),
             (10, pass.clone()),

@@ -70,13 +70,14 @@ pub fn is_repartitioned<'a>(
     entry: &GpuInfo,
     mut found: impl Iterator<Item = &'a GpuIdentity>,
 ) -> bool {
-    match entry.uuid.starts_with("MIG-") {
-        true => !found.any(|gpu| {
+    if entry.uuid.starts_with("MIG-") {
+        !found.any(|gpu| {
             gpu.instances
                 .iter()
                 .any(|instance| instance.uuid == entry.uuid)
-        }),
-        false => found.any(|gpu| gpu.uuid == entry.uuid && !gpu.instances.is_empty()),
+        })
+    } else {
+        found.any(|gpu| gpu.uuid == entry.uuid && !gpu.instances.is_empty())
     }
 }
 
@@ -118,7 +119,8 @@ fn assign_nvlink_groups(roster: &mut [GpuInfo], found: &[GpuIdentity], paths: &[
         let before = groups.clone();
         for (a, b) in pairs.iter().chain(&kept) {
             let lowest = groups[*a].min(groups[*b]);
-            (groups[*a], groups[*b]) = (lowest, lowest);
+            groups[*a] = lowest;
+            groups[*b] = lowest;
         }
         if groups == before {
             break;

@@ -65,7 +65,8 @@ impl AgentCore {
                     let deadline_ms = *task
                         .checkpoint_deadline_ms
                         .insert(now_ms + CHECKPOINT_TIMEOUT_MS);
-                    let (key, message) = (*key, TaskMessage::SaveCheckpoint { deadline_ms });
+                    let key = *key;
+                    let message = TaskMessage::SaveCheckpoint { deadline_ms };
                     effects.push(AgentEffect::SendToTask { key, message });
                 }
                 Some(by_ms) if now_ms < by_ms + STOP_SLACK_MS => {}
@@ -89,9 +90,10 @@ impl AgentCore {
         if std::mem::replace(&mut self.is_rebooting, is_ordered) == is_ordered {
             return;
         }
-        match is_ordered {
-            true => effects.push(AgentEffect::Reboot),
-            false => self.on_node_health(HealthSource::Reboot, Ok(())),
+        if is_ordered {
+            effects.push(AgentEffect::Reboot)
+        } else {
+            self.on_node_health(HealthSource::Reboot, Ok(()))
         }
     }
 

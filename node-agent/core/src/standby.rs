@@ -174,7 +174,8 @@ impl AgentCore {
             rank,
             ..order.launch.key
         };
-        let (has_process, is_ready) = (process.is_ok(), process.is_err() && !order.is_planned);
+        let has_process = process.is_ok();
+        let is_ready = process.is_err() && !order.is_planned;
         if !is_ready {
             effects.push(AgentEffect::StartStandby {
                 key,
@@ -208,19 +209,18 @@ impl AgentCore {
         else {
             return;
         };
-        let (is_planned, limit, has_process) = (
-            standby.order.is_planned,
-            self.config.standby_bytes,
-            standby.process.is_ok(),
-        );
+        let is_planned = standby.order.is_planned;
+        let limit = self.config.standby_bytes;
+        let has_process = standby.process.is_ok();
         let result = result.and_then(|bytes| {
-            match !has_process
+            if !has_process
                 || self
                     .standbys
                     .evict_to_fit(key.job, is_planned, (bytes, limit), effects)
             {
-                true => Ok(bytes),
-                false => Err(format!("{NO_MEMORY}: it needs {} MiB", bytes >> 20)),
+                Ok(bytes)
+            } else {
+                Err(format!("{NO_MEMORY}: it needs {} MiB", bytes >> 20))
             }
         });
         if let Some(standby) = self.standbys.by_job.get_mut(&key.job) {

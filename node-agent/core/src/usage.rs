@@ -50,17 +50,16 @@ impl UsageMeter {
             let busy_ms = sample.span_ms * percent / 100;
             self.busy_gpus
                 .extend((percent > 0 || sample.is_coding_video).then_some(gpu));
-            match sample.is_alone {
-                true => {
-                    (usage.read_ms, usage.busy_ms, usage.peak_pct) =
-                        (sample.span_ms, busy_ms, percent as u32)
-                }
-                false => (usage.shared_read_ms, usage.shared_busy_ms) = (sample.span_ms, busy_ms),
+            if sample.is_alone {
+                (usage.read_ms, usage.busy_ms, usage.peak_pct) =
+                    (sample.span_ms, busy_ms, percent as u32)
+            } else {
+                (usage.shared_read_ms, usage.shared_busy_ms) = (sample.span_ms, busy_ms)
             }
         }
         if let Some(bytes) = sample.mem_bytes {
-            (usage.gpu_mem_read_ms, usage.gpu_mem_mib_ms) =
-                (sample.span_ms, (bytes >> 20).saturating_mul(sample.span_ms));
+            usage.gpu_mem_read_ms = sample.span_ms;
+            usage.gpu_mem_mib_ms = (bytes >> 20).saturating_mul(sample.span_ms);
             usage.gpu_mem_peak_bytes = bytes;
             usage.gpu_mem_total_bytes = sample.digest.mem_total_bytes.unwrap_or(0);
         }
@@ -117,9 +116,12 @@ impl AgentCore {
             .and_then(|(before, now)| now.checked_sub(before));
         let energy_mj =
             measured_mj.or(digest.power_mw.map(|mw| mw.saturating_mul(span_ms) / 1_000));
-        let (mut tenants, mut holders) = (GpuTenants::default(), BTreeMap::new());
+        let mut tenants = GpuTenants::default();
+        let mut holders = BTreeMap::new();
         for (key, task) in &self.tasks {
-            if let Some(pid) = task.pid().filter(|_| task.meta.gpus.contains(&gpu)) {
+            if let Some(pid) = task.pid()
+                && task.meta.gpus.contains(&gpu)
+            {
                 tenants.pids.insert(pid, *key);
                 // Tasks of one job on the same GPU count once.
                 holders.entry(key.job).or_insert(*key);

@@ -114,10 +114,8 @@ impl Input for LegacyInputService {
         let mut pieces = request.into_inner();
         let denied = || Status::permission_denied("this is no call for this task");
         let first = pieces.message().await?.ok_or_else(denied)?;
-        let (layout, key) = (
-            self.0.clone(),
-            task_from_secret(&first.secret).ok_or_else(denied)?,
-        );
+        let layout = self.0.clone();
+        let key = task_from_secret(&first.secret).ok_or_else(denied)?;
         let manifest = crate::blocking::spawn(move || TaskManifest::load(&layout, key)).await;
         let manifest = manifest.ok().and_then(Result::ok).ok_or_else(denied)?;
         let secret = manifest.input.as_ref().and_then(|i| i.secret.as_ref());
@@ -153,9 +151,12 @@ impl StdinConnection {
         mut pieces: Streaming<v1::InputPiece>,
     ) -> Result<u64, Status> {
         let resume = to_step::Kind::Resume(v1::Resume::default());
-        let (mut acked, mut next) = (self.send_and_await_ack(resume).await?, Some(first));
+        let mut acked = self.send_and_await_ack(resume).await?;
+        let mut next = Some(first);
         while let Some(piece) = next {
-            let (offset, data, last) = (piece.offset, piece.data, piece.last);
+            let offset = piece.offset;
+            let data = piece.data;
+            let last = piece.last;
             let input = v1::Typed { offset, data, last };
             acked = self.send_and_await_ack(to_step::Kind::Typed(input)).await?;
             next = pieces.message().await?;

@@ -64,7 +64,8 @@ impl PipeTable {
         self.open.retain(|_, pipe| !pipe.task.is_finished());
         let id = lookup.request.pipe_id;
         let is_step = matches!(lookup.request.target, Some(v1::open_pipe::Target::Step(_)));
-        let (is_full, lock) = (self.open.len() >= MAX_PIPES, self.lookup_lock(lookup.key()));
+        let is_full = self.open.len() >= MAX_PIPES;
+        let lock = self.lookup_lock(lookup.key());
         let target = async move {
             let node_error = |text: &str| AttachError::new(v1::PipeError::Node, text);
             if is_full {

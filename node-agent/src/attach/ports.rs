@@ -37,9 +37,10 @@ pub(crate) fn find_listener(
         .take(MAX_PORTS_IN_ERROR)
         .map(u16::to_string)
         .collect();
-    let others = match ports.is_empty() {
-        true => "it listens on none yet".to_owned(),
-        false => format!("it listens on {}", ports.join(", ")),
+    let others = if ports.is_empty() {
+        "it listens on none yet".to_owned()
+    } else {
+        format!("it listens on {}", ports.join(", "))
     };
     let text = format!("job {job} does not listen on port {port} on this node; {others}");
     Err(AttachError::new(PipeError::NotFound, text))
@@ -80,7 +81,9 @@ fn listening_sockets() -> BTreeMap<u64, SocketAddr> {
 
 fn parse_row(line: &str) -> Option<(u64, SocketAddr)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
-    let (local, state, inode) = (fields.get(1)?, fields.get(3)?, fields.get(9)?);
+    let local = fields.get(1)?;
+    let state = fields.get(3)?;
+    let inode = fields.get(9)?;
     let (ip, port) = local.split_once(':').filter(|_| *state == TCP_LISTEN)?;
     let port = u16::from_str_radix(port, 16).ok()?;
     // The address is printed as 32-bit words in native byte order.

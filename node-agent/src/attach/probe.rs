@@ -54,11 +54,14 @@ pub(crate) async fn run(probe: ReplicaProbe, host: String, lookup: TargetLookup)
         None => None,
     };
     let key = probe.key;
-    (prober.lookup.events).send(AgentEvent::CoreInput(AgentInput::Probed {
-        key,
-        ready,
-        live,
-    }));
+    prober
+        .lookup
+        .events
+        .send(AgentEvent::CoreInput(AgentInput::Probed {
+            key,
+            ready,
+            live,
+        }));
 }
 
 fn excerpt(bytes: &[u8]) -> String {
@@ -106,9 +109,11 @@ impl ReplicaProber {
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        let (lookup, port) = (self.lookup.clone(), self.port);
+        let lookup = self.lookup.clone();
+        let port = self.port;
         let listeners = crate::blocking::spawn(move || {
-            let (key, layout) = (lookup.key()?, &lookup.preparer.layout);
+            let key = lookup.key()?;
+            let layout = &lookup.preparer.layout;
             let uid = crate::task::manifest::TaskManifest::load(layout, key)
                 .ok()?
                 .uid();
@@ -126,7 +131,11 @@ impl ReplicaProber {
             Some(_) => anyhow!("{}: {error}", self.address),
             None if ports.is_empty() => anyhow!("it listens on no port yet"),
             None => {
-                let ports = Vec::from_iter(ports.iter().map(u16::to_string)).join(", ");
+                let ports = ports
+                    .iter()
+                    .map(u16::to_string)
+                    .collect::<Vec<_>>()
+                    .join(", ");
                 anyhow!("it listens on {ports}, and not yet on {port}, which is $BERTH_PORT")
             }
         })
@@ -137,7 +146,9 @@ impl ReplicaProber {
         let (mut path, origin) = (path.to_owned(), format!("http://{}", self.address));
         for _ in 0..MAX_REDIRECTS {
             let (head, body) = self.http_get_once(&path).await?;
-            let next = (head.headers.get(header::LOCATION))
+            let next = head
+                .headers
+                .get(header::LOCATION)
                 .filter(|_| head.status.is_redirection())
                 .and_then(|location| location.to_str().ok())
                 .map(|location| location.strip_prefix(&origin).unwrap_or(location));
@@ -267,8 +278,9 @@ impl ReplicaProber {
 
 /// Returns the step's exit status and its last chunk of output.
 async fn wait_for_exit(stream: &mut tokio::net::UnixStream) -> anyhow::Result<(v1::Ended, Bytes)> {
-    let (mut decoder, mut chunk, mut last) =
-        (FrameDecoder::default(), vec![0; CHUNK_BYTES], Bytes::new());
+    let mut decoder = FrameDecoder::default();
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut last = Bytes::new();
     loop {
         match decoder
             .next_message::<FromStep>()?

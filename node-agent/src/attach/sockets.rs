@@ -50,7 +50,8 @@ async fn connect_with_retry(
     uid: Option<u32>,
     fatal_kind: Option<ErrorKind>,
 ) -> io::Result<UnixStream> {
-    let (deadline, mut pause) = (Instant::now() + START_TIMEOUT, MIN_RETRY_DELAY);
+    let deadline = Instant::now() + START_TIMEOUT;
+    let mut pause = MIN_RETRY_DELAY;
     let stream = loop {
         match crate::blocking::spawn(connect.clone()).await? {
             Err(error) if Some(error.kind()) != fatal_kind && Instant::now() < deadline => {}
@@ -61,8 +62,9 @@ async fn connect_with_retry(
     };
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;
-    match uid.is_none() || Some(stream.peer_cred()?.uid()) == uid {
-        true => Ok(stream),
-        false => Err(ErrorKind::PermissionDenied.into()),
+    if uid.is_none() || Some(stream.peer_cred()?.uid()) == uid {
+        Ok(stream)
+    } else {
+        Err(ErrorKind::PermissionDenied.into())
     }
 }

@@ -120,7 +120,8 @@ pub(crate) fn spawn_request(
 
 /// The arguments with which this binary hosts a step.
 fn host_args(socket: &Path, idle: Duration) -> Vec<String> {
-    let (socket, idle) = (socket.to_string_lossy(), format!("{}s", idle.as_secs()));
+    let socket = socket.to_string_lossy();
+    let idle = format!("{}s", idle.as_secs());
     let args = ["berth-agent", "step", "--socket", &socket, "--idle", &idle];
     args.map(String::from).into()
 }

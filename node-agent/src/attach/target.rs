@@ -91,7 +91,8 @@ impl TargetLookup {
         manifest: &TaskManifest,
         step: &v1::StepOf,
     ) -> Result<(), AttachError> {
-        let (layout, account) = (&self.preparer.layout, manifest.account());
+        let layout = &self.preparer.layout;
+        let account = manifest.account();
         directories::create_owned(&layout.steps_dir(manifest.uid()), account)
             .map_err(file_error)?;
         let task = ParentTask {

@@ -139,7 +139,8 @@ fn check_task_alive(task_mount: &Path) -> Result<(), PrepareError> {
 
 /// Makes a tree agent-owned, read-only and durable. Returns its size in bytes.
 fn seal(scratch: &Path, dir: &Path) -> std::io::Result<u64> {
-    let (agent_uid, mut bytes) = (Some(rustix::process::geteuid().as_raw()), 0);
+    let agent_uid = Some(rustix::process::geteuid().as_raw());
+    let mut bytes = 0;
     lchown(scratch, agent_uid, None)?;
     if !dir.symlink_metadata()?.is_dir() {
         return Err(std::io::ErrorKind::NotADirectory.into());

@@ -203,8 +203,10 @@ impl NodeCache {
         account: Option<&UnixAccount>,
         dest: &Path,
     ) -> Result<(), PrepareError> {
-        let (runtime, scratch) = (self.runtime()?, self.store.temp_dir()?);
-        let (dir, use_http) = (scratch.path(), is_loopback(&image.registry));
+        let runtime = self.runtime()?;
+        let scratch = self.store.temp_dir()?;
+        let dir = scratch.path();
+        let use_http = is_loopback(&image.registry);
         let logins = auth_file(
             &image.registry,
             registry::find_credentials(&image.registry, account),
@@ -244,11 +246,12 @@ impl NodeCache {
         pull.env("PATH", runtime.search_path());
         self.run_as_puller(pull, dir, "")?;
         std::fs::rename(dir.join("image"), dest).map_err(disk_error)?;
-        match dest.is_symlink() {
-            true => Err(PrepareError::job_error(
+        if dest.is_symlink() {
+            Err(PrepareError::job_error(
                 "the pull has left a link, and no image",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

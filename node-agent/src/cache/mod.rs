@@ -95,7 +95,8 @@ impl NodeCache {
             .list()
             .into_iter()
             .partition(|item| item.name.starts_with(dataset::PREFIX));
-        let mut datasets: Vec<String> = (datasets.iter())
+        let mut datasets: Vec<String> = datasets
+            .iter()
             .filter_map(|item| Some(dataset::source_of(&item.name)?.to_owned()))
             .collect();
         // Keep only the most recently used version of each dataset.

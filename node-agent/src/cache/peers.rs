@@ -143,7 +143,8 @@ impl NodeCache {
         )
         .await?;
         let mut chunks = response.map_err(io::Error::other)?.into_inner();
-        let (mut file, mut remaining) = (File::create(destination)?, item.bytes);
+        let mut file = File::create(destination)?;
+        let mut remaining = item.bytes;
         while let Some(chunk) = timeout(IDLE_TIMEOUT, chunks.message())
             .await?
             .map_err(io::Error::other)?

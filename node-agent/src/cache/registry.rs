@@ -171,7 +171,7 @@ impl NodeCache {
             .flat_map(|field| ["--data-urlencode", field]);
         let response = self.curl(
             realm,
-            &Vec::from_iter(["--get"].into_iter().chain(fields)),
+            &["--get"].into_iter().chain(fields).collect::<Vec<_>>(),
             basic.as_deref(),
         )?;
         if response.status() == "429" || response.status().starts_with('5') {
@@ -206,9 +206,12 @@ impl NodeCache {
         // A failure counts against this node, since another may be able to reach the registry.
         let heads = self
             .run_as_puller(curl, scratch.path(), &header.unwrap_or_default())
-            .map_err(|error| match error.is_node_fault() {
-                true => error,
-                false => PrepareError::node_error(error),
+            .map_err(|error| {
+                if error.is_node_fault() {
+                    error
+                } else {
+                    PrepareError::node_error(error)
+                }
             })?;
         Ok(HttpResponse {
             head: heads

@@ -190,7 +190,8 @@ impl CacheStore {
     /// Rejects an item that is larger than the whole store.
     pub(super) fn check_size(&self, bytes: u64) -> Result<(), PrepareError> {
         if bytes > self.size_bytes {
-            let (bytes, size) = (bytes.div_ceil(1 << 20), self.size_bytes >> 20);
+            let bytes = bytes.div_ceil(1 << 20);
+            let size = self.size_bytes >> 20;
             return Err(PrepareError::job_error(format!(
                 "it has at least {bytes} MiB, and the node's store {size} MiB (`store.size`)"
             )));
@@ -211,12 +212,13 @@ impl CacheStore {
                 .next()
                 .is_none()
         };
-        match matches!(error, PrepareError::StoreFull { .. }) && is_only_user() {
-            true => PrepareError::job_error(format!(
+        if matches!(error, PrepareError::StoreFull { .. }) && is_only_user() {
+            PrepareError::job_error(format!(
                 "its datasets and image together have more than the node's store, {} MiB (`store.size`)",
                 self.size_bytes >> 20
-            )),
-            false => error,
+            ))
+        } else {
+            error
         }
     }
 
@@ -255,11 +257,12 @@ impl CacheStore {
                 .min_by_key(|(_, (last_used, _))| *last_used);
             let Some((id, name)) = oldest.map(|(id, (_, item))| (id.clone(), item.name.clone()))
             else {
-                return Err(match disk_has_space {
-                    true => PrepareError::StoreFull {
+                return Err(if disk_has_space {
+                    PrepareError::StoreFull {
                         reason: STORE_IS_FULL.to_owned(),
-                    },
-                    false => PrepareError::node_error(DISK_IS_FULL),
+                    }
+                } else {
+                    PrepareError::node_error(DISK_IS_FULL)
                 });
             };
             index.locked.insert(id.clone());

@@ -25,7 +25,8 @@ impl NodeCache {
         account: Option<&UnixAccount>,
     ) -> Result<PathBuf, PrepareError> {
         let root = job_dir.join(format!("work-{:.8}", upload.sha256));
-        let (partial, dir) = (root.join("part"), root.join("upload"));
+        let partial = root.join("part");
+        let dir = root.join("upload");
         let name = format!("upload:{}", upload.sha256);
         let guard = self.obtain_item(name, Some(&upload.sha256), |destination| {
             self.download_chunks(user, upload, destination)

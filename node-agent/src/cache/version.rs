@@ -25,7 +25,8 @@ impl DatasetVersion {
     /// symlinks, as a fetch does.
     pub(super) fn scan(source: &Path, max_entries: usize) -> io::Result<Self> {
         fs::metadata(source)?;
-        let (mut hash, mut queue) = (Sha256::new(), VecDeque::from([source.to_owned()]));
+        let mut hash = Sha256::new();
+        let mut queue = VecDeque::from([source.to_owned()]);
         let mut remaining = max_entries;
         let mut is_complete = true;
         while let Some(path) = queue.pop_front() {

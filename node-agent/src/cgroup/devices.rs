@@ -113,7 +113,8 @@ pub(super) fn deny_devices(cgroup: &Path, files: &[String]) -> io::Result<()> {
         .iter()
         .map(device_numbers)
         .collect::<io::Result<_>>()?;
-    let (program, cgroup) = (deny_program(&devices), File::open(cgroup)?);
+    let program = deny_program(&devices);
+    let cgroup = File::open(cgroup)?;
     let load = ProgLoadAttr {
         prog_type: PROG_TYPE_CGROUP_DEVICE,
         count: u32::try_from(program.len()).map_err(io::Error::other)?,

@@ -17,9 +17,10 @@ pub fn kill_on_parent_exit(command: &mut Command) {
     let set_death_signal = move || {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
         // If the parent has already exited, the signal would never be sent.
-        match rustix::process::getppid() == Some(parent) {
-            true => Ok(()),
-            false => Err(Errno::SRCH.into()),
+        if rustix::process::getppid() == Some(parent) {
+            Ok(())
+        } else {
+            Err(Errno::SRCH.into())
         }
     };
     // SAFETY: the closure runs between fork and exec. It makes one prctl(2) and one getppid(2), allocates nothing, takes no lock,

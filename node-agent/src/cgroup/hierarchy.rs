@@ -31,7 +31,8 @@ pub fn parse_mountinfo(mountinfo: &str) -> Option<CgroupMount> {
             return None;
         }
         let mut fields = mount.split(' ').skip(3);
-        let (root, point) = (fields.next()?, fields.next()?);
+        let root = fields.next()?;
+        let point = fields.next()?;
         Some(CgroupMount {
             point: PathBuf::from(point),
             root: root.to_owned(),

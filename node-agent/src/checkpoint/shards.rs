@@ -81,7 +81,8 @@ pub(crate) fn submit_shard(
 
 /// Polls until `probe` returns a value or `GATHER_TIMEOUT` passes.
 fn poll_until<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
-    let (deadline, mut pause) = (Instant::now() + GATHER_TIMEOUT, MIN_POLL_INTERVAL);
+    let deadline = Instant::now() + GATHER_TIMEOUT;
+    let mut pause = MIN_POLL_INTERVAL;
     loop {
         if let Some(value) = probe() {
             return Some(value);

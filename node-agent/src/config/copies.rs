@@ -27,9 +27,10 @@ pub struct CopyConfig {
 pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path, tls: bool) -> CopyConfig {
     let mut table = root.table("copies");
     let is_off = table.take_if_equals("listen", "off");
-    let ip = match tls {
-        true => Ipv4Addr::UNSPECIFIED,
-        false => Ipv4Addr::LOCALHOST,
+    let ip = if tls {
+        Ipv4Addr::UNSPECIFIED
+    } else {
+        Ipv4Addr::LOCALHOST
     };
     let mut listen = SocketAddr::new(IpAddr::V4(ip), 0);
     if let Some(text) = table.text("listen") {

@@ -132,7 +132,8 @@ pub(super) fn read_isolation(
         pids,
         devices,
         bind_cores: table.flag("bind_cores").unwrap_or(true),
-        scratch: (table.absolute_path("scratch"))
+        scratch: table
+            .absolute_path("scratch")
             .map_or_else(|| data_dir.join("scratch"), PathBuf::from),
         private_shm: table.flag("private_shm").unwrap_or(true),
         private_tmp,
@@ -156,8 +157,10 @@ impl IsolationConfig {
 pub(super) fn read_hooks(root: &mut ConfigSection<'_>) -> HooksConfig {
     let mut table = root.table("hooks");
     let mut program = |key| table.absolute_path(key).map(PathBuf::from);
-    let (prolog, epilog) = (program("prolog"), program("epilog"));
-    let (health_check, reboot) = (program("health_check"), program("reboot"));
+    let prolog = program("prolog");
+    let epilog = program("epilog");
+    let health_check = program("health_check");
+    let reboot = program("reboot");
     let mut duration = |key: &'static str, default: u64| {
         let duration = table.duration(key).unwrap_or(Duration::from_secs(default));
         if duration.is_zero() {

@@ -37,7 +37,9 @@ pub(super) fn read(root: &mut ConfigSection<'_>, from_driver: bool) -> Option<Te
         interval: table.duration("interval").unwrap_or(Duration::from_secs(1)),
         deadline: table.duration("deadline").unwrap_or(Duration::from_secs(5)),
         library: table.text("library").map(PathBuf::from),
-        host_root: (table.absolute_path("host_root")).map_or_else(|| "/".into(), PathBuf::from),
+        host_root: table
+            .absolute_path("host_root")
+            .map_or_else(|| "/".into(), PathBuf::from),
     };
     if telemetry.interval < MIN_INTERVAL {
         table.add_error("interval", "shorter than 10 ms", "1s is usual");

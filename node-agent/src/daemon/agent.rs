@@ -137,7 +137,8 @@ impl Agent {
     ) -> std::io::Result<Self> {
         let layout = preparer.layout.clone();
         let should_hide_gpus = devices::should_hide(&config, &preparer.accounts);
-        let (copies, host) = (Arc::clone(&preparer.copies), config.node.address.clone());
+        let copies = Arc::clone(&preparer.copies);
+        let host = config.node.address.clone();
         let input_address = LegacyInputEndpoint::new(layout.clone(), copies, host);
         let fence_file = FenceFile::open(&layout.fence_file())?;
         let writers = LogWriters::default();
@@ -258,7 +259,10 @@ impl Agent {
             keeper_tasks
                 .any(|task| task.key == *key && matches!(task.phase, AdoptedPhase::Running { .. }))
         };
-        let was_running = (self.core.live_tasks()).filter(|key| self.core.pid_of(*key).is_some());
+        let was_running = self
+            .core
+            .live_tasks()
+            .filter(|key| self.core.pid_of(*key).is_some());
         for key in Vec::from_iter(was_running.filter(|key| !is_running(key))) {
             self.release(key);
         }
@@ -294,9 +298,12 @@ impl Agent {
         can_start_steps: bool,
     ) {
         let has_filter = devices::take_filter_support(&mut isolation);
-        let hiding = self.should_hide_gpus.and_then(|()| match has_filter {
-            true => Ok(devices::GpuHiding::CgroupFilter),
-            false => devices::try_private_dev(),
+        let hiding = self.should_hide_gpus.and_then(|()| {
+            if has_filter {
+                Ok(devices::GpuHiding::CgroupFilter)
+            } else {
+                devices::try_private_dev()
+            }
         });
         self.gpu_hiding = hiding.ok();
         if self.preparer.accounts.is_per_user() {
@@ -305,7 +312,8 @@ impl Agent {
         self.can_start_steps = can_start_steps;
         let layout = self.layout.clone();
         crate::blocking::spawn(move || steps::remove_stale_claims(&layout));
-        let (scope, mem_bytes) = (cgroup.clone(), self.tasks_mem_bytes);
+        let scope = cgroup.clone();
+        let mem_bytes = self.tasks_mem_bytes;
         crate::blocking::spawn(move || crate::keeper::confinement::limit_scope(&scope, mem_bytes));
         tracing::info!(%isolation, "task isolation");
         self.sampler.set_cgroup(&cgroup);
@@ -319,13 +327,12 @@ impl Agent {
     pub(crate) fn run_hook(&self, run: HookRun) {
         let mut env = self.hook_env(run.hook.name());
         env.extend(hook_env(&run, &self.node.name, &self.gpu_uuids()));
-        let (preparer, run_as) = (Arc::clone(&self.preparer), self.hooks.run_as);
-        let (job, epoch, user, sent_account) = (
-            run.job,
-            run.epoch,
-            run.user.clone(),
-            self.sent_accounts.get(&run.user).cloned(),
-        );
+        let preparer = Arc::clone(&self.preparer);
+        let run_as = self.hooks.run_as;
+        let job = run.job;
+        let epoch = run.epoch;
+        let user = run.user.clone();
+        let sent_account = self.sent_accounts.get(&run.user).cloned();
         let umask = self.umasks.get(&job).copied().unwrap_or(DEFAULT_UMASK);
         let resolve_setup = move || {
             let owner = || match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
@@ -389,7 +396,8 @@ impl Agent {
 
     /// Imports an image in the background.
     pub(crate) fn on_import(&self, order: v1::ImportImage) {
-        let (preparer, events) = (Arc::clone(&self.preparer), self.events.clone());
+        let preparer = Arc::clone(&self.preparer);
+        let events = self.events.clone();
         crate::blocking::spawn(move || {
             let account = preparer
                 .accounts
@@ -438,7 +446,8 @@ impl Agent {
                 .gpu_hiding
                 .and(gpus)
                 .map(|_| devices().map(files).collect()),
-            render_nodes: (gpus.filter(|gpus| gpus.is_amd()))
+            render_nodes: gpus
+                .filter(|gpus| gpus.is_amd())
                 .map(|_| devices().map(render_node).collect()),
             gpu_numa: devices().map(|gpu| gpu.identity.as_ref()?.numa).collect(),
             cores: Arc::clone(&self.cores),
@@ -470,7 +479,9 @@ impl Agent {
     /// end together are still live in the core.
     fn release_scratch(&self, key: TaskKey) {
         if let Some(scratch) = &self.preparer.scratch
-            && !(self.core.siblings(key))
+            && !self
+                .core
+                .siblings(key)
                 .any(|(other, is_waiting)| is_waiting || self.writers.contains(other))
         {
             scratch.remove(key);
@@ -537,8 +548,11 @@ impl Agent {
     pub(crate) fn show_stacks(&mut self, key: TaskKey, pid: u32) {
         let line = socket::encode_message(&TaskMessage::ShowStacks, self.clock.now_ms());
         let outboxes = self.task_outboxes.get(&key).cloned().unwrap_or_default();
-        let request_stacks =
-            move || (outboxes.iter()).for_each(|outbox| _ = outbox.try_send(line.clone()));
+        let request_stacks = move || {
+            outboxes
+                .iter()
+                .for_each(|outbox| _ = outbox.try_send(line.clone()))
+        };
         let dumper = self.stack_dumpers.get(&key).copied();
         tokio::spawn(stacks::dump_stacks(
             dumper,
@@ -558,7 +572,8 @@ impl Agent {
     }
 
     pub(crate) fn warn_before_time_limit(&self, key: TaskKey, signal: u8, is_retry: bool) {
-        let (layout, first_pid) = (self.layout.clone(), self.core.pid_of(key));
+        let layout = self.layout.clone();
+        let first_pid = self.core.pid_of(key);
         let events = self.events.clone();
         crate::blocking::spawn(move || {
             if !signals::send_limit_warning(key, first_pid, signal, is_retry, &layout) {
@@ -568,14 +583,16 @@ impl Agent {
     }
 
     pub(crate) fn deliver_signal(&self, key: TaskKey, delivery: berth_types::SignalDelivery) {
-        let (layout, first_pid) = (self.layout.clone(), self.core.pid_of(key));
+        let layout = self.layout.clone();
+        let first_pid = self.core.pid_of(key);
         crate::blocking::spawn(move || {
             signals::deliver(key, first_pid, (delivery.signal, delivery.to), &layout)
         });
     }
 
     pub(crate) fn log_stop_cause(&self, key: TaskKey, cause: berth_types::StopCause) {
-        let (layout, node) = (self.layout.clone(), self.node.name.clone());
+        let layout = self.layout.clone();
+        let node = self.node.name.clone();
         crate::blocking::spawn(move || {
             let line = cause.slurm_message(
                 &format!("JOB {}", key.job),
@@ -645,9 +662,10 @@ fn core_config(config: &DaemonConfig) -> AgentConfig {
 }
 
 fn bindable_cores(config: &DaemonConfig) -> NumaCpus {
-    match config.isolation.bind_cores {
-        true => NumaCpus::read(&config.sysfs),
-        false => NumaCpus::default(),
+    if config.isolation.bind_cores {
+        NumaCpus::read(&config.sysfs)
+    } else {
+        NumaCpus::default()
     }
 }
 

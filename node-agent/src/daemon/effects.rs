@@ -183,7 +183,8 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, name = launch.job_name, "task accepted");
     agent.writers.set(key, true);
     let node = agent.launch_context(key.job);
-    let (preparer, writers) = (Arc::clone(&agent.preparer), agent.writers.clone());
+    let preparer = Arc::clone(&agent.preparer);
+    let writers = agent.writers.clone();
     let is_short = launch.setup.is_none() && launch.resume_from.is_empty();
     let prepare = move || {
         let result = preparer.prepare(&launch, &node);
@@ -250,7 +251,9 @@ fn as_job_account<T>(
 fn submit_checkpoint_shard(agent: &Agent, position: ShardPosition, reported: ReportedCheckpoint) {
     let events = agent.events.clone();
     let preparer = Arc::clone(&agent.preparer);
-    let (job, epoch, step) = (reported.job, reported.epoch, reported.step);
+    let job = reported.job;
+    let epoch = reported.epoch;
+    let step = reported.step;
     crate::blocking::spawn(move || {
         let result = match as_job_account(&preparer, job, epoch, || {
             shards::submit_shard(position, reported)
@@ -275,9 +278,12 @@ fn submit_checkpoint_shard(agent: &Agent, position: ShardPosition, reported: Rep
 }
 
 fn verify_checkpoint(agent: &Agent, reported: ReportedCheckpoint) {
-    let (events, verifiers) = (agent.events.clone(), Arc::clone(&agent.verify_slots));
+    let events = agent.events.clone();
+    let verifiers = Arc::clone(&agent.verify_slots);
     let preparer = Arc::clone(&agent.preparer);
-    let (job, epoch, step) = (reported.job, reported.epoch, reported.step);
+    let job = reported.job;
+    let epoch = reported.epoch;
+    let step = reported.step;
     tokio::spawn(async move {
         let permit = verifiers.acquire_owned().await;
         let verifying = crate::blocking::spawn(move || {

@@ -262,7 +262,8 @@ impl EventLoop {
 
     fn reconnect_keeper(&mut self, delay: Duration) {
         let child = self.keeper.take().and_then(|keeper| keeper.child);
-        let (layout, program) = (self.agent.layout().clone(), self.program.clone());
+        let layout = self.agent.layout().clone();
+        let program = self.program.clone();
         let cgroup_mode = self.cgroup_mode.clone();
         let events = self.events.clone();
         tokio::spawn(async move {

@@ -182,7 +182,8 @@ impl Agent {
 
     /// Labels the node with the driver's NVLink domain, unless the operator has named one. Returns whether the label changed.
     fn label_nvlink_domain(&mut self) -> bool {
-        let (key, labels) = (TopologyLayer::Nvlink.name(), &mut self.node.labels);
+        let key = TopologyLayer::Nvlink.name();
+        let labels = &mut self.node.labels;
         let may_set = self.machine.has_labelled_domain || !labels.contains_key(key);
         let domain = self.gpus.as_ref().and_then(|gpus| gpus.nvlink_domain());
         let Some(domain) = domain.filter(|_| may_set && domain != labels.get(key)) else {
@@ -196,7 +197,9 @@ impl Agent {
     fn on_gpu_outcome(&mut self, outcome: InventoryOutcome) {
         self.inputs.extend(outcome.inputs);
         let has_changed = self.label_nvlink_domain() || outcome.advertised_changed;
-        if let Some(gpus) = self.gpus.as_ref().filter(|_| has_changed) {
+        if let Some(gpus) = self.gpus.as_ref()
+            && has_changed
+        {
             self.node.gpus.clone_from(&gpus.advertised);
             tracing::info!(gpus = self.node.gpus.len(), "GPU inventory");
             // Reconnect, because the leader learns the node's spec only from a registration.

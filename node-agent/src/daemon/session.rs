@@ -72,7 +72,8 @@ impl Agent {
             return;
         };
         session.publish_at = Some(now + leader::REFRESH_INTERVAL);
-        let (address, socket) = (session.address.clone(), self.layout().task_socket());
+        let address = session.address.clone();
+        let socket = self.layout().task_socket();
         crate::blocking::spawn(move || {
             if let Err(error) = leader::publish(&socket, &address) {
                 tracing::debug!(%error, "cannot pass the leader's address to steps");
@@ -105,7 +106,8 @@ impl Agent {
         };
         let message = v1::AgentMessage { kind: Some(kind) };
         if session.outbox.try_send(message).is_err() {
-            let (id, address) = (session.id, session.address.clone());
+            let id = session.id;
+            let address = session.address.clone();
             tracing::warn!(address, "the master takes no messages");
             self.drop_session();
             self.push_input(AgentInput::Disconnected { session: id });

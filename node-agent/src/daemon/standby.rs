@@ -72,11 +72,9 @@ impl Agent {
         runs_process: bool,
     ) {
         self.standbys.phases.insert(key, StandbyPhase::Preparing);
-        let (node, preparer, events) = (
-            self.launch_context(key.job),
-            Arc::clone(&self.preparer),
-            self.events.clone(),
-        );
+        let node = self.launch_context(key.job);
+        let preparer = Arc::clone(&self.preparer);
+        let events = self.events.clone();
         crate::blocking::spawn(move || {
             let result = prepare(&preparer, node, key, &order, runs_process);
             // The standby process uses none of these mounts.

@@ -72,8 +72,10 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
     tokio::spawn(socket::serve(listener, layout.tasks_dir(), sender.clone()));
     let configured = config_reload::watch_masters(config.file.clone(), config.masters.clone());
     let silence = config.silence;
-    let (telemetry, metrics) = (config.telemetry.clone(), config.metrics);
-    let (tls_dir, sysfs) = (config.tls_dir.clone(), config.sysfs.clone());
+    let telemetry = config.telemetry.clone();
+    let metrics = config.metrics;
+    let tls_dir = config.tls_dir.clone();
+    let sysfs = config.sysfs.clone();
     infiniband::watch(sysfs.clone(), sender.clone()).map_err(io_error("start a thread"))?;
     let preparer = build_preparer(&config, layout, accounts, tls.clone(), &program, &sender)?;
     let acceptor = preparer.copies.acceptor().clone();
@@ -85,7 +87,8 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
         sender.clone(),
     )
     .map_err(io_error("open the agent's files"))?;
-    let (learned, from_config) = (agent.masters(), configured.clone());
+    let learned = agent.masters();
+    let from_config = configured.clone();
     tokio::spawn(berth_tls::renew_forever(tls.clone(), move || {
         let learned = learned.borrow();
         [
@@ -165,11 +168,11 @@ fn build_preparer(
     Ok(TaskPreparer {
         step_images: store.task_mounts.for_steps(),
         image_fetches: Default::default(),
-        scratch: (accounts
+        scratch: accounts
             .is_per_user()
             .then(|| ScratchDirs::open(config))
-            .transpose())
-        .map_err(io_error("make the directory `isolation.scratch`"))?,
+            .transpose()
+            .map_err(io_error("make the directory `isolation.scratch`"))?,
         cache: NodeCache::new(config, store, Arc::clone(&copies), accounts.is_per_user())
             .map_err(store_error())?,
         secrets: TaskMounts::new(
@@ -233,9 +236,10 @@ fn lock_data_dir(
         .map_err(io_error(format!("open {}", path.display())))?;
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {
-            let result = match accounts.is_per_user() {
-                true => directories::open_to_accounts(&layout),
-                false => directories::close_to_accounts(&layout),
+            let result = if accounts.is_per_user() {
+                directories::open_to_accounts(&layout)
+            } else {
+                directories::close_to_accounts(&layout)
             };
             result.map_err(io_error(format!(
                 "set the permissions in {}",

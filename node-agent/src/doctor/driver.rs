@@ -43,7 +43,8 @@ pub(super) fn survey() -> io::Result<DriverSurvey> {
         let mut output_lines = BufReader::new(output).lines().map_while(Result::ok);
         std::thread::spawn(move || output_lines.try_for_each(|line| sender.send(line)));
     }
-    let (mut survey, deadline) = (DriverSurvey::default(), Instant::now() + SURVEY_TIMEOUT);
+    let mut survey = DriverSurvey::default();
+    let deadline = Instant::now() + SURVEY_TIMEOUT;
     while !survey.is_complete()
         && let Ok(line) = lines.recv_timeout(deadline.saturating_duration_since(Instant::now()))
     {
@@ -147,7 +148,10 @@ impl DriverSurvey {
 
     /// GPUs of different nodes share memory over NVLink only through an IMEX channel.
     fn diagnose_imex(&self, channels: &Path) -> Option<Diagnosis> {
-        let domain = (self.readings.iter()).find_map(|reading| reading.nvlink_domain.as_ref())?;
+        let domain = self
+            .readings
+            .iter()
+            .find_map(|reading| reading.nvlink_domain.as_ref())?;
         Some(match entries(channels).next() {
             Some(_) => Diagnosis::ok("imex", format!("NVLink domain {domain}, with a channel")),
             None => Diagnosis::new(
@@ -169,15 +173,12 @@ impl DriverSurvey {
             .iter()
             .filter_map(|reading| reading.fabric_up)
             .min();
-        diagnoses.extend(fabric.map(|is_up| match is_up {
-            true => Diagnosis::ok("fabric", "set up"),
-            false => Diagnosis::new(
+        diagnoses.extend(fabric.map(|is_up| if is_up { Diagnosis::ok("fabric", "set up") } else { Diagnosis::new(
                 "fabric",
                 DiagnosisStatus::Failed,
                 FABRIC_DOWN,
                 "install the Fabric Manager in the driver's version, and `systemctl enable --now nvidia-fabricmanager`",
-            ),
-        }));
+            ) }));
         diagnoses.extend(self.diagnose_imex(Path::new("/dev/nvidia-caps-imex-channels")));
         let is_mig_without_instances = |reading: &&GpuReading| {
             reading
@@ -208,10 +209,8 @@ impl DriverSurvey {
     fn diagnose_driver(&self, on_bus: usize) -> Diagnosis {
         let fault =
             |finding: String, fix| Diagnosis::new("driver", DiagnosisStatus::Failed, finding, fix);
-        let (listed, reset) = (
-            self.listed_gpus(),
-            "look for Xid in `dmesg`; reset the GPU, or restart the machine",
-        );
+        let listed = self.listed_gpus();
+        let reset = "look for Xid in `dmesg`; reset the GPU, or restart the machine";
         match (&self.failure, &self.driver) {
             (Some(reason), _) if on_bus == 0 && !reason.to_lowercase().contains("mismatch") => {
                 Diagnosis::ok("driver", "this machine has no GPU of NVIDIA")

@@ -91,7 +91,12 @@ impl HostRoot<'_> {
                 .split_whitespace()
                 .any(|controller| controller == *name)
         };
-        match Vec::from_iter(["cpu", "memory", "pids"].into_iter().filter(lacks)).join(", ") {
+        match ["cpu", "memory", "pids"]
+            .into_iter()
+            .filter(lacks)
+            .collect::<Vec<_>>()
+            .join(", ")
+        {
             missing if missing.is_empty() => {
                 Diagnosis::ok(check, "version 2, with cpu, memory and pids")
             }
@@ -105,7 +110,8 @@ impl HostRoot<'_> {
     }
 
     fn check_accounts(self) -> Diagnosis {
-        let (check, text) = ("accounts", self.read(berth_accounts::NSSWITCH_PATH));
+        let check = "accounts";
+        let text = self.read(berth_accounts::NSSWITCH_PATH);
         match berth_accounts::remote_source(&text) {
             None => Diagnosis::ok(check, "from this machine's files"),
             // Distributions list `sss` whether or not SSSD is set up.
@@ -157,14 +163,15 @@ impl HostRoot<'_> {
             .flat_map(|text| text.lines())
             .filter_map(|line| line.split_once('='));
         let value = keys.rev().find(|(key, _)| key.trim() == "RemoveIPC");
-        match value.is_some_and(|(_, value)| ["no", "false", "off", "0"].contains(&value.trim())) {
-            true => Diagnosis::ok(check, "it leaves shared memory alone"),
-            false => Diagnosis::new(
+        if value.is_some_and(|(_, value)| ["no", "false", "off", "0"].contains(&value.trim())) {
+            Diagnosis::ok(check, "it leaves shared memory alone")
+        } else {
+            Diagnosis::new(
                 check,
                 Failed,
                 "it deletes the shared memory of running jobs when their user logs out",
                 "set RemoveIPC=no below [Login] in /etc/systemd/logind.conf.d/berth.conf, and send systemd-logind a SIGHUP",
-            ),
+            )
         }
     }
 
@@ -182,10 +189,8 @@ impl HostRoot<'_> {
         let is_set =
             |(name, value): &(&str, &str)| self.read(format!("proc/sys/{name}")).trim() == *value;
         if let Some((name, _)) = NO_USER_NAMESPACES.into_iter().find(is_set) {
-            let (name, finding) = (
-                name.replace('/', "."),
-                "user namespaces are forbidden, and containers need them",
-            );
+            let name = name.replace('/', ".");
+            let finding = "user namespaces are forbidden, and containers need them";
             return Diagnosis::new(check, Failed, finding, format!("raise {name} with sysctl"));
         }
         let has_cdi = || {
@@ -221,14 +226,15 @@ pub(super) fn is_synchronised() -> bool {
 }
 
 pub(super) fn check_clock(is_synchronised: bool) -> Diagnosis {
-    match is_synchronised {
-        true => Diagnosis::ok("clock", "synchronised"),
-        false => Diagnosis::new(
+    if is_synchronised {
+        Diagnosis::ok("clock", "synchronised")
+    } else {
+        Diagnosis::new(
             "clock",
             Warning,
             "not synchronised",
             "run chrony or systemd-timesyncd",
-        ),
+        )
     }
 }
 

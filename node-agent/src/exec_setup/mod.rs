@@ -206,7 +206,8 @@ fn arm_exec_timeout() {
     unsafe {
         let (mut event, mut time, mut timer): (libc::sigevent, libc::itimerspec, libc::c_int) =
             std::mem::zeroed();
-        (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGKILL);
+        event.sigev_notify = libc::SIGEV_SIGNAL;
+        event.sigev_signo = libc::SIGKILL;
         time.it_value.tv_sec = EXEC_TIMEOUT_SECS.into();
         if libc::syscall(
             libc::SYS_timer_create,
@@ -229,7 +230,8 @@ fn arm_exec_timeout() {
 /// Permanently sets the real, effective and saved IDs. Per-thread calls suffice, since the child has one thread.
 #[allow(unsafe_code)]
 fn drop_privileges(AccountIds { uid, gid, groups }: &AccountIds) -> Result<()> {
-    let (parent, death_signal) = (process::getppid(), process::parent_process_death_signal()?);
+    let parent = process::getppid();
+    let death_signal = process::parent_process_death_signal()?;
     // Join a new session keyring, or all tasks would share the service's. Where keyrings are not allowed, there is none
     // to share.
     // SAFETY: this system call reads no memory.
@@ -253,9 +255,10 @@ fn drop_privileges(AccountIds { uid, gid, groups }: &AccountIds) -> Result<()> {
     }
     // Changing IDs clears the parent-death signal, which `fence` relies on.
     process::set_parent_process_death_signal(death_signal)?;
-    match death_signal.is_none() || process::getppid() == parent {
-        true => Ok(()),
-        false => Err(Errno::SRCH),
+    if death_signal.is_none() || process::getppid() == parent {
+        Ok(())
+    } else {
+        Err(Errno::SRCH)
     }
 }
 

@@ -43,7 +43,8 @@ impl PrivateDev {
         let mut visible = Vec::new();
         for entry in std::fs::read_dir("/dev")? {
             let entry = entry?;
-            let (path, kind) = (entry.path(), entry.file_type()?);
+            let path = entry.path();
+            let kind = entry.file_type()?;
             if hidden.iter().any(|file| path.as_os_str() == file.as_str()) {
                 continue;
             }

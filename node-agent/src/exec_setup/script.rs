@@ -41,7 +41,8 @@ pub struct ScriptOptions {
 
 /// Execs the script. Returns only on failure.
 pub fn run(options: &ScriptOptions) -> io::Result<std::convert::Infallible> {
-    let (mut env, mut warnings) = (Env::from_iter(std::env::vars()), Vec::new());
+    let mut env = Env::from_iter(std::env::vars());
+    let mut warnings = Vec::new();
     if env.get(LOGIN_VARIABLE).is_some_and(|value| value == "1") {
         match login_env(&env) {
             Ok(login) => merge_login_env(&mut env, login, &options.default),
@@ -89,7 +90,7 @@ fn merge_login_env(env: &mut Env, login: Env, defaults: &[String]) {
                 let first = dirs.next().into_iter().chain(value.split(':'));
                 let others =
                     dirs.filter(|dir| !value.split(':').any(|login_dir| login_dir == *dir));
-                *path = Vec::from_iter(first.chain(others)).join(":");
+                *path = first.chain(others).collect::<Vec<_>>().join(":");
             }
             Some(default) => *default = value,
         }

@@ -209,7 +209,8 @@ impl GpuInventory {
         self.probe_pid = None;
         let reason = Some("waits for the GPU Operator's driver".to_owned());
         for (gpu, slot) in (0..).zip(&mut self.slots) {
-            (slot.condition, slot.reading) = (GpuCondition::Unknown, None);
+            slot.condition = GpuCondition::Unknown;
+            slot.reading = None;
             let fact = GpuObservation {
                 // The refusal answers every poll until the next reading.
                 poll: u64::MAX,
@@ -324,7 +325,7 @@ impl GpuInventory {
             && self.released.is_empty()
             && self.identified.values().all(|gpu| gpu.mig != Some(true))
             // A newly identified GPU counts as responding, even before its first reading.
-            && (self.slots.iter()).all(|gpu| gpu.condition <= GpuCondition::Answering);
+            && self.slots.iter().all(|gpu| gpu.condition <= GpuCondition::Answering);
         let ordinal = |info: &GpuInfo| {
             let found = self.identified.values().find(|gpu| gpu.uuid == info.uuid)?;
             Some(found.index.to_string())
@@ -434,7 +435,7 @@ impl GpuInventory {
         if !self.is_fully_enumerated() {
             return;
         }
-        let removed = Vec::from_iter(self.repartitioned().rev());
+        let removed: Vec<_> = self.repartitioned().rev().collect();
         for slot in &removed {
             self.advertised.remove(*slot);
             self.slots.remove(*slot);
@@ -444,7 +445,11 @@ impl GpuInventory {
         outcome
             .inputs
             .extend(count.map(|count| AgentInput::GpuCount { count }));
-        let found = Vec::from_iter(self.identified.values().flat_map(GpuIdentity::devices));
+        let found: Vec<_> = self
+            .identified
+            .values()
+            .flat_map(GpuIdentity::devices)
+            .collect();
         let unidentified: Vec<u16> = self.unidentified.keys().copied().collect();
         let advertised = roster::build_roster(
             &self.advertised,
@@ -476,7 +481,9 @@ impl GpuInventory {
 
     /// The multi-node NVLink domain of the first GPU that reports one.
     pub(crate) fn nvlink_domain(&self) -> Option<&String> {
-        (self.slots.iter()).find_map(|gpu| gpu.reading.as_ref()?.nvlink_domain.as_ref())
+        self.slots
+            .iter()
+            .find_map(|gpu| gpu.reading.as_ref()?.nvlink_domain.as_ref())
     }
 
     /// The input that gives the core the number of GPUs.
@@ -529,8 +536,13 @@ impl GpuInventory {
             poll,
             condition: reading.condition,
             unusable_reason: unusable_reason(&reading).map(str::to_owned),
-            used_bytes: (reading.memory.filter(|_| !shares_memory)).map(|memory| memory.used_bytes),
-            processes: (reading.processes.as_ref())
+            used_bytes: reading
+                .memory
+                .filter(|_| !shares_memory)
+                .map(|memory| memory.used_bytes),
+            processes: reading
+                .processes
+                .as_ref()
                 .map(|processes| processes.iter().map(process_fact).collect())
                 .or_else(|| shares_memory.then(Vec::new)),
             digest: Some(Box::new(GpuDigest {
@@ -583,7 +595,8 @@ impl GpuInventory {
         let model = |gpu: &GpuSlot| gpu.identity.as_ref().map(|identity| identity.name.clone());
         let gpu = self.slots.get_mut(slot)?;
         gpu.peak_links = gpu.peak_links.max(up);
-        let (peak, this_model) = (gpu.peak_links, model(gpu));
+        let peak = gpu.peak_links;
+        let this_model = model(gpu);
         if peak == 0 {
             return None;
         }

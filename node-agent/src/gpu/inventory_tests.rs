@@ -293,7 +293,8 @@ fn reported_links(gpus: &mut GpuInventory, polls: &[&[(u32, bool)]]) -> Vec<Opti
 
 #[test]
 fn unconnected_nvlinks_are_not_reported_down() {
-    let (whole, partitioned) = (false, true);
+    let whole = false;
+    let partitioned = true;
     for (polls, expected, case) in [
         (
             vec![[(0, whole); 2]; 2],
@@ -486,8 +487,12 @@ fn instances_that_were_repartitioned_are_not_lost() {
     ] {
         gpus.on_update(update);
     }
-    let uuids =
-        |gpus: &GpuInventory| Vec::from_iter(gpus.advertised.iter().map(|gpu| gpu.uuid.clone()));
+    let uuids = |gpus: &GpuInventory| {
+        gpus.advertised
+            .iter()
+            .map(|gpu| gpu.uuid.clone())
+            .collect::<Vec<_>>()
+    };
     gpus.set_pinned(2);
     let inputs = gpus.on_update(partitioned(&["MIG-2"])).inputs;
     assert_eq!(uuids(&gpus), ["MIG-1", "b", "MIG-2"]);

@@ -36,11 +36,15 @@ impl DriverLocation {
     pub fn find(host: &Path) -> Self {
         let validations = host.join(VALIDATIONS_DIR);
         let report = std::fs::read_to_string(validations.join(DRIVER_READY)).unwrap_or_default();
-        let validated = (report.lines())
+        let validated = report
+            .lines()
             .find_map(|line| line.strip_prefix("NVIDIA_DRIVER_ROOT="))
             .map(|root| root.trim_matches('/'));
         let roots = [
-            (validations.join(CONTAINER_READY).exists()).then_some(CONTAINER_ROOT),
+            validations
+                .join(CONTAINER_READY)
+                .exists()
+                .then_some(CONTAINER_ROOT),
             validated.filter(|root| !["", CONTAINER_ROOT].contains(root)),
         ];
         let mut roots = roots.into_iter().flatten();

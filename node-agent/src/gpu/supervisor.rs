@@ -113,7 +113,7 @@ impl ProbeHandle {
 
 impl ProbeSettings {
     pub(super) fn location(&self) -> DriverLocation {
-        (self.library.clone()).map_or_else(
+        self.library.clone().map_or_else(
             || DriverLocation::find(&self.host_root),
             DriverLocation::Path,
         )
@@ -255,7 +255,8 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
         let mut backoff = INITIAL_BACKOFF;
         let settings = self.settings.clone();
         for restarts in 0.. {
-            let (started, location) = (Instant::now(), settings.location());
+            let started = Instant::now();
+            let location = settings.location();
             let stop = match self.spawn() {
                 Ok(mut child) => {
                     let pid = child.id().unwrap_or_default();

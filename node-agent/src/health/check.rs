@@ -41,7 +41,8 @@ impl Agent {
             .env("CUDA_VISIBLE_DEVICES", device)
             .env("BERTH_TEST_GPU", gpu)
             .env("BERTH_NODE", &self.node.name);
-        let (timeout, events) = (self.health.test_timeout, self.events.clone());
+        let timeout = self.health.test_timeout;
+        let events = self.events.clone();
         tokio::spawn(async move {
             let (passed, text) = run_test(command, timeout).await;
             tracing::info!(gpu = ?check.gpu, passed, text, "tested");

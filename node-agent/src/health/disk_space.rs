@@ -93,7 +93,8 @@ impl<A: Fn(&Path) -> Option<StatVfs> + Clone + Send + 'static> DiskMonitor<A> {
     /// Returns the first problem found, and the pending call if one hangs.
     async fn check(&self, was_full: bool) -> (Result<(), String>, Option<PendingStat>) {
         for watched in &self.dirs {
-            let (stat, dir) = (self.stat.clone(), watched.dir.clone());
+            let stat = self.stat.clone();
+            let dir = watched.dir.clone();
             let mut pending = spawn_blocking(move || stat(&dir));
             let dir = watched.dir.display();
             let Ok(result) = timeout(self.statvfs_timeout, &mut pending).await else {
@@ -125,9 +126,10 @@ fn check_space(
         return Ok(());
     }
     if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
-        return match must_be_writable {
-            true => Err("cannot be written: its disk is mounted read-only".into()),
-            false => Ok(()),
+        return if must_be_writable {
+            Err("cannot be written: its disk is mounted read-only".into())
+        } else {
+            Ok(())
         };
     }
     let total = disk.f_blocks.saturating_mul(disk.f_frsize);
@@ -136,7 +138,8 @@ fn check_space(
     // Hysteresis: recovery needs a quarter more, so that the state does not flap with every log line.
     let threshold = |min: u64| if was_full { min + min / 4 } else { min };
     if free < threshold(reserve) {
-        let (free, reserve) = (free >> 20, reserve >> 20);
+        let free = free >> 20;
+        let reserve = reserve >> 20;
         return Err(format!(
             "has {free} MiB left on its disk, and {reserve} MiB are kept free (`disk.reserve`)"
         ));
@@ -245,8 +248,10 @@ mod tests {
     #[tokio::test]
     async fn hung_disk_is_reported_and_not_queried_again() {
         let (unblock, gate) = mpsc::channel();
-        let (calls, gate) = (Arc::new(AtomicUsize::new(0)), Mutex::new(gate));
-        let (count, gate) = (Arc::clone(&calls), Arc::new(gate));
+        let calls = Arc::new(AtomicUsize::new(0));
+        let gate = Mutex::new(gate);
+        let count = Arc::clone(&calls);
+        let gate = Arc::new(gate);
         let stat = move |_: &Path| {
             count.fetch_add(1, Ordering::SeqCst);
             // Blocks until the test closes the channel.

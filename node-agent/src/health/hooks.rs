@@ -82,10 +82,8 @@ pub(crate) fn start_health_checks(
     let Some(program) = settings.health_check.clone() else {
         return;
     };
-    let (interval, time_limit) = (
-        settings.health_check_interval,
-        settings.health_check_timeout,
-    );
+    let interval = settings.health_check_interval;
+    let time_limit = settings.health_check_timeout;
     tokio::spawn(async move {
         let mut healthy = true;
         loop {
@@ -118,7 +116,8 @@ pub(crate) fn reboot_command(settings: &HooksConfig) -> Option<(PathBuf, &'stati
 
 /// Reboots the machine. Only a failure is reported.
 pub(crate) fn reboot(settings: &HooksConfig, env: BTreeMap<String, String>, events: EventSender) {
-    let (command, time_limit) = (reboot_command(settings), settings.timeout);
+    let command = reboot_command(settings);
+    let time_limit = settings.timeout;
     tokio::spawn(async move {
         tracing::info!("rebooting at the leader's request");
         let result = match command {

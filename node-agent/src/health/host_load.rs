@@ -30,15 +30,18 @@ pub(crate) fn watch(events: EventSender) {
     tokio::spawn(async move {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut before, mut sampled_at) = (KernelCounters::read(&proc), Instant::now());
+        let mut before = KernelCounters::read(&proc);
+        let mut sampled_at = Instant::now();
         loop {
             ticks.tick().await;
-            let (now, elapsed) = (KernelCounters::read(&proc), sampled_at.elapsed());
+            let now = KernelCounters::read(&proc);
+            let elapsed = sampled_at.elapsed();
             if !elapsed.is_zero() {
                 let load = now.load_since(&before, elapsed);
                 events.send(AgentEvent::CoreInput(AgentInput::HostLoad(load)));
             }
-            (before, sampled_at) = (now, Instant::now());
+            before = now;
+            sampled_at = Instant::now();
         }
     });
 }

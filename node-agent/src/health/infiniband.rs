@@ -55,7 +55,8 @@ impl PortTracker {
 /// Polls in the background, and reports changes to the core.
 pub(crate) fn watch(sysfs: PathBuf, events: EventSender) -> std::io::Result<()> {
     let poll_loop = move || {
-        let (mut ports, mut reported) = (PortTracker::default(), String::new());
+        let mut ports = PortTracker::default();
+        let mut reported = String::new();
         loop {
             let down = ports.poll(&sysfs);
             if down != reported {
@@ -88,7 +89,11 @@ mod tests {
             std::fs::write(port.join("state"), state).unwrap();
         };
         let mut ports = PortTracker::default();
-        let mut polls = |count| Vec::from_iter((0..count).map(|_| ports.poll(sysfs.path())));
+        let mut polls = |count| {
+            (0..count)
+                .map(|_| ports.poll(sysfs.path()))
+                .collect::<Vec<_>>()
+        };
         set("mlx5_0", "4: ACTIVE\n");
         set("mlx5_1", "1: DOWN\n");
         assert_eq!(polls(4), [""; 4]);

@@ -150,7 +150,8 @@ impl KeeperClient {
     /// # Errors
     /// Fails if a request is too large for a frame.
     pub fn send(&self, requests: &[Request]) -> Result<(), FrameError> {
-        let (layout, mut bytes) = (protocol::layout_for_version(self.version), Vec::new());
+        let layout = protocol::layout_for_version(self.version);
+        let mut bytes = Vec::new();
         for request in requests {
             match request {
                 Request::SpawnWithin { spawn, .. } if self.version == OLDEST_VERSION => {
@@ -290,7 +291,8 @@ async fn read_batch(
         if reader.read_buf(input).await? == 0 {
             return Ok(None);
         }
-        let (mut offset, mut replies) = (0, Vec::new());
+        let mut offset = 0;
+        let mut replies = Vec::new();
         while let Some(reply) = protocol::decode(input, &mut offset)? {
             replies.push(reply);
         }

@@ -255,9 +255,10 @@ impl TaskConfinement {
             return;
         }
         let limit_mib = limits.mem_bytes.div_ceil(1 << 20);
-        let cause = match limit_mib == 0 || tree.stayed_within_memory_limit(key) {
-            true => "the node had none left".to_owned(),
-            false => format!("it used up its {limit_mib} MiB"),
+        let cause = if limit_mib == 0 || tree.stayed_within_memory_limit(key) {
+            "the node had none left".to_owned()
+        } else {
+            format!("it used up its {limit_mib} MiB")
         };
         let message =
             format!("out of memory: {cause}, and the kernel killed {killed} of its processes");

@@ -79,7 +79,8 @@ impl ClientConnection {
                 Err(e) => return Err(e.into()),
             }
         }
-        let (mut offset, mut requests) = (0, Vec::new());
+        let mut offset = 0;
+        let mut requests = Vec::new();
         while let Some(request) = protocol::decode(&self.input, &mut offset)? {
             requests.push(request);
         }

@@ -190,7 +190,8 @@ impl KeeperJournal {
             match task {
                 JournalledTask::Alive(None) => {}
                 JournalledTask::Alive(Some((pid, boot_ms))) => {
-                    let (pid, boot_ms) = (*pid, *boot_ms);
+                    let pid = *pid;
+                    let boot_ms = *boot_ms;
                     append(&mut bytes, &JournalRecord::Running { key, pid, boot_ms });
                 }
                 JournalledTask::Ended(exit) => {

@@ -147,9 +147,10 @@ pub(crate) fn task_environment(
         Some((name.to_owned(), value.to_owned()))
     });
     let dir = std::fs::read_link(format!("/proc/{first}/cwd")).unwrap_or_default();
-    let dir = match dir.is_dir() {
-        true => dir.display().to_string(),
-        false => "/".to_owned(),
+    let dir = if dir.is_dir() {
+        dir.display().to_string()
+    } else {
+        "/".to_owned()
     };
     Some((pairs.collect(), dir))
 }

@@ -197,9 +197,10 @@ pub enum FrameError {
 
 /// The encoding that both sides use once they have agreed on a version.
 pub fn layout_for_version(version: u32) -> RecordLayout {
-    match version < GROWING_SINCE {
-        true => RecordLayout::Fixed,
-        false => RecordLayout::Growing,
+    if version < GROWING_SINCE {
+        RecordLayout::Fixed
+    } else {
+        RecordLayout::Growing
     }
 }
 
@@ -277,7 +278,8 @@ mod tests {
             encode(message, RecordLayout::Growing, &mut bytes).unwrap();
         }
         for cut in 0..=bytes.len() {
-            let (mut offset, mut seen) = (0, Vec::new());
+            let mut offset = 0;
+            let mut seen = Vec::new();
             while let Some(message) = decode::<Request>(&bytes[..cut], &mut offset).unwrap() {
                 seen.push(message);
             }

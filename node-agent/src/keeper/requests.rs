@@ -237,12 +237,12 @@ impl Keeper {
         else {
             return;
         };
-        let (pid, token, memo) = (to_pid(running.pid), running.token, memo.clone());
-        let (stop_requested, lease_expired, limits) = (
-            running.stop_requested,
-            running.lease_expired,
-            running.limits,
-        );
+        let pid = to_pid(running.pid);
+        let token = running.token;
+        let memo = memo.clone();
+        let stop_requested = running.stop_requested;
+        let lease_expired = running.lease_expired;
+        let limits = running.limits;
         let step_usage = running.step_usage.merged(self.live_step_usage(key));
         if stop_requested && self.linger(key) {
             return;

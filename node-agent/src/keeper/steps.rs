@@ -26,7 +26,8 @@ impl Keeper {
         if running.stop_requested || self.shutdown_kill_at.is_some() {
             return;
         }
-        let (group, fence) = (running.pid, task.fence);
+        let group = running.pid;
+        let fence = task.fence;
         let started = self.confinement.open_procs(request.key).and_then(|procs| {
             let mut command =
                 spawn::build_command(request, procs, fence).map_err(|e| e.to_string())?;

@@ -72,7 +72,8 @@ fn shut_down(layout: &DataLayout, grace: Duration) -> Result<(), KeeperError> {
         .set_read_timeout(Some(grace + STOP_TIMEOUT))
         .map_err(stop_error())?;
     let deadline = Instant::now() + grace + STOP_TIMEOUT;
-    let (mut input, mut chunk) = (Vec::new(), [0; 16 << 10]);
+    let mut input = Vec::new();
+    let mut chunk = [0; 16 << 10];
     while Instant::now() < deadline {
         let read = match stream.read(&mut chunk) {
             Ok(read) => read,

@@ -33,7 +33,8 @@ pub(crate) enum AccountResolver {
 
 impl AccountResolver {
     pub(crate) fn new(config: &DaemonConfig) -> Self {
-        let (uid, rules) = (rustix::process::geteuid(), config.account_rules.clone());
+        let uid = rustix::process::geteuid();
+        let rules = config.account_rules.clone();
         match config.accounts {
             _ if config.node.admission.only_pods => Self::OnlyPods([PODS_ONLY_USER.into()]),
             RunAs::Agent => Self::Shared,

@@ -227,9 +227,12 @@ impl ContainerSpec {
             self.gpu_list(&env)
                 .iter()
                 .flat_map(|gpus| gpus.split(','))
-                .map(|gpu| match self.is_amd() {
-                    true => format!("--device={gpu}"),
-                    false => format!("--device=nvidia.com/gpu={gpu}"),
+                .map(|gpu| {
+                    if self.is_amd() {
+                        format!("--device={gpu}")
+                    } else {
+                        format!("--device=nvidia.com/gpu={gpu}")
+                    }
                 }),
         );
         args.extend(self.is_amd().then(|| "--device=/dev/kfd".into()));
@@ -239,9 +242,10 @@ impl ContainerSpec {
         );
         args.extend(self.mounts.iter().map(|mount| format!("--volume={mount}")));
         args.extend(env.keys().map(|name| format!("--env={name}")));
-        match self.is_directory {
-            true => args.extend(["--rootfs".into(), format!("{}:O", self.image)]),
-            false => args.push(format!("oci-archive:{}", self.image)),
+        if self.is_directory {
+            args.extend(["--rootfs".into(), format!("{}:O", self.image)])
+        } else {
+            args.push(format!("oci-archive:{}", self.image))
         }
         // With a shared runtime directory, podman would join the mount namespace of the account's first task.
         env.insert("XDG_RUNTIME_DIR".into(), self.scratch.clone());
@@ -291,9 +295,10 @@ impl ContainerSpec {
     }
 
     fn gpu_list(&self, env: &Env) -> Option<String> {
-        let gpus = match self.gpus.is_empty() {
-            true => env.get("CUDA_VISIBLE_DEVICES")?.clone(),
-            false => self.gpus.join(","),
+        let gpus = if self.gpus.is_empty() {
+            env.get("CUDA_VISIBLE_DEVICES")?.clone()
+        } else {
+            self.gpus.join(",")
         };
         Some(gpus).filter(|gpus| self.has_gpus && !gpus.is_empty())
     }

@@ -58,16 +58,22 @@ impl NumaCpus {
             .unwrap_or_default();
         let local_cpus: Option<Vec<&Vec<u16>>> =
             nodes.iter().map(|node| self.0.get(node)).collect();
-        let local_cpus = Vec::from_iter(local_cpus.into_iter().flatten().flatten().copied());
+        let local_cpus: Vec<_> = local_cpus
+            .into_iter()
+            .flatten()
+            .flatten()
+            .copied()
+            .collect();
         let local_gpus = numa
             .iter()
             .flatten()
             .filter(|node| nodes.contains(node))
             .count();
         let fits = millicpu as usize * local_gpus <= local_cpus.len() * gpus.len() * MILLI as usize;
-        match fits && nodes.len() < self.0.len() {
-            true => local_cpus,
-            false => Vec::new(),
+        if fits && nodes.len() < self.0.len() {
+            local_cpus
+        } else {
+            Vec::new()
         }
     }
 }

@@ -90,11 +90,10 @@ pub(crate) fn nvidia_minors() -> Vec<u32> {
 
 /// The existing device files of GPUs and MIG instances. `reported` lists the files that the driver has named.
 pub(crate) fn existing_device_files(reported: &[Option<Vec<String>>], is_amd: bool) -> Vec<String> {
-    let mut files = Vec::from_iter(
-        nvidia_minors()
-            .iter()
-            .map(|minor| format!("/dev/nvidia{minor}")),
-    );
+    let mut files: Vec<_> = nvidia_minors()
+        .iter()
+        .map(|minor| format!("/dev/nvidia{minor}"))
+        .collect();
     // Integrated GPUs too, which ROCm would count.
     let render = entries(Path::new("/dev/dri")).map(|file| file.display().to_string());
     files.extend(render.filter(|file| is_amd && file.contains("/renderD")));

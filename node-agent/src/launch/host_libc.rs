@@ -24,7 +24,7 @@ pub(super) fn library_mounts(program: &Path) -> Vec<BindMount> {
     let listing = ldd.env_clear().env("LD_TRACE_LOADED_OBJECTS", "1").output();
     let listing = listing.map(|output| output.stdout).unwrap_or_default();
     let mount = |line: &str| {
-        let (source, target) = match Vec::from_iter(line.split_whitespace())[..] {
+        let (source, target) = match line.split_whitespace().collect::<Vec<_>>()[..] {
             [name, "=>", file, _] => (file, format!("{}/{name}", library_dir())),
             [file, _] => (file, loader_path()),
             _ => return None,
@@ -35,7 +35,10 @@ pub(super) fn library_mounts(program: &Path) -> Vec<BindMount> {
             read_only: true,
         })
     };
-    Vec::from_iter(String::from_utf8_lossy(&listing).lines().filter_map(mount))
+    String::from_utf8_lossy(&listing)
+        .lines()
+        .filter_map(mount)
+        .collect()
 }
 
 /// Rewrites the step's task launcher to run through the node's loader, if that is mounted. Other commands are returned

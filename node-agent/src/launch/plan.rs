@@ -114,20 +114,27 @@ impl LaunchPlan {
         let origin = legacy::origin(launch);
         let mut manifest = std::mem::take(&mut resources.manifest);
         manifest.entry.cpus =
-            (node.cores).affinity_for(&visible_gpus(launch), launch.millicpu, &node.gpu_numa);
+            node.cores
+                .affinity_for(&visible_gpus(launch), launch.millicpu, &node.gpu_numa);
         assign_gpus(launch, node, &resources.device_files, &mut manifest)?;
         if let Some(container) = &mut manifest.container {
             container.umask = origin.umask;
         }
-        manifest.warning_recipients = (launch.batch.as_ref())
+        manifest.warning_recipients = launch
+            .batch
+            .as_ref()
             .and_then(|job| job.spec.batch.as_ref())
-            .map(|batch| match batch.signals_script {
-                true => SignalTarget::Script,
-                false => SignalTarget::Steps,
+            .map(|batch| {
+                if batch.signals_script {
+                    SignalTarget::Script
+                } else {
+                    SignalTarget::Steps
+                }
             });
         let stdin = choose_stdin(launch.key, &origin)?;
         if let StdinSource::Step(id) = &stdin {
-            let (id, secret) = (id.clone(), None);
+            let id = id.clone();
+            let secret = None;
             manifest.input = Some(InputStep { id, secret });
         }
         let mut env = environment(launch, &origin, node, &resources, &manifest)?;
@@ -138,7 +145,8 @@ impl LaunchPlan {
         command.splice(..0, wrapper.into_iter().flatten());
         if let Some(container) = &manifest.container {
             let has_tty = matches!(stdin, StdinSource::Terminal(_));
-            let (dir, not_found_message) = (&manifest.entry.work_dir, not_found_message.take());
+            let dir = &manifest.entry.work_dir;
+            let not_found_message = not_found_message.take();
             (command, env) =
                 container.wrap(&command, env, dir, has_tty, not_found_message.as_deref());
         }
@@ -265,9 +273,10 @@ fn cuda_ordinals(
     manifest: &TaskManifest,
 ) -> Vec<String> {
     let container = manifest.container.as_ref();
-    match manifest.entry.hidden.is_empty() && container.is_none_or(ContainerSpec::has_all_devices) {
-        true => node.cuda_ordinals.clone(),
-        false => ordinals_within_job(launch, node),
+    if manifest.entry.hidden.is_empty() && container.is_none_or(ContainerSpec::has_all_devices) {
+        node.cuda_ordinals.clone()
+    } else {
+        ordinals_within_job(launch, node)
     }
 }
 
@@ -300,8 +309,15 @@ fn ordinals_within_job(launch: &LaunchTask, node: &LaunchContext) -> Vec<String>
 fn rocr_devices(launch: &LaunchTask, node: &LaunchContext, manifest: &TaskManifest) -> String {
     let ordinals = cuda_ordinals(launch, node, manifest);
     let ordinal = |gpu: u16| ordinals.get(usize::from(gpu))?.parse::<u32>().ok();
-    let visible = BTreeSet::from_iter(accessible_gpus(launch).into_iter().filter_map(ordinal));
-    Vec::from_iter(visible.iter().map(u32::to_string)).join(",")
+    let visible: BTreeSet<_> = accessible_gpus(launch)
+        .into_iter()
+        .filter_map(ordinal)
+        .collect();
+    visible
+        .iter()
+        .map(u32::to_string)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// The task's command. With watched checkpoints it is wrapped in the supervisor, and comes with the error message for a
@@ -336,7 +352,8 @@ fn environment(
     resources: &PreparedResources,
     manifest: &TaskManifest,
 ) -> Result<Env, PrepareError> {
-    let (in_image, prepared) = (manifest.container.is_some(), &resources.prepared);
+    let in_image = manifest.container.is_some();
+    let prepared = &resources.prepared;
     let base = base_environment(launch, node, manifest)?;
     let resume_from = prepared.resume.as_ref().map(|record| record.path.clone());
     let local = LocalEnv {
@@ -376,9 +393,10 @@ fn environment(
     python::set_task_variables(launch, &mut env);
     python::enable_hooks(&node.layout.python_dir(), &mut env);
     // Keep `berth` available whatever `PATH` the job sets.
-    let bin_dir = match in_image {
-        true => Some(Path::new(CONTAINER_BIN_DIR)),
-        false => node.program.parent(),
+    let bin_dir = if in_image {
+        Some(Path::new(CONTAINER_BIN_DIR))
+    } else {
+        node.program.parent()
     };
     if let (Some(path), Some(dir)) = (env.get_mut("PATH"), bin_dir) {
         path.push(':');

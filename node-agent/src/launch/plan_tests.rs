@@ -146,7 +146,8 @@ fn allocation(case: &mut PlanInputs) {
 }
 
 fn serving(case: &mut PlanInputs) {
-    (case.launch.group.independent, case.launch.group.serves) = (true, true);
+    case.launch.group.independent = true;
+    case.launch.group.serves = true;
 }
 
 #[test]
@@ -212,7 +213,8 @@ fn spawn_request_names_program_or_its_wrapper() {
             "berth-agent step --socket {socket} --idle 60s --terminal 33 99 --program /bin/found --"
         )
     };
-    let (resolved, agent) = ("/bin/found", "/opt/berth-agent");
+    let resolved = "/bin/found";
+    let agent = "/opt/berth-agent";
     let rows: &[(&[InputChange], &str, &str, bool)] = &[
         (&[], resolved, "", false),
         (&[account], resolved, "", true),
@@ -278,7 +280,8 @@ fn missing_python_is_reported_only_when_it_is_the_program() {
         (&[watch, image], "gone"),
     ];
     for (changes, expected) in rows {
-        let (code, reason) = (NOT_FOUND, "gone".into());
+        let code = NOT_FOUND;
+        let reason = "gone".into();
         let error = plan(changes)
             .unwrap()
             .explain_error(NotRunnable { code, reason });
@@ -372,12 +375,16 @@ fn cpus_that_come_with_gpus_are_divided_among_them() {
                 milligpu: MILLI,
             })
             .into();
-        (case.launch.millicpu, case.launch.usable_millicpu) = (MILLI, 24 * MILLI);
+        case.launch.millicpu = MILLI;
+        case.launch.usable_millicpu = 24 * MILLI;
     };
     let env = plan(&[both_gpus]).unwrap().env;
     assert_eq!([&env["BERTH_CPUS"], &env["OMP_NUM_THREADS"]], ["24", "12"]);
 }
 
 fn device_files(minors: &[u32]) -> Vec<String> {
-    Vec::from_iter(minors.iter().map(|minor| format!("/dev/nvidia{minor}")))
+    minors
+        .iter()
+        .map(|minor| format!("/dev/nvidia{minor}"))
+        .collect()
 }

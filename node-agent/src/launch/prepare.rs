@@ -133,9 +133,10 @@ impl TaskPreparer {
         if let Some(env) = &plan.image_env {
             save_env(&self.image_env_file(launch.key), env)?;
         }
-        match plan.needs_manifest {
-            true => manifest.save(&self.layout, launch.key),
-            false => Ok(()),
+        if plan.needs_manifest {
+            manifest.save(&self.layout, launch.key)
+        } else {
+            Ok(())
         }
     }
 
@@ -152,12 +153,15 @@ impl TaskPreparer {
         let account = self
             .accounts
             .resolve(&launch.user, setup.and_then(|setup| setup.account.as_ref()))?;
-        let (account, key) = (account.as_ref(), launch.key);
+        let account = account.as_ref();
+        let key = launch.key;
         let task_dir = self.layout.task_dir(key);
         let mut manifest = self
             .create_task_dirs(launch, account)
             .map_err(directory_error(&task_dir))?;
-        if let Some(scratch) = self.scratch.as_ref().filter(|_| !is_standby(key)) {
+        if let Some(scratch) = self.scratch.as_ref()
+            && !is_standby(key)
+        {
             let failed =
                 |e| PrepareError::node_error(format!("cannot make its scratch directory: {e}"));
             scratch
@@ -234,7 +238,9 @@ impl TaskPreparer {
             entry,
             ..TaskManifest::default()
         };
-        if let Some(attempt) = task_dir.parent().filter(|_| account.is_some()) {
+        if let Some(attempt) = task_dir.parent()
+            && account.is_some()
+        {
             directories::ensure_dir(attempt, directories::MODE_TRAVERSABLE)?;
             manifest.save(&self.layout, launch.key)?;
             if launch.checkpoint_dir.is_empty() {
@@ -397,7 +403,7 @@ fn make_checkpoint_dir(
         .and_then(Path::parent)
         .map_or(Ok(()), |parent| {
             let is_new = |dir: &&Path| !dir.exists();
-            let new = Vec::from_iter(parent.ancestors().take_while(is_new));
+            let new: Vec<_> = parent.ancestors().take_while(is_new).collect();
             make(parent, mode)?;
             // The agent's umask may have removed the group's write permission.
             for dir in new
@@ -417,7 +423,8 @@ fn make_checkpoint_dir(
                     Errno::from_io_error(&error),
                     Some(Errno::NOSPC | Errno::IO | Errno::DQUOT | Errno::STALE)
                 );
-            let (path, error) = (dir.display().to_string(), error.to_string());
+            let path = dir.display().to_string();
+            let error = error.to_string();
             if is_node_fault {
                 PrepareError::NodeDirectory { path, error }
             } else {

@@ -98,7 +98,8 @@ mod tests {
     #[test]
     fn programs_are_found_as_in_a_shell() {
         let dir = tempfile::tempdir().unwrap();
-        let (bin, work) = (dir.path().join("bin"), dir.path().join("work"));
+        let bin = dir.path().join("bin");
+        let work = dir.path().join("work");
         for d in [&bin, &work] {
             std::fs::create_dir(d).unwrap();
         }

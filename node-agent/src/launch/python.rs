@@ -121,9 +121,10 @@ pub(super) fn set_task_variables(launch: &LaunchTask, env: &mut BTreeMap<String,
         "BERTH_SUBMIT_TIME_MS".into(),
         launch.submitted_ms.to_string(),
     );
-    let is_single = match launch.group.independent {
-        true => launch.rules.gpu_binding != GpuBinding::Node,
-        false => launch.world_size == 1,
+    let is_single = if launch.group.independent {
+        launch.rules.gpu_binding != GpuBinding::Node
+    } else {
+        launch.world_size == 1
     };
     // uv takes `PYTHONPATH` from a file only if the variable is unset.
     let reads_env_file = !env.contains_key("PYTHONPATH")
@@ -190,9 +191,12 @@ pub(super) fn keep_hooks(command: &[String], env: &BTreeMap<String, String>) -> 
 /// The offset of each value assigned to `PYTHONPATH`, and the separator to insert after the hooks. An empty value gets
 /// none, since an empty entry means the working directory.
 fn find_path_assignments(words: &[(usize, &str)]) -> Vec<(usize, &'static str)> {
-    let (mut insertions, mut may_assign) = (Vec::new(), true);
+    let mut insertions = Vec::new();
+    let mut may_assign = true;
     for (offset, word) in words {
-        if let Some(value) = word.strip_prefix(PATH_ASSIGNMENT).filter(|_| may_assign) {
+        if let Some(value) = word.strip_prefix(PATH_ASSIGNMENT)
+            && may_assign
+        {
             let is_empty = matches!(value, "" | "''" | "\"\"");
             insertions.push((
                 offset + PATH_ASSIGNMENT.len(),
@@ -244,7 +248,7 @@ mod tests {
     fn command_that_sets_pythonpath_keeps_hooks() {
         let env = BTreeMap::from([(HOOKS_VARIABLE.to_owned(), "/our hooks".to_owned())]);
         let stdout_of = |words: &[&str]| {
-            let written = Vec::from_iter(words.iter().map(|word| (*word).to_owned()));
+            let written: Vec<_> = words.iter().map(|word| (*word).to_owned()).collect();
             assert_eq!(keep_hooks(&written, &BTreeMap::new()), written);
             let words = keep_hooks(&written, &env);
             let output = Command::new(&words[0])
@@ -294,7 +298,8 @@ mod tests {
     #[test]
     fn hooks_load_and_chain_to_user_sitecustomize() {
         let dir = tempfile::tempdir().unwrap();
-        let (bundled, user_dir) = (dir.path().join("ours"), dir.path().join("own"));
+        let bundled = dir.path().join("ours");
+        let user_dir = dir.path().join("own");
         unpack(&bundled).unwrap();
         unpack(&bundled).unwrap();
         std::fs::create_dir(&user_dir).unwrap();

@@ -249,10 +249,8 @@ pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, Strin
         .iter()
         .filter(|secret| !job_certificate::is_certificate_file(secret))
     {
-        let (name, value) = (
-            &secret.name,
-            secret.value.clone().map_err(PrepareError::job_error)?,
-        );
+        let name = &secret.name;
+        let value = secret.value.clone().map_err(PrepareError::job_error)?;
         if name == berth_types::slurm_job::PAYLOAD_SECRET {
             continue;
         }

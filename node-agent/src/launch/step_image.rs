@@ -73,7 +73,8 @@ impl TaskPreparer {
         }
         let Ok(json) = fs::read(image_dir.with_extension("json")) else {
             fetching.insert(image_dir.clone());
-            let (preparer, manifest) = (Arc::clone(self), manifest.clone());
+            let preparer = Arc::clone(self);
+            let manifest = manifest.clone();
             std::thread::spawn(move || preparer.fetch_for_step(&source, &image_dir, &manifest));
             return Ok(None);
         };
@@ -164,7 +165,11 @@ impl TaskPreparer {
             .iter_mut()
             .filter(|(name, _)| container.has_gpus && GPU_VARIABLES.contains(&name.as_str()))
         {
-            *names = Vec::from_iter(names.split(',').filter_map(uuid)).join(",");
+            *names = names
+                .split(',')
+                .filter_map(uuid)
+                .collect::<Vec<_>>()
+                .join(",");
         }
         env.insert(
             "PATH".to_owned(),

@@ -64,7 +64,8 @@ fn reload_if_changed(file: &Path, last_stamp: ConfigStamp) -> (ConfigStamp, Opti
         Ok(config) => (current, Some(config.masters)),
         Err(errors) => {
             let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-            let (file, errors) = (file.display(), errors.join("; "));
+            let file = file.display();
+            let errors = errors.join("; ");
             tracing::warn!(%file, faults = errors, "the configuration has changed and has errors: the masters stay as they were");
             (current, None)
         }

@@ -35,7 +35,8 @@ impl CallerConnection {
             }
         });
         tokio::spawn(async move {
-            let (mut incoming, mut chunk) = (FrameDecoder::default(), vec![0; 64 << 10]);
+            let mut incoming = FrameDecoder::default();
+            let mut chunk = vec![0; 64 << 10];
             while let Ok(bytes @ 1..) = reader.read(&mut chunk).await {
                 incoming.push(&chunk[..bytes]);
                 loop {

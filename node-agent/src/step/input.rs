@@ -220,7 +220,8 @@ impl StdinHost {
         let backoff = self.backoff.map_or(MIN_CHECK_BACKOFF, |backoff| {
             (backoff * 2).min(MAX_CHECK_BACKOFF)
         });
-        (self.backoff, self.next_check) = (Some(backoff), Instant::now() + backoff);
+        self.backoff = Some(backoff);
+        self.next_check = Instant::now() + backoff;
     }
 }
 

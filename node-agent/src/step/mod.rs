@@ -97,7 +97,10 @@ fn rank_env(begin: &v1::Begin) -> BTreeMap<String, String> {
     let threads = std::env::var("OMP_NUM_THREADS").ok();
     let is_inherited =
         |name: &str, value| name == "OMP_NUM_THREADS" && threads.as_ref() == Some(value);
-    let overrides = (begin.env.iter()).filter(|(name, value)| !is_inherited(name, value));
+    let overrides = begin
+        .env
+        .iter()
+        .filter(|(name, value)| !is_inherited(name, value));
     env.extend(overrides.map(|(name, value)| (name.clone(), value.clone())));
     if begin.time_limit_ms > 0 {
         let deadline_s = crate::clock::wall_ms().saturating_add(begin.time_limit_ms) / 1_000;
@@ -182,7 +185,10 @@ fn launch_for_rank(cast: &v1::Cast, task_env: &BTreeMap<String, String>) -> Laun
         node_names: nodes.iter().map(|node| node.node_name.clone()).collect(),
         addresses: nodes.iter().map(|node| node.address.clone()).collect(),
         rank_blocks: rank_runs.into(),
-        master_addr: (cast.places.first()).map_or(String::new(), |first| first.address.clone()),
+        master_addr: cast
+            .places
+            .first()
+            .map_or(String::new(), |first| first.address.clone()),
         master_port: u16::try_from(cast.master_port).unwrap_or_default(),
         group: TaskGroupInfo {
             name: var("BERTH_GROUP"),

@@ -65,9 +65,10 @@ impl ProgramSpec {
     pub(super) fn from_request(begin: Begin) -> Result<Self, StartFailure> {
         let mut env = rank_env(&begin);
         let requested_dir = Path::new(&begin.work_dir);
-        let work_dir = match begin.work_dir.is_empty() || !requested_dir.is_dir() {
-            true => std::env::current_dir().unwrap_or_default(),
-            false => requested_dir.to_owned(),
+        let work_dir = if begin.work_dir.is_empty() || !requested_dir.is_dir() {
+            std::env::current_dir().unwrap_or_default()
+        } else {
+            requested_dir.to_owned()
         };
         let mut command = begin.command;
         if let Ok(container_json) = std::env::var(container::CONTAINER_VARIABLE) {
@@ -177,7 +178,8 @@ impl StepProgram {
         let terminal = match pty {
             Some(pty) => {
                 let terminal = Arc::new(pty);
-                let (reader, writer) = (Arc::clone(&terminal), Arc::clone(&terminal));
+                let reader = Arc::clone(&terminal);
+                let writer = Arc::clone(&terminal);
                 let weak_tx = event_tx.downgrade();
                 // These threads may block for ever. They end with the process.
                 std::thread::spawn(move || read_terminal(&reader, &event_tx));

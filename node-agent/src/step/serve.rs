@@ -124,7 +124,9 @@ async fn next_event(events: &mut Option<mpsc::Receiver<ProgramEvent>>) -> Option
 
 async fn wait_for_exit(exit: &mut Option<oneshot::Receiver<CodeAndReason>>) -> CodeAndReason {
     match exit {
-        Some(exit) => (exit.await).unwrap_or_else(|_| (-1, "its end is not known".to_owned())),
+        Some(exit) => exit
+            .await
+            .unwrap_or_else(|_| (-1, "its end is not known".to_owned())),
         None => pending().await,
     }
 }
@@ -165,7 +167,8 @@ impl StepServer<'_> {
     fn send(&self, mut kind: from_step::Kind) {
         if let from_step::Kind::Ready(ready) = &mut kind {
             let var = |name| std::env::var(name).unwrap_or_default();
-            let (node_name, address) = (var("BERTH_NODE_NAME"), var("BERTH_ADDRESS"));
+            let node_name = var("BERTH_NODE_NAME");
+            let address = var("BERTH_ADDRESS");
             ready.port = free_port(&address).unwrap_or(0).into();
             ready.place = Some(Place { node_name, address });
         }
@@ -180,7 +183,9 @@ impl StepServer<'_> {
                 if program.has_terminal() {
                     self.host.set_idle_limit(millis(self.options.idle));
                 }
-                (self.program, self.events, self.exit) = (Some(program), Some(events), Some(exit));
+                self.program = Some(program);
+                self.events = Some(events);
+                self.exit = Some(exit);
             }
             Err((code, reason)) => {
                 release_gpus(self.options);
@@ -206,7 +211,8 @@ impl StepServer<'_> {
 
     async fn on_exit(&mut self, (code, reason): CodeAndReason) {
         release_gpus(self.options);
-        (self.exit, self.program) = (None, None);
+        self.exit = None;
+        self.program = None;
         let deadline = Instant::now() + OUTPUT_DRAIN_TIMEOUT;
         while let Some(events) = &mut self.events {
             let event = tokio::time::timeout_at(deadline, events.recv()).await;

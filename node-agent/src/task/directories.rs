@@ -56,9 +56,12 @@ pub(crate) fn open_to_accounts(layout: &DataLayout) -> io::Result<()> {
     let tasks = entries(&layout.tasks_dir())
         .flat_map(|job| entries(&job))
         .filter(|dir| dir.metadata().is_ok_and(|dir| dir.uid() == 0));
-    let tasks = tasks.flat_map(|epoch| match has_numeric_name(&epoch) {
-        true => entries(&epoch).collect(),
-        false => vec![epoch],
+    let tasks = tasks.flat_map(|epoch| {
+        if has_numeric_name(&epoch) {
+            entries(&epoch).collect()
+        } else {
+            vec![epoch]
+        }
     });
     for dir in tasks
         .chain(entries(&layout.checkpoints_dir()))
@@ -85,9 +88,10 @@ pub(crate) fn has_numeric_name(path: &Path) -> bool {
 
 /// Makes the data directory private, for agents that run all tasks under their own account.
 pub(crate) fn close_to_accounts(layout: &DataLayout) -> io::Result<()> {
-    match layout.root().metadata()?.uid() == rustix::process::geteuid().as_raw() {
-        true => set_mode(layout.root(), MODE_PRIVATE),
-        false => Ok(()),
+    if layout.root().metadata()?.uid() == rustix::process::geteuid().as_raw() {
+        set_mode(layout.root(), MODE_PRIVATE)
+    } else {
+        Ok(())
     }
 }
 
@@ -150,10 +154,10 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     if !dir.is_symlink() && is_too_deep(dir, 200) {
         let is_impersonating = rustix::process::geteuid() != rustix::process::getuid();
         let mut rm = std::process::Command::new("/bin/rm");
-        return match !is_impersonating && rm.args(["-rf", "--"]).arg(dir).output()?.status.success()
-        {
-            true => Ok(()),
-            false => Err(io::Error::other("it is too deep")),
+        return if !is_impersonating && rm.args(["-rf", "--"]).arg(dir).output()?.status.success() {
+            Ok(())
+        } else {
+            Err(io::Error::other("it is too deep"))
         };
     }
     match fs::remove_dir_all(dir) {

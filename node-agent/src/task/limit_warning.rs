@@ -130,7 +130,11 @@ mod tests {
             for args in [&["-c", &text][..], &["script"]] {
                 let mut bash = Command::new("bash");
                 bash.args(args).current_dir(dir.path());
-                let mut bash = (bash.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()).unwrap();
+                let mut bash = bash
+                    .stdin(Stdio::piped())
+                    .stdout(Stdio::piped())
+                    .spawn()
+                    .unwrap();
                 let mut out = std::io::BufReader::new(bash.stdout.take().unwrap());
                 out.read_line(&mut String::new()).unwrap();
                 assert_eq!(wants_signal(bash.id(), usr1), expected, "{traps} {args:?}");

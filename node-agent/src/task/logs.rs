@@ -217,7 +217,8 @@ impl LogReader {
         loop {
             // Check liveness before reading, so that the task's last output is not missed.
             let live = self.writers.contains(self.key);
-            let (mut sent, found_before) = (false, found);
+            let mut sent = false;
+            let found_before = found;
             for index in 0..self.files.len() {
                 sent |= self.send_file(index).await?;
                 found |= self.files[index].file.is_some();
@@ -226,7 +227,7 @@ impl LogReader {
                 .files
                 .iter()
                 .find_map(|output| output.open_error.clone())
-                .filter(|_| !live)
+                && !live
             {
                 return Err(Some(open_error));
             }
@@ -253,14 +254,16 @@ impl LogReader {
     }
 
     async fn input_line(&self) -> Option<std::io::Result<String>> {
-        let (address, key) = (self.input_address.clone()?, self.key);
+        let address = self.input_address.clone()?;
+        let key = self.key;
         let line = crate::blocking::spawn(move || address.endpoint_line(key));
         line.await.ok()?
     }
 
     async fn send_results(&mut self) -> Result<(), Option<String>> {
         let manifest = TaskManifest::load(&self.layout, self.key).map_err(|e| e.to_string())?;
-        let (mut chunks, mut offset) = (results::stream_archive(manifest), 0);
+        let mut chunks = results::stream_archive(manifest);
+        let mut offset = 0;
         while let Some(chunk) = chunks.recv().await {
             let mut chunk = chunk.map_err(|e| e.to_string())?;
             while !chunk.is_empty() {
@@ -287,17 +290,16 @@ impl LogReader {
     /// Opens a log file as the task's account, if the file exists yet.
     async fn open(&mut self, index: usize) {
         let output = &mut self.files[index];
-        let (layout, key, stream, default_path) = (
-            self.layout.clone(),
-            self.key,
-            output.stream,
-            output.path.clone(),
-        );
+        let layout = self.layout.clone();
+        let key = self.key;
+        let stream = output.stream;
+        let default_path = output.path.clone();
         match crate::blocking::spawn(move || open_range(&layout, key, stream, &default_path)).await
         {
             Ok(Ok((file, range))) => {
-                (output.file, output.range, output.open_error) =
-                    (Some(Arc::new(file)), range, None);
+                output.file = Some(Arc::new(file));
+                output.range = range;
+                output.open_error = None;
             }
             Ok(Err(open_error)) => output.open_error = open_error,
             Err(_) => {}
@@ -335,7 +337,8 @@ impl LogReader {
         }
         let mut sent = false;
         while self.files[index].offset < end {
-            let (offset, stream) = (self.files[index].offset, self.files[index].stream);
+            let offset = self.files[index].offset;
+            let stream = self.files[index].stream;
             self.wait_for_credit().await.map_err(|ReaderGone| None)?;
             let max_bytes = (end - offset).min(MAX_CHUNK_BYTES).min(self.credit_bytes);
             let chunk = read_chunk(Arc::clone(&file), from + offset, max_bytes)

@@ -79,7 +79,9 @@ pub(crate) fn chown_to_account(task_mount: &Path, account: Option<&UnixAccount>)
 pub(crate) fn link_tree(tree: &Path, to: &Path) -> io::Result<()> {
     directories::walk(tree, &mut |path, metadata| {
         let link = to.join(path.strip_prefix(tree).map_err(io::Error::other)?);
-        if let Some(dir) = link.parent().filter(|_| metadata.is_file()) {
+        if let Some(dir) = link.parent()
+            && metadata.is_file()
+        {
             std::fs::create_dir_all(dir)?;
             directories::set_mode(path, 0o644)?;
             std::fs::hard_link(path, link)?;

@@ -114,7 +114,8 @@ pub(crate) fn close(layout: &DataLayout, key: TaskKey) {
 }
 
 fn create(path: &Path, umask: Option<u32>) -> io::Result<File> {
-    let (is_new, mode) = (!path.exists(), 0o666 & !umask.unwrap_or(0));
+    let is_new = !path.exists();
+    let mode = 0o666 & !umask.unwrap_or(0);
     let file = append_to(path, mode)?;
     if is_new && umask.is_some() {
         // Undo the agent's own umask. Best effort: not every file system supports modes.
@@ -138,10 +139,10 @@ fn truncate_once(file: &File, job: &str, is_first: bool) -> io::Result<()> {
     if emptied_by(file) == job {
         return Ok(());
     }
-    match fsetxattr(file, EMPTIED_BY_XATTR, job.as_bytes(), XattrFlags::empty()).is_ok() || is_first
-    {
-        true => file.set_len(0),
-        false => Ok(()),
+    if fsetxattr(file, EMPTIED_BY_XATTR, job.as_bytes(), XattrFlags::empty()).is_ok() || is_first {
+        file.set_len(0)
+    } else {
+        Ok(())
     }
 }
 

@@ -77,7 +77,8 @@ fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Result<()> {
             let may_contain_results = may_contain_results.clone();
             move |entry| !entry.path_is_symlink() || may_contain_results(entry.path())
         });
-    let (mut archive, mut errors) = (tar::Builder::new(out), Vec::new());
+    let mut archive = tar::Builder::new(out);
+    let mut errors = Vec::new();
     for entry in walk.build() {
         match entry {
             Ok(entry)

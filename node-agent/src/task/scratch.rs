@@ -99,7 +99,10 @@ impl ScratchDirs {
     ) -> io::Result<()> {
         let attempt_dir = self.dir.join(attempt_dir_name(launch.key));
         let is_first = !attempt_dir.join("scratch").exists();
-        let shm = (self.shm.as_ref()).map(|dir| (dir.join(attempt_dir_name(launch.key)), SHM));
+        let shm = self
+            .shm
+            .as_ref()
+            .map(|dir| (dir.join(attempt_dir_name(launch.key)), SHM));
         let tmp = self.has_tmp.then(|| (attempt_dir.join("tmp"), TMP));
         directories::ensure_dir(&attempt_dir, MODE_TRAVERSABLE)?;
         for (source, target) in shm.into_iter().chain(tmp) {
@@ -122,7 +125,9 @@ impl ScratchDirs {
         // Created last, because its existence tells the attempt's other tasks that the mounts above are decided.
         let scratch = attempt_dir.join("scratch");
         directories::create_owned(&scratch, manifest.account())?;
-        (manifest.env).insert(SCRATCH_VARIABLE.to_owned(), scratch.display().to_string());
+        manifest
+            .env
+            .insert(SCRATCH_VARIABLE.to_owned(), scratch.display().to_string());
         Ok(())
     }
 
@@ -145,11 +150,11 @@ impl ScratchDirs {
 
     /// At agent start-up, removes the directories of attempts without a `live` task.
     pub(crate) fn keep_only(&self, live: &[TaskKey]) {
-        let live = Vec::from_iter(live.iter().copied().map(attempt_dir_name));
-        let mut dirs = Vec::from_iter(
-            self.parents()
-                .flat_map(|parent| directories::entries(parent)),
-        );
+        let live: Vec<_> = live.iter().copied().map(attempt_dir_name).collect();
+        let mut dirs: Vec<_> = self
+            .parents()
+            .flat_map(|parent| directories::entries(parent))
+            .collect();
         dirs.retain(|dir| {
             let name = dir.file_name().unwrap_or_default().to_string_lossy();
             let trashed_name = name
@@ -170,7 +175,7 @@ impl ScratchDirs {
                 dir.with_added_extension(format!("{}.{TRASH_SUFFIX}", crate::clock::wall_ms()));
             std::fs::rename(&dir, &trash).ok().map(|()| trash)
         };
-        let trash = Vec::from_iter(dirs.into_iter().filter_map(move_to_trash));
+        let trash: Vec<_> = dirs.into_iter().filter_map(move_to_trash).collect();
         if trash.is_empty() {
             return;
         }

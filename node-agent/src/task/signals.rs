@@ -79,12 +79,11 @@ pub(crate) fn deliver(
                         .is_some_and(|script| getpgid(Some(script)) == getpgid(Some(process.pid))))
         }
     };
-    let mut pids = Vec::from_iter(
-        processes
-            .iter()
-            .filter(is_recipient)
-            .map(|process| process.pid),
-    );
+    let mut pids: Vec<_> = processes
+        .iter()
+        .filter(is_recipient)
+        .map(|process| process.pid)
+        .collect();
     if pids.is_empty()
         && manifest.warning_recipients.is_none()
         && !matches!(recipients, SignalTarget::Step(_))

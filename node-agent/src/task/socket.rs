@@ -263,18 +263,23 @@ async fn read_messages(
     outbox: &TaskOutbox,
     events: &EventSender,
 ) -> Result<(), String> {
-    let (mut key, mut process_rank) = (None::<TaskKey>, None);
-    let max_bytes = |is_identified: bool| match is_identified {
-        true => MAX_LINE_BYTES,
-        false => MAX_HELLO_BYTES,
+    let mut key = None::<TaskKey>;
+    let mut process_rank = None;
+    let max_bytes = |is_identified: bool| {
+        if is_identified {
+            MAX_LINE_BYTES
+        } else {
+            MAX_HELLO_BYTES
+        }
     };
     while let Some((text, is_complete)) = read_line(reader, max_bytes(key.is_some())).await {
-        let message = match is_complete {
-            true => serde_json::from_slice(&text).map_err(|e| format!("not understood: {e}")),
-            false => Err(format!(
+        let message = if is_complete {
+            serde_json::from_slice(&text).map_err(|e| format!("not understood: {e}"))
+        } else {
+            Err(format!(
                 "a line has more than {} bytes",
                 max_bytes(key.is_some())
-            )),
+            ))
         };
         let message = match message {
             Ok(message) => message,
@@ -313,7 +318,8 @@ async fn read_messages(
                     epoch,
                     rank,
                 };
-                (key, process_rank) = (Some(accept_hello(claim, outbox, events).await?), rank);
+                key = Some(accept_hello(claim, outbox, events).await?);
+                process_rank = rank;
             }
             (FromTask::Unknown, _) => {}
             (_, None) => return Err("say hello first".into()),
@@ -476,9 +482,10 @@ fn parse_error_reply(text: &[u8], reason: &str) -> String {
     });
     match step.flatten() {
         Some(step) if compact.contains(r#""type":"checkpoint""#) => {
-            let hint = match reason.contains("surrogate") {
-                true => "the name of a file is no UTF-8",
-                false => reason,
+            let hint = if reason.contains("surrogate") {
+                "the name of a file is no UTF-8"
+            } else {
+                reason
             };
             let reason = &format!("its report cannot be read: {hint}");
             let accepted = false;

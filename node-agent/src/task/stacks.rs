@@ -74,7 +74,8 @@ pub(crate) async fn dump_stacks(
         }
         let manifest = TaskManifest::load(&layout, key).ok()?;
         // Under a shell or a launcher, the hung process is a descendant.
-        let (uid, mut pids) = (manifest.uid(), process_tree(pid));
+        let uid = manifest.uid();
+        let mut pids = process_tree(pid);
         pids.retain(|pid| uid.is_none() || real_uid(*pid) == uid);
         let log = manifest::open_error_log(&layout, key).ok()?;
         Some((pids, Arc::new(log), manifest.account().cloned()))
@@ -89,7 +90,8 @@ pub(crate) async fn dump_stacks(
             continue;
         };
         any_dumped |= output.status.is_ok_and(|status| status.success());
-        let (mut log, account) = (Arc::clone(&log), account.clone());
+        let mut log = Arc::clone(&log);
+        let account = account.clone();
         let append = move || as_account(account.as_ref(), || log.write_all(&output.stdout));
         let _ = crate::blocking::spawn(append).await;
     }
@@ -124,7 +126,9 @@ fn process_tree(pid: u32) -> Vec<u32> {
     }
     let mut pids = vec![pid];
     let mut next = 0;
-    while let Some(pid) = pids.get(next).filter(|_| pids.len() < MAX_PROCESSES) {
+    while let Some(pid) = pids.get(next)
+        && pids.len() < MAX_PROCESSES
+    {
         pids.extend(children.remove(pid).unwrap_or_default());
         next += 1;
     }

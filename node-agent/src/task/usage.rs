@@ -52,8 +52,9 @@ impl UsageSampler {
         if tasks.is_empty() {
             return;
         }
-        let (cgroup_dir, tasks_dir, events) =
-            (self.cgroup_dir.clone(), layout.tasks_dir(), events.clone());
+        let cgroup_dir = self.cgroup_dir.clone();
+        let tasks_dir = layout.tasks_dir();
+        let events = events.clone();
         let report = move || {
             let samples = sample(cgroup_dir.as_deref(), &tasks, &tasks_dir);
             events.send(AgentEvent::CoreInput(AgentInput::HostUsage(samples)));
@@ -91,7 +92,10 @@ fn sample(
 /// Finds each task's steps and daemons, which do not descend from its main process. They are matched by process group,
 /// or else by environment.
 fn root_processes(tasks: &[(TaskKey, u32)], tasks_dir: &Path) -> BTreeMap<TaskKey, Vec<Pid>> {
-    let by_pgid = BTreeMap::from_iter(tasks.iter().map(|&(key, main_pid)| (main_pid, key)));
+    let by_pgid: BTreeMap<_, _> = tasks
+        .iter()
+        .map(|&(key, main_pid)| (main_pid, key))
+        .collect();
     let task_of = |pid: Pid| {
         let raw_pid = pid.as_raw_nonzero().get().cast_unsigned();
         let pgid: u32 = stat_after_name(raw_pid)?

@@ -14,9 +14,11 @@ use crate::harness::{FakeMaster, TestNode, is_alive, key, shell, until};
 async fn restarted_agent_adopts_surviving_tasks() {
     let master = FakeMaster::start().await;
     let mut node = TestNode::start(&[&master.address]);
-    let (ends_during, ends_after) = (key(1, 1, 0), key(2, 1, 0));
+    let ends_during = key(1, 1, 0);
+    let ends_after = key(2, 1, 0);
     let gate = |name: &str| node.dir.path().join(name);
-    let (first, second) = (gate("first"), gate("second"));
+    let first = gate("first");
+    let second = gate("second");
     let wait_for = |gate: &std::path::Path, code: u32| {
         format!(
             "while [ ! -e {} ]; do sleep 0.02; done; exit {code}",
@@ -70,7 +72,8 @@ async fn adopted_task_can_be_stopped() {
 async fn tasks_of_killed_keeper_are_reported_lost() {
     let master = FakeMaster::start().await;
     let node = TestNode::start(&[&master.address]);
-    let (live, ended) = (key(1, 1, 0), key(2, 1, 0));
+    let live = key(1, 1, 0);
+    let ended = key(2, 1, 0);
     master
         .launch([shell(live, "echo $$; sleep 1000"), shell(ended, "exit 3")])
         .await;
@@ -103,7 +106,8 @@ async fn keeper_enforces_fence_lease_while_agent_is_down() {
     let master = FakeMaster::start().await;
     master.set_lease(1_500);
     let mut node = TestNode::start(&[&master.address]);
-    let (fenced, unfenced) = (key(1, 1, 0), key(2, 1, 0));
+    let fenced = key(1, 1, 0);
+    let unfenced = key(2, 1, 0);
     let mut launch = shell(fenced, "echo $$; sleep 1000");
     launch.lost_node = LostNodePolicy::Fence;
     master
@@ -115,7 +119,8 @@ async fn keeper_enforces_fence_lease_while_agent_is_down() {
     }
     node.kill_agent();
     let pid = |task| node.stdout(task).trim().parse::<u32>().unwrap();
-    let (fenced_pid, unfenced_pid) = (pid(fenced), pid(unfenced));
+    let fenced_pid = pid(fenced);
+    let unfenced_pid = pid(unfenced);
     until("the keeper kills it", || !is_alive(fenced_pid)).await;
     assert!(is_alive(unfenced_pid));
     node.start_agent();
@@ -127,7 +132,8 @@ async fn leaderless_agent_stops_only_fence_tasks() {
     let mut master = FakeMaster::start().await;
     master.set_lease(1_500);
     let node = TestNode::start(&[&master.address]);
-    let (fenced, unfenced) = (key(1, 1, 0), key(2, 1, 0));
+    let fenced = key(1, 1, 0);
+    let unfenced = key(2, 1, 0);
     let mut launch = shell(
         fenced,
         "trap 'echo asked; exit 0' TERM; while :; do sleep 0.02; done",
@@ -184,7 +190,8 @@ async fn exit_during_agent_freeze_succeeds_despite_clock_jump() {
     let master = FakeMaster::start().await;
     master.set_lease(3_000);
     let dir = tempfile::tempdir().unwrap();
-    let (clock, gate) = (SkewedClock::new(dir.path()), dir.path().join("gate"));
+    let clock = SkewedClock::new(dir.path());
+    let gate = dir.path().join("gate");
     let mut program = Command::new("agent");
     clock.attach_to(&mut program).unwrap();
     let env: Vec<(&str, &Path)> = program

@@ -182,7 +182,8 @@ async fn thawed_guard_reads_renewals_before_expiring_lease() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_of_ended_task_does_not_kill_the_next() {
     let mut keeper = TestKeeper::start().await;
-    let (first, second) = (key(1, 1, 0), key(2, 1, 0));
+    let first = key(1, 1, 0);
+    let second = key(2, 1, 0);
     keeper.start_task(first, "exit 0", 500);
     keeper.wait_ended(first).await;
     keeper.guard_pid().await;

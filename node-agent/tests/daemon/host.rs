@@ -72,7 +72,8 @@ async fn node_without_cgroups_falls_back_to_process_groups() {
     assert_eq!(report.isolation.kind, IsolationKind::ProcessGroup);
     assert!(report.isolation.enforced.is_empty());
     assert!(report.isolation.note.contains("switched off"), "{report:?}");
-    let (task, other) = (key(1, 1, 0), key(2, 1, 0));
+    let task = key(1, 1, 0);
+    let other = key(2, 1, 0);
     // The second child prints its pid only after `setsid`, so it has left the process group before its task ends.
     let script =
         "sleep 600 & echo $!; echo $(setsid sh -c 'echo $$; exec sleep 600 > /dev/null' &)";
@@ -111,7 +112,8 @@ async fn hooks_run_around_attempt_with_its_environment() {
     let epilog = write_script(dir.path(), "epilog", &hook_body);
     let config = format!("[hooks]\nprolog = {prolog:?}\nepilog = {epilog:?}\n");
     let _node = TestNode::start_with(&[&master.address], &config);
-    let (a, b) = (key(7, 2, 0), key(7, 2, 1));
+    let a = key(7, 2, 0);
+    let b = key(7, 2, 1);
     let line = format!("echo task >> {}", log_file.display());
     master.launch([shell(a, &line), shell(b, &line)]).await;
     master.wait_ended(a).await;
@@ -186,7 +188,8 @@ async fn health_check_failure_and_recovery_are_reported() {
 async fn full_disk_makes_node_unhealthy_until_space_is_free() {
     let master = FakeMaster::start().await;
     let dir = tempfile::tempdir().unwrap();
-    let (scratch, free_dir) = (dir.path().join("scratch"), dir.path().join("room"));
+    let scratch = dir.path().join("scratch");
+    let free_dir = dir.path().join("room");
     std::fs::create_dir(&free_dir).unwrap();
     // /proc reports no free space.
     std::os::unix::fs::symlink("/proc", &scratch).unwrap();
@@ -218,7 +221,8 @@ mod cgroup_v2 {
         let mut node = TestNode::start_with(&[&master.address], &config);
         let report = wait_for_report(&master, "how tasks are isolated", |_| true).await;
         assert_eq!(report.isolation.kind, IsolationKind::Cgroup, "{report:?}");
-        let (task, other) = (key(1, 1, 0), key(2, 1, 0));
+        let task = key(1, 1, 0);
+        let other = key(2, 1, 0);
         master
             .launch([
                 shell(task, "setsid sleep 600 & echo $!; exit 0"),

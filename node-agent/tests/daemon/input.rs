@@ -31,7 +31,8 @@ fn attach(master: &FakeMaster, pipe: u64, task: TaskKey) -> TestCaller<'_> {
 }
 
 fn send_last(caller: &TestCaller<'_>, offset: u64, text: &'static str) {
-    let (data, last) = (text.into(), true);
+    let data = text.into();
+    let last = true;
     caller.send(to_step::Kind::Typed(Typed { offset, data, last }));
 }
 
@@ -39,7 +40,8 @@ fn send_last(caller: &TestCaller<'_>, offset: u64, text: &'static str) {
 async fn input_arrives_once_and_outlives_the_agent() {
     let master = FakeMaster::start().await;
     let mut node = TestNode::start(&[&master.address]);
-    let (task, other) = (key(1, 1, 0), key(1, 1, 1));
+    let task = key(1, 1, 0);
+    let other = key(1, 1, 1);
     let launches = [task, other].map(|task| with_input(task, "cat /dev/stdin"));
     master.launch(launches).await;
     master.wait_running(task).await;
@@ -67,7 +69,8 @@ async fn interrupted_input_kills_only_tasks_blocked_on_it() {
     let master = FakeMaster::start().await;
     let node = TestNode::start(&[&master.address]);
     let gate = node.dir.path().join("gate");
-    let (blocked, busy) = (key(1, 1, 0), key(2, 1, 0));
+    let blocked = key(1, 1, 0);
+    let busy = key(2, 1, 0);
     let work = format!(
         "head -1; done=$(until [ -e {} ]; do sleep 0.05; done)",
         gate.display()

@@ -213,7 +213,8 @@ async fn task_environment_is_as_documented() {
 async fn tombstone_terminates_then_kills_process_group() {
     let master = FakeMaster::start().await;
     let node = TestNode::start(&[&master.address]);
-    let (polite, stubborn) = (key(1, 1, 0), key(2, 1, 0));
+    let polite = key(1, 1, 0);
+    let stubborn = key(2, 1, 0);
     let script = "sleep 1000 & echo $! $$; exec 1>&-; wait";
     let mut ignoring = shell(stubborn, &format!("trap '' TERM; {script}; sleep 1000"));
     ignoring.grace_ms = 300;

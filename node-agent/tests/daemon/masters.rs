@@ -6,7 +6,8 @@ use crate::harness::{FakeMaster, TestNode, key, shell, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn redirect_to_unconfigured_master_is_followed() {
-    let (follower, leader) = (FakeMaster::start().await, FakeMaster::start().await);
+    let follower = FakeMaster::start().await;
+    let leader = FakeMaster::start().await;
     follower.redirect_to(&leader.address);
     let _node = TestNode::start_with(
         &[&follower.address],

@@ -26,8 +26,10 @@ async fn task_starts_in_callers_directory_if_it_exists() {
     let node = TestNode::start(&[&master.address]);
     let caller_dir = node.dir.path().join("here");
     std::fs::create_dir(&caller_dir).unwrap();
-    let (caller_dir, absent) = (caller_dir.canonicalize().unwrap(), "/absent/here");
-    let (found, lost) = (key(1, 1, 0), key(2, 1, 0));
+    let caller_dir = caller_dir.canonicalize().unwrap();
+    let absent = "/absent/here";
+    let found = key(1, 1, 0);
+    let lost = key(2, 1, 0);
     master
         .launch([
             shell_with_env(
@@ -139,7 +141,9 @@ async fn hung_home_directory_blocks_only_its_tasks() {
         .map(|(name, value)| (name.to_str().unwrap(), Path::new(value.unwrap())))
         .collect();
     let _node = TestNode::start_in(dir, &[&master.address], "", &env);
-    let (late, cancelled, other) = (key(1, 1, 0), key(2, 1, 0), key(3, 1, 0));
+    let late = key(1, 1, 0);
+    let cancelled = key(2, 1, 0);
+    let other = key(3, 1, 0);
     let at_home = |task| shell_with_env(task, "exit 5", "PATH", home.to_str().unwrap());
     master.launch([at_home(late), at_home(cancelled)]).await;
     until("the search for the program", || mount.has_blocked_call()).await;
@@ -164,7 +168,8 @@ async fn agent_starts_supervisor_for_watched_checkpoints() {
         }));
         launch
     };
-    let (saves, no_python) = (key(1, 1, 0), key(2, 1, 0));
+    let saves = key(1, 1, 0);
+    let no_python = key(2, 1, 0);
     let script = "mkdir \"it's-5\" && cd it*5 && echo 5 > weights && touch done && sleep 1000";
     let without_python = shell_with_env(no_python, "true", "PATH", "/absent");
     master

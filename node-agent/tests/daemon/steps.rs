@@ -39,7 +39,8 @@ impl<'a> TestCaller<'a> {
     }
 
     pub(crate) fn send_input(&self, offset: u64, text: &'static str) {
-        let (data, last) = (text.into(), false);
+        let data = text.into();
+        let last = false;
         self.send(to_step::Kind::Typed(Typed { offset, data, last }));
     }
 
@@ -48,7 +49,8 @@ impl<'a> TestCaller<'a> {
         let mut incoming = FrameDecoder::default();
         let chunks = pipes.iter().filter(|data| data.pipe_id == self.pipe);
         chunks.for_each(|data| incoming.push(&data.data));
-        let (mut text, mut code) = (Vec::new(), None);
+        let mut text = Vec::new();
+        let mut code = None;
         while let Some(message) = incoming.next_message::<FromStep>().unwrap() {
             match message.kind {
                 Some(from_step::Kind::Printed(printed)) => text.extend_from_slice(&printed.data),

@@ -49,7 +49,10 @@ impl Policy for BestFitDecreasing {
             }
         }
         let mut entries = admitted.into_iter().peekable();
-        let bundles = (view.state.pending.iter())
+        let bundles = view
+            .state
+            .pending
+            .iter()
             .map(
                 |key| match entries.next_if(|entry| entry.job.id == key.job) {
                     Some(entry) => start_at(key.job, entry.placed.tasks),
@@ -130,7 +133,9 @@ fn repack(
 fn demand(entry: &AdmittedJob<'_>) -> (u64, u32, u64) {
     let groups = &entry.job.spec.groups;
     let total = |amount: fn(&berth_types::WorkerResources) -> u32| -> u64 {
-        (groups.iter().zip(&entry.placed.sizes))
+        groups
+            .iter()
+            .zip(&entry.placed.sizes)
             .map(|(group, &size)| u64::from(amount(&group.resources)) * u64::from(size))
             .sum()
     };

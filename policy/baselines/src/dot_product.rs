@@ -22,7 +22,8 @@ impl PackingRule for DotProduct {
     }
 
     fn score(&self, node: &PackingNode, request: &PackingRequest, scale: NodeScale) -> i32 {
-        let (cpus, gpus) = (f64::from(scale.millicpu), f64::from(scale.milligpu));
+        let cpus = f64::from(scale.millicpu);
+        let gpus = f64::from(scale.milligpu);
         let cpu = f64::from(node.free_millicpu) / cpus * (f64::from(request.millicpu) / cpus);
         let gpu = node.free_milligpu() as f64 / gpus * (request.milligpu() as f64 / gpus);
         (100.0 * (1.0 - (cpu + gpu) / 2.0)) as i32

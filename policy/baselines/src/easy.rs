@@ -103,7 +103,11 @@ impl EasyBackfill {
     }
 
     fn sort_by_factors(&self, view: &ClusterSnapshot, jobs: &mut [&Job]) {
-        let mut usage = BTreeMap::from_iter(self.usage.iter().map(|(user, usage)| (user, *usage)));
+        let mut usage: BTreeMap<_, _> = self
+            .usage
+            .iter()
+            .map(|(user, usage)| (user, *usage))
+            .collect();
         for job in view.state.active_jobs() {
             *usage.entry(&job.spec.user).or_default() +=
                 gpu_time(job, duration::worked_ms(job, view.now_ms));
@@ -151,12 +155,11 @@ impl Policy for EasyBackfill {
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         self.observe(view);
         let state = &view.state;
-        let mut jobs = Vec::from_iter(
-            state
-                .pending
-                .iter()
-                .filter_map(|key| Some(&**state.job(key.job)?)),
-        );
+        let mut jobs: Vec<_> = state
+            .pending
+            .iter()
+            .filter_map(|key| Some(&**state.job(key.job)?))
+            .collect();
         match self.variant {
             EasyVariant::Plain => {}
             EasyVariant::PlusPlus => self.sort_backfill(view, &mut jobs),

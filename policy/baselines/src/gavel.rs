@@ -281,7 +281,8 @@ fn solve(
         GavelObjective::MaxSum => speed,
         GavelObjective::Las => 0.0,
     };
-    let variables: Vec<Vec<microlp::Variable>> = (classes.iter())
+    let variables: Vec<Vec<microlp::Variable>> = classes
+        .iter()
         .map(|(row, count)| {
             let speeds = row.speeds.iter();
             speeds

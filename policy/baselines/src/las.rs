@@ -56,7 +56,8 @@ impl Las {
     pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
         let thresholds = options.ascending("queues", &[DEFAULT_THRESHOLD_GPU_S])?;
         Ok(Self {
-            thresholds: (thresholds.iter())
+            thresholds: thresholds
+                .iter()
                 .map(|gpu_s| gpu_s.saturating_mul(1_000))
                 .collect(),
             starvation: options.number("starvation", 0.0, 0.0..=1e6)?,

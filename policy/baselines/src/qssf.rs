@@ -47,7 +47,8 @@ impl Qssf {
     fn predict_gpu_time(&self, job: &Job, view: &ClusterSnapshot) -> u128 {
         let estimate = view.estimates.get(&job.id);
         let predicted = estimate.and_then(|estimate| estimate.duration.as_ref());
-        let duration_ms = (predicted.map(|prediction| prediction.median_ms))
+        let duration_ms = predicted
+            .map(|prediction| prediction.median_ms)
             .or_else(|| self.history.as_ref()?.predict_ms(job))
             .or_else(|| duration::declared_ms(job))
             .unwrap_or(DEFAULT_RUNTIME_MS);
@@ -81,7 +82,8 @@ impl Policy for Qssf {
                 self.gpu_times.insert(job.id, gpu_time);
             }
         }
-        let mut order: Vec<(Reverse<i32>, u128, JobId)> = (pending.iter())
+        let mut order: Vec<(Reverse<i32>, u128, JobId)> = pending
+            .iter()
             .map(|job| {
                 let gpu_time = self.gpu_times.get(&job.id).copied();
                 (Reverse(job.spec.priority), gpu_time.unwrap_or(0), job.id)
@@ -89,7 +91,8 @@ impl Policy for Qssf {
             .collect();
         order.sort_unstable();
         Proposal {
-            bundles: (order.iter())
+            bundles: order
+                .iter()
                 .map(|&(.., job)| ProposedBundle::start(job))
                 .collect(),
             backfill: self.backfill,

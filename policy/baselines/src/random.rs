@@ -33,7 +33,7 @@ impl PackingRule for RandomFit {
             return node.tightest_gpus(request);
         }
         let fitting: Vec<u16> = node.eligible_gpus(request).collect();
-        (random_index(fitting.len(), rng))
+        random_index(fitting.len(), rng)
             .map(|nth| vec![fitting[nth]])
             .unwrap_or_default()
     }

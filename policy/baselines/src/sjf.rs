@@ -50,7 +50,8 @@ impl Policy for Sjf {
             .collect();
         order.sort_unstable();
         Proposal {
-            bundles: (order.iter())
+            bundles: order
+                .iter()
                 .map(|&(.., job)| ProposedBundle::start(job))
                 .collect(),
             backfill: self.backfill,

@@ -52,7 +52,8 @@ impl SoftPreemption {
 
     fn allows(&self, bundle: &ProposedBundle, view: &ClusterSnapshot) -> bool {
         let job = |id: &JobId| view.state.jobs.get(id).map(|job| &**job);
-        let (mut lost_gpu_ms, mut gain_gpu_ms) = (0u64, 0u64);
+        let mut lost_gpu_ms = 0u64;
+        let mut gain_gpu_ms = 0u64;
         for action in &bundle.actions {
             match action {
                 PolicyAction::Stop(id)
@@ -84,8 +85,10 @@ impl SoftPreemption {
         let Some(attempt) = &victim.attempt else {
             return false;
         };
-        let evicted =
-            (victim.past.iter()).filter(|past| matches!(past.end, AttemptEnd::Evicted { .. }));
+        let evicted = victim
+            .past
+            .iter()
+            .filter(|past| matches!(past.end, AttemptEnd::Evicted { .. }));
         let doublings = u32::try_from(evicted.count()).unwrap_or(u32::MAX);
         let required_ms = self.min_run_ms << doublings.min(MAX_DOUBLINGS);
         now_ms.saturating_sub(attempt.started_ms) >= required_ms

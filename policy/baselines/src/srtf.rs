@@ -68,7 +68,8 @@ impl Policy for Srtf {
             .collect();
         order.sort_unstable();
         Proposal {
-            bundles: (order.iter())
+            bundles: order
+                .iter()
                 .map(|&(.., job)| ProposedBundle::start(job))
                 .collect(),
             backfill: self.backfill,
@@ -117,7 +118,9 @@ fn sort_key(job: &Job, total_ms: Option<u64>, now_ms: u64) -> SrtfSortKey {
 
 /// Returns the expected remaining runtime of a pending job.
 fn remaining_ms(job: &Job, total_ms: u64) -> u64 {
-    let ran_ms = (job.past.iter())
+    let ran_ms = job
+        .past
+        .iter()
         .map(|past| past.ended_ms.saturating_sub(past.started_ms))
         .fold(0u64, u64::saturating_add);
     let kept_ms = if job.checkpoints.is_empty() {

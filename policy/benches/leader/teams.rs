@@ -77,7 +77,8 @@ impl BenchLeader {
     }
 
     fn replace_job(&mut self, with_pass: bool) {
-        let (cluster, background) = (&mut self.cluster, &mut self.background);
+        let cluster = &mut self.cluster;
+        let background = &mut self.background;
         cluster.end_random_job();
         cluster.submit();
         cluster.tick(25);
@@ -149,7 +150,8 @@ pub(crate) fn measure(teams: u64) {
             cluster.tick(1);
         },
     );
-    let (config, started) = (site_config(teams + 1), cpu_time());
+    let config = site_config(teams + 1);
+    let started = cpu_time();
     leaders[1].apply_config(config);
     println!("adding a team: {:.2?}", cpu_time() - started);
 }

@@ -170,9 +170,12 @@ impl ServiceAutoscaler {
         let lasted_s = f64::from(self.saturated_ticks) * TICK_S as f64;
         if has_queue
             && !has_changed
-            && (self.capacity.mean_duration_s()).is_some_and(|lag_s| lasted_s >= lag_s)
+            && self
+                .capacity
+                .mean_duration_s()
+                .is_some_and(|lag_s| lasted_s >= lag_s)
         {
-            (self.capacity)
+            self.capacity
                 .record_saturated(counters.answered as f64, f64::from(ready) * TICK_S as f64);
         }
         self.saturated_ticks = if has_queue && !has_changed && ready > 0 {
@@ -186,9 +189,12 @@ impl ServiceAutoscaler {
     fn estimate_capacity(&mut self, conditions: &ServiceConditions) -> Option<ReplicaCapacity> {
         self.latency_target_s = Some(conditions.latency_target_s);
         self.capacity.decay(DECAY_PER_TICK);
-        self.peak_utilisation =
-            (conditions.gpu_utilisation.unwrap_or(0.0)).max(self.peak_utilisation * DECAY_PER_TICK);
-        let capacity = (self.capacity)
+        self.peak_utilisation = conditions
+            .gpu_utilisation
+            .unwrap_or(0.0)
+            .max(self.peak_utilisation * DECAY_PER_TICK);
+        let capacity = self
+            .capacity
             .estimate_with_limit(conditions.max_concurrency, Some(self.peak_utilisation))?;
         let settled = self.replica_rpm.filter(|_| self.capacity.is_settled());
         let max_rpm = settled.map_or(UNKNOWN_CAPACITY, |previous| previous * MAX_CAPACITY_RISE);
@@ -215,7 +221,9 @@ impl ServiceAutoscaler {
         let capacity = self.estimate_capacity(conditions);
         self.replica_rpm = capacity.map(|capacity| capacity.rpm);
         let replica_rpm = self.replica_rpm.unwrap_or(UNKNOWN_CAPACITY);
-        let concurrency = (conditions.max_concurrency.map(f64::from))
+        let concurrency = conditions
+            .max_concurrency
+            .map(f64::from)
             .or(capacity.map(|capacity| capacity.concurrency))
             .unwrap_or(UNKNOWN_CAPACITY);
         let base_late = capacity.map_or(0.0, |capacity| capacity.base_late_share);
@@ -229,9 +237,10 @@ impl ServiceAutoscaler {
             .max(self.peak_watts * DECAY_PER_TICK);
         let missed = (counters.missed as f64 - base_late * requests).max(0.0);
         // In-flight requests may be idle streams, so they count as a queue only while requests miss the target.
-        let hidden_queue = match missed > conditions.miss_budget.max(LATE_SHARE) * requests {
-            true => (in_flight - ready * concurrency).max(0.0),
-            false => 0.0,
+        let hidden_queue = if missed > conditions.miss_budget.max(LATE_SHARE) * requests {
+            (in_flight - ready * concurrency).max(0.0)
+        } else {
+            0.0
         };
         let stats = ServiceTickStats {
             ready: conditions.ready,
@@ -243,7 +252,9 @@ impl ServiceAutoscaler {
             missed,
             busy,
             gpu_utilisation: conditions.gpu_utilisation,
-            gpu_power: (conditions.gpu_watts).map(|watts| watts / self.peak_watts.max(1.0)),
+            gpu_power: conditions
+                .gpu_watts
+                .map(|watts| watts / self.peak_watts.max(1.0)),
             gpu_price: conditions.gpu_price,
         };
         self.measure_saturation(&counters, conditions.ready, stats.queued >= 1.0);
@@ -271,7 +282,8 @@ impl ServiceAutoscaler {
         summary: &TickSummary,
         network: Option<&ScalerNetwork>,
     ) -> ScalingDecision {
-        let (params, stats) = (&summary.params, &summary.stats);
+        let params = &summary.params;
+        let stats = &summary.stats;
         let mut decision = self
             .scaler
             .decide(network, params, &summary.observed, stats);
@@ -295,8 +307,8 @@ impl ServiceAutoscaler {
                 .max(serial.min(stats.desired).min(params.max_replicas));
         }
         if floor.min(params.max_replicas) > decision.replicas {
-            (decision.replicas, decision.reason) =
-                (floor.min(params.max_replicas), ScalingReason::Misses);
+            decision.replicas = floor.min(params.max_replicas);
+            decision.reason = ScalingReason::Misses;
         }
         decision
     }

@@ -133,7 +133,10 @@ impl CapacityEstimator {
         if requests == 0 {
             return;
         }
-        let nearest = (self.buckets.iter().rev())
+        let nearest = self
+            .buckets
+            .iter()
+            .rev()
             .find(|bucket| bucket.size <= concurrency && bucket.requests >= 4.0 * PRIOR_REQUESTS)
             .map(|bucket| {
                 (
@@ -145,7 +148,10 @@ impl CapacityEstimator {
             // At a higher concurrency, a request takes at least as long, and at most proportionally longer.
             let min_s = mean_s * f64::from(requests);
             let expected = seconds.clamp(min_s, (min_s * growth).max(min_s));
-            if (self.drift).add(f64::from(requests), seconds, expected, self.peak_in_flight) {
+            if self
+                .drift
+                .add(f64::from(requests), seconds, expected, self.peak_in_flight)
+            {
                 (self.buckets, self.saturated, self.slots) = Default::default();
             }
         }
@@ -182,7 +188,8 @@ impl CapacityEstimator {
 
     /// Records that saturated replicas served `requests` in `seconds` of replica time.
     pub fn record_saturated(&mut self, requests: f64, seconds: f64) {
-        let (requests, seconds) = (self.saturated.0 + requests, self.saturated.1 + seconds);
+        let requests = self.saturated.0 + requests;
+        let seconds = self.saturated.1 + seconds;
         let factor =
             (SATURATED_WINDOW_REQUESTS.max(TURNOVERS * self.peak_in_flight) / requests).min(1.0);
         self.saturated = (factor * requests, factor * seconds);
@@ -217,7 +224,8 @@ impl CapacityEstimator {
             .buckets
             .iter()
             .scan((0.0, 1.0), |(late, requests), bucket| {
-                (*late, *requests) = (*late + bucket.late, *requests + bucket.requests);
+                *late = *late + bucket.late;
+                *requests = *requests + bucket.requests;
                 Some(*late / *requests)
             });
         shares.fold(1.0, f64::min)
@@ -228,12 +236,13 @@ impl CapacityEstimator {
         self.peak_in_flight *= factor;
         self.slots.update(factor);
         let (requests, seconds) = self.saturated;
-        self.saturated = match requests * factor < MIN_SATURATED_REQUESTS {
-            true => (requests * factor, seconds * factor),
-            false => (
+        self.saturated = if requests * factor < MIN_SATURATED_REQUESTS {
+            (requests * factor, seconds * factor)
+        } else {
+            (
                 requests * factor,
                 seconds * factor.powf(TIME_DECAY_EXPONENT),
-            ),
+            )
         };
         self.buckets
             .iter_mut()
@@ -255,12 +264,14 @@ impl CapacityEstimator {
         let base_late = self.base_late_share();
         let is_overloaded = |buckets: &[ConcurrencyBucket]| {
             let sum = |field: fn(&ConcurrencyBucket) -> f64| buckets.iter().map(field).sum::<f64>();
-            let (late, requests) = (sum(|bucket| bucket.late), sum(|bucket| bucket.requests));
+            let late = sum(|bucket| bucket.late);
+            let requests = sum(|bucket| bucket.requests);
             late - base_late * requests >= OVERLOAD_MIN_LATE.max(OVERLOAD_LATE_SHARE * requests)
         };
         let mut size = f64::from(first.size);
         let mut rate = size * first.requests / first.seconds.max(1e-6 * first.requests);
-        let (mut best, mut has_headroom) = (rate, true);
+        let mut best = rate;
+        let mut has_headroom = true;
         for (index, bucket) in others.iter().enumerate() {
             if bucket.requests >= RATE_CAP_REQUESTS {
                 best = best.min(
@@ -274,7 +285,8 @@ impl CapacityEstimator {
                 has_headroom = false;
                 break;
             }
-            let (previous, growth) = (rate, f64::from(bucket.size) / size);
+            let previous = rate;
+            let growth = f64::from(bucket.size) / size;
             size = f64::from(bucket.size);
             rate = size * (bucket.requests + PRIOR_REQUESTS)
                 / (bucket.seconds + PRIOR_REQUESTS * size / previous);

@@ -95,7 +95,10 @@ fn tail(past: &[f32], minutes: usize) -> &[f32] {
 /// Returns the lag with the highest autocorrelation of load changes, which detects timer-driven load.
 fn dominant_period(past: &[f32]) -> usize {
     let past = tail(past, 4 * MINUTES_PER_DAY);
-    let changes = Vec::from_iter(past.windows(3).map(|window| window[2] - window[0]));
+    let changes: Vec<_> = past
+        .windows(3)
+        .map(|window| window[2] - window[0])
+        .collect();
     let autocorrelation =
         |lag: usize| dot(&changes, &changes[lag..]) / (changes.len() - lag) as f32;
     let lags =
@@ -116,7 +119,8 @@ impl FeatureLayout {
     fn seasonal(self, past: &[f32], period: usize, cycles: usize) -> [f32; 4] {
         let step = period * (self.lead + HORIZON_MINUTES + 1).div_ceil(period);
         let starts = (1..=cycles).map_while(|back| past.len().checked_sub(back * step + 2));
-        let (mut sums, mut count) = ([0.0; 4], 0.0);
+        let mut sums = [0.0; 4];
+        let mut count = 0.0;
         for from in starts {
             let [at_ready, startup_peak, horizon_peak] = self.targets(&past[from + 2..]);
             let values = [
@@ -128,9 +132,10 @@ impl FeatureLayout {
             (0..4).for_each(|index| sums[index] += values[index]);
             count += 1.0;
         }
-        match count > 0.0 {
-            true => sums.map(|sum| sum / count),
-            false => [mean(tail(past, 15)); 4],
+        if count > 0.0 {
+            sums.map(|sum| sum / count)
+        } else {
+            [mean(tail(past, 15)); 4]
         }
     }
 
@@ -146,15 +151,15 @@ impl FeatureLayout {
         let seasonal = cycles.map(|(period, cycles)| self.seasonal(past, period, cycles));
         // Features are relative to the current level, so that the penalty pulls towards no change.
         let level = mean(tail(past, 5));
-        let values = (MEAN_WINDOWS
+        let values = MEAN_WINDOWS
             .iter()
-            .map(|minutes| mean(tail(past, *minutes))))
-        .chain(
-            PEAK_WINDOWS
-                .iter()
-                .map(|minutes| peak(tail(past, *minutes))),
-        )
-        .chain(seasonal.into_iter().flatten());
+            .map(|minutes| mean(tail(past, *minutes)))
+            .chain(
+                PEAK_WINDOWS
+                    .iter()
+                    .map(|minutes| peak(tail(past, *minutes))),
+            )
+            .chain(seasonal.into_iter().flatten());
         let mut row = [1.0; COLUMNS];
         row[1] = level;
         for (column, value) in row[2..].iter_mut().zip(values) {
@@ -202,11 +207,14 @@ impl LoadForecaster {
         let rows = Vec::from_iter(minutes.clone().map(|now| layout.row(&past[..now])));
         let targets = Vec::from_iter(minutes.clone().map(|now| layout.targets(&past[now..])));
         let ridge = RidgeSolver::new(&rows, RIDGE_PENALTY);
-        let column =
-            |table: &[[f32; 3]], index: usize| Vec::from_iter(table.iter().map(|row| row[index]));
+        let column = |table: &[[f32; 3]], index: usize| {
+            table.iter().map(|row| row[index]).collect::<Vec<_>>()
+        };
         let mean_weights = [0, 1, 2].map(|index| ridge.solve(&rows, &column(&targets, index)));
         let next_weights = ridge.solve(&rows, &past[minutes.clone()]);
-        let (mut recent_errors, mut error_rows, mut residuals) = ([0.0; 3], Vec::new(), Vec::new());
+        let mut recent_errors = [0.0; 3];
+        let mut error_rows = Vec::new();
+        let mut residuals = Vec::new();
         for ((row, target), actual) in rows.iter().zip(&targets).zip(&past[minutes]) {
             let expected = mean_weights.map(|weights| dot(&weights, row).max(0.0));
             error_rows.push(error_row(row, expected, recent_errors));
@@ -214,7 +222,8 @@ impl LoadForecaster {
             track_error(&mut recent_errors, actual - dot(&next_weights, row));
         }
         let bound_weights = [0, 2].map(|index| {
-            let (residuals, mut weights) = (column(&residuals, index), [0.0; ERROR_COLUMNS]);
+            let residuals = column(&residuals, index);
+            let mut weights = [0.0; ERROR_COLUMNS];
             EXPECTILE_ODDS.map(|odds| {
                 if odds > 1.0 {
                     weights = expectile(
@@ -275,7 +284,7 @@ mod tests {
     #[test]
     fn periodic_spike_is_forecast_in_advance() {
         let load = |minute: usize| if minute.is_multiple_of(47) { 30.0 } else { 2.0 };
-        let past = Vec::from_iter((0..47 * 60).map(load));
+        let past: Vec<_> = (0..47 * 60).map(load).collect();
         assert!(LoadForecaster::fit(&past[..MIN_HISTORY_MINUTES - 1], 2).is_none());
         let mut forecaster = LoadForecaster::fit(&past[..47 * 50], 2).unwrap();
         for now in 47 * 55..47 * 56 {

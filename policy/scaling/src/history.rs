@@ -36,7 +36,9 @@ impl RequestHistory {
     /// is ignored, and a jump of more than a day resets the history.
     pub fn push(&mut self, minute: u64, count: f32) {
         if self.counts.is_empty() || minute.abs_diff(self.end_minute()) > MINUTES_PER_DAY as u64 {
-            (self.first_minute, self.counts, self.roots) = (minute, Vec::new(), Vec::new());
+            self.first_minute = minute;
+            self.counts = Vec::new();
+            self.roots = Vec::new();
         }
         while self.end_minute() < minute {
             let yesterday = self.counts.len().checked_sub(MINUTES_PER_DAY);

@@ -43,7 +43,8 @@ impl MissFloor {
             (self.excess + excess).min(MIN_EXCESS + tolerance * mean * TICKS_PER_MINUTE as f64);
         // Starting replicas have yet to show their effect, and a backlog has its own rule.
         if self.excess <= 0.0 || stats.ready != stats.desired || stats.ready == 0 {
-            (self.excess, self.bad_ticks) = (0.0, 0);
+            self.excess = 0.0;
+            self.bad_ticks = 0;
         } else if excess > 0.0 && stats.queued < 1.0 && stats.busy >= MIN_UTILISATION {
             self.bad_ticks += 1;
             if self.bad_ticks >= MIN_BAD_TICKS && self.excess >= MIN_EXCESS {

@@ -41,7 +41,8 @@ impl ScalerNetwork {
 
     /// Returns a network that makes no corrections, but has random hidden weights, so that it can be trained.
     pub fn untrained(seed: u64) -> Self {
-        let (mut network, mut rng) = (Self::zeros(), ScalingRng::new(seed, 1));
+        let mut network = Self::zeros();
+        let mut rng = ScalingRng::new(seed, 1);
         network.0[..HIDDEN_WEIGHTS].fill_with(|| (rng.normal() / (INPUTS as f64).sqrt()) as f32);
         network
     }
@@ -70,8 +71,7 @@ impl ScalerNetwork {
             .find(|inputs| size(*inputs) == weights.len())?;
         let (hidden, output) = weights.split_at(HIDDEN * inputs);
         let rows = hidden.chunks(inputs).chain(output.chunks(HIDDEN + inputs));
-        let padded =
-            rows.flat_map(|row| (row.iter().copied()).chain(repeat_n(0.0, INPUTS - inputs)));
+        let padded = rows.flat_map(|row| row.iter().copied().chain(repeat_n(0.0, INPUTS - inputs)));
         let padded: Box<[f32]> = padded.collect();
         let is_valid = weights.iter().all(|weight| weight.is_finite());
         padded.try_into().ok().filter(|_| is_valid).map(Self)
@@ -82,8 +82,11 @@ impl ScalerNetwork {
         std::array::from_fn(|unit| {
             // Sum in eight SIMD lanes, since the compiler may not reorder the additions itself.
             let mut lanes = [0.0; 8];
-            for (weights, values) in
-                (units[unit].as_chunks::<8>().0.iter()).zip(row.as_chunks::<8>().0)
+            for (weights, values) in units[unit]
+                .as_chunks::<8>()
+                .0
+                .iter()
+                .zip(row.as_chunks::<8>().0)
             {
                 (0..8).for_each(|lane| lanes[lane] += weights[lane] * values[lane]);
             }

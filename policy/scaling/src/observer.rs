@@ -72,9 +72,10 @@ impl LoadObserver {
         let mean = |count: usize| newest(count).sum::<f32>() / count.min(self.ticks.len()) as f32;
         self.observed.means = MEAN_WINDOWS.map(|count| mean(count).sqrt());
         self.observed.peaks = PEAK_WINDOWS.map(|count| newest(count).fold(0.0, f32::max).sqrt());
-        self.observed.idle_ticks = match requests > 0.0 {
-            true => 0,
-            false => self.observed.idle_ticks.saturating_add(1),
+        self.observed.idle_ticks = if requests > 0.0 {
+            0
+        } else {
+            self.observed.idle_ticks.saturating_add(1)
         };
         self.observed
     }
@@ -83,7 +84,8 @@ impl LoadObserver {
         let (minute, requests, ticks @ 1..) = std::mem::take(&mut self.minute) else {
             return;
         };
-        (self.history).push(minute, requests * TICKS_PER_MINUTE as f32 / ticks as f32);
+        self.history
+            .push(minute, requests * TICKS_PER_MINUTE as f32 / ticks as f32);
         let counts = self.history.counts();
         let newest = |minutes: usize| counts.iter().rev().take(minutes).copied();
         self.observed.busiest =

@@ -23,9 +23,10 @@ impl<const N: usize> RidgeSolver<N> {
             for j in 0..=i {
                 let partial: f64 = (0..j).map(|k| factor[i][k] * factor[j][k]).sum();
                 let residual = factor[i][j] - partial;
-                factor[i][j] = match j == i {
-                    true => residual.max(1e-12).sqrt(),
-                    false => residual / factor[j][j],
+                factor[i][j] = if j == i {
+                    residual.max(1e-12).sqrt()
+                } else {
+                    residual / factor[j][j]
                 };
             }
         }
@@ -85,8 +86,8 @@ mod tests {
 
     #[test]
     fn line_is_fitted_despite_all_zero_column() {
-        let rows = Vec::from_iter((0..50).map(|x| [1.0, x as f32, 0.0]));
-        let targets = Vec::from_iter(rows.iter().map(|row| 3.0 + 2.0 * row[1]));
+        let rows: Vec<_> = (0..50).map(|x| [1.0, x as f32, 0.0]).collect();
+        let targets: Vec<_> = rows.iter().map(|row| 3.0 + 2.0 * row[1]).collect();
         let [intercept, slope, unused] = RidgeSolver::new(&rows, 1e-9).solve(&rows, &targets);
         assert!((intercept - 3.0).abs() < 1e-3 && (slope - 2.0).abs() < 1e-3 && unused == 0.0);
     }

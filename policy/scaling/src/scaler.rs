@@ -188,7 +188,8 @@ impl ReplicaScaler {
                 decision.reason = ScalingReason::Guard;
                 decision.band = (decision.band.0.max(band.0), decision.band.1.max(band.1));
             } else {
-                (decision.reason, decision.band) = (ScalingReason::Learned, band);
+                decision.reason = ScalingReason::Learned;
+                decision.band = band;
                 decision.expected =
                     f64::from(forecast.at_ready.mean()).powi(2) / params.replica_rpm;
             }
@@ -204,17 +205,22 @@ impl ReplicaScaler {
             upper
         };
         let in_use = stats.in_flight.ceil() as u32;
-        let mut replicas = (stats.desired).clamp(lower.max(1), upper.max(in_use).max(lower).max(1));
-        if let Some(needed) =
-            (self.replicas_for_backlog(params, stats)).filter(|needed| *needed > replicas)
+        let mut replicas = stats
+            .desired
+            .clamp(lower.max(1), upper.max(in_use).max(lower).max(1));
+        if let Some(needed) = self
+            .replicas_for_backlog(params, stats)
+            .filter(|needed| *needed > replicas)
         {
-            (replicas, decision.reason) = (needed, ScalingReason::BacklogState);
+            replicas = needed;
+            decision.reason = ScalingReason::BacklogState;
         }
         let is_idle = u64::from(observed.idle_ticks)
             >= window_ticks(IDLE_TIMEOUT, params.startup_s)
             || stats.desired == 0 && observed.idle_ticks > 0;
         if is_idle && !expects_requests && stats.queued == 0.0 && !stats.has_requests {
-            (replicas, decision.reason) = (0, ScalingReason::Idle);
+            replicas = 0;
+            decision.reason = ScalingReason::Idle;
         }
         decision.replicas = replicas.clamp(params.min_replicas, params.max_replicas);
         if decision.replicas > stats.desired {
@@ -237,8 +243,8 @@ impl ReplicaScaler {
             && (is_still_late || stats.missed > params.miss_budget * stats.requests);
         let persists =
             stats.ready > 0 && backlog.is_late && stats.queued >= SHRINK_RATIO * backlog.queued;
-        (backlog.ticks, backlog.queued) =
-            (if persists { backlog.ticks + 1 } else { 0 }, stats.queued);
+        backlog.ticks = if persists { backlog.ticks + 1 } else { 0 };
+        backlog.queued = stats.queued;
         let needed = stats.requests * TICKS_PER_MINUTE as f64 / params.replica_rpm
             + replicas_to_drain(params, stats);
         (backlog.ticks >= BACKLOG_TICKS).then(|| match needed > f64::from(stats.ready) {
@@ -262,13 +268,15 @@ impl ReplicaScaler {
         } else {
             load
         };
-        let (newest, window) = (
-            load.max(half_minute),
-            window_ticks(PEAK_WINDOW, params.startup_s),
-        );
+        let newest = load.max(half_minute);
+        let window = window_ticks(PEAK_WINDOW, params.startup_s);
         while self.peaks.pop_back_if(|peak| peak.1 <= newest).is_some() {}
         self.peaks.push_back((self.tick, newest));
-        while (self.peaks.pop_front_if(|peak| peak.0 + window < self.tick)).is_some() {}
+        while self
+            .peaks
+            .pop_front_if(|peak| peak.0 + window < self.tick)
+            .is_some()
+        {}
         let peak = self.peaks.front().map_or(newest, |peak| peak.1);
         let lower = (HEADROOM * newest + replicas_to_drain(params, stats)).ceil() as u32;
         ScalingDecision {
@@ -295,12 +303,14 @@ impl ReplicaScaler {
             / daily_budget;
         let rise = (MARGIN_GAIN * excess).min(MAX_MARGIN_RISE);
         self.margin.0 = (self.margin.0 + rise).clamp(MIN_MARGIN, MAX_MARGIN);
-        self.bad_ticks = match stats.missed > stats.requests * params.miss_budget.max(0.02) * 5.0 {
-            true => self.bad_ticks + 1,
-            false => self.bad_ticks.saturating_sub(1),
+        self.bad_ticks = if stats.missed > stats.requests * params.miss_budget.max(0.02) * 5.0 {
+            self.bad_ticks + 1
+        } else {
+            self.bad_ticks.saturating_sub(1)
         };
         if self.bad_ticks >= GUARD_THRESHOLD_TICKS {
-            (self.bad_ticks, self.guarded_until) = (0, self.tick + u64::from(GUARD_DURATION_TICKS));
+            self.bad_ticks = 0;
+            self.guarded_until = self.tick + u64::from(GUARD_DURATION_TICKS);
         }
     }
 
@@ -311,15 +321,11 @@ impl ReplicaScaler {
         (observed, forecast): (&LoadObservation, &LoadForecast),
         stats: &ServiceTickStats,
     ) -> (u32, u32) {
-        let (ahead, error) = (
-            forecast.at_ready.mean(),
-            error_scale(forecast.at_ready, observed),
-        );
+        let ahead = forecast.at_ready.mean();
+        let error = error_scale(forecast.at_ready, observed);
         let margin = self.margin.0 as f32;
-        let (lower, upper) = (
-            forecast.at_ready.bound_at(margin),
-            forecast.horizon_peak.bound_at(margin),
-        );
+        let lower = forecast.at_ready.bound_at(margin);
+        let upper = forecast.horizon_peak.bound_at(margin);
         let deviation = |sqrt_rate: f32| squash((sqrt_rate - ahead) / error);
         let sqrt_capacity =
             |replicas: u32| (f64::from(replicas) * params.replica_rpm).sqrt() as f32;
@@ -350,14 +356,19 @@ impl ReplicaScaler {
             minutes(self.tick - self.last_scale_up_tick),
             (params.startup_s as f32 / 120.0).ln() / 1.5,
             stats.gpu_price as f32 - 1.0,
-            (stats.gpu_utilisation).map_or(0.0, |share| 2.0 * share as f32 - 1.0),
-            (stats.gpu_power).map_or(0.0, |share| 2.0 * share as f32 - 1.0),
+            stats
+                .gpu_utilisation
+                .map_or(0.0, |share| 2.0 * share as f32 - 1.0),
+            stats
+                .gpu_power
+                .map_or(0.0, |share| 2.0 * share as f32 - 1.0),
         ]
         .map(|value| value.clamp(-4.0, 4.0));
         let [lower_shift, upper_shift] = network
             .outputs(&features)
             .map(|output| output.clamp(-20.0, 20.0));
-        let (lower, upper) = (lower + error * lower_shift, upper + error * upper_shift);
+        let lower = lower + error * lower_shift;
+        let upper = upper + error * upper_shift;
         (
             replicas_for(lower, params),
             replicas_for(lower.max(upper), params),

@@ -148,8 +148,10 @@ mod tests {
 
     /// Simulates `load` random arrivals per second at one server whose requests take a second on average.
     fn simulate(slots: usize, load: f64) -> SlotEstimator {
-        let (mut estimator, mut rng) = (SlotEstimator::default(), ScalingRng::new(1, 0));
-        let (mut now, mut ends) = (0.0, Vec::<f64>::new());
+        let mut estimator = SlotEstimator::default();
+        let mut rng = ScalingRng::new(1, 0);
+        let mut now = 0.0;
+        let mut ends = Vec::<f64>::new();
         for request in 1..=1_000 {
             now -= (1.0 - rng.uniform()).ln() / load;
             ends.retain(|end| *end > now);

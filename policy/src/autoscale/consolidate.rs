@@ -145,7 +145,9 @@ fn plan_evacuation(node: &Node, view: &ClusterSnapshot) -> Option<NodeEvacuation
     let nodes = view.state.nodes.values().map(|node| &**node);
     let excluded: Vec<NodeId> = nodes.filter(is_excluded).map(|other| other.id).collect();
     let mut cluster = HypotheticalCluster::new(view);
-    let (mut actions, mut move_cost_ms, mut last_start_ms) = (Vec::new(), 0, 0);
+    let mut actions = Vec::new();
+    let mut move_cost_ms = 0;
+    let mut last_start_ms = 0;
     for id in node.jobs.keys() {
         let job = view.state.jobs.get(id)?;
         let attempt = job.attempt.as_ref()?;

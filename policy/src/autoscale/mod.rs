@@ -157,10 +157,9 @@ impl Autoscale {
         let mut actions = proposal.bundles.iter().flat_map(|bundle| &bundle.actions);
         let has_moves = actions
             .any(|action| matches!(action, PolicyAction::Stop(_) | PolicyAction::Resize { .. }));
-        if let Some(consolidator) = self
-            .consolidator
-            .as_mut()
-            .filter(|_| !has_starts && !has_moves)
+        if let Some(consolidator) = self.consolidator.as_mut()
+            && !has_starts
+            && !has_moves
         {
             proposal.bundles.extend(consolidator.scan(view));
         }
@@ -310,7 +309,11 @@ fn node_demand(view: &ClusterSnapshot, proposal: &Proposal) -> NodeDemand {
             cluster.start_jobs(proposal);
         }
     }
-    let used_nodes = (cluster.state().nodes.values()).filter(|node| !node.jobs.is_empty());
+    let used_nodes = cluster
+        .state()
+        .nodes
+        .values()
+        .filter(|node| !node.jobs.is_empty());
     let used_nodes: BTreeSet<NodeId> = used_nodes.map(|node| node.id).collect();
     let mut extra_nodes = BTreeMap::new();
     for (id, pool) in pool_by_node {
@@ -374,10 +377,7 @@ impl HypotheticalCluster {
         let is_start =
             |bundle: &&ProposedBundle| matches!(bundle.actions[..], [PolicyAction::Start { .. }]);
         let greedy = Proposal {
-            bundles: (proposal.bundles.iter())
-                .filter(is_start)
-                .cloned()
-                .collect(),
+            bundles: proposal.bundles.iter().filter(is_start).cloned().collect(),
             remaining: RemainingJobs::InQueueOrder,
             backfill: BackfillMode::Greedy,
             ..Proposal::default()

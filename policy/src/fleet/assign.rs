@@ -205,7 +205,8 @@ impl<'a> AssignmentSolver<'a> {
     fn optimise_prices(&mut self) {
         let mut prices = self.prices.clone();
         let mut best_bound = f64::NEG_INFINITY;
-        let (mut scale, mut stalled) = (1.0, 0);
+        let mut scale = 1.0;
+        let mut stalled = 0;
         for _ in 0..PRICE_STEPS {
             let (choice, bound, demand) = self.solve_relaxation(&prices);
             self.repair(choice, &prices);
@@ -220,7 +221,8 @@ impl<'a> AssignmentSolver<'a> {
                 break;
             }
             if stalled >= 8 {
-                (scale, stalled) = (scale / 2.0, 0);
+                scale = scale / 2.0;
+                stalled = 0;
                 prices.clone_from(&self.prices);
             }
             let excess = demand
@@ -318,7 +320,8 @@ impl<'a> AssignmentSolver<'a> {
         }
         let total = total_cost(self.jobs, &choice);
         if total < self.best_cost {
-            (self.best_cost, self.best) = (total, choice);
+            self.best_cost = total;
+            self.best = choice;
         }
     }
 
@@ -327,12 +330,11 @@ impl<'a> AssignmentSolver<'a> {
     fn next_changes(&self, mut changes: Vec<Reassignment>) -> Vec<Reassignment> {
         let by_cost =
             |a: &Reassignment, b: &Reassignment| a.cost.partial_cmp(&b.cost).unwrap_or(Equal);
-        match self.is_exact {
-            true => changes.into_iter().min_by(by_cost).into_iter().collect(),
-            false => {
-                changes.sort_by(by_cost);
-                changes
-            }
+        if self.is_exact {
+            changes.into_iter().min_by(by_cost).into_iter().collect()
+        } else {
+            changes.sort_by(by_cost);
+            changes
         }
     }
 

@@ -147,7 +147,11 @@ impl<'a> GpuFleet<'a> {
             }
         }
         fleet.dedup_pinned_gpus();
-        fleet.unmanaged = (view.state.pending.iter().map(|key| key.job))
+        fleet.unmanaged = view
+            .state
+            .pending
+            .iter()
+            .map(|key| key.job)
             .filter(|id| view.state.jobs.get(id).is_some_and(|job| include(job)))
             .filter(|id| fleet.position(*id).is_none())
             .collect();
@@ -179,8 +183,8 @@ impl<'a> GpuFleet<'a> {
                 }
                 let per_gpu = |amount: i64| amount.max(0) as f64 / node.gpus.len() as f64;
                 let (cpu, mem) = kind.host_per_gpu;
-                let (node_cpu, node_mem) =
-                    (per_gpu(node.host.millicpu), per_gpu(node.host.mem_bytes));
+                let node_cpu = per_gpu(node.host.millicpu);
+                let node_mem = per_gpu(node.host.mem_bytes);
                 kind.host_per_gpu = (cpu.max(node_cpu), mem.max(node_mem));
             }
         }
@@ -210,9 +214,10 @@ impl<'a> GpuFleet<'a> {
 
     /// True if a job may get GPUs of the kind with this index.
     pub fn suits(&self, job: &ManagedJob<'_>, kind: usize) -> bool {
-        match job.is_irregular {
-            true => job.eligible_kinds.contains(&kind),
-            false => job.suits(&self.kinds[kind]),
+        if job.is_irregular {
+            job.eligible_kinds.contains(&kind)
+        } else {
+            job.suits(&self.kinds[kind])
         }
     }
 
@@ -374,15 +379,20 @@ impl ManagedJob<'_> {
     pub fn suits(&self, kind: &GpuKind) -> bool {
         match &self.allowed_nodes {
             Some(nodes) => kind.nodes.iter().any(|entry| nodes.contains(&entry.node)),
-            None => {
-                (self.job.spec.groups.iter()).all(|group| group.constraints().accepts_node(kind))
-            }
+            None => self
+                .job
+                .spec
+                .groups
+                .iter()
+                .all(|group| group.constraints().accepts_node(kind)),
         }
     }
 
     /// True if the job may use `node`, given that the node's kind suits it.
     pub fn may_use(&self, node: NodeId) -> bool {
-        (self.allowed_nodes.as_ref()).is_none_or(|nodes| nodes.contains(&node))
+        self.allowed_nodes
+            .as_ref()
+            .is_none_or(|nodes| nodes.contains(&node))
     }
 
     /// Returns the CPUs and host memory per worker. Zero for irregular jobs, which the planner accounts for.
@@ -468,7 +478,8 @@ fn group_by_kind(view: &ClusterSnapshot) -> (Vec<GpuKind>, BTreeMap<NodeId, usiz
         });
         kind_of.insert(node.id, index);
         let kind = &mut kinds[index];
-        (kind.labels).retain(|name, value| node.spec.labels.get(name) == Some(value));
+        kind.labels
+            .retain(|name, value| node.spec.labels.get(name) == Some(value));
         kind.gpu_mem_bytes = kind.gpu_mem_bytes.min(gpu_mem_bytes);
         kind.nodes.push(FleetNode {
             node: node.id,
@@ -492,8 +503,10 @@ fn throttled_gpus(view: &ClusterSnapshot, kinds: &[GpuKind]) -> BTreeMap<(NodeId
     }
     // Speeds are relative to the median: if a whole kind is throttled, moving gains nothing.
     for kind in kinds {
-        let gpus =
-            (kind.nodes.iter()).flat_map(|node| node.gpus.iter().map(|gpu| (node.node, *gpu)));
+        let gpus = kind
+            .nodes
+            .iter()
+            .flat_map(|node| node.gpus.iter().map(|gpu| (node.node, *gpu)));
         let gpus: Vec<(NodeId, u16)> = gpus.collect();
         let factor = |gpu| throttled.get(gpu).copied().unwrap_or(1.0);
         let mut factors: Vec<f64> = gpus.iter().map(factor).collect();
@@ -570,7 +583,8 @@ fn managed_job<'a>(
             })
         }
     };
-    let (mut allowed_nodes, mut max_gpus) = (None, group.max_workers);
+    let mut allowed_nodes = None;
+    let mut max_gpus = group.max_workers;
     if group.selects_nodes() {
         // Sizes assume packed workers, so a job that spreads its workers keeps its size.
         let allocation = allocation
@@ -605,7 +619,9 @@ fn is_in_transition(job: &Job, view: &ClusterSnapshot) -> bool {
         || view.state.next_specs.contains_key(&job.id)
         || job.not_before_ms > view.now_ms
         || job.is_checkpoint_requested()
-        || (job.attempt.as_ref())
+        || job
+            .attempt
+            .as_ref()
             .is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Running))
 }
 

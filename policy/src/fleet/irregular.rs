@@ -111,10 +111,8 @@ impl<'a> GpuFleet<'a> {
             let priority = self.jobs[*job].job.spec.priority;
             (target.kind, Reverse(priority), Reverse(target.gpus))
         });
-        let (mut on_kind, mut anywhere) = (
-            self.scratch_excluding_all(),
-            ScratchCapacity::from_view(self.view),
-        );
+        let mut on_kind = self.scratch_excluding_all();
+        let mut anywhere = ScratchCapacity::from_view(self.view);
         for jobs in irregular.chunk_by(|a, b| a.1.kind == b.1.kind) {
             let kind = jobs[0].1.kind;
             let nodes = node_ids(&self.kinds[kind]);
@@ -205,7 +203,8 @@ impl<'a> GpuFleet<'a> {
             return targets;
         }
         let current = |job: usize| {
-            (self.jobs[job].kind_and_gpus())
+            self.jobs[job]
+                .kind_and_gpus()
                 .map(|(kind, gpus)| (job, TargetAllocation { kind, gpus }))
         };
         let priority = |job: usize| self.jobs[job].job.spec.priority;
@@ -238,7 +237,8 @@ fn claim_placement<'a>(
     if on_kind.node_checks() + anywhere.node_checks() >= MAX_NODE_CHECKS {
         return None;
     }
-    let (shape, anywhere_shape) = (on_kind.intern_shape(job), anywhere.intern_shape(job));
+    let shape = on_kind.intern_shape(job);
+    let anywhere_shape = anywhere.intern_shape(job);
     let mut plan = on_kind.fit_smallest(shape);
     let mut is_elsewhere = false;
     if plan.is_none() {

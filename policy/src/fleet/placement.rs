@@ -85,18 +85,18 @@ pub fn place_jobs(
         for (job, gpus) in order {
             let stays = keeps(job, gpus) && capacity.can_stay(job);
             capacity.drop_claims(job);
-            let found = match stays {
-                true => job
-                    .allocation
+            let found = if stays {
+                job.allocation
                     .as_ref()
-                    .map(|allocation| allocation.gpus.clone()),
-                false => match strategy {
+                    .map(|allocation| allocation.gpus.clone())
+            } else {
+                match strategy {
                     PlacementStrategy::Packed => capacity.best_fit(kind, gpus, job),
                     PlacementStrategy::FirstFit => capacity.first_fit(gpus, job),
-                },
+                }
             };
             // A job that cannot be placed at its new size keeps its GPUs.
-            let current = || (job.allocation.as_ref()).filter(|_| capacity.can_stay(job));
+            let current = || job.allocation.as_ref().filter(|_| capacity.can_stay(job));
             let Some(mut found) = found.or_else(|| Some(current()?.gpus.clone())) else {
                 continue;
             };
@@ -136,7 +136,9 @@ impl KindCapacity {
             by_unclaimed: BTreeSet::new(),
             unclaimed: BTreeMap::new(),
             dirty: kind.nodes.iter().map(|node| node.node).collect(),
-            host: (kind.nodes.iter())
+            host: kind
+                .nodes
+                .iter()
                 .map(|node| (node.node, node.host))
                 .collect(),
         }
@@ -181,7 +183,7 @@ impl KindCapacity {
     }
 
     fn reindex(&mut self) {
-        for node in BTreeSet::from_iter(self.dirty.drain(..)) {
+        for node in self.dirty.drain(..).collect::<BTreeSet<_>>() {
             if let Some(before) = self.unclaimed.remove(&node) {
                 self.by_unclaimed.remove(&(before, node));
             }
@@ -264,7 +266,8 @@ impl KindCapacity {
         job: &ManagedJob<'_>,
     ) -> Option<Vec<(NodeId, u16)>> {
         self.reindex();
-        let (per_node, needed) = (kind.gpus_per_node.max(1), job.worker_request());
+        let per_node = kind.gpus_per_node.max(1);
+        let needed = job.worker_request();
         let mut found = Vec::with_capacity(gpus as usize);
         // Nodes that the job has already been given, or may not use.
         let mut excluded: BTreeSet<NodeId> = BTreeSet::new();

@@ -86,13 +86,16 @@ pub fn unplaced_bundles(
         .enumerate()
         .filter(|(_, job)| job.allocation.is_none());
     let unplaced = jobs.filter(|(_, job)| !placements.contains_key(&job.job.id));
-    let bundles = unplaced.map(|(index, job)| match waits(index) && !job.is_irregular {
-        true => ProposedBundle {
-            actions: vec![PolicyAction::Wait(job.job.id)],
-            score: 0.0,
-            reason: reason.to_owned(),
-        },
-        false => ProposedBundle::start(job.job.id),
+    let bundles = unplaced.map(|(index, job)| {
+        if waits(index) && !job.is_irregular {
+            ProposedBundle {
+                actions: vec![PolicyAction::Wait(job.job.id)],
+                score: 0.0,
+                reason: reason.to_owned(),
+            }
+        } else {
+            ProposedBundle::start(job.job.id)
+        }
     });
     let unmanaged = fleet
         .unmanaged
@@ -157,7 +160,8 @@ impl UnionFind {
     }
 
     fn union(&mut self, a: usize, b: usize) {
-        let (a, b) = (self.root(a), self.root(b));
+        let a = self.root(a);
+        let b = self.root(b);
         self.0[a.max(b)] = a.min(b);
     }
 }

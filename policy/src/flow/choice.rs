@@ -27,9 +27,10 @@ pub fn choose_warm(
     for limit in &fleet.limits {
         is_limited |= enforce_limit(limit, fleet, job_options, &chosen, &mut max_gpus);
     }
-    match is_limited {
-        true => choose_within(prices, fleet, job_options, &max_gpus),
-        false => chosen,
+    if is_limited {
+        choose_within(prices, fleet, job_options, &max_gpus)
+    } else {
+        chosen
     }
 }
 
@@ -43,7 +44,9 @@ fn enforce_limit(
     max_gpus: &mut [u32],
 ) -> bool {
     let position = |job: &usize| job_options.binary_search_by_key(job, |entry| entry.job);
-    let members: Vec<usize> = (limit.jobs.iter())
+    let members: Vec<usize> = limit
+        .jobs
+        .iter()
         .filter_map(|job| position(job).ok())
         .collect();
     let chosen_gpus =

@@ -223,11 +223,11 @@ pub(super) fn queue_limits(fleet: &GpuFleet<'_>, view: &ClusterSnapshot) -> Vec<
             .iter()
             .filter_map(|job| fleet.jobs[*job].kind_and_gpus());
         let allocated: u64 = allocated.map(|(_, gpus)| milligpu(gpus)).sum();
-        let remaining = (queue
+        let remaining = queue
             .quota
             .limit_milligpu
-            .saturating_sub(queue.fixed_milligpu))
-        .max(allocated);
+            .saturating_sub(queue.fixed_milligpu)
+            .max(allocated);
         SharedGpuLimit {
             gpus: u32::try_from(remaining / u64::from(MILLI)).unwrap_or(u32::MAX),
             jobs: queue.jobs,

@@ -315,7 +315,7 @@ fn build_bundles(
     } = placed;
     let mut bundles = transition_bundles(fleet, placements, |_| String::new());
     // If a chosen job could not be placed, its GPUs go to any job that the planner can place.
-    let all_placed = (targets.iter()).all(|(job, _)| placed.is_placed(*job));
+    let all_placed = targets.iter().all(|(job, _)| placed.is_placed(*job));
     // Jobs within their quota go to the planner, which reclaims borrowed GPUs from jobs that this policy would not
     // move.
     let within_quota = job_options.iter().filter(|entry| entry.is_within_quota);

@@ -189,21 +189,25 @@ impl UtilityModel {
         exponent: f64,
         config: &FlowConfig,
     ) -> JobOptionSet {
-        let prediction = (self.priors).forecast(job.job, job.estimate.map(|estimate| &**estimate));
+        let prediction = self
+            .priors
+            .forecast(job.job, job.estimate.map(|estimate| &**estimate));
         let speeds = self.goodputs(fleet, job, &prediction);
         let fastest = speeds.iter().map(|(.., speed)| *speed).fold(0.0, f64::max);
         let has_model = prediction.speed.is_some() && fastest > 0.0;
-        let remaining_s = match has_model {
-            true => prediction.remaining_work / (fastest * prediction.calibration),
-            false => self.fallback_remaining_s(job, view),
+        let remaining_s = if has_model {
+            prediction.remaining_work / (fastest * prediction.calibration)
+        } else {
+            self.fallback_remaining_s(job, view)
         };
         let weight = ((remaining_s + REMAINING_OFFSET_S) / REMAINING_UNIT_S).powf(-exponent);
         let start_s = start_cost_s(job, &prediction);
         let current = job.kind_and_gpus();
         // Without a speed model, the cost of a move is unknown, so throttling is ignored.
-        let speed_factor = match has_model && job.avoided_gpus > 0 {
-            true => fleet.speed_factor(job),
-            false => 1.0,
+        let speed_factor = if has_model && job.avoided_gpus > 0 {
+            fleet.speed_factor(job)
+        } else {
+            1.0
         };
         let switch_cost_s = |direction| prediction.switch_cost_s(direction).unwrap_or(start_s);
         // The bonus for staying shrinks if a resize is cheaper than a restart.

@@ -188,8 +188,9 @@ pub(super) fn check(
         ranked,
         proposal,
     } = unchecked;
-    let (mut regret, mut configured_plan, mut learned_plan) =
-        (0.0, Plan::default(), Plan::default());
+    let mut regret = 0.0;
+    let mut configured_plan = Plan::default();
+    let mut learned_plan = Plan::default();
     (context.join)(
         &mut || {
             let baseline = choose_warm(&mut prices, &sizing.fleet, &sizing.job_options);
@@ -208,10 +209,8 @@ pub(super) fn check(
     } else {
         (regret > MAX_DECISION_REGRET).then_some(FallbackReason::Regret)
     };
-    let (by_learned, by_configured) = (
-        planned_actions(&learned_plan),
-        planned_actions(&configured_plan),
-    );
+    let by_learned = planned_actions(&learned_plan);
+    let by_configured = planned_actions(&configured_plan);
     let jobs = compared_jobs(context, &by_learned, &by_configured);
     let differing = jobs
         .iter()
@@ -343,10 +342,8 @@ fn explain_order(
             ..
         } = ranked;
         let job = view.state.jobs.get(id)?;
-        let (action, minutes) = (
-            describe_action(by_learned.get(id), job),
-            (remaining_s / 60.0).ceil(),
-        );
+        let action = describe_action(by_learned.get(id), job);
+        let minutes = (remaining_s / 60.0).ceil();
         let explanation = PolicyExplanation {
             job: *id,
             at_ms: view.now_ms,
@@ -376,7 +373,9 @@ fn explain_sizes(
     chosen: &[Option<usize>],
     (by_learned, by_configured): (&PlannedActions, &PlannedActions),
 ) -> BTreeMap<JobId, PolicyExplanation> {
-    let weights = (learned.sizing_network()).feature_weights(&sizing.rows, &sizing.row_counts);
+    let weights = learned
+        .sizing_network()
+        .feature_weights(&sizing.rows, &sizing.row_counts);
     let stats = card.and_then(|card| card.feature_stats.as_ref());
     let mut first_row = 0;
     let mut jobs = Vec::with_capacity(sizing.job_options.len());

@@ -23,7 +23,8 @@ pub(super) fn merge_proposals(
         job.is_some_and(|job| canary.covers(*id, &job.spec.queue))
     };
     let scorer = learned.scorer.clone().map(|learned| {
-        let (canary, configured) = (canary.clone(), configured.scorer.clone());
+        let canary = canary.clone();
+        let configured = configured.scorer.clone();
         Arc::new(CanaryScorer {
             canary,
             learned,
@@ -101,15 +102,19 @@ fn jobs_of(bundle: &ProposedBundle) -> impl Iterator<Item = JobId> + '_ {
 
 /// Merges two lists, spreading each evenly over the result.
 fn interleave<T>(a: Vec<T>, b: Vec<T>) -> Vec<T> {
-    let (len_a, len_b) = (a.len(), b.len());
-    let (mut a, mut b) = (a.into_iter(), b.into_iter());
+    let len_a = a.len();
+    let len_b = b.len();
+    let mut a = a.into_iter();
+    let mut b = b.into_iter();
     let mut merged = Vec::with_capacity(len_a + len_b);
     loop {
-        let (done_a, done_b) = (len_a - a.len(), len_b - b.len());
+        let done_a = len_a - a.len();
+        let done_b = len_b - b.len();
         let is_a_behind = (done_a + 1) * len_b <= (done_b + 1) * len_a;
-        let next = match is_a_behind {
-            true => a.next().or_else(|| b.next()),
-            false => b.next().or_else(|| a.next()),
+        let next = if is_a_behind {
+            a.next().or_else(|| b.next())
+        } else {
+            b.next().or_else(|| a.next())
         };
         let Some(next) = next else {
             return merged;

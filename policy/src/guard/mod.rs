@@ -164,7 +164,8 @@ impl Policy for PolicyGuard {
             None => self.configured.propose(view, rng),
             Some(policy) => {
                 let context = context_for(&rollout.stage.mode);
-                let (mut configured, mut unchecked) = (Proposal::default(), None);
+                let mut configured = Proposal::default();
+                let mut unchecked = None;
                 if policy.decides_alone(view) {
                     unchecked = policy.run_learned(&context);
                     if unchecked.is_some() {
@@ -180,13 +181,11 @@ impl Policy for PolicyGuard {
             }
         };
         if let Some((candidate, stage)) = self.candidate.as_mut().zip(trial) {
-            let (context, demotion) = (
-                context_for(&stage.mode),
-                proposal
-                    .verdict
-                    .take()
-                    .filter(|verdict| verdict.demotion.is_some()),
-            );
+            let context = context_for(&stage.mode);
+            let demotion = proposal
+                .verdict
+                .take()
+                .filter(|verdict| verdict.demotion.is_some());
             let unchecked = candidate.run_learned(&context);
             proposal = candidate.overlay(unchecked, &context, proposal);
             if let Some(verdict) = &mut proposal.verdict {
@@ -215,7 +214,8 @@ impl Policy for PolicyGuard {
 
     fn restore_state(&mut self, state: &LearnedState) {
         self.configured.restore_state(state);
-        (self.current, self.candidate) = (None, None);
+        self.current = None;
+        self.candidate = None;
     }
 
     fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
@@ -303,7 +303,8 @@ impl GuardedPolicy {
         if policy.serial != rollout.serial {
             policy.serial = rollout.serial;
             policy.stats = GuardStats::default();
-            (policy.accepted_ms, policy.next_check_ms) = (None, 0);
+            policy.accepted_ms = None;
+            policy.next_check_ms = 0;
             // Decide at once, so that the operator sees the effect of the change.
             policy.learned.expire_timer();
         }
@@ -313,9 +314,9 @@ impl GuardedPolicy {
         policy.artifact.clone_from(&stage.artifact);
         policy.loaded = match stage.artifact.as_str() {
             SHIPPED_ARTIFACT => Some(shipped()),
-            version => {
-                (rollout.artifact(version)).and_then(|a| ModelArtifact::from_bytes(&a.file).ok())
-            }
+            version => rollout
+                .artifact(version)
+                .and_then(|a| ModelArtifact::from_bytes(&a.file).ok()),
         };
         policy
             .loaded
@@ -408,10 +409,8 @@ impl GuardedPolicy {
         let now_ms = context.view.now_ms;
         let decision = unchecked.and_then(|unchecked| {
             self.catch_panic(|policy| {
-                let (learned, card) = (
-                    &policy.learned,
-                    policy.loaded.as_ref().map(|artifact| &artifact.card),
-                );
+                let learned = &policy.learned;
+                let card = policy.loaded.as_ref().map(|artifact| &artifact.card);
                 let planner = &mut policy.dry_run;
                 decision::check(unchecked, learned, card, planner, context, configured)
             })

@@ -38,7 +38,8 @@ impl GuardStats {
         for fallback in self.recent.iter().filter_map(|(fallback, _)| *fallback) {
             *reasons.entry(fallback).or_default() += 1;
         }
-        let (decisions, regret) = (self.recent.len(), self.mean_regret());
+        let decisions = self.recent.len();
+        let regret = self.mean_regret();
         let fallbacks: usize = reasons.values().sum();
         if fallbacks >= MAX_FALLBACKS {
             let reasons = reasons.iter();

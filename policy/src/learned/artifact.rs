@@ -115,7 +115,9 @@ impl ModelArtifact {
                     .tensors()
                     .map(|(name, shape, values)| (format!("{prefix}{name}"), shape, values))
             });
-        let scalers = (self.scalers.iter())
+        let scalers = self
+            .scalers
+            .iter()
             .map(|(name, weights)| (format!("{SCALER}{name}"), vec![weights.len()], &weights[..]));
         tensors.chain(scalers).collect()
     }
@@ -208,14 +210,15 @@ impl ModelArtifact {
                 .iter()
                 .copied()
                 .map(f32::from_le_bytes);
-            (artifact.scalers).extend(
+            artifact.scalers.extend(
                 name.strip_prefix(SCALER)
                     .map(|name| (name.to_owned(), weights.collect())),
             );
         }
         let found = artifact.weights_hash();
         if found != sha256 {
-            let (version, expected) = (artifact.card.version, sha256);
+            let version = artifact.card.version;
+            let expected = sha256;
             return Err(ArtifactError::HashMismatch {
                 version,
                 found,

@@ -124,8 +124,11 @@ fn is_resizable(job: &Job, view: &ClusterSnapshot) -> bool {
     let [group] = job.spec.groups.as_slice() else {
         return false;
     };
-    let reports_speed =
-        || (view.estimates.get(&job.id)).is_some_and(|estimate| estimate.history.is_some());
+    let reports_speed = || {
+        view.estimates
+            .get(&job.id)
+            .is_some_and(|estimate| estimate.history.is_some())
+    };
     group.resources.milligpu == MILLI
         && (group.gang || group.max_workers == 1)
         && !job.spec.start_now
@@ -352,7 +355,9 @@ impl JobBacklog {
 
     fn update_sets(&mut self, job: &Job, view: &ClusterSnapshot) {
         let is_stopping = job.is_checkpoint_requested()
-            || (job.attempt.as_ref())
+            || job
+                .attempt
+                .as_ref()
                 .is_some_and(|attempt| matches!(attempt.phase, AttemptPhase::Stopping(_)));
         let is_resizable = is_resizable(job, view);
         let allocated = if is_resizable {
@@ -383,9 +388,10 @@ impl JobBacklog {
                     .is_some_and(|attempt| attempt.shared_with.is_some()),
             ),
         ] {
-            match belongs {
-                true => set.insert(job.id),
-                false => set.remove(&job.id),
+            if belongs {
+                set.insert(job.id)
+            } else {
+                set.remove(&job.id)
             };
         }
     }
@@ -536,9 +542,10 @@ impl JobPredictor<'_> {
         let Some(entry) = self.entries.get(&job.id) else {
             return (RemainingRuntime::default(), 0.0);
         };
-        let (since_ms, initial_wait_ms) = match entry.is_new {
-            true => (entry.wait_ms, 0),
-            false => (job.first_started_ms.unwrap_or(now_ms), entry.wait_ms),
+        let (since_ms, initial_wait_ms) = if entry.is_new {
+            (entry.wait_ms, 0)
+        } else {
+            (job.first_started_ms.unwrap_or(now_ms), entry.wait_ms)
         };
         let waited_ms = now_ms.saturating_sub(since_ms).saturating_sub(worked_ms) + initial_wait_ms;
         let remaining = match self.families.remaining_s(job) {

@@ -188,10 +188,8 @@ impl RuntimeModel {
             let before = self.overrun_buckets(class);
             let (jobs, buckets) = self.overruns.entry_mut(class.user);
             let decay = OVERRUN_WINDOW / jobs.max(OVERRUN_WINDOW);
-            (*jobs, *buckets) = (
-                *jobs * decay + 1.0,
-                *buckets * decay + f32::from(bucket) - f32::from(expected),
-            );
+            *jobs = *jobs * decay + 1.0;
+            *buckets = *buckets * decay + f32::from(bucket) - f32::from(expected);
             if self.overrun_buckets(class) != before {
                 self.forecasts.retain(|other, _| other.user != class.user);
             }
@@ -218,16 +216,15 @@ impl RuntimeModel {
 
     /// Returns the prediction errors of the most recent days on which jobs ended.
     pub(super) fn daily_errors(&self) -> Vec<RuntimePredictionError> {
-        let mut days =
-            Vec::from_iter(
-                self.errors
-                    .values()
-                    .map(|&(day, jobs, sum)| RuntimePredictionError {
-                        day_ms: day * DAY_MS,
-                        jobs,
-                        factor: (sum / f64::from(jobs.max(1))).exp(),
-                    }),
-            );
+        let mut days: Vec<_> = self
+            .errors
+            .values()
+            .map(|&(day, jobs, sum)| RuntimePredictionError {
+                day_ms: day * DAY_MS,
+                jobs,
+                factor: (sum / f64::from(jobs.max(1))).exp(),
+            })
+            .collect();
         days.sort_by_key(|day| day.day_ms);
         days
     }
@@ -247,7 +244,8 @@ impl RuntimeModel {
             table.resize(table.len().max(buckets.end), (0.0, 0.0));
             for (reached, ended) in &mut table[buckets.clone()] {
                 let decay = BUCKET_WINDOW / reached.max(BUCKET_WINDOW);
-                (*reached, *ended) = (*reached * decay + 1.0, *ended * decay + ends);
+                *reached = *reached * decay + 1.0;
+                *ended = *ended * decay + ends;
             }
         }
     }
@@ -321,7 +319,9 @@ fn hazards(tables: &LearnedMap<LifeTable, MAX_CLASSES>, class: &RuntimeClass) ->
         _ => 0.4,
     });
     for (depth, level) in class.levels.iter().enumerate() {
-        if let Some((bucket, log_sd)) = class.expected.filter(|_| depth + 1 == class.levels.len()) {
+        if let Some((bucket, log_sd)) = class.expected
+            && depth + 1 == class.levels.len()
+        {
             hazard = log_logistic_hazards(bucket, f32::from(log_sd) / 100.0);
         }
         let buckets = tables
@@ -373,12 +373,11 @@ impl RuntimeForecast {
 
     /// Returns a quantile of the remaining runtime of a job that has run for `worked_ms`.
     pub(super) fn quantile_s(&self, worked_ms: u64, quantile: f64) -> f64 {
-        let (worked_s, mut alive) = (worked_ms as f64 / 1000.0, 1.0);
+        let worked_s = worked_ms as f64 / 1000.0;
+        let mut alive = 1.0;
         for bucket in usize::from(runtime_bucket(worked_ms))..BUCKETS {
-            let (from_s, to_s) = (
-                bucket_start_s(bucket).max(worked_s),
-                bucket_start_s(bucket + 1),
-            );
+            let from_s = bucket_start_s(bucket).max(worked_s);
+            let to_s = bucket_start_s(bucket + 1);
             let ends = alive * f64::from(self.hazard[bucket]);
             if ends > 0.0 && alive - ends <= 1.0 - quantile {
                 return from_s - worked_s
@@ -392,7 +391,9 @@ impl RuntimeForecast {
     /// Returns the remaining runtime of a job that has reached `bucket`.
     pub(super) fn remaining(&self, bucket: u8) -> RemainingRuntime {
         *self.remaining[usize::from(bucket)].get_or_init(|| {
-            let (mut alive, mut time_s, mut rate) = (1.0, 0.0, 0.0_f64);
+            let mut alive = 1.0;
+            let mut time_s = 0.0;
+            let mut rate = 0.0_f64;
             for bucket in usize::from(bucket)..BUCKETS {
                 let hazard = f64::from(self.hazard[bucket]);
                 time_s += alive
@@ -454,7 +455,8 @@ mod tests {
 
     #[test]
     fn job_that_outlives_short_ones_is_predicted_long() {
-        let (mut model, class) = (RuntimeModel::default(), class(1, 1));
+        let mut model = RuntimeModel::default();
+        let class = class(1, 1);
         for _ in 0..30 {
             learn(&mut model, &class, MINUTE_MS, 4);
             learn(&mut model, &class, 600 * MINUTE_MS, 1);
@@ -490,7 +492,8 @@ mod tests {
 
     #[test]
     fn quantiles_match_observed_runtimes() {
-        let (mut model, class) = (RuntimeModel::default(), class(1, 1));
+        let mut model = RuntimeModel::default();
+        let class = class(1, 1);
         for minutes in 1..=100 {
             learn(&mut model, &class, minutes * MINUTE_MS, 1);
         }

@@ -35,13 +35,16 @@ mod tests {
     #[test]
     fn contribution_is_weight_times_deviation_from_mean() {
         let mut weights = [0.0; COUNT];
-        (weights[0], weights[2]) = (0.5, -1.0);
+        weights[0] = 0.5;
+        weights[2] = -1.0;
         let stats = FeatureStats {
             mean: vec![1.0; COUNT],
             deviation: vec![1.0; COUNT],
         };
         let mut row = [1.0; COUNT];
-        (row[0], row[2], row[5]) = (2.0, 4.0, 9.0);
+        row[0] = 2.0;
+        row[2] = 4.0;
+        row[5] = 9.0;
         let parts = contributions(&NAMES, &weights, &row, Some(&stats));
         let parts: Vec<(&str, f64)> = parts.iter().map(|p| (&*p.name, p.moved)).collect();
         assert_eq!(parts, [("gpus", -3.0), ("speed", 0.5)]);

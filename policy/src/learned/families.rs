@@ -142,19 +142,15 @@ impl FamilyProfiles {
                 ..JobMonitor::default()
             }
         });
-        let (usage, neighbour) = (
-            attempt.usage.as_deref().copied().unwrap_or_default(),
-            view.state.sharing_partner(job),
-        );
+        let usage = attempt.usage.as_deref().copied().unwrap_or_default();
+        let neighbour = view.state.sharing_partner(job);
         let setting = (attempt.epoch, neighbour.map(|other| other.id));
         if std::mem::replace(&mut monitor.setting, setting) != setting {
-            (
-                monitor.first_progress,
-                monitor.first_usage,
-                monitor.shared_speed,
-            ) = (None, usage, None);
-            (monitor.last_progress, monitor.is_rate_reported) =
-                (job.progress.as_deref().copied(), false);
+            monitor.first_progress = None;
+            monitor.first_usage = usage;
+            monitor.shared_speed = None;
+            monitor.last_progress = job.progress.as_deref().copied();
+            monitor.is_rate_reported = false;
         }
         if !monitor.is_usage_recorded && is_warmed_up(&usage, job) {
             monitor.is_usage_recorded = true;
@@ -298,7 +294,8 @@ impl FamilyProfiles {
             .get(family_keys(job).1)
             .and_then(|profile| profile.gpu);
         let past = job.past.iter().map(|past| &past.usage);
-        let peaks = (past.chain(job.attempt.iter().map(|attempt| &attempt.usage)))
+        let peaks = past
+            .chain(job.attempt.iter().map(|attempt| &attempt.usage))
             .filter_map(|usage| Some(usage.as_ref()?.gpu_mem_peak_bytes as f64));
         peaks
             .chain(typical.map(|(_, peak)| peak))
@@ -353,10 +350,8 @@ impl JobMonitor {
             self.first_progress.get_or_insert(progress);
         }
         let first = self.first_progress?;
-        let (steps, ms) = (
-            progress.step.checked_sub(first.step)?,
-            progress.at_ms.checked_sub(first.at_ms)?,
-        );
+        let steps = progress.step.checked_sub(first.step)?;
+        let ms = progress.at_ms.checked_sub(first.at_ms)?;
         (steps >= MIN_RATE_STEPS && ms >= MIN_RATE_WINDOW_MS)
             .then(|| steps as f64 * 1000.0 / ms as f64)
     }

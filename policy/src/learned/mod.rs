@@ -174,9 +174,10 @@ impl LearnedPolicy {
     /// `placement` (`learned`, `tightest` or `fastest`), and those of `flow`.
     pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
         let artifact = options.file("artifact", ModelArtifact::from_bytes)?;
-        let artifact = match options.flag("weights", true)? {
-            true => artifact.unwrap_or_else(shipped),
-            false => ModelArtifact::untrained(),
+        let artifact = if options.flag("weights", true)? {
+            artifact.unwrap_or_else(shipped)
+        } else {
+            ModelArtifact::untrained()
         };
         let modes = [
             ("learned", PlacementMode::Learned),
@@ -206,7 +207,8 @@ impl LearnedPolicy {
         self.sizing_network = artifact.sizing.clone();
         self.order_network = artifact.order.clone();
         self.placement_network = artifact.placement.clone();
-        (self.order_weights_at_ms, self.placement_weights.1) = (None, None);
+        self.order_weights_at_ms = None;
+        self.placement_weights.1 = None;
     }
 
     pub(crate) fn placement_weights(&self) -> &[f32] {

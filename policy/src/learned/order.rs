@@ -152,16 +152,21 @@ pub(super) fn decide(
     let job = |id: &JobId| view.state.jobs.get(id);
     let mut scratch = ScratchCapacity::new(cache.take(&view.state));
     // Count the resources of stopping jobs as free, or further jobs would be evicted for the same start.
-    (backlog.stopping().iter().filter_map(job)).for_each(|job| scratch.release(job));
+    backlog
+        .stopping()
+        .iter()
+        .filter_map(job)
+        .for_each(|job| scratch.release(job));
     let victims = std::mem::take(&mut backlog.victims);
     let skips_speed = !poll_speed_search(backlog, view.now_ms);
-    let sharing = Vec::from_iter(backlog.sharing.iter().filter_map(job));
+    let sharing: Vec<_> = backlog.sharing.iter().filter_map(job).collect();
     let mut running_rates = std::mem::take(&mut backlog.release_rates);
     if !skips_speed || placer.as_ref().map(LearnedPlacer::model_count) != Some(running_rates.len())
     {
         running_rates.clear();
     }
-    (order.placer, order.runtimes.ends) = (placer, backlog.predict_ends(view));
+    order.placer = placer;
+    order.runtimes.ends = backlog.predict_ends(view);
     let mut round = OrderingRound {
         view,
         is_starts_only: backlog.is_starts_only(),
@@ -198,7 +203,8 @@ pub(super) fn decide(
         ..
     } = { round };
     cache.put_back(scratch.into_capacity());
-    (backlog.victims, backlog.release_rates) = (victims, running_rates);
+    backlog.victims = victims;
+    backlog.release_rates = running_rates;
     order
 }
 
@@ -261,15 +267,19 @@ impl<'v> OrderingRound<'v, '_> {
     /// are blocked.
     fn schedule_preemptors(&mut self) {
         self.rank_victims();
-        let (view, victims) = (self.view, &self.victims);
+        let view = self.view;
+        let victims = &self.victims;
         self.ranking
             .retain_above(victims.lowest_priority(), |head| {
                 let mut lower =
                     victims.ranked_below(view, head.job, (head.job.spec.priority, f64::MIN));
                 head.tier == RankTier::Replica
-                    || (lower.next()).is_some_and(|(priority, _)| priority < head.job.spec.priority)
+                    || lower
+                        .next()
+                        .is_some_and(|(priority, _)| priority < head.job.spec.priority)
             });
-        let (mut tries, mut total_tries) = (BTreeMap::new(), 0);
+        let mut tries = BTreeMap::new();
+        let mut total_tries = 0;
         while total_tries < MAX_OUTRANKING_PER_ROUND
             && self.order.started.len() < MAX_PLACED
             && let Some(head) = self.ranking.pop()
@@ -288,7 +298,8 @@ impl<'v> OrderingRound<'v, '_> {
             }
             // A request that has failed already, or is over its queue's limit, costs nothing.
             if starts || self.failed_requests.len() > failed_before {
-                (*tries, total_tries) = (*tries + usize::from(!starts), total_tries + 1);
+                *tries = *tries + usize::from(!starts);
+                total_tries = total_tries + 1;
             }
         }
     }
@@ -320,7 +331,8 @@ impl<'v> OrderingRound<'v, '_> {
     /// Returns true if the job fits, with or without preemption, even if it then waits for a better placement.
     fn try_start(&mut self, head: &GroupHead<'v>) -> bool {
         let job = head.job;
-        let (shape, queue) = (self.scratch.intern_shape(job), self.queue_name(job));
+        let shape = self.scratch.intern_shape(job);
+        let queue = self.queue_name(job);
         let avoided = self.order.avoided_models.get(&job.id);
         let shape = avoided.map_or(shape, |models| self.scratch.avoiding(shape, models));
         let key = self.scratch.prepare_search(self.view, job, shape);
@@ -362,12 +374,18 @@ impl<'v> OrderingRound<'v, '_> {
             return true;
         }
         for task in &plan.placed.tasks {
-            (self.order.taken_gpus).extend(task.gpus.iter().map(|share| (task.node, share.gpu)));
+            self.order
+                .taken_gpus
+                .extend(task.gpus.iter().map(|share| (task.node, share.gpu)));
         }
         self.order.started.insert(job.id);
-        (self.order.touched).extend(plan.evicted.iter().map(|victim| victim.id));
-        let is_for_speed =
-            (plan.evicted.iter()).any(|victim| victim.spec.priority == job.spec.priority);
+        self.order
+            .touched
+            .extend(plan.evicted.iter().map(|victim| victim.id));
+        let is_for_speed = plan
+            .evicted
+            .iter()
+            .any(|victim| victim.spec.priority == job.spec.priority);
         let reason = match head.tier {
             RankTier::Replica => "a service needs the GPUs",
             _ if is_for_speed && self.view.state.is_overdue(job, self.view.now_ms) => {
@@ -447,7 +465,8 @@ impl<'v> OrderingRound<'v, '_> {
         head: &GroupHead<'v>,
         shape: ShapeId,
     ) -> Option<PreemptionPlan<'v>> {
-        let (job, needed) = (head.job, duration::requested_milligpu(head.job));
+        let job = head.job;
+        let needed = duration::requested_milligpu(head.job);
         let may_shrink = self.surplus_milligpu >= needed.max(1) && head.waited_s < SHRINK_WAIT_S;
         if job.spec.start_now || may_shrink || !may_preempt(job) {
             return None;
@@ -534,7 +553,8 @@ impl<'v> OrderingRound<'v, '_> {
                 )
             })
             .as_mut()?;
-        let (other, is_outranked) = (victim.job, victim.job.spec.priority < priority);
+        let other = victim.job;
+        let is_outranked = victim.job.spec.priority < priority;
         let may_evict = if is_outranked {
             victim.yields || victims::yields_to_priority(view, other)
         } else if job.replica.is_some() {

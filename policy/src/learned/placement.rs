@@ -113,10 +113,12 @@ impl LearnedPlacer {
     ) -> Option<(f64, f64)> {
         let mut gpus = job.attempt.as_ref()?.gpus();
         gpus.sort_unstable();
-        let mut nodes = Vec::from_iter(gpus.iter().map(|(node, _)| *node));
+        let mut nodes: Vec<_> = gpus.iter().map(|(node, _)| *node).collect();
         nodes.dedup();
-        let factors =
-            (self.conditions.affecting(&nodes, &gpus)).map(|(_, condition)| condition.speed_factor);
+        let factors = self
+            .conditions
+            .affecting(&nodes, &gpus)
+            .map(|(_, condition)| condition.speed_factor);
         let speed_factor = factors.fold(1.0, f64::min);
         let speeds = self
             .speeds
@@ -129,7 +131,8 @@ impl LearnedPlacer {
             .iter()
             .filter_map(model)
             .min_by(|a, b| speeds[*a].log.total_cmp(&speeds[*b].log))?;
-        let (mut potential, mut immediate) = (1.0, 1.0);
+        let mut potential = 1.0;
+        let mut immediate = 1.0;
         for (model, count) in free {
             let index = self.model_index(&model.name).filter(|index| {
                 *index == current || job.spec.restart.change_gpu_type && speeds[*index].runs > 0.0
@@ -162,11 +165,10 @@ impl LearnedPlacer {
         };
         let evaluation = PlacementEvaluation::new(self, view, job, prediction, available);
         let candidates = &evaluation.candidates;
-        let rows = Vec::from_iter(
-            candidates
-                .iter()
-                .flat_map(|candidate| features::row(candidate, &evaluation, self.load)),
-        );
+        let rows: Vec<_> = candidates
+            .iter()
+            .flat_map(|candidate| features::row(candidate, &evaluation, self.load))
+            .collect();
         let corrections = Vec::from_iter(rows.chunks_exact(COUNT).map(|row| {
             let score = Some(dot(&self.weights, row)).filter(|score| score.is_finite());
             f64::from(score.unwrap_or(0.0).clamp(-MAX_SCORE, MAX_SCORE))
@@ -179,12 +181,12 @@ impl LearnedPlacer {
                 best_candidate(&evaluation, &corrections, waits)
             }
         };
-        let (placement, overall) = (best(false).unwrap_or(0), best(true).unwrap_or(0));
-        let reason = match explain && (prediction.restart_s.is_none() || overall > 0) {
-            true => {
-                explain::placement_reason(view, &self.conditions, &evaluation, overall, placement)
-            }
-            false => String::new(),
+        let placement = best(false).unwrap_or(0);
+        let overall = best(true).unwrap_or(0);
+        let reason = if explain && (prediction.restart_s.is_none() || overall > 0) {
+            explain::placement_reason(view, &self.conditions, &evaluation, overall, placement)
+        } else {
+            String::new()
         };
         let waits = candidates.get(overall).is_some_and(CostedCandidate::waits);
         ScoredPlacement {

@@ -78,7 +78,10 @@ impl GroupHead<'_> {
 
 impl Ord for GroupHead<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        (self.job.spec.priority.cmp(&other.job.spec.priority))
+        self.job
+            .spec
+            .priority
+            .cmp(&other.job.spec.priority)
             .then(self.tier.cmp(&other.tier))
             .then(match self.tier {
                 RankTier::Gathering
@@ -165,8 +168,9 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         ranking
             .groups
             .extend(all_groups.values().map(BTreeSet::iter));
-        let heads =
-            Vec::from_iter((0..ranking.groups.len()).filter_map(|group| ranking.next_head(group)));
+        let heads: Vec<_> = (0..ranking.groups.len())
+            .filter_map(|group| ranking.next_head(group))
+            .collect();
         ranking.heads = heads
             .into_iter()
             .map(|head| ranking.defer_to_gangs(head))
@@ -278,7 +282,8 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         };
         let overdue_s = min_s.max(OVERDUE_FACTOR * self.predictor.max_fifo_wait_s(job, now_ms));
         let milligpu = duration::requested_milligpu(job);
-        let (is_new, is_gang) = (job.past.is_empty(), milligpu > self.node_milligpu);
+        let is_new = job.past.is_empty();
+        let is_gang = milligpu > self.node_milligpu;
         if job.replica.is_some() {
             RankTier::Replica
         } else if self.view.state.is_overdue(job, now_ms)

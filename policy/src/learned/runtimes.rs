@@ -68,7 +68,8 @@ impl JobPredictor<'_> {
 
     /// Predicts when a job ends. Returns `None` if it is not running.
     pub(super) fn end_ms(&mut self, job: &Job, now_ms: u64) -> Option<u64> {
-        let (spec, attempt) = (&job.spec, job.attempt.as_ref()?);
+        let spec = &job.spec;
+        let attempt = job.attempt.as_ref()?;
         if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
             return Some(now_ms.saturating_add(spec.grace_ms));
         }

@@ -126,21 +126,23 @@ fn build_pools(
     (capacity, shape): (&ClusterCapacity, &RequestShape<'_>),
     key: &PoolKey<'_>,
 ) -> [SimulatedPool; SCENARIOS] {
-    let (state, &(_, by_gpus, queue)) = (&view.state, key);
+    let state = &view.state;
+    let &(_, by_gpus, queue) = key;
     let nodes = state
         .nodes
         .values()
         .filter(|node| capacity.can_host(shape, node.id));
-    let free = nodes.map(|node| match by_gpus {
-        true => {
+    let free = nodes.map(|node| {
+        if by_gpus {
             1_000 * node.usable_gpus() as i64
                 - node
                     .gpus
                     .iter()
                     .map(|gpu| i64::from(gpu.milligpu))
                     .sum::<i64>()
+        } else {
+            i64::from(node.spec.millicpu) - i64::from(node.used_millicpu)
         }
-        false => i64::from(node.spec.millicpu) - i64::from(node.used_millicpu),
     });
     let headroom = queue.and_then(|name| state.queues.get(name)).map(|queue| {
         queue
@@ -189,7 +191,8 @@ fn in_planner_order<'v>(
     view: &ClusterSnapshot,
     ranking: &mut PendingRanking<'v, '_>,
 ) -> Vec<(JobId, Option<GroupHead<'v>>)> {
-    let (mut ranked, mut heads) = (Vec::new(), BTreeMap::new());
+    let mut ranked = Vec::new();
+    let mut heads = BTreeMap::new();
     while let Some(head) = ranking.pop() {
         // Fair share can bring the first job of any group to the front.
         if ranked.len() < MAX_WAIT_REASONS {
@@ -210,7 +213,8 @@ fn explain_rank(
     ranking: &mut PendingRanking<'_, '_>,
     head: &GroupHead<'_>,
 ) -> String {
-    let (state, now_ms) = (&view.state, view.now_ms);
+    let state = &view.state;
+    let now_ms = view.now_ms;
     let rule = match head.tier {
         RankTier::Normal | RankTier::Short
             if state.has_fair_share(state.queue_name(&head.job.spec)) =>
@@ -232,10 +236,8 @@ fn explain_rank(
             "ordered by priority, then by least remaining GPU time, with ageing"
         }
     };
-    let (worked_ms, basis) = (
-        duration::worked_ms(head.job, now_ms),
-        ranking.predictor.basis(head.job),
-    );
+    let worked_ms = duration::worked_ms(head.job, now_ms);
+    let basis = ranking.predictor.basis(head.job);
     let Some((forecast, (population, count))) = ranking.predictor.forecast(head.job).zip(basis)
     else {
         return format!("{rule}; no runtime prediction yet: too few jobs have finished");
@@ -249,9 +251,10 @@ fn explain_rank(
     };
     let remaining = if worked_ms > 0 { "remaining " } else { "" };
     let text = format!("{rule}; predicted {remaining}runtime: {median}");
-    match low == high {
-        true => format!("{text} (from {source})"),
-        false => format!("{text} (80 % interval {low} to {high}, from {source})"),
+    if low == high {
+        format!("{text} (from {source})")
+    } else {
+        format!("{text} (80 % interval {low} to {high}, from {source})")
     }
 }
 
@@ -278,7 +281,8 @@ fn magnitude(estimate_s: f64) -> u64 {
 impl StartEstimator {
     /// Returns whether new estimates are due, and if so starts the next interval.
     pub(super) fn restart_if_due(&mut self, view: &ClusterSnapshot) -> bool {
-        let (state, elapsed_ms) = (&view.state, view.now_ms.abs_diff(self.last_run.0));
+        let state = &view.state;
+        let elapsed_ms = view.now_ms.abs_diff(self.last_run.0);
         // Estimation costs about a microsecond per job.
         let pause_ms = if state.next_event == self.last_run.1 {
             30_000
@@ -355,8 +359,9 @@ impl StartEstimator {
         capacity: &ClusterCapacity,
         started: &BTreeSet<JobId>,
     ) -> StartEstimates {
-        let (state, mut shapes, mut estimates) =
-            (&view.state, ShapeTable::new(), StartEstimates::new());
+        let state = &view.state;
+        let mut shapes = ShapeTable::new();
+        let mut estimates = StartEstimates::new();
         let mut pools_by_key: BTreeMap<PoolKey<'v>, [SimulatedPool; SCENARIOS]> = BTreeMap::new();
         for (ahead, (id, head)) in (0..).zip(in_planner_order(view, &mut ranking)) {
             let position = estimates.entry(id).or_insert(StartEstimate {
@@ -367,7 +372,8 @@ impl StartEstimator {
             let Some(head) = head else { continue };
             position.text =
                 explain_rank(view, &mut ranking, &head) + explain_sharing(view, &ranking, head.job);
-            let (job, by_gpus) = (head.job, duration::requested_milligpu(head.job) > 0);
+            let job = head.job;
+            let by_gpus = duration::requested_milligpu(head.job) > 0;
             let shape = shapes.intern(&job.spec, capacity);
             let shape = shapes.get(shape);
             let queue = state.queue_of(&job.spec).map(|name| &**name);
@@ -387,10 +393,8 @@ impl StartEstimator {
             let pools = pools_by_key
                 .entry(key)
                 .or_insert_with_key(|key| build_pools(view, &mut ranking, (capacity, shape), key));
-            let (needed, remaining_s) = (
-                demand(job, by_gpus),
-                sample_remaining_s(&mut ranking, job, view.now_ms),
-            );
+            let needed = demand(job, by_gpus);
+            let remaining_s = sample_remaining_s(&mut ranking, job, view.now_ms);
             let estimate_s = median_start_s(pools, needed, &remaining_s);
             let Some(estimate_s) = estimate_s.filter(|wait_s| *wait_s < UNKNOWN_S) else {
                 continue;

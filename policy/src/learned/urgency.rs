@@ -64,7 +64,8 @@ impl JobUrgency {
         let gpus = duration::requested_milligpu(job) as f64 / f64::from(MILLI);
         let [mean, per_end] = [remaining.log_mean, remaining.log_per_completion]
             .map(|remaining| (remaining - TIME_UNIT_S.ln()) / 2.0);
-        let (size, queue) = (gpus.max(MIN_GPUS).ln() - 1.0, params.pending_ratio.ln_1p());
+        let size = gpus.max(MIN_GPUS).ln() - 1.0;
+        let queue = params.pending_ratio.ln_1p();
         let worked_s = duration::worked_ms(job, now_ms) as f64 / 1000.0;
         let is_running = job.attempt.is_some();
         let row = [

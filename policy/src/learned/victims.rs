@@ -96,7 +96,8 @@ impl VictimIndex {
 
     /// Ranks the jobs that have changed or are due.
     pub(super) fn refresh(&mut self, view: &ClusterSnapshot, ranking: &mut PendingRanking<'_, '_>) {
-        let (state, now_ms) = (&view.state, view.now_ms);
+        let state = &view.state;
+        let now_ms = view.now_ms;
         let queues = || state.queues.keys().filter(|_| state.has_guarantees());
         if self.ranked.is_empty() || now_ms < self.now_ms || queues().ne(&self.queues) {
             *self = Self {
@@ -136,20 +137,18 @@ impl VictimIndex {
             if (yields || yields_to_priority(view, job))
                 && !ranking.predictor.resizable.contains(&id)
             {
-                let (key, rank) = (
-                    self.team_queue_of(view, job),
-                    (
-                        job.spec.priority,
-                        millionths(
-                            ranking.urgency(job).total()
-                                + if job.spec.has_disruption_budget() {
-                                    BUDGET_URGENCY
-                                } else {
-                                    0.0
-                                },
-                        ),
-                        id,
+                let key = self.team_queue_of(view, job);
+                let rank = (
+                    job.spec.priority,
+                    millionths(
+                        ranking.urgency(job).total()
+                            + if job.spec.has_disruption_budget() {
+                                BUDGET_URGENCY
+                            } else {
+                                0.0
+                            },
                     ),
+                    id,
                 );
                 self.ranks.insert(id, (key, rank));
                 let ranked = self.ranked.entry(key).or_default();
@@ -194,12 +193,16 @@ impl VictimIndex {
 }
 
 pub(super) fn has_checkpointed(view: &ClusterSnapshot, job: &Job) -> bool {
-    let is_reported =
-        || (view.estimates.get(&job.id)).is_some_and(|insight| insight.checkpoints_on_stop);
+    let is_reported = || {
+        view.estimates
+            .get(&job.id)
+            .is_some_and(|insight| insight.checkpoints_on_stop)
+    };
     // A job that reports its steps would also have reported a checkpoint.
-    match job.checkpoints.is_empty() {
-        true => job.progress.is_none() && is_reported(),
-        false => job.spec.grace_ms > 0 || is_reported(),
+    if job.checkpoints.is_empty() {
+        job.progress.is_none() && is_reported()
+    } else {
+        job.spec.grace_ms > 0 || is_reported()
     }
 }
 
@@ -209,7 +212,10 @@ fn protected_until_ms(view: &ClusterSnapshot, job: &Job) -> Option<u64> {
         .attempt
         .as_ref()
         .filter(|_| has_checkpointed(view, job))?;
-    let evictions = (job.past.iter()).filter(|past| matches!(past.end, AttemptEnd::Evicted { .. }));
+    let evictions = job
+        .past
+        .iter()
+        .filter(|past| matches!(past.end, AttemptEnd::Evicted { .. }));
     let min_run_ms =
         MIN_RUN_MS.max(MIN_RUN_PER_STARTUP * berth_planner::restart_cost_ms(job, view));
     Some(

@@ -36,9 +36,15 @@ impl PackingCluster {
     pub fn refresh(&mut self, state: &State) -> bool {
         self.roll_back(0);
         let same_nodes = self.nodes.len() == state.nodes.len()
-            && (self.nodes.iter().zip(state.nodes.keys())).all(|(node, id)| node.id == *id);
+            && self
+                .nodes
+                .iter()
+                .zip(state.nodes.keys())
+                .all(|(node, id)| node.id == *id);
         if !same_nodes {
-            self.nodes = (state.nodes.values())
+            self.nodes = state
+                .nodes
+                .values()
                 .map(|node| PackingNode::new(node, state, &mut self.models))
                 .collect();
             self.versions = (self.last_version + 1..).take(self.nodes.len()).collect();

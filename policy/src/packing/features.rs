@@ -107,7 +107,10 @@ impl NodeFeatureExtractor {
             .fragmentation
             .of_node(std::slice::from_ref(group), millicpu, gpus) as f64;
         let fragmented = fragmented / (self.fragmentation.weight() as f64 * f64::from(MILLI));
-        let (mut free, mut whole, mut large_parts, mut leftover) = (0.0, 0.0, 0.0, 0.0);
+        let mut free = 0.0;
+        let mut whole = 0.0;
+        let mut large_parts = 0.0;
+        let mut leftover = 0.0;
         for &gpu in &group.gpus {
             let milli = gpus[usize::from(gpu)].min(MILLI);
             let fraction = milli as f32 / unit;
@@ -166,7 +169,8 @@ fn expected_leftover(workload: &TypicalWorkload, model: &str) -> Vec<f32> {
     let mut leftover: Vec<f32> = Vec::with_capacity(MILLI as usize + 1);
     for free in 0..=MILLI as usize {
         let fitting = fractions.iter().filter(|(size, _)| *size <= free);
-        let (mut sum, mut weight) = (0.0, 0.0);
+        let mut sum = 0.0;
+        let mut weight = 0.0;
         for &(size, count) in fitting {
             sum += count * leftover[free - size];
             weight += count;

@@ -67,10 +67,14 @@ impl FragmentationModel {
             return 0;
         }
         let mut usable = 0;
-        let (mut milligpu_each, mut stranded, mut fitting) = (0, 0, u32::MAX);
+        let mut milligpu_each = 0;
+        let mut stranded = 0;
+        let mut fitting = u32::MAX;
         for demand in self.by_model.get(of_group.model).into_iter().flatten() {
             if demand.milligpu_each != milligpu_each {
-                (milligpu_each, stranded, fitting) = (demand.milligpu_each, 0, 0);
+                milligpu_each = demand.milligpu_each;
+                stranded = 0;
+                fitting = 0;
                 for free in free() {
                     let fits = free >= milligpu_each;
                     stranded += if fits { 0 } else { u64::from(free) };
@@ -94,7 +98,9 @@ impl GpuDemand {
 }
 
 fn demands(workload: &TypicalWorkload, model: &str) -> Vec<GpuDemand> {
-    let mut tasks: Vec<(u32, u32, u32, u64)> = (workload.tasks().iter())
+    let mut tasks: Vec<(u32, u32, u32, u64)> = workload
+        .tasks()
+        .iter()
         .filter(|(task, _)| task.gpus > 0 && task.accepts_model(model))
         .map(|(task, count)| (task.milligpu_each, task.gpus, task.millicpu, *count))
         .collect();
@@ -162,16 +168,18 @@ impl FragmentationMeter {
         }
         self.cache.resize(self.cluster.nodes().len(), (0, 0, 0));
         let nodes = self.cluster.nodes().iter().zip(self.cluster.versions());
-        let (mut sum, mut free_milligpu) = (0u128, 0);
+        let mut sum = 0u128;
+        let mut free_milligpu = 0;
         for (cached, (node, &version)) in self.cache.iter_mut().zip(nodes) {
             if cached.0 != version {
                 let is_schedulable = node.is_schedulable();
                 let fragments =
                     self.model
                         .of_node(&node.gpu_groups, node.free_millicpu, &node.free_per_gpu);
-                *cached = match is_schedulable {
-                    true => (version, fragments, node.free_milligpu()),
-                    false => (version, 0, 0),
+                *cached = if is_schedulable {
+                    (version, fragments, node.free_milligpu())
+                } else {
+                    (version, 0, 0)
                 };
             }
             sum += u128::from(cached.1);

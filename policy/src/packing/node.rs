@@ -42,7 +42,10 @@ impl PackingNode {
     pub(super) fn new(node: &Arc<Node>, state: &State, models: &mut Vec<String>) -> Self {
         let spec = &node.spec;
         let gpus = spec.gpus.iter().enumerate().map(|(index, _)| {
-            let used = (node.gpus.get(index)).map_or(0, |gpu| gpu.milligpu + gpu.reserved);
+            let used = node
+                .gpus
+                .get(index)
+                .map_or(0, |gpu| gpu.milligpu + gpu.reserved);
             MILLI.saturating_sub(used)
         });
         Self {
@@ -198,7 +201,9 @@ impl PackingNode {
 fn group_by_model(node: &Node, models: &mut Vec<String>) -> Vec<GpuGroup> {
     let mut groups: Vec<GpuGroup> = Vec::new();
     for (index, gpu) in (0u16..).zip(&node.spec.gpus) {
-        let existing = (models.iter()).position(|model| model.eq_ignore_ascii_case(&gpu.model));
+        let existing = models
+            .iter()
+            .position(|model| model.eq_ignore_ascii_case(&gpu.model));
         let model = existing.unwrap_or_else(|| {
             models.push(gpu.model.clone());
             models.len() - 1

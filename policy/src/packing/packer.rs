@@ -138,7 +138,8 @@ struct NodeFilter {
 impl NodeFilter {
     fn allows(&self, node: &PackingNode) -> bool {
         let is_near = |anchor: &Arc<NodeSpec>| {
-            (self.within).is_some_and(|within| within.is_same_domain(anchor, &node.record.spec))
+            self.within
+                .is_some_and(|within| within.is_same_domain(anchor, &node.record.spec))
         };
         (!self.needs_port || node.has_port())
             && self
@@ -302,12 +303,13 @@ impl<R: PackingRule> BinPacker<R> {
     ) -> u32 {
         let mut size = 0;
         let largest = self.cluster.scale().milligpu / MILLI;
-        let mut batch = match request.is_fraction() {
-            true => 1,
-            false => largest
+        let mut batch = if request.is_fraction() {
+            1
+        } else {
+            largest
                 .checked_div(request.gpus)
                 .unwrap_or(1)
-                .clamp(1, MAX_BATCH),
+                .clamp(1, MAX_BATCH)
         };
         while size < max_workers {
             batch = batch.min(max_workers - size);
@@ -391,8 +393,11 @@ impl<R: PackingRule> BinPacker<R> {
             score: 0,
         };
         row.scores.resize(nodes.len(), stale);
-        for (index, (cached, &version)) in
-            (row.scores.iter_mut().zip(self.cluster.versions())).enumerate()
+        for (index, (cached, &version)) in row
+            .scores
+            .iter_mut()
+            .zip(self.cluster.versions())
+            .enumerate()
         {
             if cached.version == version {
                 continue;
@@ -410,7 +415,10 @@ impl<R: PackingRule> BinPacker<R> {
             return self.rule.pick_node(&row.scores, rng);
         }
         let mut allowed = row.scores.clone();
-        for (cached, _) in (allowed.iter_mut().zip(nodes)).filter(|(_, node)| !filter.allows(node))
+        for (cached, _) in allowed
+            .iter_mut()
+            .zip(nodes)
+            .filter(|(_, node)| !filter.allows(node))
         {
             cached.score = DOES_NOT_FIT;
         }
@@ -426,7 +434,9 @@ impl<R: PackingRule> Policy for BinPacker<R> {
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         self.refresh(view);
         let mut admitted: Vec<(&Job, PackedJob)> = Vec::new();
-        let (mut tried, mut last, mut is_complete) = (0, None, true);
+        let mut tried = 0;
+        let mut last = None;
+        let mut is_complete = true;
         let mut cursor = PendingCursor::new(view.state.request_groups.iter(), None);
         while let Some((key, group)) = cursor.pop() {
             let is_over_budget =
@@ -465,7 +475,8 @@ impl<R: PackingRule> Policy for BinPacker<R> {
         let pending = view.state.pending.iter();
         let pending = pending.take_while(|key| Some(**key) <= last);
         Proposal {
-            bundles: (pending.filter_map(|key| view.state.jobs.get(&key.job)))
+            bundles: pending
+                .filter_map(|key| view.state.jobs.get(&key.job))
                 .map(bundle)
                 .collect(),
             remaining: RemainingJobs::InQueueOrder,
@@ -491,7 +502,9 @@ fn largest_first(jobs: &[(&Job, PackedJob)]) -> Vec<usize> {
 fn demand(job: &Job, sizes: &[u32]) -> (u64, u32, u64) {
     let groups = &job.spec.groups;
     let total = |amount: fn(&WorkerResources) -> u32| -> u64 {
-        (groups.iter().zip(sizes))
+        groups
+            .iter()
+            .zip(sizes)
             .map(|(group, &size)| u64::from(amount(&group.resources)) * u64::from(size))
             .sum()
     };

@@ -157,7 +157,9 @@ mod tests {
     }
 
     fn gpu_requests(workload: &TypicalWorkload) -> Vec<(u32, u32, u64)> {
-        (workload.tasks().iter())
+        workload
+            .tasks()
+            .iter()
             .map(|(task, count)| (task.milligpu_each, task.gpus, *count))
             .collect()
     }

@@ -43,7 +43,8 @@ impl AutoscaleFixture {
     fn new(nodes: u32) -> Self {
         let policy = by_name("autoscale:scan=10,idle=30+fifo").expect("it is listed");
         let mut cluster = TestCluster::new();
-        (cluster.state, cluster.now_ms) = (State::new(), 0);
+        cluster.state = State::new();
+        cluster.now_ms = 0;
         for number in 0..nodes {
             cluster.add_node(node(&format!("p-{number}")));
         }

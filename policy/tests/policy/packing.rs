@@ -98,7 +98,8 @@ fn packer(rule: impl PackingRule + 'static) -> Box<dyn Policy> {
 }
 
 fn workload(jobs: &[(usize, u32, u32)]) -> TypicalWorkload {
-    let specs: Vec<JobSpec> = (jobs.iter())
+    let specs: Vec<JobSpec> = jobs
+        .iter()
         .flat_map(|&(count, milligpu, cpus)| vec![job(milligpu, cpus); count])
         .collect();
     TypicalWorkload::from_specs(specs.iter())
@@ -321,7 +322,9 @@ fn all_packers(mix: &TypicalWorkload) -> Vec<Box<dyn Policy>> {
 fn reference_fragmentation(state: &State, mix: &TypicalWorkload) -> f64 {
     let mut sum = 0.0;
     for node in state.nodes.values().filter(|node| node.is_schedulable()) {
-        let free: Vec<u32> = (node.gpus.iter())
+        let free: Vec<u32> = node
+            .gpus
+            .iter()
             .map(|gpu| MILLI - gpu.milligpu - gpu.reserved)
             .collect();
         let total_free: u32 = free.iter().sum();

@@ -341,7 +341,8 @@ impl FreeResources {
             let hint = "say what the node has, or leave both out of the jobs' resources";
             return Some(ValidationError::new("node", problem, hint));
         };
-        (self.millicpu, self.mem_bytes) = (millicpu, mem_bytes);
+        self.millicpu = millicpu;
+        self.mem_bytes = mem_bytes;
         None
     }
 }

@@ -58,7 +58,9 @@ impl<'de> RecordDecoder<'de> {
     #[inline]
     fn enter_record(&mut self) -> Result<&'de [u8], RecordError> {
         let length: usize = self.read_primitive()?;
-        let (body, after) = (self.rest.split_at_checked(length))
+        let (body, after) = self
+            .rest
+            .split_at_checked(length)
             .ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
         self.rest = body;
         Ok(after)

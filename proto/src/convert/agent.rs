@@ -194,7 +194,8 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 Kind::Completing(key) => TaskEvent::Completing(required(Some(key), "completing")?),
                 Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
                 Kind::Usage(u) => {
-                    let (usage, idle_ms) = (u.usage.unwrap_or_default().into(), u.idle_ms);
+                    let usage = u.usage.unwrap_or_default().into();
+                    let idle_ms = u.idle_ms;
                     TaskEvent::Usage(
                         required(u.key, "usage.key")?,
                         Box::new(berth_types::UsageReport { usage, idle_ms }),

@@ -143,7 +143,9 @@ impl TryFrom<v1::Attempt> for Attempt {
             started_ms: a.started_ms,
             resumed_step: a.resumed_step,
             placed_because: a.placed_because,
-            ports: (a.ports.into_iter())
+            ports: a
+                .ports
+                .into_iter()
                 .map(|port| decode_u16(port, "ports"))
                 .collect::<Result<_, _>>()?,
             usage: a.usage.map(|usage| Box::new(usage.into())),

@@ -37,9 +37,10 @@ impl From<v1::TaskSecret> for TaskSecret {
     fn from(s: v1::TaskSecret) -> Self {
         Self {
             name: s.name,
-            value: match s.error.is_empty() {
-                true => Ok(SecretValue(s.value.into())),
-                false => Err(s.error),
+            value: if s.error.is_empty() {
+                Ok(SecretValue(s.value.into()))
+            } else {
+                Err(s.error)
             },
         }
     }

@@ -156,9 +156,10 @@ impl<W, D: Field<W>> Field<Vec<W>> for Vec<D> {
         // `collect` would reuse the input's allocation, which has capacity for at least four items.
         let mut decoded = Vec::with_capacity(wire.len());
         for (i, item) in wire.into_iter().enumerate() {
-            decoded.push(match D::REPORTS_INDEX {
-                true => D::from_wire(item, &format_args!("{path}[{i}]"))?,
-                false => D::from_wire(item, path)?,
+            decoded.push(if D::REPORTS_INDEX {
+                D::from_wire(item, &format_args!("{path}[{i}]"))?
+            } else {
+                D::from_wire(item, path)?
             });
         }
         Ok(decoded)

@@ -95,7 +95,10 @@ impl From<v1::Routes> for GatewayRoutes {
     fn from(table: v1::Routes) -> Self {
         Self {
             routes: table.routes.into_iter().map(Into::into).collect(),
-            keys: (table.keys.into_iter().chain(table.restricted_keys))
+            keys: table
+                .keys
+                .into_iter()
+                .chain(table.restricted_keys)
                 .map(Into::into)
                 .collect(),
         }

@@ -31,7 +31,8 @@ pub fn downgrade_tasks(tasks: &mut [LaunchTask]) {
             last.insert(cached.unwrap_or_else(|| (task.clone(), downgrade(task))));
         task.env = Arc::clone(&downgraded.env);
         task.command = Arc::clone(&downgraded.command);
-        (task.origin, task.watch) = (None, None);
+        task.origin = None;
+        task.watch = None;
     }
 }
 

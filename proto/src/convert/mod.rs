@@ -159,7 +159,9 @@ fn decode_enum<D: Copy>(
     let variant = usize::try_from(number)
         .ok()
         .and_then(|index| variants.get(index));
-    (variant.map(|(_, value)| *value)).ok_or_else(|| DecodeError::unknown(field, number))
+    variant
+        .map(|(_, value)| *value)
+        .ok_or_else(|| DecodeError::unknown(field, number))
 }
 
 fn encode_list<'a, D, W>(items: &'a [D]) -> Vec<W>

@@ -38,7 +38,8 @@ impl TryFrom<v1::KnownNode> for ExternalNode {
         let mut spec = n.spec.ok_or_else(|| DecodeError::missing("spec"))?;
         spec.address.clone_from(&spec.name);
         // Every gang needs a port to be placed, although the caller does not use it.
-        (spec.port_first, spec.port_count) = (1, u16::MAX.into());
+        spec.port_first = 1;
+        spec.port_count = u16::MAX.into();
         spec.agent_version = String::new();
         Ok(Self {
             id: NodeId(n.id),

@@ -40,7 +40,9 @@ impl v1::SetQueueRequest {
             share_gpus: change.share_gpus.map(|sharing| sharing as i32),
             users: names(&change.users),
             nodes: names(&change.nodes),
-            node_labels: (change.node_labels.clone())
+            node_labels: change
+                .node_labels
+                .clone()
                 .map(|labels| v1::set_queue_request::Labels { labels }),
             is_default: change.is_default,
             default_time_ms: change.default_time_ms,

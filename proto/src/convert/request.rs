@@ -230,12 +230,14 @@ impl TryFrom<v1::RebootRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(r: v1::RebootRequest) -> Result<Self, DecodeError> {
-        let (at_once, evict) = (r.at_once.max(1), r.evict);
+        let at_once = r.at_once.max(1);
+        let evict = r.evict;
         Ok(Request::ChangeNode {
             name: decode_node_name(r.name)?,
-            change: match r.cancel {
-                true => berth_types::NodeChange::CancelReboot,
-                false => berth_types::NodeChange::Reboot { at_once, evict },
+            change: if r.cancel {
+                berth_types::NodeChange::CancelReboot
+            } else {
+                berth_types::NodeChange::Reboot { at_once, evict }
             },
         })
     }

@@ -136,7 +136,8 @@ impl TryFrom<v1::GetTeamUsageRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(request: v1::GetTeamUsageRequest) -> Result<Self, DecodeError> {
-        let (from_ms, to_ms) = (request.from_ms, request.to_ms.unwrap_or(u64::MAX));
+        let from_ms = request.from_ms;
+        let to_ms = request.to_ms.unwrap_or(u64::MAX);
         if to_ms <= from_ms {
             return Err(DecodeError::new(
                 "to_ms",

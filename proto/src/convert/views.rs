@@ -151,7 +151,9 @@ impl TryFrom<Response> for v1::JobCurves {
             forecast: stats.forecast,
         });
         Ok(Self {
-            figures: (metrics.map(|(name, series)| encode_series(name, series.points()))).collect(),
+            figures: metrics
+                .map(|(name, series)| encode_series(name, series.points()))
+                .collect(),
             gpu_use: Some(encode_series(
                 "gpu_use",
                 job.series.gpu_utilisation.points(),

@@ -140,9 +140,10 @@ impl StepHost {
             .spool
             .front()
             .map_or(0, |first| self.printed_bytes - first.offset);
-        match self.is_connected {
-            true => bytes < WINDOW_BYTES,
-            false => bytes + ((self.spool.len() * size_of::<OutputChunk>()) as u64) < SPOOL_BYTES,
+        if self.is_connected {
+            bytes < WINDOW_BYTES
+        } else {
+            bytes + ((self.spool.len() * size_of::<OutputChunk>()) as u64) < SPOOL_BYTES
         }
     }
 
@@ -178,7 +179,8 @@ impl StepHost {
             }
             HostInput::Exited(code, reason) => self.end(code, reason, &mut out),
             HostInput::AttemptStopping => {
-                (self.is_attempt_stopping, self.stop_at_ms) = (true, None);
+                self.is_attempt_stopping = true;
+                self.stop_at_ms = None;
                 self.stop(&mut out);
             }
             HostInput::Tick { has_leader } => self.on_tick(has_leader, &mut out),
@@ -196,12 +198,15 @@ impl StepHost {
                 output_acked: taken,
                 guarded,
             } => {
-                (self.is_connected, self.is_guarded, self.has_left) = (true, guarded, false);
+                self.is_connected = true;
+                self.is_guarded = guarded;
+                self.has_left = false;
                 self.on_ack(taken);
                 self.replay(out);
             }
             ToStepHost::Begin(program, limit_ms) if self.phase == HostPhase::Waiting => {
-                (self.phase, self.last_active_ms) = (HostPhase::Running, self.now_ms);
+                self.phase = HostPhase::Running;
+                self.last_active_ms = self.now_ms;
                 self.stop_at_ms = (limit_ms > 0).then(|| self.now_ms.saturating_add(limit_ms));
                 out.push(HostEffect::Start(program));
             }
@@ -334,7 +339,9 @@ impl StepHost {
             reason,
             timed_out: self.timed_out,
         };
-        (self.stop_at_ms, self.kill_at_ms, self.idle_limit_ms) = (None, None, None);
+        self.stop_at_ms = None;
+        self.kill_at_ms = None;
+        self.idle_limit_ms = None;
         self.send(FromStepHost::Exited(ended.clone()), out);
         self.phase = HostPhase::Ended(ended);
     }

@@ -147,12 +147,15 @@ impl<B: Clone> HostLink<B> {
                 begun,
                 signals,
             } => {
-                (self.is_ready, self.was_ready, self.refused_since_ms) = (true, true, None);
+                self.is_ready = true;
+                self.was_ready = true;
+                self.refused_since_ms = None;
                 self.is_legacy_host = signals.is_none();
                 self.on_read(typed);
-                match self.is_cancelled {
-                    true => self.cancel(),
-                    false => self.resend_missed(begun, signals),
+                if self.is_cancelled {
+                    self.cancel()
+                } else {
+                    self.resend_missed(begun, signals)
                 }
             }
             FromStepHost::Output(output) => {

@@ -87,7 +87,8 @@ fn time_limit_applies_without_masters_and_exit_waits_for_caller() {
 
 #[test]
 fn output_spool_is_bounded_and_cleared_on_abandon() {
-    let (mut host, mut bytes) = (disconnected_host(true, 0), 0);
+    let mut host = disconnected_host(true, 0);
+    let mut bytes = 0;
     while host.has_spool_space() && bytes < 2 * SPOOL_BYTES {
         host.step::<()>(0, host::HostInput::Printed(vec![0; 100], false));
         bytes += 100;
@@ -113,10 +114,8 @@ fn link_gives_up_only_on_error_response() {
         (ErrorKind::NotFound, "NO_SUCH_TARGET", false, false),
         (ErrorKind::FailedPrecondition, "NOT_RUNNING", false, false),
     ] {
-        let (mut link, error) = (
-            HostLink::<()>::default(),
-            ApiError::new(kind, reason, "", ""),
-        );
+        let mut link = HostLink::<()>::default();
+        let error = ApiError::new(kind, reason, "", "");
         link.on_message(FromStepHost::Ready {
             input_acked: 0,
             begun: true,
@@ -133,14 +132,12 @@ fn link_gives_up_only_on_error_response() {
 
 #[test]
 fn legacy_host_gets_no_duplicate_signal() {
-    let (mut link, ready) = (
-        HostLink::<()>::default(),
-        FromStepHost::Ready {
-            input_acked: 0,
-            begun: true,
-            signals: None,
-        },
-    );
+    let mut link = HostLink::<()>::default();
+    let ready = FromStepHost::Ready {
+        input_acked: 0,
+        begun: true,
+        signals: None,
+    };
     link.on_message(ready.clone());
     link.on_request(LinkRequest::Signal(10));
     link.on_broken(0, None, true);

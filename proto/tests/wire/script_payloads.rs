@@ -12,7 +12,8 @@ fn changing_short_variable_keeps_other_chunks_shared() {
             ..Parcel::default()
         }
     });
-    let (stored, chunks) = (first.into_pieces(), second.clone().into_pieces());
+    let stored = first.into_pieces();
+    let chunks = second.clone().into_pieces();
     let new = chunks.iter().filter(|chunk| !stored.contains(chunk));
     assert!(new.map(|chunk| chunk.0.len()).sum::<usize>() < 100);
     let joined = SecretValue(chunks.iter().flat_map(|chunk| chunk.0.clone()).collect());

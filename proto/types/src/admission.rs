@@ -63,7 +63,8 @@ impl NodeAdmission {
 
     /// Returns why the node rejects a job with these needs, or `None` if it accepts the job.
     pub fn rejection_reason(&self, needs: &AdmissionNeeds) -> Option<&'static str> {
-        let (supported, required) = (self.abilities, needs.abilities);
+        let supported = self.abilities;
+        let required = needs.abilities;
         if needs.outside_queue {
             Some("the requested nodes have left the job's queue or reservation")
         } else if needs.pod_selector != 0 {

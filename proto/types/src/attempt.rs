@@ -195,7 +195,10 @@ impl TaskPlacement {
 impl Attempt {
     /// Thousandths of GPUs allocated to tasks that have not ended.
     pub fn allocated_milligpu(&self) -> u64 {
-        let live = (self.tasks.iter()).filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
+        let live = self
+            .tasks
+            .iter()
+            .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
         live.map(|task| task.placement.milligpu()).sum()
     }
 }

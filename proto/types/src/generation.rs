@@ -45,7 +45,10 @@ pub struct Generation {
 impl Generation {
     /// The rank that a task has in the program, or will have.
     pub fn position(&self, task: Rank) -> Option<usize> {
-        (self.members.iter().chain(&self.joining)).position(|rank| *rank == task)
+        self.members
+            .iter()
+            .chain(&self.joining)
+            .position(|rank| *rank == task)
     }
 
     /// True if the task has the training's state.
@@ -65,7 +68,8 @@ impl Attempt {
     pub fn workers(&self) -> impl Iterator<Item = &TaskRecord> + Clone {
         let generation = self.generation.as_deref();
         let static_tasks = generation.map_or(self.tasks.as_slice(), |_| &[]);
-        let ranks = (generation.into_iter())
+        let ranks = generation
+            .into_iter()
             .flat_map(|generation| generation.members.iter().chain(&generation.joining));
         static_tasks
             .iter()

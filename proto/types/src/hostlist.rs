@@ -93,14 +93,18 @@ fn format_family(prefix: &str, numbers: impl Iterator<Item = (u64, usize)>) -> S
             }),
         }
     }
-    let write = |&NumberRun { first, last, width }: &NumberRun| match first == last {
-        true => format!("{first:0width$}"),
-        false => format!("{first:0width$}-{last:0width$}"),
+    let write = |&NumberRun { first, last, width }: &NumberRun| {
+        if first == last {
+            format!("{first:0width$}")
+        } else {
+            format!("{first:0width$}-{last:0width$}")
+        }
     };
-    let inside = Vec::from_iter(runs.iter().map(write)).join(",");
-    match inside.contains([',', '-']) {
-        true => format!("{prefix}[{inside}]"),
-        false => format!("{prefix}{inside}"),
+    let inside = runs.iter().map(write).collect::<Vec<_>>().join(",");
+    if inside.contains([',', '-']) {
+        format!("{prefix}[{inside}]")
+    } else {
+        format!("{prefix}{inside}")
     }
 }
 
@@ -199,7 +203,7 @@ fn expand(pattern: &str, max_names: usize) -> Result<Option<Vec<String>>, Hostli
         }
         names.iter_mut().for_each(|name| name.push_str(fixed));
         if !runs.is_empty() {
-            let numbers = Vec::from_iter(runs.iter().flat_map(NumberRun::numbers));
+            let numbers: Vec<_> = runs.iter().flat_map(NumberRun::numbers).collect();
             let with_numbers =
                 |name: String| numbers.iter().map(move |number| format!("{name}{number}"));
             names = names.into_iter().flat_map(with_numbers).collect();

@@ -88,9 +88,10 @@ impl ImageReference {
             && digest.is_none_or(|digest| digest.strip_prefix("sha256:").is_some_and(is_sha256));
         is_valid.then(|| Self {
             registry: registry.to_owned(),
-            repository: match registry == DOCKER_HUB && !repository.contains('/') {
-                true => format!("library/{repository}"),
-                false => repository.to_owned(),
+            repository: if registry == DOCKER_HUB && !repository.contains('/') {
+                format!("library/{repository}")
+            } else {
+                repository.to_owned()
             },
             version: digest.unwrap_or(tag).to_owned(),
         })

@@ -79,12 +79,12 @@ impl InheritedCheckpoint {
 impl CheckpointInheritance {
     /// The checkpoints for one array element; `None` if it has none.
     pub fn for_element(&self, index: u32) -> Option<Self> {
-        let checkpoints = Vec::from_iter(
-            self.checkpoints
-                .iter()
-                .filter(|checkpoint| checkpoint.index == Some(index))
-                .cloned(),
-        );
+        let checkpoints: Vec<_> = self
+            .checkpoints
+            .iter()
+            .filter(|checkpoint| checkpoint.index == Some(index))
+            .cloned()
+            .collect();
         Some(Self {
             from_jobs: vec![checkpoints.first()?.job],
             checkpoints,

@@ -438,11 +438,23 @@ impl JobSpec {
                 .sum::<usize>()
             + self.work_dir.len()
             + self.checkpoint.dir.len()
-            + (self.checkpoint.resume.iter().map(|word| word.len() + 1)).sum::<usize>()
+            + self
+                .checkpoint
+                .resume
+                .iter()
+                .map(|word| word.len() + 1)
+                .sum::<usize>()
             + self.starts.workflow.len()
             + self.setup.as_deref().map_or(0, JobEnvironment::text_bytes)
             + self.array.as_deref().map_or(0, ArraySpec::text_bytes)
-            + (self.origin.as_ref()).map_or(0, |origin| origin.directory.len())
-            + (self.checkpoint.watch.as_ref()).map_or(0, |w| w.pattern.len() + w.complete.len())
+            + self
+                .origin
+                .as_ref()
+                .map_or(0, |origin| origin.directory.len())
+            + self
+                .checkpoint
+                .watch
+                .as_ref()
+                .map_or(0, |w| w.pattern.len() + w.complete.len())
     }
 }

@@ -30,7 +30,10 @@ impl JobSpec {
         self.preemptible.is_some()
             || self.groups.iter().any(|group| !group.sizes.is_empty())
             || self.checkpoint.inherits.is_some()
-            || (self.checkpoint.resume.iter())
+            || self
+                .checkpoint
+                .resume
+                .iter()
                 .any(|word| word.contains(crate::job::STEP_PLACEHOLDER))
     }
 
@@ -55,11 +58,17 @@ impl JobSpec {
             || !self.checkpoint.resume.is_empty()
             || is_templated(&self.work_dir)
             || is_templated(&self.checkpoint.dir)
-            || (self.groups.iter())
+            || self
+                .groups
+                .iter()
                 .any(|group| group.layout.is_some() || group.resources.per_node > 0)
-            || (self.array.as_ref())
+            || self
+                .array
+                .as_ref()
                 .is_some_and(|array| array.max_failures > 0 || array.part_of.is_some())
-            || (self.dataset_sources()).any(|source| source.starts_with(['{', '$']))
+            || self
+                .dataset_sources()
+                .any(|source| source.starts_with(['{', '$']))
     }
 
     fn has_rules(&self) -> bool {
@@ -80,7 +89,10 @@ impl JobSpec {
         if self.has_slices() {
             return RELEASE_0_5;
         }
-        let is_limited = (self.service.as_ref()).is_some_and(|spec| spec.max_concurrency.is_some());
+        let is_limited = self
+            .service
+            .as_ref()
+            .is_some_and(|spec| spec.max_concurrency.is_some());
         if self.has_roles()
             || self.restart.change_gpu_type
             || is_limited
@@ -92,10 +104,16 @@ impl JobSpec {
         {
             return REQUESTS_SINCE;
         }
-        if (self.groups.iter()).any(|group| !group.resources.counted.is_empty()) {
+        if self
+            .groups
+            .iter()
+            .any(|group| !group.resources.counted.is_empty())
+        {
             return REQUESTS_SINCE;
         }
-        if (self.batch.as_ref())
+        if self
+            .batch
+            .as_ref()
             .is_some_and(|batch| batch.deadline_ms > 0 || !batch.input.is_empty())
         {
             return REQUESTS_SINCE;

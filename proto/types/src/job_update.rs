@@ -132,17 +132,24 @@ impl PendingJobUpdate {
     pub fn apply(&self, spec: &mut JobSpec) {
         if let Some(after) = &self.after {
             spec.starts.after.clone_from(&after.jobs);
-            (spec.starts.one_of, spec.starts.delay_ms) = (after.one_of, after.delay_ms);
+            spec.starts.one_of = after.one_of;
+            spec.starts.delay_ms = after.delay_ms;
         }
         spec.starts.begin_ms = self.begin_ms.unwrap_or(spec.starts.begin_ms);
         if let Some(groups) = &self.unix_groups {
-            (Arc::make_mut(spec.authorization.get_or_insert_default()).groups).clone_from(groups);
+            Arc::make_mut(spec.authorization.get_or_insert_default())
+                .groups
+                .clone_from(groups);
         }
         if let Some(account) = &self.account {
-            (Arc::make_mut(spec.accounting.get_or_insert_default()).account).clone_from(account);
+            Arc::make_mut(spec.accounting.get_or_insert_default())
+                .account
+                .clone_from(account);
         }
         if let Some(qos) = &self.qos {
-            (Arc::make_mut(spec.accounting.get_or_insert_default()).qos).clone_from(qos);
+            Arc::make_mut(spec.accounting.get_or_insert_default())
+                .qos
+                .clone_from(qos);
         }
         if let Some(queue) = &self.queue {
             spec.queue.clone_from(queue);
@@ -163,7 +170,9 @@ impl PendingJobUpdate {
             }
         }
         if let Some(nodes) = &self.exclude_nodes {
-            (spec.groups.iter_mut()).for_each(|group| group.exclude_nodes.clone_from(nodes));
+            spec.groups
+                .iter_mut()
+                .for_each(|group| group.exclude_nodes.clone_from(nodes));
         }
         if let Some(admitted) = &self.admitted {
             copy_admitted_fields(spec, admitted);
@@ -182,8 +191,10 @@ fn copy_admitted_fields(spec: &mut JobSpec, admitted: &JobSpec) {
         group.nodes.clone_from(&new.nodes);
         group.node_labels.clone_from(&new.node_labels);
         if group.layout.is_some() {
-            (group.layout, group.resources) = (new.layout.clone(), new.resources.clone());
-            (group.min_workers, group.max_workers) = (new.min_workers, new.max_workers);
+            group.layout = new.layout.clone();
+            group.resources = new.resources.clone();
+            group.min_workers = new.min_workers;
+            group.max_workers = new.max_workers;
         }
     }
 }

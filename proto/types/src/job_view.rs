@@ -87,14 +87,17 @@ pub struct JobBrief {
 impl JobBrief {
     /// Copies the fields into `view`, reusing its allocations.
     pub fn fill(&self, view: &mut JobView) {
-        (view.id, view.state) = (JobId(self.id), JobState::Pending);
-        (view.submitted_ms, view.position) = (self.submitted_ms, self.position);
+        view.id = JobId(self.id);
+        view.state = JobState::Pending;
+        view.submitted_ms = self.submitted_ms;
+        view.position = self.position;
         view.reason.clone_from(&self.reason);
         let spec = Arc::make_mut(&mut view.spec);
         spec.name.clone_from(&self.name);
         spec.user.clone_from(&self.user);
         spec.queue.clone_from(&self.queue);
-        (spec.priority, spec.time_limit_ms) = (self.priority, self.time_limit_ms);
+        spec.priority = self.priority;
+        spec.time_limit_ms = self.time_limit_ms;
         spec.groups.resize_with(1, Default::default);
         spec.groups[0].min_workers = self.min_workers;
         spec.groups[0].resources.per_node = self.per_node;

@@ -116,7 +116,8 @@ impl JobSpec {
         {
             let mut others = head.clone();
             "head".clone_into(&mut head.name);
-            (head.min_workers, head.max_workers) = (1, 1);
+            head.min_workers = 1;
+            head.max_workers = 1;
             head.sizes.clear();
             if others.max_workers > 1 {
                 if others.name == head.name {
@@ -126,8 +127,9 @@ impl JobSpec {
                 others.max_workers -= 1;
                 others.sizes.retain(|size| *size > 1);
                 others.sizes.iter_mut().for_each(|size| *size -= 1);
-                others.min_workers =
-                    (others.min_workers).max(others.sizes.first().copied().unwrap_or(0));
+                others.min_workers = others
+                    .min_workers
+                    .max(others.sizes.first().copied().unwrap_or(0));
                 others.command.clear();
                 self.groups.push(others);
             }

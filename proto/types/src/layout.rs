@@ -101,7 +101,8 @@ impl SlurmLayout {
             .map_or(1, |total| total.div_ceil(nodes));
         let gpus = self.gpus_for(tasks).max(self.gpus.div_ceil(nodes));
         let cpu_tasks = if self.overcommit { 1 } else { tasks };
-        let cpus = (cpu_tasks.saturating_mul(self.cpus_per_task.max(1)))
+        let cpus = cpu_tasks
+            .saturating_mul(self.cpus_per_task.max(1))
             .max(self.cpus_per_gpu.saturating_mul(gpus))
             .max(self.cpus_per_node);
         self.with_memory(cpus, gpus)
@@ -129,7 +130,8 @@ impl SlurmLayout {
 
     /// A share of `cpus` and `gpus`, with the memory that the layout implies for them.
     pub fn with_memory(&self, cpus: u32, gpus: u32) -> NodeShare {
-        let mem_bytes = (self.mem_per_node_bytes)
+        let mem_bytes = self
+            .mem_per_node_bytes
             .max(self.mem_per_cpu_bytes.saturating_mul(cpus.into()))
             .max(self.mem_per_gpu_bytes.saturating_mul(gpus.into()));
         NodeShare {

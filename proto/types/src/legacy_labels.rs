@@ -98,7 +98,9 @@ impl JobSpec {
     pub fn labels_with_legacy(&self) -> impl Iterator<Item = (String, String)> + '_ {
         let labels = self.labels.iter();
         let labels = labels.map(|(label, text)| (label.clone(), text.clone()));
-        let dashboard = (self.dashboard).map(|port| (DASHBOARD_LABEL.to_owned(), port.to_string()));
+        let dashboard = self
+            .dashboard
+            .map(|port| (DASHBOARD_LABEL.to_owned(), port.to_string()));
         labels
             .chain(dashboard)
             .chain(SETTINGS.iter().filter_map(|setting| {
@@ -122,8 +124,11 @@ impl JobSpec {
         spec.labels = self.labels_with_legacy().collect();
         spec.speculation = None;
         let checkpoint = &mut spec.checkpoint;
-        (checkpoint.every_ms, checkpoint.grace_ms, checkpoint.copies) = (None, None, None);
-        (spec.restart.hang_timeout_ms, spec.restart.cure_slow) = (None, None);
+        checkpoint.every_ms = None;
+        checkpoint.grace_ms = None;
+        checkpoint.copies = None;
+        spec.restart.hang_timeout_ms = None;
+        spec.restart.cure_slow = None;
         Some(spec)
     }
 

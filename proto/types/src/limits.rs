@@ -50,7 +50,9 @@ impl<'a> TrackedResource<'a> {
 
     /// Parses the entries of `amounts`, skipping unknown names.
     pub fn entries(amounts: &'a ResourceAmounts) -> impl Iterator<Item = (Self, u64)> {
-        (amounts.iter()).filter_map(|(name, amount)| Some((Self::parse(name)?, *amount)))
+        amounts
+            .iter()
+            .filter_map(|(name, amount)| Some((Self::parse(name)?, *amount)))
     }
 
     /// Formats an amount, such as `4 h100 GPUs`.
@@ -141,7 +143,10 @@ pub(crate) fn validate_amounts(
     for name in amounts.keys() {
         crate::job::validate_name(field, name, errors);
         if !is_valid(&name.as_str()) {
-            let valid = Vec::from_iter(TrackedResource::NAMES.split(", ").filter(is_valid));
+            let valid: Vec<_> = TrackedResource::NAMES
+                .split(", ")
+                .filter(is_valid)
+                .collect();
             let problem = format!(
                 "`{:.64}` cannot be set here",
                 name.escape_debug().to_string()

@@ -61,7 +61,8 @@ impl MetricSeries {
         while self.points.len() >= MAX_POINTS {
             self.bucket_shift += 1;
             let shift = self.bucket_shift;
-            (self.points).dedup_by_key(|(step, _)| step.checked_shr(shift).unwrap_or(0));
+            self.points
+                .dedup_by_key(|(step, _)| step.checked_shr(shift).unwrap_or(0));
         }
         self.points.push(point);
     }
@@ -157,7 +158,8 @@ impl MetricBuffer {
     pub fn take_reports(&mut self, min_points: usize) -> Vec<MetricReport> {
         let mut by_rank = BTreeMap::<u32, PointsByMetric>::new();
         for (name, buffered) in &mut self.0 {
-            let (stored, from) = (buffered.series.points(), buffered.first_unsent.take());
+            let stored = buffered.series.points();
+            let from = buffered.first_unsent.take();
             let sent = stored.partition_point(|(step, _)| from.is_none_or(|from| *step < from));
             let new = &stored[sent.min(stored.len().saturating_sub(min_points))..];
             if !new.is_empty() {
@@ -172,7 +174,9 @@ impl MetricBuffer {
     }
 
     pub fn all_series(&self) -> impl Iterator<Item = (&String, &[MetricPoint])> {
-        (self.0.iter()).map(|(name, buffered)| (name, buffered.series.points()))
+        self.0
+            .iter()
+            .map(|(name, buffered)| (name, buffered.series.points()))
     }
 }
 
@@ -213,8 +217,15 @@ mod tests {
         buffer.record(3, "last stage", &points(1..3));
         buffer.record(0, "line\nbreak", &points(1..3));
         let mut metrics = JobMetricSeries::default();
-        (buffer.take_reports(0).iter()).for_each(|report| metrics.add(&report.points));
-        let newest = Vec::from_iter(metrics.newest().into_values().map(MetricValue::value));
+        buffer
+            .take_reports(0)
+            .iter()
+            .for_each(|report| metrics.add(&report.points));
+        let newest: Vec<_> = metrics
+            .newest()
+            .into_values()
+            .map(MetricValue::value)
+            .collect();
         assert_eq!(newest, [2.0, 1.0]);
         assert_eq!(
             (buffer.take_reports(0).len(), buffer.take_reports(1).len()),

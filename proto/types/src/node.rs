@@ -132,9 +132,12 @@ impl NodeSpec {
     /// may share a name.
     pub fn domain_path(&self, layer: TopologyLayer) -> Option<[&str; TopologyLayer::ALL.len()]> {
         self.domain(layer)?;
-        Some(TopologyLayer::ALL.map(|other| match other < layer {
-            true => "",
-            false => self.domain(other).unwrap_or_default(),
+        Some(TopologyLayer::ALL.map(|other| {
+            if other < layer {
+                ""
+            } else {
+                self.domain(other).unwrap_or_default()
+            }
         }))
     }
 

@@ -120,12 +120,15 @@ impl NodeReservation {
                 && lasts_into(other, self)
                 && !other.maintenance
         });
-        let mut free = Vec::from_iter(nodes.iter().filter(|node| {
-            let name = &node.spec.name;
-            node.state == NodeState::Ready
-                && self.covers(name)
-                && !overlapping.clone().any(|other| other.covers(name))
-        }));
+        let mut free: Vec<_> = nodes
+            .iter()
+            .filter(|node| {
+                let name = &node.spec.name;
+                node.state == NodeState::Ready
+                    && self.covers(name)
+                    && !overlapping.clone().any(|other| other.covers(name))
+            })
+            .collect();
         if !(1..=free.len()).contains(&count) {
             let hint = format!("at least 1; {} are in service and not reserved", free.len());
             return Err(ValidationError::new(
@@ -134,10 +137,10 @@ impl NodeReservation {
                 hint,
             ));
         }
-        let ends = BTreeMap::from_iter(
-            jobs.iter()
-                .filter_map(|job| Some((job.id, self.overlap_until_ms(job)?))),
-        );
+        let ends: BTreeMap<_, _> = jobs
+            .iter()
+            .filter_map(|job| Some((job.id, self.overlap_until_ms(job)?)))
+            .collect();
         free.sort_by_cached_key(|node| {
             let busy_until_ms = node.jobs.iter().filter_map(|job| ends.get(job)).max();
             (busy_until_ms, node.tasks, &node.spec.name)

@@ -46,7 +46,9 @@ impl NotifyTrigger {
 
     /// Parses a name, ignoring case.
     pub fn from_name(name: &str) -> Option<Self> {
-        (Self::ALL.into_iter()).find(|trigger| trigger.name().eq_ignore_ascii_case(name))
+        Self::ALL
+            .into_iter()
+            .find(|trigger| trigger.name().eq_ignore_ascii_case(name))
     }
 
     /// True for triggers that concern operators rather than a job.
@@ -81,7 +83,9 @@ impl Default for NotifySettings {
 /// A webhook's scheme, host and port; `None` for other addresses. Only this part may be shown, since the path is a
 /// secret.
 pub fn webhook_origin(address: &str) -> Option<&str> {
-    let rest = (address.strip_prefix("https://")).or_else(|| address.strip_prefix("http://"))?;
+    let rest = address
+        .strip_prefix("https://")
+        .or_else(|| address.strip_prefix("http://"))?;
     let host_len = rest.find(['/', '?', '#']).unwrap_or(rest.len());
     Some(&address[..address.len() - rest.len() + host_len])
 }

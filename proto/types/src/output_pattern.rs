@@ -40,7 +40,8 @@ impl OutputPlaceholders<'_> {
         if pattern.contains('\\') {
             return Ok(pattern.replace("%%", "%").replace('\\', ""));
         }
-        let (mut path, mut rest) = (String::new(), pattern);
+        let mut path = String::new();
+        let mut rest = pattern;
         while let Some((before, after)) = rest.split_once('%') {
             path.push_str(before);
             let mut tail = after

@@ -370,7 +370,10 @@ impl QueueLimits {
             ));
         }
         let is_listed = self.users.contains(&spec.user)
-            || (spec.unix_groups().iter()).any(|group| self.groups.contains(group));
+            || spec
+                .unix_groups()
+                .iter()
+                .any(|group| self.groups.contains(group));
         if !is_listed && self.users.len() + self.groups.len() > 0 {
             let problem = format!("`{name}` is not open to {}", spec.user);
             let hint = "`berth queues` lists the queues and their users";

@@ -90,11 +90,16 @@ impl JobSpec {
             group.nodes.clone_from(&requested.nodes);
             group.node_labels.clone_from(&requested.node_labels);
             group.needs.outside_queue = false;
-            if let Some(layout) = group.layout.as_mut().filter(|_| requested.default_memory) {
+            if let Some(layout) = group.layout.as_mut()
+                && requested.default_memory
+            {
                 let layout = Arc::make_mut(layout);
-                (layout.mem_per_cpu_bytes, layout.mem_per_gpu_bytes) = (0, 0);
+                layout.mem_per_cpu_bytes = 0;
+                layout.mem_per_gpu_bytes = 0;
             }
-            if let Some(layout) = group.layout.as_mut().filter(|_| requested.default_cpus) {
+            if let Some(layout) = group.layout.as_mut()
+                && requested.default_cpus
+            {
                 Arc::make_mut(layout).cpus_per_gpu = 0;
             }
         }

@@ -118,9 +118,10 @@ impl JobSpec {
 
     /// The launcher that starts a group. The job's launcher starts the job's world.
     pub fn launcher_of<'a>(&'a self, group: &'a GroupSpec) -> Option<&'a LauncherSpec> {
-        match group.has_own_world() {
-            true => group.launcher(),
-            false => self.launcher.as_deref(),
+        if group.has_own_world() {
+            group.launcher()
+        } else {
+            self.launcher.as_deref()
         }
     }
 
@@ -244,7 +245,8 @@ impl JobSpec {
         let mut reject_if = |is_invalid: bool, field: &str, problem: &str, hint: &str| {
             errors.extend(is_invalid.then(|| ValidationError::new(field, problem, hint)));
         };
-        let (is_checked, is_awaited) = (role.ready.is_some(), self.is_awaited(group));
+        let is_checked = role.ready.is_some();
+        let is_awaited = self.is_awaited(group);
         let hint = "drop `world`, or give the launcher to the whole job";
         reject_if(
             role.launcher.is_some() && !group.has_own_world(),
@@ -324,7 +326,8 @@ impl JobSpec {
             );
             return Some(ValidationError::new("after", problem, hint));
         }
-        let (mut stack, mut seen) = (vec![group], std::collections::BTreeSet::new());
+        let mut stack = vec![group];
+        let mut seen = std::collections::BTreeSet::new();
         while let Some(next) = stack.pop() {
             stack.extend(
                 next.after()

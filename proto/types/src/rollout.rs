@@ -180,15 +180,16 @@ impl TrainingResult {
     /// The rollout changes that follow from this result, given the candidate's file.
     pub fn changes(&self, file: Vec<u8>) -> Vec<PolicyChange> {
         let version = self.version.clone();
-        match self.wins {
-            true => vec![
+        if self.wins {
+            vec![
                 PolicyChange::Load(PolicyArtifact {
                     file,
                     ..PolicyArtifact::default()
                 }),
                 PolicyChange::Try(version),
-            ],
-            false => vec![PolicyChange::Drop(version)],
+            ]
+        } else {
+            vec![PolicyChange::Drop(version)]
         }
     }
 }
@@ -294,7 +295,8 @@ mod tests {
             jobs.filter(|job| canary.covers(*job, "any"))
                 .collect::<Vec<_>>()
         };
-        let (few, many) = (covered(10), covered(30));
+        let few = covered(10);
+        let many = covered(30);
         assert!((900..1_100).contains(&few.len()), "{}", few.len());
         assert!((2_800..3_200).contains(&many.len()), "{}", many.len());
         assert!(few.iter().all(|job| many.contains(job)));

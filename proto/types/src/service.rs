@@ -186,7 +186,9 @@ pub struct ServiceView {
 impl ServiceView {
     /// Replicas that get requests.
     pub fn ready(&self) -> impl Iterator<Item = &ReplicaView> {
-        (self.replicas.iter()).filter(|replica| replica.state == ReplicaState::Ready)
+        self.replicas
+            .iter()
+            .filter(|replica| replica.state == ReplicaState::Ready)
     }
 }
 
@@ -231,9 +233,10 @@ impl ServiceProbe {
 impl ServiceSpec {
     /// The replica range, such as `2` or `0-8`.
     pub fn replicas_text(&self) -> String {
-        match self.min_replicas == self.max_replicas {
-            true => self.min_replicas.to_string(),
-            false => format!("{}-{}", self.min_replicas, self.max_replicas),
+        if self.min_replicas == self.max_replicas {
+            self.min_replicas.to_string()
+        } else {
+            format!("{}-{}", self.min_replicas, self.max_replicas)
         }
     }
 
@@ -282,7 +285,9 @@ impl ServiceSpec {
             "a service's name is part of its address",
             "use letters, digits, `-`, `_` and `.`",
         );
-        let has_input = (job.origin.as_ref())
+        let has_input = job
+            .origin
+            .as_ref()
             .is_some_and(|origin| origin.input.is_some() || origin.terminal.is_some());
         for (is_given, field) in [
             (job.array.is_some(), "array"),
@@ -295,7 +300,10 @@ impl ServiceSpec {
         ] {
             reject_if(is_given, field, "not for a service", "drop it");
         }
-        let is_elastic = (job.groups.iter()).any(|group| group.min_workers != group.max_workers);
+        let is_elastic = job
+            .groups
+            .iter()
+            .any(|group| group.min_workers != group.max_workers);
         let hint =
             "give `workers` for the size of one replica, and `replicas` for how many there are";
         reject_if(
@@ -319,8 +327,9 @@ impl JobSpec {
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 pub fn address(host: &str, port: u16) -> String {
-    match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
     }
 }

@@ -5,7 +5,8 @@ const OPERATORS: &str = ";&|()\n";
 /// Returns each word verbatim with its byte offset. Operators count as words, and comments are skipped. Splitting stops
 /// at a here-document, whose lines are not commands.
 pub fn split(text: &str) -> Vec<(usize, &str)> {
-    let (mut words, mut offset) = (Vec::new(), 0);
+    let mut words = Vec::new();
+    let mut offset = 0;
     while let Some(first) = text[offset..].chars().next() {
         let rest = &text[offset..];
         offset += match first {
@@ -26,7 +27,8 @@ pub fn split(text: &str) -> Vec<(usize, &str)> {
 }
 
 fn word_len(text: &str) -> usize {
-    let (mut closers, mut chars) = (Vec::new(), text.char_indices());
+    let mut closers = Vec::new();
+    let mut chars = text.char_indices();
     while let Some((offset, c)) = chars.next() {
         match (closers.last().copied(), c) {
             (Some(closer), _) if c == closer => _ = closers.pop(),

@@ -180,7 +180,10 @@ impl SiteConfig {
         let limits_qos = std::slice::from_ref(&limits.limits_qos);
         self.validate_qos_names("limits_qos", limits_qos, &mut errors);
         self.validate_qos_names("denied_qos", &limits.denied_qos, &mut errors);
-        let denied = (limits.denied_accounts.iter()).filter(|name| !self.teams.contains_key(*name));
+        let denied = limits
+            .denied_accounts
+            .iter()
+            .filter(|name| !self.teams.contains_key(*name));
         errors.extend(
             denied.map(|name| unknown_name_error("denied_accounts".to_owned(), "team", name)),
         );
@@ -229,7 +232,9 @@ impl SiteConfig {
         }
         for (key, names) in [("members", &team.members), ("groups", &team.groups)] {
             let field = format!("{path}.{key}");
-            (names.iter()).for_each(|name| validate_name(&field, name, errors));
+            names
+                .iter()
+                .for_each(|name| validate_name(&field, name, errors));
         }
         validate_shares(&path, team, errors);
         team.limits.errors(&path, errors);
@@ -288,7 +293,9 @@ impl SiteConfig {
             errors,
         );
         let field = format!("{path}.users");
-        (qos.users.iter()).for_each(|name| validate_name(&field, name, errors));
+        qos.users
+            .iter()
+            .for_each(|name| validate_name(&field, name, errors));
         let field = format!("{path}.preempted_by");
         self.validate_qos_names(&field, &qos.preempted_by, errors);
         if !qos.preempted_by.is_empty() && qos.preemptible != Some(true) {
@@ -301,10 +308,11 @@ impl SiteConfig {
     }
 
     fn validate_default_teams(&self, errors: &mut Vec<ValidationError>) {
-        let members =
-            BTreeSet::from_iter(self.teams.iter().flat_map(|(name, team)| {
-                (team.members.iter()).map(move |user| (name, user.as_str()))
-            }));
+        let members: BTreeSet<_> = self
+            .teams
+            .iter()
+            .flat_map(|(name, team)| team.members.iter().map(move |user| (name, user.as_str())))
+            .collect();
         for (user, name) in &self.default_teams {
             validate_name("default_teams", user, errors);
             let is_member = |member: &str| members.contains(&(name, member));
@@ -359,10 +367,8 @@ fn validate_shares(path: &str, team: &Team, errors: &mut Vec<ValidationError>) {
             .is_some_and(|limit| quota > limit)
     };
     if team.quota.iter().any(exceeds_limit) {
-        let (problem, hint) = (
-            "more than the team's limit",
-            "lower the quota or raise the limit",
-        );
+        let problem = "more than the team's limit";
+        let hint = "lower the quota or raise the limit";
         errors.push(ValidationError::new(format!("{path}.quota"), problem, hint));
     }
 }

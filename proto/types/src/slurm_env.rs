@@ -35,7 +35,8 @@ impl AllocationComponent {
         sizes: &[u32],
         hosts: impl Iterator<Item = String>,
     ) -> Vec<Self> {
-        let (mut hosts, mut next_rank) = (hosts, 0);
+        let mut hosts = hosts;
+        let mut next_rank = 0;
         let component = |(index, (group, size)): (usize, (&GroupSpec, &u32))| {
             next_rank += size;
             let hosts = hosts.by_ref().take(*size as usize).collect();
@@ -75,7 +76,7 @@ impl AllocationComponent {
 
     /// The nodes as a Slurm host list.
     pub fn host_list(&self) -> String {
-        hostlist::fold_in_order(&Vec::from_iter(self.hosts.iter().map(String::as_str)))
+        hostlist::fold_in_order(&self.hosts.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     /// Tasks by node. If the job specifies no number, each node gets as many as its CPUs allow.
@@ -235,18 +236,21 @@ pub fn narrow_to_components(
     spec: &JobSpec,
     (components, used): (&[AllocationComponent], &[usize]),
 ) {
-    let used = Vec::from_iter(used.iter().filter_map(|index| components.get(*index)));
+    let used: Vec<_> = used
+        .iter()
+        .filter_map(|index| components.get(*index))
+        .collect();
     let ([primary, _, ..], Some(first)) = (components, used.first()) else {
         return;
     };
     for (name, _) in primary.variables(id, spec) {
         env.remove(name);
     }
-    let hosts = Vec::from_iter(
-        used.iter()
-            .flat_map(|component| &component.hosts)
-            .map(String::as_str),
-    );
+    let hosts: Vec<_> = used
+        .iter()
+        .flat_map(|component| &component.hosts)
+        .map(String::as_str)
+        .collect();
     let cpus = used
         .iter()
         .flat_map(|component| component.hosts.iter().map(|_| component.share.cpus));

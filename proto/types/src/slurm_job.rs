@@ -357,7 +357,9 @@ impl JobAccounting {
 
 impl JobSpec {
     pub fn is_held_for(&self, kind: AllocationKind) -> bool {
-        (self.batch.as_ref()).is_some_and(|batch| batch.held_for == kind)
+        self.batch
+            .as_ref()
+            .is_some_and(|batch| batch.held_for == kind)
     }
 
     /// GPUs by worker of `group`, fullest first, if some workers get fewer than the group's resources specify.
@@ -369,10 +371,8 @@ impl JobSpec {
             .layout
             .as_ref()
             .filter(|layout| !layout.whole_nodes && !layout.is_per_node())?;
-        let (gpus, max) = (
-            layout.gpus_by_node(group.min_workers),
-            group.resources.devices(),
-        );
+        let gpus = layout.gpus_by_node(group.min_workers);
+        let max = group.resources.devices();
         (gpus.first() == Some(&max) && gpus.last() != Some(&max)).then_some(gpus)
     }
 
@@ -395,7 +395,10 @@ impl JobSpec {
     /// True if the job is never restarted: requeueing is off, or no caller would be attached to a second attempt.
     pub fn runs_once(&self) -> bool {
         self.restart.requeue == Some(false)
-            || (self.batch.as_ref()).is_some_and(|batch| batch.held_for != AllocationKind::Script)
+            || self
+                .batch
+                .as_ref()
+                .is_some_and(|batch| batch.held_for != AllocationKind::Script)
     }
 
     /// The selected accounting attribute; empty if it is not set.

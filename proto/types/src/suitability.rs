@@ -160,7 +160,9 @@ impl GroupSpec {
     pub fn selects_nodes(&self) -> bool {
         let lists_nodes = !self.nodes.is_empty() || !self.exclude_nodes.is_empty();
         let is_bound = self.within.is_some() || self.resources.per_node > 0;
-        let by_layout = (self.layout.as_ref())
+        let by_layout = self
+            .layout
+            .as_ref()
             .is_some_and(|layout| layout.whole_nodes || !layout.features.is_empty());
         lists_nodes
             || by_layout
@@ -171,7 +173,8 @@ impl GroupSpec {
 
     /// How many workers fit on an empty node with the given CPUs and memory; `u64::MAX` if they need no resources.
     pub fn max_workers_on(&self, node: &impl NodeAttributes, millicpu: u32, mem_bytes: u64) -> u64 {
-        let (constraints, resources) = (self.constraints(), &self.resources);
+        let constraints = self.constraints();
+        let resources = &self.resources;
         if !constraints.accepts_host(node)
             || constraints.whole_millicpu.is_some() && !constraints.accepts_node(node)
         {
@@ -220,8 +223,10 @@ impl TopologyScope {
 
     /// True if both nodes are in the same domain of this scope. A node without a domain matches only itself.
     pub fn is_same_domain(self, a: &NodeSpec, b: &NodeSpec) -> bool {
-        let shares =
-            |layer| (a.domain_path(layer)).is_some_and(|path| b.domain_path(layer) == Some(path));
+        let shares = |layer| {
+            a.domain_path(layer)
+                .is_some_and(|path| b.domain_path(layer) == Some(path))
+        };
         a.name == b.name || self.layer().is_some_and(shares)
     }
 }

@@ -116,12 +116,14 @@ pub struct JobAuthorization {
 impl JobSpec {
     /// The team that the job is charged to.
     pub fn team(&self) -> TeamId {
-        (self.authorization.as_ref()).map_or(TeamId::ROOT, |auth| auth.team)
+        self.authorization
+            .as_ref()
+            .map_or(TeamId::ROOT, |auth| auth.team)
     }
 
     /// See [`JobAuthorization::groups`].
     pub fn unix_groups(&self) -> &[String] {
-        (self.authorization.as_ref()).map_or(&[], |auth| &auth.groups)
+        self.authorization.as_ref().map_or(&[], |auth| &auth.groups)
     }
 
     /// The name of the job's QOS.
@@ -134,7 +136,9 @@ impl JobSpec {
 
     /// The part of the job's priority that comes from its QOS.
     pub fn qos_priority(&self) -> i32 {
-        (self.requested.as_ref()).map_or(0, |requested| requested.qos_priority)
+        self.requested
+            .as_ref()
+            .map_or(0, |requested| requested.qos_priority)
     }
 
     /// The job's priority without the QOS's part.

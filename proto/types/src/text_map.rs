@@ -175,7 +175,8 @@ mod tests {
     fn text_map_behaves_like_btree_map() {
         let entries = [("b", "1"), ("a", "2"), ("b", "3"), ("c", "4"), ("a", "5")];
         let entries = entries.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        let (mut tree, mut map) = (BTreeMap::new(), TextMap::default());
+        let mut tree = BTreeMap::new();
+        let mut map = TextMap::default();
         for (key, value) in entries.clone() {
             assert_eq!(
                 map.insert(key.clone(), value.clone()),

@@ -52,7 +52,8 @@ struct JobNameIndex<'a> {
 
 impl<'a> JobNameIndex<'a> {
     fn new(workflow: &'a WorkflowSpec) -> Self {
-        let (mut keys, mut names) = (BTreeMap::new(), BTreeMap::<_, Vec<usize>>::new());
+        let mut keys = BTreeMap::new();
+        let mut names = BTreeMap::<_, Vec<usize>>::new();
         for (index, job) in workflow.jobs.iter().enumerate() {
             keys.entry(job.key.as_str()).or_insert(index);
             names.entry(job.spec.name.as_str()).or_default().push(index);
@@ -94,9 +95,10 @@ impl WorkflowSpec {
 
     /// The jobs' [`StartRules::workflow`](crate::StartRules::workflow) for a submission with this idempotency key.
     pub fn id(&self, key: u128) -> String {
-        match self.name.is_empty() {
-            true => String::new(),
-            false => format!("{}-{key:032x}", self.name),
+        if self.name.is_empty() {
+            String::new()
+        } else {
+            format!("{}-{key:032x}", self.name)
         }
     }
 
@@ -128,9 +130,10 @@ impl WorkflowSpec {
             return Err(errors);
         }
         let order = topological_order(&edges);
-        match order.len() == self.jobs.len() {
-            true => Ok(WorkflowGraph { order, edges }),
-            false => Err(vec![self.cycle_error(&edges, &order)]),
+        if order.len() == self.jobs.len() {
+            Ok(WorkflowGraph { order, edges })
+        } else {
+            Err(vec![self.cycle_error(&edges, &order)])
         }
     }
 
@@ -189,7 +192,8 @@ impl WorkflowSpec {
     fn cycle_error(&self, edges: &[Vec<Option<usize>>], order: &[usize]) -> ValidationError {
         let sorted: BTreeSet<usize> = order.iter().copied().collect();
         let is_unsorted = |index: &usize| !sorted.contains(index);
-        let (mut path, mut seen) = (Vec::new(), BTreeMap::new());
+        let mut path = Vec::new();
+        let mut seen = BTreeMap::new();
         let mut next = (0..self.jobs.len()).find(is_unsorted);
         while let Some(index) = next {
             if let Some(start) = seen.insert(index, path.len()) {
@@ -214,7 +218,8 @@ impl WorkflowSpec {
 
     /// The jobs' ids in submission order, assigned in topological order from `first`.
     pub fn ids(&self, graph: &WorkflowGraph, first: JobId) -> Vec<JobId> {
-        let (mut ids, mut next) = (vec![first; self.jobs.len()], first);
+        let mut ids = vec![first; self.jobs.len()];
+        let mut next = first;
         for index in &graph.order {
             ids[*index] = next;
             next = self.jobs[*index].spec.next_free_id(next);

@@ -130,7 +130,8 @@ fn write_history(
     let Some(last_seq) = last_seq else {
         return Ok(0);
     };
-    let (mut from, mut count) = (0, 0);
+    let mut from = 0;
+    let mut count = 0;
     loop {
         let rows = history.scan(from, HISTORY_CHUNK, false)?;
         for (seq, job, data) in rows.iter().filter(|(seq, _, _)| *seq <= last_seq) {

@@ -252,7 +252,8 @@ fn read_file(
     let bytes = file::read_if_exists(path)?
         .ok_or_else(|| StoreError::corrupt("a change log file is missing", path, member))?;
     let bytes = Bytes::from(bytes);
-    let (mut offset, mut next_seq) = (0, first_seq);
+    let mut offset = 0;
+    let mut next_seq = first_seq;
     while let Some(record) = frame::read(&bytes, offset).filter(|r| r.seq == next_seq) {
         offset += record.size_bytes();
         next_seq += 1;

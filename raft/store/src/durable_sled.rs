@@ -88,9 +88,10 @@ impl DurableSled {
     /// Failures are sticky: after a failed write the disk's contents are unknown, and the OS reports the error only
     /// once.
     fn check_failure(&self) -> Result<(), StoreError> {
-        match self.has_failed.load(Ordering::Relaxed) {
-            true => Err(StoreError::Failed("a write failed".to_owned())),
-            false => Ok(()),
+        if self.has_failed.load(Ordering::Relaxed) {
+            Err(StoreError::Failed("a write failed".to_owned()))
+        } else {
+            Ok(())
         }
     }
 

@@ -255,7 +255,8 @@ impl HistoryStore for EngineHistory {
 
     fn verify(&self, seqs: RangeInclusive<u64>, limit: usize) -> Result<VerifyReport, StoreError> {
         let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
-        let (from, to) = (key(SEQ_TAG, *seqs.start()), key_after(SEQ_TAG, *seqs.end()));
+        let from = key(SEQ_TAG, *seqs.start());
+        let to = key_after(SEQ_TAG, *seqs.end());
         let range = KeyRange {
             from: &from,
             to: &to,
@@ -313,7 +314,8 @@ impl HistoryStore for EngineHistory {
 
     fn purge(&self, oldest: &[HistoryRecord]) -> Result<(), StoreError> {
         let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut next, mut changes) = (*head, Vec::new());
+        let mut next = *head;
+        let mut changes = Vec::new();
         for (seq, job, _) in oldest {
             changes.push((key(SEQ_TAG, *seq), None));
             if self.latest_seq(*job)? == Some(*seq) {

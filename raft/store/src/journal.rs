@@ -108,7 +108,8 @@ pub(crate) fn scan(
 
 /// Reads consecutive records from `first_seq`, then searches the rest of the file for later ones, which reveal a gap.
 fn read_records(bytes: &Bytes, first_seq: u64, records: &mut Vec<RecordFrame>) {
-    let (mut offset, mut next) = (HEADER_BYTES, first_seq);
+    let mut offset = HEADER_BYTES;
+    let mut next = first_seq;
     while let Some(record) = frame::read(bytes, offset).filter(|r| r.seq == next) {
         offset += record.size_bytes();
         next += 1;
@@ -158,7 +159,7 @@ impl WriteAheadJournal {
     pub(crate) fn create(dir: &Path, journal_bytes: u64) -> Result<(), StoreError> {
         let zeros = vec![0; usize::try_from(journal_bytes).unwrap_or(usize::MAX)];
         // Linux caches a large write in large folios, and every later flush walks the whole folio that it has touched.
-        let parts = Vec::from_iter(zeros.chunks(16 << 10));
+        let parts: Vec<_> = zeros.chunks(16 << 10).collect();
         FILE_NAMES
             .iter()
             .try_for_each(|name| file::write_atomically(&dir.join(name), &parts))

@@ -133,7 +133,8 @@ impl LogTable {
         let mut entries = Vec::new();
         let mut next = head.floor + 1;
         while next <= head.last {
-            let (from, to) = (entry_key(next), entry_key(head.last + 1));
+            let from = entry_key(next);
+            let to = entry_key(head.last + 1);
             let range = KeyRange {
                 from: &from,
                 to: &to,

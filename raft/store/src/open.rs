@@ -152,7 +152,8 @@ fn open_engine(
     options: &StoreOptions,
     create: bool,
 ) -> Result<Arc<dyn StorageEngine>, StoreError> {
-    let (cache, member) = (options.cache_bytes, options.member);
+    let cache = options.cache_bytes;
+    let member = options.member;
     Ok(match backend {
         StoreBackend::Sled if create => Arc::new(DurableSled::create(dir, cache, member)?),
         StoreBackend::Sled => Arc::new(DurableSled::open(dir, cache, member)?),

@@ -174,7 +174,8 @@ impl JournalledStore {
 
     fn push_pending(&mut self, flush: bool) -> Result<(), StoreError> {
         let batches = std::mem::take(&mut self.pending);
-        (self.pending_records, self.pending_bytes) = (0, 0);
+        self.pending_records = 0;
+        self.pending_bytes = 0;
         let seq = self.journal.last_seq();
         self.applier()?.push(BatchGroup {
             seq,
@@ -212,7 +213,8 @@ impl JournalledStore {
         let Some((snapshot, batch)) = self.queued.take() else {
             return Ok(());
         };
-        let (dir, engine) = (self.dir.clone(), Arc::clone(&self.engine));
+        let dir = self.dir.clone();
+        let engine = Arc::clone(&self.engine);
         let (sender, done) = channel();
         let thread = std::thread::Builder::new()
             .name("berth-store-snapshot".to_owned())
@@ -299,8 +301,8 @@ impl Drop for JournalledStore {
 
 /// Splits off the parts of a batch that must wait until its snapshot is durable.
 fn take_compaction(batch: &mut BatchRecord) -> BatchRecord {
-    let (snapshot, membership): (Option<SnapshotRecord>, Option<MembershipRecord>) =
-        (batch.snapshot.take(), batch.membership.take());
+    let snapshot: Option<SnapshotRecord> = batch.snapshot.take();
+    let membership: Option<MembershipRecord> = batch.membership.take();
     BatchRecord {
         snapshot,
         membership,
@@ -318,6 +320,7 @@ pub(crate) fn advance_acked(acked: &mut Acked, batch: &BatchRecord) {
         acked.last_index = last.index;
     }
     if let Some(hard_state) = batch.hard_state {
-        (acked.term, acked.vote) = (hard_state.term, hard_state.vote);
+        acked.term = hard_state.term;
+        acked.vote = hard_state.vote;
     }
 }

@@ -74,7 +74,9 @@ impl RawMessage {
             bytes_field(&mut out, 7, &entry);
         }
         if let Some((index, term, voters, learners)) = &self.snapshot {
-            let (mut conf, mut meta, mut snapshot) = (Vec::new(), Vec::new(), Vec::new());
+            let mut conf = Vec::new();
+            let mut meta = Vec::new();
+            let mut snapshot = Vec::new();
             voters.iter().for_each(|v| varint_field(&mut conf, 1, *v));
             learners.iter().for_each(|l| varint_field(&mut conf, 2, *l));
             bytes_field(&mut meta, 1, &conf);

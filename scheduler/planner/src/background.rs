@@ -144,7 +144,8 @@ impl BackgroundPassResult {
                 .filter(|id| self.is_unchanged(view, **id)),
         );
         plan.verdict = plan.verdict.take().or(self.plan.verdict);
-        (plan.start_estimates, plan.order) = (self.plan.start_estimates, self.plan.order);
+        plan.start_estimates = self.plan.start_estimates;
+        plan.order = self.plan.order;
         if let Some(learned_state) = self.plan.learned_state {
             plan.learned_state
                 .get_or_insert_default()
@@ -211,7 +212,8 @@ impl BackgroundPlanner {
 
     /// Drops the last snapshot, whose jobs may have ended long ago. The next pass starts from scratch.
     pub fn reset(&mut self) {
-        (self.planner, self.session) = (Planner::new(), None);
+        self.planner = Planner::new();
+        self.session = None;
         self.policy.restore_state(&LearnedState::default());
     }
 
@@ -221,7 +223,8 @@ impl BackgroundPlanner {
         BackgroundPassRequest { view, session }: BackgroundPassRequest,
         limits: &PlanLimits,
     ) -> BackgroundPassResult {
-        let (policy, planner) = (&mut *self.policy, &mut self.planner);
+        let policy = &mut *self.policy;
+        let planner = &mut self.planner;
         // The session stays unset during the pass, so that the next pass starts from scratch after a panic.
         if self.session.take() != Some(session) {
             *planner = Planner::new();

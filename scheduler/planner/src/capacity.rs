@@ -103,9 +103,11 @@ impl ClusterCapacity {
         records: impl Iterator<Item = &'n Arc<Node>>,
         mode: CapacityMode,
     ) -> Self {
-        let (mut nodes, mut classes, mut amounts) =
-            (Vec::new(), Vec::new(), FreeAmounts::default());
-        let (mut class_ids, mut first_gpu) = (BTreeMap::new(), 0);
+        let mut nodes = Vec::new();
+        let mut classes = Vec::new();
+        let mut amounts = FreeAmounts::default();
+        let mut class_ids = BTreeMap::new();
+        let mut first_gpu = 0;
         for record in records {
             let spec = &record.spec;
             let class = *class_ids
@@ -137,9 +139,9 @@ impl ClusterCapacity {
             first_gpu += u32::from(gpu_count);
         }
         Self {
-            domains: Arc::new(TopologyDomains::from_nodes(&Vec::from_iter(
-                nodes.iter().map(|node| &*node.record),
-            ))),
+            domains: Arc::new(TopologyDomains::from_nodes(
+                &nodes.iter().map(|node| &*node.record).collect::<Vec<_>>(),
+            )),
             models: Arc::new(GpuModelTable::from_classes(&classes)),
             free: FreeCapacity::build(amounts, &nodes, classes.len()),
             nodes,
@@ -194,7 +196,8 @@ impl ClusterCapacity {
 
     /// Runs `trial` without marking any node as touched. It must release everything that it allocates.
     pub(crate) fn dry_run<T>(&mut self, trial: impl FnOnce(&mut Self) -> T) -> T {
-        let (touched, access) = (self.free.touched.len(), self.access);
+        let touched = self.free.touched.len();
+        let access = self.access;
         let result = trial(self);
         self.free.touched.truncate(touched);
         self.access = access;
@@ -237,7 +240,10 @@ impl ClusterCapacity {
             .node_index(node)
             .map(|node_index| self.nodes[node_index as usize].class as usize);
         class.is_some_and(|class| {
-            (shape.matches.iter()).any(|by_class| by_class[class] != shape::GpuMatch::No)
+            shape
+                .matches
+                .iter()
+                .any(|by_class| by_class[class] != shape::GpuMatch::No)
         })
     }
 
@@ -356,7 +362,8 @@ impl ClusterCapacity {
         released: &[TaskClaim<'_>],
         claims: &[TaskClaim<'_>],
     ) {
-        let (nodes, free) = (&self.nodes, &mut self.free);
+        let nodes = &self.nodes;
+        let free = &mut self.free;
         let reserved = self.reserved.get_or_insert_with(|| ReservedCapacity {
             by_class: vec![None; self.classes.len()],
             nodes: BTreeSet::new(),
@@ -408,7 +415,9 @@ impl ClusterCapacity {
 
     /// True if a backfill reservation already covers this class.
     pub(crate) fn is_reserved(&self, class: u32) -> bool {
-        (self.reserved.as_ref()).is_some_and(|reserved| reserved.by_class[class as usize].is_some())
+        self.reserved
+            .as_ref()
+            .is_some_and(|reserved| reserved.by_class[class as usize].is_some())
     }
 
     /// Leases and returns the rendezvous port on rank 0's node. If none is left, returns 0 for a single task and `None`

@@ -138,9 +138,10 @@ impl<'a> SchedulingRound<'a> {
             let Some(job) = self.evictable(*id) else {
                 continue;
             };
-            let reason = match job.can_regroup(true) {
-                true => SCALED_REASON,
-                false => "restarts with the number of workers that was asked for",
+            let reason = if job.can_regroup(true) {
+                SCALED_REASON
+            } else {
+                "restarts with the number of workers that was asked for"
             };
             let request = StartRequest {
                 job: *id,
@@ -180,7 +181,8 @@ impl<'a> SchedulingRound<'a> {
         reason: &str,
     ) -> Result<(), RequestRefused> {
         self.reserve_deferred();
-        let (mut evicted, mut requests) = (Vec::new(), Vec::new());
+        let mut evicted = Vec::new();
+        let mut requests = Vec::new();
         for action in actions {
             let (record, workers, slots) = match action {
                 PolicyAction::Keep(_) | PolicyAction::Wait(_) => continue,
@@ -261,7 +263,7 @@ impl<'a> SchedulingRound<'a> {
             if restarts.any(|(_, request)| request.milligpu(spec) >= base_milligpu(job)) {
                 continue;
             }
-            let is_same_queue = (requests.iter()).all(|(other, _)| {
+            let is_same_queue = requests.iter().all(|(other, _)| {
                 self.queues.index_of(&other.spec) == self.queues.index_of(&job.spec)
             });
             let lost = lost.entry(self.queues.index_of(&job.spec)).or_default();
@@ -305,9 +307,12 @@ impl<'a> SchedulingRound<'a> {
             Ok(found)
         });
         let starts = found.as_ref().ok().and_then(|found| {
-            let starts = (requests.iter().zip(found)).map(|((job, request), (placement, _))| {
-                self.build_start(job, placement, request.reason)
-            });
+            let starts = requests
+                .iter()
+                .zip(found)
+                .map(|((job, request), (placement, _))| {
+                    self.build_start(job, placement, request.reason)
+                });
             starts.collect::<Option<Vec<JobStart>>>()
         });
         // Until the victims have ended, both they and the starts occupy their resources.
@@ -329,8 +334,12 @@ impl<'a> SchedulingRound<'a> {
             self.allocate(job, &placement.tasks[kept..], *mask);
         }
         let stops_fully = |job: &&&Job| kept_ranks.get(&job.id).is_none_or(Vec::is_empty);
-        (evicted.iter().filter(stops_fully)).for_each(|job| self.queues.record_eviction(job));
-        let evictions: Vec<Eviction> = (evicted.iter())
+        evicted
+            .iter()
+            .filter(stops_fully)
+            .for_each(|job| self.queues.record_eviction(job));
+        let evictions: Vec<Eviction> = evicted
+            .iter()
             .map(|job| Eviction {
                 job: job.id,
                 epoch: job.epoch,

@@ -103,7 +103,8 @@ impl<E: PartialEq, S: IndexStore<E>> IncrementalIndex<E, S> {
         let entry = |job: Option<&Job>, at_ms| {
             job.map_or((None, NEVER), |job| (self.rule)(diff.state, job, at_ms))
         };
-        let ((old, old_ms), (new, new_ms)) = (entry(old, diff.from_ms), entry(new, diff.to_ms));
+        let (old, old_ms) = entry(old, diff.from_ms);
+        let (new, new_ms) = entry(new, diff.to_ms);
         if old_ms != new_ms {
             self.expiries.remove(&(old_ms, id));
             self.expiries
@@ -231,7 +232,8 @@ impl JobIndex {
         let Some(mut pending) = self.pending.take() else {
             return;
         };
-        let (state, mut groups) = (diff.state, BTreeSet::new());
+        let state = diff.state;
+        let mut groups = BTreeSet::new();
         pending.sync_usage(state, diff.from_ms, diff.to_ms);
         let changed = diff
             .changes
@@ -255,11 +257,11 @@ impl JobIndex {
             .iter()
             .for_each(|request| _ = pending.remove(request));
         for request in &groups {
-            let jobs = match request.is_plain() {
-                true => state.request_groups.get(request),
-                false => self
-                    .eligible(state)
-                    .and_then(|index| index.store.get(request)),
+            let jobs = if request.is_plain() {
+                state.request_groups.get(request)
+            } else {
+                self.eligible(state)
+                    .and_then(|index| index.store.get(request))
             };
             if let Some(jobs) = jobs {
                 pending.insert((request, jobs));

@@ -341,7 +341,7 @@ impl Planner {
             .map_or(self.has_start_estimates, |estimates| !estimates.is_empty());
         let mut jobs = if self.has_start_estimates {
             let estimates = plan.start_estimates.as_ref()?;
-            let mut jobs = Vec::from_iter(estimates.keys().copied());
+            let mut jobs: Vec<_> = estimates.keys().copied().collect();
             jobs.sort_by_key(|job| estimates[job].ahead);
             jobs
         } else {
@@ -356,11 +356,10 @@ impl Planner {
             .bundles
             .iter()
             .filter(|bundle| bundle.evictions.is_empty());
-        let started = BTreeSet::from_iter(
-            immediate
-                .flat_map(|bundle| &bundle.starts)
-                .map(|start| start.job),
-        );
+        let started: BTreeSet<_> = immediate
+            .flat_map(|bundle| &bundle.starts)
+            .map(|start| start.job)
+            .collect();
         jobs.retain(|job| !started.contains(job));
         Some(QueueOrder::new(&view.state, jobs))
     }

@@ -114,7 +114,8 @@ pub(crate) fn exclusion_reason(state: &State, spec: &JobSpec, now_ms: u64) -> Op
     } else {
         "reservation"
     };
-    let (name, ends) = (&first.name, reason::format_about(first.until_ms - now_ms));
+    let name = &first.name;
+    let ends = reason::format_about(first.until_ms - now_ms);
     let text = match first.from_ms.saturating_sub(now_ms) {
         0 => format!("its nodes are reserved for {kind} {name}, which ends in {ends}"),
         ms if spec.service.is_some() => {
@@ -164,7 +165,8 @@ impl<'a> SchedulingRound<'a> {
 
     /// True if no job of the request group would end before a reservation that excludes `job` begins.
     pub(crate) fn is_group_equally_excluded(&self, job: &Job) -> bool {
-        let (state, now_ms) = (&self.view.state, self.view.now_ms);
+        let state = &self.view.state;
+        let now_ms = self.view.now_ms;
         let upcoming = state.node_reservations.values().filter(|reservation| {
             reservation.from_ms > now_ms && state.is_excluded_by(reservation, &job.spec, now_ms)
         });

@@ -76,29 +76,30 @@ pub fn place(
     }
     let mut search = GreedySearch::new(capacity, shape, mask, checks);
     let within = shape.within();
-    let greedy = (search
+    let greedy = search
         .on_one_node(sizes)
-        .map(|workers| (workers, PlacementSpread::Node)))
-    .or_else(|| {
-        let max_layer = match within {
-            Some(within) => Some(within.layer()?),
-            None => None,
-        };
-        let near = search.below_one_switch(sizes, max_layer);
-        near.map(|(workers, layer)| (workers, PlacementSpread::Below(layer)))
-    })
-    .or_else(|| {
-        let anywhere = within.is_none().then(|| search.spread(sizes, None));
-        anywhere
-            .flatten()
-            .map(|workers| (workers, PlacementSpread::Wide))
-    });
+        .map(|workers| (workers, PlacementSpread::Node))
+        .or_else(|| {
+            let max_layer = match within {
+                Some(within) => Some(within.layer()?),
+                None => None,
+            };
+            let near = search.below_one_switch(sizes, max_layer);
+            near.map(|(workers, layer)| (workers, PlacementSpread::Below(layer)))
+        })
+        .or_else(|| {
+            let anywhere = within.is_none().then(|| search.spread(sizes, None));
+            anywhere
+                .flatten()
+                .map(|workers| (workers, PlacementSpread::Wide))
+        });
     let (assigned, spread) = match greedy {
         Some(found) => found,
         None if sizes.len() < 2 || within.is_some() => return None,
         None => {
             let order = search.scarcest_first(sizes)?;
-            let assigned = (search.spread_in_order(&order, sizes, None))
+            let assigned = search
+                .spread_in_order(&order, sizes, None)
                 .or_else(|| place_by_backtracking(capacity, shape, sizes, mask, checks))?;
             let spread = spread_of(&assigned);
             (assigned, spread)
@@ -172,9 +173,10 @@ fn lacks_gpus(
 fn spread_of(assigned: &[AssignedWorkers]) -> PlacementSpread {
     let mut nodes = assigned.iter().flatten().map(|(node_index, _)| node_index);
     let first = nodes.next();
-    match nodes.all(|node_index| Some(node_index) == first) {
-        true => PlacementSpread::Node,
-        false => PlacementSpread::Wide,
+    if nodes.all(|node_index| Some(node_index) == first) {
+        PlacementSpread::Node
+    } else {
+        PlacementSpread::Wide
     }
 }
 
@@ -206,9 +208,10 @@ pub(crate) fn place_largest_up_to(
             .zip(&placement.sizes)
             .map(|(group, size)| group.round_down(*size))
     };
-    match sizes().eq(placement.sizes.iter().copied()) {
-        true => Some(placement),
-        false => place(capacity, shape, &Vec::from_iter(sizes()), mask, checks),
+    if sizes().eq(placement.sizes.iter().copied()) {
+        Some(placement)
+    } else {
+        place(capacity, shape, &Vec::from_iter(sizes()), mask, checks)
     }
 }
 
@@ -243,7 +246,8 @@ fn largest_in_range(
     }
     let mut best = place(capacity, shape, &sizes, mask, checks)?;
     for group in 0..sizes.len() {
-        let (mut fits, mut fails) = (sizes[group], max_sizes[group].saturating_add(1));
+        let mut fits = sizes[group];
+        let mut fails = max_sizes[group].saturating_add(1);
         while fails - fits > 1 {
             sizes[group] = fits + (fails - fits) / 2;
             match place(capacity, shape, &sizes, mask, checks) {

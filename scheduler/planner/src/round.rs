@@ -284,7 +284,9 @@ impl<'a> SchedulingRound<'a> {
         }
         let state = &self.view.state;
         let starts = actions.iter().filter(|action| is_start(action));
-        let mut jobs = Vec::from_iter(starts.filter_map(|action| state.job(action.job())));
+        let mut jobs: Vec<_> = starts
+            .filter_map(|action| state.job(action.job()))
+            .collect();
         if jobs.iter().any(|job| job.spec.user != jobs[0].spec.user) {
             // Each job is tried when fair share reaches its user.
             self.proposed_starts_left += 1;
@@ -348,7 +350,8 @@ impl<'a> SchedulingRound<'a> {
     }
 
     pub(crate) fn check_startable(&mut self, record: &'a Job) -> Option<&'a Job> {
-        let (state, job) = (&self.view.state, record.id);
+        let state = &self.view.state;
+        let job = record.id;
         if !record.is_pending()
             || state.nominations.contains_key(&job)
             || self.decided.contains(&job)
@@ -543,7 +546,11 @@ impl<'a> SchedulingRound<'a> {
                 && self.plan.declined.contains(&job)
                 && let Some(avoided) = self.avoided_models.and_then(|by_job| by_job.get(&job))
             {
-                let names = Vec::from_iter(avoided.iter().map(|model| &*model.name)).join(" or ");
+                let names = avoided
+                    .iter()
+                    .map(|model| &*model.name)
+                    .collect::<Vec<_>>()
+                    .join(" or ");
                 reason = WaitReason::new(
                     WaitCode::Policy,
                     format!(
@@ -558,7 +565,8 @@ impl<'a> SchedulingRound<'a> {
     }
 
     pub(crate) fn push_bundle(&mut self, bundle: PlanBundle) {
-        let (state, usage) = (&self.view.state, &mut self.preemptions.usage);
+        let state = &self.view.state;
+        let usage = &mut self.preemptions.usage;
         for job in bundle
             .evictions
             .iter()
@@ -627,7 +635,10 @@ impl StartRequest<'_> {
     pub(crate) fn milligpu(&self, spec: &JobSpec) -> u64 {
         let requested = match (self.slots, self.workers) {
             (Some(slots), _) => milligpu_of(slots),
-            (None, Some(workers)) => (spec.groups.iter().zip(workers))
+            (None, Some(workers)) => spec
+                .groups
+                .iter()
+                .zip(workers)
                 .map(|(group, count)| u64::from(group.resources.milligpu) * u64::from(*count))
                 .sum(),
             (None, None) => 0,

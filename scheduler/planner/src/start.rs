@@ -41,10 +41,8 @@ impl<'a> SchedulingRound<'a> {
         if self.queues.teams.is_some() && self.handle_team_limit(job, shape) {
             return;
         }
-        let (requested, headroom) = (
-            self.shapes.get(shape).min_milligpu(),
-            self.queues.headroom(&job.spec),
-        );
+        let requested = self.shapes.get(shape).min_milligpu();
+        let headroom = self.queues.headroom(&job.spec);
         if requested > headroom {
             if !self.reclaim_within_limit(job, shape, requested - headroom) {
                 self.wait_or_reject(job, self.queues.limit_wait_reason(&job.spec, requested));
@@ -99,9 +97,10 @@ impl<'a> SchedulingRound<'a> {
             return;
         }
         let shape = self.shapes.get(shape);
-        match !did_fit && self.capacity.fits_nowhere(shape, &mut self.checks) {
-            true => failed.push(BackfillMask::ALL),
-            false => failed.push(mask),
+        if !did_fit && self.capacity.fits_nowhere(shape, &mut self.checks) {
+            failed.push(BackfillMask::ALL)
+        } else {
+            failed.push(mask)
         }
     }
 
@@ -113,7 +112,8 @@ impl<'a> SchedulingRound<'a> {
             return false;
         }
         self.prepare_search_with_holds(job);
-        let (mask, shape) = (self.backfill_mask(job), self.shapes.get(shape));
+        let mask = self.backfill_mask(job);
+        let shape = self.shapes.get(shape);
         self.capacity.set_closed(avoided, true);
         let found = place(
             &self.capacity,
@@ -158,7 +158,8 @@ impl<'a> SchedulingRound<'a> {
             return Some(placement);
         }
         self.has_overruled = true;
-        let (mask, headroom) = (self.backfill_mask(job), self.headroom(job));
+        let mask = self.backfill_mask(job);
+        let headroom = self.headroom(job);
         if self.shapes.get(shape).min_milligpu() > headroom {
             return None;
         }
@@ -268,8 +269,10 @@ impl<'a> SchedulingRound<'a> {
     /// run the most.
     fn replica_node_tiers(&self, job: &Job) -> Vec<Vec<NodeId>> {
         let state = &self.view.state;
-        let service =
-            (job.replica.as_ref()).and_then(|replica| state.job(replica.service)?.service.as_ref());
+        let service = job
+            .replica
+            .as_ref()
+            .and_then(|replica| state.job(replica.service)?.service.as_ref());
         let Some(service) = service else {
             return Vec::new();
         };
@@ -289,7 +292,7 @@ impl<'a> SchedulingRound<'a> {
                 .filter(move |(_, count)| **count >= min_count)
                 .map(|(node, _)| *node)
         };
-        let levels = BTreeSet::from_iter(counts.values().copied());
+        let levels: BTreeSet<_> = counts.values().copied().collect();
         levels
             .into_iter()
             .map(|min_count| nodes_with(min_count).collect())
@@ -308,7 +311,8 @@ impl<'a> SchedulingRound<'a> {
         let Some(found) = self.find_tightest(job, shape, request, mask)? else {
             return Ok(None);
         };
-        let (view, shape) = (self.view, self.shapes.get(shape));
+        let view = self.view;
+        let shape = self.shapes.get(shape);
         let has_gpus = found.tasks.iter().any(|task| !task.gpus.is_empty());
         let can_choose = request.slots != Some(&found.tasks) && has_gpus;
         let Some(scorer) = self.scorer.filter(|_| can_choose) else {
@@ -362,7 +366,8 @@ impl<'a> SchedulingRound<'a> {
         mask: BackfillMask,
     ) -> Result<Option<JobPlacement>, RequestRefused> {
         let headroom = self.headroom(job);
-        let (capacity, checks) = (&self.capacity, &mut self.checks);
+        let capacity = &self.capacity;
+        let checks = &mut self.checks;
         let shape = self.shapes.get(id);
         if let Some(slots) = request.slots {
             *checks += slots.len() as u64;
@@ -383,7 +388,8 @@ impl<'a> SchedulingRound<'a> {
                 && self.view.state.pending.len() > 1;
             let max_sizes = max_sizes_within(spec, if yields { 0 } else { headroom });
             let max_sizes = self.max_sizes_for_team(job, id, max_sizes);
-            let (shape, checks) = (self.shapes.get(id), &mut self.checks);
+            let shape = self.shapes.get(id);
+            let checks = &mut self.checks;
             return Ok(place_largest_up_to(
                 &self.capacity,
                 shape,

@@ -29,7 +29,8 @@ pub(crate) struct TeamAccounts<'a> {
 
 /// Returns the milli-GPUs of `usage` that no per-model quota covers, and the team's quota for any model.
 fn generic_quota_usage(team: &TeamNode, usage: &ResourceTotals) -> (u64, u64) {
-    let (mut used, mut quota) = (usage.milligpu, 0);
+    let mut used = usage.milligpu;
+    let mut quota = 0;
     for (resource, amount) in TrackedResource::entries(&team.quota) {
         match resource {
             TrackedResource::Gpus => quota = amount,
@@ -78,8 +79,10 @@ impl<'a> TeamAccounts<'a> {
     /// Accounts for a bundle that was added to the plan.
     pub(crate) fn record_bundle(&mut self, bundle: &PlanBundle) {
         let state = self.state;
-        for charge in
-            (bundle.evictions.iter()).filter_map(|eviction| state.teams.charges.get(&eviction.job))
+        for charge in bundle
+            .evictions
+            .iter()
+            .filter_map(|eviction| state.teams.charges.get(&eviction.job))
         {
             adjust_quota_usage(state, &mut self.surviving, charge.team, &charge.firm, false);
         }
@@ -106,7 +109,9 @@ impl<'a> TeamAccounts<'a> {
         if team.quota.is_empty() || milligpu == 0 {
             return false;
         }
-        let usage = (self.quota_usage.get(&team.id))
+        let usage = self
+            .quota_usage
+            .get(&team.id)
             .unwrap_or_else(|| &self.state.teams.record(team.id).firm);
         let model_quotas = TrackedResource::entries(&team.quota).filter(
             |(resource, _)| matches!(resource, TrackedResource::Model(model) if is_usable(model)),
@@ -180,6 +185,6 @@ pub(crate) fn diverging_ancestors(
     other: TeamId,
 ) -> impl Iterator<Item = &TeamNode> + Clone {
     let tree = &state.teams.tree;
-    (tree.lineage(team))
+    tree.lineage(team)
         .take_while(move |team| tree.lineage(other).all(|ancestor| ancestor.id != team.id))
 }

@@ -116,7 +116,10 @@ pub(super) struct AgentTracker {
 impl AgentTracker {
     pub(super) fn new(state: &State, now_ms: u64) -> Self {
         // No node has reported to this leader yet: every node gets the full timeout to do so, and more after a restore.
-        let expected = (state.nodes.values()).filter(|node| !node.is_in_restore_grace(now_ms));
+        let expected = state
+            .nodes
+            .values()
+            .filter(|node| !node.is_in_restore_grace(now_ms));
         let mut liveness_timers = KeyedTimers::default();
         state
             .nodes

@@ -20,7 +20,8 @@ impl Replica {
     /// Asks for a check if one is due and the state has changed.
     pub(super) fn request_state_check(&mut self, out: &mut Vec<Effect>) {
         if self.alarm.due_ms <= self.clock.steady_ms && self.alarm.checked_index < self.applied {
-            (self.alarm.due_ms, self.alarm.checked_index) = (u64::MAX, self.applied);
+            self.alarm.due_ms = u64::MAX;
+            self.alarm.checked_index = self.applied;
             out.push(Effect::CheckState(Box::new(self.state.clone())));
         }
     }

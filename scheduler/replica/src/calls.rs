@@ -131,8 +131,10 @@ impl CallRouter {
 
     pub(super) fn on_read_ready(&mut self, context: u64, index: u64) {
         // One confirmation covers all earlier read-index requests.
-        while let Some(batch) =
-            (self.confirming.first_entry()).filter(|entry| *entry.key() <= context)
+        while let Some(batch) = self
+            .confirming
+            .first_entry()
+            .filter(|entry| *entry.key() <= context)
         {
             self.confirmed.push((index, batch.remove()));
         }
@@ -575,7 +577,8 @@ impl Replica {
                     "no majority of masters confirmed it in time; it may still happen",
                 ),
                 Some(ms) => {
-                    let (id, seconds) = (self.config.id, ms / 1_000);
+                    let id = self.config.id;
+                    let seconds = ms / 1_000;
                     let text = format!(
                         "the disk of master {id} has completed no write for {seconds} s: it is full or hangs; it may still happen"
                     );

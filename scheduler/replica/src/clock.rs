@@ -308,7 +308,10 @@ impl Replica {
             .into_iter()
             .chain([Command::SetTime { now_ms }])
             .collect();
-        if !(self.proposals).propose_now(&mut self.raft, before_ms, commands) {
+        if !self
+            .proposals
+            .propose_now(&mut self.raft, before_ms, commands)
+        {
             return TakeoverStatus::Waiting;
         }
         self.clock.is_setting = true;
@@ -323,7 +326,8 @@ impl Leader<'_> {
         let is_due = self.clock.stamped_ms + TIMESTAMP_INTERVAL_MS <= self.clock.steady_ms;
         if is_old && is_due && !self.state.jobs.is_empty() {
             self.clock.stamped_ms = self.clock.steady_ms;
-            (self.proposals).propose_now(self.raft, self.now_ms, Vec::new());
+            self.proposals
+                .propose_now(self.raft, self.now_ms, Vec::new());
         }
     }
 }

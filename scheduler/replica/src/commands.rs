@@ -90,9 +90,10 @@ fn api_keys_text(state: &berth_state::State, request: &Request) -> &'static str 
         Request::RevokeCertificates { identity }
             if matches!(identity.role, AccessRole::Admin | AccessRole::Submitter) =>
         {
-            match state.keeps_requests() {
-                true => "; the API keys to their services are deleted",
-                false => "; the API keys to their services stay valid",
+            if state.keeps_requests() {
+                "; the API keys to their services are deleted"
+            } else {
+                "; the API keys to their services stay valid"
             }
         }
         _ => "",
@@ -228,7 +229,8 @@ impl Leader<'_> {
                 user,
             } => self.scale_command(*job, group.as_deref(), *min_workers..=*max_workers, user),
             Request::ChangeJob { job, change, user } => self.require_job(*job).and_then(|job| {
-                let (change, user) = (self.admit_change(job, change)?, user.clone());
+                let change = self.admit_change(job, change)?;
+                let user = user.clone();
                 Ok(Command::ChangeJob(JobCommand { job, change, user }))
             }),
             Request::SetDrain { name, drain } => {

@@ -68,7 +68,8 @@ impl Replica {
     pub(super) fn poll_disk(&mut self) {
         let now_ms = self.clock.steady_ms;
         let undated = self.disk.pending.iter_mut();
-        (undated.take_while(|write| write.submitted_ms == 0))
+        undated
+            .take_while(|write| write.submitted_ms == 0)
             .for_each(|write| write.submitted_ms = now_ms);
         let tried_lately = now_ms < self.disk.transfer_tried_ms + STALL_THRESHOLD_MS;
         if self.disk_stalled_ms().is_some() && !tried_lately {
@@ -79,7 +80,11 @@ impl Replica {
                 .front()
                 .map_or(0, |write| write.last_index);
             let agrees = |id| self.clock.agrees_with(MasterId(id));
-            let candidates: Vec<u64> = (self.raft.status().peers.iter())
+            let candidates: Vec<u64> = self
+                .raft
+                .status()
+                .peers
+                .iter()
                 .filter(|peer| peer.matched >= stuck_index && agrees(peer.id))
                 .map(|peer| peer.id)
                 .collect();

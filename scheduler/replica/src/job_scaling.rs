@@ -21,13 +21,14 @@ impl Leader<'_> {
     ) -> Result<Command, ApiError> {
         let exists = self.state.was_issued(job);
         let Some(record) = self.state.job(job) else {
-            return Err(match exists {
-                true => job_finished_error(job),
-                false => no_such_job(job),
+            return Err(if exists {
+                job_finished_error(job)
+            } else {
+                no_such_job(job)
             });
         };
-        let (spec, (min_workers, max_workers)) =
-            (self.state.next_spec(record), workers.clone().into_inner());
+        let spec = self.state.next_spec(record);
+        let (min_workers, max_workers) = workers.clone().into_inner();
         let user = user.to_owned();
         if record.service.is_some() {
             return Ok(Command::ScaleJob {

@@ -109,7 +109,8 @@ impl WorldLayout {
     ) -> Self {
         let spec = &job.spec;
         let mut nodes: BTreeMap<NodeId, NodeLayout> = BTreeMap::new();
-        let (mut names, mut local_ranks) = (Vec::new(), Vec::with_capacity(attempt.tasks.len()));
+        let mut names = Vec::new();
+        let mut local_ranks = Vec::with_capacity(attempt.tasks.len());
         let mut addresses = Vec::new();
         for task in &attempt.tasks {
             let id = task.placement.node;
@@ -171,9 +172,10 @@ impl WorldLayout {
     }
 
     fn command(&self, group: usize, is_idle: bool) -> Arc<[String]> {
-        match is_idle {
-            true => Arc::clone(&self.idle_command),
-            false => Arc::clone(&self.rendered.commands[group]),
+        if is_idle {
+            Arc::clone(&self.idle_command)
+        } else {
+            Arc::clone(&self.rendered.commands[group])
         }
     }
 }
@@ -211,9 +213,10 @@ pub(super) fn check_with_port(check: &ServiceProbe, port: u16) -> ServiceProbe {
 
 /// A subdirectory of the job's checkpoint directory; empty if the job names none.
 fn checkpoint_subdir(dir: &str, job: JobId, rest: std::fmt::Arguments<'_>) -> String {
-    match dir.is_empty() {
-        true => String::new(),
-        false => format!("{}/job-{job}/{rest}", dir.trim_end_matches('/')),
+    if dir.is_empty() {
+        String::new()
+    } else {
+        format!("{}/job-{job}/{rest}", dir.trim_end_matches('/'))
     }
 }
 
@@ -246,9 +249,10 @@ fn render_spec(
         min_index: whole.min_index,
         max_index: whole.max_index,
     };
-    let rendered = match progress.has_values {
-        true => berth_template::expand_job(spec, instance),
-        false => berth_template::expand_legacy(&job.spec, &array.parameters(element.index)),
+    let rendered = if progress.has_values {
+        berth_template::expand_job(spec, instance)
+    } else {
+        berth_template::expand_legacy(&job.spec, &array.parameters(element.index))
     };
     (rendered, Some(info))
 }
@@ -393,7 +397,9 @@ impl<'a> LaunchBuilder<'a> {
             Arc::default(),
         );
         launch.group.rank_offset = rank.0 - launch.key.rank.0;
-        (launch.key.rank, launch.joins, launch.master_port) = (rank, true, 0);
+        launch.key.rank = rank;
+        launch.joins = true;
+        launch.master_port = 0;
         launch.resume_from = Arc::default();
         launch
     }
@@ -453,7 +459,8 @@ impl<'a> LaunchBuilder<'a> {
         copy: &SpeculativeCopy,
     ) -> LaunchTask {
         let mut projected = attempt.clone();
-        let (ports, copy) = (&copy.ports, &copy.task);
+        let ports = &copy.ports;
+        let copy = &copy.task;
         let rank = copy.placement.rank;
         if let Some(original) = projected.tasks.get_mut(rank.0 as usize) {
             *original = copy.clone();
@@ -501,7 +508,8 @@ fn build_launch(
     task: &TaskRecord,
     holders: Arc<[CheckpointHolder]>,
 ) -> LaunchTask {
-    let (spec, placement) = (&job.spec, &task.placement);
+    let spec = &job.spec;
+    let placement = &task.placement;
     let group = usize::from(placement.group);
     let resources = &spec.groups[group].resources;
     let outsiders = RankScope::for_task(spec, task).outside_tasks(spec, attempt, group);

@@ -180,7 +180,10 @@ impl Leader<'_> {
         }
         self.request_copies();
         self.expire_attempts();
-        if (self.state.node_reservations.values())
+        if self
+            .state
+            .node_reservations
+            .values()
             .any(|reservation| reservation.next_occurrence(self.now_ms).is_some())
         {
             self.proposals.push(Command::RenewWindows, None);

@@ -89,7 +89,8 @@ impl Replica {
             && !self.bootstrapping
             && let Some(bootstrap) = &self.config.bootstrap
         {
-            let (cluster_id, masters) = (bootstrap.cluster_id, bootstrap.masters.clone());
+            let cluster_id = bootstrap.cluster_id;
+            let masters = bootstrap.masters.clone();
             self.proposals.push(
                 Command::Bootstrap {
                     cluster_id,

@@ -140,7 +140,8 @@ impl Replica {
             recovered.membership =
                 berth_raft::Membership::from_voters(bootstrap.masters.iter().map(|(id, _)| id.0));
         }
-        let (mut state, mut applied) = (State::new(), 0);
+        let mut state = State::new();
+        let mut applied = 0;
         if let Some(RaftSnapshot { meta, data }) = &recovered.snapshot {
             let index = meta.index;
             state = codec::decode_state(data)

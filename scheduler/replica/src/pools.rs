@@ -261,7 +261,8 @@ impl PoolManager {
         let members = self.members(pool, state, now_ms);
         match self.backoff_until_ms(pool, now_ms) {
             Some(_) => members.reusable(),
-            None => (members.headroom(pool))
+            None => members
+                .headroom(pool)
                 .saturating_add(members.reusable())
                 .saturating_add(members.overdue(pool, now_ms)),
         }
@@ -367,7 +368,9 @@ impl PoolManager {
             pool.owns_name(name)
                 && matches!(*launch, LaunchStage::Booting(until_ms) if until_ms <= now_ms)
         };
-        let late: Vec<String> = (self.launching.extract_if(.., is_late))
+        let late: Vec<String> = self
+            .launching
+            .extract_if(.., is_late)
             .map(|(name, _)| name)
             .collect();
         if !late.is_empty() {
@@ -537,7 +540,8 @@ impl Leader<'_> {
                 let node = self.state.node_named(name);
                 // Log that a lost node is terminated and will not return.
                 if let Some(lost) = node.filter(|node| ok && node.lost && !is_released(node)) {
-                    let (node, drain) = (lost.id, Some(scale_down_drain()));
+                    let node = lost.id;
+                    let drain = Some(scale_down_drain());
                     self.proposals.push(Command::SetDrain { node, drain }, None);
                 }
             }

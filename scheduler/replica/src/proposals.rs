@@ -172,8 +172,11 @@ impl ProposalQueue {
         }
         let mut batch = Vec::new();
         while !self.queue.is_empty() && batch.len() < MAX_ENTRIES_PER_BATCH {
-            let (mut commands, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
-            while let Some(next) = (self.queue)
+            let mut commands = Vec::new();
+            let mut waiters = Vec::new();
+            let mut bytes = 0;
+            while let Some(next) = self
+                .queue
                 .pop_front_if(|next| commands.is_empty() || bytes + next.bytes <= max_entry_bytes)
             {
                 bytes += next.bytes;

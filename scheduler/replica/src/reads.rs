@@ -130,7 +130,8 @@ impl PreparedRead {
 
     /// Answers from the snapshot. An `Err` is the lookup whose result [`PreparedRead::answer_from_history`] needs.
     pub fn answer(&self) -> Result<Response, Box<HistoryLookup>> {
-        let (snapshot, state) = (&self.snapshot, &self.snapshot.state);
+        let snapshot = &self.snapshot;
+        let state = &self.snapshot.state;
         Ok(match &self.request {
             Request::GetJob { job } if let Some(view) = snapshot.job_view(*job) => {
                 Response::Job(Box::new(view))

@@ -128,14 +128,17 @@ impl Leader<'_> {
                 .iter()
                 .map(|artifact| without_file(artifact))
                 .collect(),
-            tally: (self.current_stats())
+            tally: self
+                .current_stats()
                 .map_or_else(PolicyStats::default, |stats| stats.tally.clone()),
             trial: rollout.trial.clone(),
             learned: self.state.learned_state.counts(),
-            placement: (self.stored_report(PlacementReport::KEY))
+            placement: self
+                .stored_report(PlacementReport::KEY)
                 .and_then(|bytes| berth_codec::from_slice(RecordLayout::Growing, bytes).ok())
                 .unwrap_or_default(),
-            replay: (self.stored_report(WeekReplay::KEY))
+            replay: self
+                .stored_report(WeekReplay::KEY)
                 .and_then(|bytes| berth_codec::from_slice(RecordLayout::Growing, bytes).ok()),
         }
     }
@@ -163,9 +166,10 @@ impl Leader<'_> {
 
     pub(super) fn explain_policy(&self, job: JobId) -> Response {
         if !self.state.jobs.contains_key(&job) {
-            return Response::Error(match self.state.was_issued(job) {
-                true => not_found("JOB_FINISHED", format!("job {job} is over"), ""),
-                false => no_such_job(job),
+            return Response::Error(if self.state.was_issued(job) {
+                not_found("JOB_FINISHED", format!("job {job} is over"), "")
+            } else {
+                no_such_job(job)
             });
         }
         if let Some(explanation) = self

@@ -185,7 +185,9 @@ impl Leader<'_> {
             now_ms,
             state: self.state.clone(),
             estimates: self.agents.job_estimates(self.state, now_ms),
-            pools: (self.pools).policy_views(&self.config.pools, self.state, now_ms),
+            pools: self
+                .pools
+                .policy_views(&self.config.pools, self.state, now_ms),
             telemetry: self.agents.telemetry().clone(),
         });
         out.push(Effect::AskPolicy { round, view });
@@ -234,7 +236,8 @@ impl Leader<'_> {
         let at_once_ms = self.now_ms.max(self.state.time_ms) + 1;
         if !plan.bundles.is_empty() && plan.wake_ms.is_some_and(|at_ms| at_ms <= at_once_ms) {
             // The policy wants to see what it has started, which may be over before the next tick.
-            (rounds.is_requested, rounds.wake_ms) = (true, Some(0));
+            rounds.is_requested = true;
+            rounds.wake_ms = Some(0);
         }
         if let Some(start_estimates) = plan.start_estimates.take() {
             rounds.start_estimates = Arc::new(start_estimates);
@@ -248,7 +251,8 @@ impl Leader<'_> {
 
     fn propose_learned_state(&mut self, entries: Vec<LearnedStateEntry>) {
         self.rounds.learns = true;
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
         let mut entries = entries.into_iter().peekable();
         while let Some(entry) = entries.next() {
             bytes += entry.0.len() + entry.1.len();
@@ -289,10 +293,13 @@ impl Leader<'_> {
         let plan = rounds.plan_id;
         let mut propose = |bundles: Vec<PlanBundle>| {
             // A command that was too large to queue is never applied, so it is not in flight.
-            let is_queued = (self.proposals).try_push(Command::ApplyPlan { plan, bundles }, None);
+            let is_queued = self
+                .proposals
+                .try_push(Command::ApplyPlan { plan, bundles }, None);
             rounds.in_flight += usize::from(is_queued);
         };
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
         for bundle in bundles {
             let size = bundle_size(&bundle);
             if !chunk.is_empty() && bytes + size > MAX_PLAN_BYTES {

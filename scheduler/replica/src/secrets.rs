@@ -11,7 +11,8 @@ const PAGE_BYTES: usize = 256 << 10;
 
 /// The page of sealed batch scripts that follows the job `after`.
 pub(super) fn scripts(state: &State, after: JobId) -> Vec<SealedScript> {
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for (id, job) in state.jobs.range(JobId(after.0.saturating_add(1))..) {
         if bytes >= PAGE_BYTES || page.len() >= berth_types::MAX_PAGE_SIZE as usize {
             break;
@@ -70,9 +71,10 @@ pub(super) fn validate(state: &State, spec: &JobSpec) -> Result<(), Vec<Validati
         ))
     };
     let errors: Vec<ValidationError> = for_job(state, spec).iter().filter_map(to_error).collect();
-    match errors.is_empty() {
-        true => Ok(()),
-        false => Err(errors),
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(errors)
     }
 }
 

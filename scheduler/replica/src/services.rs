@@ -88,7 +88,9 @@ impl Leader<'_> {
             for counts in &report.counts {
                 self.record_counts(counts);
             }
-            (self.services.outcomes).record_report(self.state, &report.holds, self.clock.steady_ms);
+            self.services
+                .outcomes
+                .record_report(self.state, &report.holds, self.clock.steady_ms);
         }
         let mut routes = query::routes(self.state);
         self.services
@@ -100,7 +102,8 @@ impl Leader<'_> {
 
     pub(crate) fn reconcile_services(&mut self) {
         self.services.view.take();
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
         self.services.gateways.forget_silent(self.clock.steady_ms);
         self.services
             .loads
@@ -135,7 +138,9 @@ impl Leader<'_> {
         for (job, service) in services.filter_map(|job| Some((job, job.service.as_ref()?))) {
             let limit_ms =
                 Some(job.spec.time_limit_ms).filter(|ms| *ms > 0 && service.end.is_none());
-            if (job.first_started_ms.zip(limit_ms))
+            if job
+                .first_started_ms
+                .zip(limit_ms)
                 .is_some_and(|(from_ms, ms)| from_ms.saturating_add(ms) <= now_ms)
             {
                 self.proposals
@@ -178,7 +183,8 @@ impl Leader<'_> {
 impl ReadSnapshot {
     /// Adds the URLs, traffic and replica details that only the leader knows.
     pub(crate) fn add_service_data(&self, job: &Job, view: &mut ServiceView) {
-        let (name, gateways) = (ServiceName::from_spec(&job.spec), &self.services.gateways);
+        let name = ServiceName::from_spec(&job.spec);
+        let gateways = &self.services.gateways;
         view.urls = gateways
             .urls()
             .filter(|url| !url.is_empty())
@@ -255,10 +261,8 @@ impl ReadSnapshot {
 
 /// Declares a replica dead if it has exceeded its start timeout.
 fn start_timeout_order(job: &Job, now_ms: u64) -> Option<ServiceCommand> {
-    let (replica, attempt) = (
-        job.replica.as_ref().filter(|replica| !replica.was_ready)?,
-        job.attempt.as_ref()?,
-    );
+    let replica = job.replica.as_ref().filter(|replica| !replica.was_ready)?;
+    let attempt = job.attempt.as_ref()?;
     let berth_types::TaskPhase::Running { since_ms } = attempt.tasks.first()?.phase else {
         return None;
     };

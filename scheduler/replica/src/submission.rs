@@ -28,10 +28,11 @@ impl Leader<'_> {
         // Hash the spec as submitted, so that the hash does not depend on the cluster's current GPU models.
         let hash = codec::spec_hash(spec);
         // A repeated submission is answered as before, even if the cluster has shrunk since.
-        let spec = match self.state.submissions.contains_key(&key) {
-            true => Arc::clone(spec),
-            false => admit_job(&self.with_full_pools(), spec)
-                .map_err(|(reason, errors)| ApiError::validation(reason, errors))?,
+        let spec = if self.state.submissions.contains_key(&key) {
+            Arc::clone(spec)
+        } else {
+            admit_job(&self.with_full_pools(), spec)
+                .map_err(|(reason, errors)| ApiError::validation(reason, errors))?
         };
         Ok(Command::SubmitJob { key, hash, spec })
     }
@@ -43,9 +44,10 @@ impl Leader<'_> {
         earlier: &BTreeMap<String, JobId>,
     ) -> Result<Command, ApiError> {
         let hash = codec::workflow_hash(workflow);
-        let workflow = match self.state.submissions.contains_key(&key) {
-            true => Arc::clone(workflow),
-            false => Arc::new(admit_workflow(&self.with_full_pools(), workflow)?),
+        let workflow = if self.state.submissions.contains_key(&key) {
+            Arc::clone(workflow)
+        } else {
+            Arc::new(admit_workflow(&self.with_full_pools(), workflow)?)
         };
         Ok(Command::SubmitWorkflow(WorkflowSubmission {
             key,
@@ -119,7 +121,8 @@ fn with_longer_queue(state: &State, job: &Job, update: &JobUpdate) -> Option<Job
     let may_move = state.keeps_requests() && job.kind() != JobKind::Service && !job.is_orphaned();
     let (name, limits) = state.limits_for(&job.spec).filter(|_| may_move)?;
     limits.time_limit_error(name, update.time_limit_ms?)?;
-    let (mut job, mut update) = (job.clone(), update.clone());
+    let mut job = job.clone();
+    let mut update = update.clone();
     update.apply(Arc::make_mut(&mut job.spec));
     let moved = job
         .spec
@@ -135,7 +138,8 @@ fn admit_job(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Admissi
     // A caller may send back a spec that it was shown, with changes.
     if spec.requested.is_some() {
         let spec = Arc::make_mut(&mut spec);
-        (spec.priority, spec.requested) = (spec.priority.min(spec.base_priority()), None);
+        spec.priority = spec.priority.min(spec.base_priority());
+        spec.requested = None;
     }
     resolve::check_queues(state, &spec).map_err(|errors| ("QUEUE_REFUSES", errors))?;
     let mut spec = admit_to_first_queue(state, &spec)?;
@@ -151,7 +155,8 @@ fn admit_job(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Admissi
     if state.cluster_version < berth_types::job_rules::REQUESTS_SINCE && spec.batch.is_some() {
         // Older masters would drop these fields, which are informational unless the job has a deadline.
         let batch = Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default());
-        (batch.min_time_ms, batch.options) = (0, Vec::new());
+        batch.min_time_ms = 0;
+        batch.options = Vec::new();
         // Older masters would also give every node the same GPUs.
         batch.exact_gpus = false;
     }
@@ -237,7 +242,8 @@ fn check_inherited_checkpoints(state: &State, spec: &JobSpec) -> Result<(), Vali
 
 fn admit_workflow(state: &State, workflow: &WorkflowSpec) -> Result<WorkflowSpec, ApiError> {
     let mut admitted = workflow.clone();
-    let (mut reason, mut errors) = (None, Vec::new());
+    let mut reason = None;
+    let mut errors = Vec::new();
     for (index, job) in admitted.jobs.iter_mut().enumerate() {
         match admit_job(state, &job.spec) {
             Ok(spec) => job.spec = spec,

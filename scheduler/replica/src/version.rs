@@ -29,8 +29,11 @@ impl MasterVersions {
     /// The newest version that all masters can apply. A master that has not reported counts as version 0.
     pub(super) fn common_version(&self, raft: &berth_raft::RaftNode) -> u32 {
         let members = raft.membership();
-        let others =
-            (members.voters.iter().chain(&members.learners)).filter(|id| **id != raft.id());
+        let others = members
+            .voters
+            .iter()
+            .chain(&members.learners)
+            .filter(|id| **id != raft.id());
         others
             .map(|id| self.reported.get(&MasterId(*id)).copied().unwrap_or(0))
             .fold(CLUSTER_VERSION, u32::min)
@@ -55,7 +58,8 @@ impl Replica {
         let leader = self.raft.leader().filter(|id| *id != self.config.id.0);
         if let (true, true, Some(leader)) = (behind, due, leader) {
             self.versions.last_sent_ms = self.clock.steady_ms;
-            let (to, version) = (MasterId(leader), CLUSTER_VERSION);
+            let to = MasterId(leader);
+            let version = CLUSTER_VERSION;
             let message = PeerMessage::Version { version };
             out.push(Effect::SendPeer { to, message });
         }

@@ -51,12 +51,13 @@ fn parse_sender(text: String) -> Result<String, (String, String)> {
     let is_plain = text
         .chars()
         .all(|c| c.is_ascii_graphic() && !"<>,".contains(c));
-    match is_plain && text.contains('@') {
-        true => Ok(text),
-        false => Err((
+    if is_plain && text.contains('@') {
+        Ok(text)
+    } else {
+        Err((
             format!("`{text}` is not a mail address"),
             "such as \"berth@example.org\"".to_owned(),
-        )),
+        ))
     }
 }
 
@@ -85,9 +86,11 @@ pub(super) fn read(mut section: ConfigSection<'_>) -> NotificationConfig {
     });
     NotificationConfig {
         hosts: hosts.collect(),
-        mail: (section.non_empty_text("mail"))
+        mail: section
+            .non_empty_text("mail")
             .and_then(|text| section.ok_or_report("mail", parse_mail_transport(&text))),
-        mail_from: (section.non_empty_text("mail_from"))
+        mail_from: section
+            .non_empty_text("mail_from")
             .and_then(|text| section.ok_or_report("mail_from", parse_sender(text))),
         authorities: section.absolute_path("authorities").map(PathBuf::from),
         page: section.non_empty_text("page"),
@@ -103,7 +106,8 @@ impl NotificationConfig {
             return self.mail.is_none().then(no_mail);
         };
         let allows = |host: &String| match host.split_once("*.") {
-            Some((scheme, domain)) => (origin.strip_prefix(scheme))
+            Some((scheme, domain)) => origin
+                .strip_prefix(scheme)
                 .and_then(|rest| rest.strip_suffix(domain))
                 .is_some_and(|subdomain| {
                     subdomain.ends_with('.') && !subdomain.contains(['[', ':'])

@@ -55,7 +55,8 @@ pub(super) fn check_policy(config: &MasterConfig, root: &ConfigSection<'_>) {
         && !root.has_error("policy")
         && !berth_baselines::sizes_pools(policy)
     {
-        let (name, max) = (&pool.name, pool.max_nodes);
+        let name = &pool.name;
+        let max = pool.max_nodes;
         let message = format!("`{policy}` never asks for nodes of pool `{name}`");
         let hint = format!(
             "write `autoscale+{policy}`, or `min_nodes = {max}` there to have all of them always"
@@ -82,7 +83,8 @@ fn read_pool(section: &mut ConfigSection<'_>) -> Option<PoolSettings> {
         }
         path
     };
-    let (scale_up, scale_down) = (program(section, "scale_up"), program(section, "scale_down"));
+    let scale_up = program(section, "scale_up");
+    let scale_down = program(section, "scale_down");
     let max_nodes = section.required("max_nodes", "set it", |section, key| {
         section.count(key, 1..=u64::MAX).map(node_count)
     });

@@ -98,10 +98,10 @@ fn pools_are_read_with_their_programs() {
     let bad = pool
         .replace("'/up'", "'up'")
         .replace("max_nodes = 4", "min_nodes = 2");
-    let fields: Vec<String> = (validation_errors(&format!("{valid}\n{bad}{pool}{pool}"))
-        .into_iter())
-    .map(|(field, _)| field)
-    .collect();
+    let fields: Vec<String> = validation_errors(&format!("{valid}\n{bad}{pool}{pool}"))
+        .into_iter()
+        .map(|(field, _)| field)
+        .collect();
     assert_eq!(
         fields,
         ["pools[0].scale_up", "pools[0].max_nodes", "pools[2].name"]

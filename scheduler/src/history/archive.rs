@@ -87,7 +87,9 @@ impl HistoryArchive {
     }
 
     pub(super) fn list(&self, filter: &JobFilter, before: u64, limit: u32) -> Vec<FinishedJob> {
-        let (row_filter, limit, mut jobs) = (RowFilter::new(filter), limit as usize, Vec::new());
+        let row_filter = RowFilter::new(filter);
+        let limit = limit as usize;
+        let mut jobs = Vec::new();
         let mut next = before
             .saturating_sub(1)
             .min(self.store.last_seq().unwrap_or(0));
@@ -101,7 +103,7 @@ impl HistoryArchive {
                 let may_match = |seq: &u64| {
                     rows[(seq - first) as usize].is_none_or(|row| row_filter.may_match(&row))
                 };
-                let seqs = Vec::from_iter(nearby.iter().copied().filter(may_match));
+                let seqs: Vec<_> = nearby.iter().copied().filter(may_match).collect();
                 for run in seqs
                     .chunk_by(|newer, older| newer - older == 1)
                     .flat_map(|run| run.chunks(DECODE_BATCH))

@@ -60,7 +60,8 @@ impl PostingLists {
     fn add(&mut self, seq: u64, row: &IndexRow) {
         let parent = (row.parent != 0).then_some(PostingKey::Parent(row.parent));
         for key in parent.into_iter().chain([PostingKey::User(row.user)]) {
-            let (list, low) = (self.lists.entry((key, seq >> 16)).or_default(), seq as u16);
+            let list = self.lists.entry((key, seq >> 16)).or_default();
+            let low = seq as u16;
             if let Err(position) = list.binary_search(&low) {
                 list.insert(position, low);
             }
@@ -169,7 +170,10 @@ impl HistoryIndex {
 
     /// Indexes these jobs. Consecutive rows share a write.
     pub(super) fn put(&self, jobs: &[FinishedJob]) {
-        let mut rows = Vec::from_iter(jobs.iter().map(|job| (job.seq, IndexRow::from_job(job))));
+        let mut rows: Vec<_> = jobs
+            .iter()
+            .map(|job| (job.seq, IndexRow::from_job(job)))
+            .collect();
         let mut postings = self.postings();
         for (seq, row) in &rows {
             postings.add(*seq, row);
@@ -178,7 +182,7 @@ impl HistoryIndex {
         let Some(file) = &self.file else { return };
         rows.sort_unstable_by_key(|(seq, _)| *seq);
         for run in rows.chunk_by(|previous, next| next.0 - previous.0 == 1) {
-            let bytes = Vec::from_iter(run.iter().flat_map(|(seq, row)| row.encode(*seq)));
+            let bytes: Vec<_> = run.iter().flat_map(|(seq, row)| row.encode(*seq)).collect();
             let written = row_offset(run[0].0).map(|offset| file.write_all_at(&bytes, offset));
             if let Some(Err(error)) = written {
                 warn!(%error, "the index of finished jobs cannot be written: filtered listings are slow");

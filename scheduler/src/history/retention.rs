@@ -54,7 +54,7 @@ impl HistoryRetention {
         let cutoff_ms = now_ms.saturating_sub(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
         let records = archive.store.scan(0, PURGE_BATCH, false)?;
         let jobs = records.iter().map_while(|(.., data)| decode(data));
-        let expired = Vec::from_iter(jobs.take_while(|job| job.ended_ms < cutoff_ms));
+        let expired: Vec<_> = jobs.take_while(|job| job.ended_ms < cutoff_ms).collect();
         let Some(last) = expired.last() else {
             return Ok(0);
         };

@@ -143,7 +143,7 @@ fn register_nodes(registry: &mut Registry, nodes: &[NodeView]) {
     gauge_family(
         registry,
         &table::NODE_STATE,
-        (nodes.iter()).map(|node| {
+        nodes.iter().map(|node| {
             (
                 vec![name(node), ("state", state_label(node).to_owned())],
                 1.0,
@@ -153,7 +153,9 @@ fn register_nodes(registry: &mut Registry, nodes: &[NodeView]) {
     gauge_family(
         registry,
         &table::NODE_GPUS,
-        (nodes.iter()).map(|node| (vec![name(node)], node.spec.gpus.len() as f64)),
+        nodes
+            .iter()
+            .map(|node| (vec![name(node)], node.spec.gpus.len() as f64)),
     );
     gauge_family(
         registry,
@@ -182,17 +184,23 @@ fn register_queues(registry: &mut Registry, queues: &[QueueView]) {
     gauge_family(
         registry,
         &table::QUEUE_JOBS_WAITING,
-        (queues.iter()).map(|queue| (labels(queue), queue.pending as f64)),
+        queues
+            .iter()
+            .map(|queue| (labels(queue), queue.pending as f64)),
     );
     gauge_family(
         registry,
         &table::QUEUE_GPUS_USED,
-        (queues.iter()).map(|queue| (labels(queue), from_milli(queue.used_milligpu))),
+        queues
+            .iter()
+            .map(|queue| (labels(queue), from_milli(queue.used_milligpu))),
     );
     gauge_family(
         registry,
         &table::QUEUE_GPUS_QUOTA,
-        (queues.iter()).map(|queue| (labels(queue), from_milli(queue.quota.quota_milligpu))),
+        queues
+            .iter()
+            .map(|queue| (labels(queue), from_milli(queue.quota.quota_milligpu))),
     );
     let limited = queues
         .iter()
@@ -252,7 +260,8 @@ fn register_teams(registry: &mut Registry, teams: &[(Team, TeamView)]) {
 }
 
 fn register_gpu_time(registry: &mut Registry, report: GoodputReport) {
-    let (mut rows, mut others) = (report.rows, report.others);
+    let mut rows = report.rows;
+    let mut others = report.others;
     for row in rows.drain(rows.len().min(MAX_USER_SERIES)..) {
         others.add(&row.classes);
     }

@@ -31,8 +31,9 @@ pub(super) async fn error_line(shared: &MasterContext, job: JobId) -> Option<Str
     let others = (0..)
         .take(attempt.nodes.len().min(MAX_RANKS))
         .filter(|other| *other != rank.0);
-    let (mut last_line, mut blames_peer) = (None, false);
-    for rank in Vec::from_iter([rank.0].into_iter().chain(others)) {
+    let mut last_line = None;
+    let mut blames_peer = false;
+    for rank in [rank.0].into_iter().chain(others).collect::<Vec<_>>() {
         for stream in [LogStream::Stderr, LogStream::Stdout] {
             let lines = tail(shared, job, rank, stream).await;
             if let Some(index) = find_error_line(&lines) {

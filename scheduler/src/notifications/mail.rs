@@ -17,7 +17,10 @@ const MAX_SUBJECT_CHARS: usize = 100;
 /// header injection.
 fn subject(text: &str) -> String {
     let chars = text.chars().map(|c| if c.is_control() { ' ' } else { c });
-    let chars = Vec::from_iter("Berth: ".chars().chain(chars.take(MAX_SUBJECT_CHARS)));
+    let chars: Vec<_> = "Berth: "
+        .chars()
+        .chain(chars.take(MAX_SUBJECT_CHARS))
+        .collect();
     let plain = String::from_iter(&chars);
     if plain.is_ascii() && !plain.contains("=?") {
         return plain;
@@ -41,15 +44,16 @@ fn encode_body(body: String, transport: &MailTransport) -> (String, &'static str
         return (body, "7bit");
     }
     let body = body.replace('\n', "\r\n");
-    let lines = (body.as_bytes().chunks(57)).map(|bytes| BASE64_STANDARD.encode(bytes) + "\n");
+    let lines = body
+        .as_bytes()
+        .chunks(57)
+        .map(|bytes| BASE64_STANDARD.encode(bytes) + "\n");
     (lines.collect(), "base64")
 }
 
 fn format_mail(notification: &OutgoingNotification<'_>, transport: &MailTransport) -> String {
-    let (message, link) = (
-        notification.message,
-        notification.link.as_deref().unwrap_or_default(),
-    );
+    let message = notification.message;
+    let link = notification.link.as_deref().unwrap_or_default();
     let (body, encoding) = encode_body(format!("{}\n{link}\n", message.text), transport);
     format!(
         "To: {}\nSubject: {}\nMessage-ID: <{}@berth>\nAuto-Submitted: auto-generated\nMIME-Version: 1.0\n\

@@ -58,9 +58,12 @@ pub(super) async fn send(
 /// Encodes `text` for the DATA command, so that no line of it can end the mail and inject commands.
 fn dot_stuff(text: &str) -> String {
     let lines = text.lines().flat_map(|line| line.split('\r'));
-    let lines = lines.map(|line| match line.starts_with('.') {
-        true => format!(".{line}\r\n"),
-        false => format!("{line}\r\n"),
+    let lines = lines.map(|line| {
+        if line.starts_with('.') {
+            format!(".{line}\r\n")
+        } else {
+            format!("{line}\r\n")
+        }
     });
     String::from_iter(lines) + ".\r\n"
 }
@@ -79,7 +82,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let relay = async {
-            let (mut stream, mut received) = (listener.accept().await.unwrap().0, String::new());
+            let mut stream = listener.accept().await.unwrap().0;
+            let mut received = String::new();
             stream.write_all(replies.as_bytes()).await.unwrap();
             stream.read_to_string(&mut received).await.unwrap();
             received

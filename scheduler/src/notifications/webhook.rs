@@ -18,7 +18,10 @@ use super::{DeliveryError, OutgoingNotification, transient};
 fn payload(notification: &OutgoingNotification<'_>, host: &str) -> Value {
     let message = notification.message;
     // Zero-width spaces keep a job's name from forming mentions or links.
-    let escaped = (message.text.replace('@', "@\u{200b}")).replace("](", "]\u{200b}(");
+    let escaped = message
+        .text
+        .replace('@', "@\u{200b}")
+        .replace("](", "]\u{200b}(");
     let escaped = format!(
         "{escaped} {}",
         notification.link.as_deref().unwrap_or_default()
@@ -74,14 +77,10 @@ pub(super) async fn send(
     let invalid_url = || DeliveryError::Permanent("invalid address".to_owned());
     let uri: Uri = notification.message.to.parse().map_err(|_| invalid_url())?;
     let authority = uri.authority().ok_or_else(invalid_url)?;
-    let (host, is_tls) = (
-        authority.host().trim_matches(['[', ']']),
-        uri.scheme_str() == Some("https"),
-    );
-    let (body, now_s) = (
-        payload(notification, host).to_string(),
-        berth_tls::now_ms() / 1_000,
-    );
+    let host = authority.host().trim_matches(['[', ']']);
+    let is_tls = uri.scheme_str() == Some("https");
+    let body = payload(notification, host).to_string();
+    let now_s = berth_tls::now_ms() / 1_000;
     let mut request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
         .header(header::HOST, authority.as_str())
         .header(header::USER_AGENT, "berth")
@@ -99,17 +98,16 @@ pub(super) async fn send(
         .port_u16()
         .unwrap_or(if is_tls { 443 } else { 80 });
     let stream = TcpStream::connect((host, port)).await.map_err(transient)?;
-    let response = match is_tls {
-        true => {
-            post(
-                connect_public(stream, host, authorities)
-                    .await
-                    .map_err(transient)?,
-                request,
-            )
-            .await
-        }
-        false => post(stream, request).await,
+    let response = if is_tls {
+        post(
+            connect_public(stream, host, authorities)
+                .await
+                .map_err(transient)?,
+            request,
+        )
+        .await
+    } else {
+        post(stream, request).await
     };
     let response = response.map_err(transient)?;
     let reason = format!("answered with {}", response.status());

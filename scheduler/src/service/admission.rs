@@ -140,7 +140,8 @@ async fn original_response(shared: &MasterContext, call: &ApiRequest) -> Option<
         .inbox
         .send(InboxMessage::FindKey { key, reply })
         .await;
-    let (job, duplicate) = (found.await.ok()??, true);
+    let job = found.await.ok()??;
+    let duplicate = true;
     match call {
         ApiRequest::Submit { spec, .. } => is_same_job(shared, job, spec)
             .await
@@ -163,8 +164,12 @@ async fn original_response(shared: &MasterContext, call: &ApiRequest) -> Option<
 
 /// Compares the fields that neither the hook nor the leader changes.
 async fn is_same_job(shared: &MasterContext, job: JobId, sent: &JobSpec) -> bool {
-    let commands =
-        |spec: &JobSpec| Vec::from_iter(spec.groups.iter().map(|group| group.command.clone()));
+    let commands = |spec: &JobSpec| {
+        spec.groups
+            .iter()
+            .map(|group| group.command.clone())
+            .collect::<Vec<_>>()
+    };
     submitted_spec(shared, job).await.is_ok_and(|stored| {
         (&stored.user, &stored.name, &stored.env, commands(&stored))
             == (&sent.user, &sent.name, &sent.env, commands(sent))
@@ -239,7 +244,8 @@ async fn run_update_hook(
         return Ok(());
     };
     let before = submitted_spec(shared, job).await?;
-    let (mut after, mut amended) = (before.clone(), requested.clone());
+    let mut after = before.clone();
+    let mut amended = requested.clone();
     requested.apply(&mut after);
     if let Some(revision) = requested
         .revision
@@ -280,14 +286,14 @@ pub(super) async fn run_scale_hook(
     else {
         return Ok(());
     };
-    let (before, range) = (
-        submitted_spec(shared, *job).await?,
-        (*min_workers, *max_workers),
-    );
+    let before = submitted_spec(shared, *job).await?;
+    let range = (*min_workers, *max_workers);
     let mut after = before.clone();
     match after.service.as_mut().map(Arc::make_mut) {
         Some(service) => (service.min_replicas, service.max_replicas) = range,
-        None => (after.groups.iter_mut())
+        None => after
+            .groups
+            .iter_mut()
             .filter(|group| name.as_ref().is_none_or(|name| *name == group.name))
             .for_each(|group| (group.min_workers, group.max_workers) = range),
     }

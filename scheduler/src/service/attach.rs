@@ -64,7 +64,9 @@ pub(super) async fn attach(
     let pipe = PipeRelay::open(shared, node, key, to.target)?;
     // Relay the caller's input concurrently with the output, until the response stream is dropped.
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let (credit, outbox, id) = (pipe.credit.clone(), pipe.outbox.clone(), pipe.id);
+    let credit = pipe.credit.clone();
+    let outbox = pipe.outbox.clone();
+    let id = pipe.id;
     tokio::spawn(async move {
         tokio::select! {
             () = relay_to_agent(messages, outbox, id, credit) => {}
@@ -226,9 +228,10 @@ impl PipeRelay {
             key: Some((&key).into()),
             target: Some(target),
         };
-        match pipe.try_send(Kind::OpenPipe(open)) {
-            true => Ok(pipe),
-            false => Err(node_unreachable(&pipe.node)),
+        if pipe.try_send(Kind::OpenPipe(open)) {
+            Ok(pipe)
+        } else {
+            Err(node_unreachable(&pipe.node))
         }
     }
 

@@ -169,7 +169,8 @@ impl HistoryPrefix {
 
     fn new(inner: Arc<dyn HistoryStore>, last: u64) -> Result<Self, StoreError> {
         wait_for_history(&*inner, last);
-        let (mut later, mut from) = (0, last + 1);
+        let mut later = 0;
+        let mut from = last + 1;
         loop {
             // Jobs keep finishing, so the count is valid only if the next scan finds no new record.
             let count = inner.count();

@@ -39,7 +39,8 @@ async fn resolve_into(
     names: BTreeSet<String>,
     found: &mut BTreeMap<String, JobId>,
 ) -> Result<(), ApiError> {
-    let (mut arrays, mut named) = (BTreeMap::new(), BTreeMap::new());
+    let mut arrays = BTreeMap::new();
+    let mut named = BTreeMap::new();
     for name in names {
         if let Ok(id) = name.parse() {
             found.insert(name, JobId(id));

@@ -98,7 +98,11 @@ pub(super) async fn impersonate(
             .any(|admin| admin == name || admin == "*")
         {
             identity.role = AccessRole::Admin;
-        } else if (config.users.as_ref()).is_some_and(|users| !users.contains(&identity.name)) {
+        } else if config
+            .users
+            .as_ref()
+            .is_some_and(|users| !users.contains(&identity.name))
+        {
             return Err(unknown(
                 "an admin adds the name to `users` of the master's configuration".to_owned(),
             ));

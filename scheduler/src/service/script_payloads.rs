@@ -74,7 +74,8 @@ pub(super) async fn reseal_all(
     shared: &MasterContext,
     keys: &SealingKeys,
 ) -> Result<usize, ApiError> {
-    let (mut after, mut count) = (JobId(0), 0);
+    let mut after = JobId(0);
+    let mut count = 0;
     loop {
         let page = match shared.call(Request::ListScripts { after }).await? {
             Response::Scripts(page) => page,
@@ -83,7 +84,8 @@ pub(super) async fn reseal_all(
         let Some(last) = page.last() else {
             return Ok(count);
         };
-        (after, count) = (last.job, count + page.len());
+        after = last.job;
+        count = count + page.len();
         // Reseal concurrently, so that the commands share log entries.
         let results = join_all(page.into_iter().map(|script| reseal(shared, keys, script))).await;
         results.into_iter().collect::<Result<(), ApiError>>()?;
@@ -111,10 +113,8 @@ async fn reseal(
         )
     })?;
     if keys.is_empty() {
-        let (message, hint) = (
-            "this cluster has no key for secrets",
-            "run `berth secret new-key FILE`, and set `secret_keys` to it",
-        );
+        let message = "this cluster has no key for secrets";
+        let hint = "run `berth secret new-key FILE`, and set `secret_keys` to it";
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,
             "NO_SECRET_KEY",

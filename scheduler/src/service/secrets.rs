@@ -193,7 +193,8 @@ impl v1::secrets_server::Secrets for SecretsService {
     }
 
     async fn reseal(&self, _: Request<v1::ResealRequest>) -> Result<Response<v1::Done>, Status> {
-        let (keys, secrets) = (self.keys()?, self.list_sealed(None).await?);
+        let keys = self.keys()?;
+        let secrets = self.list_sealed(None).await?;
         let scripts = super::script_payloads::reseal_all(&self.0, &keys)
             .await
             .map_err(|error| to_status(&error))?;

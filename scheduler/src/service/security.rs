@@ -86,13 +86,15 @@ impl SecurityService {
 
 fn invalid_request(reason: &str, error: &TlsError) -> Status {
     let hint = "client and master may be of different versions";
-    let (kind, message) = (ErrorKind::InvalidArgument, error.to_string());
+    let kind = ErrorKind::InvalidArgument;
+    let message = error.to_string();
     to_status(&ApiError::new(kind, reason, message, hint))
 }
 
 fn bad_token(error: &TlsError) -> Status {
     let hint = "ask an admin for a new one: `berth token create`";
-    let (kind, message) = (ErrorKind::Unauthenticated, error.to_string());
+    let kind = ErrorKind::Unauthenticated;
+    let message = error.to_string();
     to_status(&ApiError::new(kind, "TOKEN_INVALID", message, hint))
 }
 

@@ -85,7 +85,11 @@ impl v1::services_server::Services for ServicesService {
         let user = target_user(&request, &request.get_ref().user)?;
         let mut response: Response<v1::ListKeysResponse> =
             self.0.respond(ApiRequest::ListKeys { user }).await?;
-        (response.get_mut().keys.iter_mut()).for_each(|key| key.sha256.clear());
+        response
+            .get_mut()
+            .keys
+            .iter_mut()
+            .for_each(|key| key.sha256.clear());
         Ok(response)
     }
 }

@@ -40,8 +40,10 @@ pub(super) async fn submit_job(
             "upgrade every master, or start it; then it works at once",
         ));
     }
-    let launchers =
-        (request.spec.as_deref_mut()).map_or_else(Vec::new, v1::JobSpec::take_launcher_files);
+    let launchers = request
+        .spec
+        .as_deref_mut()
+        .map_or_else(Vec::new, v1::JobSpec::take_launcher_files);
     let mut call = ApiRequest::try_from(request)?;
     if let ApiRequest::Submit { key, spec } = &mut call {
         let spec = Arc::make_mut(spec);
@@ -72,7 +74,8 @@ pub(super) async fn submit_workflow(
     caller: Option<&LeafCert>,
     request: v1::SubmitWorkflowRequest,
 ) -> Result<v1::SubmitWorkflowResponse, ApiError> {
-    let (is_admin, caller) = (is_admin(caller), caller.cloned());
+    let is_admin = is_admin(caller);
+    let caller = caller.cloned();
     // Validating thousands of jobs would block this thread's other calls for too long.
     let validated =
         tokio::task::spawn_blocking(move || validate_workflow(request, caller.as_ref())).await;
@@ -121,7 +124,8 @@ fn validate_workflow(
         ApiError::validation("INVALID_JOB", errors)
     };
     let graph = workflow.graph().map_err(invalid)?;
-    let (mut errors, mut names) = (Vec::new(), BTreeSet::new());
+    let mut errors = Vec::new();
+    let mut names = BTreeSet::new();
     for (index, launchers) in files.into_iter().enumerate() {
         let job = &mut workflow.jobs[index];
         let external = job.after.iter().zip(&graph.edges[index]);
@@ -148,9 +152,10 @@ fn validate_workflow(
             ValidationError::new("user", "differs from the first job's", "give all one user");
         errors.push(workflow.qualify_error(other, error));
     }
-    match errors.is_empty() {
-        true => Ok((key, workflow, names)),
-        false => Err(invalid(errors)),
+    if errors.is_empty() {
+        Ok((key, workflow, names))
+    } else {
+        Err(invalid(errors))
     }
 }
 

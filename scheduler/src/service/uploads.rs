@@ -32,13 +32,14 @@ fn is_forwarded<T>(request: &Request<T>) -> bool {
 }
 
 fn check_limit(field: &str, count: usize, max: usize) -> Result<(), DecodeError> {
-    match count > max {
-        true => Err(DecodeError::new(
+    if count > max {
+        Err(DecodeError::new(
             field,
             format!("{count} is too much"),
             format!("at most {max}"),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -53,7 +54,8 @@ impl v1::supplies_server::Supplies for UploadsService {
         &self,
         request: Request<v1::ChunkNames>,
     ) -> Result<Response<v1::ChunkNames>, Status> {
-        let (user, local_only) = (calling_user(&request), is_forwarded(&request));
+        let user = calling_user(&request);
+        let local_only = is_forwarded(&request);
         let mut names = request.into_inner();
         names.user = user.unwrap_or(names.user);
         check_limit("sha256", names.sha256.len(), MAX_QUERY_CHUNKS)?;
@@ -74,7 +76,8 @@ impl v1::supplies_server::Supplies for UploadsService {
     }
 
     async fn put_chunks(&self, request: Request<v1::Chunks>) -> Result<Response<v1::Done>, Status> {
-        let (user, local_only) = (calling_user(&request), is_forwarded(&request));
+        let user = calling_user(&request);
+        let local_only = is_forwarded(&request);
         let mut chunks = request.into_inner();
         chunks.user = user.unwrap_or(chunks.user);
         check_limit("data", chunks.data.len(), MAX_QUERY_CHUNKS)?;
@@ -106,11 +109,10 @@ impl v1::supplies_server::Supplies for UploadsService {
         let mut data = Vec::new();
         for name in sha256 {
             let owner = user.clone();
-            let found = match local_only {
-                true => {
-                    chunk_store::with_local(&self.0, move |store| store.get(&owner, &name)).await?
-                }
-                false => chunk_store::get_or_fetch(&self.0, &user, &name).await,
+            let found = if local_only {
+                chunk_store::with_local(&self.0, move |store| store.get(&owner, &name)).await?
+            } else {
+                chunk_store::get_or_fetch(&self.0, &user, &name).await
             };
             data.push(found.ok_or_else(|| {
                 Status::not_found("no master has all of it; submit the job again")
@@ -127,11 +129,9 @@ impl v1::supplies_server::Supplies for UploadsService {
     ) -> Result<Response<Self::LocateStream>, Status> {
         check_identity(caller(&request).as_deref(), &request.get_ref().node)
             .map_err(|e| to_status(&e))?;
-        let (request, tracker, transfer_id) = (
-            request.into_inner(),
-            Arc::clone(&self.0.transfers),
-            self.0.sessions.next_id(),
-        );
+        let request = request.into_inner();
+        let tracker = Arc::clone(&self.0.transfers);
+        let transfer_id = self.0.sessions.next_id();
         let source = loop {
             let changed = tracker.changed.notified();
             if !self.0.leader.borrow().is_self {

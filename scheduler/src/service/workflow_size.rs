@@ -47,10 +47,8 @@ fn limit_error(message: &[u8]) -> Option<ValidationError> {
             let groups = submessages(job, SPEC_FIELD)
                 .flat_map(|spec| submessages(spec, GROUPS_FIELD))
                 .count();
-            let (field, hint) = (
-                format!("jobs[{index}].spec.groups"),
-                format!("at most {MAX_GROUPS}"),
-            );
+            let field = format!("jobs[{index}].spec.groups");
+            let hint = format!("at most {MAX_GROUPS}");
             (groups > MAX_GROUPS)
                 .then(|| ValidationError::new(field, format!("{groups} groups"), hint))
         })

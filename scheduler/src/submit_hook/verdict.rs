@@ -53,7 +53,9 @@ impl HookVerdict {
         let mut update = JobUpdate::default();
         self.merge_into(spec, &mut update);
         update.apply(spec);
-        if let Some(accounting) = spec.accounting.as_mut().filter(|_| self.queue.is_some()) {
+        if let Some(accounting) = spec.accounting.as_mut()
+            && self.queue.is_some()
+        {
             Arc::make_mut(accounting).other_queues.clear();
         }
         spec.starts.held = self.hold.unwrap_or(spec.starts.held);
@@ -88,7 +90,9 @@ impl HookVerdict {
             |value: &Option<String>, current: &str| value.clone().filter(|value| value != current);
         let amendment = update.amendment.take().unwrap_or_default();
         let amendment = JobAmendment {
-            priority: (self.priority.filter(|priority| *priority != spec.priority))
+            priority: self
+                .priority
+                .filter(|priority| *priority != spec.priority)
                 .or(amendment.priority),
             comment: if_changed(
                 &self.comment,
@@ -121,10 +125,13 @@ impl HookVerdict {
                 .chain(component_queues)
                 .any(|current| current != queue)
         {
-            (revision.queue, revision.other_queues) = (Some(queue.clone()), Vec::new());
+            revision.queue = Some(queue.clone());
+            revision.other_queues = Vec::new();
         }
         *update = JobUpdate {
-            time_limit_ms: (self.time_limit.filter(|ms| *ms != spec.time_limit_ms))
+            time_limit_ms: self
+                .time_limit
+                .filter(|ms| *ms != spec.time_limit_ms)
                 .or(update.time_limit_ms),
             array_limit: update.array_limit,
             ..JobUpdate::new(amendment, revision)
@@ -137,15 +144,17 @@ impl HookVerdict {
         after: &JobSpec,
         update: Option<&mut JobUpdate>,
     ) -> Result<(), ApiError> {
-        let (mut placed, mut unsupported) = (after.clone(), JobUpdate::default());
+        let mut placed = after.clone();
+        let mut unsupported = JobUpdate::default();
         self.comment = self.comment.filter(|_| update.is_some());
         self.merge_into(after, update.unwrap_or(&mut unsupported));
         self.apply_placement(&mut placed);
-        match placed == *after && unsupported == JobUpdate::default() {
-            true => Ok(()),
-            false => Err(super::refused(
+        if placed == *after && unsupported == JobUpdate::default() {
+            Ok(())
+        } else {
+            Err(super::refused(
                 "this change needs other settings that cannot change with it; submit a new job",
-            )),
+            ))
         }
     }
 }

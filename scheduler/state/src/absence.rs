@@ -119,9 +119,12 @@ impl LostNodeWait {
                 "{nodes} is lost: waits for its return, since there is no room elsewhere"
             );
         };
-        let (left, lost) = (left_ms.div_ceil(1_000), approx_duration(self.loss_ms));
+        let left = left_ms.div_ceil(1_000);
+        let lost = approx_duration(self.loss_ms);
         let second = self.until_ms / 1000 % 86_400;
-        let (h, min, s) = (second / 3_600, second / 60 % 60, second % 60);
+        let h = second / 3_600;
+        let min = second / 60 % 60;
+        let s = second % 60;
         format!(
             "{nodes} is lost: waits for its return until {h:02}:{min:02}:{s:02} UTC ({left} s more), since a new start would lose {lost}"
         )
@@ -142,7 +145,10 @@ impl NodeAbsences {
     /// Records that a node has returned with all its tasks.
     pub(crate) fn record_return(&mut self, node: NodeId, away_ms: u64, was_gone: bool) {
         self.cluster.record_return(away_ms, was_gone);
-        (self.nodes.entry(node).or_default()).record_return(away_ms, was_gone);
+        self.nodes
+            .entry(node)
+            .or_default()
+            .record_return(away_ms, was_gone);
     }
 
     /// How long a job should wait for a node that was just lost, if a restart costs `loss_ms`. 0 means restarting at
@@ -153,7 +159,8 @@ impl NodeAbsences {
         let total = back.iter().sum::<u64>().saturating_add(gone);
         // The best wait so far, and its weighted cost over all outcomes.
         let mut best = (0, loss_ms.saturating_mul(total));
-        let (mut return_cost, mut remaining) = (0u64, total);
+        let mut return_cost = 0u64;
+        let mut remaining = total;
         for (end_ms, weight) in BUCKETS_MS.iter().zip(back) {
             return_cost = return_cost.saturating_add(weight.saturating_mul(*end_ms));
             remaining = remaining.saturating_sub(weight);
@@ -163,9 +170,10 @@ impl NodeAbsences {
                 best = (*end_ms, cost);
             }
         }
-        match has_checkpoint {
-            true => best.0,
-            false => best.0.max(NO_CHECKPOINT_WAIT_MS),
+        if has_checkpoint {
+            best.0
+        } else {
+            best.0.max(NO_CHECKPOINT_WAIT_MS)
         }
     }
 }
@@ -223,7 +231,8 @@ mod tests {
 
     #[test]
     fn wait_follows_observed_absences() {
-        let (mut flaps, mut dies) = (NodeAbsences::default(), NodeAbsences::default());
+        let mut flaps = NodeAbsences::default();
+        let mut dies = NodeAbsences::default();
         for _ in 0..30 {
             flaps.record_return(NODE, 3_000, false);
             dies.record_gone(NODE);

@@ -95,9 +95,10 @@ impl LogEntry {
 
 /// Returns the layout that all masters can read at this cluster version.
 pub fn layout(cluster_version: u32) -> RecordLayout {
-    match cluster_version < GROWING_SINCE {
-        true => RecordLayout::Fixed,
-        false => RecordLayout::Growing,
+    if cluster_version < GROWING_SINCE {
+        RecordLayout::Fixed
+    } else {
+        RecordLayout::Growing
     }
 }
 
@@ -235,9 +236,10 @@ pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
     let legacy = legacy.as_ref().unwrap_or(spec);
     let (mut bytes, is_complete) = berth_codec::to_fixed_layout(legacy);
     if !is_complete {
-        bytes = match legacy.min_cluster_version() < berth_types::job_rules::RELEASE_0_3 {
-            true => encode_spec_v7(legacy, bytes),
-            false => berth_codec::extend_for_hash(legacy, FIELDS_SINCE_0_5, bytes),
+        bytes = if legacy.min_cluster_version() < berth_types::job_rules::RELEASE_0_3 {
+            encode_spec_v7(legacy, bytes)
+        } else {
+            berth_codec::extend_for_hash(legacy, FIELDS_SINCE_0_5, bytes)
         };
     }
     short_hash(&bytes)

@@ -470,13 +470,14 @@ pub enum StragglerEvent {
 }
 
 fn config_since(config: &berth_types::SiteConfig) -> u32 {
-    match config
+    if config
         .queues
         .values()
         .any(|queue| queue.limits.needs_release_0_5())
     {
-        true => RELEASE_0_5,
-        false => REQUESTS_SINCE,
+        RELEASE_0_5
+    } else {
+        REQUESTS_SINCE
     }
 }
 

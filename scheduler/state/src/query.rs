@@ -58,8 +58,11 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
     let past = job.past.iter().flat_map(|p| p.nodes.iter().copied());
     let locations = state.checkpoint_locations(job.id);
     let holders = state.copies_of(job.id).flat_map(|(_, c)| c.holders());
-    let copies = (state.speculations_of(job.id)).map(|(_, copy)| copy.task.placement.node);
-    let nodes = (current.map(|t| t.placement.node))
+    let copies = state
+        .speculations_of(job.id)
+        .map(|(_, copy)| copy.task.placement.node);
+    let nodes = current
+        .map(|t| t.placement.node)
         .chain(past)
         .chain(holders)
         .chain(copies);
@@ -74,7 +77,9 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         started_ms: job.first_started_ms,
         ended_ms: None,
         outcome: None,
-        attempt: (job.attempt.as_deref())
+        attempt: job
+            .attempt
+            .as_deref()
             .map(|a| state.with_winning_copies(job.id, a.clone()))
             .or(orphan.clone()),
         past: job.past.clone(),
@@ -88,12 +93,19 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         array: array_view(job),
         element: job.element,
         waits_for: job.waits_for.clone(),
-        parameters: (job.element)
+        parameters: job
+            .element
             .map_or_else(BTreeMap::new, |element| state.parameters_of(element)),
-        service: (job.service.as_ref()).map(|service| Box::new(services::view(state, service))),
+        service: job
+            .service
+            .as_ref()
+            .map(|service| Box::new(services::view(state, service))),
         borrowed_milligpu: job.borrowed_milligpu(),
         replica_of: job.replica.as_ref().map(|replica| replica.service),
-        metrics: (job.metrics.as_ref()).map_or_else(BTreeMap::new, |metrics| metrics.newest()),
+        metrics: job
+            .metrics
+            .as_ref()
+            .map_or_else(BTreeMap::new, |metrics| metrics.newest()),
         expected: None,
         steps: job.steps().cloned().collect(),
         cancelled_by: cancelled_by(job),
@@ -224,10 +236,15 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         element: job.element,
         waits_for: Vec::new(),
         parameters: job.parameters.as_deref().cloned().unwrap_or_default(),
-        service: (job.service.as_ref())
+        service: job
+            .service
+            .as_ref()
             .map(|service| Box::new(services::view_without_replicas(service))),
         replica_of: job.replica.as_ref().map(|replica| replica.service),
-        metrics: (job.metrics.as_ref()).map_or_else(BTreeMap::new, |metrics| metrics.newest()),
+        metrics: job
+            .metrics
+            .as_ref()
+            .map_or_else(BTreeMap::new, |metrics| metrics.newest()),
         expected: None,
         borrowed_milligpu: 0,
         steps: job.steps().cloned().collect(),
@@ -282,7 +299,7 @@ pub fn node_view(
     connected: bool,
     telemetry: &GpuTelemetry,
 ) -> NodeView {
-    let mut used_milligpu = Vec::from_iter(node.gpus.iter().map(crate::GpuUse::in_use));
+    let mut used_milligpu: Vec<_> = node.gpus.iter().map(crate::GpuUse::in_use).collect();
     let orphans = node
         .orphans
         .iter()
@@ -311,7 +328,9 @@ pub fn node_view(
         jobs: BTreeSet::from_iter(jobs).into_iter().collect(),
         connected,
         isolation: TaskIsolation::default(),
-        reboot: (state.reboots.get(&node.id))
+        reboot: state
+            .reboots
+            .get(&node.id)
             .map_or_else(String::new, |reboot| reboot.stage.name().into()),
         health: health::views(state, node.id, state.time_ms),
         telemetry: telemetry.get(&node.id).map_or(Vec::new(), |t| t.to_vec()),

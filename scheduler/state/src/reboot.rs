@@ -73,7 +73,9 @@ pub(crate) fn count_nodes(state: &State, predicate: fn(RebootStage) -> bool) -> 
 pub fn due_steps(state: &State, is_healthy: impl Fn(NodeId) -> bool) -> Vec<(NodeId, NodeCommand)> {
     let mut rebooting = count_nodes(state, RebootStage::is_rebooting);
     let mut unavailable = count_nodes(state, |stage| stage != RebootStage::Requested);
-    let mut nodes: Vec<(&Node, &NodeReboot)> = (state.reboots.iter())
+    let mut nodes: Vec<(&Node, &NodeReboot)> = state
+        .reboots
+        .iter()
         .filter_map(|(id, reboot)| Some((&**state.nodes.get(id)?, reboot)))
         .filter(|(node, _)| !node.lost)
         .collect();

@@ -66,7 +66,11 @@ pub fn in_queue(
     let (mut resolved, mut errors) = apply_settings(state, spec, queue)?;
     errors.extend(reservation_error(state, &resolved));
     errors.extend(admission::time_limit_error(state, &resolved));
-    if (spec.authorization.as_ref()).is_some_and(|auth| auth.is_unprivileged) {
+    if spec
+        .authorization
+        .as_ref()
+        .is_some_and(|auth| auth.is_unprivileged)
+    {
         errors.extend(admission::priority_error(state, &resolved));
     }
     let queues = (0..resolved.groups.len()).map(|group| resolved.name_and_queue(group).1);
@@ -193,7 +197,8 @@ pub(crate) fn renewed_spec(
             .is_none_or(|service| service.begun.is_some()),
     };
     if has_started {
-        (new.time_limit_ms, new.tasks.signal) = (spec.time_limit_ms, spec.tasks.signal);
+        new.time_limit_ms = spec.time_limit_ms;
+        new.tasks.signal = spec.tasks.signal;
         for (group, before) in new.groups.iter_mut().zip(&spec.groups) {
             group.layout.clone_from(&before.layout);
         }
@@ -277,7 +282,10 @@ fn lookup_queue<'a>(
     let must_exist = match JobKind::from_spec(spec) {
         JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Service => true,
         // The queue of pods is their namespace, unless they name one.
-        JobKind::Pods => (spec.pods.as_ref()).is_some_and(|pods| pods.namespace != queue),
+        JobKind::Pods => spec
+            .pods
+            .as_ref()
+            .is_some_and(|pods| pods.namespace != queue),
     };
     // Until an operator makes partitions, any name will do. From then on, an unknown one would give a job every node.
     if must_exist && !state.queues.contains_key(queue) && state.has_partitions() {
@@ -312,9 +320,9 @@ fn apply_settings(
     let reservation = state
         .node_reservations
         .get(spec.accounting_field(|accounting| &accounting.reservation));
-    let queues = Vec::from_iter(
-        (0..spec.groups.len()).map(|group| state.queue_limits(spec.name_and_queue(group).1)),
-    );
+    let queues: Vec<_> = (0..spec.groups.len())
+        .map(|group| state.queue_limits(spec.name_and_queue(group).1))
+        .collect();
     if requested.default_time {
         spec.time_limit_ms = default_time_limit_ms(state, &spec);
     }
@@ -331,10 +339,8 @@ fn apply_settings(
         group.needs.outside_queue = error.is_some();
         errors.extend(error);
     }
-    if let Some(signal) = spec
-        .tasks
-        .signal
-        .filter(|_| JobKind::from_spec(&spec).is_slurm())
+    if let Some(signal) = spec.tasks.signal
+        && JobKind::from_spec(&spec).is_slurm()
     {
         let before_ms = signal
             .before_ms
@@ -353,10 +359,8 @@ fn apply_settings(
 fn resolve_component_queues(state: &State, spec: &mut JobSpec) -> Result<(), Vec<ValidationError>> {
     let mut gpu_queue: Option<String> = None;
     for index in 0..spec.components_mut().len().min(spec.groups.len()) {
-        let (queue, group) = (
-            lookup_queue(state, spec, spec.name_and_queue(index).1)?.to_owned(),
-            &spec.groups[index],
-        );
+        let queue = lookup_queue(state, spec, spec.name_and_queue(index).1)?.to_owned();
+        let group = &spec.groups[index];
         let layout = group.layout.as_deref();
         if group.resources.milligpu > 0
             || layout.is_some_and(|layout| layout.whole_nodes || layout.node_share(1).gpus > 0)
@@ -389,7 +393,10 @@ fn default_time_limit_ms(state: &State, spec: &JobSpec) -> u64 {
     };
     let queues =
         (0..spec.groups.len()).filter_map(|group| state.queue_limits(spec.name_and_queue(group).1));
-    let queue_ms = (state.limits_for(spec).into_iter().chain(queues))
+    let queue_ms = state
+        .limits_for(spec)
+        .into_iter()
+        .chain(queues)
         .map(|(_, limits)| {
             if takes_default {
                 default_time_ms(limits)
@@ -404,7 +411,9 @@ fn default_time_limit_ms(state: &State, spec: &JobSpec) -> u64 {
 
 /// True if a spec reflects the current settings of teams and QOS.
 pub(crate) fn is_current(state: &State, spec: &JobSpec) -> bool {
-    let has_default_time = (spec.requested.as_ref())
+    let has_default_time = spec
+        .requested
+        .as_ref()
         .map_or(spec.time_limit_ms == 0, |requested| requested.default_time);
     TeamAssignment::for_spec(state, spec).matches(spec)
         && (!has_default_time || spec.time_limit_ms == default_time_limit_ms(state, spec))

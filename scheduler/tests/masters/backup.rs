@@ -14,7 +14,8 @@ use berth_types::{JobState, MasterId};
 
 async fn save_backup(master: &RunningMaster, dir: &Path) -> PathBuf {
     let mut chunks = ok(master.cluster().snapshot(v1::SnapshotRequest {})).await;
-    let (mut data, mut total) = (Vec::new(), 0);
+    let mut data = Vec::new();
+    let mut total = 0;
     while let Some(chunk) = chunks.message().await.expect("no failure") {
         assert!(chunk.index > 0);
         total = chunk.total_bytes;
@@ -46,7 +47,8 @@ async fn backup_restores_to_a_new_cluster() {
         master.stop().await;
 
         let mut config = configs(dir.path(), &free_ports(1)).remove(0);
-        (config.id, config.masters[0].0) = (MasterId(7), MasterId(7));
+        config.id = MasterId(7);
+        config.masters[0].0 = MasterId(7);
         config.data_dir = dir.path().join("restored");
         let options = RestoreOptions {
             backup,
@@ -89,7 +91,8 @@ fn damaged_backup_creates_no_directory() {
     };
     assert!(matches!(restore(&options), Err(RestoreError::Store(_))));
     assert!(!options.data_dir.exists() && !dir.path().join("m1.restoring").exists());
-    let (id, base) = (MasterId(2), options.clone());
+    let id = MasterId(2);
+    let base = options.clone();
     let not_listed = RestoreOptions { id, ..base };
     assert!(matches!(
         restore(&not_listed),

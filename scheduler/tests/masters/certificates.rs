@@ -118,10 +118,8 @@ async fn join_with_unusable_directory_does_not_consume_token() {
             .issue_token(role, names, 1, now_ms() + 60_000);
         token.unwrap()
     };
-    let (node, master) = (
-        token(AccessRole::Node, "n1"),
-        token(AccessRole::Master, "2"),
-    );
+    let node = token(AccessRole::Node, "n1");
+    let master = token(AccessRole::Master, "2");
     cluster.issue(AccessRole::Submitter, "ada");
     let other = berth_tls::CertAuthority::generate(now_ms()).unwrap();
     other.save(&cluster.identity_dir("other")).unwrap();
@@ -179,7 +177,8 @@ async fn job_is_owned_by_the_certificate_holder() {
     let cluster = with_deadline(TlsCluster::start(1)).await;
     let jobs =
         |name| JobsClient::new(cluster.channel(&cluster.issue(AccessRole::Submitter, name), 0));
-    let (mut ada, mut bob) = (jobs("ada"), jobs("bob"));
+    let mut ada = jobs("ada");
+    let mut bob = jobs("bob");
     let mut claimed = spec("mine", 0);
     claimed.user = "bob".into();
     let id = with_deadline(submit(&mut ada, 1, &claimed)).await;
@@ -411,10 +410,8 @@ async fn outlines_hide_private_settings_from_every_caller() {
     let client = |role, name: &str| JobsClient::new(cluster.channel(&cluster.issue(role, name), 0));
     let mut owner = client(AccessRole::Submitter, "ada");
     with_deadline(submit(&mut owner, 1, &spec("own", 0))).await;
-    let (admin, other) = (
-        client(AccessRole::Admin, "root"),
-        client(AccessRole::Submitter, "bob"),
-    );
+    let admin = client(AccessRole::Admin, "root");
+    let other = client(AccessRole::Submitter, "bob");
     for (mut jobs, may_see) in [(owner, true), (admin, true), (other, false)] {
         for outlines in [false, true] {
             let request = v1::ListJobsRequest {

@@ -20,7 +20,8 @@ async fn api_key_update_never_deletes_the_key() {
     with_deadline(async {
         let (_dir, master) = one_master().await;
         let mut client = ServicesClient::new(master.channel());
-        let (user, name) = (|| "ada".to_owned(), || "laptop".to_owned());
+        let user = || "ada".to_owned();
+        let name = || "laptop".to_owned();
         let list = async || {
             ok(ServicesClient::new(master.channel())
                 .list_keys(v1::ListKeysRequest { user: user() }))

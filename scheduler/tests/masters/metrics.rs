@@ -175,9 +175,10 @@ async fn label_values_are_escaped() {
     with_deadline(submit(&mut master.jobs(), 1, &job)).await;
     let has_series = async || {
         let (_, text) = http_get(master.channel(), "/metrics", "").await;
-        match text.contains("berth_gpu_time_seconds{") && text.contains("berth_node_state{") {
-            true => Ok(text),
-            false => Err(text),
+        if text.contains("berth_gpu_time_seconds{") && text.contains("berth_node_state{") {
+            Ok(text)
+        } else {
+            Err(text)
         }
     };
     let (text, _) = until("both series", DEADLINE, has_series).await.unwrap();

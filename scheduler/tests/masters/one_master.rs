@@ -53,7 +53,8 @@ async fn events_are_replayed_and_then_live() {
         }
         assert_eq!(event_job, Some(second), "only what is new");
 
-        let (from_seq, job) = (1, Some(first));
+        let from_seq = 1;
+        let job = Some(first);
         let mut events = ok(jobs.watch(v1::WatchRequest { from_seq, job })).await;
         let cancel = v1::CancelJobRequest {
             job: first,

@@ -101,7 +101,8 @@ async fn versioned_submission_requires_that_cluster_version() {
             "CLUSTER_NOT_UPGRADED"
         );
         let versioned = plain.clone().for_version(1);
-        let (mut both, mut as_older_masters_read) = (versioned.clone(), versioned.clone());
+        let mut both = versioned.clone();
+        let mut as_older_masters_read = versioned.clone();
         both.spec.clone_from(&plain.spec);
         as_older_masters_read.versioned = None;
         for malformed in [both, as_older_masters_read] {
@@ -146,14 +147,16 @@ async fn idempotency_key_identifies_one_job() {
 async fn unknown_jobs_and_nodes_are_not_found() {
     with_deadline(async {
         let (_dir, master) = one_master().await;
-        let (mut jobs, mut nodes) = (master.jobs(), master.nodes());
+        let mut jobs = master.jobs();
+        let mut nodes = master.nodes();
         let existing = submit(&mut jobs, 1, &spec("there", 0)).await;
         let early = v1::LogsRequest {
             job: existing,
             ..Default::default()
         };
         assert_eq!(expect_error(jobs.logs(early).await).reason, "NOT_STARTED");
-        let (job, user) = (0, String::new());
+        let job = 0;
+        let user = String::new();
         let name = || "nowhere".to_owned();
         let drain = v1::DrainRequest {
             name: name(),

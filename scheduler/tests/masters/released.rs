@@ -82,7 +82,8 @@ fn released_data_directory_loads_completely() {
     let dir = temp.path().join("directory");
     let (recovered, _store, _history) =
         open(&dir, StoreBackend::Sled, StoreOptions::new(1)).unwrap();
-    let (mut state, mut finished) = (State::new(), Vec::new());
+    let mut state = State::new();
+    let mut finished = Vec::new();
     for entry in &recovered.entries {
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
             let decoded = decode_entry(&entry.data).unwrap();
@@ -110,7 +111,8 @@ fn released_backup_loads_completely() {
 #[test]
 fn released_peer_messages_round_trip_unchanged() {
     let text = std::fs::read_to_string(fixture_path("conversation.txt")).unwrap();
-    let (mut requests, mut responses) = (0, 0);
+    let mut requests = 0;
+    let mut responses = 0;
     for line in text.lines() {
         let pairs = line.as_bytes().chunks(2);
         let bytes = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16));

@@ -190,8 +190,10 @@ async fn large_page_through_follower_matches_leader() {
         let cluster = ThreeMasters::start().await;
         let (leader, follower) = cluster.leader_and_follower().await;
         let mut held = spec("held", 0);
-        (held.starts.held, held.work_dir) = (true, "/work".repeat(80));
-        let (held, jobs) = (&held, &follower.jobs());
+        held.starts.held = true;
+        held.work_dir = "/work".repeat(80);
+        let held = &held;
+        let jobs = &follower.jobs();
         futures_util::future::join_all(
             (0..250).map(|n| async move { submit(&mut jobs.clone(), n, held).await }),
         )

@@ -26,7 +26,8 @@ impl Peers for FakeLeader {
         &self,
         request: Request<Streaming<v1::PeerFrame>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        let (sink, mut frames) = (self.0.clone(), request.into_inner());
+        let sink = self.0.clone();
+        let mut frames = request.into_inner();
         let (acks, ack_stream) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             while let Ok(Some(frame)) = frames.message().await {
@@ -81,7 +82,8 @@ fn heartbeat(address: &str) -> v1::PeerFrame {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_leader_is_answered_at_its_advertised_address() {
     with_deadline(async {
-        let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(5));
+        let dir = tempfile::tempdir().expect("a directory");
+        let ports = free_ports(5);
         let mut config = configs(dir.path(), &ports).remove(3);
         // The lagging master knows only masters 1 to 3, which are all gone.
         config.join = true;

@@ -181,7 +181,8 @@ fn run_mapping_command(command: &str, user: &str) -> Result<String, AccountError
             .trim()
             .to_owned()
     };
-    let (name, reason) = (first_line(&output.stdout), first_line(&output.stderr));
+    let name = first_line(&output.stdout);
+    let reason = first_line(&output.stderr);
     match output.status.code() {
         Some(0) if !name.is_empty() => Ok(name),
         Some(0 | 1) => Err(AccountError::Denied(

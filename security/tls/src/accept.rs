@@ -425,7 +425,8 @@ async fn accept_loop(
             return;
         };
         let mut permit = Some(permit);
-        let (accepted, mode) = (accepted.clone(), mode.clone());
+        let accepted = accepted.clone();
+        let mode = mode.clone();
         tokio::spawn(async move {
             let from = stream.peer_addr().ok();
             match timeout(HANDSHAKE_TIMEOUT, mode.handshake(stream)).await {

@@ -39,7 +39,8 @@ fn file_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> TlsE
 }
 
 fn content_error(path: &Path, problem: impl Into<String>, hint: &'static str) -> TlsError {
-    let (path, problem) = (path.to_owned(), problem.into());
+    let path = path.to_owned();
+    let problem = problem.into();
     TlsError::Content {
         path,
         problem,

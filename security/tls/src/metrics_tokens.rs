@@ -26,9 +26,10 @@ type TokenHash = [u8; 32];
 pub fn new_metrics_token(dir: &Path, name: &str) -> Result<String, TlsError> {
     let name = CertIdentity::new(AccessRole::Viewer, name).map_err(TlsError::Certificate)?;
     let path = dir.join(METRICS_TOKENS_FILE);
-    let mut entries = match path.exists() {
-        true => read_hashes(&path)?,
-        false => BTreeMap::new(),
+    let mut entries = if path.exists() {
+        read_hashes(&path)?
+    } else {
+        BTreeMap::new()
     };
     let mut secret = [0; 32];
     let filled = SystemRandom::new().fill(&mut secret);

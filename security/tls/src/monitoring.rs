@@ -113,15 +113,16 @@ impl MonitoringAuth {
             }
         };
         match token {
-            Some(token) if by_certificate.is_err() => match self.tokens.contains(token) {
-                true => Ok(()),
-                false => {
+            Some(token) if by_certificate.is_err() => {
+                if self.tokens.contains(token) {
+                    Ok(())
+                } else {
                     let message = format!(
                         "this token is not known here: {METRICS_TOKENS_FILE} must lie in `tls_dir` of every master and agent"
                     );
                     Err((StatusCode::UNAUTHORIZED, message))
                 }
-            },
+            }
             _ => by_certificate,
         }
     }

@@ -75,9 +75,10 @@ impl NodeAcceptor {
         listener: TcpListener,
         limits: ConnectionLimits,
     ) -> IncomingConnections {
-        let mode = match self.dialler.is_tls() {
-            true => AcceptMode::MetricsReader(self.clone()),
-            false => AcceptMode::Open,
+        let mode = if self.dialler.is_tls() {
+            AcceptMode::MetricsReader(self.clone())
+        } else {
+            AcceptMode::Open
         };
         spawn_accept_loop(listener, mode, Some(limits))
     }
@@ -134,7 +135,8 @@ impl Dialler {
             };
             let node: Arc<str> = Arc::from(node);
             let connector = dial_with(move |uri: Uri| {
-                let (config, node) = (tls.config(), Arc::clone(&node));
+                let config = tls.config();
+                let node = Arc::clone(&node);
                 async move {
                     let stream = dial_tls(uri, config, NODE_DNS_NAME).await?;
                     let (_, session) = stream.inner().get_ref();

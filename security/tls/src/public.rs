@@ -61,10 +61,8 @@ impl PublicAcceptor {
         stream: TcpStream,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<>> {
         let acceptor = {
-            let (mut loaded, modified) = (
-                self.loaded.lock().unwrap_or_else(PoisonError::into_inner),
-                modified_time(&self.chain),
-            );
+            let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+            let modified = modified_time(&self.chain);
             // If only one of the two files has been replaced so far, loading fails and the old pair stays in use.
             if modified != loaded.0
                 && let Ok(reloaded) = load(&self.chain, &self.key)

@@ -41,7 +41,7 @@ impl KeyRequest {
         certificate: Vec<u8>,
         authorities: Vec<Vec<u8>>,
     ) -> Result<(), TlsError> {
-        let authorities = Vec::from_iter(authorities.into_iter().map(CertificateDer::from));
+        let authorities: Vec<_> = authorities.into_iter().map(CertificateDer::from).collect();
         files::save(
             dir,
             &authorities,
@@ -121,7 +121,8 @@ pub fn renew<'a>(dialler: &'a Dialler, address: &'a str) -> BoxFuture<'a, Result
 pub async fn renew_forever(dialler: Dialler, masters: impl Fn() -> Vec<String>) {
     let mut master_index = 0;
     while let Some(leaf) = dialler.leaf() {
-        let (due, now) = (leaf.renew_at_ms(), now_ms());
+        let due = leaf.renew_at_ms();
+        let now = now_ms();
         if due > now {
             let pause = (due - now).clamp(MIN_SLEEP_MS, MAX_SLEEP_MS);
             sleep(Duration::from_millis(pause)).await;

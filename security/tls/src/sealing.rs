@@ -47,9 +47,10 @@ fn random_bytes<const N: usize>() -> [u8; N] {
 
 /// Prepends a new key to a key file, creating the file if needed.
 pub fn add_sealing_key(file: &Path) -> Result<(), TlsError> {
-    let older = match file.exists() {
-        true => files::read_secret(file)?,
-        false => String::new(),
+    let older = if file.exists() {
+        files::read_secret(file)?
+    } else {
+        String::new()
     };
     files::replace(
         file,
@@ -62,7 +63,8 @@ impl SealingKeys {
     /// Loads the keys in `file`, followed by one derived from the CA key. Fails if other users can read the file or a
     /// line is invalid.
     pub fn load(file: Option<&Path>, authority: Option<&CertAuthority>) -> Result<Self, TlsError> {
-        let (mut keys, mut root) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut root = None;
         if let Some(file) = file {
             let text = files::read_secret(file)?;
             let lines = (1..).zip(text.lines().map(str::trim));
@@ -174,7 +176,8 @@ mod tests {
             add_sealing_key(&file).unwrap();
             SealingKeys::load(Some(&file), None).unwrap()
         };
-        let (old, both) = (rotated(), rotated());
+        let old = rotated();
+        let both = rotated();
         let value = SecretValue(b"open sesame".into());
         let sealed = old.seal("ada", "KEY", &value).unwrap();
         assert_eq!(both.open("ada", "KEY", &sealed), Some(value.clone()));

@@ -188,10 +188,8 @@ mod tests {
 
     #[test]
     fn token_is_valid_only_for_its_names_and_cluster() {
-        let (ca, other_ca) = (
-            CertAuthority::generate(NOW).unwrap(),
-            CertAuthority::generate(NOW).unwrap(),
-        );
+        let ca = CertAuthority::generate(NOW).unwrap();
+        let other_ca = CertAuthority::generate(NOW).unwrap();
         let names = NamePattern::parse(AccessRole::Node, "gpu-*").unwrap();
         let token = ca
             .issue_token(AccessRole::Node, names, 3, NOW + 1_000)

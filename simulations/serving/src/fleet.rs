@@ -49,7 +49,9 @@ impl ReplicaFleet {
                 due: Micros::MAX,
             });
         }
-        let live = (self.replicas.iter_mut())
+        let live = self
+            .replicas
+            .iter_mut()
             .filter(|replica| !matches!(replica.phase, ReplicaPhase::Draining(_)));
         for replica in live.skip(desired as usize) {
             replica.phase = ReplicaPhase::Draining(now);

@@ -82,15 +82,12 @@ impl<'l> ServingWorkload<'l> {
             mean(|request| request.output_tokens),
         );
         let total = demand.replicas * rate * step_s * counts.len() as f64;
-        let (scale, mut rng) = (
-            total / counts.iter().sum::<f64>().max(1.0),
-            ScalingRng::new(seed, 4),
-        );
-        let counts = Vec::from_iter(
-            counts
-                .iter()
-                .map(|count| (count * scale + rng.uniform()).floor()),
-        );
+        let scale = total / counts.iter().sum::<f64>().max(1.0);
+        let mut rng = ScalingRng::new(seed, 4);
+        let counts: Vec<_> = counts
+            .iter()
+            .map(|count| (count * scale + rng.uniform()).floor())
+            .collect();
         let limits = ScalingParams {
             min_replicas: 0,
             max_replicas: berth_types::service::MAX_REPLICAS,
@@ -100,10 +97,8 @@ impl<'l> ServingWorkload<'l> {
         };
         let load = LoadTrace::new(spread_over_ticks(&counts, step_s, seed), limits);
         let [_, measured] = load.halves();
-        let (from, mut autoscaler) = (
-            measured.start.saturating_sub(WARM_UP_TICKS),
-            ServiceAutoscaler::default(),
-        );
+        let from = measured.start.saturating_sub(WARM_UP_TICKS);
+        let mut autoscaler = ServiceAutoscaler::default();
         for (tick, count) in (0..).zip(&load.requests[..from]) {
             autoscaler
                 .observer
@@ -145,15 +140,17 @@ impl<'l> ServingWorkload<'l> {
             .zip(&self.load.requests)
             .skip((self.config.from / TICK) as usize);
         ticks.flat_map(move |(tick, count): (Micros, _)| {
-            let mut requests = Vec::from_iter((0..*count as usize).filter_map(|_| {
-                let sample = self.lengths.get(rng.index(self.lengths.len()))?;
-                Some(LlmRequest {
-                    arrival: tick * TICK + (rng.uniform() * TICK as f64) as Micros,
-                    input_tokens: sample.input_tokens,
-                    output_tokens: sample.output_tokens,
-                    blocks: Vec::new(),
+            let mut requests: Vec<_> = (0..*count as usize)
+                .filter_map(|_| {
+                    let sample = self.lengths.get(rng.index(self.lengths.len()))?;
+                    Some(LlmRequest {
+                        arrival: tick * TICK + (rng.uniform() * TICK as f64) as Micros,
+                        input_tokens: sample.input_tokens,
+                        output_tokens: sample.output_tokens,
+                        blocks: Vec::new(),
+                    })
                 })
-            }));
+                .collect();
             requests.sort_unstable_by_key(|request| request.arrival);
             requests
         })
@@ -166,8 +163,8 @@ impl<'l> ServingWorkload<'l> {
     ) -> ServingOutcome {
         let mut autoscaler = self.autoscaler.clone();
         if let Some(margin) = margin {
-            (autoscaler.scaler.margin, autoscaler.scaler.is_margin_fixed) =
-                (SafetyMargin(margin), true);
+            autoscaler.scaler.margin = SafetyMargin(margin);
+            autoscaler.scaler.is_margin_fixed = true;
         }
         simulate(&self.config, self.requests(), autoscaler, decide)
     }
@@ -249,7 +246,8 @@ fn tune_to_budget(
     run: impl Fn(f64) -> ServingOutcome,
 ) -> fluid_model::ScalingOutcome {
     let excess = |outcome: &ServingOutcome| (outcome.missed / budget).max(1e-3).ln();
-    let (mut above, mut below) = (None, None);
+    let mut above = None;
+    let mut below = None;
     for _ in 0..MAX_RUNS {
         let outcome = run(knob);
         let is_above = excess(&outcome) > 0.0;

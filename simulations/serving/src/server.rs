@@ -34,7 +34,8 @@ impl ServerModel {
     /// Returns the requests per second at saturation and the seconds that a lone request takes, for these mean lengths
     /// and no shared prefix.
     pub fn throughput(&self, input: f64, output: f64) -> (f64, f64) {
-        let (prefill_s, decode_s) = (input / self.prefill_rate, output * self.token_s);
+        let prefill_s = input / self.prefill_rate;
+        let decode_s = output * self.token_s;
         let batch_s = 2.0 * decode_s / f64::from(self.slots);
         let interval_s = prefill_s.max(batch_s + prefill_s * (1.0 - 1.0 / PREFILL_SLOWDOWN));
         (1.0 / interval_s, prefill_s + decode_s)

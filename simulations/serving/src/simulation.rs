@@ -114,7 +114,9 @@ impl ServingRun<'_> {
     fn send(&mut self, ticket: RequestTicket, request: LlmRequest, replica: JobId) {
         let replicas = &mut self.fleet.replicas;
         if let Ok(index) = replicas.binary_search_by_key(&replica, |replica| replica.id) {
-            (replicas[index].engine).enqueue(self.now, ticket, request, &self.config.server);
+            replicas[index]
+                .engine
+                .enqueue(self.now, ticket, request, &self.config.server);
             replicas[index].due = replicas[index].engine.next_event_at(&self.config.server);
         }
     }
@@ -154,7 +156,8 @@ impl ServingRun<'_> {
         }
         // Break ties round-robin.
         let ready = self.fleet.ready();
-        let (count, offset) = (ready.clone().count(), self.outcome.requests as usize);
+        let count = ready.clone().count();
+        let offset = self.outcome.requests as usize;
         let ready = ready.cycle().skip(offset % count.max(1)).take(count);
         if let Some(replica) = ready.min_by_key(|replica| replica.engine.requests()) {
             self.send(RequestTicket::default(), request, replica.id);
@@ -183,7 +186,8 @@ impl ServingRun<'_> {
         self.in_time += u64::from(ttft <= self.config.ttft_target);
         self.outcome.mean_ttft_s += ttft as f64 / SECOND as f64;
         let bucket = (ttft as f64 / 1_000.0).max(1.0).log(BUCKET_GROWTH).ceil() as usize;
-        (self.ttft_histogram).resize(self.ttft_histogram.len().max(bucket + 1), 0);
+        self.ttft_histogram
+            .resize(self.ttft_histogram.len().max(bucket + 1), 0);
         self.ttft_histogram[bucket] += 1;
     }
 
@@ -199,7 +203,8 @@ impl ServingRun<'_> {
         }
         for replica in &mut self.fleet.replicas {
             for ticket in replica.engine.expire(before) {
-                (self.balancer).end(self.now, ticket, berth_routing::ReplicaOutcome::Abandoned);
+                self.balancer
+                    .end(self.now, ticket, berth_routing::ReplicaOutcome::Abandoned);
             }
         }
     }
@@ -225,8 +230,9 @@ impl ServingRun<'_> {
     }
 
     fn resize(&mut self, desired: u32) {
-        let (before, (min, max)) = (self.fleet.started, self.config.replica_range);
-        (self.fleet).resize(
+        let before = self.fleet.started;
+        let (min, max) = self.config.replica_range;
+        self.fleet.resize(
             self.now,
             desired.clamp(min, max),
             self.now + self.config.startup,
@@ -256,7 +262,9 @@ impl ServingRun<'_> {
 
     fn scaling_inputs(&self) -> ServiceConditions {
         let slots = f64::from(self.config.server.slots);
-        let readings = (self.fleet.ready())
+        let readings = self
+            .fleet
+            .ready()
             .map(|replica| gpu_readings((replica.engine.requests() as f64 / slots).min(1.0)));
         let (utilisation, power) =
             readings.fold((0.0, 0.0), |sum, next| (sum.0 + next.0, sum.1 + next.1));
@@ -315,7 +323,8 @@ pub fn simulate(
     run.fleet
         .resize(config.from, config.initial_replicas, config.from);
     run.update_route();
-    let (mut requests, mut report_at) = (requests.peekable(), config.from + REPORT_EVERY);
+    let mut requests = requests.peekable();
+    let mut report_at = config.from + REPORT_EVERY;
     loop {
         let arrival = requests
             .peek()

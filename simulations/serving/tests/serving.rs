@@ -35,7 +35,9 @@ fn config(range: (u32, u32), seconds: std::ops::Range<u64>) -> ServingConfig {
 
 /// Random arrivals. Each phase is (seconds, requests per second, mean output tokens).
 fn poisson(phases: &[(u64, f64, u32)]) -> Vec<LlmRequest> {
-    let (mut rng, mut requests, mut from) = (ScalingRng::new(1, 0), Vec::new(), 0);
+    let mut rng = ScalingRng::new(1, 0);
+    let mut requests = Vec::new();
+    let mut from = 0;
     for (seconds, rate, output) in phases {
         let arrivals = 0..(*seconds as f64 * rate) as usize;
         requests.extend(arrivals.map(|_| LlmRequest {
@@ -103,7 +105,8 @@ fn replicas_follow_load_regardless_of_history() {
                 outcome.missed,
             )
         };
-        let (day, evening) = (during(900..1_500), during(1_800..2_400));
+        let day = during(900..1_500);
+        let evening = during(1_800..2_400);
         assert!(
             (4.5..8.5).contains(&day.0) && day.1 < 0.03,
             "{night:?}: {day:?}"
@@ -217,9 +220,11 @@ fn backlog_adds_replicas_before_any_request_ends() {
 
 #[test]
 fn prefix_routing_beats_least_requests_on_conversations() {
-    let (mut rng, mut requests) = (ScalingRng::new(2, 0), Vec::new());
+    let mut rng = ScalingRng::new(2, 0);
+    let mut requests = Vec::new();
     for conversation in 0..600u64 {
-        let (arrival, first) = (rng.uniform() * 1_000.0, rng.log_uniform(2.0, 80.0) as u64);
+        let arrival = rng.uniform() * 1_000.0;
+        let first = rng.log_uniform(2.0, 80.0) as u64;
         requests.extend((0..4).map(|turn| {
             LlmRequest {
                 arrival: ((arrival + 40.0 * turn as f64) * SECOND as f64) as u64,
@@ -260,8 +265,9 @@ fn prefix_routing_beats_least_requests_on_conversations() {
 
 #[test]
 fn scalers_are_compared_at_equal_misses() {
-    let minutes =
-        Vec::from_iter((0..120).map(|minute| 100.0 + 60.0 * (f64::from(minute) / 10.0).sin()));
+    let minutes: Vec<_> = (0..120)
+        .map(|minute| 100.0 + 60.0 * (f64::from(minute) / 10.0).sin())
+        .collect();
     let lengths = poisson(&[(100, 1.0, 300)]);
     let demand = ServiceDemand {
         replicas: 4.0,

@@ -61,7 +61,9 @@ impl ClusterFile {
                 nodes: Vec::new(),
                 spare_nodes: Vec::new(),
                 pools: Vec::new(),
-                gpu_models: (parsed.models.iter())
+                gpu_models: parsed
+                    .models
+                    .iter()
                     .map(|(name, model)| (name.clone(), SimGpuModel { speed: model.speed }))
                     .collect(),
                 queues: parsed.queues,
@@ -181,7 +183,8 @@ impl ClusterFile {
         self.pools[index].nodes = first..self.cluster.nodes.len();
         let listed = self.pools[index].nodes.len() as u64;
         let pool = &mut self.pools[index];
-        (pool.min_nodes, pool.max_nodes) = (listed, listed);
+        pool.min_nodes = listed;
+        pool.max_nodes = listed;
         Ok(())
     }
 
@@ -228,7 +231,9 @@ impl ParsedFile {
             queues: read_queues(top),
             site: top.text("site"),
             pools: read_pools(top, &models),
-            listings: (top.tables("listings").iter_mut())
+            listings: top
+                .tables("listings")
+                .iter_mut()
                 .filter_map(|section| NodeListing::read(section, file))
                 .collect(),
             models,
@@ -285,7 +290,8 @@ fn read_queues(top: &mut ConfigSection<'_>) -> BTreeMap<String, QueueQuota> {
         let quota = QueueQuota {
             quota_milligpu: milligpu("quota").unwrap_or(defaults.quota_milligpu),
             limit_milligpu: milligpu("limit").unwrap_or(defaults.limit_milligpu),
-            weight: (section.count("weight", 1..=MAX_WEIGHT.into()))
+            weight: section
+                .count("weight", 1..=MAX_WEIGHT.into())
                 .map_or(defaults.weight, |weight| weight as u32),
         };
         let Some(name) = name else { continue };

@@ -160,7 +160,8 @@ impl NodeListing {
                 nodes,
             } => {
                 let mut table = TableReader::open(source, TableDialect::CSV)?;
-                let (group, nodes) = (table.column(group)?, table.column(nodes)?);
+                let group = table.column(group)?;
+                let nodes = table.column(nodes)?;
                 let mut listed = Vec::new();
                 while let Some(row) = table.next_row()? {
                     let count = row.count(&nodes, MAX_COUNT)?;
@@ -210,7 +211,8 @@ fn split_list(text: &str) -> Vec<String> {
 }
 
 fn group_nodes(label: &str, group: &str, count: u32) -> impl Iterator<Item = ListedNode> {
-    let (label, group) = (label.to_owned(), group.to_owned());
+    let label = label.to_owned();
+    let group = group.to_owned();
     (0..count).map(move |number| ListedNode {
         name: format!("{group}-{number:03}"),
         labels: BTreeMap::from([(label.clone(), group.clone())]),

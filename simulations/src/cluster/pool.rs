@@ -156,7 +156,8 @@ impl GpuFaultRates {
             repair_ms,
             slows_every_ms,
             slow_ms,
-            slow_speed: (section.number("gpu_slowdown_speed", 0.01..=1.0))
+            slow_speed: section
+                .number("gpu_slowdown_speed", 0.01..=1.0)
                 .unwrap_or(DEFAULT_SLOWDOWN_SPEED),
         }
     }

@@ -56,7 +56,8 @@ impl<C: ScalingController> ScalingController for RecordingScaler<C> {
 
 /// Converts replica counts per tick to lifetimes. The newest replica stops first.
 fn lifetimes(desired: &[u32]) -> Vec<Range<usize>> {
-    let (mut ended, mut started) = (Vec::new(), Vec::new());
+    let mut ended = Vec::new();
+    let mut started = Vec::new();
     for (tick, count) in desired.iter().chain(&[0]).enumerate() {
         let count = *count as usize;
         ended.extend(
@@ -123,7 +124,9 @@ impl ReplicaDemand {
             changes[tick(ready_ms.min(span.end_ms))] += 1.0;
             changes[tick(span.end_ms)] -= 1.0;
         }
-        let (mut queue, mut ready, mut sums) = (FluidQueue::default(), 0.0, (0.0, 0.0));
+        let mut queue = FluidQueue::default();
+        let mut ready = 0.0;
+        let mut sums = (0.0, 0.0);
         for (requests, change) in self.load.requests[self.ticks.clone()].iter().zip(changes) {
             ready += change;
             sums.0 += f64::from(*requests);
@@ -258,7 +261,9 @@ impl ColocatedServices {
         jobs: &[TraceJob],
         timeline: &[TimelineSpan],
     ) -> (f64, f64) {
-        let (mut requests, mut missed, mut allocated_ms) = (0.0, 0.0, 0);
+        let mut requests = 0.0;
+        let mut missed = 0.0;
+        let mut allocated_ms = 0;
         for (index, demand) in self.demands.iter().enumerate() {
             let key = index.to_string();
             let spans = timeline
@@ -269,7 +274,8 @@ impl ColocatedServices {
                 .map(|span| span.end_ms - span.start_ms)
                 .sum::<u64>();
             let served = demand.count_misses(self.span_ms.start, spans);
-            (requests, missed) = (requests + served.0, missed + served.1);
+            requests = requests + served.0;
+            missed = missed + served.1;
         }
         (
             allocated_ms as f64 / HOUR_MS,
@@ -287,7 +293,8 @@ impl ColocatedServices {
         let mut workload = workload.clone();
         let jobs = self.with_replicas(&workload.config.trace.jobs, mode);
         Arc::make_mut(&mut workload.config.trace).jobs = jobs;
-        (workload.config.timeline, workload.config.until_ms) = (true, Some(self.span_ms.end));
+        workload.config.timeline = true;
+        workload.config.until_ms = Some(self.span_ms.end);
         let outcome = measure(&workload, workload.policy(policy)?.as_mut(), 0, &mut |_| {
             interrupt.control_flow()
         })?
@@ -329,7 +336,7 @@ impl ColocatedServices {
         let Some(results) = run_each(&runs, threads, interrupt, work)? else {
             return Ok(String::new());
         };
-        let results = Vec::from_iter(results.into_values());
+        let results: Vec<_> = results.into_values().collect();
         let days = (self.span_ms.end - self.span_ms.start) as f64 / HOUR_MS / 24.0;
         let mut text = format!(
             "\n## Sharing with services\n\nGPU-hours in the first {days:.1} days: with a static partition, sized in hindsight to \

@@ -72,9 +72,10 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
             .any(|policy| policy.starts_with(crate::experiment::lending::LEND_PREFIX));
     let mut workloads = vec![first];
     for policy in &policies[1..] {
-        let next = match needs_reload {
-            true => PreparedWorkload::open(&options.workload, policy)?,
-            false => workloads[0].clone().for_policy(policy),
+        let next = if needs_reload {
+            PreparedWorkload::open(&options.workload, policy)?
+        } else {
+            workloads[0].clone().for_policy(policy)
         };
         workloads.push(next);
     }

@@ -156,13 +156,15 @@ fn draw_heading<DB: DrawingBackend>(
 
 /// Lays out the legend's entries, wrapping at the plot's width.
 fn legend_positions(names: &[&str]) -> Vec<(i32, i32)> {
-    let (mut x, mut y) = (LABEL_WIDTH as i32, 42);
+    let mut x = LABEL_WIDTH as i32;
+    let mut y = 42;
     let mut positions = Vec::new();
     for name in names {
         let width =
             56 + MAX_CHAR_WIDTH * i32::try_from(name.chars().count()).unwrap_or(i32::MAX / 64);
         if x > LABEL_WIDTH as i32 && x + width > PLOT_WIDTH as i32 {
-            (x, y) = (LABEL_WIDTH as i32, y + LEGEND_ROW_HEIGHT);
+            x = LABEL_WIDTH as i32;
+            y = y + LEGEND_ROW_HEIGHT;
         }
         positions.push((x, y));
         x += width;
@@ -301,7 +303,8 @@ fn gantt(
     timeline: &[TimelineSpan],
 ) -> anyhow::Result<String> {
     let rows = gpu_rows(workload);
-    let mut bars: Vec<(&TimelineSpan, usize)> = (timeline.iter())
+    let mut bars: Vec<(&TimelineSpan, usize)> = timeline
+        .iter()
         .filter_map(|span| Some((span, *rows.get(&(span.node, span.gpu))?)))
         .collect();
     bars.sort_by_key(|(span, _)| span.start_ms);
@@ -362,7 +365,8 @@ fn hours(ms: u64) -> f64 {
 fn bar(span: &TimelineSpan, row: usize, to: f64, pixel: f64) -> Rectangle<(f64, f64)> {
     let height = f64::from(span.milligpu.min(1_000)) / 1_000.0;
     let low = row as f64;
-    let (start, end) = (hours(span.start_ms), hours(span.end_ms).min(to));
+    let start = hours(span.start_ms);
+    let end = hours(span.end_ms).min(to);
     let gap = if end - start > 4.0 * pixel {
         pixel
     } else {

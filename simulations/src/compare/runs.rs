@@ -54,15 +54,18 @@ impl ComparisonPlan<'_> {
     /// whatever the number of threads.
     pub fn run_all(&self, interrupt: &InterruptFlag) -> (Vec<FinishedRun>, Vec<RunFailure>) {
         let seeds = 0..self.seeds;
-        let pairs =
-            (self.policies.iter()).flat_map(|policy| seeds.clone().map(move |seed| (policy, seed)));
+        let pairs = self
+            .policies
+            .iter()
+            .flat_map(|policy| seeds.clone().map(move |seed| (policy, seed)));
         let cases: Vec<(&String, u64)> = pairs.collect();
         let mut bar = ProgressReporter::new(cases.len() as u64, "runs");
         let work = |index: usize, run_progress: &WorkProgress| {
             self.run_one(cases[index].0, cases[index].1, interrupt, run_progress)
         };
         let results = in_parallel(self.threads, cases.len(), interrupt, &mut bar, work);
-        let (mut finished, mut failed) = (Vec::new(), Vec::new());
+        let mut finished = Vec::new();
+        let mut failed = Vec::new();
         for (index, result) in results {
             let (policy, seed) = cases[index];
             match result.flatten() {

@@ -107,7 +107,8 @@ impl JobBehaviourMix {
 }
 
 fn assign_users(jobs: &mut [TraceJob], users: u32) {
-    let (mut rng, mut user) = (ScalingRng::new(0, 15), 0);
+    let mut rng = ScalingRng::new(0, 15);
+    let mut user = 0;
     for job in jobs {
         if rng.uniform() < 1.0 / BURST_JOBS {
             user = rng.index(users as usize);

@@ -160,7 +160,9 @@ pub struct JobRow {
 impl RunReport {
     pub fn new(measured: &MeasuredRun, workload: &PreparedWorkload, per_job: bool) -> Self {
         let config = &workload.config;
-        let metrics = (measured.outcome).metrics(&measured.policy, &config.trace.name);
+        let metrics = measured
+            .outcome
+            .metrics(&measured.policy, &config.trace.name);
         let capacity = config.cluster.milligpu();
         let packed = PACKING_DEMANDS
             .filter(|_| workload.packing)
@@ -322,7 +324,9 @@ impl NodesReport {
                 .map(|usage| usage.node_ms as f64 / HOUR_MS)
                 .sum(),
             cost: nodes.iter().map(|usage| usage.cost).sum(),
-            pools: (pools.map(|usage| (usage.pool.clone(), PoolReport::new(usage)))).collect(),
+            pools: pools
+                .map(|usage| (usage.pool.clone(), PoolReport::new(usage)))
+                .collect(),
         })
     }
 }
@@ -342,7 +346,10 @@ impl PoolReport {
 fn job_rows(measured: &MeasuredRun, workload: &PreparedWorkload) -> Vec<JobRow> {
     let jobs = workload.config.trace.jobs.iter();
     let rows = jobs.zip(&measured.outcome.jobs).map(|(job, outcome)| {
-        let gpus = (job.spec.groups.iter())
+        let gpus = job
+            .spec
+            .groups
+            .iter()
             .map(|group| {
                 f64::from(group.min_workers) * f64::from(group.resources.milligpu)
                     / f64::from(MILLI)

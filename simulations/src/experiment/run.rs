@@ -70,9 +70,10 @@ pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
         })?,
         None => writeln!(std::io::stdout(), "{}", report.table())?,
     }
-    Ok(match report.interrupted {
-        true => ExitCode::from(EXIT_INTERRUPTED),
-        false => ExitCode::SUCCESS,
+    Ok(if report.interrupted {
+        ExitCode::from(EXIT_INTERRUPTED)
+    } else {
+        ExitCode::SUCCESS
     })
 }
 

@@ -57,14 +57,18 @@ impl WaitReport {
 
     /// Summarises the waits that a log recorded, by job key. Returns `None` if there are none.
     pub fn recorded(trace: &WorkloadTrace, waits_ms: &HashMap<String, u64>) -> Option<Self> {
-        let samples = Vec::from_iter(trace.jobs.iter().filter_map(|job| match job.truth {
-            JobTruth::Rigid(rigid) => Some(WaitSample {
-                job,
-                wait_ms: *waits_ms.get(&job.key)?,
-                run_ms: rigid.run_ms,
-            }),
-            JobTruth::Model(_) => None,
-        }));
+        let samples: Vec<_> = trace
+            .jobs
+            .iter()
+            .filter_map(|job| match job.truth {
+                JobTruth::Rigid(rigid) => Some(WaitSample {
+                    job,
+                    wait_ms: *waits_ms.get(&job.key)?,
+                    run_ms: rigid.run_ms,
+                }),
+                JobTruth::Model(_) => None,
+            })
+            .collect();
         (!samples.is_empty()).then(|| Self::from_samples(samples))
     }
 
@@ -90,7 +94,7 @@ impl WaitReport {
             };
             rows.push((format!("  mean with {width}"), format_time(waits.mean_s)));
         }
-        let mut means_s = Vec::from_iter(self.by_user.values().map(|waits| waits.mean_s));
+        let mut means_s: Vec<_> = self.by_user.values().map(|waits| waits.mean_s).collect();
         means_s.sort_by(f64::total_cmp);
         if let [_, .., worst_s] = means_s[..] {
             rows.push((

@@ -248,7 +248,8 @@ impl PreparedWorkload {
         options: &WorkloadOptions,
         format: TraceFormat,
     ) -> anyhow::Result<()> {
-        let (config, notes) = (&mut self.config, &mut self.notes);
+        let config = &mut self.config;
+        let notes = &mut self.notes;
         if format == TraceFormat::Berth {
             notes.extend(load::berth::apply_queues_and_speeds(
                 &options.trace,
@@ -295,7 +296,8 @@ impl PreparedWorkload {
             DurationSource::True => RuntimeVisibility::Oracle,
         };
         if let Some(path) = &options.steps {
-            let (overhead, cluster) = (self.config.overheads.default, &self.config.cluster);
+            let overhead = self.config.overheads.default;
+            let cluster = &self.config.cluster;
             let trace = Arc::make_mut(&mut self.config.trace);
             StepTimeTable::read(path)?.apply(trace, cluster, overhead);
         }

@@ -37,7 +37,8 @@ impl StressAxis {
         max_hours: f64,
         completion: impl Fn(GainsTrial) -> anyhow::Result<Option<f64>>,
     ) -> anyhow::Result<StressLimit> {
-        let ((mut good, mut bad), mut points) = (self.range(), Vec::new());
+        let (mut good, mut bad) = self.range();
+        let mut points = Vec::new();
         for _ in 0..BISECTION_STEPS {
             let percent = f64::from(good * bad).sqrt().round() as u32;
             let mean_hours = completion(match self {
@@ -45,9 +46,10 @@ impl StressAxis {
                 Self::Nodes => GainsTrial::Nodes(side, percent),
             })?;
             points.extend(mean_hours.map(|hours| (f64::from(percent), hours)));
-            match mean_hours.is_some_and(|hours| hours <= max_hours) {
-                true => good = percent,
-                false => bad = percent,
+            if mean_hours.is_some_and(|hours| hours <= max_hours) {
+                good = percent
+            } else {
+                bad = percent
             }
         }
         points.sort_by(|a, b| a.0.total_cmp(&b.0));

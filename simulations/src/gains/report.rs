@@ -149,10 +149,8 @@ fn scaling_gains(results: &TrialResults) -> [ClaimedGain; 2] {
         Some(speed(results, side, nodes)? / speed(results, side, base_nodes)?)
     };
     let loss = |side| ratio(side, 8, 4).map(|speedup| 100.0 * (1.0 - speedup / 2.0));
-    let (losses, speedup) = (
-        loss(ComparedScheduler::Berth).zip(loss(ComparedScheduler::Plain)),
-        ratio(ComparedScheduler::Berth, 8, 1),
-    );
+    let losses = loss(ComparedScheduler::Berth).zip(loss(ComparedScheduler::Plain));
+    let speedup = ratio(ComparedScheduler::Berth, 8, 1);
     [
         ClaimedGain {
             claim: "no loss of efficiency from 4 to 8 nodes",
@@ -178,7 +176,8 @@ fn scaling_gains(results: &TrialResults) -> [ClaimedGain; 2] {
 }
 
 fn describe_setup(bench: &GainsBench<'_>) -> String {
-    let (options, config) = (&bench.options.workload, &bench.workload.config);
+    let options = &bench.options.workload;
+    let config = &bench.workload.config;
     let days = |ms: u64| ms as f64 / 86_400_000.0;
     let faults = bench.assumed_faults.map_or("those of the cluster's file".to_owned(), |rates| {
         format!(
@@ -241,7 +240,8 @@ fn draw_plots(
         [ComparedScheduler::Plain, ComparedScheduler::Berth]
             .map(|side| (format!("{side:?}"), limits[&(side, axis)].points.clone()))
     };
-    let (load, nodes) = (curves(StressAxis::Load), curves(StressAxis::Nodes));
+    let load = curves(StressAxis::Load);
+    let nodes = curves(StressAxis::Nodes);
     let speeds = [ComparedScheduler::Plain, ComparedScheduler::Berth].map(|side| {
         let points = GANG_NODES
             .iter()

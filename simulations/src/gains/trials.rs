@@ -124,7 +124,8 @@ impl<'o> GainsBench<'o> {
             ..NodeFaultRates::default()
         });
         if let Some(assumed) = assumed_faults {
-            (faults.default, faults.by_node) = (assumed, Default::default());
+            faults.default = assumed;
+            faults.by_node = Default::default();
         }
         Ok(Self {
             options,
@@ -150,14 +151,16 @@ impl<'o> GainsBench<'o> {
         config.until_ms =
             Some(self.span_ms.end + 10 * (self.span_ms.end - self.span_ms.start + longest_ms));
         if trial.side() == ComparedScheduler::Plain {
-            let groups = (jobs.iter_mut()).flat_map(|job| &mut Arc::make_mut(&mut job.spec).groups);
+            let groups = jobs
+                .iter_mut()
+                .flat_map(|job| &mut Arc::make_mut(&mut job.spec).groups);
             groups.for_each(|group| group.max_workers = group.min_workers);
         }
         Arc::make_mut(&mut config.trace).jobs = jobs;
         let policy = match trial.side() {
             ComparedScheduler::Plain => {
-                (config.mechanism, config.share_gpus) =
-                    (RestartMechanism::Cold, Default::default());
+                config.mechanism = RestartMechanism::Cold;
+                config.share_gpus = Default::default();
                 config.overheads.default.eviction_loses_work = true;
                 "fifo"
             }
@@ -174,7 +177,10 @@ impl<'o> GainsBench<'o> {
             let nodes = &mut Arc::make_mut(&mut config.cluster).nodes;
             nodes.retain(|_| positions.next() < Some(percent.into()));
         }
-        let services = (self.services.as_ref()).filter(|_| !matches!(trial, GainsTrial::Gang(..)));
+        let services = self
+            .services
+            .as_ref()
+            .filter(|_| !matches!(trial, GainsTrial::Gang(..)));
         if let Some(services) = services {
             let is_scaled = usize::from(trial.side() == ComparedScheduler::Berth);
             Arc::make_mut(&mut config.trace).jobs =
@@ -182,10 +188,9 @@ impl<'o> GainsBench<'o> {
         }
         config.timeline = matches!(trial, GainsTrial::Recorded(_));
         let mut policy = workload.policy(policy)?;
-        let (mut budget_ms, mut last_ms) = (
-            max_hours * (self.workload.config.trace.jobs.len() as u64 * HOUR_MS) as f64,
-            0,
-        );
+        let mut budget_ms =
+            max_hours * (self.workload.config.trace.jobs.len() as u64 * HOUR_MS) as f64;
+        let mut last_ms = 0;
         let mut last_pending = 0;
         let on_progress = &mut |progress: SimProgress| {
             let pending =
@@ -264,7 +269,13 @@ impl<'o> GainsBench<'o> {
     fn summarise(&self, workload: &PreparedWorkload, outcome: &SimOutcome) -> TrialResult {
         let jobs = &workload.config.trace.jobs;
         let hours = |ms: u64| ms as f64 / HOUR_MS as f64;
-        let batch_jobs = || (outcome.jobs.iter().zip(jobs)).filter(|(_, job)| !is_replica(job));
+        let batch_jobs = || {
+            outcome
+                .jobs
+                .iter()
+                .zip(jobs)
+                .filter(|(_, job)| !is_replica(job))
+        };
         let jct_hours = |job: &berth_world::workload_sim::SimJobOutcome| {
             let end_ms = job
                 .end_ms
@@ -303,7 +314,9 @@ impl<'o> GainsBench<'o> {
                 / workload.config.cluster.milligpu() as f64,
             gpu_hours_of_jobs: gpu_hours(|_| true),
             gpu_hours_lost: gpu_hours(|class| class != TimeClass::Productive),
-            services: (self.services.as_ref())
+            services: self
+                .services
+                .as_ref()
                 .map(|services| services.usage_and_misses(jobs, &outcome.timeline)),
         }
     }

@@ -69,12 +69,11 @@ impl fmt::Debug for InputSource {
 impl InputSource {
     /// Opens a file; `-` is standard input.
     pub fn open(path: &Path) -> Result<Self, InputError> {
-        match path.as_os_str() == "-" {
-            true => Self::sniff("standard input".into(), path, 0, io::stdin()),
-            false => {
-                let length = path.metadata().map_or(0, |data| data.len());
-                Self::sniff(display_name(path), path, length, open_file(path)?)
-            }
+        if path.as_os_str() == "-" {
+            Self::sniff("standard input".into(), path, 0, io::stdin())
+        } else {
+            let length = path.metadata().map_or(0, |data| data.len());
+            Self::sniff(display_name(path), path, length, open_file(path)?)
         }
     }
 

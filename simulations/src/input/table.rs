@@ -200,7 +200,8 @@ impl TableReader {
         let embedded = self.record.as_slice().iter().filter(|byte| **byte == b'\n');
         let line = self.reader.position().line() - 1 - embedded.count() as u64;
         if self.record.len() != self.columns.len() {
-            let (found, expected) = (self.record.len(), self.columns.len());
+            let found = self.record.len();
+            let expected = self.columns.len();
             let message = format!("{found} fields where {expected} are expected");
             let hint = match self.columns.get(found) {
                 Some(missing) => format!("the row ends before column `{missing}`"),

@@ -148,7 +148,8 @@ pub fn apply_queues_and_speeds(
 /// Looks the team up by name, because its id may have been reused.
 fn is_within_team_limits(state: &State, spec: &JobSpec) -> bool {
     !state.teams.is_active() || {
-        let (mut spec, ids) = (spec.clone(), &state.teams.tree.ids);
+        let mut spec = spec.clone();
+        let ids = &state.teams.tree.ids;
         let team = ids
             .get(spec.accounting_field(|accounting| &accounting.account))
             .copied();
@@ -166,7 +167,8 @@ fn apply_speeds(state: &State, finished: &[FinishedJob], config: &mut SimSetting
     if models.len() < 2 || !config.cluster.gpu_models.is_empty() {
         return;
     }
-    let (measured, by_family) = (measured_speeds(state), &mut config.speeds.by_family);
+    let measured = measured_speeds(state);
+    let by_family = &mut config.speeds.by_family;
     let mut recorded_on = BTreeMap::new();
     for job in finished.iter().map(|finished| &finished.job) {
         let speeds = by_family

@@ -115,7 +115,8 @@ fn parse_max_gpus(
     if row.text(column)?.is_empty() {
         return Ok(None);
     }
-    let (min, max) = (row.number(gpus)?, row.number(column)?);
+    let min = row.number(gpus)?;
+    let max = row.number(column)?;
     if max == min {
         return Ok(None);
     }
@@ -197,7 +198,8 @@ struct Thousandths(u64);
 
 impl std::fmt::Display for Thousandths {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (whole, fraction) = (self.0 / 1_000, self.0 % 1_000);
+        let whole = self.0 / 1_000;
+        let fraction = self.0 % 1_000;
         if fraction == 0 {
             return write!(f, "{whole}");
         }

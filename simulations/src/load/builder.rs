@@ -140,15 +140,17 @@ impl<'l> TraceBuilder<'l> {
         if self.bad_rows.first.len() < MAX_REPORTED_ROWS {
             self.bad_rows.first.push(error);
         }
-        match self.bad_rows.count >= GIVE_UP_ROWS && self.jobs.is_empty() {
-            true => self.check_bad_rows(),
-            false => Ok(()),
+        if self.bad_rows.count >= GIVE_UP_ROWS && self.jobs.is_empty() {
+            self.check_bad_rows()
+        } else {
+            Ok(())
         }
     }
 
     /// Fails with the first bad row's error if most rows are unreadable.
     fn check_bad_rows(&mut self) -> Result<(), InputError> {
-        let (bad, good) = (self.bad_rows.count, self.jobs.len() as u64 + self.oversized);
+        let bad = self.bad_rows.count;
+        let good = self.jobs.len() as u64 + self.oversized;
         if bad <= good {
             return Ok(());
         }
@@ -159,7 +161,8 @@ impl<'l> TraceBuilder<'l> {
                 message,
                 hint,
             }) if bad > 1 => {
-                let (more, total) = (bad - 1, bad + good);
+                let more = bad - 1;
+                let total = bad + good;
                 let message =
                     format!("{message}, and {more} more of {total} jobs cannot be read either");
                 Err(InputError::Content {
@@ -254,9 +257,10 @@ impl<'l> TraceBuilder<'l> {
         if let Some(problem) = job.spec.validate().first() {
             let message = format!("job `{}`: {}: {}", job.key, problem.field, problem.problem);
             let error = location.error(message, problem.hint.clone());
-            return match self.is_lenient {
-                true => self.record_bad_row(error),
-                false => Err(error),
+            return if self.is_lenient {
+                self.record_bad_row(error)
+            } else {
+                Err(error)
             };
         }
         if self.is_lenient && !self.disambiguate(&mut job) {

@@ -19,9 +19,10 @@ pub(super) fn with_decimal_comma(cell: &str) -> Option<f64> {
 }
 
 fn parse_cell(cell: &str, has_decimal_comma: bool) -> Option<f64> {
-    match has_decimal_comma {
-        true => cell.replace('.', "").replace(',', ".").parse().ok(),
-        false => cell.replace(',', "").parse().ok(),
+    if has_decimal_comma {
+        cell.replace('.', "").replace(',', ".").parse().ok()
+    } else {
+        cell.replace(',', "").parse().ok()
     }
 }
 

@@ -75,7 +75,10 @@ fn format_from_head(head: &[u8]) -> Option<TraceFormat> {
     let is_number = |field: &str| field.parse::<f64>().is_ok();
     let is_swf = first.starts_with(';')
         || (first.split_ascii_whitespace().count() >= SWF_FIELDS
-            && (first.split_ascii_whitespace().take(SWF_FIELDS)).all(is_number));
+            && first
+                .split_ascii_whitespace()
+                .take(SWF_FIELDS)
+                .all(is_number));
     if is_swf {
         return Some(TraceFormat::Swf);
     }

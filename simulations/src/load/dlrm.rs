@@ -29,8 +29,13 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
         "deletion_time",
     ]
     .map(|name| table.column(name));
-    let (id, app, cpus, gpus, memory) = (id?, app?, cpus?, gpus?, memory?);
-    let (created, deleted) = (created?, deleted?);
+    let id = id?;
+    let app = app?;
+    let cpus = cpus?;
+    let gpus = gpus?;
+    let memory = memory?;
+    let created = created?;
+    let deleted = deleted?;
     let mut builder = TraceBuilder::new(limits).columns("instance_sn", "gpu_request");
     while let Some(row) = table.next_row()? {
         let submit_ms = row.optional_seconds_as_ms(&created)?.unwrap_or(0);

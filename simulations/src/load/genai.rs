@@ -43,7 +43,9 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
         "checkpoint_model_version_id",
     ]
     .map(|name| table.column(name));
-    let (created, duration, model) = (created?, duration?, model?);
+    let created = created?;
+    let duration = duration?;
+    let model = model?;
     let mut builder = TraceBuilder::new(limits);
     let mut services: BTreeMap<String, ModelRequests> = BTreeMap::new();
     while let Some(row) = table.next_row()? {

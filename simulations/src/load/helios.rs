@@ -45,8 +45,13 @@ fn load_published(
         "duration",
     ]
     .map(|name| table.column(name));
-    let (id, user, vc, gpus) = (id?, user?, vc?, gpus?);
-    let (state, submitted, duration) = (state?, submitted?, duration?);
+    let id = id?;
+    let user = user?;
+    let vc = vc?;
+    let gpus = gpus?;
+    let state = state?;
+    let submitted = submitted?;
+    let duration = duration?;
     let family = table.optional_column("jobname");
     let wait = table.optional_column("queue");
     let mut builder = TraceBuilder::new(limits).columns("job_id", "gpu_num");

@@ -138,7 +138,7 @@ fn gpu_needs(neighbours: &ColocationSpeeds) -> GpuNeeds {
             .push(if fits { share + other_share } else { 0.0 });
     }
     let need = |totals: Vec<f64>| {
-        let together = Vec::from_iter(totals.iter().copied().filter(|sum| *sum > 0.0));
+        let together: Vec<_> = totals.iter().copied().filter(|sum| *sum > 0.0).collect();
         GpuNeed {
             utilisation: 1.0 / average(&together).unwrap_or(1.0).max(1.0),
             memory: 0.2 + 0.6 * (1.0 - together.len() as f64 / totals.len() as f64).sqrt(),

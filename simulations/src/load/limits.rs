@@ -94,7 +94,11 @@ impl ClusterLimits {
     /// True if some node has GPUs of this model. Otherwise, a job that requests it accepts any model.
     pub fn has_model(&self, model: &str) -> bool {
         let mut nodes = self.node_kinds.iter().flatten();
-        nodes.any(|(node, _)| (node.gpus.iter()).any(|gpu| gpu.model.eq_ignore_ascii_case(model)))
+        nodes.any(|(node, _)| {
+            node.gpus
+                .iter()
+                .any(|gpu| gpu.model.eq_ignore_ascii_case(model))
+        })
     }
 
     /// Translates a site's name for a GPU model to the cluster's name.
@@ -229,7 +233,9 @@ fn describe_constraints(group: &GroupSpec) -> String {
         .iter()
         .map(|name| format!("the name {name}"))
         .take(1);
-    let labels: Vec<String> = (group.node_labels.iter())
+    let labels: Vec<String> = group
+        .node_labels
+        .iter()
         .map(|(k, v)| format!("{k}={v}"))
         .chain(names)
         .collect();

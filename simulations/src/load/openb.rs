@@ -65,8 +65,12 @@ impl ArrivalOrder {
         let mut table = TableReader::without_header(source, TableDialect::TSV, &columns);
         let file = Arc::clone(table.file());
         let column = |name| table.column(name);
-        let (kind, seeds, numbers) = (column("kind")?, column("seed")?, column("numbers")?);
-        let (mut order, mut ranks, mut seen_seeds) = (None, None, Vec::new());
+        let kind = column("kind")?;
+        let seeds = column("seed")?;
+        let numbers = column("numbers")?;
+        let mut order = None;
+        let mut ranks = None;
+        let mut seen_seeds = Vec::new();
         while let Some(row) = table.next_row()? {
             let row_seed: u64 = parse(&row, &seeds, row.text(&seeds)?)?;
             if !seen_seeds.contains(&row_seed) {
@@ -141,7 +145,8 @@ impl ArrivalOrder {
             return Err(location().error(message, "is this the right file?"));
         }
         if self.ranks.len() != cluster.nodes.len() {
-            let (ranks, nodes) = (self.ranks.len(), cluster.nodes.len());
+            let ranks = self.ranks.len();
+            let nodes = cluster.nodes.len();
             let message = format!("{ranks} ranks for a cluster of {nodes} nodes");
             return Err(
                 location().error(message, "these orders were drawn for the cluster `openb`")
@@ -247,7 +252,8 @@ pub fn load_packing(
         run_ms: u64::MAX,
         end: RecordedEnd::Completed,
     };
-    let specs: Vec<TraceJob> = (pods.iter())
+    let specs: Vec<TraceJob> = pods
+        .iter()
         .map(|pod| to_trace_job(pod, pod.name.clone(), 0, true, forever))
         .collect();
     let mut arrival_counts = vec![0u32; pods.len()];
@@ -369,7 +375,9 @@ fn parse_pod(row: &TableRow<'_>, columns: &OpenbColumns) -> Result<OpenbPod, Inp
         }
     };
     let models = optional(&columns.models)?;
-    let gpu_types = (models.split('|').map(str::trim))
+    let gpu_types = models
+        .split('|')
+        .map(str::trim)
         .filter(|model| !model.is_empty() && milligpu > 0)
         .map(str::to_owned)
         .collect();
@@ -405,9 +413,10 @@ fn parse_times(
     let started_ms = row.optional_seconds_as_ms(started)?.unwrap_or(created_ms);
     let ended_ms = row.seconds_as_ms(ended)?;
     if started_ms < created_ms || ended_ms < started_ms {
-        let (column, message) = match started_ms < created_ms {
-            true => (started, "is before the pod was created"),
-            false => (ended, "is before the pod started"),
+        let (column, message) = if started_ms < created_ms {
+            (started, "is before the pod was created")
+        } else {
+            (ended, "is before the pod started")
         };
         let message = format!("`{}` {message}", row.text(column)?);
         return Err(row.error(column, message, "correct or drop the row"));

@@ -54,22 +54,22 @@ impl OutageTrace {
     /// Reads a CSV file or InfiniteHBD's JSON.
     pub fn read(path: &Path) -> Result<Self, InputError> {
         let mut source = InputSource::open(path)?;
-        match source.begins_with(b'[')? {
-            true => Self::read_infinite_hbd(source),
-            false => Self::read_csv(source),
+        if source.begins_with(b'[')? {
+            Self::read_infinite_hbd(source)
+        } else {
+            Self::read_csv(source)
         }
     }
 
     fn read_csv(source: InputSource) -> Result<Self, InputError> {
         let mut table = TableReader::open(source, TableDialect::CSV)?;
-        let (node, start, end) = (
-            table.column("node")?,
-            table.column("start_s")?,
-            table.column("end_s")?,
-        );
+        let node = table.column("node")?;
+        let start = table.column("start_s")?;
+        let end = table.column("end_s")?;
         let mut trace = Self::default();
         while let Some(row) = table.next_row()? {
-            let (from_ms, until_ms) = (row.seconds_as_ms(&start)?, row.seconds_as_ms(&end)?);
+            let from_ms = row.seconds_as_ms(&start)?;
+            let until_ms = row.seconds_as_ms(&end)?;
             if until_ms < from_ms {
                 return Err(row.error(
                     &end,
@@ -100,12 +100,11 @@ impl OutageTrace {
             .map(|event| (event.event_time * DAY_MS) as u64)
             .max()
             .unwrap_or(0);
-        let (mut trace, mut open) = (Self::default(), BTreeMap::<&str, Vec<usize>>::new());
+        let mut trace = Self::default();
+        let mut open = BTreeMap::<&str, Vec<usize>>::new();
         for event in &events {
-            let (outages, at_ms) = (
-                trace.0.entry(event.node_id.clone()).or_default(),
-                (event.event_time * DAY_MS) as u64,
-            );
+            let outages = trace.0.entry(event.node_id.clone()).or_default();
+            let at_ms = (event.event_time * DAY_MS) as u64;
             let open = open.entry(&event.node_id).or_default();
             if PLANNED_CLASSES.contains(&event.fault_type.class.as_str()) {
                 continue;
@@ -146,24 +145,19 @@ impl OutageTrace {
         let names = std::collections::BTreeSet::from_iter(
             config.cluster.nodes.iter().map(|node| &node.name),
         );
-        let mut unassigned = Vec::from_iter(
-            names
-                .iter()
-                .copied()
-                .filter(|name| !self.0.contains_key(*name)),
-        );
-        let mut others = Vec::from_iter(self.0.keys().filter(|name| !names.contains(name)));
-        let (mut rng, mut by_node, unknown) = (
-            ScalingRng::new(config.seed, 12),
-            self.0.clone(),
-            others.len(),
-        );
+        let mut unassigned: Vec<_> = names
+            .iter()
+            .copied()
+            .filter(|name| !self.0.contains_key(*name))
+            .collect();
+        let mut others: Vec<_> = self.0.keys().filter(|name| !names.contains(name)).collect();
+        let mut rng = ScalingRng::new(config.seed, 12);
+        let mut by_node = self.0.clone();
+        let unknown = others.len();
         by_node.retain(|name, _| names.contains(name));
         while !unassigned.is_empty() && !others.is_empty() {
-            let (node, other) = (
-                unassigned.swap_remove(rng.index(unassigned.len())),
-                others.swap_remove(rng.index(others.len())),
-            );
+            let node = unassigned.swap_remove(rng.index(unassigned.len()));
+            let other = others.swap_remove(rng.index(others.len()));
             by_node.insert(node.clone(), self.0[other].clone());
         }
         by_node.retain(|_, outages| !outages.is_empty());

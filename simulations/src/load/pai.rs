@@ -40,9 +40,10 @@ const COLUMNS: [&str; 10] = [
 pub fn load(mut source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     source.enter_archive(&[ARCHIVE_FILE])?;
     let name = source.title();
-    let table = match is_headerless(&source.peek(SNIFF_BYTES)?) {
-        true => TableReader::without_header(source, TableDialect::CSV, &COLUMNS),
-        false => TableReader::open(source, TableDialect::CSV)?,
+    let table = if is_headerless(&source.peek(SNIFF_BYTES)?) {
+        TableReader::without_header(source, TableDialect::CSV, &COLUMNS)
+    } else {
+        TableReader::open(source, TableDialect::CSV)?
     };
     match table.optional_column("job_name") {
         Some(_) => load_published(table, &name, limits),
@@ -64,8 +65,13 @@ fn load_published(
 ) -> Result<LoadedTrace, InputError> {
     let [job, task, instances, status, started, ended, _, _, gpus, _] =
         COLUMNS.map(|name| table.column(name));
-    let (job, task, instances, status) = (job?, task?, instances?, status?);
-    let (started, ended, gpus) = (started?, ended?, gpus?);
+    let job = job?;
+    let task = task?;
+    let instances = instances?;
+    let status = status?;
+    let started = started?;
+    let ended = ended?;
+    let gpus = gpus?;
     let mut builder = TraceBuilder::new(limits).columns("job_name", "plan_gpu");
     while let Some(row) = table.next_row()? {
         let milligpu = parse_milligpu(&row, &gpus)?;

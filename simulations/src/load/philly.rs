@@ -26,7 +26,9 @@ pub fn load(mut source: InputSource, limits: &ClusterLimits) -> Result<LoadedTra
         ["timestamp", "duration", "cluster"]
     };
     let [submitted, duration, vc] = names.map(|name| table.column(name));
-    let (submitted, duration, vc) = (submitted?, duration?, vc?);
+    let submitted = submitted?;
+    let duration = duration?;
+    let vc = vc?;
     let gpus = table.column("num_gpus")?;
     let mut builder = TraceBuilder::new(limits).columns("", "num_gpus");
     while let Some(row) = table.next_row()? {

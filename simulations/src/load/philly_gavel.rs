@@ -101,8 +101,9 @@ fn find_rates(source: &InputSource, explicit: Option<&Path>) -> Result<PathBuf, 
     }
     let ancestors = source.path().ancestors().skip(1).map(Path::to_owned);
     let traces = traces_dir().map(|traces| traces.join("philly-2017"));
-    let mut paths =
-        (ancestors.chain(traces)).flat_map(|folder| RATE_FILES.map(|name| folder.join(name)));
+    let mut paths = ancestors
+        .chain(traces)
+        .flat_map(|folder| RATE_FILES.map(|name| folder.join(name)));
     paths.find(|path| path.is_file()).ok_or_else(|| {
         let [table, published] = RATE_FILES;
         let message =

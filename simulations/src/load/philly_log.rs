@@ -154,7 +154,9 @@ impl Job {
             let location = location.clone().key("submitted_time");
             return Err(location.error("missing", "correct or drop the job"));
         };
-        let (mut max_gpus, mut gpu_s, mut has_ended) = (0, 0u64, false);
+        let mut max_gpus = 0;
+        let mut gpu_s = 0u64;
+        let mut has_ended = false;
         for (index, attempt) in self.attempts.iter().enumerate() {
             let parse = |key: &str, text: &Option<String>| {
                 parse_time(

@@ -47,9 +47,10 @@ fn read(mut source: InputSource) -> Result<Vec<LlmRequest>, InputError> {
             "give one object on each line: jq -c '.[]'",
         ));
     }
-    let (mut rows, default_unit) = match source.begins_with(b'{')? {
-        true => (parse_json_lines(&source.read_text(MAX_BYTES)?, &file)?, 1e3),
-        false => (parse_table(source)?, 1.0),
+    let (mut rows, default_unit) = if source.begins_with(b'{')? {
+        (parse_json_lines(&source.read_text(MAX_BYTES)?, &file)?, 1e3)
+    } else {
+        (parse_table(source)?, 1.0)
     };
     rows.sort_by(|a, b| a.0.total_cmp(&b.0));
     // The magnitude of a Unix time reveals its unit.
@@ -100,7 +101,9 @@ fn parse_json_lines(text: &str, file: &Arc<str>) -> Result<Vec<(f64, LlmRequest)
         };
         let blocks = match &row["hash_ids"] {
             Value::Null => Some(Vec::new()),
-            ids => (ids.as_array()).and_then(|ids| ids.iter().map(Value::as_u64).collect()),
+            ids => ids
+                .as_array()
+                .and_then(|ids| ids.iter().map(Value::as_u64).collect()),
         };
         let request = LlmRequest {
             arrival: 0,
@@ -134,7 +137,10 @@ fn parse_table(mut source: InputSource) -> Result<Vec<(f64, LlmRequest)>, InputE
             .find(|name| names.contains(&&*normalise(name)));
         table.column(found.map_or(names[1], String::as_str))
     });
-    let (time, input, output, mut rows) = (time?, input?, output?, Vec::new());
+    let time = time?;
+    let input = input?;
+    let output = output?;
+    let mut rows = Vec::new();
     while let Some(row) = table.next_row()? {
         let request = LlmRequest {
             input_tokens: row.count(&input, MAX_TOKENS)?,
@@ -170,13 +176,16 @@ mod tests {
     fn requests(text: &str) -> Result<Vec<(u64, u32, u32)>, String> {
         let requests = read(InputSource::from_bytes("trace", text).unwrap())
             .map_err(|error| error.to_string())?;
-        Ok(Vec::from_iter(requests.iter().map(|request| {
-            (
-                request.arrival / 1_000,
-                request.input_tokens,
-                request.output_tokens,
-            )
-        })))
+        Ok(requests
+            .iter()
+            .map(|request| {
+                (
+                    request.arrival / 1_000,
+                    request.input_tokens,
+                    request.output_tokens,
+                )
+            })
+            .collect::<Vec<_>>())
     }
 
     #[test]

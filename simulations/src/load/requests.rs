@@ -65,12 +65,14 @@ fn parse_number(text: &str) -> Option<f64> {
         .ok()
         .or_else(|| {
             let text = text.replace([' ', '\u{a0}', '\u{202f}', '\'', '_'], "");
-            let (comma, point) = (text.rfind(','), text.rfind('.'));
+            let comma = text.rfind(',');
+            let point = text.rfind('.');
             let in_threes =
                 text.split(',').skip(1).all(|digits| digits.len() == 3) && !text.starts_with("0,");
-            match comma > point && (point.is_some() || !in_threes) {
-                true => text.replace('.', "").replace(',', ".").parse().ok(),
-                false => text.replace(',', "").parse().ok(),
+            if comma > point && (point.is_some() || !in_threes) {
+                text.replace('.', "").replace(',', ".").parse().ok()
+            } else {
+                text.replace(',', "").parse().ok()
             }
         })
         .filter(|value: &f64| value.is_finite())
@@ -179,10 +181,8 @@ impl SeriesLayout {
             .map(|line| split_cells(&line.to_lowercase(), delimiter));
         let mut head =
             head.filter(|names| names.len() == width && names.iter().any(|name| !name.is_empty()));
-        let (names, row) = (
-            head.next().unwrap_or_default(),
-            split_cells(lines[first], delimiter),
-        );
+        let names = head.next().unwrap_or_default();
+        let row = split_cells(lines[first], delimiter);
         let find_column = |words: &[&str], other: Option<usize>| {
             let find = |word: &&str| {
                 (0..names.len())
@@ -190,9 +190,11 @@ impl SeriesLayout {
             };
             words.iter().find_map(find)
         };
-        let filled = Vec::from_iter((0..width).filter(|index| {
-            !row[*index].is_empty() || names.get(*index).is_some_and(|name| !name.is_empty())
-        }));
+        let filled: Vec<_> = (0..width)
+            .filter(|index| {
+                !row[*index].is_empty() || names.get(*index).is_some_and(|name| !name.is_empty())
+            })
+            .collect();
         let dated = row.iter().position(|cell| unix_seconds(cell).is_some());
         let is_count = |index: &usize| find_column(&COUNT_WORDS, None) == Some(*index);
         let time = dated.or(find_column(&TIME_WORDS, None).filter(|index| !is_count(index)));
@@ -200,7 +202,10 @@ impl SeriesLayout {
             .iter()
             .copied()
             .find(|index| filled.len() > 1 && !is_count(index)));
-        let others = Vec::from_iter(filled.into_iter().filter(|index| Some(*index) != time));
+        let others: Vec<_> = filled
+            .into_iter()
+            .filter(|index| Some(*index) != time)
+            .collect();
         let count = match column {
             Some(column) => Some(
                 names
@@ -263,7 +268,8 @@ impl SeriesLayout {
                 index + 1
             )
         }));
-        let (mut rows, mut empty) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut empty = 0;
         for (line, text) in (1..).zip(lines).skip(self.first) {
             let cells = split_cells(text, self.delimiter);
             if cells.iter().all(String::is_empty) || text.starts_with('#') {
@@ -300,7 +306,7 @@ impl SeriesLayout {
                     empty += 1;
                     0.0
                 }
-                Some(index) => (grouped(index).or_else(|| parse_number(cell(index))))
+                Some(index) => grouped(index).or_else(|| parse_number(cell(index)))
                     .filter(|count| (0.0..1e15).contains(count))
                     .ok_or_else(|| {
                         invalid(
@@ -319,10 +325,12 @@ impl SeriesLayout {
 
 /// Sums the rows into `steps` bins. Also returns the number of bins that have a row.
 fn bin_rows(rows: &[(f64, f64)], steps: usize, step_s: f64) -> (Vec<f64>, usize) {
-    let (mut counts, mut seen) = (vec![0.0; steps], vec![false; steps]);
+    let mut counts = vec![0.0; steps];
+    let mut seen = vec![false; steps];
     for (at_s, count) in rows {
         let index = (((at_s - rows[0].0) / step_s).round() as usize).min(steps - 1);
-        (counts[index], seen[index]) = (counts[index] + count, true);
+        counts[index] = counts[index] + count;
+        seen[index] = true;
     }
     (counts, seen.iter().filter(|seen| **seen).count())
 }
@@ -372,13 +380,14 @@ fn read(
     step_s: f64,
 ) -> Result<RequestSeries, InputError> {
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
-    let lines = Vec::from_iter(text.split(['\n', '\r']));
+    let lines: Vec<_> = text.split(['\n', '\r']).collect();
     let layout = SeriesLayout::detect(&lines, column, file)?;
     let mut notes = Vec::new();
     let (mut rows, empty) = layout.parse_rows(&lines, step_s, file, &mut notes)?;
     rows.sort_by(|a, b| a.0.total_cmp(&b.0));
     let reject = |message: String, hint: &str| Err(InputLocation::file(file).error(message, hint));
-    let (first_s, (typical_s, is_even)) = (rows.first().map_or(0.0, |row| row.0), spacing(&rows));
+    let first_s = rows.first().map_or(0.0, |row| row.0);
+    let (typical_s, is_even) = spacing(&rows);
     let step_s = match (layout.time, layout.count) {
         (_, None) if is_even => {
             let message = "it is not clear which column has the requests";

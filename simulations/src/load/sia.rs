@@ -139,7 +139,8 @@ impl SiaColumns {
         };
         let gpus = row.count(&self.gpus, MAX_GPUS)?.max(1);
         let requested_batch = row.count(&self.batch, MAX_BATCH)?;
-        let (first, max) = (application.initial_batch(), application.max_batch());
+        let first = application.initial_batch();
+        let max = application.max_batch();
         if !(first..=max).contains(&requested_batch) {
             let message = format!("`{requested_batch}` is not a valid batch size for `{family}`");
             return Err(row.error(&self.batch, message, &format!("from {first} to {max}")));

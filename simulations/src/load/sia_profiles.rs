@@ -134,9 +134,10 @@ pub type Applications = BTreeMap<String, Arc<TrainingApplication>>;
 pub fn read(path: &Path, types: &[GpuType]) -> Result<Applications, InputError> {
     let files = unpack(path)?;
     let interpolated = path.with_file_name(INTERPOLATED_FILE);
-    let interpolated = match interpolated.is_file() {
-        true => read_interpolated(InputSource::open(&interpolated)?)?,
-        false => InterpolatedCurves::new(),
+    let interpolated = if interpolated.is_file() {
+        read_interpolated(InputSource::open(&interpolated)?)?
+    } else {
+        InterpolatedCurves::new()
     };
     let mut applications = Applications::new();
     for constants in &APPLICATIONS {
@@ -272,7 +273,9 @@ fn read_validation(
         };
         let columns = ["progress", "grad_sqr", "grad_var"].map(|name| table.column(name));
         let [progress, squared_norm, variance] = columns;
-        let (progress, squared_norm, variance) = (progress?, squared_norm?, variance?);
+        let progress = progress?;
+        let squared_norm = squared_norm?;
+        let variance = variance?;
         let mut rows = Vec::new();
         while let Some(row) = table.next_row()? {
             if let Some(min_progress) = epochs.get_mut(rows.len()) {
@@ -284,7 +287,8 @@ fn read_validation(
             });
         }
         if rows.len() < constants.epochs || batch == 0 {
-            let (found, expected) = (rows.len(), constants.epochs);
+            let found = rows.len();
+            let expected = constants.epochs;
             let message = format!("{found} epochs where {expected} are expected");
             let hint = "one row for each epoch; fetch the profiles again";
             return Err(InputLocation::file(table.file()).error(message, hint));
@@ -393,7 +397,8 @@ fn read_scalability(
     profile: &mut ThroughputProfile,
     spans: &mut TimesBySpan,
 ) -> Result<(), InputError> {
-    let (nodes_column, gpus_column) = (table.column("num_nodes")?, table.column("num_replicas")?);
+    let nodes_column = table.column("num_nodes")?;
+    let gpus_column = table.column("num_replicas")?;
     let columns = StepTimeColumns::from_table(&table)?;
     while let Some(row) = table.next_row()? {
         let (samples, time) = columns.read(&row)?;
@@ -453,8 +458,10 @@ impl StepTimeColumns {
 
 fn read_interpolated(source: InputSource) -> Result<InterpolatedCurves, InputError> {
     let mut table = TableReader::open(source, TableDialect::CSV)?;
-    let (gpu_type, app) = (table.column("gpu_type")?, table.column("app")?);
-    let (nodes, gpus) = (table.column("num_nodes")?, table.column("num_gpus")?);
+    let gpu_type = table.column("gpu_type")?;
+    let app = table.column("app")?;
+    let nodes = table.column("num_nodes")?;
+    let gpus = table.column("num_gpus")?;
     let columns = StepTimeColumns::from_table(&table)?;
     let mut curves = InterpolatedCurves::new();
     while let Some(row) = table.next_row()? {

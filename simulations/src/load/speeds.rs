@@ -46,9 +46,10 @@ impl SpeedTable {
             read_zeus(path, &name)?
         } else {
             let mut source = InputSource::open(path)?;
-            match source.begins_with(b'{')? {
-                true => interference::solo_rates(source)?,
-                false => read_csv(source)?,
+            if source.begins_with(b'{')? {
+                interference::solo_rates(source)?
+            } else {
+                read_csv(source)?
             }
         };
         Ok(Self { name, families })
@@ -63,28 +64,29 @@ impl SpeedTable {
     pub fn apply(&self, setting: &mut SimSettings) -> Result<Option<String>, InputError> {
         let gpus = setting.cluster.all_nodes().flat_map(|node| &node.gpus);
         let models = BTreeSet::from_iter(gpus.map(|gpu| gpu.model.as_str()));
-        let rows = Vec::from_iter(
-            self.families
-                .iter()
-                .filter_map(|(name, speeds)| Some((name, normalised_speeds(&models, speeds)?))),
-        );
+        let rows: Vec<_> = self
+            .families
+            .iter()
+            .filter_map(|(name, speeds)| Some((name, normalised_speeds(&models, speeds)?)))
+            .collect();
         if rows.is_empty() {
-            let table_models = BTreeSet::from_iter(
-                self.families
-                    .values()
-                    .flat_map(BTreeMap::keys)
-                    .map(String::as_str),
-            );
+            let table_models: BTreeSet<_> = self
+                .families
+                .values()
+                .flat_map(BTreeMap::keys)
+                .map(String::as_str)
+                .collect();
             let message = format!(
                 "no family has a speed on each of the cluster's GPU models ({})",
                 Vec::from_iter(models).join(", ")
             );
-            let hint = match table_models.is_empty() {
-                true => "the table has no rows".to_owned(),
-                false => format!(
+            let hint = if table_models.is_empty() {
+                "the table has no rows".to_owned()
+            } else {
+                format!(
                     "a model's name must contain the table's, which has: {}",
                     Vec::from_iter(table_models).join(", ")
-                ),
+                )
             };
             return Err(InputLocation::file(&self.name).error(message, hint));
         }
@@ -166,14 +168,13 @@ fn normalised_speeds(
 
 fn read_csv(source: InputSource) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
     let mut table = TableReader::open(source, TableDialect::CSV)?;
-    let (family, model, speed) = (
-        table.column("family")?,
-        table.column("gpu_model")?,
-        table.column("speed")?,
-    );
+    let family = table.column("family")?;
+    let model = table.column("gpu_model")?;
+    let speed = table.column("speed")?;
     let mut families: BTreeMap<String, BTreeMap<String, f64>> = BTreeMap::new();
     while let Some(row) = table.next_row()? {
-        let (name, value) = (row.text(&model)?.to_lowercase(), row.number(&speed)?);
+        let name = row.text(&model)?.to_lowercase();
+        let value = row.number(&speed)?;
         if name.is_empty() {
             return Err(row.error(&model, "empty".to_owned(), "a GPU model, such as v100"));
         }
@@ -225,17 +226,16 @@ fn read_zeus(
         let parts =
             ["dataset", "network", "batch_size", "optimizer"].map(|part| table.column(part));
         let parts = parts.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let (limit, time) = (
-            table.column("power_limit")?,
-            table.column("time_per_epoch")?,
-        );
+        let limit = table.column("power_limit")?;
+        let time = table.column("time_per_epoch")?;
         while let Some(row) = table.next_row()? {
             let family = parts
                 .iter()
                 .map(|part| row.text(part))
                 .collect::<Result<Vec<_>, _>>()?
                 .join("-");
-            let (watts, seconds) = (row.number(&limit)?, row.number(&time)?);
+            let watts = row.number(&limit)?;
+            let seconds = row.number(&time)?;
             if seconds <= 0.0 {
                 return Err(row.error(
                     &time,

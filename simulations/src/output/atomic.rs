@@ -32,7 +32,8 @@ pub fn check_writable(path: &Path) -> Result<(), OutputError> {
         return Err(OutputError::IsFolder { path });
     }
     if !is_stdout(path) && !folder.is_dir() {
-        let (path, folder) = (path.to_owned(), folder.to_owned());
+        let path = path.to_owned();
+        let folder = folder.to_owned();
         return Err(OutputError::MissingFolder { path, folder });
     }
     Ok(())

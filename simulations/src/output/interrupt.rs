@@ -12,9 +12,10 @@ static PRESSED: AtomicBool = AtomicBool::new(false);
 
 /// A progress callback that aborts the run after Ctrl-C.
 pub fn until_interrupted<T>(_: T) -> ControlFlow<()> {
-    match PRESSED.load(Ordering::Relaxed) {
-        true => ControlFlow::Break(()),
-        false => ControlFlow::Continue(()),
+    if PRESSED.load(Ordering::Relaxed) {
+        ControlFlow::Break(())
+    } else {
+        ControlFlow::Continue(())
     }
 }
 
@@ -41,9 +42,10 @@ impl InterruptFlag {
 
     /// Returns `Break` after Ctrl-C.
     pub fn control_flow(&self) -> ControlFlow<()> {
-        match self.is_set() {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        if self.is_set() {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     }
 

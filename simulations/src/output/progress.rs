@@ -66,13 +66,16 @@ impl ProgressReporter {
             && self.started.elapsed() >= LINE_INTERVAL * (self.lines_printed + 1)
         {
             self.lines_printed += 1;
-            let (total, elapsed) = (self.total, self.started.elapsed());
+            let total = self.total;
+            let elapsed = self.started.elapsed();
             let remaining_ratio = (total as f64 - done).max(0.0) / done;
             let eta = match Duration::try_from_secs_f64(elapsed.as_secs_f64() * remaining_ratio) {
                 Ok(eta) => HumanDuration(eta).to_string(),
                 Err(_) => "an unknown time".to_owned(),
             };
-            let (done, unit, elapsed) = (done as u64, &self.unit, HumanDuration(elapsed));
+            let done = done as u64;
+            let unit = &self.unit;
+            let elapsed = HumanDuration(elapsed);
             // A closed pipe is not an error.
             let _ = writeln!(
                 stderr(),

@@ -32,8 +32,9 @@ pub struct PolicyServerOptions {
 }
 
 fn parse_loopback_address(text: &str) -> Result<SocketAddr, String> {
-    let address: SocketAddr =
-        (text.parse()).map_err(|_| "write IP:PORT, such as 127.0.0.1:7650")?;
+    let address: SocketAddr = text
+        .parse()
+        .map_err(|_| "write IP:PORT, such as 127.0.0.1:7650")?;
     if !address.ip().is_loopback() {
         return Err(
             "callers need no certificate, so it listens on this host only; use 127.0.0.1 or [::1], and from elsewhere `ssh -L`"

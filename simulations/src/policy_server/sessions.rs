@@ -107,9 +107,10 @@ impl PolicySessions {
     }
 
     fn build_policy(&self, name: &str) -> Result<Box<dyn Policy>, ApiError> {
-        let policy = match name == self.default_policy {
-            true => workload::policy_by_name(name),
-            false => berth_baselines::by_name(name),
+        let policy = if name == self.default_policy {
+            workload::policy_by_name(name)
+        } else {
+            berth_baselines::by_name(name)
         };
         policy.map_err(|error| {
             let hint = "as `berth-sim run --policy` takes it, without files";

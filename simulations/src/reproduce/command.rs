@@ -106,10 +106,8 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
     if let Some(path) = &options.report {
         output::check_writable(path)?;
     }
-    let (tasks, timed) = (
-        untimed_tasks(options, &traces)?,
-        timed_tasks(options, &traces),
-    );
+    let tasks = untimed_tasks(options, &traces)?;
+    let timed = timed_tasks(options, &traces);
     let interrupt = InterruptFlag::install();
     let mut rows = Vec::new();
     for (threads, tasks) in [(options.jobs, tasks), (1, timed)] {
@@ -266,7 +264,9 @@ fn openb_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask
 }
 
 fn openb_row(cell: &openb::AllocationComparison) -> ReportRow {
-    let (list, policy, load) = (&cell.list, cell.policy, cell.load);
+    let list = &cell.list;
+    let policy = cell.policy;
+    let load = cell.load;
     let label = format!("{list} under {policy}, allocated % at arrived {load} %");
     let tolerance = Tolerance::Absolute(cell.tolerance);
     ReportRow::new(

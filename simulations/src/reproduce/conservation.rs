@@ -37,7 +37,8 @@ pub fn row(policy: &str) -> anyhow::Result<ReportRow> {
         degraded_per_mille: 500,
         ..NodeFaultRates::default()
     };
-    (setting.checks, setting.timeline) = (true, true);
+    setting.checks = true;
+    setting.timeline = true;
     let outcome = workload_sim::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted)
         .with_context(|| policy.to_owned())?;
     let span_time = |span: &workload_sim::TimelineSpan| {

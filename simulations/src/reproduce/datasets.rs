@@ -23,9 +23,11 @@ const VARIANTS: [(&str, usize, bool); 3] = [
 
 /// Runs all variants on the same workloads, one per seed. Each variant must fetch less than the previous one.
 pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
-    let (mut rows, mut max_fetches) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut max_fetches = None;
     for (variant, cache_size, planner_aware) in VARIANTS {
-        let (mut fetches, mut jobs) = (0.0, Vec::new());
+        let mut fetches = 0.0;
+        let mut jobs = Vec::new();
         for seed in seeds.clone() {
             let setting = setting(
                 seed,
@@ -83,7 +85,8 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
 
 fn setting(seed: u64, datasets: SimDatasetCache) -> SimSettings {
     let mut setting = preemption::setting(seed, 1);
-    (setting.overheads, setting.datasets) = (FamilyOverheads::default(), Some(datasets));
+    setting.overheads = FamilyOverheads::default();
+    setting.datasets = Some(datasets);
     for job in &mut Arc::make_mut(&mut setting.trace).jobs {
         let spec = Arc::make_mut(&mut job.spec);
         let family: u64 = spec.name.trim_start_matches("family-").parse().unwrap_or(0);
@@ -94,10 +97,8 @@ fn setting(seed: u64, datasets: SimDatasetCache) -> SimSettings {
         }));
     }
     for node in &mut Arc::make_mut(&mut setting.cluster).nodes {
-        (
-            node.admission.abilities.files,
-            node.admission.abilities.datasets,
-        ) = (true, true);
+        node.admission.abilities.files = true;
+        node.admission.abilities.datasets = true;
     }
     setting
 }

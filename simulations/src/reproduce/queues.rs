@@ -234,7 +234,8 @@ impl QueueingResult {
 
     /// Adds `other`, weighting the means by job count.
     fn merge(&mut self, other: &QueueingResult) {
-        let (jobs, other_jobs) = (self.jobs as f64, other.jobs as f64);
+        let jobs = self.jobs as f64;
+        let other_jobs = other.jobs as f64;
         let mean = |a: f64, b: f64| (a * jobs + b * other_jobs) / (jobs + other_jobs).max(1.0);
         self.avg_jct_s = mean(self.avg_jct_s, other.avg_jct_s);
         self.avg_queue_s = mean(self.avg_queue_s, other.avg_queue_s);
@@ -313,7 +314,7 @@ fn philly_jobs(traces: &Path) -> Result<BTreeMap<String, Vec<TraceJob>>, QueuesE
                 continue;
             }
             let run_ms = truth.run_ms;
-            let duplicate = (seen.get_mut(&key)).and_then(|runs| {
+            let duplicate = seen.get_mut(&key).and_then(|runs| {
                 let index = runs.iter().position(|run| run.abs_diff(run_ms) <= 2_000)?;
                 Some(runs.swap_remove(index))
             });
@@ -350,7 +351,8 @@ fn with_unix_times(loaded: LoadedTrace, file: &str) -> impl Iterator<Item = Trac
 }
 
 fn requested_milligpu(spec: &JobSpec) -> u64 {
-    (spec.groups.iter())
+    spec.groups
+        .iter()
         .map(|group| u64::from(group.min_workers) * u64::from(group.resources.milligpu))
         .sum()
 }

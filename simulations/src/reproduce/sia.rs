@@ -112,12 +112,13 @@ pub fn cases(traces: &Path) -> anyhow::Result<Vec<(SiaCase, SiaMetrics)>> {
     let path = traces.join("sia-2023/REFERENCE.csv");
     let mut table = TableReader::open(InputSource::open(&path)?, TableDialect::CSV)?;
     let [setting, workload, policy] = ["setting", "workload", "policy"].map(|c| table.column(c));
-    let (setting, workload, policy) = (setting?, workload?, policy?);
-    let (avg, p99) = (table.column("avg_jct_h")?, table.column("p99_jct_h")?);
-    let (makespan, gpus) = (
-        table.column("makespan_h")?,
-        table.column("gpu_hours_per_job")?,
-    );
+    let setting = setting?;
+    let workload = workload?;
+    let policy = policy?;
+    let avg = table.column("avg_jct_h")?;
+    let p99 = table.column("p99_jct_h")?;
+    let makespan = table.column("makespan_h")?;
+    let gpus = table.column("gpu_hours_per_job")?;
     let restarts = table.column("restarts_per_job")?;
     let mut cases = Vec::new();
     while let Some(row) = table.next_row()? {
@@ -249,7 +250,8 @@ pub fn compare(
         gpu_hours: metrics.gpu_hours / count,
     };
     let jobs = compare_jobs(case, &outcome, traces)?;
-    let mut errors: Vec<f64> = (jobs.iter())
+    let mut errors: Vec<f64> = jobs
+        .iter()
         .map(|(_, [actual, expected, ..])| (actual / expected - 1.0).abs())
         .collect();
     errors.sort_by(f64::total_cmp);
@@ -297,7 +299,9 @@ pub fn compare_jobs(
     if !path.is_file() {
         return Ok(Vec::new());
     }
-    let measured: BTreeMap<&str, (f64, f64)> = (outcome.jobs.iter())
+    let measured: BTreeMap<&str, (f64, f64)> = outcome
+        .jobs
+        .iter()
         .filter_map(|job| {
             let jct_s = job.end_ms?.saturating_sub(job.submit_ms) as f64 / 1000.0;
             Some((
@@ -307,7 +311,8 @@ pub fn compare_jobs(
         })
         .collect();
     let mut table = TableReader::open(InputSource::open(&path)?, TableDialect::CSV)?;
-    let (name, jct) = (table.column("name")?, table.column("jct")?);
+    let name = table.column("name")?;
+    let jct = table.column("jct")?;
     let restarts = table.column("restarts")?;
     let mut jobs = Vec::new();
     while let Some(row) = table.next_row()? {

@@ -92,10 +92,8 @@ pub fn venus(traces: &Path) -> anyhow::Result<Vec<ReportRow>> {
     let cpu_s = fastest_cpu_s(|| {
         let cluster = cluster::open("venus")?.cluster;
         let source = InputSource::open(&traces.join("helios-venus-2020/jobs.csv.gz"))?;
-        let (extras, limits) = (
-            LoadOptions::default(),
-            ClusterLimits::from_cluster(&cluster),
-        );
+        let extras = LoadOptions::default();
+        let limits = ClusterLimits::from_cluster(&cluster);
         let trace = load::load(TraceFormat::Helios, source, &extras, &limits)?.trace;
         jobs.set(trace.jobs.len());
         let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
@@ -118,7 +116,8 @@ pub fn venus(traces: &Path) -> anyhow::Result<Vec<ReportRow>> {
 
 /// Times a `best-fit` round, from snapshot to plan, at each cluster size, and optionally plots the result.
 pub fn rounds(plot_path: Option<&Path>) -> anyhow::Result<Vec<ReportRow>> {
-    let (mut rows, mut points) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut points = Vec::new();
     for nodes in NODE_COUNTS {
         let view = full_cluster(nodes);
         let mut policy = registry::by_name("best-fit")?;
@@ -136,9 +135,10 @@ pub fn rounds(plot_path: Option<&Path>) -> anyhow::Result<Vec<ReportRow>> {
             pending_count(nodes)
         );
         let is_last = Some(&nodes) == NODE_COUNTS.last();
-        let (bound, tolerance) = match is_last {
-            true => (Some(MAX_ROUND_CPU_S), Tolerance::AtMost),
-            false => (None, Tolerance::Unchecked),
+        let (bound, tolerance) = if is_last {
+            (Some(MAX_ROUND_CPU_S), Tolerance::AtMost)
+        } else {
+            (None, Tolerance::Unchecked)
         };
         rows.push(ReportRow::new(
             "speed",

@@ -131,7 +131,9 @@ fn matching_nodes<'s>(state: &'s State, name: &str) -> anyhow::Result<Vec<&'s No
 /// Returns a class name such as `a100x8`, or `cpu` for a node without GPUs.
 pub(super) fn node_class(spec: &NodeSpec) -> String {
     let shape = NodeShape::from_spec(spec);
-    let parts: Vec<String> = (shape.gpus.iter())
+    let parts: Vec<String> = shape
+        .gpus
+        .iter()
         .map(|((model, _), count)| format!("{model}x{count}"))
         .collect();
     if parts.is_empty() {

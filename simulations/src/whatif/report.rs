@@ -108,9 +108,10 @@ impl JobTimes {
             never: pending().filter(Option::is_none).count(),
             mean_wait_s: mean(&waits),
             mean_end_s: mean(&ends),
-            all_done_s: match ends.len() < self.end_s.len() {
-                true => None,
-                false => ends.into_iter().reduce(f64::max),
+            all_done_s: if ends.len() < self.end_s.len() {
+                None
+            } else {
+                ends.into_iter().reduce(f64::max)
             },
         }
     }
@@ -198,9 +199,12 @@ impl WhatIfReport {
             "WITH",
         ]);
         for job in self.jobs.iter().take(limit) {
-            let wait = |s: Option<f64>| match job.running {
-                true => "runs".to_owned(),
-                false => format_seconds(s),
+            let wait = |s: Option<f64>| {
+                if job.running {
+                    "runs".to_owned()
+                } else {
+                    format_seconds(s)
+                }
             };
             let is_new = job.job.is_none();
             let before = |text: String| if is_new { "-".to_owned() } else { text };
@@ -236,7 +240,8 @@ impl WhatIfReport {
         let mut summaries = Table::new();
         summaries.load_style(UTF8_BORDERS_ONLY);
         summaries.set_header(["", "NOW", "WITH THE CHANGE"]);
-        let (now, changed) = (&self.now, &self.changed);
+        let now = &self.now;
+        let changed = &self.changed;
         let mut row = |label: &str, value: &dyn Fn(&ScenarioSummary) -> String| {
             summaries.add_row([label.to_owned(), value(now), value(changed)]);
         };
@@ -295,7 +300,8 @@ pub fn assumptions(
         (DurationSource::OtherJobs, "from other completed jobs"),
         (DurationSource::Unknown, "unknown (one hour assumed)"),
     ];
-    let parts: Vec<String> = (sources.into_iter())
+    let parts: Vec<String> = sources
+        .into_iter()
         .map(|(source, text)| (count(source), text))
         .filter(|(count, _)| *count > 0)
         .map(|(count, text)| format!("{count} {text}"))

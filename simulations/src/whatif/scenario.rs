@@ -82,14 +82,18 @@ impl WhatIfScenario {
         let state = &snapshot.state;
         let mut cluster = SimCluster {
             name: format!("cluster {:016x}", state.cluster_id),
-            queues: (state.queues.iter())
+            queues: state
+                .queues
+                .iter()
                 .map(|(name, queue)| (name.to_string(), queue.quota))
                 .collect(),
             site: site_config(snapshot),
             gpu_models: snapshot.speeds.models().clone(),
             ..SimCluster::default()
         };
-        let (mut drained, mut node_ids, mut milligpu) = (Vec::new(), BTreeMap::new(), 0);
+        let mut drained = Vec::new();
+        let mut node_ids = BTreeMap::new();
+        let mut milligpu = 0;
         let mut add = |spec: &NodeSpec, in_service: bool| {
             if in_service {
                 milligpu += spec.gpus.len() as u64 * u64::from(berth_types::MILLI);
@@ -118,7 +122,8 @@ impl WhatIfScenario {
         {
             builder.add_submitted(spec);
         }
-        let (now_ms, until_ms) = (builder.now_ms(), builder.horizon_ms());
+        let now_ms = builder.now_ms();
+        let until_ms = builder.horizon_ms();
         let desired = services::desired(state, change).into_iter();
         let replicas = BTreeMap::from_iter(
             desired.map(|(name, service)| (name, builder.add_replicas(&service, &node_ids))),
@@ -299,7 +304,9 @@ impl<'s> ScenarioBuilder<'s> {
     /// Adds a job from the snapshot. Submission times are clamped to follow id order, even if clocks disagreed.
     fn add_existing(&mut self, job: &Job, node_ids: &BTreeMap<NodeId, NodeId>) {
         let latest = self.trace.last().map_or(0, |previous| previous.submit_ms);
-        let submit_ms = (job.submitted_ms.saturating_sub(self.origin_ms))
+        let submit_ms = job
+            .submitted_ms
+            .saturating_sub(self.origin_ms)
             .clamp(latest, self.now_ms().max(latest));
         let (total_ms, source) = estimate_work_ms(self.snapshot, job);
         let current = current_placement(job, node_ids);
@@ -313,9 +320,10 @@ impl<'s> ScenarioBuilder<'s> {
             Some(attempt) => attempt.resumed_step.is_some(),
             None => !job.checkpoints.is_empty(),
         };
-        let before_ms = match resumes {
-            true => past_work_ms(speeds, state, job),
-            false => 0.0,
+        let before_ms = if resumes {
+            past_work_ms(speeds, state, job)
+        } else {
+            0.0
         };
         let mut run_ms = remaining_ms(total_ms, before_ms as u64);
         if let (Some((started_ms, _)), Some(attempt)) = (&current, &job.attempt) {
@@ -334,9 +342,10 @@ impl<'s> ScenarioBuilder<'s> {
             }
         }
         let running = current.is_some();
-        let starts = match running {
-            true => StartRules::default(),
-            false => self.start_rules(job),
+        let starts = if running {
+            StartRules::default()
+        } else {
+            self.start_rules(job)
         };
         if spec.starts != starts {
             Arc::make_mut(&mut spec).starts = starts;

@@ -50,9 +50,13 @@ pub(super) fn parse_replica_count(
     let parts = text
         .rsplit_once('=')
         .and_then(|(name, count)| Some((name, count.parse().ok()?)));
-    let (name, count) = (parts.filter(|(_, count)| *count <= MAX_REPLICAS)).with_context(|| {
-        format!("--replicas {text}: not SERVICE=COUNT; hint: such as chat=8, up to {MAX_REPLICAS}")
-    })?;
+    let (name, count) = parts
+        .filter(|(_, count)| *count <= MAX_REPLICAS)
+        .with_context(|| {
+            format!(
+                "--replicas {text}: not SERVICE=COUNT; hint: such as chat=8, up to {MAX_REPLICAS}"
+            )
+        })?;
     let mut services = BTreeMap::from_iter(state.services.clone());
     for spec in submitted.iter().filter(|spec| spec.service.is_some()) {
         services.entry(ServiceName::from_spec(spec)).or_default();
@@ -62,7 +66,7 @@ pub(super) fn parse_replica_count(
             || service.to_string() == name
             || ids.iter().any(|id| id.to_string() == name)
     });
-    match Vec::from_iter(services.into_keys()).as_slice() {
+    match services.into_keys().collect::<Vec<_>>().as_slice() {
         [service] => Ok((service.clone(), count)),
         [] => bail!("--replicas: there is no service `{name}`; hint: `berth services` lists them"),
         [first, ..] => bail!(

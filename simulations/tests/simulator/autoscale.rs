@@ -151,10 +151,8 @@ fn learned_idle_timeout_releases_nodes_sooner() {
         assert_eq!(outcome.unfinished, 0);
         outcome.nodes.iter().map(|usage| usage.node_ms).sum::<u64>()
     };
-    let (fixed, learned) = (
-        node_ms("autoscale+fifo"),
-        node_ms("autoscale:learn=yes+fifo"),
-    );
+    let fixed = node_ms("autoscale+fifo");
+    let learned = node_ms("autoscale:learn=yes+fifo");
     assert!(learned * 10 < fixed * 9, "{learned} of {fixed}");
 }
 
@@ -193,7 +191,8 @@ fn consolidation_does_not_split_single_node_gang() {
     for job in &mut Arc::make_mut(&mut setting.trace).jobs {
         let group = &mut Arc::make_mut(&mut job.spec).groups[0];
         let workers = group.resources.milligpu / 1_000;
-        (group.min_workers, group.max_workers) = (workers, workers);
+        group.min_workers = workers;
+        group.max_workers = workers;
         group.resources.milligpu = 1_000;
     }
     assert_eq!(simulate(&setting, CONSOLIDATE).evictions, 0);

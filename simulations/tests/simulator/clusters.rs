@@ -53,7 +53,9 @@ fn pools_become_nodes_with_gpus_racks_and_labels() {
     assert_eq!(groups, [0, 0, 1, 1]);
     assert_eq!(node.gpus[3].mem_bytes, 80 << 30);
     assert_eq!(node.rack, "rack1");
-    let labels: Vec<String> = (node.labels.iter())
+    let labels: Vec<String> = node
+        .labels
+        .iter()
         .map(|(k, v)| format!("{k}={v}"))
         .collect();
     assert_eq!(labels, ["pod=pod1", "pool=big", "zone=north"]);

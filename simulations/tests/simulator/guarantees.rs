@@ -62,7 +62,9 @@ fn earlier_job_wait_is_bounded_regardless_of_later_sweep_size() {
                 &jobs,
                 &format!("--policy {policy} --per-job jobs.out --checkpoint-every never"),
             );
-            let (fifo_start_s, max_delay_s, longest_s) = (300.0, 7_200.0, 1_500.0);
+            let fifo_start_s = 300.0;
+            let max_delay_s = 7_200.0;
+            let longest_s = 1_500.0;
             assert!(
                 job_metric(&run, 1, "queue_s") <= fifo_start_s + max_delay_s + longest_s,
                 "{policy}, {size} jobs"
@@ -104,7 +106,8 @@ fn checkers_detect_each_violated_guarantee() {
         ["c.toml", "jobs.csv"].map(|name| folder.path().join(name).display().to_string());
     let mut jobs = "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n".to_owned();
     jobs.extend((0..90).map(|id| {
-        let (gpus, run_s) = (if id == 10 { 8 } else { 1 }, 600 + id * 371 % 900);
+        let gpus = if id == 10 { 8 } else { 1 };
+        let run_s = 600 + id * 371 % 900;
         let expected_s = if id % 2 == 0 { run_s } else { 0 };
         format!(
             "{id},{},u{},f,{gpus},{run_s},completed,{expected_s}\n",

@@ -245,7 +245,8 @@ fn adversarial_weights_violate_no_invariant() {
     let target = std::env::var("DECISIONS").map_or(1_000, |text| text.parse().expect("a number"));
     let setting = setting(berth_testkit::seed_count(JOBS / 2, JOBS));
     let mut rng = ChaCha8Rng::seed_from_u64(11);
-    let (mut decisions, mut jobs) = (0, 0);
+    let mut decisions = 0;
+    let mut jobs = 0;
     while decisions < target {
         let networks = adversarial_networks().into_iter().map(|(_, mut network)| {
             // Perturb the weights differently each time, up to values that saturate every score.
@@ -288,12 +289,14 @@ mod full_size {
         let setting = setting(JOBS);
         let mut recorder = FeatureRecorder(flow(), FeatureAccumulator::default());
         let baseline = run(&setting, &mut recorder, &mut ignore_progress).expect("it runs");
-        let (stats, expected_s) = (recorder.1.stats(), mean_jct_s(&baseline));
+        let stats = recorder.1.stats();
+        let expected_s = mean_jct_s(&baseline);
         let mut worst = 0.0;
         for (name, network) in adversarial_networks() {
             let outcome = run_live(&setting, network, &stats);
             let ratio = mean_jct_s(&outcome) / expected_s;
-            let (counters, demotion) = (&outcome.learned, &outcome.demotion);
+            let counters = &outcome.learned;
+            let demotion = &outcome.demotion;
             println!("{name}: {ratio:.4} of the heuristic's mean JCT; {counters:?}; {demotion:?}");
             worst = f64::max(worst, ratio);
             if ["inverted", "no numbers"].contains(&name) {

@@ -176,7 +176,8 @@ fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
         ("honest", 4, 20_000.0, 1.0),
         ("understating", 4, 20_000.0, 0.003),
     ];
-    let (mut rng, mut jobs) = (ScalingRng::new(1, 0), String::new());
+    let mut rng = ScalingRng::new(1, 0);
+    let mut jobs = String::new();
     for (user, gpus, mean_s, estimate_factor) in users {
         let mut at_s = 0.0;
         while at_s < MONTH_S {

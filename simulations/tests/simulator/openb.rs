@@ -59,7 +59,10 @@ fn arrival_order_may_repeat_pods_and_pods_never_end() {
     let order = arrivals(ORDER, 7).expect("it is sound");
     let pods = source("pods.csv", PODS);
     let loaded = load_packing(pods, &order).expect("it is sound");
-    let keys: Vec<&str> = (loaded.trace.jobs.iter())
+    let keys: Vec<&str> = loaded
+        .trace
+        .jobs
+        .iter()
         .map(|job| job.key.as_str())
         .collect();
     assert_eq!(keys, ["p3", "p1", "p2", "p1.2"], "indexes by name");

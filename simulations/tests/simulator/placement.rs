@@ -31,11 +31,9 @@ fn setting(jobs: u32, interval_s: u32) -> SimSettings {
         .expect("it is valid")
         .cluster;
     let rows = (0..jobs).map(|n| {
-        let (family, gpus, run_s) = (
-            ["a", "b"][n as usize % 2],
-            [1, 2, 4, 1, 1][n as usize % 5],
-            3_600 + 97 * (n % 13),
-        );
+        let family = ["a", "b"][n as usize % 2];
+        let gpus = [1, 2, 4, 1, 1][n as usize % 5];
+        let run_s = 3_600 + 97 * (n % 13);
         format!(
             "{n},{},user{},{family},{gpus},{run_s},completed,{}\n",
             n * interval_s,
@@ -154,7 +152,8 @@ fn recorded_outages_are_replayed_and_failing_node_is_avoided() {
             .map(|job| job.restarts)
             .sum::<u32>()
     };
-    let (tightest, learned) = (restarts("learned:placement=tightest"), restarts("learned"));
+    let tightest = restarts("learned:placement=tightest");
+    let learned = restarts("learned");
     assert!(tightest >= 10 && learned <= 2, "{tightest} {learned}");
     let error =
         with_file("node,start_s,end_s\nn1,9,5\n", OutageTrace::read).expect_err("it is backwards");

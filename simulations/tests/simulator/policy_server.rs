@@ -221,7 +221,8 @@ impl ExternalSimulator {
         let now_ms = self.now_ms;
         let job = self.job(start.job);
         assert!(job.tasks.is_empty(), "it waits");
-        (job.tasks, job.since_ms) = (start.tasks, Some(now_ms));
+        job.tasks = start.tasks;
+        job.since_ms = Some(now_ms);
     }
 
     fn stop(&mut self, id: u64) {
@@ -230,7 +231,8 @@ impl ExternalSimulator {
         self.record_spans(&stopped);
         let job = self.job(id);
         job.ran_ms += now_ms - stopped.since_ms.expect("it ran");
-        (job.tasks, job.since_ms) = (Vec::new(), Some(now_ms));
+        job.tasks = Vec::new();
+        job.since_ms = Some(now_ms);
     }
 
     /// Adds the job's current allocation to the timeline.
@@ -307,7 +309,9 @@ async fn server_runs_every_policy_and_sessions_keep_state() {
             ..small_request()
         };
         let plan = client.propose(request).await.expect(policy).into_inner();
-        let starts: Vec<u64> = (plan.bundles.iter())
+        let starts: Vec<u64> = plan
+            .bundles
+            .iter()
             .flat_map(|bundle| &bundle.starts)
             .map(|start| start.job)
             .collect();
@@ -370,7 +374,8 @@ const INVALID_CASES: &[InvalidCase] = &[
         r.jobs[1].spec = Some(v1::JobSpec::default());
     }),
     ("jobs[0].submitted_ms", |r| {
-        (r.jobs[0].submitted_ms, r.jobs[0].since_ms) = (1001, Some(0));
+        r.jobs[0].submitted_ms = 1001;
+        r.jobs[0].since_ms = Some(0);
     }),
     ("jobs[0].since_ms", |r| r.jobs[0].since_ms = Some(1001)),
     ("jobs[0].tasks[0]", |r| r.jobs[0].tasks[0].rank = 1),
@@ -433,7 +438,8 @@ fn decide(request: &v1::ProposeRequest, policy: &str) -> Plan {
     assert_eq!(query.validation_errors(), []);
     let mut view = build_snapshot(query, 1);
     let violations = view.state.check().err().unwrap_or_default();
-    let violations: Vec<_> = (violations.iter())
+    let violations: Vec<_> = violations
+        .iter()
         .filter(|violation| !IGNORED_VIOLATIONS.contains(&violation.code))
         .collect();
     assert!(violations.is_empty(), "{violations:?}");

@@ -38,12 +38,13 @@ pub(crate) fn write(folder: &Path, name: &str, text: &str) {
 
 /// Runs `berth-sim run` and returns its report. Arguments with a dot are files in `folder`.
 pub(crate) fn run_in(folder: &Path, options: &str) -> Value {
-    let options = options
-        .split_whitespace()
-        .map(|word| match word.contains('.') {
-            true => folder.join(word).display().to_string(),
-            false => word.to_owned(),
-        });
+    let options = options.split_whitespace().map(|word| {
+        if word.contains('.') {
+            folder.join(word).display().to_string()
+        } else {
+            word.to_owned()
+        }
+    });
     let json = folder.join("out.json");
     let first = ["berth-sim", "run", "--json"].map(str::to_owned);
     let args = first.into_iter().chain([json.display().to_string()]);
@@ -97,8 +98,10 @@ fn node_failure_loses_work_since_last_checkpoint() {
     let job = "0,0,u,f,1,100000,completed,0\n";
     let run = |options: &str| report(&failing, job, &format!("--policy fifo {options}"));
     let defaults = run("");
-    let (restarts, lost) = (&defaults["restarts_per_job"], &defaults["lost_gpu_hours"]);
-    let (restarts, lost) = (restarts.as_f64().unwrap(), lost.as_f64().unwrap());
+    let restarts = &defaults["restarts_per_job"];
+    let lost = &defaults["lost_gpu_hours"];
+    let restarts = restarts.as_f64().unwrap();
+    let lost = lost.as_f64().unwrap();
     assert!(restarts > 1.0, "{defaults}");
     assert!(lost > 0.0 && lost < 0.5 * restarts, "{defaults}");
     let free = run("--restart-cost 0s --checkpoint-every 0s");

@@ -45,7 +45,8 @@ enum JobMix {
 }
 
 fn trace(mix: JobMix) -> String {
-    let (mut rng, mut rows) = (ChaCha8Rng::seed_from_u64(1), Vec::new());
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut rows = Vec::new();
     for (team, users, demand, sizes) in DEMAND {
         let sizes = if mix == JobMix::MixedSizes {
             sizes
@@ -55,7 +56,8 @@ fn trace(mix: JobMix) -> String {
         let mut at_s = 0;
         while at_s < MONTH_S {
             let mut draw = |below: u64| rng.next_u64() % below;
-            let (gpus, run_s) = (sizes[draw(4) as usize], 1_800 + draw(80_000));
+            let gpus = sizes[draw(4) as usize];
+            let run_s = 1_800 + draw(80_000);
             rows.push((at_s, format!("{team}{},{team},{gpus},{run_s}", draw(users))));
             at_s += gpus * run_s / demand;
         }
@@ -97,8 +99,8 @@ fn mean_gpus(site: &str, policy: &str, mix: JobMix) -> BTreeMap<String, f64> {
     let mut setting = PreparedWorkload::open(&options.workload, policy)
         .expect("it loads")
         .config;
-    (setting.guarantees, setting.until_ms) =
-        (workload_sim::GuaranteeMode::Checked, Some(1_000 * MONTH_S));
+    setting.guarantees = workload_sim::GuaranteeMode::Checked;
+    setting.until_ms = Some(1_000 * MONTH_S);
     for (job, model) in Arc::make_mut(&mut setting.trace)
         .jobs
         .iter_mut()
@@ -123,11 +125,10 @@ fn mean_gpus(site: &str, policy: &str, mix: JobMix) -> BTreeMap<String, f64> {
 #[expect(clippy::print_stdout, reason = "the figures of docs/benchmarks.md")]
 fn assert_shares(policy: &str, means: &BTreeMap<String, f64>, shares: &[(&str, f64)]) {
     let total: f64 = shares.iter().map(|(team, _)| means[*team]).sum();
-    let ratios = Vec::from_iter(
-        shares
-            .iter()
-            .map(|(team, share)| (team, means[*team] / total / share)),
-    );
+    let ratios: Vec<_> = shares
+        .iter()
+        .map(|(team, share)| (team, means[*team] / total / share))
+        .collect();
     println!("{policy}: {total:.1} GPUs; usage over share: {ratios:.3?}");
     assert!(
         ratios.iter().all(|(_, ratio)| (0.95..1.05).contains(ratio)),
@@ -151,14 +152,15 @@ fn assert_tree_is_fair(policy: &str, mix: JobMix) {
 }
 
 fn assert_limit_and_budget(policy: &str) {
-    let site = (TREE.replace(
-        "weight = 3",
-        "weight = 3, limit = { gpus = 60, 'gpus:h100' = 24 }",
-    ))
-    .replace(
-        "[\"ads0\"]",
-        "[\"ads0\"], budget = { gpu_hours = 1000, period = 'week' }",
-    );
+    let site = TREE
+        .replace(
+            "weight = 3",
+            "weight = 3, limit = { gpus = 60, 'gpus:h100' = 24 }",
+        )
+        .replace(
+            "[\"ads0\"]",
+            "[\"ads0\"], budget = { gpu_hours = 1000, period = 'week' }",
+        );
     let means = mean_gpus(&site, policy, JobMix::WholeNodes);
     assert_shares(
         policy,

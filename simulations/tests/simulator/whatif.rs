@@ -92,7 +92,8 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
     };
     let nodes = cluster::read("c.toml", cluster).expect("it is sound");
     let registrations = nodes.cluster.nodes.into_iter().map(|mut spec| {
-        (spec.port_first, spec.port_count) = (20_000, 1_000);
+        spec.port_first = 20_000;
+        spec.port_count = 1_000;
         spec.admission.abilities.services = true;
         StateCommand::RegisterNode {
             spec: Arc::new(spec),

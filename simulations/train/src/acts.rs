@@ -86,10 +86,8 @@ impl Policy for Explorer<'_> {
         let proposal = self.learned.propose(view, rng);
         for (part, network) in networks(self.artifact).into_iter().enumerate() {
             let probe = &mut self.learned.training_hooks[part];
-            if let Some((rows, jobs)) = probe
-                .last_input
-                .take()
-                .filter(|_| self.until_ms[part].is_none())
+            if let Some((rows, jobs)) = probe.last_input.take()
+                && self.until_ms[part].is_none()
             {
                 self.until_ms[part] = Some(view.now_ms + LASTS_MS[part]);
                 let said = network.feature_weights(&rows, &jobs);
@@ -141,9 +139,12 @@ pub fn explore(
     let mut acts = Vec::new();
     for ((_, cost), explored) in lessons.iter().zip(explored.chunks_exact(runs)) {
         let cost = cost.unwrap_or_else(|| {
-            average(&Vec::from_iter(
-                explored.iter().map(|(_, times)| times.cost()),
-            ))
+            average(
+                &explored
+                    .iter()
+                    .map(|(_, times)| times.cost())
+                    .collect::<Vec<_>>(),
+            )
         });
         for (run, (known, times)) in explored.iter().enumerate() {
             let others = explored.iter().enumerate();
@@ -178,7 +179,8 @@ mod tests {
             jct_s: jct_s.to_vec(),
             ..Times::default()
         };
-        let (run, other) = (times([50.0, 100.0]), times([90.0, 200.0]));
+        let run = times([50.0, 100.0]);
+        let other = times([90.0, 200.0]);
         // Half of each job's time, and a 25th of that of the slowest.
         let whole = advantage(&run, &[&other, &other], 0);
         assert!((whole - (20.0 + 50.0 + 4.0)).abs() < 1e-9, "{whole}");

@@ -37,7 +37,14 @@ impl Comparison {
             .first()
             .map_or(0, |[run, _]| run.jct_s.len().saturating_sub(first));
         let both = |figure: &dyn Fn(&Times) -> f64| {
-            [0, 1].map(|side| average(&Vec::from_iter(runs.iter().map(|run| figure(&run[side])))))
+            [0, 1].map(|side| {
+                average(
+                    &runs
+                        .iter()
+                        .map(|run| figure(&run[side]))
+                        .collect::<Vec<_>>(),
+                )
+            })
         };
         let mean_s = both(&|times| average(&times.jct_s[first..]));
         let ratio = mean_s[1] / mean_s[0].max(f64::MIN_POSITIVE);
@@ -86,7 +93,8 @@ impl Comparison {
 
     /// In a sentence.
     pub fn summary(&self, present: &str) -> String {
-        let (ratio, off) = (self.ratio(), self.plus_minus);
+        let ratio = self.ratio();
+        let off = self.plus_minus;
         format!(
             "{}: the newest {} jobs take {ratio:.3} times as long as under {present} (95 %: {:.3} to {:.3})",
             self.objection().unwrap_or("it wins"),

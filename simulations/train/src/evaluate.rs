@@ -160,7 +160,8 @@ impl Suite {
             Kind::Sia(_) | Kind::Told | Kind::Alone | Kind::Flow(_) => None,
         };
         match self {
-            Self::Hot => (ROWS.iter())
+            Self::Hot => ROWS
+                .iter()
                 .flat_map(|row| [Some(*row), blind(row)])
                 .flatten()
                 .collect(),

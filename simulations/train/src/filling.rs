@@ -80,7 +80,8 @@ impl Filling {
     pub fn all(seeds: &[u64], threads: usize) -> anyhow::Result<Vec<Self>> {
         let traces: &Path = &traces()?;
         in_parallel(threads, POD_LISTS.len() * seeds.len(), &|turn| {
-            let (list, seed) = (POD_LISTS[turn / seeds.len()], seeds[turn % seeds.len()]);
+            let list = POD_LISTS[turn / seeds.len()];
+            let seed = seeds[turn % seeds.len()];
             Ok(Self::new(&PackingExperiment::read(traces, list, seed)?))
         })
     }
@@ -97,7 +98,9 @@ impl Filling {
         let asks: Vec<&PackingRequest> = self.asks.iter().take(shares.len()).collect();
         let mut random = ChaCha8Rng::seed_from_u64(0);
         let seated = BinPacker::new(rule).fill(&self.view, &asks, &mut random);
-        let (mut used, mut sum, mut count) = (0, 0.0, 0.0);
+        let mut used = 0;
+        let mut sum = 0.0;
+        let mut count = 0.0;
         for ((ask, share), is_seated) in asks.iter().zip(shares).zip(seated) {
             used += if is_seated { ask.milligpu() } else { 0 };
             if share >= arrived.start {

@@ -27,14 +27,12 @@ const EVERY: u64 = 5;
 /// One step up the gradient, for each network that has acted.
 fn ascend(artifact: &mut ModelArtifact, acts: &[Act]) {
     for (part, deviation) in DEVIATIONS.into_iter().enumerate() {
-        let (network, own) = (
-            networks(artifact)[part],
-            Vec::from_iter(
-                acts.iter()
-                    .filter(|act| act.part == part && act.advantage != 0.0),
-            ),
-        );
-        let mut sizes = Vec::from_iter(own.iter().map(|act| act.advantage.abs()));
+        let network = networks(artifact)[part];
+        let own: Vec<_> = acts
+            .iter()
+            .filter(|act| act.part == part && act.advantage != 0.0)
+            .collect();
+        let mut sizes: Vec<_> = own.iter().map(|act| act.advantage.abs()).collect();
         sizes.sort_by(f64::total_cmp);
         let Some(most) = sizes
             .get(sizes.len() / 2)
@@ -106,12 +104,13 @@ pub fn train(
     let mut best = resumed(&best_path)
         .map(|artifact| anyhow::Ok((cost(&artifact)?, artifact)))
         .transpose()?;
-    let (mut events, mut bar, interrupt) = (
-        Events::create(out)?,
-        ProgressReporter::new(*generations, "generations"),
-        InterruptFlag::install(),
-    );
-    let lessons = Vec::from_iter(episodes.iter().map(|own| (&own.lesson, Some(own.by_rules))));
+    let mut events = Events::create(out)?;
+    let mut bar = ProgressReporter::new(*generations, "generations");
+    let interrupt = InterruptFlag::install();
+    let lessons: Vec<_> = episodes
+        .iter()
+        .map(|own| (&own.lesson, Some(own.by_rules)))
+        .collect();
     for generation in (done + 1..=*generations).take_while(|_| !interrupt.is_set()) {
         let drawn = seed.wrapping_mul(1 << 20).wrapping_add(generation);
         let acts = explore(&lessons, RUNS, (&newest, parts), drawn, *jobs)?;
@@ -142,26 +141,29 @@ mod tests {
 
     #[test]
     fn weights_go_where_acts_did_better_and_other_networks_stay() {
-        let (mut artifact, mut random) = (ModelArtifact::untrained(), ScalingRng::new(1, 0));
+        let mut artifact = ModelArtifact::untrained();
+        let mut random = ScalingRng::new(1, 0);
         for _ in 0..30 {
             let mean = artifact.placement.linear.clone();
-            let acts = Vec::from_iter((0..200).map(|_| {
-                let weights = Vec::from_iter(
-                    mean.iter()
-                        .map(|mean| mean + (DEVIATIONS[2] * random.normal()) as f32),
-                );
-                let loss = |weights: &[f32]| {
-                    f64::from((weights[0] - 1.0).powi(2) + (weights[1] + 2.0).powi(2))
-                };
-                Act {
-                    part: 2,
-                    at_ms: 0,
-                    rows: Vec::new(),
-                    jobs: Vec::new(),
-                    advantage: loss(&mean) - loss(&weights),
-                    weights,
-                }
-            }));
+            let acts: Vec<_> = (0..200)
+                .map(|_| {
+                    let weights: Vec<_> = mean
+                        .iter()
+                        .map(|mean| mean + (DEVIATIONS[2] * random.normal()) as f32)
+                        .collect();
+                    let loss = |weights: &[f32]| {
+                        f64::from((weights[0] - 1.0).powi(2) + (weights[1] + 2.0).powi(2))
+                    };
+                    Act {
+                        part: 2,
+                        at_ms: 0,
+                        rows: Vec::new(),
+                        jobs: Vec::new(),
+                        advantage: loss(&mean) - loss(&weights),
+                        weights,
+                    }
+                })
+                .collect();
             ascend(&mut artifact, &acts);
         }
         let found = &artifact.placement.linear;

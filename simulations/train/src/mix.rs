@@ -35,28 +35,27 @@ pub fn setting(
         on_event: true,
     };
     let mut setting = library.setting(&case, reading)?;
-    (setting.overheads, setting.seed) = (StopCosts::default().overheads(), seed);
+    setting.overheads = StopCosts::default().overheads();
+    setting.seed = seed;
     let is_small = |job: &&TraceJob| {
         job.spec.min_milligpu() <= MOST.0
             && matches!(job.truth, JobTruth::Rigid(rigid) if rigid.run_ms <= MOST.1 * 3_600_000)
     };
-    let (recorded, mut random) = (
-        Vec::from_iter(recorded.iter().filter(is_small)),
-        ScalingRng::new(seed, 3),
-    );
+    let recorded: Vec<_> = recorded.iter().filter(is_small).collect();
+    let mut random = ScalingRng::new(seed, 3);
     let mut jobs = setting.trace.jobs.clone();
     let span_ms = jobs.last().map_or(0, |job| job.submit_ms) as f64;
     for number in 0..(2.0 * FOR_EACH * jobs.len() as f64) as usize {
         let mut job = recorded[random.index(recorded.len())].clone();
-        (job.key, job.submit_ms) = (
-            format!("recorded-{number}"),
-            (random.uniform() * span_ms) as u64,
-        );
+        job.key = format!("recorded-{number}");
+        job.submit_ms = (random.uniform() * span_ms) as u64;
         let group = &mut Arc::make_mut(&mut job.spec).groups[0];
-        (group.resources.millicpu, group.resources.mem_bytes) = (0, 0);
+        group.resources.millicpu = 0;
+        group.resources.mem_bytes = 0;
         group.node_labels.clear();
         if number % 2 == 1 {
-            (group.min_workers, group.max_workers) = (1, 1);
+            group.min_workers = 1;
+            group.max_workers = 1;
             group.resources.milligpu = MILLI / 4 * (1 + random.index(3) as u32);
         }
         jobs.push(job);

@@ -128,7 +128,8 @@ pub fn plain(cluster: SimCluster, jobs: Vec<TraceJob>, seed: u64) -> SimSettings
             jobs,
         }),
     );
-    (setting.overheads, setting.seed) = (StopCosts::default().overheads(), seed);
+    setting.overheads = StopCosts::default().overheads();
+    setting.seed = seed;
     setting
 }
 
@@ -144,7 +145,8 @@ pub fn setting(
     arrivals.retain(|(_, gpus, run_ms)| (1..=MAX_GPUS).contains(gpus) && *run_ms > 0);
     let share = count as f64 / arrivals.len() as f64;
     arrivals.retain(|_| random.uniform() < share);
-    let (mut jobs, mut milligpu_ms) = (Vec::new(), 0.0);
+    let mut jobs = Vec::new();
+    let mut milligpu_ms = 0.0;
     for (number, (submit_ms, gpus, run_ms)) in arrivals.into_iter().enumerate() {
         let run_ms = run_ms.min(MAX_RUN_MS);
         let mut job = job(number, submit_ms, gpus, run_ms);

@@ -101,7 +101,8 @@ pub fn evaluate(
     let traces = traces()?;
     let lists: Vec<&str> = POD_LISTS.into_iter().chain(UNSEEN_LISTS).collect();
     let runs = measured(threads, lists.len() * UNSEEN.len(), &|turn| {
-        let (list, seed) = (lists[turn / UNSEEN.len()], UNSEEN[turn % UNSEEN.len()]);
+        let list = lists[turn / UNSEEN.len()];
+        let seed = UNSEEN[turn % UNSEEN.len()];
         let packing = PackingExperiment::generate(&traces, list, seed)?;
         let left = |mut policy: Box<dyn Policy>| -> anyhow::Result<[f64; ARRIVED.len()]> {
             let at = packing.run_with(&mut *policy, 0)?;
@@ -126,7 +127,8 @@ pub fn evaluate(
     })?;
     let (runs, whole): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
     table(&lists, &runs, tried.len(), out)?;
-    let [full, over] = [0, 1].map(|at| average(&Vec::from_iter(whole.iter().map(|left| left[at]))));
+    let [full, over] =
+        [0, 1].map(|at| average(&whole.iter().map(|left| left[at]).collect::<Vec<_>>()));
     Ok(writeln!(
         out,
         "\nUnder `learned`, over all lists: {full:.2} and {over:.2}"

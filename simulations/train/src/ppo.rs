@@ -223,7 +223,7 @@ impl Course {
         let Self::Queues(Queues { lessons: all, .. }) = self else {
             let number = |at: usize| (first + at) as u64 % FIRST_VALIDATION_EPISODE;
             let episodes = in_parallel(options.jobs, LESSONS, &|at| episode(number(at)))?;
-            let lessons = Vec::from_iter(episodes.iter().map(|episode| (episode, None)));
+            let lessons: Vec<_> = episodes.iter().map(|episode| (episode, None)).collect();
             return explore(
                 &lessons,
                 PLACEMENT_RUNS,
@@ -260,7 +260,10 @@ impl Course {
             .recipe
             .split("; ")
             .filter(|step| !step.is_empty() && !step.contains("--placement"));
-        artifact.card.recipe = Vec::from_iter(others.chain([recipe.as_str()])).join("; ");
+        artifact.card.recipe = others
+            .chain([recipe.as_str()])
+            .collect::<Vec<_>>()
+            .join("; ");
         let others = start
             .card
             .results
@@ -270,8 +273,11 @@ impl Course {
             "placement: validation cost {:.4} of the rule's, on clusters with three GPU models",
             average(costs)
         );
-        artifact.card.results =
-            Vec::from_iter([own.as_str()].into_iter().chain(others)).join("\n\n");
+        artifact.card.results = [own.as_str()]
+            .into_iter()
+            .chain(others)
+            .collect::<Vec<_>>()
+            .join("\n\n");
         artifact
     }
 }
@@ -316,7 +322,8 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
     let chosen = out.join(format!("weights-{seed}.safetensors"));
     let start = start(options)?;
     let course = Course::gather(options, &start)?;
-    let (mut networks, mut done) = (start.clone(), 0);
+    let mut networks = start.clone();
+    let mut done = 0;
     if newest.exists() {
         networks = read_file(&newest, ModelArtifact::from_bytes)?;
         done = networks
@@ -331,11 +338,13 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
             Queues::cost_of(&validation[turn], artifact)
         })
     };
-    let mut best = match chosen.exists() {
-        true => average(&costs(&read_file(&chosen, ModelArtifact::from_bytes)?)?),
-        false => f64::INFINITY,
+    let mut best = if chosen.exists() {
+        average(&costs(&read_file(&chosen, ModelArtifact::from_bytes)?)?)
+    } else {
+        f64::INFINITY
     };
-    let (mut events, mut curve) = (Events::create(out)?, Vec::new());
+    let mut events = Events::create(out)?;
+    let mut curve = Vec::new();
     let mut bar = ProgressReporter::new(options.generations, "generations");
     let interrupt = InterruptFlag::install();
     for generation in (done + 1..=options.generations).take_while(|_| !interrupt.is_set()) {
@@ -429,13 +438,14 @@ fn learn(
 }
 
 fn scale(acts: &mut [Act]) {
-    let mut sizes = Vec::from_iter(
-        acts.iter()
-            .map(|act| act.advantage.abs())
-            .filter(|size| *size > 0.0),
-    );
+    let mut sizes: Vec<_> = acts
+        .iter()
+        .map(|act| act.advantage.abs())
+        .filter(|size| *size > 0.0)
+        .collect();
     sizes.sort_by(f64::total_cmp);
-    let (median, (wanted, most)) = (sizes.get(sizes.len() / 2).unwrap_or(&1.0), ADVANTAGES);
+    let median = sizes.get(sizes.len() / 2).unwrap_or(&1.0);
+    let (wanted, most) = ADVANTAGES;
     for act in acts {
         act.advantage = (act.advantage * wanted / median).clamp(-most, most);
     }

@@ -134,7 +134,8 @@ impl Recorded {
         jobs.retain(|job| job.spec.min_milligpu() as f64 <= (nodes / 4.0).max(1.0) * node_milligpu);
         for job in &mut jobs {
             for group in &mut Arc::make_mut(&mut job.spec).groups {
-                (group.resources.millicpu, group.resources.mem_bytes) = (0, 0);
+                group.resources.millicpu = 0;
+                group.resources.mem_bytes = 0;
                 group.node_labels.clear();
             }
         }
@@ -204,8 +205,9 @@ pub fn with_jobs(setting: &SimSettings, jobs: Vec<TraceJob>) -> SimSettings {
 /// The same jobs in the same order, each a little later. Who gets a GPU a minute earlier changes all that follows, so this is another
 /// draw of the same workload.
 pub fn shaken(setting: &SimSettings, seed: u64) -> SimSettings {
-    let (mut jobs, mut random, mut before_ms) =
-        (setting.trace.jobs.clone(), ScalingRng::new(seed, 7), 0);
+    let mut jobs = setting.trace.jobs.clone();
+    let mut random = ScalingRng::new(seed, 7);
+    let mut before_ms = 0;
     let span_ms = jobs
         .last()
         .zip(jobs.first())

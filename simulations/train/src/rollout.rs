@@ -75,7 +75,9 @@ impl Times {
         Ok(Self {
             submit_s: submits.collect(),
             jct_s: jct_ms.map(|ms| ms as f64 / 1000.0).collect(),
-            wait_s: (outcome.jobs.iter())
+            wait_s: outcome
+                .jobs
+                .iter()
                 .map(|job| job.first_start_ms.map_or(0, |ms| ms - job.submit_ms) as f64 / 1000.0)
                 .collect(),
             makespan_s: figures.makespan_s,

@@ -66,16 +66,18 @@ fn lesson_load(number: usize) -> anyhow::Result<LoadTrace> {
 
 /// What is to grow: the log-likelihood of the weights that were tried, each by its advantage.
 fn gain(weights: &Tensor, pairs: &[AntitheticPair]) -> Tensor {
-    let noise = Vec::from_iter(pairs.iter().flat_map(|pair| &pair.noise).copied());
+    let noise: Vec<_> = pairs.iter().flat_map(|pair| &pair.noise).copied().collect();
     let noise = Tensor::from_slice(&noise).reshape([-1, WEIGHTS as i64]);
-    let advantages = Tensor::from_slice(&Vec::from_iter(pairs.iter().map(|pair| pair.advantage)));
+    let advantages =
+        Tensor::from_slice(&pairs.iter().map(|pair| pair.advantage).collect::<Vec<_>>());
     let likelihood = |tried: Tensor| {
         ((tried - weights) / f64::from(NOISE_STD))
             .square()
             .sum_dim_intlist(1, false, Kind::Float)
             / -2.0
     };
-    let (more, less) = (weights.detach() + &noise, weights.detach() - &noise);
+    let more = weights.detach() + &noise;
+    let less = weights.detach() - &noise;
     ((likelihood(more) - likelihood(less)) * advantages / 4.0).mean(Kind::Float)
 }
 
@@ -86,7 +88,8 @@ fn gain(weights: &Tensor, pairs: &[AntitheticPair]) -> Tensor {
 pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
     output::check_writable(&options.out)?;
     tch::set_num_threads(1);
-    let (threads, mut network) = (options.jobs, ScalerNetwork::untrained(options.seed));
+    let threads = options.jobs;
+    let mut network = ScalerNetwork::untrained(options.seed);
     let loads = in_parallel(threads, MADE_UP + SERIES.len() / 2, &lesson_load)?;
     let lesson = |at: usize| {
         Ok(ScalingEnv::new(
@@ -95,25 +98,22 @@ pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
             0..loads[at].requests.len(),
         ))
     };
-    let mut lessons = Vec::from_iter(
-        in_parallel(threads, loads.len(), &lesson)?
-            .into_iter()
-            .flatten(),
-    );
+    let mut lessons: Vec<_> = in_parallel(threads, loads.len(), &lesson)?
+        .into_iter()
+        .flatten()
+        .collect();
     let store = nn::VarStore::new(Device::Cpu);
     let weights = store
         .root()
         .var_copy("weights", &Tensor::from_slice(&network.0[..]));
-    let (mut optimizer, mut bar) = (
-        nn::Adam::default().build(&store, RATE)?,
-        ProgressReporter::new(options.steps, "steps"),
-    );
+    let mut optimizer = nn::Adam::default().build(&store, RATE)?;
+    let mut bar = ProgressReporter::new(options.steps, "steps");
     for step in 1..=options.steps {
         let pairs = in_parallel(threads, lessons.len(), &|at| {
             let mut random = ScalingRng::new(options.seed, step << 16 | at as u64);
-            Ok(Vec::from_iter(
-                (0..PAIRS).map(|_| lessons[at].run_pair(&network, &mut random)),
-            ))
+            Ok((0..PAIRS)
+                .map(|_| lessons[at].run_pair(&network, &mut random))
+                .collect::<Vec<_>>())
         })?;
         optimizer.set_lr(RATE * (1.05 - step as f64 / options.steps as f64));
         optimizer.backward_step(&-gain(&weights, &pairs.concat()));
@@ -133,8 +133,14 @@ pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
         }
         bar.set_done(step);
     }
-    (network.0[HIDDEN_WEIGHTS..].iter_mut()).for_each(|weight| *weight *= KEPT);
-    let bytes = Vec::from_iter(network.0.iter().flat_map(|weight| weight.to_le_bytes()));
+    network.0[HIDDEN_WEIGHTS..]
+        .iter_mut()
+        .for_each(|weight| *weight *= KEPT);
+    let bytes: Vec<_> = network
+        .0
+        .iter()
+        .flat_map(|weight| weight.to_le_bytes())
+        .collect();
     let tensor = TensorView::new(safetensors::Dtype::F32, vec![WEIGHTS], &bytes)
         .map_err(|error| anyhow::anyhow!("{error}"))?;
     let file = safetensors::serialize([(SHIPPED_TENSOR, tensor)], None)
@@ -149,10 +155,14 @@ mod tests {
     #[test]
     fn libtorch_and_a_site_find_the_same_gradient() {
         let mut random = ScalingRng::new(1, 0);
-        let pairs = Vec::from_iter((0..5).map(|_| AntitheticPair {
-            noise: Vec::from_iter((0..WEIGHTS).map(|_| NOISE_STD * random.normal() as f32)),
-            advantage: random.normal() as f32,
-        }));
+        let pairs: Vec<_> = (0..5)
+            .map(|_| AntitheticPair {
+                noise: (0..WEIGHTS)
+                    .map(|_| NOISE_STD * random.normal() as f32)
+                    .collect(),
+                advantage: random.normal() as f32,
+            })
+            .collect();
         let weights =
             Tensor::from_slice(&ScalerNetwork::untrained(0).0[..]).set_requires_grad(true);
         gain(&weights, &pairs).backward();

@@ -149,7 +149,8 @@ impl<'o> Search<'o> {
         } = options;
         let replayed = (self.known.len() / TRIED) as u64;
         let failed = Cell::new(None);
-        let (mut trials, mut count) = (self, 0);
+        let mut trials = self;
+        let mut count = 0;
         let cost = |tried: &DVector<f64>| {
             count += 1;
             let cost = trials.try_out(task, count - 1, tried.as_slice());
@@ -166,7 +167,8 @@ impl<'o> Search<'o> {
         let mut events = Events::create(out)?;
         let mut bar = ProgressReporter::new(*generations, "generations");
         let interrupt = InterruptFlag::install();
-        let (mut best, mut unwritten) = (f64::INFINITY, None);
+        let mut best = f64::INFINITY;
+        let mut unwritten = None;
         for generation in 1..=*generations {
             if interrupt.is_set() {
                 break;

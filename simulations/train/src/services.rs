@@ -71,12 +71,11 @@ fn load_of(state: &State, name: &ServiceName, seed: u64) -> Option<LoadTrace> {
         replica_rpm: learned_scaling(state, name).capacity.estimate(None)?.rpm,
         startup_s: service.start_ms?.max(1_000) as f64 / 1_000.0,
     };
-    let counts = Vec::from_iter(
-        request_history(state, name)
-            .counts()
-            .iter()
-            .map(|count| f64::from(count.round())),
-    );
+    let counts: Vec<_> = request_history(state, name)
+        .counts()
+        .iter()
+        .map(|count| f64::from(count.round()))
+        .collect();
     Some(LoadTrace::new(
         spread_over_ticks(&counts, 60.0, seed),
         terms,
@@ -93,11 +92,14 @@ pub fn train(
     seed: u64,
     threads: usize,
 ) -> anyhow::Result<BTreeMap<String, FineTunedNetwork>> {
-    let names = Vec::from_iter(state.services.keys());
+    let names: Vec<_> = state.services.keys().collect();
     let trained = in_parallel(threads, names.len(), &|at| {
-        let before = (present.scalers.get(&names[at].to_string()))
+        let before = present
+            .scalers
+            .get(&names[at].to_string())
             .and_then(|own| ScalerNetwork::from_weights(own));
-        let (load, shipped) = (load_of(state, names[at], seed), ScalerNetwork::shipped());
+        let load = load_of(state, names[at], seed);
+        let shipped = ScalerNetwork::shipped();
         let weights = (before.as_ref(), &shipped);
         Ok(load.and_then(|load| training::fine_tune(&load, weights, 0..load.requests.len(), seed)))
     })?;
@@ -136,9 +138,10 @@ pub fn evaluate(_: &ModelArtifact, threads: usize, out: &mut dyn Write) -> anyho
     let shipped = ScalerNetwork::shipped();
     let all = in_parallel(threads, SERIES.len(), &|at| {
         let load = recorded(SERIES[at])?;
-        Ok(BTreeMap::from_iter(SCALERS.iter().filter_map(
-            |(name, _)| Some((*name, evaluate_scaler(name, &load, &shipped, 0)?)),
-        )))
+        Ok(SCALERS
+            .iter()
+            .filter_map(|(name, _)| Some((*name, evaluate_scaler(name, &load, &shipped, 0)?)))
+            .collect::<BTreeMap<_, _>>())
     })?;
     let better = |of: &BTreeMap<&str, ScalingOutcome>, names: &[&str]| {
         let kept = names
@@ -151,7 +154,7 @@ pub fn evaluate(_: &ModelArtifact, threads: usize, out: &mut dyn Write) -> anyho
         ("series that the weights were not trained on", 1, 2),
         ("all series", 0, 1),
     ] {
-        let some = Vec::from_iter(all.iter().skip(first).step_by(step));
+        let some: Vec<_> = all.iter().skip(first).step_by(step).collect();
         writeln!(
             out,
             "{} {title}:\n\n| scaler | replica-hours vs default HPA/KPA | vs tuned | starts vs tuned | series with at most 1.5 % \
@@ -160,16 +163,16 @@ pub fn evaluate(_: &ModelArtifact, threads: usize, out: &mut dyn Write) -> anyho
         )?;
         for (name, _) in SCALERS {
             let ratio = |others: &[&str], figure: fn(ScalingOutcome) -> f64| {
-                average(&Vec::from_iter(
-                    some.iter()
-                        .map(|of| (figure(of[name]) / figure(better(of, others))).ln()),
-                ))
+                average(
+                    &some
+                        .iter()
+                        .map(|of| (figure(of[name]) / figure(better(of, others))).ln())
+                        .collect::<Vec<_>>(),
+                )
                 .exp()
             };
-            let (hours, tuned) = (
-                |one: ScalingOutcome| one.replica_hours,
-                ["hpa-tuned", "kpa-tuned"],
-            );
+            let hours = |one: ScalingOutcome| one.replica_hours;
+            let tuned = ["hpa-tuned", "kpa-tuned"];
             let kept = some.iter().filter(|of| of[name].miss_rate <= 0.015).count();
             let starts = ratio(&tuned, |one| one.starts as f64 + 1.0);
             writeln!(

@@ -95,19 +95,18 @@ fn that_run_today(setting: &SimSettings) -> anyhow::Result<Vec<TraceJob>> {
         let rules = queues.get(&job.spec.queue).or(queues.get(DEFAULT_QUEUE));
         rules.is_none_or(|rules| job.spec.min_milligpu() <= rules.limit_milligpu)
     };
-    let mut jobs = Vec::from_iter(setting.trace.jobs.iter().filter(fits).cloned());
+    let mut jobs: Vec<_> = setting.trace.jobs.iter().filter(fits).cloned().collect();
     let outcome = workload_sim::run(
         &with_jobs(setting, jobs.clone()),
         &mut *policy_by_name("fifo:backfill=greedy")?,
         &mut workload_sim::ignore_progress,
     )?;
-    let waits = BTreeSet::from_iter(
-        outcome
-            .jobs
-            .iter()
-            .filter(|job| job.end_ms.is_none())
-            .map(|job| &job.key),
-    );
+    let waits: BTreeSet<_> = outcome
+        .jobs
+        .iter()
+        .filter(|job| job.end_ms.is_none())
+        .map(|job| &job.key)
+        .collect();
     jobs.retain(|job| !waits.contains(&job.key));
     match setting.trace.jobs.len() - jobs.len() {
         0 => {}
@@ -142,7 +141,8 @@ impl Site {
                 guard::fallback_for(&options.policy).unwrap_or_else(|| options.policy.clone())
             });
         }
-        let (jobs, (least, most)) = (&site.setting.trace.jobs, JOBS);
+        let jobs = &site.setting.trace.jobs;
+        let (least, most) = JOBS;
         let newest = with_jobs(
             &site.setting,
             jobs[jobs.len().saturating_sub(most)..].to_vec(),
@@ -192,13 +192,16 @@ impl Site {
             )?;
             return Ok(self.present.clone());
         }
-        let episodes = Vec::from_iter(runs.into_iter().map(|(times, setting)| Measured {
-            lesson: Lesson {
-                setting,
-                priors: FamilyPriors::default(),
-            },
-            by_rules: times.cost(),
-        }));
+        let episodes: Vec<_> = runs
+            .into_iter()
+            .map(|(times, setting)| Measured {
+                lesson: Lesson {
+                    setting,
+                    priors: FamilyPriors::default(),
+                },
+                by_rules: times.cost(),
+            })
+            .collect();
         // What was learned on another history or from other weights is of no use.
         let kind = format!(
             "site {} {} {:?}",
@@ -238,20 +241,16 @@ impl Site {
                 &mut workload_sim::ignore_progress,
             )
         };
-        let (current, fifo) = (
-            replay(self.current_policy()?)?,
-            replay(policy_by_name("fifo")?)?,
-        );
+        let current = replay(self.current_policy()?)?;
+        let fifo = replay(policy_by_name("fifo")?)?;
         let week_ms = self
             .setting
             .trace
             .jobs
             .last()
             .map_or(0, |job| job.submit_ms.saturating_sub(7 * DAY_MS));
-        let (all, week) = (
-            recorded.compare(&current, 0),
-            recorded.compare(&current, week_ms),
-        );
+        let all = recorded.compare(&current, 0);
+        let week = recorded.compare(&current, week_ms);
         let ms = |seconds: f64| (1000.0 * seconds).round() as u64;
         let replay = WeekReplay {
             at_ms: 0,
@@ -307,7 +306,8 @@ fn for_jobs(options: &SiteOptions, given: Option<ModelArtifact>) -> anyhow::Resu
         ..
     } = options.clone();
     if given.is_none() {
-        let (all, older) = (site.setting.trace.jobs.len(), site.first_tested());
+        let all = site.setting.trace.jobs.len();
+        let older = site.first_tested();
         writeln!(
             std::io::stderr(),
             "note: training on {older} of {all} jobs, in {generations} generations"
@@ -407,7 +407,7 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
     if given.is_none() {
         candidate.card.results = format!("{summary}\n\n{table}");
         // A cluster takes each version with one card only.
-        let tested = (candidate.card.results.bytes()).fold(0u16, |sum, byte| {
+        let tested = candidate.card.results.bytes().fold(0u16, |sum, byte| {
             sum.wrapping_mul(31).wrapping_add(byte.into())
         });
         candidate.card.version = format!("site-{}-{tested:04x}", &candidate.weights_hash()[..8]);

@@ -97,16 +97,14 @@ impl Queues {
     /// # Errors
     /// If files cannot be read, or a run breaks off.
     pub fn with_every_kind(mut self, threads: usize) -> anyhow::Result<Self> {
-        let (library, traces) = (
-            Library::open()?,
-            [
-                (VENUS.read()?, VENUS.trained),
-                (PHILLY.read()?, PHILLY.trained),
-            ],
-        );
+        let library = Library::open()?;
+        let traces = [
+            (VENUS.read()?, VENUS.trained),
+            (PHILLY.read()?, PHILLY.trained),
+        ];
         let mut more = in_parallel(threads, self.lessons.len() + self.choice.len(), &|turn| {
-            let ((recorded, days), mut random) =
-                (&traces[turn % 2], ScalingRng::new(turn as u64, 2));
+            let (recorded, days) = &traces[turn % 2];
+            let mut random = ScalingRng::new(turn as u64, 2);
             let first = days.start + random.index((days.end - days.start - DAYS) as usize) as u64;
             let jobs = recorded.days(&(first..first + DAYS));
             let mut setting = match turn / 2 % 8 {

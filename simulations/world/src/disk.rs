@@ -174,7 +174,8 @@ mod tests {
 
     #[test]
     fn queued_writes_share_the_next_flush() {
-        let (mut disk, mut rng) = (disk(), SimRng::new(1, 1));
+        let mut disk = disk();
+        let mut rng = SimRng::new(1, 1);
         assert!(disk.persist(batch(1), &mut rng).is_some());
         assert!(disk.persist(batch(2), &mut rng).is_none());
         assert!(disk.persist(batch(3), &mut rng).is_none());
@@ -189,7 +190,8 @@ mod tests {
     fn crash_keeps_a_prefix_of_pending_writes() {
         let mut kept = std::collections::BTreeSet::new();
         for seed in 0..64 {
-            let (mut disk, mut rng) = (disk(), SimRng::new(seed, 1));
+            let mut disk = disk();
+            let mut rng = SimRng::new(seed, 1);
             for number in 1..=3 {
                 disk.persist(batch(number), &mut rng);
             }

@@ -55,11 +55,12 @@ fn check_progress(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
         || !state.node_reservations.is_empty()
         || state.teams.is_active()
             && wake_ms == berth_types::CalendarPeriod::Day.containing(view.now_ms).end;
-    match is_timer && wake_ms > view.now_ms {
-        true => Ok(()),
-        false => Err(format!(
+    if is_timer && wake_ms > view.now_ms {
+        Ok(())
+    } else {
+        Err(format!(
             "PROGRESS: a round has changed nothing, and wants the next at {wake_ms} ms"
-        )),
+        ))
     }
 }
 

@@ -116,7 +116,9 @@ impl FakeKubernetes {
     }
 
     pub(crate) fn apply_write(&mut self, write: &ApiCall) -> CallOutcome {
-        let (kind, (namespace, name), mut body) = (write.kind, &write.name, write.body.clone());
+        let kind = write.kind;
+        let (namespace, name) = &write.name;
+        let mut body = write.body.clone();
         let Some(object) = self.objects.get(&(kind, name.clone())) else {
             if write.verb != ApiVerb::Create {
                 return CallOutcome::Missing;
@@ -196,15 +198,16 @@ impl FakeKubernetes {
     /// A JobSet succeeds with its launcher, and is deleted with its workers at once.
     fn complete(&mut self, group: &str, pods: &[(String, bool)]) {
         for (name, _) in pods {
-            match self.objects[&(ObjectKind::Pod, name.clone())]["metadata"]["labels"][ROLE_LABEL]
+            if self.objects[&(ObjectKind::Pod, name.clone())]["metadata"]["labels"][ROLE_LABEL]
                 == "worker"
             {
-                true => self.delete(ObjectKind::Pod, name),
-                false => self.patch(
+                self.delete(ObjectKind::Pod, name)
+            } else {
+                self.patch(
                     ObjectKind::Pod,
                     name,
                     &json!({ "status": { "phase": "Succeeded" } }),
-                ),
+                )
             }
         }
         if self

@@ -14,7 +14,8 @@ pub(crate) fn exp(x: f64) -> f64 {
     let x = x.clamp(-700.0, 700.0);
     let exponent = (x / LN_2).round();
     let remainder = x - exponent * LN_2;
-    let (mut sum, mut term) = (1.0, 1.0);
+    let mut sum = 1.0;
+    let mut term = 1.0;
     for n in 1..=20 {
         term *= remainder / f64::from(n);
         sum += term;
@@ -28,7 +29,8 @@ pub(crate) fn exp(x: f64) -> f64 {
 
 /// Natural logarithm of a number above 0.
 pub(crate) fn ln(x: f64) -> f64 {
-    let (mut x, mut halvings) = (x.max(f64::MIN_POSITIVE), 0.0);
+    let mut x = x.max(f64::MIN_POSITIVE);
+    let mut halvings = 0.0;
     while x > 1.5 {
         x *= 0.5;
         halvings += 1.0;
@@ -40,7 +42,8 @@ pub(crate) fn ln(x: f64) -> f64 {
     // ln x = 2 artanh((x - 1) / (x + 1))
     let ratio = (x - 1.0) / (x + 1.0);
     let square = ratio * ratio;
-    let (mut sum, mut power) = (0.0, ratio);
+    let mut sum = 0.0;
+    let mut power = ratio;
     for n in 0..20 {
         sum += power / f64::from(2 * n + 1);
         power *= square;
@@ -84,7 +87,8 @@ pub(crate) fn exponential(rng: &mut SimRng) -> f64 {
 /// Draws from the standard normal distribution (Marsaglia's polar method).
 pub(crate) fn normal(rng: &mut SimRng) -> f64 {
     loop {
-        let (x, y) = (2.0 * uniform(rng) - 1.0, 2.0 * uniform(rng) - 1.0);
+        let x = 2.0 * uniform(rng) - 1.0;
+        let y = 2.0 * uniform(rng) - 1.0;
         let square = x * x + y * y;
         if square > 0.0 && square < 1.0 {
             return x * sqrt(-2.0 * ln(square) / square);
@@ -100,7 +104,8 @@ pub(super) fn poisson(rng: &mut SimRng, mean: f64) -> u64 {
     if mean >= 30.0 {
         return (mean + sqrt(mean) * normal(rng)).round().max(0.0) as u64;
     }
-    let (mut count, mut elapsed) = (0, exponential(rng));
+    let mut count = 0;
+    let mut elapsed = exponential(rng);
     while elapsed < mean {
         count += 1;
         elapsed += exponential(rng);

@@ -136,8 +136,10 @@ mod tests {
             late_per_mille: 0,
             late_ms: 0,
         };
-        let (a, b) = (NetworkEndpoint::Master(0), NetworkEndpoint::Machine(0));
-        let (mut network, mut rng) = (SimNetwork::new(rates), SimRng::new(3, 1));
+        let a = NetworkEndpoint::Master(0);
+        let b = NetworkEndpoint::Machine(0);
+        let mut network = SimNetwork::new(rates);
+        let mut rng = SimRng::new(3, 1);
         network.cut(a, b);
         assert_eq!(network.send(a, b, &mut rng), [None, None]);
         assert!(network.send(b, a, &mut rng)[0].is_some());

@@ -17,7 +17,8 @@ impl Policy for PairingPolicy<'_> {
     }
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
-        let (mut proposal, state) = (self.0.propose(view, rng), &view.state);
+        let mut proposal = self.0.propose(view, rng);
+        let state = &view.state;
         let waiting = state.pending.iter().filter_map(|key| state.job(key.job));
         let shares = waiting.filter_map(|guest| {
             let host = state

@@ -154,9 +154,10 @@ pub(crate) fn draw_queue_quota(name: &str, jobs: &[PlannedJob], rng: &mut SimRng
         job.spec.min_milligpu() + worker.map_or(0, |group| u64::from(group.resources.milligpu))
     });
     let largest = needs.max().unwrap_or(0);
-    let limit_milligpu = match rng.chance(500) {
-        true => largest + 1_000 * rng.between(0, 4),
-        false => NO_LIMIT,
+    let limit_milligpu = if rng.chance(500) {
+        largest + 1_000 * rng.between(0, 4)
+    } else {
+        NO_LIMIT
     };
     let quota = rng.between(0, 8);
     QueueChange {
@@ -478,7 +479,8 @@ mod tests {
 
     #[test]
     fn drawn_jobs_are_valid_and_mostly_fit() {
-        let (mut drawn, mut misfits) = (0, 0);
+        let mut drawn = 0;
+        let mut misfits = 0;
         for seed in 0..20 {
             let mut rng = SimRng::new(seed, 1);
             let machines = 1 + rng.index(5);

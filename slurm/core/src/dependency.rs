@@ -41,7 +41,8 @@ pub fn type_name(when: DependencyKind) -> &'static str {
 /// delays differ.
 pub fn parse(text: &str, error_message: &str) -> Result<DependencySpec, SlurmError> {
     let invalid = || SlurmError::new(error_message);
-    let (mut spec, mut delays) = (DependencySpec::default(), std::collections::BTreeSet::new());
+    let mut spec = DependencySpec::default();
+    let mut delays = std::collections::BTreeSet::new();
     let items = text.split([',', '?']).map(str::trim);
     for item in items.filter(|item| !item.is_empty() && *item != "0") {
         if item.eq_ignore_ascii_case("singleton") {

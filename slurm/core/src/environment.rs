@@ -65,10 +65,14 @@ fn split_export_list(export: &str) -> Vec<String> {
 /// exported.
 pub fn exported_names(export: &str) -> String {
     let items = split_export_list(export);
-    let names = Vec::from_iter(items.iter().filter_map(|item| item.split('=').next()));
-    match names.iter().any(|name| name.eq_ignore_ascii_case("all")) {
-        true => String::new(),
-        false => names.join(","),
+    let names: Vec<_> = items
+        .iter()
+        .filter_map(|item| item.split('=').next())
+        .collect();
+    if names.iter().any(|name| name.eq_ignore_ascii_case("all")) {
+        String::new()
+    } else {
+        names.join(",")
     }
 }
 

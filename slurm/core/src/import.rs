@@ -106,7 +106,7 @@ pub fn import(request: &ImportRequest, read: FileReader<'_>) -> Result<ImportedS
     importer.add_partitions(files)?;
     let errors = importer.config.validate();
     if !errors.is_empty() {
-        let errors = Vec::from_iter(errors.iter().take(10).map(ToString::to_string));
+        let errors: Vec<_> = errors.iter().take(10).map(ToString::to_string).collect();
         return Err(SlurmError::new(errors.join("\n")));
     }
     Ok(ImportedSite {
@@ -125,11 +125,15 @@ impl ImportedSite {
     pub fn merge_into(&self, config: &mut SiteConfig) {
         for (name, imported) in &self.config.queues {
             if imported.limits.is_default {
-                (config.queues.values_mut()).for_each(|queue| queue.limits.is_default = false);
+                config
+                    .queues
+                    .values_mut()
+                    .for_each(|queue| queue.limits.is_default = false);
             }
             let limits = &mut config.queues.entry(name.clone()).or_default().limits;
             if name == DEFAULT_QUEUE {
-                (limits.state, limits.is_default) = (QueueState::Closed, false);
+                limits.state = QueueState::Closed;
+                limits.is_default = false;
                 continue;
             }
             *limits = QueueLimits {
@@ -180,7 +184,11 @@ impl ImportedSite {
             fair_share: self.fair_share,
             ..crate::partition::basic_change(limits)
         };
-        let partitions = (self.config.queues.iter()).filter(|(name, _)| *name != DEFAULT_QUEUE);
+        let partitions = self
+            .config
+            .queues
+            .iter()
+            .filter(|(name, _)| *name != DEFAULT_QUEUE);
         partitions
             .map(|(name, queue)| (name.as_str(), change(&queue.limits)))
             .collect()

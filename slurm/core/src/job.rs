@@ -76,7 +76,8 @@ pub fn build_draft(
     command: &[String],
     caller: &CallerContext,
 ) -> Result<JobDraft, SlurmError> {
-    let (mut spec, mut warnings) = (base, Vec::new());
+    let mut spec = base;
+    let mut warnings = Vec::new();
     // Job-wide options may appear in any component.
     let options = &components
         .iter()
@@ -256,19 +257,23 @@ fn build_groups(
 /// previous name.
 fn component_names(components: &[SlurmOptions]) -> Vec<ComponentNames> {
     let mut name = "";
-    let names = Vec::from_iter(components.iter().map(|options| {
-        name = options.get("job-name").unwrap_or(name);
-        let queue = options
-            .get("partition")
-            .and_then(|list| list.split(',').next());
-        ComponentNames {
-            name: name.to_owned(),
-            queue: queue.unwrap_or_default().to_owned(),
-        }
-    }));
-    match names.windows(2).all(|pair| pair[0] == pair[1]) {
-        true => Vec::new(),
-        false => names,
+    let names: Vec<_> = components
+        .iter()
+        .map(|options| {
+            name = options.get("job-name").unwrap_or(name);
+            let queue = options
+                .get("partition")
+                .and_then(|list| list.split(',').next());
+            ComponentNames {
+                name: name.to_owned(),
+                queue: queue.unwrap_or_default().to_owned(),
+            }
+        })
+        .collect();
+    if names.windows(2).all(|pair| pair[0] == pair[1]) {
+        Vec::new()
+    } else {
+        names
     }
 }
 
@@ -474,7 +479,8 @@ fn fit_node_count(
             "can't run {} processes on {} nodes, setting nnodes to {0}",
             layout.tasks, layout.nodes
         ));
-        (layout.nodes, layout.max_nodes) = (layout.tasks, 0);
+        layout.nodes = layout.tasks;
+        layout.max_nodes = 0;
     }
     Ok(())
 }
@@ -523,7 +529,8 @@ fn apply_accounting(spec: &mut JobSpec, options: &SlurmOptions) {
         .filter(|name| !name.is_empty())
         .map(str::to_owned);
     if let Some(first) = queues.next() {
-        (spec.queue, accounting.other_queues) = (first, queues.collect());
+        spec.queue = first;
+        accounting.other_queues = queues.collect();
     }
     spec.accounting = (accounting != JobAccounting::default()).then(|| Arc::new(accounting));
 }
@@ -596,16 +603,15 @@ fn apply_environment(
 /// Returns the image that the Pyxis `--container-*` options specify.
 pub fn container_image(options: &SlurmOptions, directory: &str) -> Option<ContainerImage> {
     let image = options.get("container-image")?;
-    let source = match image.starts_with(['/', '.'])
-        || image.ends_with(".sqsh")
-        || image.ends_with(".sif")
-    {
-        true => absolute_path(image, directory),
-        false => format!(
-            "docker://{}",
-            image.trim_start_matches("docker://").replacen('#', "/", 1)
-        ),
-    };
+    let source =
+        if image.starts_with(['/', '.']) || image.ends_with(".sqsh") || image.ends_with(".sif") {
+            absolute_path(image, directory)
+        } else {
+            format!(
+                "docker://{}",
+                image.trim_start_matches("docker://").replacen('#', "/", 1)
+            )
+        };
     Some(ContainerImage {
         source,
         pinned: String::new(),
@@ -616,7 +622,7 @@ pub fn container_image(options: &SlurmOptions, directory: &str) -> Option<Contai
 /// Parses `--container-mounts`.
 pub fn container_mounts(options: &SlurmOptions, directory: &str) -> Vec<BindMount> {
     let mount = |text: &str| {
-        let parts = Vec::from_iter(text.split(':'));
+        let parts: Vec<_> = text.split(':').collect();
         let source = absolute_path(parts[0], directory);
         BindMount {
             target: parts

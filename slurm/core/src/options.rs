@@ -134,7 +134,9 @@ impl OptionTable {
     /// # Errors
     /// Fails if an option is unknown or rejected, or lacks its value.
     pub fn parse(&self, words: &[String]) -> Result<(SlurmOptions, Vec<String>), SlurmError> {
-        let (specs, mut options, mut rest) = (self.specs(), SlurmOptions::default(), Vec::new());
+        let specs = self.specs();
+        let mut options = SlurmOptions::default();
+        let mut rest = Vec::new();
         let mut words = words.iter();
         while let Some(word) = words.next() {
             if word == "--" {
@@ -179,11 +181,10 @@ impl OptionTable {
 
     fn find_long(&self, specs: &[OptionSpec], name: &str) -> Result<OptionSpec, SlurmError> {
         let matching = |is_match: &dyn Fn(&str) -> bool| {
-            Vec::from_iter(
-                specs
-                    .iter()
-                    .filter(|spec| spec.names.split('|').any(is_match)),
-            )
+            specs
+                .iter()
+                .filter(|spec| spec.names.split('|').any(is_match))
+                .collect::<Vec<_>>()
         };
         match (
             &matching(&|alias| alias == name)[..],
@@ -203,7 +204,9 @@ impl OptionTable {
         options: &mut SlurmOptions,
     ) -> Result<(), SlurmError> {
         // An empty value is tolerated, because script templates often leave values empty.
-        if let Some(hint) = spec.rejection_hint.filter(|_| value != Some("")) {
+        if let Some(hint) = spec.rejection_hint
+            && value != Some("")
+        {
             return Err(SlurmError::new(format!(
                 "Berth has no --{}: {hint}",
                 spec.name()

@@ -50,11 +50,12 @@ pub(crate) const KEYS: [PartitionKey; 10] = [
             .map(|tier| limits.tier = i32::from(tier) - 1)
     }),
     ("MaxNodes", 4, "a number or UNLIMITED", |limits, text| {
-        match is_unlimited(text) {
-            true => limits.job_limit.remove("nodes"),
-            false => limits
+        if is_unlimited(text) {
+            limits.job_limit.remove("nodes")
+        } else {
+            limits
                 .job_limit
-                .insert("nodes".to_owned(), parse_number(text)?.into()),
+                .insert("nodes".to_owned(), parse_number(text)?.into())
         };
         Some(())
     }),

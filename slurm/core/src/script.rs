@@ -52,7 +52,8 @@ pub fn parse_header(script: &[u8]) -> Result<ScriptHeader, SlurmError> {
             "Batch script contains DOS line breaks (\\r\\n)\ninstead of expected UNIX line breaks (\\n).",
         ));
     }
-    let (mut components, mut berth_toml) = (vec![Vec::new()], String::new());
+    let mut components = vec![Vec::new()];
+    let mut berth_toml = String::new();
     let mut pbs_lsf_lines = Vec::new();
     let text = String::from_utf8_lossy(script);
     for line in text
@@ -90,7 +91,9 @@ pub fn parse_header(script: &[u8]) -> Result<ScriptHeader, SlurmError> {
 /// # Errors
 /// Fails on an unclosed quote.
 pub fn split_words(line: &str) -> Result<Vec<String>, SlurmError> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
         match (c, quote) {

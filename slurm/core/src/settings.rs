@@ -177,7 +177,8 @@ impl KeyValueArgs {
 
     pub fn apply_to_partition(mut self, limits: &mut QueueLimits) -> Result<(), SlurmError> {
         if let Some(text) = self.take("jobdefaults", 4) {
-            (limits.cpus_per_gpu, limits.mem_per_gpu_bytes) = (0, 0);
+            limits.cpus_per_gpu = 0;
+            limits.mem_per_gpu_bytes = 0;
             self.0.extend(Self::parse(&parse_names(&text))?.0);
         }
         // An empty list would mean all nodes, and `+` or `-` would become part of a name.
@@ -234,14 +235,10 @@ impl KeyValueArgs {
         let parse_time = |text: &str| {
             values::timestamp(text, context.now_ms, &context.zone, TimeOccurrence::Next)
         };
-        let (is_new, old_duration_ms) = (
-            reservation.until_ms == 0,
-            reservation.until_ms.saturating_sub(reservation.from_ms),
-        );
-        let (from, until) = (
-            self.take_parsed("starttime", 1, parse_time)?,
-            self.take_parsed("endtime", 1, parse_time)?,
-        );
+        let is_new = reservation.until_ms == 0;
+        let old_duration_ms = reservation.until_ms.saturating_sub(reservation.from_ms);
+        let from = self.take_parsed("starttime", 1, parse_time)?;
+        let until = self.take_parsed("endtime", 1, parse_time)?;
         let duration_ms = self
             .take_parsed("duration", 1, values::time_limit)?
             .map(|ms| if ms == 0 { YEAR_MS } else { ms });

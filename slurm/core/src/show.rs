@@ -84,8 +84,9 @@ impl DisplayContext {
 /// Replaces control characters, so that user-supplied text cannot move the cursor or start a line.
 fn sanitize(text: impl Into<String>) -> String {
     let text = text.into();
-    match text.bytes().any(|byte| !matches!(byte, b' '..=b'~')) {
-        true => text.replace(char::is_control, " "),
-        false => text,
+    if text.bytes().any(|byte| !matches!(byte, b' '..=b'~')) {
+        text.replace(char::is_control, " ")
+    } else {
+        text
     }
 }

@@ -73,7 +73,7 @@ pub fn choose_all_workers(parts: &[StepPart], busy: &BTreeSet<u32>) -> Option<Ve
         let later = parts[index + 1..]
             .iter()
             .flat_map(|part| &part.candidates[..part.pinned]);
-        let taken = BTreeSet::from_iter(busy.iter().chain(&chosen).chain(later).copied());
+        let taken: BTreeSet<_> = busy.iter().chain(&chosen).chain(later).copied().collect();
         chosen.extend(part.choose_workers(&taken)?);
     }
     Some(chosen)
@@ -276,7 +276,8 @@ impl StepRequest<'_> {
         if self.explicit.get("nodelist") == Some("") {
             return Err(SlurmError::new("Hostlist is empty!  Can't run job."));
         }
-        let (mut nodes, mut listed) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut listed = Vec::new();
         for name in options
             .parse_with("nodelist", values::nodes)?
             .unwrap_or_default()
@@ -287,13 +288,12 @@ impl StepRequest<'_> {
             nodes.extend(Some(node).filter(|node| !nodes.contains(node)));
         }
         part.pinned = nodes.len();
-        let excluded = Vec::from_iter(
-            options
-                .parse_with("exclude", values::nodes)?
-                .unwrap_or_default()
-                .iter()
-                .filter_map(find),
-        );
+        let excluded: Vec<_> = options
+            .parse_with("exclude", values::nodes)?
+            .unwrap_or_default()
+            .iter()
+            .filter_map(find)
+            .collect();
         let first = options.number::<usize>("relative")?;
         if let Some(node) = nodes.iter().find(|node| excluded.contains(node)) {
             return Err(excluded_node_error(&hosts[*node]));
@@ -305,10 +305,9 @@ impl StepRequest<'_> {
                 hosts.len()
             )));
         }
-        let others = Vec::from_iter(
-            (first.unwrap_or(0)..hosts.len())
-                .filter(|node| !nodes.contains(node) && !excluded.contains(node)),
-        );
+        let others: Vec<_> = (first.unwrap_or(0)..hosts.len())
+            .filter(|node| !nodes.contains(node) && !excluded.contains(node))
+            .collect();
         if first.is_some() && nodes.is_empty() {
             part.pinned = others.len().min(min_nodes(options)?);
         }
@@ -317,9 +316,10 @@ impl StepRequest<'_> {
             .chain(others)
             .map(|node| self.component.first_rank + saturating_u32(node))
             .collect();
-        match part.candidates.is_empty() {
-            true => Err(unavailable()),
-            false => Ok(listed),
+        if part.candidates.is_empty() {
+            Err(unavailable())
+        } else {
+            Ok(listed)
         }
     }
 
@@ -368,7 +368,8 @@ impl StepRequest<'_> {
         (merged, explicit): (&SlurmLayout, &SlurmLayout),
         (tasks, spread_gpus): (u32, u32),
     ) -> Result<NodeSlot, SlurmError> {
-        let (share, job_layout) = (self.component.share, &self.component.layout);
+        let share = self.component.share;
+        let job_layout = &self.component.layout;
         let is_launcher = options.has("external-launcher");
         let overlaps = is_launcher || options.has("overlap") || options.has("interactive");
         let wants_no_gpus = self
@@ -404,9 +405,10 @@ impl StepRequest<'_> {
             || options.has("exact")
             || options.has("exclusive");
         let job_names_gpus = job_layout.node_share(1).gpus > 0;
-        let cpus = match is_exact && !is_launcher && !options.has("whole") {
-            true => task_cpus.max(by_gpus).min(share.cpus),
-            false => share.cpus,
+        let cpus = if is_exact && !is_launcher && !options.has("whole") {
+            task_cpus.max(by_gpus).min(share.cpus)
+        } else {
+            share.cpus
         };
         let mem_bytes = explicit
             .with_memory(cpus, gpus.unwrap_or(share.gpus))
@@ -500,7 +502,8 @@ fn distribute_tasks(
 ) -> Result<Vec<usize>, SlurmError> {
     let mut remaining = Vec::from_iter(spread(tasks, nodes));
     if is_packed(distribution) {
-        let (mut rest, capacity) = (tasks, capacity.max(tasks.div_ceil(nodes)));
+        let mut rest = tasks;
+        let capacity = capacity.max(tasks.div_ceil(nodes));
         for (on_node, later_nodes) in remaining.iter_mut().zip((0..nodes).rev()) {
             *on_node = capacity.min(rest - later_nodes);
             rest -= *on_node;

@@ -214,7 +214,9 @@ pub fn features(text: &str) -> Option<Vec<String>> {
         Some(found)
     }
     fn parse_atom(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
-        if let Some(tail) = rest.strip_prefix(['(', '[']).filter(|_| depth < LIMIT) {
+        if let Some(tail) = rest.strip_prefix(['(', '['])
+            && depth < LIMIT
+        {
             *rest = tail;
             let found = parse_or(rest, depth + 1)?;
             *rest = rest.strip_prefix([')', ']'])?;

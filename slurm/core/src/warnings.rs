@@ -59,7 +59,7 @@ pub fn for_options(options: &SlurmOptions) -> Vec<String> {
             hint_if_ignored(name, value)?
         ))
     };
-    let mut warnings = Vec::from_iter(options.by_name().into_iter().filter_map(warning));
+    let mut warnings: Vec<_> = options.by_name().into_iter().filter_map(warning).collect();
     let counts = [
         options.get("gres").and_then(values::gres),
         options.get("gpus-per-node").and_then(values::gpus),
@@ -138,7 +138,8 @@ pub fn for_rounded_gpus(spec: &JobSpec) -> Vec<String> {
             .layout
             .as_deref()
             .filter(|layout| !layout.whole_nodes)?;
-        let (nodes, per_node) = (group.min_workers, group.resources.devices());
+        let nodes = group.min_workers;
+        let per_node = group.resources.devices();
         let tasks = layout.tasks_on(nodes).unwrap_or(nodes);
         let totals = [
             layout.gpus,
@@ -148,10 +149,8 @@ pub fn for_rounded_gpus(spec: &JobSpec) -> Vec<String> {
                 .checked_div(layout.tasks_per_gpu)
                 .map_or(0, |_| tasks.div_ceil(layout.tasks_per_gpu)),
         ];
-        let (allocated, uniform_total) = (
-            spec.total_gpus(group, nodes),
-            per_node.saturating_mul(nodes),
-        );
+        let allocated = spec.total_gpus(group, nodes);
+        let uniform_total = per_node.saturating_mul(nodes);
         let Some(requested) = totals
             .into_iter()
             .find(|total| (1..allocated).contains(total))

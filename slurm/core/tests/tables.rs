@@ -111,7 +111,8 @@ fn directives_determine_per_node_resources() {
         let spec = parse_spec(lines).unwrap();
         assert_eq!(spec.validate(), [], "{lines}");
         let layout = spec.groups[0].layout.as_ref().unwrap();
-        let (min_nodes, share) = (*layout.node_counts().start(), layout.node_share(nodes));
+        let min_nodes = *layout.node_counts().start();
+        let share = layout.node_share(nodes);
         assert_eq!(
             (min_nodes, share.cpus, share.gpus, share.mem_bytes >> 20),
             (nodes, cpus, gpus, mem_mib),

@@ -54,7 +54,8 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
     }
 
     async fn report(&mut self, notice: StepNotice) {
-        let (host, job) = (self.step.host, self.step.allocation.job.id);
+        let host = self.step.host;
+        let job = self.step.allocation.job.id;
         match notice {
             StepNotice::Waiting if self.step.options.has("quiet") => {}
             StepNotice::Waiting => host.info(&format!(
@@ -83,7 +84,9 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
             StepNotice::TimedOut => self.report_stop(StopCause::TimeLimit),
             StepNotice::Terminating => host.info(&format!("Terminating StepId={}", self.id)),
             StepNotice::Killing => {
-                if let Some(time) = self.first_exit.filter(|_| self.step.options.has("wait")) {
+                if let Some(time) = self.first_exit
+                    && self.step.options.has("wait")
+                {
                     host.info(&format!(
                         "First task exited {:.0}s ago",
                         time.elapsed().as_secs_f32()
@@ -101,11 +104,9 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
     }
 
     async fn on_signal(&mut self, signal: Signal) -> Option<EngineInput> {
-        let (host, options, number) = (
-            self.step.host,
-            &self.step.options,
-            signal.as_raw().unsigned_abs(),
-        );
+        let host = self.step.host;
+        let options = &self.step.options;
+        let number = signal.as_raw().unsigned_abs();
         let is_second = self
             .last_interrupt
             .is_some_and(|time| time.elapsed() < DOUBLE_INTERRUPT);

@@ -123,11 +123,10 @@ async fn apply_to_args(
     words: &[String],
     action: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
 ) -> SlurmResult {
-    let pairs = Vec::from_iter(
-        words
-            .iter()
-            .map(|word| word.split_once('=').unwrap_or(("", word))),
-    );
+    let pairs: Vec<_> = words
+        .iter()
+        .map(|word| word.split_once('=').unwrap_or(("", word)))
+        .collect();
     match pairs[..] {
         [(key, name)] if abbreviates(key, "jobname", 4) || abbreviates(key, "name", 4) => {
             apply_to_targets(host, jobs_named(host, name).await?, action).await
@@ -135,7 +134,11 @@ async fn apply_to_args(
         _ => {
             apply_to_ids(
                 host,
-                &Vec::from_iter(pairs.iter().map(|(_, id)| *id)).join(","),
+                &pairs
+                    .iter()
+                    .map(|(_, id)| *id)
+                    .collect::<Vec<_>>()
+                    .join(","),
                 action,
             )
             .await
@@ -203,7 +206,8 @@ async fn resolve_dependencies(
     host: &CommandHost,
     after: &DependencySpec,
 ) -> SlurmResult<DependencyUpdate> {
-    let (client, mut jobs) = (host.client()?, Vec::new());
+    let client = host.client()?;
+    let mut jobs = Vec::new();
     for (target, when) in &after.jobs {
         let ids = expand_job_ids(host, &client, target).await?;
         jobs.extend(
@@ -238,10 +242,8 @@ async fn update_job(
 async fn update_nodes(client: &Client, names: &str, mut settings: KeyValueArgs) -> SlurmResult {
     let mut names = values::nodes(names)
         .ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {names}")))?;
-    let (state, reason) = (
-        settings.take("state", 1).unwrap_or_default().to_lowercase(),
-        settings.take("reason", 1),
-    );
+    let state = settings.take("state", 1).unwrap_or_default().to_lowercase();
+    let reason = settings.take("reason", 1);
     settings.finish("a node's State and Reason; the rest is in its agent's configuration")?;
     let nodes = client.nodes().await?;
     crate::nodes::replace_addresses(&nodes, &mut names);
@@ -337,7 +339,8 @@ async fn update_reservation(
 }
 
 pub(super) async fn delete(host: &CommandHost, words: &[String]) -> SlurmResult {
-    let (mut settings, client) = (KeyValueArgs::parse(words)?, host.client()?);
+    let mut settings = KeyValueArgs::parse(words)?;
+    let client = host.client()?;
     match (
         settings.take("reservationname", 3),
         settings.take("partitionname", 3),

@@ -46,7 +46,9 @@ pub(super) async fn update(
         limits.admins_raise |= is_new;
         settings.clone().apply_to_partition(limits)?;
         if limits.is_default {
-            (config.queues.iter_mut())
+            config
+                .queues
+                .iter_mut()
                 .for_each(|(other, queue)| queue.limits.is_default = other == name);
         } else if was_default {
             close_default_queue(config);

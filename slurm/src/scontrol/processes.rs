@@ -74,10 +74,8 @@ pub(super) async fn pid_info(host: &CommandHost, words: &[String]) -> SlurmResul
     let Some(attempt) = job.attempt.filter(|_| limit_ms > 0) else {
         return print(&format!("Slurm JobId={id} has no end time\n")).map(|()| 0);
     };
-    let (display, end_ms) = (
-        host.display_context(&Default::default(), &[]),
-        attempt.started_ms.saturating_add(limit_ms),
-    );
+    let display = host.display_context(&Default::default(), &[]);
+    let end_ms = attempt.started_ms.saturating_add(limit_ms);
     let remaining_s = end_ms.saturating_sub(display.now_ms) / 1_000;
     print(&format!(
         "Slurm JobId={id} ends at {}\nJob remaining time is {remaining_s} seconds\n",

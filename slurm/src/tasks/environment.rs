@@ -37,20 +37,23 @@ pub(super) fn for_task(node_env: &EnvMap, plan: &TaskPlan, task: &PlannedTask) -
     let commands_dir = node_env.get("PATH").and_then(|path| path.split(':').next());
     if let Some((commands_dir, path)) = commands_dir.zip(env.get_mut("PATH")) {
         let others = path.split(':').filter(|other| *other != commands_dir);
-        *path = Vec::from_iter([commands_dir].into_iter().chain(others)).join(":");
-    }
-    let visible = Vec::from_iter(
-        node_env
-            .get(GPU_VARIABLES[0])
+        *path = [commands_dir]
             .into_iter()
-            .flat_map(|names| names.split(',')),
-    );
-    let task_gpus = Vec::from_iter(
-        task.gpus
-            .iter()
-            .filter_map(|gpu| visible.get(*gpu as usize).copied()),
-    )
-    .join(",");
+            .chain(others)
+            .collect::<Vec<_>>()
+            .join(":");
+    }
+    let visible: Vec<_> = node_env
+        .get(GPU_VARIABLES[0])
+        .into_iter()
+        .flat_map(|names| names.split(','))
+        .collect();
+    let task_gpus = task
+        .gpus
+        .iter()
+        .filter_map(|gpu| visible.get(*gpu as usize).copied())
+        .collect::<Vec<_>>()
+        .join(",");
     if !task_gpus.is_empty() && !task_gpus.contains(char::is_alphabetic) {
         env.insert(SCRIPT_VARIABLES[1].to_owned(), visible.join(","));
     }

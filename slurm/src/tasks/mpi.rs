@@ -109,10 +109,8 @@ fn serve_pmix(plan: &TaskPlan, library: &Path) -> Result<MpiServer, String> {
         .prefix("pmix")
         .tempdir()
         .map_err(|error| error.to_string())?;
-    let (job, path) = (
-        format!("berth.{}.{}", plan.job, plan.step),
-        dir.path().to_string_lossy(),
-    );
+    let job = format!("berth.{}.{}", plan.job, plan.step);
+    let path = dir.path().to_string_lossy();
     let (events, inbox) = channel();
     let server = PmixServer::start(
         library.as_os_str(),

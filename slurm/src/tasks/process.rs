@@ -60,7 +60,8 @@ pub(super) fn start_all(
         ));
         let _ = std::env::set_current_dir("/tmp");
     }
-    let (mut processes, mut opened) = (BTreeMap::new(), BTreeSet::new());
+    let mut processes = BTreeMap::new();
+    let mut opened = BTreeSet::new();
     for task in &plan.tasks {
         let env = environment::for_task(&host.env, plan, task);
         match spawn_task(plan, task, env, (mpi, &mut opened), events.clone()) {
@@ -137,7 +138,8 @@ fn spawn_task<'a>(
         .env(TASK_PID, child.id().to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::null());
-    let (rank, is_reaped) = (task.rank, Arc::clone(&process.is_reaped));
+    let rank = task.rank;
+    let is_reaped = Arc::clone(&process.is_reaped);
     let epilog = Some(epilog).filter(|_| !plan.epilog.is_empty());
     // `srun` has already validated the timeout.
     let timeout = super::epilog_timeout(&plan.env).unwrap_or_default();
@@ -155,7 +157,8 @@ fn spawn_task<'a>(
 /// Runs a task epilog. A timeout kills only the epilog itself; its children end with the step.
 fn run_epilog(mut command: Command, timeout: Option<Duration>) -> Result<(), String> {
     let failed = |error| format!("to run: {error}");
-    let (mut child, start) = (command.spawn().map_err(failed)?, Instant::now());
+    let mut child = command.spawn().map_err(failed)?;
+    let start = Instant::now();
     let mut killed = String::new();
     while let Some(timeout) = timeout
         && child.try_wait().map_err(failed)?.is_none()
@@ -183,12 +186,13 @@ fn run_prolog(file: &str, rank: u32, env: &mut EnvMap) -> io::Result<()> {
         .output()?;
     let text = environment::apply_prolog_output(&String::from_utf8_lossy(&output.stdout), env);
     send_to_srun(rank, from_tasks::Kind::Output(text.into()));
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(format!(
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!(
             "TaskProlog failed, {}",
             output.status
-        ))),
+        )))
     }
 }
 
@@ -273,7 +277,8 @@ fn wait_for_exit(
 }
 
 fn forward_output(mut output: File, is_reaped: &AtomicBool, send: impl Fn(Bytes)) {
-    let (mut chunk, mut late_chunks) = (vec![0; CHUNK_BYTES], 0);
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut late_chunks = 0;
     while late_chunks < MAX_CHUNKS_AFTER_EXIT {
         let was_reaped = is_reaped.load(Ordering::Acquire);
         match poll(
@@ -296,7 +301,9 @@ impl SpawnedTask {
     /// Signals the task itself, but not its children.
     pub(super) fn signal(&self, number: u32) {
         let signal = i32::try_from(number).ok().and_then(Signal::from_named_raw);
-        if let Some(signal) = signal.filter(|_| !self.is_reaped.load(Ordering::Acquire)) {
+        if let Some(signal) = signal
+            && !self.is_reaped.load(Ordering::Acquire)
+        {
             // The task may have just exited.
             let _ = kill_process(self.pid, signal);
         }

@@ -53,7 +53,9 @@ impl StepMeter {
 
 fn largest_task_bytes(tasks: &[Pid]) -> u64 {
     let candidates = children_of_ancestors(getpid()).into_iter();
-    let daemons = Vec::from_iter(candidates.filter_map(|pid| Some((task_of(pid)?, pid))));
+    let daemons: Vec<_> = candidates
+        .filter_map(|pid| Some((task_of(pid)?, pid)))
+        .collect();
     let bytes = |task: &Pid| {
         let daemons = daemons
             .iter()

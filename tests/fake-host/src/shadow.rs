@@ -35,7 +35,8 @@ pub(crate) fn save_contents(shadow: &Path, file: &File, metadata: &Metadata) -> 
         .create(true)
         .truncate(false)
         .open(shadow.join(key(metadata)))?;
-    let (mut current, mut saved) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
+    let mut current = vec![0; CHUNK_BYTES];
+    let mut saved = vec![0; CHUNK_BYTES];
     let mut offset = 0;
     loop {
         let count = read_at(file, &mut current, offset)?;

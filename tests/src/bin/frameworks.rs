@@ -18,13 +18,13 @@ struct Args {
 #[tokio::main]
 async fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    let examples: Vec<&FrameworkExample> = match args.names.is_empty() {
-        true => EXAMPLES.iter().collect(),
-        false => args
-            .names
+    let examples: Vec<&FrameworkExample> = if args.names.is_empty() {
+        EXAMPLES.iter().collect()
+    } else {
+        args.names
             .iter()
             .map(|name| FrameworkExample::by_name(name))
-            .collect::<anyhow::Result<_>>()?,
+            .collect::<anyhow::Result<_>>()?
     };
     FrameworkExample::isolate(&examples)?;
     let mut code = ExitCode::SUCCESS;

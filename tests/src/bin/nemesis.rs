@@ -186,8 +186,11 @@ const MAX_CUTS_PER_CLUSTER: usize = 15;
 async fn run_power_cuts(args: &Args, count: usize, json: bool) -> anyhow::Result<(bool, Value)> {
     let seed = args.seed.map_or_else(seed_from_clock, Ok)?;
     eprintln!("{count} power cuts under submission load, seed {seed}");
-    let (mut done, mut passed, started) = (0, true, Instant::now());
-    let (mut rows, mut reports) = (Vec::new(), Vec::new());
+    let mut done = 0;
+    let mut passed = true;
+    let started = Instant::now();
+    let mut rows = Vec::new();
+    let mut reports = Vec::new();
     let mut index = 0;
     while done < count {
         let (storage, masters) = POWER_CUT_CLUSTERS[index % POWER_CUT_CLUSTERS.len()];

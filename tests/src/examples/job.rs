@@ -113,7 +113,8 @@ impl ExampleJob {
         condition: impl Fn(&ObservedJob) -> bool,
     ) -> anyhow::Result<ObservedJob> {
         let describe = |observed: &ObservedJob| {
-            let (state, logs) = (observed.job.state(), observed.logs.concat());
+            let state = observed.job.state();
+            let logs = observed.logs.concat();
             format!("it is {state:?}: {}\n{logs}", observed.job.reason_text)
         };
         let check = async || match self.observe(cluster).await {
@@ -157,7 +158,8 @@ impl ExampleJob {
 
     /// Cancels the job, and returns the time until all its processes have exited.
     pub(super) async fn cancel(self, cluster: &TestCluster) -> anyhow::Result<Duration> {
-        let (started, client) = (Instant::now(), cluster.client()?);
+        let started = Instant::now();
+        let client = cluster.client()?;
         client.cancel(self.0).await?;
         client
             .wait_state(self.0, JobState::Cancelled, TIMEOUT)

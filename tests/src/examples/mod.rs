@@ -310,9 +310,10 @@ fn copy_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let to = to.join(entry.file_name());
-        match entry.file_type()?.is_dir() {
-            true => copy_dir(&entry.path(), &to)?,
-            false => _ = std::fs::copy(entry.path(), to)?,
+        if entry.file_type()?.is_dir() {
+            copy_dir(&entry.path(), &to)?
+        } else {
+            _ = std::fs::copy(entry.path(), to)?
         }
     }
     Ok(())

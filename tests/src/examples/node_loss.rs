@@ -81,7 +81,8 @@ impl ExpectedRecovery {
     ) -> anyhow::Result<(Duration, String)> {
         let job = ExampleJob(before.job.id);
         let (remote_rank, lost) = choose_victim(before)?;
-        let (started, agent) = (Instant::now(), cluster.agent_index(lost)?);
+        let started = Instant::now();
+        let agent = cluster.agent_index(lost)?;
         cluster.kill_node(agent);
         if matches!(self, Self::Resumes(_)) {
             discard_outputs(dir)?;
@@ -96,7 +97,8 @@ impl ExpectedRecovery {
         let (after, summary) = match self {
             Self::Resumes(text) => {
                 let (after, step) = wait_for_resume(cluster, job, before, text).await?;
-                let (from, to) = (before.node_count(), after.node_count());
+                let from = before.node_count();
+                let to = after.node_count();
                 let summary = format!("goes on from step {step}, on {to} nodes after {from}");
                 (after, summary)
             }

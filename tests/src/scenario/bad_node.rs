@@ -32,7 +32,8 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
         let job = spec::shell(&format!("queued-{number}"), script).gpus(1);
         jobs.push(client.submit(&job.max_restarts(0)).await?);
     }
-    let (mut failed, mut completed) = (0, 0);
+    let mut failed = 0;
+    let mut completed = 0;
     for job in jobs {
         let has_ended =
             |status: &v1::Job| matches!(status.state(), JobState::Failed | JobState::Completed);

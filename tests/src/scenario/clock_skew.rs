@@ -121,9 +121,10 @@ async fn wait_for_skew_report(
             return Err(output);
         }
         let log = std::fs::read_to_string(&log).map_err(|e| e.to_string())?;
-        match log.contains("does not lead") {
-            true => Ok(()),
-            false => Err("its log says nothing of it".to_owned()),
+        if log.contains("does not lead") {
+            Ok(())
+        } else {
+            Err("its log says nothing of it".to_owned())
         }
     })
     .await?;
@@ -141,9 +142,10 @@ async fn wait_for_cluster_time(client: &TestClient, offset_ms: i64) -> anyhow::R
             let host_time = host_time.map_err(|e| e.to_string())?.as_millis();
             let host_time = i64::try_from(host_time).map_err(|e| e.to_string())?;
             let error_ms = status.time_ms.cast_signed() - host_time - offset_ms;
-            match error_ms.abs() < 60_000 {
-                true => Ok(()),
-                false => Err(format!("it is {error_ms} ms away")),
+            if error_ms.abs() < 60_000 {
+                Ok(())
+            } else {
+                Err(format!("it is {error_ms} ms away"))
             }
         },
     )

@@ -109,7 +109,8 @@ async fn replace_master(
     let new = cluster.masters.keys().max().copied().unwrap_or(0) + 1;
     let address = cluster.start_joining_master(new).await?;
     let started = Instant::now();
-    let (new_id, old_id) = (new.to_string(), id.to_string());
+    let new_id = new.to_string();
+    let old_id = id.to_string();
     let replace = [
         "masters",
         "replace",

@@ -67,10 +67,8 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let victim = writer.context("rank 0 runs")?.agent;
     cluster.kill_node(victim);
     std::fs::remove_dir_all(&cluster.agents[victim].data_dir)?;
-    let (died, done) = (
-        Instant::now(),
-        logged_steps(&log, "step", 0, 1)?.len() as u64,
-    );
+    let died = Instant::now();
+    let done = logged_steps(&log, "step", 0, 1)?.len() as u64;
 
     let has_moved = |status: &v1::Job| {
         let attempt = status.attempt.as_ref();

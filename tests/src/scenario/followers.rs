@@ -28,7 +28,8 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
     let clients = clients?;
     let mut jobs = Vec::new();
     for round in 0..ROUNDS {
-        let (writer, reader) = (&clients[round % 3], &clients[(round + 1) % 3]);
+        let writer = &clients[round % 3];
+        let reader = &clients[(round + 1) % 3];
         let job = writer.submit(&spec::shell("follower", "true")).await?;
         let status = reader.job(job).await?;
         ensure!(status.id == job, "asked for {job}, got {}", status.id);

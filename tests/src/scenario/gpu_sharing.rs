@@ -38,7 +38,8 @@ fn light_job(script: &str) -> JobSpec {
 }
 
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
-    let (mut metrics, client) = (ScenarioMetrics::default(), cluster.client()?);
+    let mut metrics = ScenarioMetrics::default();
+    let client = cluster.client()?;
     set_utilisation(cluster, 30.0)?;
     let first = client.submit(&light_job("sleep 6")).await?;
     client

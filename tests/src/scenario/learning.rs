@@ -34,7 +34,8 @@ pub(super) fn cluster_options() -> ClusterOptions {
 }
 
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
-    let (mut metrics, client) = (ScenarioMetrics::default(), cluster.client()?);
+    let mut metrics = ScenarioMetrics::default();
+    let client = cluster.client()?;
     learned_order::run_sample_jobs(&client, HISTORY_JOBS).await?;
     schedule_training(cluster, ELECTION_WAIT).await?;
     // Training runs at the lowest CPU priority, so allow extra time.
@@ -67,7 +68,8 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     );
     metrics.record_time("from shadow to live", started.elapsed());
     let before = policy_status(cluster).await?;
-    let (live, replay) = (before["artifact"].clone(), &before["replay"]);
+    let live = before["artifact"].clone();
+    let replay = &before["replay"];
     ensure!(
         replay["jobs"].as_u64() >= Some(40) && replay["simulated_fifo_s"].as_f64() > Some(0.0),
         "the night's replay of the last week is not shown: {replay}"
@@ -84,7 +86,8 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         "the harmful candidate",
         verdict["summary"].as_str().unwrap_or_default(),
     );
-    let (after, events) = (policy_status(cluster).await?, policy_events(&client).await?);
+    let after = policy_status(cluster).await?;
+    let events = policy_events(&client).await?;
     ensure!(
         after["artifact"] == live && after["mode"] == "live" && after["candidate"].is_null(),
         "{after}"
@@ -99,7 +102,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
 
 /// Restarts all masters with `train_at` set to `delay` from now.
 async fn schedule_training(cluster: &mut TestCluster, delay: Duration) -> anyhow::Result<()> {
-    let ids = Vec::from_iter(cluster.masters.keys().copied());
+    let ids: Vec<_> = cluster.masters.keys().copied().collect();
     ids.iter().for_each(|id| cluster.kill_master(*id));
     let train_at = Command::new("date")
         .args(["-d", &format!("+{} seconds", delay.as_secs() + 1), "+%T"])

@@ -197,12 +197,12 @@ async fn inject_faults(cluster: &mut TestCluster, faults: u32) -> anyhow::Result
 async fn check_records(client: &TestClient, name: &str, id: u64) -> anyhow::Result<()> {
     client.wait_state(id, JobState::Completed, TIMEOUT).await?;
     let job = client.job(id).await?;
-    let codes = Vec::from_iter(
-        job.steps
-            .iter()
-            .filter(|step| step.name == "sh")
-            .map(|step| step.exit.map(|exit| exit.code)),
-    );
+    let codes: Vec<_> = job
+        .steps
+        .iter()
+        .filter(|step| step.name == "sh")
+        .map(|step| step.exit.map(|exit| exit.code))
+        .collect();
     ensure!(
         job.restarts == 0 && codes == [Some(7); 3],
         "{name}: {} restarts, and steps with {codes:?}",
@@ -217,12 +217,10 @@ fn check_output(cluster: &TestCluster, name: &str) -> anyhow::Result<()> {
         let read = |kind: &str| {
             std::fs::read_to_string(cluster.dir().join(format!("{name}-{step}.{kind}")))
         };
-        let (out, printed, code, label) = (
-            read("out")?,
-            read(&rank.to_string())?,
-            read("code")?,
-            format!("{rank}: "),
-        );
+        let out = read("out")?;
+        let printed = read(&rank.to_string())?;
+        let code = read("code")?;
+        let label = format!("{rank}: ");
         let received = out.lines().filter_map(|line| line.strip_prefix(&label));
         let ran_once = printed.lines().filter(|line| line.len() == 100).count() == 9_000;
         ensure!(

@@ -24,7 +24,8 @@ pub(super) fn cluster_options() -> ClusterOptions {
 
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
-    let (client, ledger) = (cluster.client()?, TaskLedger::new(cluster.dir(), "ledger"));
+    let client = cluster.client()?;
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let short = spec::shell("short", &ledger.script("true")).gpus(1);
     let finished = client.submit(&short).await?;
     client

@@ -61,7 +61,7 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     ensure!(running.count() == 1, "one guest stays, one makes room");
 
     // The other guest job fills the guest queue's quota, so nothing is reclaimed for the preempted one.
-    let preempted = (states.iter()).find(|job| job.state() != JobState::Running);
+    let preempted = states.iter().find(|job| job.state() != JobState::Running);
     let preempted = preempted.map_or(0, |job| job.id);
     let explanation = cluster
         .berth(&["why", &preempted.to_string()])

@@ -54,7 +54,8 @@ pub(super) async fn compare_with_replay(
     options: &ScenarioOptions,
     jobs: &[u64],
 ) -> ScenarioResult {
-    let (mut metrics, client) = (ScenarioMetrics::default(), cluster.client()?);
+    let mut metrics = ScenarioMetrics::default();
+    let client = cluster.client()?;
     let mut recorded_s = 0.0;
     for job in jobs {
         let (status, _) = client

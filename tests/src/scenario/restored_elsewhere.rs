@@ -80,7 +80,9 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
 /// Restores all masters at new addresses, each from the same backup and with the same member list.
 pub(super) async fn restore_masters(cluster: &mut TestCluster, file: &str) -> anyhow::Result<()> {
     cluster.move_masters().await?;
-    let masters: Vec<(u64, String)> = (cluster.masters.values())
+    let masters: Vec<(u64, String)> = cluster
+        .masters
+        .values()
         .map(|master| (master.id, format!("{}={}", master.id, master.address)))
         .collect();
     for (id, _) in &masters {

@@ -60,11 +60,10 @@ pub(super) async fn wait_for_replicas(
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         is_settled
             .then(|| {
-                Vec::from_iter(
-                    replicas
-                        .iter()
-                        .map(|replica| (text(&replica["id"]), text(&replica["node"]))),
-                )
+                replicas
+                    .iter()
+                    .map(|replica| (text(&replica["id"]), text(&replica["node"])))
+                    .collect::<Vec<_>>()
             })
             .ok_or(job["service"].to_string())
     };
@@ -97,10 +96,8 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     );
     metrics.record("streams, none of them cut", responses.len());
 
-    let (load, (id, node)) = (
-        StreamingLoad::start(&address, SERVICE, 8),
-        wait_for_replicas(cluster, 2, "").await?.remove(0),
-    );
+    let load = StreamingLoad::start(&address, SERVICE, 8);
+    let (id, node) = wait_for_replicas(cluster, 2, "").await?.remove(0);
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.kill_node(cluster.agent_index(&node)?);
     wait_for_replicas(cluster, 2, &node).await?;
@@ -148,7 +145,8 @@ async fn disrupt(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let (_, node) = wait_for_replicas(cluster, 2, "").await?.remove(0);
 
     let mut urgent = spec::shell("urgent", "true").gpus(2);
-    (urgent.priority, urgent.groups[0].nodes) = (10, vec![node]);
+    urgent.priority = 10;
+    urgent.groups[0].nodes = vec![node];
     let urgent = client.submit(&urgent).await?;
     client
         .wait_state(urgent, berth_proto::v1::JobState::Completed, TIMEOUT)

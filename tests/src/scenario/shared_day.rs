@@ -39,7 +39,8 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
         .berth(&["queue", "set", "default", "--max-delay", "15s"])
         .await?
         .ok()?;
-    let (client, mut jobs) = (cluster.client()?, Vec::new());
+    let client = cluster.client()?;
+    let mut jobs = Vec::new();
     let mut arrivals = tokio::time::interval(ARRIVAL_GAP);
     for number in 0..JOBS {
         arrivals.tick().await;

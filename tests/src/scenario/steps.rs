@@ -86,7 +86,8 @@ async fn survive_kills(
     client: &TestClient,
     id: &str,
 ) -> anyhow::Result<()> {
-    let (shell_log, step_log) = (cluster.dir().join("alone"), cluster.dir().join("together"));
+    let shell_log = cluster.dir().join("alone");
+    let step_log = cluster.dir().join("together");
     let script = counting_script(&shell_log, 7);
     let shell = spawn_berth(cluster, &["shell", id, "--", "sh", "-c", &script])?;
     let script = counting_script(&step_log, 0);

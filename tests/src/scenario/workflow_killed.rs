@@ -33,12 +33,15 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     cluster.berth(&["submit", "chain.toml"]).await?.ok()?;
     let started = Instant::now();
     cluster.berth(&["submit", "chain.toml"]).await?.ok()?;
-    let (submit_time, mut submitted, mut accepted) = (started.elapsed(), 2, 0);
+    let submit_time = started.elapsed();
+    let mut submitted = 2;
+    let mut accepted = 0;
     for (eighths, kills_leader) in KILL_POINTS
         .into_iter()
         .flat_map(|point| [(point, false), (point, true)])
     {
-        let (key, leader) = (new_key(), client.leader().await?);
+        let key = new_key();
+        let leader = client.leader().await?;
         let args = ["submit", "chain.toml", "--key", &key];
         let mut command = cluster.berth_command(&cluster.addresses().join(","), &args);
         command.stdout(Stdio::null()).stderr(Stdio::null());

@@ -52,9 +52,10 @@ impl CpuQuotaGuard {
         let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
         let original = cgroups.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            let controls_cpu = match root.ends_with("cpu") {
-                true => controllers.split(',').any(|name| name == "cpu"),
-                false => controllers.is_empty(),
+            let controls_cpu = if root.ends_with("cpu") {
+                controllers.split(',').any(|name| name == "cpu")
+            } else {
+                controllers.is_empty()
             };
             controls_cpu.then(|| root.join(path.trim_start_matches('/')))
         })?;
@@ -67,11 +68,12 @@ impl CpuQuotaGuard {
         };
         let period = Duration::from_secs_f64(MIN_QUOTA_US as f64 / 1e6 / cores.max(1e-6));
         let period_us = period.min(MAX_PERIOD).as_micros();
-        let result = match root.ends_with("cpu") {
-            true => quota
+        let result = if root.ends_with("cpu") {
+            quota
                 .write("cpu.cfs_period_us", &period_us.to_string())
-                .and_then(|()| quota.write("cpu.cfs_quota_us", &MIN_QUOTA_US.to_string())),
-            false => quota.write("cpu.max", &format!("{MIN_QUOTA_US} {period_us}")),
+                .and_then(|()| quota.write("cpu.cfs_quota_us", &MIN_QUOTA_US.to_string()))
+        } else {
+            quota.write("cpu.max", &format!("{MIN_QUOTA_US} {period_us}"))
         };
         let pid = pid.to_string();
         result

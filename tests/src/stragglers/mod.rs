@@ -125,7 +125,8 @@ impl TrainingGang {
         set("SAMPLE_MS".into(), SAMPLE_MS.to_string());
         set("SAVE_EVERY".into(), "20".into());
         for (rank, io) in rank_io.iter().enumerate() {
-            let (storage, link) = (io.storage_port, io.link_port);
+            let storage = io.storage_port;
+            let link = io.link_port;
             set(format!("STORAGE_PORT_{rank}"), storage.to_string());
             set(format!("LINK_PORT_{rank}"), link.to_string());
         }

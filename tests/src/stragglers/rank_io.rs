@@ -60,8 +60,10 @@ impl RankIo {
         });
         let storage = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let link = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let (storage_port, link_port) = (storage.local_addr()?.port(), link.local_addr()?.port());
-        let (storage_settings, link_settings) = (Arc::clone(&settings), Arc::clone(&settings));
+        let storage_port = storage.local_addr()?.port();
+        let link_port = link.local_addr()?.port();
+        let storage_settings = Arc::clone(&settings);
+        let link_settings = Arc::clone(&settings);
         let tasks = vec![
             tokio::spawn(async move {
                 while let Ok((rank, _)) = storage.accept().await {

@@ -90,7 +90,7 @@ fn assert_healthy_for_a_week(node: &NodeView) {
             at_ms: digest.at_ms + elapsed_ms,
             ..digest.clone()
         };
-        let digests = Vec::from_iter(node.telemetry.iter().map(later));
+        let digests: Vec<_> = node.telemetry.iter().map(later).collect();
         assert_eq!(monitor.observe(&digests, &context), [], "{elapsed_ms} ms");
     }
 }

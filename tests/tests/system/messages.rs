@@ -23,7 +23,7 @@ fn start_webhook(
         for stream in listener.incoming().flatten() {
             let mut reader = BufReader::new(&stream);
             let lines = reader.by_ref().lines().map_while(Result::ok);
-            let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
             let header = |name| head.iter().find_map(|line| line.strip_prefix(name));
             let length = header("content-length: ").map_or(0, |text| text.parse().unwrap());
             let status = status.load(Ordering::SeqCst);
@@ -71,11 +71,10 @@ async fn subscribed_cluster(origin: &str, sendmail: &Path, short_detectors: bool
 async fn notification_survives_failover_and_failing_receiver() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let origin = format!("http://{}", listener.local_addr().unwrap());
-    let (status, mail_dir) = (Arc::new(AtomicU16::new(503)), tempfile::tempdir().unwrap());
-    let (requests, sendmail) = (
-        start_webhook(listener, Arc::clone(&status)),
-        mail_dir.path().join("sendmail"),
-    );
+    let status = Arc::new(AtomicU16::new(503));
+    let mail_dir = tempfile::tempdir().unwrap();
+    let requests = start_webhook(listener, Arc::clone(&status));
+    let sendmail = mail_dir.path().join("sendmail");
     let mut cluster = subscribed_cluster(&origin, &sendmail, true).await;
     let disallowed = ["notify", "set", "--to", "http://127.0.0.1:1/"];
     let refused = cluster.berth(&disallowed).await.unwrap();
@@ -128,10 +127,8 @@ mod smoke {
     async fn sweep_notification_names_failed_parameters_and_error() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let origin = format!("http://{}", listener.local_addr().unwrap());
-        let (requests, dir) = (
-            start_webhook(listener, Arc::new(AtomicU16::new(204))),
-            tempfile::tempdir().unwrap(),
-        );
+        let requests = start_webhook(listener, Arc::new(AtomicU16::new(204)));
+        let dir = tempfile::tempdir().unwrap();
         let cluster = subscribed_cluster(&origin, &dir.path().join("sendmail"), false).await;
         let file = dir.path().join("sweep.toml");
         let job = "command = '[ {lr} = 0.1 ] || { echo ValueError: diverged; echo closing >&2; exit 1; }'\n\

@@ -75,7 +75,8 @@ async fn gang_restarts_after_its_task_is_killed() {
 
 #[tokio::test]
 async fn terminating_nemesis_stops_its_cluster() {
-    let (dir, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let logs = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nemesis"));
     command
         .args(["--task-kills", "1000", "--dir"])

@@ -21,10 +21,8 @@ pub(crate) fn check_release(release: &str, args: &[&str]) {
 
 /// Runs a script of `tests/released`.
 pub(crate) fn run_script(script: &str, fixtures: &[PathBuf], args: &[&str]) {
-    let (binaries, scratch) = (
-        TestBinaries::find().unwrap(),
-        ScratchDir::new(None).unwrap(),
-    );
+    let binaries = TestBinaries::find().unwrap();
+    let scratch = ScratchDir::new(None).unwrap();
     let output = Command::new(install_environment("grpc").unwrap().join("bin/python"))
         .arg("-B")
         .arg(fixtures_dir().join(script))
@@ -34,10 +32,8 @@ pub(crate) fn run_script(script: &str, fixtures: &[PathBuf], args: &[&str]) {
         .args(args)
         .output()
         .unwrap();
-    let (stderr, logs) = (
-        String::from_utf8_lossy(&output.stderr),
-        scratch.path().display(),
-    );
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let logs = scratch.path().display();
     assert!(
         output.status.success(),
         "{script} {fixtures:?}: {stderr}\nlogs are kept in {logs}"

@@ -12,7 +12,8 @@ use berth_tests::wait;
 
 #[tokio::test]
 async fn runbooks_repair_cluster_while_job_runs() {
-    let (dir, mut ports) = (tempfile::tempdir().unwrap(), PortAllocator::new());
+    let dir = tempfile::tempdir().unwrap();
+    let mut ports = PortAllocator::new();
     let bin_dir = TestBinaries::find().unwrap().berth.with_file_name("");
     let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/runbooks"));
     script.args([(); 2].map(|()| ports.allocate().unwrap().to_string()));

@@ -10,10 +10,8 @@ use berth_tests::{examples, streams, wait};
 use serde_json::Value;
 
 async fn run_example(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (environment, (_gateway, address)) = (
-        examples::install_environment("serving")?,
-        streams::start_gateway(cluster).await?,
-    );
+    let environment = examples::install_environment("serving")?;
+    let (_gateway, address) = streams::start_gateway(cluster).await?;
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/serving");
     for file in std::fs::read_dir(example)?
         .flatten()

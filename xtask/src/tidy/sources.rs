@@ -115,7 +115,8 @@ impl SourceVisitor {
         signature: proc_macro2::Span,
         block: &syn::Block,
     ) {
-        let (start, end) = (signature.start().line, block.span().end().line);
+        let start = signature.start().line;
+        let end = block.span().end().line;
         let lines = end - start + 1;
         if lines > MAX_FUNCTION_LINES {
             self.violations.push((

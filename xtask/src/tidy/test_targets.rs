@@ -105,7 +105,8 @@ mod tests {
 
     #[test]
     fn disabled_tests_are_reported() {
-        let (lib, bin) = (("src/a.rs", "#[test]"), ("src/main.rs", "#[test]"));
+        let lib = ("src/a.rs", "#[test]");
+        let bin = ("src/main.rs", "#[test]");
         assert_eq!(count_violations("", &[lib, bin]), 0);
         assert_eq!(count_violations("lib.test = false", &[lib, bin]), 1);
         assert_eq!(count_violations("[[bin]]\ntest = false", &[lib, bin]), 1);

@@ -88,7 +88,8 @@ impl PendingFence {
             // SAFETY: the box from below, which the library gives back once.
             drop(unsafe { Box::from_raw(data.cast::<Vec<u8>>()) });
         }
-        let (bytes, length) = (data.as_ptr(), data.len());
+        let bytes = data.as_ptr();
+        let length = data.len();
         let boxed_data = Box::into_raw(Box::new(data)).cast();
         // SAFETY: the callback and its argument came together, and any thread may call it, once. The bytes live until `free`.
         unsafe {
@@ -227,7 +228,8 @@ impl PmixServer {
             NoCallback,
             usize,
         ) -> c_int;
-        let (namespace, info) = (self.namespace.as_ptr(), to_raw_infos(job));
+        let namespace = self.namespace.as_ptr();
+        let info = to_raw_infos(job);
         // SAFETY: the standard's signature. The library has copied `info` when it returns.
         self.call(
             "PMIx_server_register_nspace",
@@ -251,7 +253,8 @@ impl PmixServer {
         type SetupForkFn = unsafe extern "C" fn(&RawProc, &mut *mut *mut c_char) -> c_int;
         let namespace = self.namespace;
         let process = RawProc { namespace, rank };
-        let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
+        let uid = rustix::process::geteuid();
+        let gid = rustix::process::getegid();
         // SAFETY: the standard's signature.
         self.call(
             "PMIx_server_register_client",
@@ -259,7 +262,8 @@ impl PmixServer {
                 register(&process, uid.as_raw(), gid.as_raw(), 0, null(), 0)
             },
         )?;
-        let (mut next, mut variables) = (null_mut(), Vec::new());
+        let mut next = null_mut();
+        let mut variables = Vec::new();
         // SAFETY: the standard's signature.
         self.call("PMIx_server_setup_fork", |setup: SetupForkFn| unsafe {
             setup(&process, &mut next)

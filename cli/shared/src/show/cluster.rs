@@ -121,9 +121,10 @@ fn learned_stage_text(policy: &PolicyView) -> String {
 }
 
 fn planning_text(status: &StatusView) -> String {
-    let policy = match status.policy.is_empty() {
-        true => String::new(),
-        false => format!("{}, ", status.policy),
+    let policy = if status.policy.is_empty() {
+        String::new()
+    } else {
+        format!("{}, ", status.policy)
     };
     let last_ms = status.rounds.1 as f64 / 1000.0;
     format!(

@@ -27,9 +27,13 @@ fn cell(value: &Value) -> String {
         Value::Null => quoted(""),
         Value::Number(number) => number.to_string(),
         Value::String(text) => text_cell(text),
-        Value::Array(items) if items.iter().all(Value::is_string) => {
-            text_cell(&Vec::from_iter(items.iter().filter_map(Value::as_str)).join(" "))
-        }
+        Value::Array(items) if items.iter().all(Value::is_string) => text_cell(
+            &items
+                .iter()
+                .filter_map(Value::as_str)
+                .collect::<Vec<_>>()
+                .join(" "),
+        ),
         other => quoted(&other.to_string()),
     }
 }
@@ -59,17 +63,21 @@ fn items(value: &Value) -> &[Value] {
     let list = value
         .as_array()
         .or(only_field.and_then(|(_, list)| list.as_array()));
-    (list.or(known_list)).map_or(std::slice::from_ref(value), Vec::as_slice)
+    list.or(known_list)
+        .map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
 /// Renders `value` as CSV. `columns` is filled in if empty, and otherwise reused, so that all records of a stream line
 /// up.
 pub(super) fn render(value: &Value, heading: bool, columns: &mut Vec<String>) -> String {
-    let rows = Vec::from_iter(items(value).iter().map(|item| {
-        let mut row = Map::new();
-        flatten("", item, &mut row);
-        row
-    }));
+    let rows: Vec<_> = items(value)
+        .iter()
+        .map(|item| {
+            let mut row = Map::new();
+            flatten("", item, &mut row);
+            row
+        })
+        .collect();
     let all_keys = Map::from_iter(
         rows.iter()
             .flat_map(Map::keys)
@@ -96,7 +104,7 @@ pub(super) fn render(value: &Value, heading: bool, columns: &mut Vec<String>) ->
         columns.sort_by_key(|key| key.starts_with("gpu_hours_by_model."));
     }
     let line = |cell: &dyn Fn(&String) -> String| {
-        Vec::from_iter(columns.iter().map(cell)).join(",") + "\n"
+        columns.iter().map(cell).collect::<Vec<_>>().join(",") + "\n"
     };
     let heading = (heading && !columns.is_empty()).then(|| line(&|key| text_cell(key)));
     let rows = rows

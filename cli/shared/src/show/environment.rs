@@ -45,7 +45,12 @@ pub(super) fn text(spec: &JobSpec) -> String {
         ("pinned", image.pinned),
         (
             "mounts",
-            Vec::from_iter(image.mounts.iter().map(ToString::to_string)).join(" "),
+            image
+                .mounts
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" "),
         ),
         ("upload", upload.unwrap_or_default()),
         ("download", environment.download.join(" ")),

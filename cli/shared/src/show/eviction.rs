@@ -51,7 +51,8 @@ pub fn summary(printer: &OutputPrinter, jobs: &[JobView]) -> String {
             .filter(|job| job.checkpoints_first == checkpoints_first);
         matching.map(gpu_hours).fold(0.0, |sum, hours| sum + hours)
     };
-    let (lost, at_risk) = (sum(false), sum(true));
+    let lost = sum(false);
+    let at_risk = sum(true);
     let job_count = match jobs.len() {
         1 => "1 job".to_owned(),
         n => format!("{n} jobs"),
@@ -84,9 +85,10 @@ fn consequence(job: &JobView) -> String {
         Some(checkpoint) => format!("resumes from step {}", checkpoint.step),
         None => "starts from the beginning".to_owned(),
     };
-    match job.checkpoints_first {
-        true => format!("is asked to checkpoint first; otherwise {resume_point}"),
-        false => resume_point,
+    if job.checkpoints_first {
+        format!("is asked to checkpoint first; otherwise {resume_point}")
+    } else {
+        resume_point
     }
 }
 

@@ -142,7 +142,7 @@ pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOut
     }
     text.push_str(&field_list(&[("parameters", parameters_text(job))]));
     if let Some(pods) = &spec.pods {
-        let names = Vec::from_iter(pods.members.iter().map(|pod| &*pod.name));
+        let names: Vec<_> = pods.members.iter().map(|pod| &*pod.name).collect();
         text.push_str(&field_list(&[(
             "pods",
             format!("{} in {}", names.join(", "), pods.namespace),
@@ -206,10 +206,10 @@ fn overview_text(job: &JobView, now_ms: u64) -> String {
         ("time", time_text(job, now_ms)),
         (
             "limit",
-            (Some(spec.time_limit_ms)
+            Some(spec.time_limit_ms)
                 .filter(|ms| *ms > 0)
-                .map(duration_text))
-            .unwrap_or_default(),
+                .map(duration_text)
+                .unwrap_or_default(),
         ),
         ("restarts", restarts_text(job)),
         (
@@ -254,16 +254,21 @@ fn quantity_text(thousandths: u64, unit: &str) -> String {
 
 /// Shell-quotes a word that is empty, or contains whitespace or a single quote.
 fn quoted(word: &str) -> String {
-    match word.is_empty() || word.contains(|c: char| c.is_whitespace() || c == '\'') {
-        true => shlex::try_quote(word).map_or_else(|_| word.to_owned(), Into::into),
-        false => word.to_owned(),
+    if word.is_empty() || word.contains(|c: char| c.is_whitespace() || c == '\'') {
+        shlex::try_quote(word).map_or_else(|_| word.to_owned(), Into::into)
+    } else {
+        word.to_owned()
     }
 }
 
 /// Formats an array element's parameters, such as `LR=0.1 NAME='a b'`.
 fn parameters_text(job: &JobView) -> String {
     let value = |(name, value): (&String, &String)| format!("{name}={}", quoted(value));
-    Vec::from_iter(job.parameters.iter().map(value)).join(" ")
+    job.parameters
+        .iter()
+        .map(value)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn group_text(group: &GroupSpec) -> String {
@@ -298,7 +303,11 @@ fn group_text(group: &GroupSpec) -> String {
     let attributes: String = attributes.into_iter().flatten().collect();
     let command = match (shell_script(&group.command), group.command.as_slice()) {
         (Some(text), _) => text.trim().to_owned(),
-        (None, words) => Vec::from_iter(words.iter().map(|word| quoted(word))).join(" "),
+        (None, words) => words
+            .iter()
+            .map(|word| quoted(word))
+            .collect::<Vec<_>>()
+            .join(" "),
     };
     format!(
         "{}: {size} x ({}){attributes}: {command}",
@@ -380,7 +389,11 @@ pub(crate) fn borrowed_text(job: &JobView) -> String {
 
 fn generation_text(generation: &berth_types::Generation) -> String {
     let list = |ranks: &[berth_types::Rank]| {
-        Vec::from_iter(ranks.iter().map(ToString::to_string)).join(", ")
+        ranks
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(", ")
     };
     let activity = match (generation.is_forming, &generation.loss) {
         (true, _) => "regroup",
@@ -401,11 +414,11 @@ fn generation_text(generation: &berth_types::Generation) -> String {
 /// Renders the most recent steps. The JSON form has all of them.
 fn steps_text(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> String {
     const MAX_SHOWN: usize = 20;
-    let steps = Vec::from_iter(
-        job.steps
-            .iter()
-            .filter(|step| step.number != berth_types::slurm_job::SCRIPT_STEP),
-    );
+    let steps: Vec<_> = job
+        .steps
+        .iter()
+        .filter(|step| step.number != berth_types::slurm_job::SCRIPT_STEP)
+        .collect();
     let title = match steps.len() {
         0 => return String::new(),
         1..=MAX_SHOWN => "steps".to_owned(),

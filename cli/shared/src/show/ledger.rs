@@ -33,8 +33,9 @@ fn description(class: TimeClass) -> &'static str {
 /// Renders `berth job ID --ledger`.
 pub fn for_job(printer: &OutputPrinter, ledger: &JobLedger) -> CommandOutput {
     let allocated = ledger.classes.total();
-    let rows = (ledger.classes.classes()).map(|(class, time)| {
-        let (hours, share) = (hours(time), percent(time, allocated));
+    let rows = ledger.classes.classes().map(|(class, time)| {
+        let hours = hours(time);
+        let share = percent(time, allocated);
         vec![
             class.as_str().into(),
             hours,
@@ -110,9 +111,10 @@ pub fn report(printer: &OutputPrinter, report: &GoodputReport) -> CommandOutput 
             percent(time[TimeClass::Productive], time.total()),
         ]);
         row.extend(usage_cells(&used));
-        match printer.is_wide() {
-            true => row.extend(time.classes().map(|(_, part)| percent(part, time.total()))),
-            false => row.push(main_losses(time)),
+        if printer.is_wide() {
+            row.extend(time.classes().map(|(_, part)| percent(part, time.total())))
+        } else {
+            row.push(main_losses(time))
         }
         row
     });
@@ -122,7 +124,8 @@ pub fn report(printer: &OutputPrinter, report: &GoodputReport) -> CommandOutput 
         .filter(|h| *h != "LOST TO")
         .collect();
     let table = printer.table(&headings, rows, &right_aligned);
-    let (from, to) = (rfc3339(report.from_ms), rfc3339(report.to_ms));
+    let from = rfc3339(report.from_ms);
+    let to = rfc3339(report.to_ms);
     CommandOutput {
         text: format!(
             "from {from} to {to}\n\n{table}{}",

@@ -25,7 +25,7 @@ pub fn format_number(value: f64) -> String {
 /// Returns the names of the metrics that a job list shows.
 pub(super) fn columns<'j>(printer: &OutputPrinter, jobs: &'j [JobView]) -> Vec<&'j str> {
     let elements = jobs.iter().filter(|job| job.element.is_some());
-    let names = BTreeSet::from_iter(elements.flat_map(|job| job.metrics.keys()));
+    let names: BTreeSet<_> = elements.flat_map(|job| job.metrics.keys()).collect();
     let limit = if printer.is_wide() {
         usize::MAX
     } else {
@@ -36,10 +36,8 @@ pub(super) fn columns<'j>(printer: &OutputPrinter, jobs: &'j [JobView]) -> Vec<&
 
 /// True if the job list omits some metrics.
 pub fn has_hidden_metrics(printer: &OutputPrinter, jobs: &[JobView]) -> bool {
-    let (shown, elements) = (
-        columns(printer, jobs),
-        jobs.iter().filter(|job| job.element.is_some()),
-    );
+    let shown = columns(printer, jobs);
+    let elements = jobs.iter().filter(|job| job.element.is_some());
     let mut names = elements.flat_map(|job| job.metrics.keys());
     names.any(|name| !shown.contains(&name.as_str()))
 }
@@ -72,8 +70,15 @@ pub fn table(printer: &OutputPrinter, job: &JobCurves) -> CommandOutput {
             row.or_insert_with(|| vec![None; job.figures.len()])[column] = Some(*value);
         }
     }
-    let names = Vec::from_iter(job.figures.iter().map(|series| series.name.clone()));
-    let headings = Vec::from_iter(["STEP"].into_iter().chain(names.iter().map(String::as_str)));
+    let names: Vec<_> = job
+        .figures
+        .iter()
+        .map(|series| series.name.clone())
+        .collect();
+    let headings: Vec<_> = ["STEP"]
+        .into_iter()
+        .chain(names.iter().map(String::as_str))
+        .collect();
     let rows = steps.iter().map(|(step, values)| {
         let cells = values
             .iter()

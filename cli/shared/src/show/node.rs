@@ -321,5 +321,11 @@ fn counted_resources_text(node: &NodeView) -> String {
                 .trim_end_matches(" of")
         )
     };
-    Vec::from_iter(node.spec.counted.as_map().iter().map(line)).join(", ")
+    node.spec
+        .counted
+        .as_map()
+        .iter()
+        .map(line)
+        .collect::<Vec<_>>()
+        .join(", ")
 }

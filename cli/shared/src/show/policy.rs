@@ -159,10 +159,8 @@ fn placement_text(printer: &OutputPrinter, report: &PlacementReport) -> String {
             0 => "estimate".to_owned(),
             runs => pluralise(runs, "run"),
         };
-        let (speed, error) = (
-            format!("{:.2}", row.speed),
-            format!("±{:.0}%", 100.0 * row.log_sd),
-        );
+        let speed = format!("{:.2}", row.speed);
+        let error = format!("±{:.0}%", 100.0 * row.log_sd);
         vec![
             row.family.clone(),
             row.gpu_model.clone(),
@@ -180,10 +178,8 @@ fn placement_text(printer: &OutputPrinter, report: &PlacementReport) -> String {
         let gpu = row
             .gpu
             .map_or_else(|| "all".to_owned(), |gpu| gpu.to_string());
-        let (speed, faults) = (
-            format!("{:.2}", row.speed),
-            format!("{:.2}", row.faults_per_month),
-        );
+        let speed = format!("{:.2}", row.speed);
+        let faults = format!("{:.2}", row.faults_per_month);
         vec![row.node.clone(), gpu, speed, faults, row.evidence.clone()]
     });
     add_table(
@@ -329,9 +325,10 @@ fn artifact_json(artifact: &PolicyArtifact) -> Value {
 
 /// Explains the learned policy's decision for a job, with each feature's contribution.
 pub fn explanation(printer: &OutputPrinter, explanation: &PolicyExplanation) -> CommandOutput {
-    let decided_by = match explanation.counted {
-        true => "learned policy",
-        false => "configured policy",
+    let decided_by = if explanation.counted {
+        "learned policy"
+    } else {
+        "configured policy"
     };
     // The network scores sizes and GPU models, and some jobs have only one option.
     let score = match explanation.configuration.as_str() {

@@ -27,7 +27,8 @@ const OPTIONAL_HEADINGS: [&str; 11] = [
 ];
 
 fn settings(queue: &QueueView) -> Value {
-    let (quota, limits) = (queue.quota, queue.limits.clone());
+    let quota = queue.quota;
+    let limits = queue.limits.clone();
     Value::from_iter(QueueConfig { quota, limits }.settings())
 }
 
@@ -60,13 +61,13 @@ pub fn list(printer: &OutputPrinter, queues: &[QueueView]) -> CommandOutput {
         .into_iter()
         .filter(|_| has_limits),
     );
-    let settings = Vec::from_iter(queues.iter().map(settings));
+    let settings: Vec<_> = queues.iter().map(settings).collect();
     let is_set = |heading: &&str| {
         settings
             .iter()
             .any(|queue| setting_cells(queue, &[heading]) != ["-"])
     };
-    let optional = Vec::from_iter(OPTIONAL_HEADINGS.into_iter().filter(is_set));
+    let optional: Vec<_> = OPTIONAL_HEADINGS.into_iter().filter(is_set).collect();
     headings.extend(&optional);
     let rows = queues.iter().zip(settings).map(|(queue, mut settings)| {
         settings["state"] = queue.limits.state.name().into();
@@ -103,9 +104,13 @@ fn limit_cells(limits: &QueueLimits) -> [String; 5] {
     let users = Some(&limits.users).filter(|users| !users.is_empty());
     [
         time.map_or("none".to_owned(), exact_duration),
-        (limits.max_priority).map_or("any".to_owned(), |max| format!("up to {max}")),
+        limits
+            .max_priority
+            .map_or("any".to_owned(), |max| format!("up to {max}")),
         users.map_or("all".to_owned(), |users| users.join(",")),
-        (Some(limits.idle_limit_ms).filter(|ms| *ms > 0)).map_or("none".to_owned(), exact_duration),
+        Some(limits.idle_limit_ms)
+            .filter(|ms| *ms > 0)
+            .map_or("none".to_owned(), exact_duration),
         limits.share_gpus.name().to_owned(),
     ]
 }

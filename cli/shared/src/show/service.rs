@@ -23,7 +23,8 @@ fn missed_percent(traffic: ServiceTraffic) -> String {
 /// Renders `berth services`.
 pub fn list(printer: &OutputPrinter, jobs: &[JobView]) -> CommandOutput {
     let rows = jobs.iter().filter_map(|job| {
-        let (spec, service) = (job.spec.service.as_ref()?, job.service.as_ref()?);
+        let spec = job.spec.service.as_ref()?;
+        let service = job.service.as_ref()?;
         let per_minute =
             |t: ServiceTraffic| (t.requests * 60_000).div_ceil(t.span_ms.max(1)).to_string();
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
@@ -73,16 +74,19 @@ pub(super) fn text(printer: &OutputPrinter, job: &JobView) -> String {
         ("target", spec.target_text()),
         (
             "max concurrency",
-            (spec.max_concurrency.map(|max| max.to_string())).unwrap_or_default(),
+            spec.max_concurrency
+                .map(|max| max.to_string())
+                .unwrap_or_default(),
         ),
         ("ready", spec.ready.to_string()),
         ("url", service.urls.join(", ")),
         ("models", service.models.join(", ")),
         ("requests", service.traffic.map(traffic).unwrap_or_default()),
     ]);
-    match service.replicas.is_empty() {
-        true => text,
-        false => format!("{text}\n{}", replica_table(printer, service)),
+    if service.replicas.is_empty() {
+        text
+    } else {
+        format!("{text}\n{}", replica_table(printer, service))
     }
 }
 

@@ -40,7 +40,7 @@ fn team_settings(team: &Team) -> Value {
 /// Returns the team names from the root down to `name`, which may have been deleted. Paths sort in tree order.
 fn team_path<'c>(config: &'c SiteConfig, name: &'c str) -> Vec<&'c str> {
     let ancestors = config.lineage(name).skip(1).map(|(name, _)| name.as_str());
-    let mut path = Vec::from_iter([name].into_iter().chain(ancestors));
+    let mut path: Vec<_> = [name].into_iter().chain(ancestors).collect();
     path.reverse();
     path
 }
@@ -115,7 +115,8 @@ pub fn list(
         .values()
         .filter(|_| printer.is_human_readable())
         .map(|team| {
-            let (settings, budget) = (&team["settings"], &team["budget"]);
+            let settings = &team["settings"];
+            let budget = &team["budget"];
             let weight = settings.get("weight").unwrap_or(&team["weight"]);
             let mut row = vec![
                 indented(team, "name"),
@@ -167,11 +168,16 @@ pub fn qos(printer: &OutputPrinter, config: &SiteConfig) -> CommandOutput {
         "PREEMPTED BY",
         "USERS",
     ];
-    let entries = Vec::from_iter(config.qos.iter().map(|(name, qos)| {
-        let mut value = settings(qos);
-        (value["name"], value["priority"]) = (json!(name), json!(qos.priority));
-        value
-    }));
+    let entries: Vec<_> = config
+        .qos
+        .iter()
+        .map(|(name, qos)| {
+            let mut value = settings(qos);
+            value["name"] = json!(name);
+            value["priority"] = json!(qos.priority);
+            value
+        })
+        .collect();
     CommandOutput {
         text: printer.table(
             &headings,
@@ -193,7 +199,7 @@ fn usage_rows(config: &SiteConfig, usage: &TeamUsage, models: &BTreeSet<&str>) -
             groups.entry(key).or_default().push(row);
         }
     }
-    Vec::from_iter(groups.iter().map(|((path, user), rows)| {
+    groups.iter().map(|((path, user), rows)| {
         let sum = |ms: &dyn Fn(&TeamUsageRow) -> u64| hours(rows.iter().copied().map(ms).fold(0, u64::saturating_add));
         let model_hours = |model: &str| sum(&|row| row.gpu_ms_by_model.get(model).copied().unwrap_or(0));
         json!({
@@ -204,7 +210,7 @@ fn usage_rows(config: &SiteConfig, usage: &TeamUsage, models: &BTreeSet<&str>) -
             "cpu_hours": sum(&|row| row.cpu_ms),
             "gpu_hours_by_model": Value::from_iter(models.iter().map(|model| (*model, model_hours(model)))),
         })
-    }))
+    }).collect()
 }
 
 /// Allocated time by team and user. The wide table has a column for each GPU model.
@@ -238,10 +244,11 @@ pub fn usage(printer: &OutputPrinter, config: &SiteConfig, usage: &TeamUsage) ->
             );
             cells
         });
-    let model_headings = Vec::from_iter(models.iter().map(|model| printable(model)));
+    let model_headings: Vec<_> = models.iter().map(|model| printable(model)).collect();
     let mut headings = vec!["TEAM", "USER", "GPU-HOURS", "CPU-HOURS"];
     headings.extend(model_headings.iter().map(String::as_str));
-    let (from, until) = (rfc3339(usage.from_ms), rfc3339(usage.to_ms));
+    let from = rfc3339(usage.from_ms);
+    let until = rfc3339(usage.to_ms);
     let mut text = printer.table(&headings, cells, &headings[2..]);
     if printer.heading {
         text = format!("{total:.2} GPU-hours allocated from {from} to {until}\n\n{text}");

@@ -14,12 +14,10 @@ pub fn now_ms() -> u64 {
 /// Formats a duration as Slurm does: `0:05`, `12:34`, `1:02:03`, `2-01:02:03`.
 pub fn duration_text(ms: u64) -> String {
     let total_seconds = ms / 1000;
-    let (days, hours, minutes, seconds) = (
-        total_seconds / 86_400,
-        total_seconds / 3_600 % 24,
-        total_seconds / 60 % 60,
-        total_seconds % 60,
-    );
+    let days = total_seconds / 86_400;
+    let hours = total_seconds / 3_600 % 24;
+    let minutes = total_seconds / 60 % 60;
+    let seconds = total_seconds % 60;
     match (days, hours) {
         (0, 0) => format!("{minutes}:{seconds:02}"),
         (0, _) => format!("{hours}:{minutes:02}:{seconds:02}"),

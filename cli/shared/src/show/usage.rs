@@ -46,9 +46,12 @@ fn mem_limit_bytes(job: &JobView) -> u64 {
 /// Returns the usage cells for a row in a list of jobs or attempts.
 pub(super) fn cells(job: &JobView, used: Option<MeasuredUsage>) -> [String; 4] {
     let used = used.unwrap_or_default();
-    let peak = |is_known: bool, peak_bytes, limit_bytes| match is_known {
-        true => peak_text(peak_bytes, limit_bytes),
-        false => "-".to_owned(),
+    let peak = |is_known: bool, peak_bytes, limit_bytes| {
+        if is_known {
+            peak_text(peak_bytes, limit_bytes)
+        } else {
+            "-".to_owned()
+        }
     };
     [
         percent(used.utilisation()),
@@ -108,7 +111,11 @@ pub(super) fn text(job: &JobView) -> String {
     text.push_str(&field_list(&[
         (
             "GPUs",
-            Vec::from_iter(exclusive.into_iter().chain(shared)).join("; "),
+            exclusive
+                .into_iter()
+                .chain(shared)
+                .collect::<Vec<_>>()
+                .join("; "),
         ),
         ("GPU memory", gpu_memory.unwrap_or_default()),
         (
@@ -158,7 +165,9 @@ mod tests {
         let spec = Arc::make_mut(&mut job.spec);
         spec.time_limit_ms = 24 * HOUR_MS;
         let requested = &mut spec.groups[0].resources;
-        (requested.milligpu, requested.millicpu, requested.mem_bytes) = (2_000, 16_000, 64 * GIB);
+        requested.milligpu = 2_000;
+        requested.millicpu = 16_000;
+        requested.mem_bytes = 64 * GIB;
         job
     }
 

@@ -13,9 +13,10 @@ use super::time::duration_text;
 /// Returns the job's run time, or its expected run time if that is longer and the job has not ended.
 fn duration_ms(job: &JobView, now_ms: u64) -> u64 {
     let elapsed_ms = run_time_ms(job, now_ms);
-    match job.state.is_final() {
-        true => elapsed_ms,
-        false => elapsed_ms.max(job.spec.expected_ms),
+    if job.state.is_final() {
+        elapsed_ms
+    } else {
+        elapsed_ms.max(job.spec.expected_ms)
     }
 }
 

@@ -242,7 +242,9 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             EngineEffect::RecordEnd(exit) => {
                 self.guarded.exit = Some(exit);
                 self.guard.watch(&self.guarded);
-                let (context, client, step) = (self.context, self.client, self.guarded.clone());
+                let context = self.context;
+                let client = self.client;
+                let step = self.guarded.clone();
                 self.spawn(async move {
                     record_end(context, client, &step, exit).await;
                     Some(DriverEvent::Engine(EngineInput::EndRecorded))
@@ -302,8 +304,9 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             let (connection, handle) =
                 StepConnection::new(self.guarded.attach_target(*worker), request);
             self.handles.push(handle.clone());
-            let (client, events, is_relayed) =
-                (self.client, self.events.clone(), self.spec.is_relayed);
+            let client = self.client;
+            let events = self.events.clone();
+            let is_relayed = self.spec.is_relayed;
             self.spawn(async move {
                 let print = |data: &[u8], is_stderr| {
                     _ = events.send(DriverEvent::Output(host, data.to_vec(), is_stderr))
@@ -330,12 +333,10 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             ..self.record.clone()
         };
         record.workers.dedup();
-        let (client, job, user, fallback_number) = (
-            self.client,
-            JobId(self.guarded.job),
-            self.context.user(),
-            self.fallback_number,
-        );
+        let client = self.client;
+        let job = JobId(self.guarded.job);
+        let user = self.context.user();
+        let fallback_number = self.fallback_number;
         let number = async move {
             client
                 .change(job, Change::BeginStep((&record).into()), &user)
@@ -358,10 +359,8 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
     }
 
     fn begin(&mut self, number: u32) -> Result<(), String> {
-        let (mut enclosing, workers) = (
-            EnclosingResources::from_env(self.guarded.job),
-            self.workers(),
-        );
+        let mut enclosing = EnclosingResources::from_env(self.guarded.job);
+        let workers = self.workers();
         for (worker, request) in workers.iter().zip(&self.requests) {
             enclosing.add(*worker, request);
         }
@@ -379,8 +378,9 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
                 enclosing.to_env_var(),
             ],
         })?;
-        (self.signals, self.stdin, self.streams) =
-            (terminal::signals(), launch.input, Some(launch.streams));
+        self.signals = terminal::signals();
+        self.stdin = launch.input;
+        self.streams = Some(launch.streams);
         self.unread_bytes = launch
             .stdin_hosts
             .into_iter()
@@ -523,9 +523,10 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             Ok(ended) => CloseReason::Ended(ended),
             Err(Error::Api(error)) if error.reason == "GPUS_BUSY" => {
                 // Agents send `PipeError::Busy` in both cases, so only the text differs.
-                match error.message.contains("image") {
-                    true => CloseReason::Fetching,
-                    false => CloseReason::Busy,
+                if error.message.contains("image") {
+                    CloseReason::Fetching
+                } else {
+                    CloseReason::Busy
                 }
             }
             Err(error) => {

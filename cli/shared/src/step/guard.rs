@@ -51,7 +51,8 @@ pub struct StepGuard(Option<Child>);
 impl StepGuard {
     /// Starts the guard process.
     pub fn start(context: &CommandContext) -> Self {
-        let (mut command, global) = (Command::new("/proc/self/exe"), &context.global);
+        let mut command = Command::new("/proc/self/exe");
+        let global = &context.global;
         command.arg0("berth").arg("guard-step");
         command.args(global.addr.iter().flat_map(|addr| ["--addr", addr]));
         for (flag, dir) in [("--dir", &global.dir), ("--tls-dir", &global.tls_dir)] {

@@ -46,7 +46,8 @@ impl OutputStreams {
         append: bool,
     ) -> Result<Self, String> {
         let mut sinks: Vec<Box<dyn Write>> = vec![Box::new(io::stdout()), Box::new(io::stderr())];
-        let (mut files, mut by_rank) = (BTreeMap::new(), Vec::new());
+        let mut files = BTreeMap::new();
+        let mut by_rank = Vec::new();
         for task in tasks {
             let mut outputs = [(0, Vec::new()), (1, Vec::new())];
             for (stream, (sink, _)) in task.streams[1..].iter().zip(&mut outputs) {
@@ -83,9 +84,10 @@ impl OutputStreams {
             .rposition(is_line_end)
             .map(|end| buffer.len() + end + 1);
         buffer.extend_from_slice(data);
-        let end = match self.line_buffered && buffer.len() < MAX_LINE_BYTES {
-            true => end.unwrap_or(0),
-            false => end.filter(|_| self.line_buffered).unwrap_or(buffer.len()),
+        let end = if self.line_buffered && buffer.len() < MAX_LINE_BYTES {
+            end.unwrap_or(0)
+        } else {
+            end.filter(|_| self.line_buffered).unwrap_or(buffer.len())
         };
         self.write(rank, is_stderr, end);
     }
@@ -104,7 +106,7 @@ impl OutputStreams {
 
     fn write(&mut self, rank: usize, is_stderr: bool, bytes: usize) {
         let (sink, buffer) = &mut self.by_rank[rank][usize::from(is_stderr)];
-        let mut text = Vec::from_iter(buffer.drain(..bytes.min(buffer.len())));
+        let mut text: Vec<_> = buffer.drain(..bytes.min(buffer.len())).collect();
         if let Some(width) = self.label_width {
             let prefix = format!("{rank:>width$}: ");
             let lines = text.split_inclusive(|byte| *byte == b'\n');

@@ -73,7 +73,9 @@ pub async fn forward_input(handle: StepHandle, is_raw: bool) {
             }
         }
     });
-    let (mut sent, mut at_line_start, mut escape_pending) = (0u64, true, false);
+    let mut sent = 0u64;
+    let mut at_line_start = true;
+    let mut escape_pending = false;
     let mut consumed = handle.consumed.clone();
     while let Some(data) = receiver.recv().await {
         let mut data = data;
@@ -127,7 +129,8 @@ pub(crate) fn signals() -> mpsc::UnboundedReceiver<Signal> {
 
 /// Forwards signals and terminal resizes. Returns if a termination signal cannot be delivered.
 pub async fn forward_signals(handle: StepHandle) -> CliError {
-    let (mut signals, mut undelivered) = (signals(), FuturesUnordered::new());
+    let mut signals = signals();
+    let mut undelivered = FuturesUnordered::new();
     loop {
         let signal = tokio::select! {
             Some(signal) = signals.recv() => signal,

@@ -114,7 +114,8 @@ fn page_commands(markdown: &str) -> Vec<(String, bool)> {
     let mut add = |line: &str, inline| {
         found.extend(commands(line).into_iter().map(|command| (command, inline)));
     };
-    let (mut block, mut is_transcript) = (String::new(), false);
+    let mut block = String::new();
+    let mut is_transcript = false;
     for event in Parser::new_ext(markdown, Options::ENABLE_TABLES) {
         match event {
             Event::Code(code) => add(&code, true),
@@ -175,7 +176,8 @@ fn markdown_files(path: PathBuf) -> Vec<PathBuf> {
 #[test]
 fn every_command_in_the_manual_parses() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let (mut count, mut report) = (0, String::new());
+    let mut count = 0;
+    let mut report = String::new();
     for path in PAGES
         .iter()
         .flat_map(|page| markdown_files(root.join(page)))

@@ -65,9 +65,10 @@ fn section(command: &Command, parent: &Command, level: &str) -> String {
 fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
     let shown = args.filter(|arg| !arg.is_hide_set() && arg.get_id() != "help");
     let rows: String = shown.map(row).collect();
-    match rows.is_empty() {
-        true => rows,
-        false => format!("\n| argument | meaning |\n| --- | --- |\n{rows}"),
+    if rows.is_empty() {
+        rows
+    } else {
+        format!("\n| argument | meaning |\n| --- | --- |\n{rows}")
     }
 }
 
@@ -91,7 +92,9 @@ fn row(arg: &Arg) -> String {
             meaning += &format!(" [values: {}]", values.join(", "));
         }
         let default = arg.get_default_values().first();
-        if let Some(default) = default.filter(|_| !arg.is_hide_default_value_set()) {
+        if let Some(default) = default
+            && !arg.is_hide_default_value_set()
+        {
             meaning += &format!(" [default: {}]", default.to_string_lossy());
         }
     }

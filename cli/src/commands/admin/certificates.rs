@@ -34,7 +34,8 @@ pub(crate) fn init(context: &CommandContext, args: &InitArgs) -> CliResult {
     let signed = authority.issue(&admin, now, lifetime_ms(AccessRole::Admin))?;
     berth_tls::save_identity(&admin_dir, &authority, &signed)?;
     let value = json!({ "authority": dir, "admin": args.admin, "tls_dir": admin_dir });
-    let (dir, admin_dir) = (dir.display(), admin_dir.display());
+    let dir = dir.display();
+    let admin_dir = admin_dir.display();
     let text = format!(
         "created the cluster's certificate authority in {dir}\n\
          \n\
@@ -82,9 +83,10 @@ pub(crate) async fn token(context: &CommandContext, action: TokenAction) -> CliR
     };
     let response = context.client()?.create_token(request).await?;
     let masters = context.address()?.masters.join(",");
-    let name_flag = match name.ends_with('*') {
-        true => " --name NAME",
-        false => "",
+    let name_flag = if name.ends_with('*') {
+        " --name NAME"
+    } else {
+        ""
     };
     let text = format!(
         "{token}\n\n\
@@ -391,7 +393,8 @@ fn render_list(printer: &OutputPrinter, certificates: &[CertificateView]) -> Com
             let mut value =
                 certificate_json(&cert.identity, cert.serial, cert.issued_ms, cert.expires_ms);
             if !has_issue_record(cert) {
-                (value["issued"], value["expires"]) = (Value::Null, Value::Null);
+                value["issued"] = Value::Null;
+                value["expires"] = Value::Null;
             }
             value["revoked"] = cert.revoked.into();
             value
@@ -415,9 +418,10 @@ fn render_list(printer: &OutputPrinter, certificates: &[CertificateView]) -> Com
 async fn renew(masters: &[String], dialler: &Dialler, force: bool) -> Result<(), CliError> {
     let mut last_error = None;
     for address in masters {
-        let renewed = match force {
-            true => berth_tls::renew(dialler, address).await,
-            false => berth_tls::renew_if_due(dialler, address).await.map(drop),
+        let renewed = if force {
+            berth_tls::renew(dialler, address).await
+        } else {
+            berth_tls::renew_if_due(dialler, address).await.map(drop)
         };
         match renewed {
             Ok(()) => return Ok(()),

@@ -56,9 +56,10 @@ pub(crate) async fn run(context: &CommandContext, action: Option<PolicySubcomman
         }
         (PolicyChange::Mode(PolicyMode::Canary(CanaryScope::Queue(queue))), _) => {
             let queues = client.queues().await?;
-            let hint = match queues.iter().any(|other| other.name == *queue) {
-                true => "",
-                false => "; this queue is not configured and has no jobs",
+            let hint = if queues.iter().any(|other| other.name == *queue) {
+                ""
+            } else {
+                "; this queue is not configured and has no jobs"
             };
             text + hint
         }

@@ -56,14 +56,10 @@ fn apply_queue_settings(config: &mut SiteConfig, args: &QueueSetArgs) -> Result<
             .values_mut()
             .for_each(|queue| queue.limits.is_default = false);
     }
-    let (queue, change) = (
-        config.queues.entry(args.name.clone()).or_default(),
-        args.to_change(),
-    );
-    (queue.quota, queue.limits) = (
-        queue.quota.with_change(&change),
-        queue.limits.clone().with_change(&change),
-    );
+    let queue = config.queues.entry(args.name.clone()).or_default();
+    let change = args.to_change();
+    queue.quota = queue.quota.with_change(&change);
+    queue.limits = queue.limits.clone().with_change(&change);
     queue
         .apply_flags(&args.settings.given())
         .map_err(site::flag_error)

@@ -68,7 +68,8 @@ async fn list_teams(
             .split(|byte| *byte == 0)
             .any(|name| name == group.as_bytes())
     };
-    let (mut roles, mut shown) = (BTreeMap::new(), BTreeSet::new());
+    let mut roles = BTreeMap::new();
+    let mut shown = BTreeSet::new();
     for (name, team) in &config.teams {
         let is_default = config.default_teams.get(&user) == Some(name);
         if team
@@ -102,7 +103,7 @@ fn set_team(config: &mut SiteConfig, args: &TeamSetArgs) -> Result<(), CliError>
     let added = args.add_members.iter().map(|user| user.trim().to_owned());
     team.members
         .extend(added.filter(|user| members.insert(user.clone())));
-    let removed = BTreeSet::from_iter(args.remove_members.iter().map(|user| user.trim()));
+    let removed: BTreeSet<_> = args.remove_members.iter().map(|user| user.trim()).collect();
     if let Some(user) = removed.iter().find(|user| !members.contains(**user)) {
         return Err(not_found(
             format!("`{user}` is not among the members of `{}`", args.team),
@@ -147,7 +148,13 @@ fn change_qos(config: &mut SiteConfig, action: &QosAction) -> Result<(), CliErro
 }
 
 fn check_unused(config: &SiteConfig, deleted: &str) -> Result<(), CliError> {
-    match Vec::from_iter(config.validate().into_iter().map(|error| error.field)).as_slice() {
+    match config
+        .validate()
+        .into_iter()
+        .map(|error| error.field)
+        .collect::<Vec<_>>()
+        .as_slice()
+    {
         [] => Ok(()),
         fields => Err(CliError::local(
             format!("`{deleted}` is still named by {}", abbreviate(fields)),
@@ -173,7 +180,8 @@ pub(super) async fn edit_config(
     context: &CommandContext,
     change: &mut dyn FnMut(&mut SiteConfig) -> Result<(), CliError>,
 ) -> Result<CommandOutput, CliError> {
-    let (client, start) = (context.client()?, std::time::Instant::now());
+    let client = context.client()?;
+    let start = std::time::Instant::now();
     let (mut before, mut revision) = client.config().await?;
     loop {
         let mut after = before.clone();
@@ -210,16 +218,15 @@ pub(super) async fn edit_config(
 }
 
 async fn run_config(context: &CommandContext, action: ConfigAction) -> CliResult {
-    let (mut kept, mut code) = (Vec::new(), 0);
+    let mut kept = Vec::new();
+    let mut code = 0;
     let output = match action {
         ConfigAction::Export => team::export(&context.client()?.config().await?.0),
         ConfigAction::Check { file } => {
             let config = site::parse(&read_site_file(&file)?)
                 .map_err(|errors| invalid_file(&file, &errors))?;
-            let (queues, teams) = (
-                pluralise(config.queues.len(), "queue"),
-                pluralise(config.teams.len(), "team"),
-            );
+            let queues = pluralise(config.queues.len(), "queue");
+            let teams = pluralise(config.teams.len(), "team");
             let file = file.display().to_string();
             CommandOutput {
                 text: format!(
@@ -231,7 +238,8 @@ async fn run_config(context: &CommandContext, action: ConfigAction) -> CliResult
             }
         }
         ConfigAction::Diff(args) => {
-            let (text, client) = (read_site_file(&args.file)?, context.client()?);
+            let text = read_site_file(&args.file)?;
+            let client = context.client()?;
             let (before, after);
             (before, _) = client.config().await?;
             (after, kept) = desired_config(&args, &text, &before)?;
@@ -291,9 +299,10 @@ fn invalid_file(path: &Path, message: &dyn std::fmt::Display) -> CliError {
 }
 
 fn read_site_file(path: &Path) -> Result<String, CliError> {
-    let input: Box<dyn Read> = match path == "-" {
-        true => Box::new(std::io::stdin()),
-        false => Box::new(std::fs::File::open(path).map_err(|error| invalid_file(path, &error))?),
+    let input: Box<dyn Read> = if path == "-" {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(std::fs::File::open(path).map_err(|error| invalid_file(path, &error))?)
     };
     let mut bytes = Vec::new();
     match input

@@ -8,14 +8,16 @@ use crate::show::{cluster, ledger, team};
 
 pub(crate) async fn status(context: &CommandContext) -> CliResult {
     let client = context.client()?;
-    let (status, policy) = (client.status().await?, client.policy().await?);
+    let status = client.status().await?;
+    let policy = client.policy().await?;
     let output = cluster::status(&context.printer, &status, &policy);
     context.printer.print(&output)?;
     Ok(0)
 }
 
 pub(crate) async fn report(context: &CommandContext, args: &ReportArgs) -> CliResult {
-    let (client, until_ms) = (context.client()?, args.until.map(|until| until.at_ms));
+    let client = context.client()?;
+    let until_ms = args.until.map(|until| until.at_ms);
     let output = match (args.by.as_str(), until_ms) {
         ("queue", None) => ledger::report(
             &context.printer,

@@ -21,7 +21,8 @@ pub(super) async fn run(
     candidate: Option<&Path>,
     dry_run: bool,
 ) -> CliResult {
-    let (program, client) = (find_binary(TRAINER)?, context.client()?);
+    let program = find_binary(TRAINER)?;
+    let client = context.client()?;
     // The directory must be private to its owner: a backup contains the environment of every job.
     let scratch = tempfile::Builder::new()
         .prefix("berth-train-")
@@ -73,7 +74,8 @@ pub(super) async fn run(
             .change_policy(change, &training.summary, &context.user())
             .await?;
     }
-    if let Some(replay) = training.replay.filter(|_| !dry_run)
+    if let Some(replay) = training.replay
+        && !dry_run
         && let Err(error) = client.record_replay(replay).await
     {
         text += &format!("\nthe replay of the last week is not kept: {error}");

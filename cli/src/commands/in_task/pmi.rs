@@ -24,7 +24,8 @@ pub(crate) fn required_env<T: std::str::FromStr>(name: &str) -> Result<T, CliErr
 
 /// Serves the tasks of this job for as long as its first one runs.
 pub(crate) fn serve() -> CliResult {
-    let (host, port): (String, u16) = (required_env("MASTER_ADDR")?, required_env("MASTER_PORT")?);
+    let host: String = required_env("MASTER_ADDR")?;
+    let port: u16 = required_env("MASTER_PORT")?;
     let size = required_env("WORLD_SIZE")?;
     let address = format!("{host}:{port}");
     let listener = TcpListener::bind(&address);
@@ -32,7 +33,8 @@ pub(crate) fn serve() -> CliResult {
         listener.map_err(|e| CliError::local(format!("cannot listen on {address}: {e}"), ""))?;
     let server = Arc::new(PmiServer::for_gang(size));
     loop {
-        let ((stream, _), server) = (listener.accept()?, Arc::clone(&server));
+        let (stream, _) = listener.accept()?;
+        let server = Arc::clone(&server);
         // PMI-1 clients state their own rank. A client that disconnects reports its own error.
         std::thread::Builder::new()
             .stack_size(STACK_BYTES)

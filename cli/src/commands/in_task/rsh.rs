@@ -22,7 +22,8 @@ pub(crate) async fn run(context: &CommandContext, args: &[String]) -> CliResult 
             CliError::usage(format!("{name} is not set"), hint)
         })
     };
-    let (job, hosts) = (variable("BERTH_JOB_ID")?, variable("BERTH_HOSTS")?);
+    let job = variable("BERTH_JOB_ID")?;
+    let hosts = variable("BERTH_HOSTS")?;
     let Some((host, command)) = split_host_and_command(args) else {
         return Err(CliError::usage("no host", "as for ssh: HOST COMMAND"));
     };

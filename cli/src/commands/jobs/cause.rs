@@ -47,15 +47,12 @@ fn describe(job: &JobView, cause: &RootCause) -> String {
     });
     let id = display_id(job);
     let logs = format!("berth logs {id} --attempt {epoch}");
-    let mut text = match cause.is_secondary {
-        false => {
-            format!(
-                "worker {rank}{location} failed first; its last lines (`{logs} --rank {rank}`):"
-            )
-        }
-        true => format!(
+    let mut text = if cause.is_secondary {
+        format!(
             "worker {rank}{location} lost a connection, and no other worker reported an error (`{logs} --all`); its last lines:"
-        ),
+        )
+    } else {
+        format!("worker {rank}{location} failed first; its last lines (`{logs} --rank {rank}`):")
     };
     for line in lines {
         text += "\n  ";

@@ -70,7 +70,9 @@ async fn change_each(
 ) -> CliResult {
     let client = context.client()?;
     let user = context.user();
-    let (mut done, mut code, mut resubmitted) = (Vec::new(), 0, BTreeMap::new());
+    let mut done = Vec::new();
+    let mut code = 0;
+    let mut resubmitted = BTreeMap::new();
     for (text, change) in ids.iter().zip(changes) {
         let changed = async {
             let id = match unmaterialised_element(&client, text).await? {
@@ -313,7 +315,10 @@ pub(crate) async fn cancel(context: &CommandContext, args: &CancelArgs) -> CliRe
     let mut code = 0;
     // Names need a confirmation each. Ids are cancelled concurrently, so that the calls share a log flush.
     let are_ids = args.ids.iter().all(|id| id.parse::<u64>().is_ok());
-    let calls = (args.ids.iter()).map(|id| cancel_one(&client, id, &user, args.yes));
+    let calls = args
+        .ids
+        .iter()
+        .map(|id| cancel_one(&client, id, &user, args.yes));
     let mut results = stream::iter(calls).buffered(if are_ids { CANCEL_CONCURRENCY } else { 1 });
     while let Some(result) = results.next().await {
         match result {

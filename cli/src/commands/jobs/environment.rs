@@ -28,7 +28,8 @@ pub(super) fn current() -> EnvVars {
 /// Warns about variables that the jobs will lack. Does so in every output format, because scripts that submit sweeps
 /// need it most.
 pub(super) fn warn_of_missing<'a>(specs: impl IntoIterator<Item = &'a JobSpec>) {
-    let (submitter, mut missing) = (current(), MissingEnv::default());
+    let submitter = current();
+    let mut missing = MissingEnv::default();
     for spec in specs {
         let upload = super::upload::for_job(spec).map_or("", |upload| &upload.directory);
         let directory = Path::new(upload).join(&spec.work_dir);
@@ -44,7 +45,10 @@ pub(super) fn warn_of_missing<'a>(specs: impl IntoIterator<Item = &'a JobSpec>) 
 
 /// Gives the job the submitter's active venv or Conda environment, unless the job has an image or sets its own.
 pub(super) fn inherit_virtual_env(spec: &mut JobSpec, submitter: &EnvVars) {
-    let has_image = (spec.setup.as_ref()).is_some_and(|setup| setup.image.is_some());
+    let has_image = spec
+        .setup
+        .as_ref()
+        .is_some_and(|setup| setup.image.is_some());
     if has_image || spec.env.contains_key(VENV) || spec.env.contains_key(CONDA) {
         return;
     }

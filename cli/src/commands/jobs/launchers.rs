@@ -25,7 +25,8 @@ pub(crate) fn run(context: &CommandContext, action: Option<LaunchersAction>) -> 
         return Ok(0);
     }
     let available = launchers.all(&LocalFiles);
-    let (mut rows, mut values) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut values = Vec::new();
     for launcher in &available {
         let source = launcher.file.as_ref();
         let source = source.map_or("berth".to_owned(), |file| file.display().to_string());

@@ -46,9 +46,10 @@ pub(crate) async fn list(context: &CommandContext, args: &JobsArgs) -> CliResult
     filter.finished |= is_table && filter.array.is_some() && filter.states.is_empty();
     loop {
         // Tables show running jobs first. Scripts get the newest first, and sort for themselves.
-        let (mut jobs, next) = match is_human && filter.states.is_empty() {
-            true => page_for_table(&client, &filter, teams).await?,
-            false => list_for_teams(&client, &filter, teams).await?,
+        let (mut jobs, next) = if is_human && filter.states.is_empty() {
+            page_for_table(&client, &filter, teams).await?
+        } else {
+            list_for_teams(&client, &filter, teams).await?
         };
         if is_human {
             sort_finished_last(&mut jobs);
@@ -223,9 +224,10 @@ async fn page_for_table(
         ..filter.clone()
     };
     let is_first = filter.page_token.is_none();
-    let mut jobs = match is_first {
-        true => list_for_teams(client, &placed, teams).await?.0,
-        false => Vec::new(),
+    let mut jobs = if is_first {
+        list_for_teams(client, &placed, teams).await?.0
+    } else {
+        Vec::new()
     };
     let placed_count = u32::try_from(jobs.len()).unwrap_or(u32::MAX);
     let Some(remaining @ 1..) = filter.limit.checked_sub(placed_count) else {
@@ -267,9 +269,10 @@ async fn page_for_table(
 pub(crate) async fn show(context: &CommandContext, id: &str, with_ledger: bool) -> CliResult {
     let client = context.client()?;
     let job = find(&client, id).await?;
-    let output = match with_ledger {
-        true => ledger::for_job(&context.printer, &client.ledger(job.id).await?),
-        false => detail(&context.printer, &job, now_ms()),
+    let output = if with_ledger {
+        ledger::for_job(&context.printer, &client.ledger(job.id).await?)
+    } else {
+        detail(&context.printer, &job, now_ms())
     };
     print_with_cause(
         context,

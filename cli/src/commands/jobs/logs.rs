@@ -22,7 +22,8 @@ use crate::failure::{CliError, CliResult};
 pub(crate) async fn show(context: &CommandContext, args: &LogsArgs) -> CliResult {
     let client = context.client()?;
     let requested = find(&client, &args.id).await?;
-    let (id, job) = (requested.id, client.resolve_replica(requested).await?);
+    let id = requested.id;
+    let job = client.resolve_replica(requested).await?;
     if job.id != id && context.printer.is_human_readable() {
         note(&format!("replica {} of service {id}:", job.id));
     }
@@ -122,7 +123,8 @@ async fn print_all_workers(
         terminal.notice(OutputNotice::TooManyWorkers(job.id, workers));
         workers = MAX_FOLLOWED;
     }
-    let (sink, attempt) = (&Mutex::new(terminal), Some(epoch.0));
+    let sink = &Mutex::new(terminal);
+    let attempt = Some(epoch.0);
     let copies = (0..workers).map(|rank| async move {
         let request = LogsRequest {
             rank,
@@ -142,7 +144,8 @@ async fn print_all_workers(
         )
     });
     let concurrency = if request.follow { workers as usize } else { 1 };
-    let (mut copies, mut result) = (stream::iter(copies).buffer_unordered(concurrency), Ok(()));
+    let mut copies = stream::iter(copies).buffer_unordered(concurrency);
+    let mut result = Ok(());
     while let Some((rank, copied)) = copies.next().await {
         match copied {
             Err(Error::Api(error)) => {

@@ -29,7 +29,8 @@ fn notify_settings(subscription: &Subscription) -> Result<Option<NotifySettings>
 }
 
 pub(crate) async fn run(context: &CommandContext, action: Option<NotifyAction>) -> CliResult {
-    let (client, user) = (context.client()?, context.user());
+    let client = context.client()?;
+    let user = context.user();
     let subscription = client.subscription(&user).await?;
     let text = match action {
         None => return context.printer.print(&render(&subscription)?).map(|()| 0),

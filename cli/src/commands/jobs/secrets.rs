@@ -101,7 +101,9 @@ async fn list(context: &CommandContext, user: String) -> CliResult {
 
 fn read_value(name: &str, file: Option<&Path>) -> Result<Vec<u8>, CliError> {
     // Read enough for an oversized value to be rejected, even after its line ending is trimmed.
-    let (stdin, limit, mut value) = (std::io::stdin(), MAX_SECRET_BYTES as u64 + 8, Vec::new());
+    let stdin = std::io::stdin();
+    let limit = MAX_SECRET_BYTES as u64 + 8;
+    let mut value = Vec::new();
     if let Some(path) = file {
         let read =
             std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut value));

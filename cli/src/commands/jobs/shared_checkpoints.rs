@@ -26,8 +26,9 @@ const HINT: &str = "give each job its own directory, such as \"out/$BERTH_JOB_ID
 /// Prints at most one note on jobs that have just been submitted.
 pub(super) async fn warn(client: &Client, submitted: Vec<(JobId, &JobSpec)>) {
     let shared = submitted.into_iter();
-    let shared =
-        Vec::from_iter(shared.filter_map(|(id, spec)| Some((id, spec, shared_pattern(spec)?))));
+    let shared: Vec<_> = shared
+        .filter_map(|(id, spec)| Some((id, spec, shared_pattern(spec)?)))
+        .collect();
     let Some((first, ..)) = shared.first() else {
         return;
     };
@@ -87,11 +88,13 @@ fn shared_pattern(spec: &JobSpec) -> Option<PathBuf> {
 /// True if a match of one pattern can be, or lie in, a match of the other. Text between wildcards is not compared.
 fn overlap(left: &Path, right: &Path) -> bool {
     fn literal_affixes(name: &str) -> Option<(&str, &str)> {
-        let (first, last) = (name.find(['*', '?', '['])?, name.rfind(['*', '?', ']'])?);
+        let first = name.find(['*', '?', '['])?;
+        let last = name.rfind(['*', '?', ']'])?;
         Some((&name[..first], &name[last + 1..]))
     }
     left.iter().zip(right).all(|(left, right)| {
-        let (left, right) = (left.to_string_lossy(), right.to_string_lossy());
+        let left = left.to_string_lossy();
+        let right = right.to_string_lossy();
         match (literal_affixes(&left), literal_affixes(&right)) {
             (None, None) => left == right,
             (Some((start, end)), None) => right.starts_with(start) && right.ends_with(end),
@@ -123,7 +126,8 @@ mod tests {
             ("/w/out/*.pt", "/w/out/[0-9].h5", false),
             ("/w/a/*", "/w/b/*", false),
         ] {
-            let (left, right) = (Path::new(left), Path::new(right));
+            let left = Path::new(left);
+            let right = Path::new(right);
             assert_eq!([overlap(left, right), overlap(right, left)], [expected; 2]);
         }
     }

@@ -88,13 +88,14 @@ async fn run_step(context: &CommandContext, id: &str, args: RunArgs) -> CliResul
     if ranks == 0 {
         return Err(CliError::usage("0 workers", "at least 1"));
     }
-    let resources = match args.overlap {
-        true => None,
-        false => Some(rank_resources(
+    let resources = if args.overlap {
+        None
+    } else {
+        Some(rank_resources(
             &job.spec,
             &args,
             ranks.div_ceil(workers.max(1)),
-        )?),
+        )?)
     };
     // A step started from outside the job gets only the job's own environment.
     let is_inside = std::env::var("BERTH_JOB_ID").ok() == Some(job.id.to_string());
@@ -334,7 +335,8 @@ async fn run_interactive(context: &CommandContext, args: RunArgs) -> CliResult {
     }
     let client = context.client()?;
     let (mut spec, after) = submit::spec_from_command(&client, args).await?;
-    let (id, size) = (new_step_id(), terminal::size());
+    let id = new_step_id();
+    let size = terminal::size();
     let cells = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
     Arc::make_mut(spec.origin.get_or_insert_default()).terminal = Some(TerminalSpec {
         step: id.clone(),
@@ -379,7 +381,8 @@ async fn run_interactive(context: &CommandContext, args: RunArgs) -> CliResult {
 
 /// Waits until the job is running or has ended, printing its pending reason meanwhile.
 async fn wait_while_pending(client: &Client, id: JobId) -> Result<JobView, CliError> {
-    let (start, mut reported) = (Instant::now(), String::new());
+    let start = Instant::now();
+    let mut reported = String::new();
     loop {
         let job = client.job(id).await?;
         let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
@@ -414,7 +417,8 @@ pub(crate) async fn forward(context: &CommandContext, args: &ForwardArgs) -> Cli
     let attempt = running_attempt(&job)?;
     // The masters would deny access only at the first connection.
     if is_hidden(&job) {
-        let (id, owner) = (job.id, &job.spec.user);
+        let id = job.id;
+        let owner = &job.spec.user;
         return Err(CliError::local(
             format!("job {id} is {owner}'s"),
             format!("ask {owner} or an admin"),

@@ -91,7 +91,8 @@ async fn wait_for_all(
     accepted: &AcceptedWorkflow,
     logs: bool,
 ) -> CliResult {
-    let (mut code, mut skipped) = (0, BTreeSet::new());
+    let mut code = 0;
+    let mut skipped = BTreeSet::new();
     for (job, id) in workflow.jobs.iter().zip(&accepted.jobs) {
         if job.spec.service.is_some() {
             code = code.max(crate::commands::services::wait(client, *id, logs).await?);
@@ -168,9 +169,12 @@ fn announce_all(
     } else {
         ""
     };
-    let line = |(key, id): (&String, &JobId)| match args.parsable {
-        true => format!("{id}\n"),
-        false => format!("Submitted job {id} ({key}){suffix}\n"),
+    let line = |(key, id): (&String, &JobId)| {
+        if args.parsable {
+            format!("{id}\n")
+        } else {
+            format!("Submitted job {id} ({key}){suffix}\n")
+        }
     };
     let value = |(key, id): (&String, &JobId)| json!({ "key": key, "id": id.to_string() });
     context.printer.print(&CommandOutput {
@@ -294,9 +298,10 @@ pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> CliResult {
     note(&format!("job {id}"));
     advice::print_script_notes(&spec);
     // With a head worker, or in an allocation, the other workers only serve the first.
-    let workers = match spec.min_workers() > 1 && !spec.has_head() && !spec.tasks.allocation {
-        true => OutputRanks::All,
-        false => OutputRanks::First,
+    let workers = if spec.min_workers() > 1 && !spec.has_head() && !spec.tasks.allocation {
+        OutputRanks::All
+    } else {
+        OutputRanks::First
     };
     match wait(context, &client, id, Some(workers), input.as_ref()).await {
         // End the job like a program whose output pipe has closed, as in `berth run … | head -1`.

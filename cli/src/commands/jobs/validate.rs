@@ -15,7 +15,11 @@ pub(crate) fn validate(context: &CommandContext, args: &ValidateArgs) -> CliResu
     let workflow = read_workflow(&args.file, &args.set, None)?;
     if context.printer.is_human_readable() {
         advice::print_value_notes(&workflow);
-        let mut specs = Vec::from_iter(workflow.jobs.iter().map(|job| JobSpec::clone(&job.spec)));
+        let mut specs: Vec<_> = workflow
+            .jobs
+            .iter()
+            .map(|job| JobSpec::clone(&job.spec))
+            .collect();
         let submitter = environment::current();
         specs
             .iter_mut()

@@ -18,7 +18,9 @@ use crate::show::{CommandOutput, OutputFormat, metrics};
 
 /// `berth wait`.
 pub(crate) async fn run(context: &CommandContext, args: &WaitArgs) -> CliResult {
-    let (client, mut jobs, mut code) = (context.client()?, Vec::new(), 0);
+    let client = context.client()?;
+    let mut jobs = Vec::new();
+    let mut code = 0;
     for id in &args.ids {
         jobs.push(find(&client, id).await?);
     }
@@ -58,10 +60,8 @@ pub(crate) async fn run(context: &CommandContext, args: &WaitArgs) -> CliResult 
 
 async fn finish_output(client: &Client, job: &JobView, args: &WaitArgs) -> CommandOutput {
     let mut value = berth_job::json::summary(job);
-    if let Some(folder) = args
-        .fetch
-        .as_ref()
-        .filter(|_| !(args.each && job.array.is_some()))
+    if let Some(folder) = args.fetch.as_ref()
+        && !(args.each && job.array.is_some())
     {
         let options = FetchOptions {
             dest: folder.join(display_id(job)),
@@ -74,7 +74,8 @@ async fn finish_output(client: &Client, job: &JobView, args: &WaitArgs) -> Comma
             value["fetch_error"] = error.to_string().into();
         }
     }
-    let (state, reason) = (state_name(job.state), printable(&job.reason_text));
+    let state = state_name(job.state);
+    let reason = printable(&job.reason_text);
     CommandOutput {
         text: format!("job {} {state}: {reason}\n", display_id(job)),
         json: value,

@@ -52,10 +52,14 @@ fn spec_from_args(args: &UpArgs, dir: &Path) -> Result<LocalClusterSpec, CliErro
             memory: args.memory_per_agent.clone(),
         },
         invited: args.invite.clone(),
-        settings: Vec::from_iter(args.webhooks.iter().map(|hosts| {
-            let hosts = hosts.iter().filter(|host| !host.is_empty()).cloned();
-            ("messages", "hosts", Vec::from_iter(hosts).into())
-        })),
+        settings: args
+            .webhooks
+            .iter()
+            .map(|hosts| {
+                let hosts = hosts.iter().filter(|host| !host.is_empty()).cloned();
+                ("messages", "hosts", Vec::from_iter(hosts).into())
+            })
+            .collect(),
     })
 }
 
@@ -178,7 +182,8 @@ pub(crate) async fn dev(context: &CommandContext, args: &DevArgs) -> CliResult {
     let running = async {
         let nodes = started.wait_ready(DEV_READY_TIMEOUT).await?;
         let address = started.cluster.masters.first().map(|m| m.address.clone());
-        let (address, gpus) = (address.unwrap_or_default(), gpus::describe(&nodes));
+        let address = address.unwrap_or_default();
+        let gpus = gpus::describe(&nodes);
         note(&format!(
             "one master at {address} and one agent run in {}, with {gpus}; Ctrl-C ends them",
             dir.display()

@@ -35,10 +35,8 @@ pub(super) async fn up(context: &CommandContext, timeout: Duration) -> CliResult
             hint,
         ));
     }
-    let (client, deadline) = (
-        Client::new(vec![ADDRESS.to_owned()], timeout),
-        Instant::now() + timeout,
-    );
+    let client = Client::new(vec![ADDRESS.to_owned()], timeout);
+    let deadline = Instant::now() + timeout;
     let nodes = loop {
         let nodes = client.nodes().await?;
         if nodes.iter().any(cluster::is_registered) {

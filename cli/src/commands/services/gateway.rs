@@ -31,13 +31,14 @@ async fn open_listener(
 
 fn default_url(address: SocketAddr, has_tls: bool) -> String {
     let scheme = if has_tls { "https" } else { "http" };
-    match address.ip().is_unspecified() {
-        true => format!(
+    if address.ip().is_unspecified() {
+        format!(
             "{scheme}://{}:{}",
             rustix::system::uname().nodename().to_string_lossy(),
             address.port()
-        ),
-        false => format!("{scheme}://{address}"),
+        )
+    } else {
+        format!("{scheme}://{address}")
     }
 }
 
@@ -73,7 +74,8 @@ pub(crate) async fn run(context: &CommandContext, args: args::GatewayArgs) -> Cl
             maximum,
         },
     );
-    let (shutdown, address) = (shutdown_signal()?, context.address()?);
+    let shutdown = shutdown_signal()?;
+    let address = context.address()?;
     let client = address.client(REPORT_TIMEOUT)?;
     let listener = open_listener("listen", args.listen, args.replace).await?;
     let metrics = match args.metrics {

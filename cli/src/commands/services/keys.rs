@@ -12,10 +12,8 @@ use crate::show::CommandOutput;
 use crate::show::time::{now_ms, rfc3339};
 
 pub(crate) async fn run(context: &CommandContext, args: KeyArgs) -> CliResult {
-    let (client, user) = (
-        context.client()?,
-        args.user.unwrap_or_else(|| context.user()),
-    );
+    let client = context.client()?;
+    let user = args.user.unwrap_or_else(|| context.user());
     let existing = client.keys(&user).await?;
     let key = |name: &str| AccessKey {
         user: user.clone(),
@@ -57,10 +55,8 @@ pub(crate) async fn run(context: &CommandContext, args: KeyArgs) -> CliResult {
             )?;
         }
         KeyAction::Delete { name } => {
-            let (message, hint) = (
-                format!("{user} has no key `{name}`"),
-                "`berth key list` shows them".to_owned(),
-            );
+            let message = format!("{user} has no key `{name}`");
+            let hint = "`berth key list` shows them".to_owned();
             return Err(CliError::NotFound { message, hint });
         }
         KeyAction::List => list(context, &existing)?,
@@ -92,7 +88,9 @@ async fn create(
     if !key.services.is_empty() {
         let running = client.services().await.unwrap_or_default();
         let is_running = |name: &String| {
-            (running.iter()).any(|job| job.spec.user == key.user && job.spec.name == *name)
+            running
+                .iter()
+                .any(|job| job.spec.user == key.user && job.spec.name == *name)
         };
         for name in key.services.iter().filter(|name| !is_running(name)) {
             note(&format!(
@@ -105,9 +103,10 @@ async fn create(
     value["key"] = secret.as_str().into();
     context.printer.print_message(&secret, value, &secret)?;
     if context.printer.is_human_readable() {
-        let scope = match key.services.is_empty() {
-            true => format!("all services of {}", key.user),
-            false => key.services.join(", "),
+        let scope = if key.services.is_empty() {
+            format!("all services of {}", key.user)
+        } else {
+            key.services.join(", ")
         };
         let until = key.expires_ms.map(|ms| format!(" until {}", rfc3339(ms)));
         note(&format!(
@@ -124,13 +123,15 @@ fn key_json(key: &AccessKey) -> Value {
 
 fn list(context: &CommandContext, keys: &[AccessKey]) -> Result<(), CliError> {
     let rows = keys.iter().map(|key| {
-        let expires = match key.has_expired(now_ms()) {
-            true => "expired".to_owned(),
-            false => key.expires_ms.map_or("never".to_owned(), rfc3339),
+        let expires = if key.has_expired(now_ms()) {
+            "expired".to_owned()
+        } else {
+            key.expires_ms.map_or("never".to_owned(), rfc3339)
         };
-        let services = match key.services.is_empty() {
-            true => "(all)".to_owned(),
-            false => key.services.join(","),
+        let services = if key.services.is_empty() {
+            "(all)".to_owned()
+        } else {
+            key.services.join(",")
         };
         let used = key.used_ms.map_or("-".to_owned(), rfc3339);
         vec![

@@ -40,7 +40,8 @@ pub(super) async fn wait(client: &Client, id: JobId, logs: bool) -> CliResult {
 }
 
 async fn follow(client: &Client, id: JobId) -> CliResult {
-    let (mut reported, mut stable_since) = (std::collections::BTreeSet::new(), Instant::now());
+    let mut reported = std::collections::BTreeSet::new();
+    let mut stable_since = Instant::now();
     loop {
         let job = client.job(id).await?;
         let Some(service) = job.service.as_ref().filter(|_| !job.state.is_final()) else {

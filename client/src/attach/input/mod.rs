@@ -52,8 +52,10 @@ pub async fn forward_stdin(
     source: &ReplayableInput,
     warn: impl Fn(&str),
 ) -> InputError {
-    let (mut fed_epoch, mut pause) = (Epoch(0), MIN_POLL_INTERVAL);
-    let (mut failing_since, mut has_warned) = (None, false);
+    let mut fed_epoch = Epoch(0);
+    let mut pause = MIN_POLL_INTERVAL;
+    let mut failing_since = None;
+    let mut has_warned = false;
     loop {
         // Lookup errors are reported by whoever follows the job.
         let view = client.job(job).await.ok();
@@ -114,7 +116,9 @@ async fn feed(
     let (outbox, mut responses) = client.attach(&target).await.map_err(FeedError::from)?;
     send(&outbox, to_step::Kind::Resume(v1::Resume::default())).await;
     // `next` is the offset to send from: `None` until the step is ready, and after the last chunk.
-    let (mut incoming, mut next, mut consumed) = (FrameDecoder::default(), None, 0);
+    let mut incoming = FrameDecoder::default();
+    let mut next = None;
+    let mut consumed = 0;
     loop {
         // Stay within the window, or data would queue in connections that other calls share.
         let offset = next.filter(|next| next + CHUNK_BYTES as u64 <= consumed + WINDOW_BYTES);
@@ -133,7 +137,9 @@ async fn feed(
         while let Some(message) = incoming.next_message::<FromStep>().map_err(unreadable)? {
             match message.kind {
                 Some(from_step::Kind::Ready(ready)) => {
-                    (next, consumed, *pause) = (Some(ready.typed), ready.typed, MIN_POLL_INTERVAL);
+                    next = Some(ready.typed);
+                    consumed = ready.typed;
+                    *pause = MIN_POLL_INTERVAL;
                 }
                 Some(from_step::Kind::Typed(bytes)) => consumed = bytes,
                 Some(from_step::Kind::Ended(_)) => return Ok(()),

@@ -66,7 +66,8 @@ impl ReplayableInput {
 
     fn from_stream(mut stream: impl Read + Send + 'static) -> io::Result<Self> {
         let file = tempfile::tempfile()?;
-        let (copy, read_bytes) = (file.try_clone()?, Arc::new(AtomicU64::new(0)));
+        let copy = file.try_clone()?;
+        let read_bytes = Arc::new(AtomicU64::new(0));
         let (sender, extent) = watch::channel(InputExtent::default());
         let read = Arc::clone(&read_bytes);
         // The thread is detached, since it may block in a read for ever.
@@ -121,11 +122,13 @@ fn spool(
     extent: &watch::Sender<InputExtent>,
     read_bytes: &AtomicU64,
 ) -> io::Result<()> {
-    let (mut buffer, mut bytes) = (vec![0; 2 * CHUNK_BYTES], 0);
+    let mut buffer = vec![0; 2 * CHUNK_BYTES];
+    let mut bytes = 0;
     while !extent.is_closed() {
-        let read = match bytes > read_bytes.load(Ordering::Relaxed) + READ_AHEAD_BYTES {
-            true => Err(ErrorKind::WouldBlock.into()),
-            false => from.read(&mut buffer),
+        let read = if bytes > read_bytes.load(Ordering::Relaxed) + READ_AHEAD_BYTES {
+            Err(ErrorKind::WouldBlock.into())
+        } else {
+            from.read(&mut buffer)
         };
         match read {
             Ok(0) => break,

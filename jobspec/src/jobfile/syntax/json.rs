@@ -152,7 +152,8 @@ fn without_comments(text: &str) -> String {
         if comment_len > 0 {
             let blank = |c| if c == '\n' { '\n' } else { ' ' };
             out.extend(rest[..comment_len].chars().map(blank));
-            (rest, previous) = (&rest[comment_len..], ' ');
+            rest = &rest[comment_len..];
+            previous = ' ';
             continue;
         }
         let escaped = quote == Some('"') && c == '\\';
@@ -167,7 +168,8 @@ fn without_comments(text: &str) -> String {
             _ => {}
         }
         out.push_str(&rest[..length]);
-        (rest, previous) = (&rest[length..], c);
+        rest = &rest[length..];
+        previous = c;
     }
     out
 }

@@ -43,7 +43,8 @@ struct YamlTreeBuilder {
 }
 
 pub(in crate::jobfile) fn parse(text: &str) -> Result<SyntaxNode, DocumentError> {
-    let (mut text, mut parsed_bytes) = (Cow::from(text), 0);
+    let mut text = Cow::from(text);
+    let mut parsed_bytes = 0;
     loop {
         let mut builder = YamlTreeBuilder::default();
         let Some(error) = builder.read(&text)? else {
@@ -288,7 +289,8 @@ fn syntax_error(message: String, hint: &'static str) -> DocumentError {
 }
 
 fn convert_error(error: &ScanError, text: &str) -> DocumentError {
-    let (line, column) = (error.marker().line() as u64, error.marker().col() + 1);
+    let line = error.marker().line() as u64;
+    let column = error.marker().col() + 1;
     if *error.kind() == ErrorKind::RecursionLimitExceeded {
         return DocumentError::TooDeep { line };
     }

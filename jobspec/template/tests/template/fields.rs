@@ -36,7 +36,8 @@ fn placeholders_expand_in_every_field() {
     assert_eq!(expanded.env["WORD"], "pa$BERTH_JOB_ID 0.1");
     assert_eq!(expanded.env["RUN"], "run-0");
     assert_eq!(expanded.env["M"], "org/b[1]%");
-    let (watch, setup) = (expanded.watch.unwrap(), expanded.setup.unwrap());
+    let watch = expanded.watch.unwrap();
+    let setup = expanded.setup.unwrap();
     assert_eq!(watch.pattern, "$HOME/org/b[[]1]%/0.1/step-*");
     assert_eq!(watch.complete, "{name}.0.1");
     assert_eq!(setup.output, "%x/org/b[1]%%-7.txt");

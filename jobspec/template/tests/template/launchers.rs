@@ -45,8 +45,10 @@ fn size_placeholders_follow_current_spec() {
         "1:1 0 1 1 1024 none {x} {gpus}\n"
     );
     let group = &mut spec.groups[0];
-    (group.min_workers, group.max_workers) = (2, 4);
-    (group.resources.milligpu, group.resources.mem_bytes) = (2_000, 5 << 20);
+    group.min_workers = 2;
+    group.max_workers = 4;
+    group.resources.milligpu = 2_000;
+    group.resources.mem_bytes = 5 << 20;
     assert_eq!(
         run(&expand_first(&spec), &[]),
         "2:4 2 2 1 5 none {x} {gpus}\n"
@@ -56,7 +58,8 @@ fn size_placeholders_follow_current_spec() {
 #[test]
 fn head_runs_command_once_service_is_ready() {
     let mut spec = sweep(shell("echo command"), &[]);
-    (spec.groups[0].min_workers, spec.groups[0].max_workers) = (3, 3);
+    spec.groups[0].min_workers = 3;
+    spec.groups[0].max_workers = 3;
     spec.launcher = Some(Arc::new(LauncherSpec {
         name: "cluster".into(),
         prepare: "echo prepare".into(),

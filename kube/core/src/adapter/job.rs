@@ -98,9 +98,10 @@ fn read_job(
         size: Some(size),
         runs_in_waves: spec.completions > Some(spec.concurrent_pods(0)),
         is_inactive: spec.suspend,
-        roles: match is_exclusive(|key| metadata.annotations.contains_key(key)) {
-            true => leader_and_workers(size, spec.template),
-            false => BTreeMap::new(),
+        roles: if is_exclusive(|key| metadata.annotations.contains_key(key)) {
+            leader_and_workers(size, spec.template)
+        } else {
+            BTreeMap::new()
         },
         ..WorkloadOwner::default()
     }

@@ -169,11 +169,11 @@ impl ReplicatedJob {
 
     /// The stage of a role that joins no other. Roles with the same dependencies share it.
     fn own_stage(&self) -> String {
-        let mut awaited = Vec::from_iter(
-            self.depends_on
-                .iter()
-                .map(|dependency| dependency.name.as_str()),
-        );
+        let mut awaited: Vec<_> = self
+            .depends_on
+            .iter()
+            .map(|dependency| dependency.name.as_str())
+            .collect();
         awaited.sort_unstable();
         awaited.join(",")
     }
@@ -185,9 +185,11 @@ impl ReplicatedJob {
         whole: &WorkloadRole,
         is_joint: bool,
     ) -> Vec<(String, WorkloadRole)> {
-        let (spec, mut roles) = (&self.template.spec, Vec::new());
+        let spec = &self.template.spec;
+        let mut roles = Vec::new();
         for index in 0..self.replicas.unwrap_or(1) {
-            let (job, meta) = (format!("{}.{index}", self.name), &spec.template["metadata"]);
+            let job = format!("{}.{index}", self.name);
+            let meta = &spec.template["metadata"];
             let mut annotations = meta["annotations"].as_object().cloned().unwrap_or_default();
             annotations.insert(EXCLUSIVE_TOPOLOGY.into(), key.into());
             annotations.insert(
@@ -238,7 +240,8 @@ fn read_job_set(
         .sum::<u64>()
         <= MAX_EXCLUSIVE_JOBS;
     let is_in_order = set.startup_policy.startup_policy_order == "InOrder";
-    let (mut roles, mut stages) = (BTreeMap::new(), BTreeMap::<&String, String>::new());
+    let mut roles = BTreeMap::new();
+    let mut stages = BTreeMap::<&String, String>::new();
     for job in &jobs {
         let mut ready = job
             .depends_on
@@ -261,10 +264,8 @@ fn read_job_set(
             late_template: joined_stage.map(|_| job.template.spec.template.clone()),
         };
         // A template lacks the anti-affinity that keeps late Jobs apart.
-        let (key, is_joint) = (
-            job.exclusive_key(&metadata),
-            fit_one_gang && joined_stage.is_none(),
-        );
+        let key = job.exclusive_key(&metadata);
+        let is_joint = fit_one_gang && joined_stage.is_none();
         if key.is_none() || is_joint {
             stages.insert(&job.name, role.stage.clone());
         }

@@ -98,7 +98,8 @@ fn read_training_job(job: TrainingJob, settings: &BridgeSettings) -> WorkloadOwn
         .map(|(_, part)| part.replicas.unwrap_or(1))
         .fold(0, u64::saturating_add);
     let roles = parts.into_iter().map(|(name, part)| {
-        let (name, replicas) = (name.to_lowercase(), part.replicas.unwrap_or(1));
+        let name = name.to_lowercase();
+        let replicas = part.replicas.unwrap_or(1);
         let role = WorkloadRole {
             // Only workers can be missing. A minimum that equals their number leaves out a launcher that waits for them.
             count: match min_pods

@@ -79,7 +79,8 @@ fn label(pod: &api::Pod, key: &str) -> Option<String> {
 /// changes none of them keeps the group's placements.
 fn admission_digest(size: Option<u64>, templates: &[&Value], settings: &BridgeSettings) -> String {
     let fields = templates.iter().map(|template| {
-        let (meta, spec) = (&template["metadata"], &template["spec"]);
+        let meta = &template["metadata"];
+        let spec = &template["spec"];
         let keys = ACCOUNTING_KEYS
             .into_iter()
             .chain(settings.queue_labels.iter().map(String::as_str));
@@ -89,7 +90,10 @@ fn admission_digest(size: Option<u64>, templates: &[&Value], settings: &BridgeSe
             .into_iter()
             .flatten()
             .map(|container| &container["resources"]);
-        Vec::from_iter(names.chain(resources).chain([&spec["priorityClassName"]]))
+        names
+            .chain(resources)
+            .chain([&spec["priorityClassName"]])
+            .collect::<Vec<_>>()
     });
     let digest = Sha256::digest(json!([size, Vec::from_iter(fields)]).to_string());
     u32::from_be_bytes([0, 1, 2, 3].map(|index| digest[index])).to_string()

@@ -70,7 +70,8 @@ impl OwnerAdapter for PodGroupAdapter {
 fn pod_group(pod: &api::Pod) -> Option<(ObjectKind, String)> {
     let native = pod.spec.scheduling_group.pod_group_name.as_deref();
     let mut keys = POD_GROUP_KEYS.into_iter();
-    (native.map(|name| (ObjectKind::PodGroup, name.into())))
+    native
+        .map(|name| (ObjectKind::PodGroup, name.into()))
         .or_else(|| keys.find_map(|(kind, key)| Some((kind, metadata_value(pod, key)?))))
 }
 

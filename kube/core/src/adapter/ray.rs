@@ -138,7 +138,8 @@ fn read_ray_cluster(ray: RayCluster, settings: &BridgeSettings) -> WorkloadOwner
 
 /// A RayJob that selects an existing cluster says nothing of that cluster's result, and has no identity.
 fn read_ray_job(job: &Value) -> WorkloadOwner {
-    let (meta, status) = (&job["metadata"], &job["status"]);
+    let meta = &job["metadata"];
+    let status = &job["status"];
     let selector = job["spec"]["clusterSelector"].as_object();
     let cluster = status["rayClusterName"]
         .as_str()

@@ -35,7 +35,8 @@ impl OwnerAdapter for SparkAdapter {
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
-        let (meta, role) = (&pod.metadata, metadata_value(pod, "spark-role")?);
+        let meta = &pod.metadata;
+        let role = metadata_value(pod, "spark-role")?;
         let owner = meta.controller();
         let is_declared = meta
             .label_or_annotation("spark-exec-resourceprofile-id")
@@ -57,7 +58,8 @@ impl OwnerAdapter for SparkAdapter {
             member.config_map = config_map_name(pod);
         }
         if is_driver(&pod.metadata) {
-            (member.is_driver, member.is_head) = (true, true);
+            member.is_driver = true;
+            member.is_head = true;
         }
     }
 
@@ -200,7 +202,8 @@ impl SparkProperties {
             .get("kubernetes.executor.request.cores")
             .or(self.get("executor.cores"));
         let mut requests = json!({ "cpu": cpus.unwrap_or("1"), "memory": format!("{}Mi", self.executor_mebibytes()) });
-        let (resources, mut tolerations) = (self.with_prefix("executor.resource."), Vec::new());
+        let resources = self.with_prefix("executor.resource.");
+        let mut tolerations = Vec::new();
         for (key, amount) in &resources {
             if let Some(name) = key.strip_suffix(".amount")
                 && let Some(vendor) = resources.get(&*format!("{name}.vendor"))

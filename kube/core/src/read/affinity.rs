@@ -46,7 +46,7 @@ pub(crate) struct PodAffinityRules {
 
 /// The bridge does not watch namespaces, so it does not know their labels.
 pub(super) fn selects_namespaces(term: &api::PodTerm) -> bool {
-    (term.namespace_selector.as_ref()).is_some_and(|selector| {
+    term.namespace_selector.as_ref().is_some_and(|selector| {
         SelectorTerms::from_label_selector(selector) != SelectorTerms::default()
     })
 }
@@ -81,7 +81,9 @@ impl PodAffinityTerm {
     }
 
     pub(crate) fn matches(&self, pod: &PodLabels) -> bool {
-        (self.namespaces.as_ref()).is_none_or(|namespaces| namespaces.contains(&pod.namespace))
+        self.namespaces
+            .as_ref()
+            .is_none_or(|namespaces| namespaces.contains(&pod.namespace))
             && self.labels.matches(None, &pod.labels)
     }
 }
@@ -89,7 +91,10 @@ impl PodAffinityTerm {
 impl PodAffinityRules {
     pub(super) fn read(pod: &api::Pod) -> Self {
         let read = |term| PodAffinityTerm::read(term, &pod.metadata);
-        let required = (pod.spec.topology_spread_constraints.iter())
+        let required = pod
+            .spec
+            .topology_spread_constraints
+            .iter()
             .filter(|term| term.when_unsatisfiable != "ScheduleAnyway");
         let spread = required.map(|term| SpreadConstraint {
             term: read(term),

@@ -59,10 +59,8 @@ pub(super) fn parse_quantity(text: &str, scale: i32) -> Option<u64> {
         _ => (1, suffix.strip_prefix(['e', 'E'])?.parse().ok()?),
     };
     let power = power.checked_add(scale - i32::try_from(fraction.len()).ok()?)?;
-    let (value, power_of_ten) = (
-        digits.checked_mul(factor)?,
-        10u128.checked_pow(power.unsigned_abs())?,
-    );
+    let value = digits.checked_mul(factor)?;
+    let power_of_ten = 10u128.checked_pow(power.unsigned_abs())?;
     let value = if power < 0 {
         value.div_ceil(power_of_ten)
     } else {
@@ -116,7 +114,9 @@ impl ResourceAmounts {
 
 impl PodLoad {
     pub(super) fn from_pod(pod: &api::Pod, affinity: &PodAffinityRules) -> Self {
-        let (spec, mut load, mut peak) = (&pod.spec, Self::default(), ResourceAmounts::default());
+        let spec = &pod.spec;
+        let mut load = Self::default();
+        let mut peak = ResourceAmounts::default();
         let resize = api::find_condition(&pod.status.conditions, "PodResizePending");
         for (container, is_long_running) in spec.all_containers() {
             let mut amounts = ResourceAmounts::requested(&container.resources);
@@ -202,7 +202,8 @@ impl PodLoad {
     }
 
     pub(crate) fn has_anti_affinity_to(&self, others: &Self) -> bool {
-        (self.host_anti_affinity.iter())
+        self.host_anti_affinity
+            .iter()
             .any(|term| others.labels.iter().any(|pod| term.matches(pod)))
     }
 }

@@ -184,8 +184,10 @@ impl Metadata {
 impl PodSpec {
     /// Lists the containers in start order, each with whether it keeps running alongside later ones.
     pub(crate) fn all_containers(&self) -> impl Iterator<Item = (&Container, bool)> {
-        let init_containers =
-            (self.init_containers.iter()).map(|init| (init, init.restart_policy == "Always"));
+        let init_containers = self
+            .init_containers
+            .iter()
+            .map(|init| (init, init.restart_policy == "Always"));
         init_containers.chain(self.containers.iter().map(|container| (container, true)))
     }
 }

@@ -64,7 +64,9 @@ fn tokenise(mut rest: &str) -> Result<Vec<&str>, &str> {
             None => return Ok(tokens),
             Some(quote @ ('"' | '\'')) => rest[1..].find(quote).ok_or(rest)? + 2,
             Some(c) if is_word(c) => rest.find(|c| !is_word(c)).unwrap_or(rest.len()),
-            Some(c) => (PRECEDENCE_LEVELS.into_iter().flatten())
+            Some(c) => PRECEDENCE_LEVELS
+                .into_iter()
+                .flatten()
                 .find(|operator| rest.starts_with(**operator))
                 .map_or(c.len_utf8(), |operator| operator.len()),
         };

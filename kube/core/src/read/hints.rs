@@ -150,7 +150,9 @@ impl SchedulingHints {
                 FOREIGN_QUEUE_KEYS.contains(&key.as_str()) || settings.queue_labels.contains(key);
             (!advice.is_empty() && !is_queue).then(|| format!("{key} ({advice})"))
         });
-        let misplaced = (meta.labels.keys())
+        let misplaced = meta
+            .labels
+            .keys()
             .filter(|key| ["berth/gang", "berth/expected", "berth/within"].contains(&key.as_str()));
         Self {
             accounting: [queue, team, qos],
@@ -170,7 +172,8 @@ impl SchedulingHints {
     }
 
     pub(super) fn from_pod(pod: &api::Pod, settings: &BridgeSettings) -> Self {
-        let (mut hints, affinity) = (Self::read(&pod.metadata, settings), &pod.spec.affinity);
+        let mut hints = Self::read(&pod.metadata, settings);
+        let affinity = &pod.spec.affinity;
         let adapters = ObjectKind::watched_and_fetched().map(ObjectKind::adapter);
         hints
             .topologies
@@ -186,7 +189,10 @@ impl SchedulingHints {
                     .map(|_| format!("the preferred {field} (make it required)")),
             );
         }
-        if (pod.spec.topology_spread_constraints.iter())
+        if pod
+            .spec
+            .topology_spread_constraints
+            .iter()
             .any(|term| term.when_unsatisfiable == "ScheduleAnyway")
         {
             hints
@@ -248,7 +254,9 @@ impl SchedulingHints {
         {
             hints.ignored.insert(format!("{SUBGROUP_TOPOLOGY} on the placements kept for workers, which may then wait (use startupPolicy LeaderCreated)"));
         }
-        let misplaced = (metadata.annotations.keys())
+        let misplaced = metadata
+            .annotations
+            .keys()
             .filter(|key| key.starts_with("berth/") && !ACCOUNTING_KEYS.contains(&key.as_str()));
         hints.ignored.extend(
             misplaced.map(|key| format!("{key} on {} (annotate the pod template)", metadata.name)),

@@ -141,12 +141,18 @@ impl KubeNode {
 }
 
 fn device_properties(device: &api::Device, driver: &str) -> DeviceProperties {
-    let path = |table: &str, name: &str| match name.contains('/') {
-        true => format!("{table}/{name}"),
-        false => format!("{table}/{driver}/{name}"),
+    let path = |table: &str, name: &str| {
+        if name.contains('/') {
+            format!("{table}/{name}")
+        } else {
+            format!("{table}/{driver}/{name}")
+        }
     };
     let attributes = device.attributes.iter().filter_map(|(name, value)| {
-        let value = (value.string.clone().map(CelValue::Text))
+        let value = value
+            .string
+            .clone()
+            .map(CelValue::Text)
             .or(value.int.map(CelValue::Int))
             .or(value.bool.map(CelValue::Bool))
             .or(value.version.clone().map(CelValue::Version))?;

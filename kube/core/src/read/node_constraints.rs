@@ -240,7 +240,11 @@ impl NodeConstraints {
     pub(super) fn read(spec: &api::PodSpec) -> Self {
         Self {
             labels: spec.node_selector.clone(),
-            affinity: (spec.affinity.node_affinity.required.as_ref())
+            affinity: spec
+                .affinity
+                .node_affinity
+                .required
+                .as_ref()
                 .map_or(SelectorTerms(None), |selector| {
                     SelectorTerms::any_of(&selector.node_selector_terms)
                 }),

@@ -234,7 +234,8 @@ fn unsupported_feature(pod: &api::Pod) -> Option<String> {
 
 impl SchedulingRequest {
     fn read(pod: &api::Pod, settings: &BridgeSettings) -> Self {
-        let (meta, spec) = (&pod.metadata, &pod.spec);
+        let meta = &pod.metadata;
+        let spec = &pod.spec;
         let volume = |volume: &api::PodVolume| match volume.ephemeral {
             None => Some((
                 volume.persistent_volume_claim.as_ref()?.claim_name.clone(),
@@ -242,18 +243,22 @@ impl SchedulingRequest {
             )),
             Some(_) => Some((format!("{}-{}", meta.name, volume.name), true)),
         };
-        let mut claims = Vec::from_iter(spec.resource_claims.iter().filter_map(|claim| {
-            let status = pod
-                .status
-                .resource_claim_statuses
-                .iter()
-                .find(|status| status.name == claim.name);
-            match (&claim.resource_claim_name, status) {
-                (Some(name), _) => Some(Ok(name.clone())),
-                (None, Some(status)) => status.resource_claim_name.clone().map(Ok),
-                (None, None) => Some(Err(claim.resource_claim_template_name.clone())),
-            }
-        }));
+        let mut claims: Vec<_> = spec
+            .resource_claims
+            .iter()
+            .filter_map(|claim| {
+                let status = pod
+                    .status
+                    .resource_claim_statuses
+                    .iter()
+                    .find(|status| status.name == claim.name);
+                match (&claim.resource_claim_name, status) {
+                    (Some(name), _) => Some(Ok(name.clone())),
+                    (None, Some(status)) => status.resource_claim_name.clone().map(Ok),
+                    (None, None) => Some(Err(claim.resource_claim_template_name.clone())),
+                }
+            })
+            .collect();
         claims.sort();
         claims.dedup_by(|claim, other| claim.is_ok() && claim == other);
         let gpu_containers = spec
@@ -410,7 +415,8 @@ impl Pod {
             status,
         } = api_pod;
         let scheduled = api::find_condition(&status.conditions, "PodScheduled");
-        let (annotations, affinity) = (&metadata.annotations, PodAffinityRules::read(api_pod));
+        let annotations = &metadata.annotations;
+        let affinity = PodAffinityRules::read(api_pod);
         let attempt = || {
             Some((
                 JobId(annotations.get(JOB_ANNOTATION)?.parse().ok()?),

@@ -100,7 +100,8 @@ impl PersistentVolume {
 
     /// The capacity in excess of `request`, or `None` if the volume does not satisfy it.
     pub(crate) fn surplus_bytes(&self, request: &VolumeRequest) -> Option<u64> {
-        let (offered, required) = (&self.storage, &request.storage);
+        let offered = &self.storage;
+        let required = &request.storage;
         let is_compatible = (&offered.class, &offered.form) == (&required.class, &required.form)
             && required
                 .access

@@ -59,7 +59,11 @@ pub(crate) fn with_accounting(workload: &str, accounting: &AccountingNames) -> S
         .iter()
         .map(|name| name.as_deref().unwrap_or_default())
         .filter(|_| !workload.is_empty());
-    let mut text = Vec::from_iter([gang_key_text(workload)].into_iter().chain(names)).join("\n");
+    let mut text = [gang_key_text(workload)]
+        .into_iter()
+        .chain(names)
+        .collect::<Vec<_>>()
+        .join("\n");
     berth_types::host::truncate_utf8(&mut text, 1_000);
     text.trim_end().into()
 }
@@ -130,7 +134,8 @@ pub(crate) fn role_for_index(index: Option<String>) -> String {
 
 /// The name of a pod's controller, if the controller is of this kind.
 pub(crate) fn controller_name(pod: &Pod, kind: ObjectKind) -> Option<String> {
-    let (owner, (api, plural, _)) = (pod.metadata.controller(), kind.resource());
+    let owner = pod.metadata.controller();
+    let (api, plural, _) = kind.resource();
     let (owner_api, _) = owner.api_version.split_once('/')?;
     (owner_api == api && owner.kind.to_lowercase() + "s" == plural).then(|| owner.name.clone())
 }
@@ -179,7 +184,8 @@ impl GangMember {
     /// Makes a single-pod gang. It gets the name that the pod shares with its replicas, because the policy learns by
     /// job name.
     pub(super) fn standalone(pod: &Pod) -> Self {
-        let (meta, owner) = (&pod.metadata, pod.metadata.controller());
+        let meta = &pod.metadata;
+        let owner = pod.metadata.controller();
         let name = if owner.controller {
             &owner.name
         } else {

@@ -98,12 +98,13 @@ fn fenced_pod_keeps_its_claim_while_binding_is_in_flight() {
         fixture.bridge.on_outcome(binding, CallOutcome::Lost);
         let marking = fixture.decide();
         assert_eq!(verbs(&marking), [(ApiVerb::PatchStatus, "a")]);
-        let (change, expected) = match binding_lands {
-            true => (json!({ "spec": { "nodeName": "n1" } }), vec![]),
-            false => (
+        let (change, expected) = if binding_lands {
+            (json!({ "spec": { "nodeName": "n1" } }), vec![])
+        } else {
+            (
                 marking.writes[0].body.clone(),
                 vec![(ApiVerb::PatchStatus, "c")],
-            ),
+            )
         };
         fixture.put_pod("a", merged(pod, &change));
         assert_eq!(verbs(&fixture.decide()), expected);
@@ -181,7 +182,8 @@ fn evicted_pod_is_marked_then_deleted_then_awaited() {
 
 #[test]
 fn pod_missing_from_watch_is_looked_up() {
-    let (mut fixture, job) = (BridgeFixture::new(), fixture_with_placed_pod().1);
+    let mut fixture = BridgeFixture::new();
+    let job = fixture_with_placed_pod().1;
     fixture.work.jobs = vec![job];
     let mut decision = fixture.decide();
     assert_eq!(

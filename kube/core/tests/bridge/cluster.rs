@@ -106,7 +106,8 @@ impl BridgeCluster {
     }
 
     pub(crate) fn restart_bridge(&mut self) {
-        (self.bridge, self.last_sent) = (Bridge::new(self.settings.clone()), None);
+        self.bridge = Bridge::new(self.settings.clone());
+        self.last_sent = None;
         for ((kind, _), object) in &self.objects {
             self.bridge.on_object(*kind, object, true);
         }
@@ -139,7 +140,8 @@ impl BridgeCluster {
     }
 
     fn decide(&mut self) {
-        let (state, now_ms) = (&mut self.masters.state, self.masters.now_ms);
+        let state = &mut self.masters.state;
+        let now_ms = self.masters.now_ms;
         let previous = self.last_sent.replace(state.clone());
         let decision = self
             .bridge
@@ -159,7 +161,9 @@ impl BridgeCluster {
             .extend(finished.iter().map(|end| (end.job.id, end.outcome)));
         assert_eq!(state.check(), Ok(()));
         for write in decision.writes {
-            let (kind, name, body) = (write.kind, &write.name.1, &write.body);
+            let kind = write.kind;
+            let name = &write.name.1;
+            let body = &write.body;
             let mut outcome = CallOutcome::Done;
             match (write.verb, self.objects.get(&(kind, name.clone()))) {
                 (_, None) => outcome = CallOutcome::Missing,

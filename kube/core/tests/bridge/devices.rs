@@ -57,12 +57,11 @@ fn allocated_devices(decision: &BridgeActions) -> String {
         .writes
         .iter()
         .filter_map(|write| write.body["status"]["allocation"]["devices"]["results"].as_array());
-    Vec::from_iter(
-        results
-            .flatten()
-            .filter_map(|result| result["device"].as_str()),
-    )
-    .join(" ")
+    results
+        .flatten()
+        .filter_map(|result| result["device"].as_str())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[test]
@@ -132,7 +131,8 @@ fn device_plugin_pod_is_bound_unless_its_device_is_double_allocated() {
         (&["c"][..], ApiVerb::Bind),
         (&["c", "other"], ApiVerb::PatchStatus),
     ] {
-        let (mut fixture, gpus) = (fixture_with_nics(), json!({ "nvidia.com/gpu": "4" }));
+        let mut fixture = fixture_with_nics();
+        let gpus = json!({ "nvidia.com/gpu": "4" });
         fixture.put_node(json!({ "status": { "capacity": gpus, "allocatable": gpus } }));
         fixture.put(ObjectKind::Claim, "c", claim(json!({})));
         fixture.put_pod(
@@ -212,15 +212,15 @@ fn allocation_has_name_and_config_of_chosen_alternative() {
 fn fixture_with_vfio(gpus: u32, foreign_device: &str) -> BridgeFixture {
     let mut fixture = BridgeFixture::new();
     let device = |kind: &str, index: u32| {
-        let (name, address) = (format!("{kind}-{index}"), format!("0000:0{index}:00.0"));
+        let name = format!("{kind}-{index}");
+        let address = format!("0000:0{index}:00.0");
         let attributes = json!({ "type": { "string": kind }, "uuid": { "string": name }, "resource.kubernetes.io/pciBusID": { "string": address } });
         json!({ "name": name, "attributes": attributes })
     };
-    let devices = Vec::from_iter(
-        (0..gpus)
-            .map(|index| device("gpu", index))
-            .chain([device("vfio", 3)]),
-    );
+    let devices: Vec<_> = (0..gpus)
+        .map(|index| device("gpu", index))
+        .chain([device("vfio", 3)])
+        .collect();
     let spec = json!({ "driver": "gpu.nvidia.com", "nodeName": "n1", "pool": { "name": "n1" }, "devices": devices });
     fixture.put(ObjectKind::Slice, "slice", json!({ "spec": spec }));
     let spec = cel_selector("device.attributes['gpu.nvidia.com'].type == 'vfio'");
@@ -337,7 +337,8 @@ fn failed_pods_adapter_is_reserved_while_placement_is_kept() {
         ("Failed", ApiVerb::PatchStatus),
         ("Succeeded", ApiVerb::Bind),
     ] {
-        let (mut fixture, bound) = (fixture_with_nics(), json!({ "spec": { "nodeName": "n1" } }));
+        let mut fixture = fixture_with_nics();
+        let bound = json!({ "spec": { "nodeName": "n1" } });
         let worker =
             json!({ "spec": { "containers": [container_with(json!({ "rdma/hca": "1" }))] } });
         fixture.work.knows_workloads = true;

@@ -63,7 +63,8 @@ pub(crate) fn condition_text(decision: &BridgeActions) -> String {
 /// Builds the job for a submission. If `is_placed`, its tasks are on `n1`. GPUs are assigned from the highest index
 /// down.
 pub(crate) fn pod_job(id: u64, spec: &JobSpec, is_placed: bool) -> PodJob {
-    let (pods, mut gpus) = (spec.pods.as_ref().expect("pods"), (0..4).rev().cycle());
+    let pods = spec.pods.as_ref().expect("pods");
+    let mut gpus = (0..4).rev().cycle();
     let resources = spec
         .groups
         .iter()

@@ -37,7 +37,8 @@ fn pod_waits_for_resources_used_by_another_scheduler() {
         cluster.create_pod("other", foreign_pod(requests.clone()));
         cluster.create_pod("mine", pod_requesting(requests));
         assert!(cluster.settle().is_empty());
-        let (explanation, state) = (explain_pending(&cluster), &cluster.masters.state);
+        let explanation = explain_pending(&cluster);
+        let state = &cluster.masters.state;
         assert_eq!(
             (&*explanation.reason, &*explanation.remedy),
             ("Resources", "the end of another scheduler's pods")

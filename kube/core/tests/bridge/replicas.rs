@@ -73,7 +73,8 @@ fn replicas_are_withheld_beside_native_job_or_failed_gpu() {
         for is_out in [true, false] {
             let mut fixture = fixture_with_replicas(name);
             let agent = &mut fixture.work.nodes[0];
-            (agent.gpus[0].is_out, agent.has_plain_jobs) = (is_out, !is_out);
+            agent.gpus[0].is_out = is_out;
+            agent.has_plain_jobs = !is_out;
             assert!(reported_kubelet(&fixture.decide()).selectors.is_empty());
         }
     }

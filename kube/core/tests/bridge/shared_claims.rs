@@ -21,10 +21,8 @@ struct SharedClaim {
 
 impl SharedClaim {
     fn new(class: &str) -> Self {
-        let (mut fixture, claim) = (
-            fixture_with_nics(),
-            claim(json!({ "deviceClassName": class, "count": 3 })),
-        );
+        let mut fixture = fixture_with_nics();
+        let claim = claim(json!({ "deviceClassName": class, "count": 3 }));
         fixture.put(ObjectKind::Claim, "c", claim.clone());
         Self {
             fixture,
@@ -164,7 +162,8 @@ fn gang_requests_shared_claim_once_and_on_one_node() {
         (GPU_CLASS, 3, 1),
         ("nic", 0, 1),
     ] {
-        let (mut shared, size) = (SharedClaim::new(class), 3 + launchers);
+        let mut shared = SharedClaim::new(class);
+        let size = 3 + launchers;
         shared
             .fixture
             .put_gang(size as u32, &["a", "b", "d"], pod_with_claim("c"));
@@ -184,7 +183,12 @@ fn gang_requests_shared_claim_once_and_on_one_node() {
         let job = pod_job(1, &spec, true);
         assert_eq!(job.tasks.iter().flat_map(|task| &task.gpus).count(), gpus);
         shared.fixture.work.jobs.push(job);
-        let sent_verbs = Vec::from_iter(shared.settle().writes.iter().map(|write| write.verb));
+        let sent_verbs: Vec<_> = shared
+            .settle()
+            .writes
+            .iter()
+            .map(|write| write.verb)
+            .collect();
         assert_eq!(
             (sent_verbs, shared.users.len()),
             (vec![ApiVerb::Bind; size], 3)

@@ -45,7 +45,11 @@ fn fixture_after_lookups(outcomes: Vec<CallOutcome>) -> BridgeFixture {
 }
 
 fn fixture_with_properties(properties: &str) -> BridgeFixture {
-    let text = Vec::from_iter(properties.split(' ').map(|line| format!("spark.{line}"))).join("\n");
+    let text = properties
+        .split(' ')
+        .map(|line| format!("spark.{line}"))
+        .collect::<Vec<_>>()
+        .join("\n");
     fixture_after_lookups(vec![
         CallOutcome::Missing,
         CallOutcome::Found(json!({ "data": { "spark.properties": text } })),
@@ -111,7 +115,8 @@ fn executors_take_over_and_the_driver_outlives_their_eviction() {
         fixture.put_pod("e", executor());
         job.tasks[1].pod = fixture.decide().reports.remove(0).takeovers.remove(0).pod;
         fixture.put_pod("e", running(executor()));
-        (job.stop, job.is_evicted) = (Some("why".into()), is_evicted);
+        job.stop = Some("why".into());
+        job.is_evicted = is_evicted;
         fixture.work.jobs.push(job);
         let decision = fixture.decide();
         assert_eq!(
@@ -162,7 +167,8 @@ fn driver_is_evicted_only_if_higher_priority_needs_its_cpus() {
             json!({ "spec": { "priority": 9, "containers": [container_with(json!({ "cpu": cpus }))] } }),
         );
         fixture.accept_job(2, false);
-        (job.stop, job.is_evicted) = (Some("why".into()), true);
+        job.stop = Some("why".into());
+        job.is_evicted = true;
         fixture.work.jobs.push(job);
         assert_eq!(verbs(&fixture.decide()).len(), deleted);
     }

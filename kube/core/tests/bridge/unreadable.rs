@@ -30,7 +30,8 @@ fn an_unreadable_object_is_reported_once_and_stops_nothing() {
         (ObjectKind::Coscheduling, "g", "minMember"),
     ] {
         let mut cluster = running_gang();
-        let (job, patch) = (cluster.job_of("a").id, json!({ "spec": { field: "many" } }));
+        let job = cluster.job_of("a").id;
+        let patch = json!({ "spec": { field: "many" } });
         cluster.patch(kind, name, patch.clone());
         let errors = cluster.bridge.take_read_errors().concat();
         assert!(

@@ -159,7 +159,8 @@ fn smallest_suitable_free_volume_is_preferred_to_provisioning() {
         (json!({ "metadata": { "labels": { "set": "other" } } }), "tall"),
         (json!({ "status": { "phase": "Released" } }), "tall"),
     ] {
-        let (mut fixture, labels) = (fixture_with_class(json!({})), json!({ "metadata": { "labels": { "set": "images" } } }));
+        let mut fixture = fixture_with_class(json!({}));
+let labels = json!({ "metadata": { "labels": { "set": "images" } } });
         put_volume(&mut fixture, "small", merged(labels.clone(), &patch));
         put_volume(&mut fixture, "tall", merged(labels, &spec(json!({ "capacity": { "storage": "9Gi" } }))));
         put_claim(&mut fixture, "data", spec(json!({ "selector": { "matchLabels": { "set": "images" } } })));

@@ -430,7 +430,8 @@ fn overdue_pods_gpu_is_withheld_before_its_task_ends() {
     let deleted = json!({ "metadata": { "deletionTimestamp": "1970-01-01T00:00:30Z" } });
     let (mut fixture, _) = gang_with(merged(bound_pod(json!({ "phase": "Running" })), &deleted));
     let task = &mut fixture.work.jobs[0].tasks[1];
-    (task.gpus, task.runs) = (vec![3], true);
+    task.gpus = vec![3];
+    task.runs = true;
     let device = json!({ "driver": "gpu.nvidia.com", "pool": "n1", "device": "gpu-0" });
     let status = json!({ "allocation": { "devices": { "results": [device] } }, "reservedFor": [{ "uid": "b" }] });
     fixture.put(ObjectKind::Claim, "gpu", json!({ "status": status }));
@@ -506,8 +507,13 @@ fn ray_scales_up_by_whole_replicas() {
             .submissions
             .into_iter()
             .flat_map(|spec| spec.pods);
-        let names =
-            jobs.map(|pods| Vec::from_iter(pods.members.iter().map(|pod| &*pod.name)).join(" "));
+        let names = jobs.map(|pods| {
+            pods.members
+                .iter()
+                .map(|pod| &*pod.name)
+                .collect::<Vec<_>>()
+                .join(" ")
+        });
         assert_eq!(Vec::from_iter(names), expected);
     }
 }

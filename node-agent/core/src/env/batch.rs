@@ -15,12 +15,13 @@ pub(super) fn set_variables(
         return;
     };
     let nodes = launch.node_names.iter().zip(launch.addresses.iter());
-    let hosts = match has_unresolvable_names(
+    let hosts = if has_unresolvable_names(
         nodes.map(|(name, address)| (&**name, &**address)),
         &local.etc_hosts,
     ) {
-        true => &launch.addresses,
-        false => &launch.node_names,
+        &launch.addresses
+    } else {
+        &launch.node_names
     };
     let host = |node: u32| hosts.get(node as usize).cloned().unwrap_or_default();
     let by_rank = launch

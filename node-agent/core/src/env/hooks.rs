@@ -43,7 +43,8 @@ pub(crate) fn job_variables(launch: &LaunchTask, start_s: u64) -> Vec<(String, S
 
 fn batch_variables(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
     let job = launch.batch.as_ref()?;
-    let (spec, batch) = (&job.spec, job.spec.batch.as_ref()?);
+    let spec = &job.spec;
+    let batch = job.spec.batch.as_ref()?;
     let components =
         AllocationComponent::for_job(spec, &job.sizes, std::iter::repeat(String::new()));
     let component = components
@@ -86,10 +87,8 @@ fn batch_variables(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
             .to_owned(),
         ),
     ];
-    if let Some(setup) = spec
-        .setup
-        .as_ref()
-        .filter(|_| batch.held_for == AllocationKind::Script)
+    if let Some(setup) = spec.setup.as_ref()
+        && batch.held_for == AllocationKind::Script
     {
         let names = berth_types::output_pattern::OutputPlaceholders {
             rank: 0,

@@ -75,9 +75,10 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     if !local.cuda_ordinals.is_empty() {
         set("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned());
     }
-    let names = match local.cuda_ordinals.is_empty() {
-        true => &local.gpu_uuids,
-        false => &local.cuda_ordinals,
+    let names = if local.cuda_ordinals.is_empty() {
+        &local.gpu_uuids
+    } else {
+        &local.cuda_ordinals
     };
     set(
         "CUDA_VISIBLE_DEVICES",
@@ -287,9 +288,12 @@ fn peers_json(launch: &LaunchTask) -> String {
         // IPv6 addresses need brackets.
         let tasks = peers.ports.iter().zip(&mut hosts);
         let listed = tasks.filter(|(port, _)| **port != 0);
-        let text = listed.map(|(port, host)| match host.contains(':') {
-            true => format!("[{host}]:{port}"),
-            false => format!("{host}:{port}"),
+        let text = listed.map(|(port, host)| {
+            if host.contains(':') {
+                format!("[{host}]:{port}")
+            } else {
+                format!("{host}:{port}")
+            }
         });
         (peers.group.clone(), text.collect::<Vec<_>>())
     });
@@ -316,7 +320,8 @@ pub const HOST_FILE: &str = "hosts";
 
 /// The content of the host file, as `mpirun`, `deepspeed` and `horovodrun` read it: a line per node, in the order of ranks.
 pub fn host_file(launch: &LaunchTask) -> String {
-    let (mut slots, mut indices) = (Vec::<(&str, u32)>::new(), BTreeMap::new());
+    let mut slots = Vec::<(&str, u32)>::new();
+    let mut indices = BTreeMap::new();
     for block in launch.rank_blocks.iter() {
         let address = launch.addresses.get(block.node_rank as usize);
         let address = address.map_or("", String::as_str);
@@ -345,7 +350,9 @@ pub fn visible_gpus(launch: &LaunchTask) -> Vec<u16> {
 pub fn accessible_gpus(launch: &LaunchTask) -> Vec<u16> {
     let assigned = launch.gpus.iter().map(|share| share.gpu);
     let others = launch.node_gpus.iter().filter(|_| !launch.gpus.is_empty());
-    BTreeSet::from_iter(assigned.chain(others.copied()))
+    assigned
+        .chain(others.copied())
+        .collect::<BTreeSet<_>>()
         .into_iter()
         .collect()
 }
@@ -363,9 +370,10 @@ fn cpus(launch: &LaunchTask) -> u32 {
 /// The default thread count. CPUs granted along with GPUs are divided among one process per GPU.
 fn threads(launch: &LaunchTask) -> u32 {
     let gpus = u32::try_from(launch.gpus.len()).unwrap_or(u32::MAX);
-    match launch.usable_millicpu > launch.millicpu {
-        true => (cpus(launch) / gpus.max(1)).max(1),
-        false => cpus(launch),
+    if launch.usable_millicpu > launch.millicpu {
+        (cpus(launch) / gpus.max(1)).max(1)
+    } else {
+        cpus(launch)
     }
 }
 

@@ -95,10 +95,14 @@ impl<'a> RankLayout<'a> {
     /// The host name of each node. A single-host cluster has fictitious node names, so addresses are used instead.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &'a str> + '_ {
         let launch = self.launch;
-        let is_one_host = (launch.addresses.iter()).any(|a| a.starts_with("127.") || a == "::1");
-        let names = match is_one_host {
-            true => &launch.addresses,
-            false => &launch.node_names,
+        let is_one_host = launch
+            .addresses
+            .iter()
+            .any(|a| a.starts_with("127.") || a == "::1");
+        let names = if is_one_host {
+            &launch.addresses
+        } else {
+            &launch.node_names
         };
         let name = |(node, _): &(u32, u32)| names.get(*node as usize).map_or("", String::as_str);
         self.nodes.iter().map(name)

@@ -23,9 +23,10 @@ pub(super) fn set_step_variables(
     {
         return;
     }
-    let (rank, size) = match launch.group.independent {
-        true => (0, 1),
-        false => (launch.rank(), launch.world_size),
+    let (rank, size) = if launch.group.independent {
+        (0, 1)
+    } else {
+        (launch.rank(), launch.world_size)
     };
     let nodes = layout.node_count().to_string();
     let cpus = cpus(launch);

@@ -330,7 +330,8 @@ fn observe_for(
         digest: Some(Box::new(digest)),
         ..observation.clone()
     };
-    let (mut occupied, mut gave_up) = (None, None);
+    let mut occupied = None;
+    let mut gave_up = None;
     for _ in 0..seconds {
         let mut effects = agent.step(gpu(0, observation.clone()));
         effects.extend(agent.tick(1_000));

@@ -320,9 +320,10 @@ fn epilog_waits_for_leader_until_timeout() {
             epoch: Epoch(1),
             ..Default::default()
         };
-        let effects = match is_answered {
-            true => agent.send(|d| d.completions.push(completion)),
-            false => agent.tick(2_000),
+        let effects = if is_answered {
+            agent.send(|d| d.completions.push(completion))
+        } else {
+            agent.tick(2_000)
         };
         let code = ("SLURM_JOB_EXIT_CODE2".to_owned(), "3:0".to_owned());
         assert!(started_hook(&effects).unwrap().variables.contains(&code));

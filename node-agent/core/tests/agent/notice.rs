@@ -131,7 +131,9 @@ fn stop_cause_is_logged_once() {
     let mut agent = TestAgent::connected();
     agent.run(key(1, 2, 0));
     agent.run(key(1, 2, 1));
-    let (job, epoch, cause) = (JobId(1), Epoch(2), berth_types::StopCause::TimeLimit);
+    let job = JobId(1);
+    let epoch = Epoch(2);
+    let cause = berth_types::StopCause::TimeLimit;
     let mut stop = || {
         let mut effects = agent.send_same_index(|d| {
             d.stop.push(Tombstone {
@@ -156,7 +158,8 @@ fn stop_cause_is_logged_once() {
 
 #[test]
 fn time_limit_signal_is_retried_until_handled() {
-    let (mut agent, key) = (TestAgent::connected(), key(1, 2, 0));
+    let mut agent = TestAgent::connected();
+    let key = key(1, 2, 0);
     let mut launch = crate::harness::launch(key);
     launch.time_limit_ms = 60_000;
     launch.rules.signal = Some(berth_types::job_rules::TimeLimitSignal {

@@ -21,7 +21,8 @@ fn tombstone(job: u64, through: u32) -> Tombstone {
 #[test]
 fn late_spawn_event_does_not_revive_forgotten_task() {
     let mut agent = TestAgent::connected();
-    let (first, second) = (key(1, 1, 0), key(1, 2, 0));
+    let first = key(1, 1, 0);
+    let second = key(1, 2, 0);
     agent.send(|d| d.launch.push(launch(first)));
     agent.prepared(first);
     agent.step(exit(first, 75));
@@ -673,7 +674,8 @@ fn heartbeat_is_sent_every_second() {
 
 #[test]
 fn full_inventory_keeps_readiness_event() {
-    let (mut agent, key) = (TestAgent::connected(), key(2, 1, 0));
+    let mut agent = TestAgent::connected();
+    let key = key(2, 1, 0);
     agent.run(key);
     let order = berth_types::ProbeOrder {
         key,

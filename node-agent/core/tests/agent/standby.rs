@@ -13,7 +13,8 @@ const MIB: u64 = 1 << 20;
 /// Returns the key of the standby that was started, if any, and whether it has a process.
 fn order_standby(agent: &mut TestAgent, job: u64, is_planned: bool) -> Option<(TaskKey, bool)> {
     let effects = agent.send(|directive| {
-        let (launch, imports) = (launch(key(job, 1, 0)), Some(Arc::default()));
+        let launch = launch(key(job, 1, 0));
+        let imports = Some(Arc::default());
         directive.knows_resizing = true;
         directive.standbys.push(StandbyOrder {
             launch,

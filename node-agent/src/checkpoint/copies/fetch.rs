@@ -61,7 +61,8 @@ impl CheckpointCopier {
         order: &CheckpointCopyOrder,
         urgent: bool,
     ) -> Result<CheckpointRecord, FetchError> {
-        let (job, record) = (order.job, &order.record);
+        let job = order.job;
+        let record = &order.record;
         let _unthrottled = urgent.then(|| self.suspend_rate_limit());
         let _lock = self.lock_checkpoint(order.key());
         if let Some(copy) = self.store.find_valid(job, record) {
@@ -82,7 +83,8 @@ impl CheckpointCopier {
             Ok(PartialCheckpoint::new(dir, &record.manifest_sha256))
         };
         let mut partial = begin()?;
-        let (mut reasons, mut retryable) = (Vec::new(), false);
+        let mut reasons = Vec::new();
+        let mut retryable = false;
         for holder in &order.holders {
             let downloaded = self
                 .runtime
@@ -110,9 +112,10 @@ impl CheckpointCopier {
         }
         self.store.abandon(order.key());
         let reasons = reasons.join("; ");
-        Err(match retryable {
-            true => FetchError::Transient(reasons),
-            false => FetchError::Lost(reasons),
+        Err(if retryable {
+            FetchError::Transient(reasons)
+        } else {
+            FetchError::Lost(reasons)
         })
     }
 

@@ -114,14 +114,12 @@ impl CheckpointCopier {
             None => String::new(),
         };
         let acceptor = NodeAcceptor::new(tls.clone()).allow_users();
-        let (server_acceptor, service) = (
-            acceptor.clone(),
-            CopyService {
-                store: Arc::clone(&store),
-                layout,
-                cache,
-            },
-        );
+        let server_acceptor = acceptor.clone();
+        let service = CopyService {
+            store: Arc::clone(&store),
+            layout,
+            cache,
+        };
         let serve = async move {
             if let Some(listener) = listener {
                 serve(listener, &server_acceptor, service).await;
@@ -171,7 +169,8 @@ impl CheckpointCopier {
         tokio::spawn(async move {
             let permit = Arc::clone(&copies.background_slot).acquire_owned().await;
             crate::blocking::spawn(move || {
-                let (job, step) = (order.job, order.record.step);
+                let job = order.job;
+                let step = order.record.step;
                 match copies.fetch(&order, false) {
                     Ok(_) => {
                         tracing::info!(%job, step, "a checkpoint was copied here");

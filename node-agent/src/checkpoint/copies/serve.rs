@@ -54,13 +54,15 @@ impl v1::copies_server::Copies for CopyService {
         request: Request<v1::ReadCheckpointRequest>,
     ) -> Result<Response<Self::ReadStream>, Status> {
         let request = request.into_inner();
-        let (job, offset) = (JobId(request.job), request.offset);
+        let job = JobId(request.job);
+        let offset = request.offset;
         let record = request
             .record
             .ok_or_else(|| Status::invalid_argument("no record"))?;
         let record = CheckpointRecord::try_from(record).map_err(|e| to_status(&e.into()))?;
         let (sender, stream) = mpsc::channel(READ_AHEAD_CHUNKS);
-        let (copy, layout) = (self.store.path(record.key(job)), self.layout.clone());
+        let copy = self.store.path(record.key(job));
+        let layout = self.layout.clone();
         crate::blocking::spawn(move || {
             ACTIVE_READS.fetch_add(1, Ordering::Relaxed);
             let serve_from = |path: &Path| {
@@ -141,9 +143,10 @@ fn checkpoint_owner(
 fn locate(path: &Path, record: &CheckpointRecord, has_accounts: bool) -> Option<LocatedCheckpoint> {
     let dir = path.canonicalize().ok()?;
     // The hash of a manifest that the caller wrote proves nothing about another account's files.
-    let (manifest_bytes, manifest) = match has_accounts {
-        true => files::read_manifest_if_owner(&dir)?,
-        false => files::read_manifest(&dir).ok()?,
+    let (manifest_bytes, manifest) = if has_accounts {
+        files::read_manifest_if_owner(&dir)?
+    } else {
+        files::read_manifest(&dir).ok()?
     };
     let hash_matches = files::hex(&Sha256::digest(&manifest_bytes)) == record.manifest_sha256;
     hash_matches.then_some(LocatedCheckpoint {

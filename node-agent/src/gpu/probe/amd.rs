@@ -122,7 +122,9 @@ fn model_name(props: &KfdProperties) -> String {
         .iter()
         .find(|(ids, _)| ids.contains(&property(props, "device_id")));
     let version = property(props, "gfx_target_version");
-    let (major, minor, step) = (version / 10_000, version / 100 % 100, version % 100);
+    let major = version / 10_000;
+    let minor = version / 100 % 100;
+    let step = version % 100;
     listed.map_or_else(
         || format!("gfx{major}{minor:x}{step:x}"),
         |(_, name)| (*name).to_owned(),
@@ -131,7 +133,8 @@ fn model_name(props: &KfdProperties) -> String {
 
 impl AmdGpu {
     fn from_kfd_node(sysfs: &Path, node: &Path, props: &KfdProperties, partitions: usize) -> Self {
-        let (domain, location) = (property(props, "domain"), property(props, "location_id"));
+        let domain = property(props, "domain");
+        let location = property(props, "location_id");
         let bus_id = format!(
             "{domain:04x}:{:02x}:{:02x}.0",
             location >> 8,
@@ -197,7 +200,7 @@ impl AmdGpu {
                 ..cache.describe(dir.file_name()?.to_str()?.parse().ok()?)
             })
         };
-        let processes = Vec::from_iter(entries(dir).filter_map(process));
+        let processes: Vec<_> = entries(dir).filter_map(process).collect();
         cache.retain(processes.iter());
         reading.processes = Some(processes);
         Ok(reading)

@@ -63,10 +63,8 @@ fn read_instance(
     let Some(slices) = caller.call("nvmlDeviceGetAttributes", || handle.attributes())? else {
         return Ok(None);
     };
-    let (gpu, compute) = (
-        slices.gpu_instance_slice_count,
-        slices.compute_instance_slice_count,
-    );
+    let gpu = slices.gpu_instance_slice_count;
+    let compute = slices.compute_instance_slice_count;
     // The name also has suffixes such as `+me`.
     let name = caller.call("nvmlDeviceGetName", || handle.name())?;
     let named_profile =
@@ -77,9 +75,12 @@ fn read_instance(
         mem_bytes: Some(slices.memory_size_mb << 20),
         gpu_slices: Some(gpu),
         compute_slices: Some(compute),
-        profile: named_profile.unwrap_or_else(|| match compute < gpu {
-            true => format!("{compute}c.{gpu_profile}"),
-            false => gpu_profile,
+        profile: named_profile.unwrap_or_else(|| {
+            if compute < gpu {
+                format!("{compute}c.{gpu_profile}")
+            } else {
+                gpu_profile
+            }
         }),
         files: Vec::new(),
         processes: reader::read_processes(caller, handle, cache)?,
@@ -104,9 +105,9 @@ pub(super) fn identities(
         ))
     };
     let files_by_uuid = caller.call_raw("nvmlDeviceGetGpuInstanceId", || {
-        Ok(Vec::from_iter(
-            (0..MAX_INSTANCES).filter_map(instance_files),
-        ))
+        Ok((0..MAX_INSTANCES)
+            .filter_map(instance_files)
+            .collect::<Vec<_>>())
     });
     let files_by_uuid = files_by_uuid.unwrap_or_default();
     let identity = |instance: &MigDevice| {
@@ -129,7 +130,8 @@ fn instance_ids(handle: &Device) -> Result<(u32, u32), NvmlError> {
     let library = handle.nvml().lib();
     let get_gpu_id = nvml_sym(library.nvmlDeviceGetGpuInstanceId.as_ref())?;
     let get_compute_id = nvml_sym(library.nvmlDeviceGetComputeInstanceId.as_ref())?;
-    let (mut gpu, mut compute) = (0, 0);
+    let mut gpu = 0;
+    let mut compute = 0;
     // SAFETY: the handle is the library's own, and the library, which is never unloaded, writes one number each time.
     unsafe {
         nvml_try(get_gpu_id(handle.handle(), &raw mut gpu))?;

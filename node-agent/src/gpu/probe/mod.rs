@@ -106,7 +106,8 @@ pub fn run(options: ProbeOptions) -> ! {
 fn heartbeat_loop(context: &ProbeContext, inbox: &Receiver<MainMessage>, interval: Duration) -> ! {
     let mut gpus: Vec<SyncSender<()>> = Vec::new();
     let beat_interval = interval.min(MAX_HEARTBEAT_INTERVAL);
-    let (mut beat_at, mut tick_at) = (Instant::now(), Instant::now());
+    let mut beat_at = Instant::now();
+    let mut tick_at = Instant::now();
     loop {
         let now = Instant::now();
         if now >= tick_at {
@@ -188,7 +189,8 @@ fn find_gpus(context: &Arc<ProbeContext>) {
     }
     let (identified, identified_rx) = channel();
     for index in (0..count).filter(|index| context.options.is_selected(*index)) {
-        let (context, identified) = (Arc::clone(context), identified.clone());
+        let context = Arc::clone(context);
+        let identified = identified.clone();
         spawn_thread("gpu", move || {
             watch_nvidia_gpu(&context, nvml, index, &identified)
         });
@@ -259,7 +261,8 @@ fn watch_nvidia_gpu(
     identified: &Sender<u16>,
 ) {
     let mut caller = NvmlCaller::new(context.new_tracker(Some(index)));
-    let (mut found, mut is_announced) = (None, false);
+    let mut found = None;
+    let mut is_announced = false;
     run_reading_loop(context, index, |processes| {
         let (device, identity) = match &mut found {
             Some(found) => found,
@@ -280,8 +283,12 @@ fn watch_nvidia_gpu(
         }
         let reading = reader::read(&mut caller, device, processes)?;
         if let Some(current) = &reading.mig {
-            let uuids =
-                |devices: &[MigDevice]| Vec::from_iter(devices.iter().map(|mig| mig.uuid.clone()));
+            let uuids = |devices: &[MigDevice]| {
+                devices
+                    .iter()
+                    .map(|mig| mig.uuid.clone())
+                    .collect::<Vec<_>>()
+            };
             let is_new = uuids(&current.devices) != uuids(&identity.instances)
                 || identity.mig != Some(current.enabled);
             if is_new {

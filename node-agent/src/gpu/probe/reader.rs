@@ -76,7 +76,8 @@ pub(super) fn read(
     let mode = caller.call("nvmlDeviceGetComputeMode", || device.compute_mode())?;
     reading.is_prohibited = mode == Some(ComputeMode::Prohibited);
     if let Some(fabric) = super::fabric::query(caller, device)? {
-        (reading.fabric_up, reading.nvlink_domain) = (Some(fabric.is_up), fabric.domain);
+        reading.fabric_up = Some(fabric.is_up);
+        reading.nvlink_domain = fabric.domain;
     }
     reading.recovery_action = recovery_action;
     if needs_reset(&reading) {

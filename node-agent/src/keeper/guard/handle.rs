@@ -217,7 +217,8 @@ mod tests {
     #[test]
     fn overflow_is_sent_once_pipe_drains() {
         let dir = tempfile::tempdir().unwrap();
-        let (gate, received) = (dir.path().join("gate"), dir.path().join("heard"));
+        let gate = dir.path().join("gate");
+        let received = dir.path().join("heard");
         let script = format!(
             "until [ -e {} ]; do sleep 0.01; done; exec cat > {}",
             gate.display(),

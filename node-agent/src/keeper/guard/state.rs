@@ -33,7 +33,8 @@ impl GuardState {
             GuardMessage::TaskStarted(key, started) => {
                 if self.tasks.is_empty() {
                     // Leases are renewed only while tasks run, so the one left by earlier tasks is stale.
-                    (self.keeper_expiry_ms, self.agent_expiry_ms) = (None, None);
+                    self.keeper_expiry_ms = None;
+                    self.agent_expiry_ms = None;
                 }
                 self.tasks.insert(key, started);
             }

@@ -148,7 +148,8 @@ impl FakeMaster {
     }
 
     pub(crate) async fn tombstone(&self, key: TaskKey) {
-        let (job, through) = (key.job, key.epoch);
+        let job = key.job;
+        let through = key.epoch;
         self.send_directive(|d| d.stop.push(Tombstone { job, through }))
             .await;
     }
@@ -300,7 +301,8 @@ impl Agents for FakeAgentsService {
             let _ = to_agent.try_send(Ok(v1::MasterMessage { kind }));
         } else {
             self.state.lock().unwrap().to_agent = Some(to_agent);
-            let (state, changed) = (Arc::clone(&self.state), Arc::clone(&self.changed));
+            let state = Arc::clone(&self.state);
+            let changed = Arc::clone(&self.changed);
             tokio::spawn(record_messages(request.into_inner(), state, changed));
         }
         Ok(Response::new(Box::pin(ReceiverStream::new(messages))))

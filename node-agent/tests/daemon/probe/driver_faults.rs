@@ -140,7 +140,8 @@ fn vanished_gpu_is_reported_lost_with_its_xid() {
         xid: 79,
     }];
     probe.play(&scenario);
-    let (mut lost, mut xid) = (None, None);
+    let mut lost = None;
+    let mut xid = None;
     probe.wait_for("the loss and the XID", |line| {
         match line {
             ProbeMessage::Reading { reading, .. } if reading.condition == GpuCondition::Lost => {

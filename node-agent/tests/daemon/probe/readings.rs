@@ -278,7 +278,8 @@ fn paths_between_gpus_are_reported() {
         .iter()
         .map(|path| (path.a, path.b, path.nvlink, path.pcie))
         .collect();
-    let (near, far) = (Some(PciePath::HostBridge), Some(PciePath::System));
+    let near = Some(PciePath::HostBridge);
+    let far = Some(PciePath::System);
     let expected = [
         (0, 1, true, near),
         (0, 2, false, far),

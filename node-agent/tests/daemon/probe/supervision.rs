@@ -25,10 +25,8 @@ impl SupervisedProbe {
         let dir = tempfile::tempdir().unwrap();
         let mut player = ScenarioPlayer::new(dir.path());
         player.play(scenario).unwrap();
-        let (program, library) = (
-            write_agent_wrapper(&dir, &player),
-            berth_fake_nvml::library_path(),
-        );
+        let program = write_agent_wrapper(&dir, &player);
+        let library = berth_fake_nvml::library_path();
         Self::with_library(dir, player, program, library.ok())
     }
 

@@ -56,12 +56,14 @@ impl AllocationProblem {
     pub(super) fn evaluate(&self, genes: &[u8]) -> ObjectiveValues {
         let nodes = self.nodes();
         let mut active = vec![false; nodes];
-        let (mut sum, mut total_speedup) = (0.0, 0.0);
+        let mut sum = 0.0;
+        let mut total_speedup = 0.0;
         let rows = genes
             .chunks_exact(nodes)
             .zip(self.current.chunks_exact(nodes));
         for (job, (row, current)) in self.jobs.iter().zip(rows) {
-            let (mut span, mut gpus) = (0usize, 0usize);
+            let mut span = 0usize;
+            let mut gpus = 0usize;
             for (node, count) in row.iter().enumerate().filter(|(_, count)| **count > 0) {
                 span += 1;
                 gpus += usize::from(*count);
@@ -113,7 +115,8 @@ impl AllocationProblem {
             if used >= u32::from(self.capacity[node]) {
                 continue;
             }
-            let (p_any, p_holder) = (1.0 / jobs, 1.0 / f64::from(holders.max(1)));
+            let p_any = 1.0 / jobs;
+            let p_holder = 1.0 / f64::from(holders.max(1));
             for row in 0..self.jobs.len() {
                 let count = genes[cell(row)];
                 let p_holder = if count > 0 { p_holder } else { 0.0 };

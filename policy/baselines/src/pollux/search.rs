@@ -45,13 +45,15 @@ pub(super) fn search(
         let mut offspring: Vec<RankedSolution> = Vec::with_capacity(POPULATION);
         let mut duplicates = 0;
         for _ in 0..MAX_MATING_ROUNDS {
-            let (found, missing) = (offspring.len(), POPULATION - offspring.len());
+            let found = offspring.len();
+            let missing = POPULATION - offspring.len();
             for genes in breed(problem, &population, missing, rng) {
                 add_if_new(problem, genes, &mut seen, &mut offspring);
             }
-            duplicates = match offspring.len() > found {
-                true => 0,
-                false => duplicates + missing,
+            duplicates = if offspring.len() > found {
+                0
+            } else {
+                duplicates + missing
             };
             if offspring.len() == POPULATION || duplicates >= MAX_DUPLICATES {
                 break;
@@ -105,7 +107,8 @@ fn breed(
                 &population[sampler.draw(rng)],
             )
         };
-        let (mut a, mut b) = (winner().genes.clone(), winner().genes.clone());
+        let mut a = winner().genes.clone();
+        let mut b = winner().genes.clone();
         if rng.chance(CROSSOVER_PROBABILITY) {
             let cut = rng.below(problem.jobs.len() as u32) as usize * problem.nodes();
             a[..cut].swap_with_slice(&mut b[..cut]);

@@ -163,8 +163,10 @@ fn compute_options(
         .filter(|(_, kind)| job.suits(kind))
     {
         let max_gpus = max_gpus.min(kind.usable_gpus(&job.worker_request()));
-        for gpus in
-            (kind.candidate_sizes().into_iter()).filter(|gpus| (min_gpus..=max_gpus).contains(gpus))
+        for gpus in kind
+            .candidate_sizes()
+            .into_iter()
+            .filter(|gpus| (min_gpus..=max_gpus).contains(gpus))
         {
             let configuration = WorkerConfiguration {
                 gpu_model: &kind.gpu_model,

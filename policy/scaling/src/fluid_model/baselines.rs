@@ -33,7 +33,11 @@ impl SlidingMax {
         while self.0.pop_back_if(|last| last.1 <= value).is_some() {}
         self.0.push_back((tick, value));
         let ticks = (window_s / TICK_S) as usize;
-        while (self.0.pop_front_if(|first| first.0 + ticks < tick)).is_some() {}
+        while self
+            .0
+            .pop_front_if(|first| first.0 + ticks < tick)
+            .is_some()
+        {}
         self.0.front().map_or(value, |first| first.1)
     }
 }
@@ -86,19 +90,23 @@ impl HpaBaseline {
 
 impl ScalingController for HpaBaseline {
     fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32 {
-        let needed =
-            (self.metric).push(in_replicas(load, stats.requests), self.metric_s) / self.target;
-        let (current, now_s) = (stats.desired.max(1), tick as u64 * TICK_S);
+        let needed = self
+            .metric
+            .push(in_replicas(load, stats.requests), self.metric_s)
+            / self.target;
+        let current = stats.desired.max(1);
+        let now_s = tick as u64 * TICK_S;
         if now_s / 15 == (now_s + TICK_S) / 15 {
             return current;
         }
-        let desired = match (needed / f64::from(current) - 1.0).abs() <= 0.1 {
-            true => current,
-            false => needed.ceil() as u32,
+        let desired = if (needed / f64::from(current) - 1.0).abs() <= 0.1 {
+            current
+        } else {
+            needed.ceil() as u32
         };
         let stable = self.recommendations.push(tick, desired, self.window_s);
         let max_step = (current + 4).max(2 * current);
-        (current.clamp(desired, stable).min(max_step)).clamp(
+        current.clamp(desired, stable).min(max_step).clamp(
             self.min_replicas.clamp(1, load.params.max_replicas),
             load.params.max_replicas,
         )
@@ -152,7 +160,8 @@ impl ScalingController for KpaBaseline {
         if u64::from(panic) * 100 >= u64::from(ready) * threshold {
             self.panic_mode = Some((tick, self.panic_mode.map_or(0, |(_, peak)| peak)));
         }
-        (self.panic_mode).take_if(|(last_tick, _)| (tick - *last_tick) as u64 * TICK_S > window_s);
+        self.panic_mode
+            .take_if(|(last_tick, _)| (tick - *last_tick) as u64 * TICK_S > window_s);
         let mut desired = stable.max(ready / 2);
         if let Some((_, peak)) = &mut self.panic_mode {
             *peak = desired.max(panic).max(*peak);
@@ -180,7 +189,8 @@ impl OracleScaler {
         let needs =
             Vec::from_iter(needs.map(|need| (in_replicas(load, need) / target).ceil() as u32));
         let lookahead_s = (load.params.startup_s / TICK_S as f64).ceil() as u64 * TICK_S;
-        let (mut window, mut plan) = (SlidingMax::default(), vec![0; needs.len()]);
+        let mut window = SlidingMax::default();
+        let mut plan = vec![0; needs.len()];
         for (step, tick) in (1..needs.len()).rev().enumerate() {
             plan[tick - 1] = window.push(step, needs[tick], lookahead_s);
         }

@@ -81,7 +81,8 @@ pub fn run_with_margin(
     ticks: &Range<usize>,
 ) -> ScalingOutcome {
     let mut scaler = ReplicaScaler::default();
-    (scaler.margin, scaler.is_margin_fixed) = (SafetyMargin(margin), true);
+    scaler.margin = SafetyMargin(margin);
+    scaler.is_margin_fixed = true;
     let from = ticks.start.saturating_sub(WARM_UP_TICKS);
     simulate(
         load,

@@ -60,8 +60,9 @@ pub fn spread_over_ticks(counts: &[f64], step_s: f64, seed: u64) -> Vec<f32> {
     let tick_s = TICK_S as f64;
     let mut ticks = vec![0.0; (counts.len() as f64 * step_s / tick_s).ceil() as usize];
     for (row, count) in counts.iter().enumerate() {
-        let (mut at_s, end_s, mut remaining) =
-            (row as f64 * step_s, (row + 1) as f64 * step_s, *count);
+        let mut at_s = row as f64 * step_s;
+        let end_s = (row + 1) as f64 * step_s;
+        let mut remaining = *count;
         while at_s < end_s {
             let tick = (at_s / tick_s) as usize;
             let until_s = end_s.min((tick + 1) as f64 * tick_s);
@@ -69,7 +70,8 @@ pub fn spread_over_ticks(counts: &[f64], step_s: f64, seed: u64) -> Vec<f32> {
             if let Some(sum) = ticks.get_mut(tick) {
                 *sum += part as f32;
             }
-            (at_s, remaining) = (until_s, remaining - part);
+            at_s = until_s;
+            remaining = remaining - part;
         }
     }
     ticks
@@ -97,11 +99,10 @@ mod tests {
     #[test]
     fn spreading_preserves_each_rows_count() {
         let ticks = spread_over_ticks(&[7.0, 0.0, 12_345.0, 2.5], 60.0, 1);
-        let minutes = Vec::from_iter(
-            ticks
-                .chunks(TICKS_PER_MINUTE)
-                .map(|ticks| ticks.iter().sum::<f32>()),
-        );
+        let minutes: Vec<_> = ticks
+            .chunks(TICKS_PER_MINUTE)
+            .map(|ticks| ticks.iter().sum::<f32>())
+            .collect();
         assert_eq!(minutes[..3], [7.0, 0.0, 12_345.0]);
         assert!((minutes[3] - 2.5).abs() < 1e-5);
         assert_eq!(spread_over_ticks(&[1.0; 25], 1.0, 1), [10.0, 10.0, 5.0]);

@@ -21,7 +21,8 @@ impl FluidQueue {
         let mut remaining = capacity;
         for waiting in self.0.iter_mut().rev() {
             let served = waiting.min(remaining);
-            (*waiting, remaining) = (*waiting - served, remaining - served);
+            *waiting = *waiting - served;
+            remaining = remaining - served;
         }
         (capacity - remaining, self.0[1])
     }
@@ -50,7 +51,9 @@ pub struct BerthController<'n>(pub Option<&'n ScalerNetwork>, pub ReplicaScaler)
 
 impl ScalingController for BerthController<'_> {
     fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32 {
-        let decision = (self.1).decide(self.0, &load.params, &load.observations[tick], stats);
+        let decision = self
+            .1
+            .decide(self.0, &load.params, &load.observations[tick], stats);
         decision.replicas
     }
 }
@@ -81,16 +84,16 @@ pub fn simulate(
     let mut ready = ((1.3 * f64::from(first_minute) / load.params.replica_rpm).ceil() as u32)
         .min(load.params.max_replicas);
     let mut desired = ready;
-    let (mut queue, mut starting) = (FluidQueue::default(), VecDeque::<(usize, u32)>::new());
-    let (mut outcome, mut total_requests) = (ScalingOutcome::default(), 0.0);
+    let mut queue = FluidQueue::default();
+    let mut starting = VecDeque::<(usize, u32)>::new();
+    let mut outcome = ScalingOutcome::default();
+    let mut total_requests = 0.0;
     for tick in from..evaluated.end {
         while let Some((_, count)) = starting.pop_front_if(|(ready_tick, _)| *ready_tick <= tick) {
             ready += count;
         }
-        let (requests, capacity) = (
-            f64::from(load.requests[tick]),
-            f64::from(ready) * replica_capacity,
-        );
+        let requests = f64::from(load.requests[tick]);
+        let capacity = f64::from(ready) * replica_capacity;
         let (served, missed) = queue.tick(requests, capacity);
         let busy = served / capacity.max(f64::MIN_POSITIVE);
         let (gpu_utilisation, gpu_power) = gpu_readings(busy);
@@ -108,11 +111,15 @@ pub fn simulate(
             gpu_price: load.gpu_price,
         };
         let next = controller.desired_replicas(load, tick, &stats);
-        let (starts, mut surplus) = (next.saturating_sub(desired), desired.saturating_sub(next));
+        let starts = next.saturating_sub(desired);
+        let mut surplus = desired.saturating_sub(next);
         starting.extend((starts > 0).then_some((tick + 1 + start_ticks, starts)));
-        while let Some((_, count)) = starting.back_mut().filter(|_| surplus > 0) {
+        while let Some((_, count)) = starting.back_mut()
+            && surplus > 0
+        {
             let stopped = surplus.min(*count);
-            (*count, surplus) = (*count - stopped, surplus - stopped);
+            *count = *count - stopped;
+            surplus = surplus - stopped;
             starting.pop_back_if(|(_, count)| *count == 0);
         }
         ready -= surplus;

@@ -18,9 +18,10 @@ impl BurstPattern {
         let periods = [
             5.0, 10.0, 15.0, 30.0, 60.0, 60.0, 120.0, 360.0, 1_440.0, 1_440.0,
         ];
-        let gap_minutes = match is_periodic {
-            true => periods[rng.index(periods.len())],
-            false => rng.log_uniform(20.0, 1_500.0),
+        let gap_minutes = if is_periodic {
+            periods[rng.index(periods.len())]
+        } else {
+            rng.log_uniform(20.0, 1_500.0)
         };
         Self {
             height: rng.log_uniform(0.2, 30.0),
@@ -43,9 +44,10 @@ impl BurstPattern {
             for value in load.iter_mut().skip(start_minute as usize).take(minutes) {
                 *value += height * (0.3 * spread * rng.normal()).exp();
             }
-            start_minute += match self.is_periodic {
-                true => self.gap_minutes,
-                false => self.gap_minutes * (1.3 * rng.normal() - 0.8).exp(),
+            start_minute += if self.is_periodic {
+                self.gap_minutes
+            } else {
+                self.gap_minutes * (1.3 * rng.normal() - 0.8).exp()
             };
         }
     }
@@ -53,26 +55,30 @@ impl BurstPattern {
 
 pub fn requests_per_minute(days: usize, seed: u64) -> Vec<f64> {
     let mut rng = ScalingRng::new(seed, 4);
-    let (amplitude, phase, weekend) = (
-        rng.log_uniform(0.05, 1.5),
-        rng.uniform(),
-        rng.log_uniform(0.4, 1.0),
-    );
-    let (drift, noise) = (rng.log_uniform(0.02, 0.5), rng.log_uniform(0.005, 0.5));
-    let (persistence, mut level) = (1.0 - 1.0 / rng.log_uniform(3.0, 300.0), 0.0);
-    let mut load = Vec::from_iter((0..days * MINUTES_PER_DAY).map(|minute| {
-        let angle = std::f64::consts::TAU * (minute as f64 / MINUTES_PER_DAY as f64 + phase);
-        level =
-            persistence * level + drift * (1.0 - persistence * persistence).sqrt() * rng.normal();
-        let day_factor = if minute / MINUTES_PER_DAY % 7 >= 5 {
-            weekend
-        } else {
-            1.0
-        };
-        day_factor
-            * (amplitude * (angle.sin() + 0.3 * (2.0 * angle).cos()) + level + noise * rng.normal())
+    let amplitude = rng.log_uniform(0.05, 1.5);
+    let phase = rng.uniform();
+    let weekend = rng.log_uniform(0.4, 1.0);
+    let drift = rng.log_uniform(0.02, 0.5);
+    let noise = rng.log_uniform(0.005, 0.5);
+    let persistence = 1.0 - 1.0 / rng.log_uniform(3.0, 300.0);
+    let mut level = 0.0;
+    let mut load: Vec<_> = (0..days * MINUTES_PER_DAY)
+        .map(|minute| {
+            let angle = std::f64::consts::TAU * (minute as f64 / MINUTES_PER_DAY as f64 + phase);
+            level = persistence * level
+                + drift * (1.0 - persistence * persistence).sqrt() * rng.normal();
+            let day_factor = if minute / MINUTES_PER_DAY % 7 >= 5 {
+                weekend
+            } else {
+                1.0
+            };
+            day_factor
+                * (amplitude * (angle.sin() + 0.3 * (2.0 * angle).cos())
+                    + level
+                    + noise * rng.normal())
                 .exp()
-    }));
+        })
+        .collect();
     for _ in 0..rng.index(3) {
         BurstPattern::sample(&mut rng).add_to(&mut load, &mut rng);
     }

@@ -68,7 +68,9 @@ pub fn gradient(pairs: &[AntitheticPair]) -> Vec<f32> {
     let mut sums = vec![0.0; WEIGHTS];
     for AntitheticPair { noise, advantage } in pairs {
         let scale = advantage / (2.0 * NOISE_STD * NOISE_STD * pairs.len() as f32);
-        (sums.iter_mut().zip(noise)).for_each(|(sum, noise)| *sum += scale * noise);
+        sums.iter_mut()
+            .zip(noise)
+            .for_each(|(sum, noise)| *sum += scale * noise);
     }
     sums
 }
@@ -93,14 +95,17 @@ impl<'l> ScalingEnv<'l> {
 
     /// Adjusts the margin and miss price to new weights. Returns their cost at the miss budget.
     pub fn recalibrate(&mut self, network: &ScalerNetwork) -> f64 {
-        let (load, ticks, budget) = (self.load, &self.ticks, self.load.params.miss_budget);
+        let load = self.load;
+        let ticks = &self.ticks;
+        let budget = self.load.params.miss_budget;
         let [narrow, wide] = [-MARGIN_STEP, MARGIN_STEP]
             .map(|step| run_with_margin(load, network, self.margin + step, ticks));
         let [high, low] = [narrow, wide].map(|outcome| (outcome.miss_rate / budget).max(0.01).ln());
         // Interpolate to the margin at which the misses equal the budget.
         let share = (high / (high - low).max(0.05)).clamp(-1.0, 2.0);
         let [narrow, wide] = [narrow, wide].map(|outcome| cost(load, &outcome));
-        let (hours, ticks_per_hour) = (narrow + share * (wide - narrow), 3_600.0 / TICK_S as f64);
+        let hours = narrow + share * (wide - narrow);
+        let ticks_per_hour = 3_600.0 / TICK_S as f64;
         let requests: f32 = load.requests[ticks.clone()].iter().sum();
         let misses_avoided = (high - low).max(0.05) * budget * f64::from(requests);
         self.margin += MARGIN_STEP * (2.0 * share - 1.0);
@@ -116,13 +121,19 @@ impl<'l> ScalingEnv<'l> {
         let from = self.ticks.start + rng.index(self.ticks.len() - EPISODE_TICKS - SETTLING_TICKS);
         let evaluated = from + SETTLING_TICKS..from + SETTLING_TICKS + EPISODE_TICKS;
         let requests: f32 = load.requests[evaluated.clone()].iter().sum();
-        let noise = Vec::from_iter((0..WEIGHTS).map(|_| NOISE_STD * rng.normal() as f32));
+        let noise: Vec<_> = (0..WEIGHTS)
+            .map(|_| NOISE_STD * rng.normal() as f32)
+            .collect();
         let [plus_cost, minus_cost] = [1.0, -1.0].map(|sign| {
             let mut perturbed = network.clone();
-            (perturbed.0.iter_mut().zip(&noise))
+            perturbed
+                .0
+                .iter_mut()
+                .zip(&noise)
                 .for_each(|(weight, noise)| *weight += sign * noise);
             let mut scaler = ReplicaScaler::default();
-            (scaler.margin, scaler.is_margin_fixed) = (SafetyMargin(self.margin), true);
+            scaler.margin = SafetyMargin(self.margin);
+            scaler.is_margin_fixed = true;
             let outcome = simulate(
                 load,
                 &mut BerthController(Some(&perturbed), scaler),
@@ -185,10 +196,14 @@ fn train(
     seed: u64,
 ) -> Option<ScalerNetwork> {
     let mut env = ScalingEnv::new(load, current, ticks)?;
-    let (mut network, mut adam) = (current.clone(), AdamAscent::default());
-    let (mut rng, (steps, episodes, learning_rate)) = (ScalingRng::new(seed, 3), FINE_TUNING);
+    let mut network = current.clone();
+    let mut adam = AdamAscent::default();
+    let mut rng = ScalingRng::new(seed, 3);
+    let (steps, episodes, learning_rate) = FINE_TUNING;
     for step in 1..=steps {
-        let pairs = Vec::from_iter((0..episodes).map(|_| env.run_pair(&network, &mut rng)));
+        let pairs: Vec<_> = (0..episodes)
+            .map(|_| env.run_pair(&network, &mut rng))
+            .collect();
         let gradient = gradient(&pairs);
         adam.step(
             &mut network,
@@ -223,9 +238,10 @@ pub fn fine_tune(
     let current = current.cloned().unwrap_or_else(ScalerNetwork::zeros);
     let [before, after] =
         [&current, &network].map(|weights| tune_margin(load, weights, &validation).1);
-    let cost_ratio = match after.miss_rate > before.miss_rate.max(load.params.miss_budget) {
-        true => f64::INFINITY,
-        false => cost(load, &after) / cost(load, &before).max(f64::MIN_POSITIVE),
+    let cost_ratio = if after.miss_rate > before.miss_rate.max(load.params.miss_budget) {
+        f64::INFINITY
+    } else {
+        cost(load, &after) / cost(load, &before).max(f64::MIN_POSITIVE)
     };
     Some(FineTunedNetwork {
         network,

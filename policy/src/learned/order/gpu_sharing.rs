@@ -53,7 +53,8 @@ fn single_action(action: PolicyAction, reason: String) -> ProposedBundle {
 
 impl<'v> OrderingRound<'v, '_> {
     fn find_hosts(&self) -> HostsByLayout<'v> {
-        let (state, mut hosts) = (&self.view.state, HostsByLayout::new());
+        let state = &self.view.state;
+        let mut hosts = HostsByLayout::new();
         let is_eligible = |job: &Job| {
             state.sharing_mode(job) != GpuSharing::Off
                 && state.sharing_partner(job).is_none()
@@ -63,7 +64,9 @@ impl<'v> OrderingRound<'v, '_> {
             let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
             let gpus = tasks.flat_map(|task| {
                 let node = state.nodes.get(&task.placement.node);
-                (task.placement.gpus.iter())
+                task.placement
+                    .gpus
+                    .iter()
                     .filter_map(move |share| node?.spec.gpus.get(usize::from(share.gpu)))
             });
             let found = self
@@ -72,8 +75,8 @@ impl<'v> OrderingRound<'v, '_> {
                 .families
                 .footprint(job)
                 .zip(gpus.map(|gpu| gpu.mem_bytes).min());
-            if let Some((footprint, mem_bytes)) =
-                found.filter(|_| berth_planner::is_evictable(state, job))
+            if let Some((footprint, mem_bytes)) = found
+                && berth_planner::is_evictable(state, job)
             {
                 hosts.entry(layout(job)).or_default().push(HostJob {
                     job,
@@ -87,7 +90,9 @@ impl<'v> OrderingRound<'v, '_> {
 
     /// Starts `head` on a host's GPUs if the pair's throughput is high enough. Returns whether it did.
     pub(super) fn try_start_shared(&mut self, head: &GroupHead<'v>) -> bool {
-        let (job, state, families) = (head.job, &self.view.state, self.ranking.predictor.families);
+        let job = head.job;
+        let state = &self.view.state;
+        let families = self.ranking.predictor.families;
         let may_share = state.sharing_mode(job) != GpuSharing::Off && self.is_within_limit(job);
         let Some(footprint) = may_share.then(|| families.footprint(job)).flatten() else {
             return false;
@@ -111,12 +116,11 @@ impl<'v> OrderingRound<'v, '_> {
             ))
         };
         let same_layout = hosts.get(&layout(job)).into_iter().flatten();
-        let mut best = Vec::from_iter(
-            same_layout
-                .filter(is_eligible)
-                .take(MAX_HOSTS)
-                .filter_map(gain),
-        );
+        let mut best: Vec<_> = same_layout
+            .filter(is_eligible)
+            .take(MAX_HOSTS)
+            .filter_map(gain)
+            .collect();
         self.hosts = Some(hosts);
         best.sort_by(|a, b| b.0.total_cmp(&a.0));
         let found = best.into_iter().find_map(|(_, host, host_footprint)| {
@@ -151,7 +155,8 @@ impl<'v> OrderingRound<'v, '_> {
 
     /// Moves a sharing job to free GPUs that no pending job needs, or requeues it if the pair is too slow.
     pub(super) fn check_pair(&mut self, job: &'v Job) {
-        let (state, families) = (&self.view.state, self.ranking.predictor.families);
+        let state = &self.view.state;
+        let families = self.ranking.predictor.families;
         let is_eligible = |job: &Job| {
             berth_planner::is_evictable(state, job) && !self.order.touched.contains(&job.id)
         };

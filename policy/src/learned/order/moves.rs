@@ -23,7 +23,9 @@ impl<'v> OrderingRound<'v, '_> {
         let free = self.scratch.free_by_model();
         let mut gains = Vec::new();
         for job in view.state.active_jobs() {
-            let speedups = (self.is_movable(job)).then(|| placer.speedups(view, job, &free));
+            let speedups = self
+                .is_movable(job)
+                .then(|| placer.speedups(view, job, &free));
             let Some((_, speedup)) = speedups
                 .flatten()
                 .filter(|(potential, _)| *potential >= MIN_MOVE_SPEEDUP)
@@ -55,8 +57,11 @@ impl<'v> OrderingRound<'v, '_> {
     /// True if the job may move once it has checkpointed and run for its minimum time.
     fn is_movable(&self, job: &Job) -> bool {
         let state = &self.view.state;
-        let has_whole_gpus =
-            (job.spec.groups.iter()).all(|group| group.resources.milligpu % MILLI == 0);
+        let has_whole_gpus = job
+            .spec
+            .groups
+            .iter()
+            .all(|group| group.resources.milligpu % MILLI == 0);
         has_whole_gpus
             && (job.progress.is_some() || victims::has_checkpointed(self.view, job))
             && job.replica.is_none()
@@ -73,7 +78,8 @@ impl<'v> OrderingRound<'v, '_> {
     fn try_move(&mut self, placer: &mut LearnedPlacer, job: &'v Job) {
         let shape = self.scratch.intern_shape(job);
         let Some(mut candidates) =
-            (self.scratch).candidates_for_running(self.view, job, shape, placer.suspects())
+            self.scratch
+                .candidates_for_running(self.view, job, shape, placer.suspects())
         else {
             return;
         };
@@ -100,7 +106,8 @@ impl<'v> OrderingRound<'v, '_> {
         });
         self.order.touched.insert(job.id);
         let tasks = placed.tasks.iter();
-        (self.order.taken_gpus)
+        self.order
+            .taken_gpus
             .extend(tasks.flat_map(|task| task.gpus.iter().map(|share| (task.node, share.gpu))));
         // The job's current GPUs stay allocated until it has checkpointed.
         let evicted = Vec::new();

@@ -123,7 +123,8 @@ impl<'v> OrderingRound<'v, '_> {
 
     /// Estimates, for each model, the GPUs that running jobs free per second.
     fn release_rates(&mut self, placer: &LearnedPlacer) -> Vec<f64> {
-        let (state, mut rates) = (&self.view.state, vec![0.0; placer.model_count()]);
+        let state = &self.view.state;
+        let mut rates = vec![0.0; placer.model_count()];
         let step = state.active.len().div_ceil(MAX_SAMPLED_JOBS).max(1);
         for job in state
             .active
@@ -144,7 +145,9 @@ impl<'v> OrderingRound<'v, '_> {
                         .model,
                 )
             });
-            if let Some(model) = model.filter(|_| job.replica.is_none()) {
+            if let Some(model) = model
+                && job.replica.is_none()
+            {
                 let (remaining, _) = self
                     .ranking
                     .predictor

@@ -46,7 +46,11 @@ impl ModelCompatibility {
                 && past.ended_ms < past.started_ms + EARLY_EXIT_MS
                 && model_of(past) == Some(failed_on)
         };
-        (job.past.last_chunk::<2>()?.iter().all(failed_early)).then_some(Self::FailsOn(failed_on))
+        job.past
+            .last_chunk::<2>()?
+            .iter()
+            .all(failed_early)
+            .then_some(Self::FailsOn(failed_on))
     }
 }
 
@@ -64,7 +68,7 @@ pub(super) fn can_change_nodes(job: &Job) -> bool {
         .iter()
         .filter(|past| past.ended_ms >= past.started_ms + EARLY_EXIT_MS)
         .filter_map(|past| Some((*past.nodes.first()?, past.resumed_step)));
-    let attempts = Vec::from_iter(past.chain(current));
+    let attempts: Vec<_> = past.chain(current).collect();
     checkpoint.dir.is_empty()
         || checkpoint.copies.is_some_and(|copies| copies > 0)
         || attempts

@@ -65,12 +65,11 @@ impl PeerClocks {
                 self.models.len() - 1
             });
         self.max_power_mw[index] = self.max_power_mw[index].max(digest.power_mw.unwrap_or(0));
-        let previous = match is_throttled(digest) {
-            true => self.latest.remove(&(node, digest.gpu)),
-            false => {
-                self.models[index].1[usize::from(clock)] += 1;
-                self.latest.insert((node, digest.gpu), (index, clock))
-            }
+        let previous = if is_throttled(digest) {
+            self.latest.remove(&(node, digest.gpu))
+        } else {
+            self.models[index].1[usize::from(clock)] += 1;
+            self.latest.insert((node, digest.gpu), (index, clock))
         };
         if let Some((index, clock)) = previous {
             self.models[index].1[usize::from(clock)] -= 1;
@@ -100,7 +99,8 @@ impl PeerClocks {
     /// The upper median of a model's clocks, and how many GPUs that rests on.
     pub(super) fn median(&self, model: &str) -> Option<(ClockPercent, u32)> {
         let (_, counts) = self.models.iter().find(|(name, _)| name == model)?;
-        let (total, mut below) = (counts.iter().sum::<u32>(), 0);
+        let total = counts.iter().sum::<u32>();
+        let mut below = 0;
         let median = counts.iter().position(|count| {
             below += count;
             2 * below > total

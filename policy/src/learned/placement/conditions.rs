@@ -193,11 +193,10 @@ impl ConditionTracker {
                 DiffItem::Remove(node, _) => self.peers.remove_node(*node),
             }
         }
-        let updates = Vec::from_iter(
-            updates
-                .into_iter()
-                .filter_map(|(id, old, new)| Some((view.state.nodes.get(&id)?, old, new))),
-        );
+        let updates: Vec<_> = updates
+            .into_iter()
+            .filter_map(|(id, old, new)| Some((view.state.nodes.get(&id)?, old, new)))
+            .collect();
         for (node, _, digests) in &updates {
             for digest in digests.iter() {
                 if let Some(gpu) = node.spec.gpus.get(usize::from(digest.gpu)) {
@@ -381,10 +380,11 @@ impl ConditionTracker {
         let decay =
             (-interval_ms.map_or(WORSEN_HALF_LIFE_MS, |ms| ms as f64) / half_life_ms).exp2();
         let record = self.record_mut(node, Some(digest.gpu));
-        (record.deficit, record.read_ms) =
-            ((deficit + decay * (previous - deficit)) as f32, now_ms);
+        record.deficit = (deficit + decay * (previous - deficit)) as f32;
+        record.read_ms = now_ms;
         if is_hot || deficit > 0.0 {
-            (record.throttle, record.margin_c) = (digest.throttle.unwrap_or(0), margin_c);
+            record.throttle = digest.throttle.unwrap_or(0);
+            record.margin_c = margin_c;
         }
         if is_hot {
             record.add_fault(FaultEvidence::Warning, now_ms);
@@ -400,7 +400,8 @@ impl ConditionTracker {
         self.is_stale = true;
         let stored = self.nodes.entry_mut(node_key(node));
         stored.name.clone_from(&node.spec.name);
-        let (record, uuid) = (stored.records.entry(gpu).or_default(), uuid_hash(node, gpu));
+        let record = stored.records.entry(gpu).or_default();
+        let uuid = uuid_hash(node, gpu);
         if record.uuid != uuid {
             *record = ConditionRecord {
                 uuid,
@@ -412,7 +413,8 @@ impl ConditionTracker {
     }
 
     fn summarise(&mut self, view: &ClusterSnapshot) {
-        let (state, now_ms) = (&view.state, view.now_ms);
+        let state = &view.state;
+        let now_ms = view.now_ms;
         let mut degraded = Vec::new();
         for stored in self.nodes.values() {
             let Some(node) = state
@@ -427,7 +429,8 @@ impl ConditionTracker {
                 .iter()
                 .filter(|(gpu, record)| record.uuid == uuid_hash(node, **gpu))
             {
-                let (deficit, hazard) = (record.deficit(now_ms), record.hazard(now_ms));
+                let deficit = record.deficit(now_ms);
+                let hazard = record.hazard(now_ms);
                 if deficit >= NOTABLE_DEFICIT || hazard >= NOTABLE_HAZARD {
                     let speed_factor = if deficit >= NOTABLE_DEFICIT {
                         1.0 - deficit
@@ -478,7 +481,8 @@ impl ConditionTracker {
                 .map(|(hardware, _, condition)| (hardware, condition))
                 .collect(),
         });
-        (self.summarised_ms, self.is_stale) = (now_ms, false);
+        self.summarised_ms = now_ms;
+        self.is_stale = false;
     }
 
     pub(super) fn summary(&self) -> &Arc<ConditionSummary> {
@@ -535,7 +539,7 @@ fn median_in_job(context: &GpuContext<'_>, digests: &[GpuDigest], gpu: u16) -> O
     let peers = digests
         .iter()
         .filter(|other| context.are_peers(gpu, other.gpu));
-    let mut clocks = Vec::from_iter(peers.filter_map(clocks::under_load));
+    let mut clocks: Vec<_> = peers.filter_map(clocks::under_load).collect();
     clocks.sort_unstable();
     clocks.get(clocks.len() / 2).copied()
 }

@@ -56,7 +56,7 @@ pub(super) fn log_speed(model: &str) -> Option<f64> {
         .to_lowercase()
         .replace("rtx", "rtx ")
         .replace("0ti", "0 ti");
-    let words = Vec::from_iter(model.split(|c: char| !c.is_ascii_alphanumeric()));
+    let words: Vec<_> = model.split(|c: char| !c.is_ascii_alphanumeric()).collect();
     let matches = |name: &str| name.split(' ').all(|word| words.contains(&word));
     let (_, tflops, bandwidth) = MODELS
         .iter()

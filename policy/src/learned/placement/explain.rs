@@ -37,11 +37,10 @@ pub(super) fn placement_reason(
             evidence(current).join(", ")
         );
     }
-    let mut others = Vec::from_iter(
-        candidates
-            .iter()
-            .filter(|other| other.placement != winner.placement),
-    );
+    let mut others: Vec<_> = candidates
+        .iter()
+        .filter(|other| other.placement != winner.placement)
+        .collect();
     others.sort_by(|a, b| a.cost.total_cmp(&b.cost));
     let mut text =
         Vec::from_iter(Some(evidence(winner).join(", ")).filter(|text| !text.is_empty()));
@@ -156,9 +155,10 @@ fn model_names(evaluation: &PlacementEvaluation<'_>, candidate: &CostedCandidate
 }
 
 fn describe_speed(evaluation: &PlacementEvaluation<'_>, candidate: &CostedCandidate) -> String {
-    let source = match candidate.speed.is_measured {
-        true => format!("from {}", pluralise(candidate.speed.runs as u64, "run")),
-        false => "estimated".to_owned(),
+    let source = if candidate.speed.is_measured {
+        format!("from {}", pluralise(candidate.speed.runs as u64, "run"))
+    } else {
+        "estimated".to_owned()
     };
     format!(
         "{} at speed {:.2}, {source}",
@@ -206,7 +206,8 @@ fn wait_reason(
     later: &CostedCandidate,
     now: &CostedCandidate,
 ) -> String {
-    let (awaited, free) = (model_names(evaluation, later), model_names(evaluation, now));
+    let awaited = model_names(evaluation, later);
+    let free = model_names(evaluation, now);
     let cause = match exclusion_reason(evaluation, now).filter(|_| evaluation.must_wait) {
         Some(incompatibility)
             if matches!(

@@ -79,7 +79,8 @@ pub(super) fn row(
             waited,
         ]);
     } else {
-        let (speed, model) = (candidate.log_speed, candidate.average_log_speed);
+        let speed = candidate.log_speed;
+        let model = candidate.average_log_speed;
         let scarce = (model - 8.0 * candidate.free_share).exp();
         let features = [
             speed,

@@ -123,7 +123,7 @@ impl PlacementMeasurements {
         else {
             return;
         };
-        let mut nodes = Vec::from_iter(gpus.iter().map(|(node, _)| *node));
+        let mut nodes: Vec<_> = gpus.iter().map(|(node, _)| *node).collect();
         nodes.dedup();
         let speed_factors = self
             .conditions
@@ -237,7 +237,11 @@ impl PlacementMeasurements {
 
 /// The cluster's GPU models, each with the most memory that it comes with.
 fn gpu_models(state: &State) -> BTreeMap<&str, u64> {
-    let gpus = BTreeSet::from_iter(state.shapes.keys().flat_map(|shape| shape.gpus.keys()));
+    let gpus: BTreeSet<_> = state
+        .shapes
+        .keys()
+        .flat_map(|shape| shape.gpus.keys())
+        .collect();
     gpus.into_iter()
         .map(|(model, bytes)| (model.as_str(), *bytes))
         .collect()

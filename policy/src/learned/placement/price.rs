@@ -49,9 +49,9 @@ impl LearnedPlacer {
         }
         let speeds = self.speeds.for_family(family);
         let usable = supply.iter().filter(|supply| supply.gpus > 0);
-        let mut models = Vec::from_iter(
-            usable.filter_map(|supply| Some((supply, self.model_index(&supply.model.name)?))),
-        );
+        let mut models: Vec<_> = usable
+            .filter_map(|supply| Some((supply, self.model_index(&supply.model.name)?)))
+            .collect();
         models.sort_by(|(_, a), (_, b)| speeds[*b].log.total_cmp(&speeds[*a].log));
         let gpus = duration::requested_milligpu(job) as f64 / f64::from(MILLI);
         let weight = 1.0
@@ -71,7 +71,8 @@ impl LearnedPlacer {
                 || prediction
                     .peak_bytes
                     .is_some_and(|peak| peak <= MAX_FILL * max_bytes(fast));
-            let (faster, slower) = (speeds[fast[fast_count - 1].1], speeds[slow[0].1]);
+            let faster = speeds[fast[fast_count - 1].1];
+            let slower = speeds[slow[0].1];
             let log_speedup =
                 faster.log - slower.log - SPEEDUP_MARGIN_SD * faster.log_sd.hypot(slower.log_sd);
             let loss_s = prediction.mean_remaining_s * (-faster.log).exp() * log_speedup.exp_m1();

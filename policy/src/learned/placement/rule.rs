@@ -214,19 +214,23 @@ impl<'e> PlacementEvaluation<'e> {
             .iter()
             .filter(|candidate| !is_avoided(candidate));
         let max_bytes = others.map(|candidate| candidate.mem_bytes).max();
-        let avoided = Vec::from_iter(
-            self.candidates
-                .iter()
-                .map(|candidate| max_bytes.is_some() && is_avoided(candidate)),
-        );
+        let avoided: Vec<_> = self
+            .candidates
+            .iter()
+            .map(|candidate| max_bytes.is_some() && is_avoided(candidate))
+            .collect();
         let max_bytes = max_bytes.unwrap_or(0);
         let has_memory = move |candidate: &CostedCandidate| {
             candidate.fit == ModelFit::Yes
                 || candidate.mem_bytes as f64 >= MAX_FILL * max_bytes as f64
         };
-        let any_fits = (self.candidates.iter().zip(&avoided)).any(|(candidate, is_avoided)| {
-            !is_avoided && has_memory(candidate) && candidate.fit != ModelFit::No
-        });
+        let any_fits = self
+            .candidates
+            .iter()
+            .zip(&avoided)
+            .any(|(candidate, is_avoided)| {
+                !is_avoided && has_memory(candidate) && candidate.fit != ModelFit::No
+            });
         for (candidate, is_avoided) in self.candidates.iter_mut().zip(avoided) {
             candidate.is_eligible = !is_avoided
                 && has_memory(candidate)
@@ -347,7 +351,8 @@ impl<'e> PlacementEvaluation<'e> {
         checkpoints: bool,
     ) -> CostedCandidate {
         let mut candidate = self.ideal_candidate(&placement.models);
-        let (mut hazard, nodes) = (0.0, placement.nodes.len() as f64);
+        let mut hazard = 0.0;
+        let nodes = placement.nodes.len() as f64;
         for (_, condition) in placer
             .conditions
             .affecting(&placement.nodes, &placement.gpus)
@@ -377,11 +382,12 @@ impl<'e> PlacementEvaluation<'e> {
         let optimism = OPTIMISM * candidate.speed.log_sd / (1.0 + candidate.speed.runs)
             - if is_probe { candidate.log_speed } else { 0.0 };
         // A model on which the job might reach its time limit gets no discount.
-        let externality = match risks_time_limit {
-            true => (0..self.speeds.len())
+        let externality = if risks_time_limit {
+            (0..self.speeds.len())
                 .map(|model| self.cost_to_others(placer, &[model]))
-                .fold(0.0, f64::max),
-            false => self.cost_to_others(placer, &placement.models),
+                .fold(0.0, f64::max)
+        } else {
+            self.cost_to_others(placer, &placement.models)
         };
         CostedCandidate {
             placement: Some(index),
@@ -415,15 +421,14 @@ impl<'e> PlacementEvaluation<'e> {
     /// Adds the cost of moving. A running job moves only to clearly faster GPUs, and to another model only if it has
     /// opted in and is known to work there.
     fn price_moves(&mut self, move_s: f64) {
-        let (speeds, candidates) = (&self.speeds, &mut self.candidates);
+        let speeds = &self.speeds;
+        let candidates = &mut self.candidates;
         let Some((current, others)) = candidates.split_first_mut() else {
             return;
         };
         current.is_eligible = true;
-        let (placements, can_leave) = (
-            &self.available.placements,
-            attempts::can_change_nodes(self.job),
-        );
+        let placements = &self.available.placements;
+        let can_leave = attempts::can_change_nodes(self.job);
         let may_change = self.job.spec.restart.change_gpu_type;
         for other in others {
             let is_allowed = |model: &usize| {

@@ -142,7 +142,10 @@ impl FamilySpeedModel {
     /// Sets the cluster's models from their names and memory in bytes. A model without a data sheet is ranked by its
     /// memory, so that a display card or a MIG slice counts as slow.
     pub(super) fn set_models(&mut self, models: &BTreeMap<&str, u64>) {
-        let listed = Vec::from_iter(models.keys().map(|name| datasheets::log_speed(name)));
+        let listed: Vec<_> = models
+            .keys()
+            .map(|name| datasheets::log_speed(name))
+            .collect();
         let has_listed = listed.iter().any(Option::is_some);
         let mean = |values: Vec<f64>| values.iter().sum::<f64>() / values.len().max(1) as f64;
         let references = models
@@ -175,10 +178,8 @@ impl FamilySpeedModel {
         else {
             return;
         };
-        let (model, family) = (
-            &self.models[index].name,
-            self.families.entry_mut(family_key(run.family)),
-        );
+        let model = &self.models[index].name;
+        let family = self.families.entry_mut(family_key(run.family));
         run.family[..run.family.floor_char_boundary(MAX_NAME_BYTES)].clone_into(&mut family.name);
         run.user.clone_into(&mut family.user);
         let existing = family.cells.iter().position(|cell| {
@@ -194,7 +195,8 @@ impl FamilySpeedModel {
             |position| family.cells.remove(position),
         );
         cell.runs = (cell.runs + 1.0).min(MAX_RUNS);
-        let (value, delta) = (run.log_rate as f32, run.log_rate as f32 - cell.mean);
+        let value = run.log_rate as f32;
+        let delta = run.log_rate as f32 - cell.mean;
         cell.mean += delta / cell.runs;
         cell.variance += (delta * (value - cell.mean) - cell.variance) / cell.runs;
         let corrects = cell.runs <= CORRECTING_RUNS;
@@ -243,21 +245,26 @@ impl FamilySpeedModel {
 
     /// Returns the family's speeds, indexed like [`models`](Self::models).
     pub(super) fn for_family(&self, family: u64) -> Vec<SpeedEstimate> {
-        let mut speeds = Vec::from_iter(self.models.iter().map(|model| {
-            let (correction, runs) = self.corrections.get(model.key).copied().unwrap_or_default();
-            let sd = if model.is_listed {
-                LISTED_PRIOR_SD
-            } else {
-                UNLISTED_PRIOR_SD
-            };
-            let log = model.prior + f64::from(correction);
-            SpeedEstimate {
-                log,
-                average_log: log,
-                log_sd: (FAMILY_SD.powi(2) + sd.powi(2) / f64::from(1.0 + runs)).sqrt(),
-                ..SpeedEstimate::default()
-            }
-        }));
+        let mut speeds: Vec<_> = self
+            .models
+            .iter()
+            .map(|model| {
+                let (correction, runs) =
+                    self.corrections.get(model.key).copied().unwrap_or_default();
+                let sd = if model.is_listed {
+                    LISTED_PRIOR_SD
+                } else {
+                    UNLISTED_PRIOR_SD
+                };
+                let log = model.prior + f64::from(correction);
+                SpeedEstimate {
+                    log,
+                    average_log: log,
+                    log_sd: (FAMILY_SD.powi(2) + sd.powi(2) / f64::from(1.0 + runs)).sqrt(),
+                    ..SpeedEstimate::default()
+                }
+            })
+            .collect();
         if let Some(family) = self.families.get(family) {
             let cells = family
                 .cells
@@ -345,7 +352,7 @@ fn fit_deviations(cells: &[(usize, &RateCell)], speeds: &mut [SpeedEstimate]) {
             .chunk_by(|a, b| a.1.setup == b.1.setup)
             .filter(|setup| setup.len() > 1)
     };
-    let priors = Vec::from_iter(speeds.iter().map(|speed| speed.log_sd.powi(-2)));
+    let priors: Vec<_> = speeds.iter().map(|speed| speed.log_sd.powi(-2)).collect();
     let mut weights = priors.clone();
     for setup in setups() {
         let total: f64 = setup.iter().map(|(_, cell)| precision(cell)).sum();
@@ -359,7 +366,9 @@ fn fit_deviations(cells: &[(usize, &RateCell)], speeds: &mut [SpeedEstimate]) {
             speed.is_measured = true;
         }
     }
-    let measured = Vec::from_iter((0..speeds.len()).filter(|model| speeds[*model].is_measured));
+    let measured: Vec<_> = (0..speeds.len())
+        .filter(|model| speeds[*model].is_measured)
+        .collect();
     for _ in 0..SWEEPS * usize::from(!measured.is_empty()) {
         let mut sums = vec![0.0; speeds.len()];
         for setup in setups() {
@@ -421,10 +430,8 @@ mod tests {
     #[test]
     fn step_rates_override_data_sheet_and_shift_other_families() {
         let mut speeds = cluster(&["a10", "h100"]);
-        let (listed, prior_sd) = (
-            ratio(&speeds, "new"),
-            speeds.for_family(family_key("loader"))[1].log_sd,
-        );
+        let listed = ratio(&speeds, "new");
+        let prior_sd = speeds.for_family(family_key("loader"))[1].log_sd;
         assert!(listed > 5.0, "{listed}");
         for model in ["a10", "h100"].repeat(3) {
             record_run(&mut speeds, "loader", (1, RateSource::Steps), model, 10.0);
@@ -445,7 +452,8 @@ mod tests {
 
     #[test]
     fn steady_runtimes_weigh_more_than_scattered_ones() {
-        let (mut steady, mut scattered) = (cluster(&["h100", "t4"]), cluster(&["h100", "t4"]));
+        let mut steady = cluster(&["h100", "t4"]);
+        let mut scattered = cluster(&["h100", "t4"]);
         for factor in [1.0, 60.0, 0.02] {
             for (model, rate) in [("h100", 1.0), ("t4", 4.0)] {
                 record_run(&mut steady, "a", (1, RateSource::Runtime), model, rate);

@@ -7,7 +7,8 @@ use berth_types::{CheckpointWatch, JobId, JobSpec, TaskExit, TaskInventory};
 use super::{HOUR, MINUTE, PolicyHarness, policies};
 
 fn enable_borrowing(spec: &mut JobSpec) {
-    (spec.groups[0].max_workers, spec.borrow) = (4, Some(true));
+    spec.groups[0].max_workers = 4;
+    spec.borrow = Some(true);
     spec.checkpoint.watch = Some(
         CheckpointWatch {
             pattern: "model.pt".to_owned(),

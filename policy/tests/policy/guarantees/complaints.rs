@@ -14,12 +14,14 @@ fn start_minutes(
     jobs: &[Submission],
     adjust: impl Fn(&mut JobSpec),
 ) -> Vec<u64> {
-    let (mut ids, mut starts) = (vec![JobId(0); jobs.len()], vec![u64::MAX; jobs.len()]);
+    let mut ids = vec![JobId(0); jobs.len()];
+    let mut starts = vec![u64::MAX; jobs.len()];
     for minute in 0..3_000 {
         for (at, &(submitted, user, gpus, limit, runtime)) in jobs.iter().enumerate() {
             if submitted == minute {
                 ids[at] = harness.submit(gpus, |spec| {
-                    (spec.user, spec.time_limit_ms) = (user.into(), limit * MINUTE);
+                    spec.user = user.into();
+                    spec.time_limit_ms = limit * MINUTE;
                     adjust(spec);
                 });
             } else if starts[at].saturating_add(runtime) == minute {
@@ -137,7 +139,8 @@ fn users_of_cpu_jobs_share_equally_whoever_came_first() {
         .concat();
     let starts = start_minutes(cluster(&[0; 3]), &jobs, |spec| {
         let resources = &mut spec.groups[0].resources;
-        (resources.milligpu, resources.millicpu) = (0, 16_000);
+        resources.milligpu = 0;
+        resources.millicpu = 16_000;
     });
     let second_wave = starts
         .chunks(60)
@@ -214,7 +217,8 @@ fn head_and_workers_start_together_on_different_gpu_models() {
     let starts = start_minutes(harness, &jobs, |spec| {
         if spec.user == "b" {
             let mut head = lab::group(1, 1_000);
-            (head.name, head.resources.gpu_types) = ("head".into(), vec!["t4".into()]);
+            head.name = "head".into();
+            head.resources.gpu_types = vec!["t4".into()];
             spec.groups.insert(0, head);
         }
     });

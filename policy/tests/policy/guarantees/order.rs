@@ -46,7 +46,8 @@ fn backfill_protects_every_higher_priority_and_admits_harmless_jobs() {
         let short = harness.submit(1, |spec| spec.time_limit_ms = HOUR);
         let without_gpu = harness.submit(1, |spec| {
             let resources = &mut spec.groups[0].resources;
-            (resources.milligpu, resources.millicpu) = (0, 4_000);
+            resources.milligpu = 0;
+            resources.millicpu = 4_000;
         });
         harness.advance(MINUTE);
         assert_eq!(
@@ -66,9 +67,12 @@ fn small_jobs_do_not_use_up_a_limit_that_a_higher_priority_waits_for() {
     for policy in policies() {
         for by_user in [false, true] {
             let mut harness = without_preemption(policy, &[8]);
-            harness.set_queue("default", |queue| match by_user {
-                true => queue.user_limit_milligpu = Some(4_000),
-                false => queue.limit_milligpu = Some(4_000),
+            harness.set_queue("default", |queue| {
+                if by_user {
+                    queue.user_limit_milligpu = Some(4_000)
+                } else {
+                    queue.limit_milligpu = Some(4_000)
+                }
             });
             let first = harness.start(2, |_| {});
             let urgent = harness.submit(4, |spec| spec.priority = 1);

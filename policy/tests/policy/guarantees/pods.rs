@@ -80,9 +80,10 @@ impl PolicyHarness {
     }
 
     fn submit_preemptor(&mut self, is_native: bool) -> JobId {
-        let job = match is_native {
-            true => self.submit(1, |spec| (spec.queue, spec.priority) = ("vision".into(), 5)),
-            false => self.submit_pods(&["urgent"], 5),
+        let job = if is_native {
+            self.submit(1, |spec| (spec.queue, spec.priority) = ("vision".into(), 5))
+        } else {
+            self.submit_pods(&["urgent"], 5)
         };
         self.round();
         assert!(self.cluster.state.nominations.contains_key(&job));

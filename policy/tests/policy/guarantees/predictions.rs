@@ -67,7 +67,8 @@ fn overrunning_users_estimates_stay_discounted_after_failover() {
     for policy in ["learned", "fifo"] {
         let mut harness = without_preemption(policy, &[1; 4]);
         (0..3).for_each(|_| harness.run_to_completion("cy", MINUTE, 12 * HOUR));
-        (harness.policy, harness.planner) = (crate::policy(policy), Planner::new());
+        harness.policy = crate::policy(policy);
+        harness.planner = Planner::new();
         harness.submit_blocked_gang();
         let jobs = ["cy", "di"].map(|user| harness.submit(1, user_job(user, MINUTE)));
         harness.round();

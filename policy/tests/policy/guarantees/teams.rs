@@ -135,7 +135,8 @@ fn elastic_job_grows_only_within_team_limits() {
         harness.set_team("research", |team| team.limits.total = amounts("gpus", 3));
         let job = harness.start(2, |spec| {
             in_team("vision")(spec);
-            (spec.groups[0].max_workers, spec.borrow) = (8, Some(true));
+            spec.groups[0].max_workers = 8;
+            spec.borrow = Some(true);
         });
         harness.cluster.report_checkpoint(job);
         harness.advance(HOUR);

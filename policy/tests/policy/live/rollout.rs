@@ -86,10 +86,8 @@ fn canary_controls_only_its_own_jobs() {
     let mut master = guarded_master(&[4, 4]);
     let trial = PolicyMode::Canary(CanaryScope::Queue("trial".into()));
     set_mode(&mut master, trial);
-    let (canary_job, other_job) = (
-        submit_elastic(&mut master, "bert", "trial"),
-        submit_elastic(&mut master, "gpt", "default"),
-    );
+    let canary_job = submit_elastic(&mut master, "bert", "trial");
+    let other_job = submit_elastic(&mut master, "gpt", "default");
     master.advance(5_000);
     assert_eq!(master.workers(other_job), 4, "as `fifo` has it");
     assert_eq!(master.workers(canary_job), 1, "nobody knows it yet");

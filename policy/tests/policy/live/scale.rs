@@ -30,7 +30,9 @@ fn visits_per_job_end(nodes: u64, waiting: usize, users: u64) -> u64 {
             |_| (),
         )
         .expect("jobs wait");
-    let (before, mut checks, mut starts) = (berth_state::visit_count(), 0, 0);
+    let before = berth_state::visit_count();
+    let mut checks = 0;
+    let mut starts = 0;
     for _ in 0..ENDS {
         cluster.end_random_job();
         cluster.submit();
@@ -52,10 +54,8 @@ mod full_size {
 
     #[test]
     fn job_end_costs_about_the_same_on_a_100x_cluster() {
-        let (small, large) = (
-            visits_per_job_end(100, 1_000, USERS),
-            visits_per_job_end(10_000, 100_000, USERS),
-        );
+        let small = visits_per_job_end(100, 1_000, USERS);
+        let large = visits_per_job_end(10_000, 100_000, USERS);
         println!("{small} visits on 100 nodes, {large} on 10,000");
         assert!(large <= 3 * small);
     }
@@ -83,7 +83,8 @@ mod full_size {
             );
             let mut background = BackgroundPlanner::new(default_policy());
             cluster.warm_up(300, |_, _| {});
-            let (mut evictions, mut reservations) = (0, 0);
+            let mut evictions = 0;
+            let mut reservations = 0;
             for number in 0..60 {
                 (0..3).for_each(|_| cluster.end_random_job());
                 cluster.submit();

@@ -50,8 +50,10 @@ fn gpus_by_job(cluster: &RoundCluster) -> BTreeMap<u64, usize> {
 #[test]
 fn flow_favours_the_job_with_less_remaining_work() {
     let mut cluster = RoundCluster::new(&[8]);
-    let (short, long) = (cluster.submit(elastic_job()), cluster.submit(elastic_job()));
-    let (short, long) = (short.expect("it fits"), long.expect("it fits"));
+    let short = cluster.submit(elastic_job());
+    let long = cluster.submit(elastic_job());
+    let short = short.expect("it fits");
+    let long = long.expect("it fits");
     cluster.estimates.insert(short, job_estimate(1_000.0, 0.0));
     cluster.estimates.insert(long, job_estimate(100_000.0, 0.0));
     cluster.round(&mut *by_name("flow").expect("it is listed"));

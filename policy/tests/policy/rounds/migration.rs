@@ -114,7 +114,12 @@ fn job_replaces_only_its_throttled_gpu() {
     let (job, _) = start(&mut harness, spec);
     let gpus = |harness: &LearnedHarness| {
         let attempt = harness.cluster.state.jobs[&job].attempt.as_ref();
-        Vec::from_iter(attempt.expect("it runs").gpus().iter().map(|(_, gpu)| *gpu))
+        attempt
+            .expect("it runs")
+            .gpus()
+            .iter()
+            .map(|(_, gpu)| *gpu)
+            .collect::<Vec<_>>()
     };
     harness.cluster.checkpoint(job);
     harness.advance_minutes(60);

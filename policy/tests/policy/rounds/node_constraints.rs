@@ -41,7 +41,8 @@ fn two_rack_cluster() -> RoundCluster {
             spec.labels.insert("disk".into(), "fast".into());
             spec.admission.abilities.files = true;
         }
-        let (spec, incarnation) = (Arc::new(spec), 1);
+        let spec = Arc::new(spec);
+        let incarnation = 1;
         cluster.commit(Command::RegisterNode { spec, incarnation });
     }
     cluster
@@ -238,12 +239,14 @@ fn constrained_job_grows_on_its_nodes_and_yields_to_priority() {
             for index in 0..3 {
                 let mut spec = node(index, 4);
                 spec.rack = format!("r{}", index % 2);
-                let (spec, incarnation) = (Arc::new(spec), 1);
+                let spec = Arc::new(spec);
+                let incarnation = 1;
                 cluster.commit(Command::RegisterNode { spec, incarnation });
             }
             let mut spec = job(2, 1_000);
             constrain(&mut spec);
-            (spec.groups[0].max_workers, spec.grace_ms) = (12, 30_000);
+            spec.groups[0].max_workers = 12;
+            spec.grace_ms = 30_000;
             let other = cluster.submit(job(10, 1_000)).expect("it fits");
             cluster.round(&mut *by_name("fifo").expect("it is listed"));
             let elastic = cluster.submit(spec).expect("it fits");

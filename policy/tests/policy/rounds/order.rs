@@ -15,10 +15,8 @@ pub(super) struct LearnedHarness {
 
 impl LearnedHarness {
     pub(super) fn new(nodes: &[u16]) -> Self {
-        let (cluster, policy) = (
-            RoundCluster::new(nodes),
-            by_name("learned").expect("it is listed"),
-        );
+        let cluster = RoundCluster::new(nodes);
+        let policy = by_name("learned").expect("it is listed");
         Self { cluster, policy }
     }
 
@@ -58,7 +56,8 @@ impl LearnedHarness {
 }
 
 pub(super) fn user_job(user: &str, name: &str) -> JobSpec {
-    let (user, name) = (user.to_owned(), name.to_owned());
+    let user = user.to_owned();
+    let name = name.to_owned();
     JobSpec {
         user,
         name,
@@ -288,22 +287,18 @@ fn unique_name(number: u32) -> String {
 #[test]
 fn priority_preempts_behind_any_number_of_blocked_request_groups() {
     let mut harness = LearnedHarness::new(&[2, 2, 8]);
-    let (node, drain) = (
-        berth_types::NodeId(3),
-        Some(berth_types::NodeDrain {
-            reason: String::new(),
-            evict: false,
-        }),
-    );
+    let node = berth_types::NodeId(3);
+    let drain = Some(berth_types::NodeDrain {
+        reason: String::new(),
+        evict: false,
+    });
     harness.cluster.commit(Command::SetDrain { node, drain });
     let whole_node = |priority| JobSpec {
         priority,
         ..timed_job(2, 100 * HOUR_S)
     };
-    let (high, low) = (
-        harness.submit(whole_node(20)),
-        harness.submit(whole_node(0)),
-    );
+    let high = harness.submit(whole_node(20));
+    let low = harness.submit(whole_node(0));
     assert_eq!(harness.advance_minutes(0), [high.0, low.0]);
     for number in 0..400 {
         let mut blocked = JobSpec {
@@ -352,9 +347,9 @@ fn jobs_in_an_overflow_group_start_and_leave_it() {
         };
         apply(&mut harness.cluster.state, 1, &entry);
     };
-    commit(&mut harness, Vec::from_iter((0..2_100).map(submit)));
+    commit(&mut harness, (0..2_100).map(submit).collect::<Vec<_>>());
     harness.cluster.plan_with(&mut *harness.policy);
-    commit(&mut harness, Vec::from_iter((1..=2_096).map(cancel)));
+    commit(&mut harness, (1..=2_096).map(cancel).collect::<Vec<_>>());
     for expected in [[2_097, 2_098], [2_099, 2_100]] {
         assert_eq!(harness.advance_minutes(1), expected);
         expected

@@ -17,12 +17,11 @@ pub(super) fn with_nodes(nodes: &[(&str, u64, u16)]) -> LearnedHarness {
     let mut harness = LearnedHarness::new(&[]);
     for (index, (model, gib, gpus)) in nodes.iter().enumerate() {
         let mut spec = node(index, *gpus);
-        (
-            spec.admission.abilities.scripts,
-            spec.admission.abilities.services,
-        ) = (true, true);
+        spec.admission.abilities.scripts = true;
+        spec.admission.abilities.services = true;
         for gpu in &mut spec.gpus {
-            (gpu.model, gpu.mem_bytes) = ((*model).to_owned(), gib << 30);
+            gpu.model = (*model).to_owned();
+            gpu.mem_bytes = gib << 30;
         }
         harness.cluster.commit(Command::RegisterNode {
             spec: Arc::new(spec),

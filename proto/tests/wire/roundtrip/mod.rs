@@ -387,7 +387,9 @@ fn job_round_trips_in_every_state() {
         FinalOutcome::Rejected,
     ];
     for outcome in outcomes {
-        let (outcome, attempt, progress) = (Some(outcome), None, None);
+        let outcome = Some(outcome);
+        let attempt = None;
+        let progress = None;
         assert_round_trip::<v1::Job, _>(&JobView {
             outcome,
             attempt,

@@ -92,7 +92,8 @@ fn policy_rollout_round_trips() {
             }),
             placement: placement_report(),
         });
-        let (reason, user) = ("why".to_owned(), "ada".to_owned());
+        let reason = "why".to_owned();
+        let user = "ada".to_owned();
         let change = PolicyChange::Mode(mode);
         let wire = v1::ChangePolicyRequest::new(&change, &reason, &user);
         let request = Request::ChangePolicy {

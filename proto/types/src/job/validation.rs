@@ -25,9 +25,10 @@ impl JobSpec {
         match &self.batch {
             // Slurm scripts name their jobs after models and directories, so `/` is allowed.
             Some(batch) => {
-                let max_len = match version < crate::job_rules::RELEASE_0_3 {
-                    true => MAX_NAME_LEN,
-                    false => crate::slurm_job::MAX_COMMENT_BYTES,
+                let max_len = if version < crate::job_rules::RELEASE_0_3 {
+                    MAX_NAME_LEN
+                } else {
+                    crate::slurm_job::MAX_COMMENT_BYTES
                 };
                 validate_name_up_to("name", &self.name.replace('/', "_"), max_len, &mut errors);
                 batch.errors(self, &mut errors);
@@ -385,9 +386,10 @@ fn validate_name_up_to(
             format!("at most {max_len}"),
         ));
     } else if name == "." || name == ".." || name.chars().any(|c| c.is_control() || c == '/') {
-        let problem = match name.contains('/') {
-            true => format!("`{}` contains `/`", name.escape_debug()),
-            false => format!("`{}` is no name", name.escape_debug()),
+        let problem = if name.contains('/') {
+            format!("`{}` contains `/`", name.escape_debug())
+        } else {
+            format!("`{}` is no name", name.escape_debug())
         };
         let hint = "use letters, digits, `-`, `_` and `.`";
         errors.push(ValidationError::new(field.to_string(), problem, hint));

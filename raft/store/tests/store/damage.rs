@@ -192,10 +192,8 @@ fn torn_unacknowledged_record_is_ignored() {
         write_crash_image(backend, 21, after.path());
         // The first bytes of the next record reached the disk, the acknowledgement did not.
         for name in ["journal-a", "journal-b"] {
-            let (old, new) = (
-                fs::read(before.path().join(name)).unwrap(),
-                fs::read(after.path().join(name)).unwrap(),
-            );
+            let old = fs::read(before.path().join(name)).unwrap();
+            let new = fs::read(after.path().join(name)).unwrap();
             let Some(offset) = old.iter().zip(&new).position(|(a, b)| a != b) else {
                 continue;
             };

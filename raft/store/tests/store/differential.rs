@@ -77,7 +77,8 @@ impl BatchGenerator {
 
     fn append(&self, back: u64, count: u64, size: usize) -> PersistBatch {
         let hard = self.model.hard_state;
-        let (last, base) = (self.model.last_index(), self.snapshot_index());
+        let last = self.model.last_index();
+        let base = self.snapshot_index();
         let first = (last - back.min(last - base.max(hard.commit))) + 1;
         let term = hard.term.max(1);
         PersistBatch {
@@ -133,7 +134,8 @@ impl BatchGenerator {
 
     fn install(&self, ahead: u64, size: usize) -> PersistBatch {
         let hard = self.model.hard_state;
-        let (index, term) = (self.model.last_index().max(1) + ahead, hard.term.max(1));
+        let index = self.model.last_index().max(1) + ahead;
+        let term = hard.term.max(1);
         let meta = SnapshotMeta {
             index,
             term,

@@ -180,7 +180,8 @@ fn power_cuts_lose_no_acknowledged_data() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("store");
         let disk = FaultyDisk::new(&dir, &root.path().join("synced")).unwrap();
-        let (mut acked, mut changed) = (0, 0);
+        let mut acked = 0;
+        let mut changed = 0;
         for round in 0..14 {
             // Cut early in some rounds, and after the journal files have been reused in others.
             let lines = [0, 3, 40, 11, 160][round % 5] + round;
@@ -199,7 +200,8 @@ mod full_size {
     #[test]
     fn creation_survives_a_power_cut_at_any_sync() {
         for backend in [StoreBackend::Sled, StoreBackend::Redb] {
-            let (mut syncs, mut seed) = (0, 0);
+            let mut syncs = 0;
+            let mut seed = 0;
             loop {
                 let root = tempfile::tempdir().unwrap();
                 let dir = root.path().join("store");

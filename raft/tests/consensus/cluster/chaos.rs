@@ -54,12 +54,14 @@ impl ChaosRun {
                 self.cluster.tick(id);
             }
             65..82 => {
-                let (id, count) = (self.random_node(), 1 + self.rng.below(4));
+                let id = self.random_node();
+                let count = 1 + self.rng.below(4);
                 self.cluster.flush(id, count);
             }
             82..92 => self.client_request(),
             92..95 => {
-                let (id, keep) = (self.random_node(), self.rng.below(8) as u64);
+                let id = self.random_node();
+                let keep = self.rng.below(8) as u64;
                 self.cluster.compact(id, keep);
             }
             95 => self.change_membership(),
@@ -131,7 +133,8 @@ impl ChaosRun {
             self.cluster.cut_links.clear();
             return;
         }
-        let (a, b) = (self.random_node(), self.random_node());
+        let a = self.random_node();
+        let b = self.random_node();
         self.cluster.cut_links.insert((a.min(b), a.max(b)));
     }
 
@@ -229,7 +232,10 @@ fn invariants_hold_under_chaos_and_progress_resumes() {
         |name: &str, default| std::env::var(name).map_or(default, |n| n.parse().unwrap());
     let first: u64 = env_number("BERTH_RAFT_FIRST_SEED", 0);
     let seeds: u64 = env_number("BERTH_RAFT_SEEDS", 300);
-    let (mut proposals, mut reads, mut installs, mut members) = (0, 0, 0, 0);
+    let mut proposals = 0;
+    let mut reads = 0;
+    let mut installs = 0;
+    let mut members = 0;
     for seed in first..first + seeds {
         let chaos = run(seed);
         proposals += chaos.proposals;

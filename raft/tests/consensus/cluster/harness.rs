@@ -293,7 +293,8 @@ impl TestGroup {
     /// Starts a read, which must observe everything acknowledged so far.
     pub(crate) fn read(&mut self, id: PeerId) -> Result<(), ProposeError> {
         self.next_read += 1;
-        let (context, acknowledged) = (self.next_read, self.acknowledged);
+        let context = self.next_read;
+        let acknowledged = self.acknowledged;
         self.raft(id).read_index(context)?;
         self.nodes
             .get_mut(&id)
@@ -373,7 +374,8 @@ fn encode_state(applied: &[(u64, Bytes)]) -> Bytes {
 }
 
 fn decode_state(data: &Bytes) -> Vec<(u64, Bytes)> {
-    let (mut offset, mut applied) = (0, Vec::new());
+    let mut offset = 0;
+    let mut applied = Vec::new();
     while offset < data.len() {
         let index = u64::from_le_bytes(data[offset..offset + 8].try_into().unwrap());
         let length = u32::from_le_bytes(data[offset + 8..offset + 12].try_into().unwrap()) as usize;

@@ -91,7 +91,8 @@ impl<'a> SchedulingRound<'a> {
 
     /// Returns a job's shape if it waits only for other jobs to release nodes or their part of a limit.
     pub(crate) fn contending_shape(&mut self, job: &'a Job) -> Option<ShapeId> {
-        let (state, now_ms) = (&self.view.state, self.view.now_ms);
+        let state = &self.view.state;
+        let now_ms = self.view.now_ms;
         let is_handled = self.decided.contains(&job.id) || state.nominations.contains_key(&job.id);
         if is_handled
             || job.not_before_ms > now_ms
@@ -147,7 +148,8 @@ impl<'a> SchedulingRound<'a> {
         let source = self.reservation_source(job, phase);
         let index = u8::try_from(self.reservations.len()).ok()?;
         self.prepare_search(job);
-        let (request, capacity) = (self.shapes.get(shape), &mut self.capacity);
+        let request = self.shapes.get(shape);
+        let capacity = &mut self.capacity;
         let releases = release::upcoming_releases(
             state,
             self.index,
@@ -164,14 +166,14 @@ impl<'a> SchedulingRound<'a> {
         let released = awaited
             .iter()
             .flat_map(|release| release.placements().map(|task| (release.groups(), task)));
-        let released =
-            Vec::from_iter(released.filter_map(|(groups, task)| capacity.claim(groups, task)));
-        let reserved = Vec::from_iter(
-            details
-                .placements
-                .iter()
-                .filter_map(|task| capacity.claim(request.groups, task)),
-        );
+        let released: Vec<_> = released
+            .filter_map(|(groups, task)| capacity.claim(groups, task))
+            .collect();
+        let reserved: Vec<_> = details
+            .placements
+            .iter()
+            .filter_map(|task| capacity.claim(request.groups, task))
+            .collect();
         capacity.reserve(
             index,
             &Vec::from_iter(request.classes()),
@@ -197,7 +199,8 @@ impl<'a> SchedulingRound<'a> {
 
     /// Returns the runtimes that a job's backfill reservation relies on.
     fn reservation_source(&self, job: &Job, phase: BackfillPhase) -> RuntimeSource {
-        let (state, now_ms) = (&self.view.state, self.view.now_ms);
+        let state = &self.view.state;
+        let now_ms = self.view.now_ms;
         let waited_ms = now_ms.saturating_sub(job.submitted_ms);
         let trusts_expected =
             waited_ms < self.limits.trust_expected_ms && !state.is_overdue(job, now_ms);

@@ -60,9 +60,10 @@ pub(crate) fn runtime_ms(
 }
 
 pub(crate) fn runtime_source_for(phase: BackfillPhase) -> RuntimeSource {
-    match phase.trusts_predictions() {
-        true => RuntimeSource::Predicted,
-        false => RuntimeSource::Enforced,
+    if phase.trusts_predictions() {
+        RuntimeSource::Predicted
+    } else {
+        RuntimeSource::Enforced
     }
 }
 
@@ -90,12 +91,13 @@ impl SchedulingRound<'_> {
     /// simulations, a policy's predictions are trusted indefinitely.
     pub(crate) fn backfill_phase(&self, job: &Job) -> BackfillPhase {
         let state = &self.view.state;
-        match !state.has_guarantees()
+        if !state.has_guarantees()
             && state.initial_version >= RELEASE_0_5
             && self.runtimes.is_some()
         {
-            true => BackfillPhase::Open,
-            false => state.backfill_phase(job, self.view.now_ms),
+            BackfillPhase::Open
+        } else {
+            state.backfill_phase(job, self.view.now_ms)
         }
     }
 

@@ -74,7 +74,9 @@ impl<'a> ResourceRelease<'a> {
             ReleasedTasks::Attempt(attempt) => (attempt.tasks.as_slice(), [].as_slice()),
             ReleasedTasks::Planned(placements) => ([].as_slice(), placements),
         };
-        let live = (tasks.iter()).filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }));
+        let live = tasks
+            .iter()
+            .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }));
         live.map(|task| &task.placement).chain(placements)
     }
 
@@ -102,7 +104,8 @@ pub(crate) fn all_releases<'r>(
     });
     let mut unstarted = Vec::from_iter(unstarted_releases(state, bundles, index.now_ms, basis));
     unstarted.sort_by_key(ResourceRelease::sort_key);
-    let (mut running, mut unstarted) = (running.peekable(), unstarted.into_iter().peekable());
+    let mut running = running.peekable();
+    let mut unstarted = unstarted.into_iter().peekable();
     std::iter::from_fn(move || {
         let other = unstarted.next_if(|other| {
             running

@@ -139,7 +139,8 @@ impl ReleaseSearch<'_, '_> {
                     if high == self.relevant.len() {
                         return None;
                     }
-                    (low, high) = (high + 1, self.relevant.len());
+                    low = high + 1;
+                    high = self.relevant.len();
                 }
             }
         };
@@ -202,9 +203,10 @@ impl ReleaseSearch<'_, '_> {
 
     /// Applies or reverts releases until exactly the first `count` are applied.
     fn seek(&mut self, count: usize) {
-        let (range, sign) = match count > self.applied {
-            true => (self.applied..count, 1),
-            false => (count..self.applied, -1),
+        let (range, sign) = if count > self.applied {
+            (self.applied..count, 1)
+        } else {
+            (count..self.applied, -1)
         };
         *self.checks += range.len() as u64;
         for release in &self.relevant[range] {
@@ -232,12 +234,11 @@ fn build_reservation(
         Some(ReleaseTime::Unknown(_) | ReleaseTime::LongRunning(_)) => None,
         None => Some(0),
     };
-    let claims = Vec::from_iter(
-        placement
-            .tasks
-            .iter()
-            .filter_map(|task| capacity.claim(groups, task)),
-    );
+    let claims: Vec<_> = placement
+        .tasks
+        .iter()
+        .filter_map(|task| capacity.claim(groups, task))
+        .collect();
     claims
         .iter()
         .for_each(|claim| capacity.free.amounts.allocate(&capacity.nodes, *claim));
@@ -260,14 +261,16 @@ fn blocking_jobs(
     nodes: &[NodeId],
     releases: &[ResourceRelease<'_>],
 ) -> Vec<JobId> {
-    let (mut jobs, mut taken) = (Vec::new(), Vec::new());
+    let mut jobs = Vec::new();
+    let mut taken = Vec::new();
     for release in releases.iter().rev() {
         let on_reserved = release
             .placements()
             .filter(|task| nodes.binary_search(&task.node).is_ok());
         let first = taken.len();
         taken.extend(on_reserved.filter_map(|task| capacity.claim(release.groups(), task)));
-        let (amounts, all_nodes) = (&mut capacity.free.amounts, &capacity.nodes);
+        let amounts = &mut capacity.free.amounts;
+        let all_nodes = &capacity.nodes;
         taken[first..]
             .iter()
             .for_each(|claim| amounts.allocate(all_nodes, *claim));
@@ -322,7 +325,9 @@ impl SchedulingRound<'_> {
     /// Returns the gap that a reservation leaves to `job`. Only time limits are trusted against a higher priority or
     /// class, against a quota, and under strict backfill against another user.
     pub(crate) fn gap_for(&self, job: &Job, reservation: &ActiveReservation) -> BackfillGap {
-        let (state, spec, gap) = (&self.view.state, &job.spec, reservation.gap());
+        let state = &self.view.state;
+        let spec = &job.spec;
+        let gap = reservation.gap();
         if gap.source == RuntimeSource::Enforced || !state.has_guarantees() {
             return gap;
         }
@@ -336,12 +341,13 @@ impl SchedulingRound<'_> {
                     && !self.has_quota_against(head, job, |_| true)
             }
         });
-        match is_trusted {
-            true => gap,
-            false => BackfillGap {
+        if is_trusted {
+            gap
+        } else {
+            BackfillGap {
                 source: RuntimeSource::Enforced,
                 ..gap
-            },
+            }
         }
     }
 }

@@ -63,7 +63,10 @@ impl NodeClassKey<'_> {
 
 impl Ord for NodeClassKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        (self.0.gpus.len().cmp(&other.0.gpus.len()))
+        self.0
+            .gpus
+            .len()
+            .cmp(&other.0.gpus.len())
             .then_with(|| self.gpus().cmp(other.gpus()))
             .then_with(|| self.0.millicpu.cmp(&other.0.millicpu))
             .then_with(|| self.0.labels.cmp(&other.0.labels))

@@ -20,9 +20,10 @@ impl TopologyDomains {
                 Some(*ids.entry(name).or_insert(next_id))
             };
             let by_node: Vec<Option<u32>> = nodes.iter().map(domain_id).collect();
-            match by_node.iter().any(Option::is_some) {
-                true => by_node,
-                false => Vec::new(),
+            if by_node.iter().any(Option::is_some) {
+                by_node
+            } else {
+                Vec::new()
             }
         }))
     }

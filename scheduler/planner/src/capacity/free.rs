@@ -65,9 +65,10 @@ impl FreeAmounts {
     }
 
     fn set_used_counted(&mut self, node_index: u32, used: &ResourceCounts) {
-        match used.is_empty() {
-            true => self.used_counted.remove(&node_index),
-            false => self.used_counted.insert(node_index, used.clone()),
+        if used.is_empty() {
+            self.used_counted.remove(&node_index)
+        } else {
+            self.used_counted.insert(node_index, used.clone())
         };
     }
 
@@ -75,9 +76,10 @@ impl FreeAmounts {
     fn change_counted(&mut self, claim: TaskClaim<'_>, sign: i32) {
         if !claim.counted.is_empty() {
             let used = self.used_counted.entry(claim.node_index).or_default();
-            match sign < 0 {
-                true => used.add(claim.counted, 1),
-                false => used.remove(claim.counted),
+            if sign < 0 {
+                used.add(claim.counted, 1)
+            } else {
+                used.remove(claim.counted)
             }
         }
     }
@@ -97,7 +99,8 @@ impl FreeAmounts {
     pub(crate) fn copy_node(&mut self, index: u32, node: &NodeCapacity, other: &Self) {
         let i = index as usize;
         self.gpus[node.gpu_range()].copy_from_slice(&other.gpus[node.gpu_range()]);
-        (self.cpu[i], self.mem[i]) = (other.cpu[i], other.mem[i]);
+        self.cpu[i] = other.cpu[i];
+        self.mem[i] = other.mem[i];
         self.set_used_counted(index, other.used_counted(index));
     }
 
@@ -133,7 +136,7 @@ impl FreeAmounts {
         let mut gpus = claim.gpus.iter().filter(|share| share.gpu < node.gpu_count);
         self.cpu[claim.node_index as usize] >= 0
             && self.mem[claim.node_index as usize] >= 0
-            && (claim.counted.as_map().keys()).all(|name| {
+            && claim.counted.as_map().keys().all(|name| {
                 self.used_counted(claim.node_index).get(name) <= node.record.spec.counted.get(name)
             })
             && gpus.all(|share| self.gpus[node.gpu_offset(share.gpu)] >= 0)
@@ -271,7 +274,8 @@ impl FreeCapacity {
 
     /// Updates the class indexes for a node that had `before` completely free GPUs.
     fn reindex(&mut self, index: u32, node: &NodeCapacity, before: u16) {
-        let (class, whole) = (node.class as usize, self.whole_gpus[index as usize]);
+        let class = node.class as usize;
+        let whole = self.whole_gpus[index as usize];
         if whole != before {
             self.by_whole_gpus[class].remove(&(before, index));
             self.by_whole_gpus[class].insert((whole, index));

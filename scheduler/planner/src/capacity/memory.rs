@@ -42,9 +42,11 @@ impl MaxFreeMemory {
                 mem_bytes: 0,
                 ..WorkerResources::default()
             };
-            let (mut max_mem, free) = (vec![-1; capacity.classes.len()], &capacity.free.amounts);
+            let mut max_mem = vec![-1; capacity.classes.len()];
+            let free = &capacity.free.amounts;
             for (index, node) in capacity.nodes.iter().enumerate() {
-                let (max_mem, mem) = (&mut max_mem[node.class as usize], free.mem[index]);
+                let max_mem = &mut max_mem[node.class as usize];
+                let mem = free.mem[index];
                 if mem > *max_mem
                     && gpu_pick::worker_slots(
                         &free.gpus[node.gpu_range()],

@@ -35,7 +35,8 @@ impl GpuModelTable {
                 .gpus
                 .chunk_by(|a, b| (&a.model, a.mem_bytes) == (&b.model, b.mem_bytes));
             for run in runs {
-                let (name, mem_bytes) = (run[0].model.to_lowercase(), run[0].mem_bytes);
+                let name = run[0].model.to_lowercase();
+                let mem_bytes = run[0].mem_bytes;
                 let index =
                     *indexes
                         .entry((name, mem_bytes >> 30))
@@ -62,7 +63,12 @@ impl ClusterCapacity {
 
     /// Returns the number of free whole GPUs per model. The GPUs of a mixed node count towards each of its models.
     pub fn free_by_model(&self) -> Vec<(GpuModel, u32)> {
-        let mut free = Vec::from_iter(self.models.all.iter().map(|model| (model.clone(), 0)));
+        let mut free: Vec<_> = self
+            .models
+            .all
+            .iter()
+            .map(|model| (model.clone(), 0))
+            .collect();
         for (class, gpus) in self.models.by_class.iter().enumerate() {
             for model in BTreeSet::from_iter(gpus) {
                 free[*model].1 += self.free.whole_in_class[class];

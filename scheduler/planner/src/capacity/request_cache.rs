@@ -102,10 +102,8 @@ impl ClusterCapacity {
         else {
             return false;
         };
-        let (changed, amounts) = (
-            &self.requests.changes[blocked.changes_seen..],
-            &self.free.amounts,
-        );
+        let changed = &self.requests.changes[blocked.changes_seen..];
+        let amounts = &self.free.amounts;
         if (changed.len() + self.free.touched.len()) as u64 > blocked.search_checks {
             return false;
         }

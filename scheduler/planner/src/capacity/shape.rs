@@ -73,9 +73,10 @@ impl GpuMatch {
         }
         let gpus = node.gpus.iter();
         let accepted = gpus.map(|gpu| constraints.accepts_gpu(&gpu.model, gpu.mem_bytes));
-        match constraints.gpus == 0 || accepted.clone().all(|is_accepted| is_accepted) {
-            true => GpuMatch::All,
-            false => GpuMatch::Some(accepted.collect()),
+        if constraints.gpus == 0 || accepted.clone().all(|is_accepted| is_accepted) {
+            GpuMatch::All
+        } else {
+            GpuMatch::Some(accepted.collect())
         }
     }
 }
@@ -83,14 +84,18 @@ impl GpuMatch {
 impl RequestShape<'_> {
     /// True if every group can run on nodes of this class.
     pub(crate) fn matches_class(&self, class: u32) -> bool {
-        (self.matches.iter()).all(|by_class| by_class[class as usize] != GpuMatch::No)
+        self.matches
+            .iter()
+            .all(|by_class| by_class[class as usize] != GpuMatch::No)
     }
 
     /// Classes that at least one group can use.
     pub fn classes(&self) -> impl Iterator<Item = u32> + '_ {
         let count = self.matches.first().map_or(0, Vec::len);
         (0u32..).take(count).filter(|&class| {
-            (self.matches.iter()).any(|by_class| by_class[class as usize] != GpuMatch::No)
+            self.matches
+                .iter()
+                .any(|by_class| by_class[class as usize] != GpuMatch::No)
         })
     }
 
@@ -229,14 +234,18 @@ impl<'a> ShapeTable<'a> {
                 let groups = shape.groups.iter().zip(Arc::make_mut(&mut shape.matches));
                 for (_, by_class) in groups.filter(|(group, _)| group.resources.milligpu > 0) {
                     for (gpu_match, class) in by_class.iter_mut().zip(classes) {
-                        let accepted = Vec::from_iter(class.spec.gpus.iter().enumerate().map(
-                            |(index, gpu)| {
+                        let accepted: Vec<_> = class
+                            .spec
+                            .gpus
+                            .iter()
+                            .enumerate()
+                            .map(|(index, gpu)| {
                                 let is_allowed =
                                     || models.iter().all(|name| !matches_model(name, &gpu.model));
                                 gpu_match.accepts(index)
                                     && *allowed.entry(&gpu.model).or_insert_with(is_allowed)
-                            },
-                        ));
+                            })
+                            .collect();
                         *gpu_match = match (accepted.contains(&true), accepted.contains(&false)) {
                             (false, _) => GpuMatch::No,
                             (true, false) => GpuMatch::All,

@@ -26,8 +26,8 @@ impl WhatIfCluster {
         let mut moved = Self::new(view);
         moved.apply_command(Command::MoveJobs(moves.to_vec()));
         // Drop the moves' events: policies track event numbers, and the log has not assigned these yet.
-        (moved.view.state.events, moved.view.state.next_event) =
-            (view.state.events.clone(), view.state.next_event);
+        moved.view.state.events = view.state.events.clone();
+        moved.view.state.next_event = view.state.next_event;
         moved
     }
 

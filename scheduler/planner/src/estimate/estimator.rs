@@ -167,7 +167,8 @@ impl JobEstimator {
     pub fn estimates(&mut self, now_ms: u64, state: &State) -> JobEstimates {
         if !self.jobs.is_empty() && self.speeds.refresh(state) {
             for (id, tracker) in &mut self.jobs {
-                (tracker.speed, tracker.is_dirty) = (None, true);
+                tracker.speed = None;
+                tracker.is_dirty = true;
                 self.stale.insert(*id);
             }
         }
@@ -177,7 +178,8 @@ impl JobEstimator {
             };
             let is_starting = tracker.is_starting(now_ms, job);
             if tracker.is_dirty || is_starting != tracker.is_starting {
-                (tracker.is_dirty, tracker.is_starting) = (false, is_starting);
+                tracker.is_dirty = false;
+                tracker.is_starting = is_starting;
                 self.estimates
                     .insert(*id, Arc::new(tracker.estimate(job, &self.speeds)));
             }
@@ -216,10 +218,12 @@ impl GpuLayout {
 
 impl JobTracker {
     fn begin_generation(&mut self, attempt: &Attempt, layout: Option<GpuLayout>) {
-        (self.epoch, self.generation) = (attempt.epoch, attempt.generation_and_size().0);
+        self.epoch = attempt.epoch;
+        self.generation = attempt.generation_and_size().0;
         self.layout = layout;
         self.size = attempt.generation_and_size().1;
-        (self.interval_start, self.is_warm) = (None, false);
+        self.interval_start = None;
+        self.is_warm = false;
     }
 
     /// Returns the cost of a resize or move since the previous report, unless the job queued in between.
@@ -299,9 +303,10 @@ impl JobTracker {
             self.progress *= samples / self.samples;
         } else {
             let scale = self.global_batch / f64::from(self.batch_limits().initial);
-            let efficiency = match scale > 1.0 {
-                true => self.noise().gain(scale) / scale,
-                false => 1.0,
+            let efficiency = if scale > 1.0 {
+                self.noise().gain(scale) / scale
+            } else {
+                1.0
             };
             self.progress += (samples - self.samples) * efficiency;
         }
@@ -313,7 +318,8 @@ impl JobTracker {
         if global_batch > 0.0 && global_batch != self.global_batch {
             self.global_batch = global_batch;
             self.max_global_batch = self.max_global_batch.max(global_batch);
-            (self.interval_start, self.speed) = (None, None);
+            self.interval_start = None;
+            self.speed = None;
         }
     }
 
@@ -397,7 +403,8 @@ impl JobTracker {
     }
 
     fn estimate(&mut self, job: &Job, speeds: &RelativeGpuSpeeds) -> JobEstimate {
-        let (limits, noise) = (self.batch_limits(), self.noise());
+        let limits = self.batch_limits();
+        let noise = self.noise();
         let models = speeds
             .models()
             .map(|(gpu_model, gpus_per_node, single_gpu)| {

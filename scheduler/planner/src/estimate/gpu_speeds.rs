@@ -45,7 +45,9 @@ impl RelativeGpuSpeeds {
             if log_ratio.is_finite() {
                 let pair = (Arc::clone(name), Arc::clone(gpu_model));
                 let (sum, count) = self.pairs.entry(pair).or_default();
-                (*sum, *count, self.is_dirty) = (*sum + log_ratio, *count + 1, true);
+                *sum = *sum + log_ratio;
+                *count = *count + 1;
+                self.is_dirty = true;
             }
         }
     }
@@ -81,14 +83,17 @@ impl RelativeGpuSpeeds {
         let mut log_speeds: BTreeMap<Arc<str>, f64> = BTreeMap::new();
         for _ in 0..SOLVER_SWEEPS {
             for name in self.models.keys() {
-                let (mut sum, mut count) = (0.0, 0.0);
+                let mut sum = 0.0;
+                let mut count = 0.0;
                 for ((from, to), (ratios, jobs)) in &self.pairs {
                     let log = |model: &Arc<str>| log_speeds.get(model).copied().unwrap_or(0.0);
                     let jobs = f64::from(*jobs);
                     if to == name {
-                        (sum, count) = (sum + log(from) * jobs + ratios, count + jobs);
+                        sum = sum + log(from) * jobs + ratios;
+                        count = count + jobs;
                     } else if from == name {
-                        (sum, count) = (sum + log(to) * jobs - ratios, count + jobs);
+                        sum = sum + log(to) * jobs - ratios;
+                        count = count + jobs;
                     }
                 }
                 if count > 0.0 {

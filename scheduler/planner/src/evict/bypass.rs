@@ -70,7 +70,8 @@ impl<'a> SchedulingRound<'a> {
             backfill: BackfillMode::BehindReservation,
             ..Proposal::default()
         };
-        let (mut cache, mut index) = (CapacityCache::default(), JobIndex::default());
+        let mut cache = CapacityCache::default();
+        let mut index = JobIndex::default();
         let mut trial = SchedulingRound::new(self.view, self.limits, &mut cache, &mut index);
         trial.start_nominated(None);
         trial.schedule_queues(&proposal);

@@ -15,7 +15,11 @@ pub fn lost_gpu_ms(victim: &Job, view: &ClusterSnapshot) -> u64 {
     let milligpu = attempt.allocated_milligpu();
     let account = view.state.accounts.get(&victim.id);
     let unsaved = account.map_or_else(
-        || (view.now_ms.saturating_sub(attempt.started_ms)).saturating_mul(milligpu),
+        || {
+            view.now_ms
+                .saturating_sub(attempt.started_ms)
+                .saturating_mul(milligpu)
+        },
         |account| account.unsaved(view.now_ms),
     );
     unsaved.saturating_add(restart_cost_ms(victim, view).saturating_mul(milligpu))
@@ -70,13 +74,12 @@ pub fn would_lose_work(job: &Job, view: &ClusterSnapshot) -> bool {
         .estimates
         .get(&job.id)
         .is_some_and(|estimate| estimate.checkpoints_on_stop);
-    let checkpoints = match job.ignores_checkpoint_requests() {
-        true => job.has_fresh_checkpoint(view.now_ms),
-        false => {
-            known_to_checkpoint
-                || job.generation().is_some()
-                || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0)
-        }
+    let checkpoints = if job.ignores_checkpoint_requests() {
+        job.has_fresh_checkpoint(view.now_ms)
+    } else {
+        known_to_checkpoint
+            || job.generation().is_some()
+            || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0)
     };
     let is_fragile = || match job.kind() {
         JobKind::Command | JobKind::Pods => has_much_unsaved_work(job, view),

@@ -77,9 +77,10 @@ impl<'a> SchedulingRound<'a> {
         if (is_within_quota || borrowed_count > 0)
             && let Some((victims, placement)) = self.find_victims(job, shape, &candidates)
         {
-            let reason = match victims.iter().any(|index| *index >= borrowed_count) {
-                true => format!("queue {} needs its quota", self.queues.name_of(&job.spec)),
-                false => reclaim_reason(job),
+            let reason = if victims.iter().any(|index| *index >= borrowed_count) {
+                format!("queue {} needs its quota", self.queues.name_of(&job.spec))
+            } else {
+                reclaim_reason(job)
             };
             let victims: Vec<VictimTasks<'a>> = victims
                 .into_iter()
@@ -118,10 +119,8 @@ impl<'a> SchedulingRound<'a> {
         shape: ShapeId,
         shortfall: u64,
     ) -> bool {
-        let (queue, team_queue) = (
-            self.queues.index_of(&job.spec),
-            self.queues.team_queue_of(&job.spec),
-        );
+        let queue = self.queues.index_of(&job.spec);
+        let team_queue = self.queues.team_queue_of(&job.spec);
         let has_borrowed =
             self.limits.lend_idle_gpus && self.queues.borrowed_by_jobs(&job.spec) >= shortfall;
         // Evictions under way may free enough, so wait for them before preempting more.
@@ -146,15 +145,18 @@ impl<'a> SchedulingRound<'a> {
         let started = self
             .find_victims_within_limit(job, shape, &candidates, shortfall)
             .is_some_and(|victims| {
-                let reason = match victims.iter().any(|index| *index >= borrowed_count) {
-                    true => format!(
+                let reason = if victims.iter().any(|index| *index >= borrowed_count) {
+                    format!(
                         "job {} has a higher priority, and their queue is at its limit",
                         job.id
-                    ),
-                    false => reclaim_reason(job),
+                    )
+                } else {
+                    reclaim_reason(job)
                 };
-                let victims =
-                    Vec::from_iter(victims.into_iter().map(|index| candidates[index].clone()));
+                let victims: Vec<_> = victims
+                    .into_iter()
+                    .map(|index| candidates[index].clone())
+                    .collect();
                 self.preempt_and_start(job, None, &victims, &reason)
             });
         self.memos[shape.index()]
@@ -172,12 +174,15 @@ impl<'a> SchedulingRound<'a> {
         {
             return false;
         }
-        let (shape, mut candidates) = (self.shape_of(job), Vec::new());
+        let shape = self.shape_of(job);
+        let mut candidates = Vec::new();
         add_whole_jobs(&mut candidates, self.lower_priority_victims(job));
         self.find_victims(job, shape, &candidates)
             .is_some_and(|(victims, placement)| {
-                let victims =
-                    Vec::from_iter(victims.into_iter().map(|index| candidates[index].clone()));
+                let victims: Vec<_> = victims
+                    .into_iter()
+                    .map(|index| candidates[index].clone())
+                    .collect();
                 let reason = format!("job {} has a higher priority", job.label());
                 !victims.is_empty()
                     && self.preempt_and_start(job, Some(&placement), &victims, &reason)
@@ -195,7 +200,8 @@ impl<'a> SchedulingRound<'a> {
         self.reserve_deferred();
         self.add_holds_ahead_of(job);
         self.prepare_search_with_holds(job);
-        let (mask, current) = (self.backfill_mask(job), live_placements(job));
+        let mask = self.backfill_mask(job);
+        let current = live_placements(job);
         self.capacity.release(&job.spec.groups, &current);
         let found = select_victims(
             &mut self.capacity,
@@ -223,14 +229,16 @@ impl<'a> SchedulingRound<'a> {
         }
         let (mut victims, _) = self.find_victims(job, shape, candidates)?;
         let mut freed: u64 = victims.iter().copied().map(size).sum();
-        let mut extra =
-            Vec::from_iter((0..candidates.len()).filter(|index| !victims.contains(index)));
+        let mut extra: Vec<_> = (0..candidates.len())
+            .filter(|index| !victims.contains(index))
+            .collect();
         freed += extra.iter().copied().map(size).sum::<u64>();
         // Spare the most expensive candidates where possible.
         while let Some(index) = extra.pop() {
-            match freed - size(index) >= shortfall {
-                true => freed -= size(index),
-                false => victims.push(index),
+            if freed - size(index) >= shortfall {
+                freed -= size(index)
+            } else {
+                victims.push(index)
             }
         }
         Some(victims)
@@ -240,7 +248,7 @@ impl<'a> SchedulingRound<'a> {
     pub(crate) fn lower_priority_victims(&mut self, job: &'a Job) -> Vec<&'a Job> {
         let view = self.view;
         let lower = self.index.lower_priority_jobs(&view.state, &job.spec);
-        let mut victims = Vec::from_iter(lower.filter_map(|id| self.evictable(id)));
+        let mut victims: Vec<_> = lower.filter_map(|id| self.evictable(id)).collect();
         victims.retain(|victim| {
             let may_lose = self.priority_preemption == PriorityPreemption::Always
                 || victim.kind().always_yields_to_priority()
@@ -300,7 +308,8 @@ impl<'a> SchedulingRound<'a> {
         }) {
             return false;
         }
-        let survivors: Vec<_> = (survivors.into_iter())
+        let survivors: Vec<_> = survivors
+            .into_iter()
             .map(|(job, mut tasks)| {
                 tasks.truncate(supported_size(job, tasks.len()));
                 let workers = [u32::try_from(tasks.len()).unwrap_or(u32::MAX)];
@@ -308,7 +317,8 @@ impl<'a> SchedulingRound<'a> {
             })
             .collect();
 
-        let mut requests: Vec<_> = (survivors.iter())
+        let mut requests: Vec<_> = survivors
+            .iter()
             .map(|(job, workers, slots)| {
                 (
                     *job,
@@ -330,11 +340,18 @@ impl<'a> SchedulingRound<'a> {
             return false;
         }
         let shrinks = |id| requests.iter().any(|(job, _)| job.id == id);
-        let is_lossless = |other: &&&Job| match shrinks(other.id) {
-            true => self.can_resize_losslessly(other),
-            false => self.awaits_checkpoint(other),
+        let is_lossless = |other: &&&Job| {
+            if shrinks(other.id) {
+                self.can_resize_losslessly(other)
+            } else {
+                self.awaits_checkpoint(other)
+            }
         };
-        let lossless = Vec::from_iter(evicted.iter().filter(is_lossless).map(|other| other.id));
+        let lossless: Vec<_> = evicted
+            .iter()
+            .filter(is_lossless)
+            .map(|other| other.id)
+            .collect();
         let min_sizes = [job.spec.min_workers()];
         let request = StartRequest {
             job: job.id,
@@ -463,9 +480,10 @@ fn select_victims(
 ) -> Option<(Vec<usize>, JobPlacement)> {
     let set_released = |capacity: &mut ClusterCapacity, index: usize, is_released| {
         let (job, tasks) = &candidates[index];
-        match is_released {
-            true => capacity.release(&job.spec.groups, tasks),
-            false => capacity.allocate(&job.spec.groups, tasks, BackfillMask::ALL),
+        if is_released {
+            capacity.release(&job.spec.groups, tasks)
+        } else {
+            capacity.allocate(&job.spec.groups, tasks, BackfillMask::ALL)
         }
     };
     let (count, placement) =

@@ -21,9 +21,12 @@ pub fn release_until_placed(
         }
         released = length;
     };
-    let (mut too_few, mut enough, mut found) = (0, 0, None);
+    let mut too_few = 0;
+    let mut enough = 0;
+    let mut found = None;
     while found.is_none() && enough < count {
-        (too_few, enough) = (enough, (2 * enough).clamp(1, count));
+        too_few = enough;
+        enough = (2 * enough).clamp(1, count);
         release_prefix(capacity, enough);
         found = place(capacity);
     }

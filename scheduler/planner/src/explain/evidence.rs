@@ -50,19 +50,22 @@ pub(crate) fn class_summaries(state: &State, groups: &[GroupSpec]) -> Vec<String
     let mut tallies: BTreeMap<(u32, NodeStatus), ClassTally> = BTreeMap::new();
     // Classes ruled out by admission, such as by a pod's selector, are merged if their lines would read the same.
     let mut first_by_text = BTreeMap::new();
-    let shown_as = Vec::from_iter((0u32..).zip(&capacity.classes).map(|(index, class)| {
-        match group.constraints().mismatch(&*class.spec) {
-            Some(NodeMismatch::Admission(_)) => *first_by_text
-                .entry(describe_class(
-                    class,
-                    NodeStatus::Ready,
-                    group,
-                    &ClassTally::default(),
-                ))
-                .or_insert(index),
-            _ => index,
-        }
-    }));
+    let shown_as: Vec<_> = (0u32..)
+        .zip(&capacity.classes)
+        .map(
+            |(index, class)| match group.constraints().mismatch(&*class.spec) {
+                Some(NodeMismatch::Admission(_)) => *first_by_text
+                    .entry(describe_class(
+                        class,
+                        NodeStatus::Ready,
+                        group,
+                        &ClassTally::default(),
+                    ))
+                    .or_insert(index),
+                _ => index,
+            },
+        )
+        .collect();
     for (index, node) in (0u32..).zip(&capacity.nodes) {
         let status = match node.record.state() {
             NodeState::Ready if node.record.quarantined => NodeStatus::Quarantined,
@@ -83,7 +86,8 @@ pub(crate) fn class_summaries(state: &State, groups: &[GroupSpec]) -> Vec<String
             capacity.free.whole_gpus[index as usize],
         );
     }
-    let mut lines: Vec<String> = (tallies.iter())
+    let mut lines: Vec<String> = tallies
+        .iter()
         .map(|(&(class, status), tally)| {
             describe_class(&capacity.classes[class as usize], status, group, tally)
         })
@@ -142,7 +146,12 @@ fn describe_class(
         class.describe()
     );
     if !class.spec.labels.is_empty() && !group.node_labels.is_empty() {
-        let labels = Vec::from_iter(class.spec.labels.iter().map(|(k, v)| format!("{k}={v}")));
+        let labels: Vec<_> = class
+            .spec
+            .labels
+            .iter()
+            .map(|(k, v)| format!("{k}={v}"))
+            .collect();
         prefix = format!("{prefix} ({})", labels.join(", "));
     }
     if let Some(mismatch) = describe_mismatch(class, group) {
@@ -182,7 +191,13 @@ fn describe_class(
     }
     if tally.short_of_host_resources > 0 {
         let nodes = tally.short_of_host_resources;
-        let mut names = Vec::from_iter(group.resources.counted.as_map().keys().map(String::as_str));
+        let mut names: Vec<_> = group
+            .resources
+            .counted
+            .as_map()
+            .keys()
+            .map(String::as_str)
+            .collect();
         names.push("CPUs or memory");
         let lacking = names.join(", ");
         text = format!(
@@ -278,7 +293,7 @@ fn unmet_by_group(state: &State, group: &GroupSpec) -> Option<(String, String)> 
     let labelled = nodes().filter(|node| constraints.accepts_host(&*node.spec));
     let labelled: Vec<&Node> = labelled.collect();
     if labelled.is_empty() {
-        let labels = (group.node_labels.iter()).map(|(k, v)| format!("{k}={v}"));
+        let labels = group.node_labels.iter().map(|(k, v)| format!("{k}={v}"));
         let labels = labels.collect::<Vec<_>>().join(", ");
         let remedy = format!("other node labels, or a node with {labels}");
         return Some((format!("no node has {labels}"), remedy));
@@ -313,9 +328,10 @@ fn unmet_gpus(state: &State, group: &GroupSpec, nodes: &[&Node]) -> Option<(Stri
     let mut models: Vec<&str> = gpus.map(|gpu| gpu.model.as_str()).collect();
     models.sort_unstable();
     models.dedup();
-    let model_names = match models.is_empty() {
-        true => "none".to_owned(),
-        false => reason::list_names(models.into_iter()),
+    let model_names = if models.is_empty() {
+        "none".to_owned()
+    } else {
+        reason::list_names(models.into_iter())
     };
     let problem = format!(
         "no node has a {} (known models: {model_names})",

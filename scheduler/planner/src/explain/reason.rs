@@ -121,7 +121,9 @@ pub(crate) fn describe_group(group: &GroupSpec) -> String {
     if group.min_workers > 1 {
         text = format!("{} workers of {text}", group.min_workers);
     }
-    let labels: Vec<String> = (group.node_labels.iter())
+    let labels: Vec<String> = group
+        .node_labels
+        .iter()
         .map(|(k, v)| format!("{k}={v}"))
         .collect();
     if !labels.is_empty() {
@@ -231,7 +233,7 @@ fn limiting_resource(capacity: &ClusterCapacity, shape: &RequestShape<'_>) -> Op
     let counted = shape.groups[0].resources.counted.as_map();
     if !counted.is_empty() && fit_without(false, false) {
         Some(
-            match Vec::from_iter(counted.keys().map(String::as_str))[..] {
+            match counted.keys().map(String::as_str).collect::<Vec<_>>()[..] {
                 [berth_types::custom_resources::SCRATCH] => "scratch space",
                 [berth_types::custom_resources::BANDWIDTH] => "bandwidth",
                 _ => "counted resources",
@@ -260,7 +262,8 @@ fn describe_node_shortage(
         free.get(index)
             .map_or(0, |free| free.max(&0).unsigned_abs())
     };
-    let (cpu, mem) = (free_here(&amounts.cpu), free_here(&amounts.mem));
+    let cpu = free_here(&amounts.cpu);
+    let mem = free_here(&amounts.mem);
     let needs = || shape.groups.iter().map(|group| &group.resources);
     let mut shortage = Vec::new();
     if needs().any(|resources| u64::from(resources.millicpu) > cpu) {
@@ -280,7 +283,9 @@ fn describe_node_shortage(
         lacking.map(|(name, free)| berth_types::custom_resources::format_amount(name, free)),
     );
     let is_accepted = |gpu: &berth_types::GpuInfo| {
-        (shape.groups.iter())
+        shape
+            .groups
+            .iter()
             .all(|group| group.constraints().accepts_gpu(&gpu.model, gpu.mem_bytes))
     };
     match shortage.is_empty() {
@@ -298,7 +303,8 @@ pub(crate) fn best_node<'c>(
     capacity: &'c ClusterCapacity,
     shape: &RequestShape<'_>,
 ) -> Option<(&'c NodeCapacity, u16)> {
-    let best = (shape.classes())
+    let best = shape
+        .classes()
         .filter(|&class| shape.matches_class(class))
         .filter_map(|class| {
             let by_whole = &capacity.free.by_whole_gpus[class as usize];
@@ -315,13 +321,17 @@ pub(crate) fn explain_placement(
     groups: &[GroupSpec],
     placement: &JobPlacement,
 ) -> String {
-    let mut nodes: Vec<u32> = (placement.tasks.iter())
+    let mut nodes: Vec<u32> = placement
+        .tasks
+        .iter()
         .filter_map(|task| capacity.node_index(task.node))
         .collect();
     nodes.dedup();
     nodes.sort_unstable();
     nodes.dedup();
-    let milligpu: u64 = (placement.tasks.iter())
+    let milligpu: u64 = placement
+        .tasks
+        .iter()
         .flat_map(|task| task.gpus.iter())
         .map(|share| u64::from(share.milligpu))
         .sum();
@@ -387,8 +397,10 @@ fn explain_single_node(
     } else {
         ""
     };
-    let is_shared =
-        (placement.tasks.iter()).any(|task| task.gpus.iter().any(|share| share.milligpu < MILLI));
+    let is_shared = placement
+        .tasks
+        .iter()
+        .any(|task| task.gpus.iter().any(|share| share.milligpu < MILLI));
     let is_cpu_only = placement.tasks.iter().all(|task| task.gpus.is_empty());
     if is_cpu_only {
         format!("best fit: {amount} on {name}{gang}")
@@ -442,7 +454,7 @@ pub(crate) fn list_jobs(jobs: &[JobId]) -> String {
 }
 
 pub(crate) fn list_nodes(capacity: &ClusterCapacity, nodes: &[NodeId]) -> String {
-    list_names((nodes.iter()).map(|&node| {
+    list_names(nodes.iter().map(|&node| {
         let node_index = capacity.node_index(node);
         node_index.map_or("?", |node_index| capacity.nodes[node_index as usize].name())
     }))

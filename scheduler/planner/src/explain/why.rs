@@ -65,7 +65,8 @@ fn explain_placed(
     attempt: &Attempt,
 ) -> JobExplanation {
     let has_pods = job.kind() == JobKind::Pods;
-    let mut nodes: Vec<&str> = (attempt.workers())
+    let mut nodes: Vec<&str> = attempt
+        .workers()
         .filter(|task| !has_pods || !matches!(task.phase, TaskPhase::Ended { .. }))
         .filter_map(|task| state.nodes.get(&task.placement.node))
         .map(|node| node.spec.name.as_str())
@@ -106,7 +107,9 @@ fn explain_placed(
 
 fn explain_fencing(state: &State, job: &Job, now_ms: u64) -> JobExplanation {
     let fencing = job.fencing.as_ref();
-    let nodes: Vec<&str> = (fencing.iter().flat_map(|fencing| &fencing.nodes))
+    let nodes: Vec<&str> = fencing
+        .iter()
+        .flat_map(|fencing| &fencing.nodes)
         .filter_map(|id| state.nodes.get(id))
         .map(|node| node.spec.name.as_str())
         .collect();
@@ -141,7 +144,8 @@ struct WaitDiagnosis {
 
 impl WaitDiagnosis {
     fn new(code: WaitCode, text: impl Into<String>, remedy: impl Into<String>) -> Self {
-        let (text, remedy) = (text.into(), remedy.into());
+        let text = text.into();
+        let remedy = remedy.into();
         Self { code, text, remedy }
     }
 }
@@ -246,7 +250,7 @@ impl<'a> PendingJobExplainer<'a> {
             };
             return WaitDiagnosis::new(WaitCode::BeginTime, text, "the end of that wait");
         }
-        (self.team_limit_reason())
+        self.team_limit_reason()
             .or_else(|| self.oversized_reason())
             .or_else(|| self.user_limit_or_reservation_reason())
             .or_else(|| self.queue_limit_reason())
@@ -256,7 +260,8 @@ impl<'a> PendingJobExplainer<'a> {
 
     /// Applies if a team or QOS setting, or the queue's state, blocks the job.
     fn team_limit_reason(&self) -> Option<WaitDiagnosis> {
-        let (state, job) = (self.state, self.job);
+        let state = self.state;
+        let job = self.job;
         if let Some((code, text, remedy)) = state.suspension_reason(&job.spec) {
             return Some(WaitDiagnosis::new(WaitCode::Team(code), text, remedy));
         }
@@ -265,7 +270,8 @@ impl<'a> PendingJobExplainer<'a> {
         let excess = teams.violation_at_min_size(job).or_else(|| {
             // A per-model limit blocks the job only if it does not fit on the other models.
             state.teams.tree.models.first()?;
-            let (capacity, mut shapes) = (ClusterCapacity::from_state(state), ShapeTable::new());
+            let capacity = ClusterCapacity::from_state(state);
+            let mut shapes = ShapeTable::new();
             let shape = shapes.intern(&job.spec, &capacity);
             let usable = UsableModels::from_shape(state, &capacity, shapes.get(shape)).names;
             let (exhausted, mut limits) =
@@ -284,7 +290,8 @@ impl<'a> PendingJobExplainer<'a> {
                 .is_none()
             })
         })?;
-        let (mut text, mut remedy) = (excess.text(state), excess.remedy(state));
+        let mut text = excess.text(state);
+        let mut remedy = excess.remedy(state);
         if has_other_models {
             text += "; too few GPUs of other models are free";
             remedy.insert_str(0, "free GPUs of another model, ");
@@ -298,18 +305,18 @@ impl<'a> PendingJobExplainer<'a> {
 
     /// Applies if a queue or user limit was lowered below the job's minimum size.
     fn oversized_reason(&self) -> Option<WaitDiagnosis> {
-        let (queues, spec) = (QueueAccounts::new(self.state, self.now_ms), &self.job.spec);
+        let queues = QueueAccounts::new(self.state, self.now_ms);
+        let spec = &self.job.spec;
         let ceiling =
             Some(queues.max_milligpu(spec)).filter(|ceiling| *ceiling < spec.min_milligpu())?;
         let name = queues.name_of(spec);
-        let (code, flag) = match self.state.queues.get(name)?.quota.limit_milligpu == ceiling {
-            true => (WaitCode::QosGrpGres, "limit"),
-            false => (WaitCode::QosMaxGresPerUser, "user-limit"),
+        let (code, flag) = if self.state.queues.get(name)?.quota.limit_milligpu == ceiling {
+            (WaitCode::QosGrpGres, "limit")
+        } else {
+            (WaitCode::QosMaxGresPerUser, "user-limit")
         };
-        let (needs, ceiling) = (
-            reason::format_milli(spec.min_milligpu()),
-            reason::format_milli(ceiling),
-        );
+        let needs = reason::format_milli(spec.min_milligpu());
+        let ceiling = reason::format_milli(ceiling);
         Some(WaitDiagnosis::new(
             code,
             format!(
@@ -332,7 +339,8 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
 
     /// Applies if the user's limit or a node reservation blocks the job.
     fn user_limit_or_reservation_reason(&self) -> Option<WaitDiagnosis> {
-        let (state, spec) = (self.state, &*self.job.spec);
+        let state = self.state;
+        let spec = &*self.job.spec;
         let at_limit = QueueAccounts::new(state, self.now_ms).user_limit_reason(spec);
         if let Some(WaitReason { code, text }) = at_limit {
             return Some(WaitDiagnosis::new(
@@ -486,7 +494,8 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
             )
             .is_some()
         };
-        let (spec, fits_unrestricted) = (&self.job.spec, fits(&capacity));
+        let spec = &self.job.spec;
+        let fits_unrestricted = fits(&capacity);
         capacity.exclude_reserved(
             self.state,
             crate::excluding_reservations(self.state, spec, self.now_ms),
@@ -527,9 +536,10 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
             (node.foreign_gpus() > 0 || node.has_foreign_load())
                 && evidence::can_host_any_group(node, &self.job.spec.groups)
         });
-        match is_shared {
-            true => "the end of another scheduler's pods",
-            false => "the end of other jobs",
+        if is_shared {
+            "the end of another scheduler's pods"
+        } else {
+            "the end of other jobs"
         }
     }
 

@@ -63,9 +63,10 @@ pub fn best_batch(
     workers: u32,
 ) -> BatchChoice {
     let max_global = f64::from(limits.max_global);
-    let min_global = match limits.fixed {
-        true => max_global,
-        false => f64::from(limits.initial.max(limits.min_local.saturating_mul(workers))),
+    let min_global = if limits.fixed {
+        max_global
+    } else {
+        f64::from(limits.initial.max(limits.min_local.saturating_mul(workers)))
     };
     let ratio = ((max_global / min_global).ln() / f64::from(GRID_POINTS - 1)).exp();
     let mut candidates: Vec<(LocalBatch, f64)> = Vec::with_capacity(GRID_POINTS as usize);

@@ -50,9 +50,12 @@ pub fn fit_throughput(observations: &[StepObservation]) -> Option<ThroughputMode
         low: [EPSILON_S; PARAM_COUNT],
         high: [f64::INFINITY; PARAM_COUNT],
     };
-    (bounds.low[OVERLAP], bounds.high[OVERLAP]) = (1.0, 10.0);
+    bounds.low[OVERLAP] = 1.0;
+    bounds.high[OVERLAP] = 10.0;
     let mut pin = |index: usize, value: f64| {
-        (start[index], bounds.low[index], bounds.high[index]) = (value, value, value);
+        start[index] = value;
+        bounds.low[index] = value;
+        bounds.high[index] = value;
     };
     // One batch size cannot separate fixed from per-sample cost, so assume that half is fixed.
     if observations.iter().all(|o| o.samples == first.samples) {
@@ -129,8 +132,10 @@ impl FitPoint {
 /// The loss and its gradient.
 fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_COUNT> {
     let overlap = x[OVERLAP];
-    let (mut squared_compute, mut squared_step) = (0.0, 0.0);
-    let (mut compute_grad, mut step_grad) = ([0.0; PARAM_COUNT], [0.0; PARAM_COUNT]);
+    let mut squared_compute = 0.0;
+    let mut squared_step = 0.0;
+    let mut compute_grad = [0.0; PARAM_COUNT];
+    let mut step_grad = [0.0; PARAM_COUNT];
     for point in points {
         let compute = x[COMPUTE] + x[COMPUTE + 1] * point.samples;
         let log_compute = compute.ln();
@@ -144,16 +149,18 @@ fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_C
             None => EPSILON_S + EPSILON_S * point.extra_workers,
         };
         let log_network = network.ln();
-        let (log_min, log_max) = match log_network < log_compute {
-            true => (log_network, log_compute),
-            false => (log_compute, log_network),
+        let (log_min, log_max) = if log_network < log_compute {
+            (log_network, log_compute)
+        } else {
+            (log_compute, log_network)
         };
         let ratio = (overlap * (log_min - log_max)).exp();
         let log_sum = overlap * log_max + ratio.ln_1p();
         let max_weight = 1.0 / (1.0 + ratio);
-        let compute_weight = match log_network < log_compute {
-            true => max_weight,
-            false => 1.0 - max_weight,
+        let compute_weight = if log_network < log_compute {
+            max_weight
+        } else {
+            1.0 - max_weight
         };
         let network_weight = 1.0 - compute_weight;
         let error = log_sum / overlap - point.log_step;
@@ -168,10 +175,8 @@ fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_C
         step_grad[OVERLAP] += error * (mean - log_sum / overlap) / overlap;
     }
     let count = points.len() as f64;
-    let (compute_error, step_error) = (
-        (squared_compute / count).sqrt(),
-        (squared_step / count).sqrt(),
-    );
+    let compute_error = (squared_compute / count).sqrt();
+    let step_error = (squared_step / count).sqrt();
     let mut gradient = [0.0; PARAM_COUNT];
     for (error, grad) in [(compute_error, compute_grad), (step_error, step_grad)] {
         if error > 0.0 {
@@ -275,8 +280,10 @@ mod tests {
         let x = [0.1, 0.01, 0.15, 0.02, 0.05, 0.01, 1.7];
         let gradient = loss(&x, &points).1;
         for i in 0..PARAM_COUNT {
-            let (mut above, mut below) = (x, x);
-            (above[i], below[i]) = (x[i] + 1e-6, x[i] - 1e-6);
+            let mut above = x;
+            let mut below = x;
+            above[i] = x[i] + 1e-6;
+            below[i] = x[i] - 1e-6;
             let slope = (loss(&above, &points).0 - loss(&below, &points).0) / 2e-6;
             let error = (slope - gradient[i]).abs();
             assert!(

@@ -55,7 +55,9 @@ pub(super) fn minimise<const N: usize>(
         let decrease = current.0 - accepted.value.0;
         let scale = current.0.abs().max(accepted.value.0.abs()).max(1.0);
         hessian.update(&x, &current.1, &accepted);
-        (x, current, has_moved) = (accepted.x, accepted.value, true);
+        x = accepted.x;
+        current = accepted.value;
+        has_moved = true;
         if decrease <= tolerance * scale {
             break;
         }
@@ -100,7 +102,8 @@ impl<const N: usize> HessianApproximation<N> {
         self.matrix = diagonal(dot(&change, &change) / curvature);
         for (step, change) in &self.pairs {
             let product = mat_vec(&self.matrix, step);
-            let (step_norm, curvature) = (dot(step, &product), dot(step, change));
+            let step_norm = dot(step, &product);
+            let curvature = dot(step, change);
             for (row, (product_i, change_i)) in self
                 .matrix
                 .iter_mut()
@@ -150,7 +153,8 @@ fn truncate_to_bounds<const N: usize>(
     free: &[bool; N],
     bounds: &BoxBounds<N>,
 ) -> [f64; N] {
-    let (mut fraction, mut limiting) = (1.0, None);
+    let mut fraction = 1.0;
+    let mut limiting = None;
     for i in (0..N).filter(|&i| free[i]) {
         let max_fraction = match step[i] {
             s if s < 0.0 => (bounds.low[i] - from[i]).min(0.0) / s,
@@ -158,7 +162,8 @@ fn truncate_to_bounds<const N: usize>(
             _ => continue,
         };
         if max_fraction < fraction {
-            (fraction, limiting) = (max_fraction, Some(i));
+            fraction = max_fraction;
+            limiting = Some(i);
         }
     }
     std::array::from_fn(|i| match (limiting == Some(i), step[i] > 0.0) {
@@ -219,9 +224,10 @@ fn cauchy_point<const N: usize>(
         offset[i] = point[i] - x[i];
         direction[i] = 0.0;
         free[i] = false;
-        best_step = match direction.iter().all(|d| *d == 0.0) {
-            true => 0.0,
-            false => step_to_minimum(gradient, &direction, &offset, matrix, initial_curvature),
+        best_step = if direction.iter().all(|d| *d == 0.0) {
+            0.0
+        } else {
+            step_to_minimum(gradient, &direction, &offset, matrix, initial_curvature)
         };
     }
     let end = previous + best_step.max(0.0);
@@ -268,18 +274,20 @@ fn search_towards<const N: usize>(
     } else {
         max_feasible_step(x, &direction, bounds)
     };
-    let mut step = match is_first {
-        true => (1.0 / dot(&direction, &direction).sqrt()).min(max_step),
-        false => 1.0,
+    let mut step = if is_first {
+        (1.0 / dot(&direction, &direction).sqrt()).min(max_step)
+    } else {
+        1.0
     };
     if step > max_step {
         return None;
     }
     let mut search = LineSearch::new(current.0, slope, step, max_step);
     for _ in 0..MAX_LINE_SEARCH_STEPS {
-        let point: [f64; N] = match step == 1.0 {
-            true => *target,
-            false => std::array::from_fn(|i| x[i] + step * direction[i]),
+        let point: [f64; N] = if step == 1.0 {
+            *target
+        } else {
+            std::array::from_fn(|i| x[i] + step * direction[i])
         };
         let value = f(&point);
         let sample = LineSample {
@@ -381,7 +389,8 @@ mod tests {
     use super::*;
 
     fn rosenbrock(x: &[f64; 2]) -> ValueAndGradient<2> {
-        let (a, b) = (1.0 - x[0], x[1] - x[0] * x[0]);
+        let a = 1.0 - x[0];
+        let b = x[1] - x[0] * x[0];
         let value = a * a + 100.0 * b * b;
         (value, [-2.0 * a - 400.0 * x[0] * b, 200.0 * b])
     }

@@ -82,13 +82,12 @@ impl LineSearch {
             return LineSearchAction::Accept;
         }
         // The first stage works on the function minus the line of sufficient decrease.
-        let slope_offset = match self.is_first_stage
-            && trial.value <= self.best.value
-            && trial.value > threshold
-        {
-            true => descent,
-            false => 0.0,
-        };
+        let slope_offset =
+            if self.is_first_stage && trial.value <= self.best.value && trial.value > threshold {
+                descent
+            } else {
+                0.0
+            };
         let step = self.interpolate(trial, slope_offset);
         self.narrow(step)
     }
@@ -99,10 +98,8 @@ impl LineSearch {
             value: s.value - s.step * offset,
             slope: s.slope - offset,
         };
-        let (mut best, mut other) = (
-            shift(self.best, slope_offset),
-            shift(self.other, slope_offset),
-        );
+        let mut best = shift(self.best, slope_offset);
+        let mut other = shift(self.other, slope_offset);
         let trial = shift(trial, slope_offset);
         let step = next_trial_step(
             &mut best,
@@ -117,7 +114,8 @@ impl LineSearch {
     }
 
     fn narrow(&mut self, mut step: f64) -> LineSearchAction {
-        let (best, other) = (self.best.step, self.other.step);
+        let best = self.best.step;
+        let other = self.other.step;
         if self.bracketed {
             if (other - best).abs() >= 0.66 * self.previous_width {
                 step = best + 0.5 * (other - best);
@@ -158,9 +156,10 @@ fn next_trial_step(
         let span = trial.step - best.step;
         let fall = (best.value - trial.value) / span + best.slope;
         let quadratic = best.step + best.slope / fall / 2.0 * span;
-        match (cubic - best.step).abs() < (quadratic - best.step).abs() {
-            true => cubic,
-            false => cubic + (quadratic - cubic) / 2.0,
+        if (cubic - best.step).abs() < (quadratic - best.step).abs() {
+            cubic
+        } else {
+            cubic + (quadratic - cubic) / 2.0
         }
     } else if slope_flips {
         *bracketed = true;
@@ -213,14 +212,16 @@ fn step_for_shrinking_slope(
     };
     let secant = secant(trial, best);
     if bracketed {
-        let next = match (cubic - trial.step).abs() < (secant - trial.step).abs() {
-            true => cubic,
-            false => secant,
+        let next = if (cubic - trial.step).abs() < (secant - trial.step).abs() {
+            cubic
+        } else {
+            secant
         };
         let limit = trial.step + 0.66 * (other.step - trial.step);
-        return match trial.step > best.step {
-            true => next.min(limit),
-            false => next.max(limit),
+        return if trial.step > best.step {
+            next.min(limit)
+        } else {
+            next.max(limit)
         };
     }
     farther_step(trial, cubic, secant)
@@ -229,9 +230,10 @@ fn step_for_shrinking_slope(
 }
 
 fn farther_step(trial: LineSample, cubic: f64, secant: f64) -> f64 {
-    match (cubic - trial.step).abs() > (secant - trial.step).abs() {
-        true => cubic,
-        false => secant,
+    if (cubic - trial.step).abs() > (secant - trial.step).abs() {
+        cubic
+    } else {
+        secant
     }
 }
 

@@ -30,16 +30,14 @@ mod tests {
 
     #[test]
     fn gain_grows_with_gradient_noise() {
-        let (noisy, noiseless) = (
-            GradientNoise {
-                squared_norm: 0.0,
-                variance: 2.0,
-            },
-            GradientNoise {
-                squared_norm: 2.0,
-                variance: 0.0,
-            },
-        );
+        let noisy = GradientNoise {
+            squared_norm: 0.0,
+            variance: 2.0,
+        };
+        let noiseless = GradientNoise {
+            squared_norm: 2.0,
+            variance: 0.0,
+        };
         assert_eq!(noisy.gain(8.0), 8.0);
         assert_eq!(noiseless.gain(8.0), 1.0);
         let mixed = GradientNoise {

@@ -77,7 +77,8 @@ impl JobSpeed for SpeedModel {
 
     fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         let (model, nodes, ratio) = self.projection_source(configuration)?;
-        let (workers, limits) = (configuration.workers, &model.limits);
+        let workers = configuration.workers;
+        let limits = &model.limits;
         let global = f64::from(self.requested_batch.max(1));
         let batch = split_batch(global, workers, limits.initial, limits.max_local);
         Some(ratio / model.fitted.as_ref()?.iteration_s(nodes, workers, batch))

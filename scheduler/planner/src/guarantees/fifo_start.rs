@@ -126,7 +126,7 @@ impl<'a> SchedulingRound<'a> {
         let Some(pending) = self.pending_in(team_queue).filter(is_long) else {
             return self.request_groups_of(team_queue).collect();
         };
-        let users = BTreeSet::from_iter(placed.iter().map(|start| &start.job.spec.user));
+        let users: BTreeSet<_> = placed.iter().map(|start| &start.job.spec.user).collect();
         let oldest = pending
             .groups_with_priority(priority..=priority)
             .take(QUEUE_DEPTH);
@@ -209,9 +209,10 @@ impl<'a> SchedulingRound<'a> {
         // A job that waits for a limit competes with the jobs on all nodes.
         let is_limited = job.spec.min_milligpu() > self.queues.headroom(&job.spec)
             || self.queues.free_job_slots(&job.spec) == 0;
-        match is_limited {
-            true => Vec::from_iter((0..).take(self.capacity.classes.len())),
-            false => Vec::from_iter(self.shapes.get(shape).classes()),
+        if is_limited {
+            (0..).take(self.capacity.classes.len()).collect::<Vec<_>>()
+        } else {
+            Vec::from_iter(self.shapes.get(shape).classes())
         }
     }
 
@@ -239,8 +240,11 @@ impl<'a> SchedulingRound<'a> {
                 && placed.job.spec.priority == *priority
                 && state.team_queue_of(&placed.job.spec) == *team_queue
         };
-        let mut competitors =
-            Vec::from_iter(placed.iter().filter(competes).map(|placed| placed.job));
+        let mut competitors: Vec<_> = placed
+            .iter()
+            .filter(competes)
+            .map(|placed| placed.job)
+            .collect();
         competitors.dedup_by_key(|job| job.id);
         // Per user: the allocation of later jobs, minus the demand of earlier pending ones.
         let mut budget: BTreeMap<&str, i128> = BTreeMap::new();
@@ -253,7 +257,8 @@ impl<'a> SchedulingRound<'a> {
                 .sum();
             *budget.entry(user(jobs[0])).or_default() += i128::from(allocated);
         }
-        let (mut later, mut is_oldest) = (competitors.into_iter().peekable(), true);
+        let mut later = competitors.into_iter().peekable();
+        let mut is_oldest = true;
         while let Some((key, group)) = cursor.pop().filter(|(key, _)| key.priority.0 == *priority) {
             while let Some(earlier) = later.next_if(|job| job.id < key.job) {
                 if !is_above_share(earlier) || earlier.is_pending() {

@@ -191,7 +191,8 @@ impl<'a> SchedulingRound<'a> {
 
     /// Creates holds for all jobs that precede `job`.
     pub(crate) fn add_holds_ahead_of(&mut self, job: &Job) {
-        let (view, state) = (self.view, &self.view.state);
+        let view = self.view;
+        let state = &self.view.state;
         let team_queue = state.team_queue_of(&job.spec);
         if self
             .holds
@@ -238,9 +239,12 @@ impl<'a> SchedulingRound<'a> {
         }
         while let Some((waiting, group)) = candidates.next_preceding(view, job) {
             let shape = self.contending_shape(waiting);
-            let hold = shape.and_then(|shape| match waiting.spec.priority > job.spec.priority {
-                true => self.hold_for(waiting, shape, BackfillPhase::Strict, &mut candidates),
-                false => self.hold_for_overdue(waiting, shape, &mut candidates),
+            let hold = shape.and_then(|shape| {
+                if waiting.spec.priority > job.spec.priority {
+                    self.hold_for(waiting, shape, BackfillPhase::Strict, &mut candidates)
+                } else {
+                    self.hold_for_overdue(waiting, shape, &mut candidates)
+                }
             });
             // If a job needs no hold, neither does the rest of its request group.
             let skips_group = match shape {
@@ -341,7 +345,8 @@ impl<'a> SchedulingRound<'a> {
     }
 
     fn hold_at_user_limit(&mut self, mut hold: CapacityHold<'a>) -> Option<CapacityHold<'a>> {
-        let (job, milligpu) = (hold.job, hold.milligpu);
+        let job = hold.job;
+        let milligpu = hold.milligpu;
         // One hold per user is enough, since it takes all headroom under the limit.
         let is_same = |other: &CapacityHold<'_>| {
             other.scope == HoldScope::User
@@ -390,13 +395,14 @@ impl<'a> SchedulingRound<'a> {
 
     /// Chooses a hold's nodes, avoiding those of earlier holds if possible and otherwise sharing them.
     fn find_hold_nodes(&mut self, hold: &mut CapacityHold<'a>) -> Option<()> {
-        let (shape, source) = (hold.shape, runtime_source_for(hold.phase));
+        let shape = hold.shape;
+        let source = runtime_source_for(hold.phase);
         let queue = self.queues.team_queue_of(&hold.job.spec);
         let earlier = self.holds.all.iter().filter(|other| match other.deficit {
             Some(_) => hold.deficit.is_some(),
             None => hold.deficit.is_none() && self.queues.team_queue_of(&other.job.spec) == queue,
         });
-        let taken = Vec::from_iter(earlier.flat_map(|other| &other.nodes).copied());
+        let taken: Vec<_> = earlier.flat_map(|other| &other.nodes).copied().collect();
         self.checks += taken.len() as u64;
         let reserved = self.reservations.iter().find(|reservation| {
             reservation.details.job == hold.job.id
@@ -589,7 +595,9 @@ impl<'a> SchedulingRound<'a> {
         }
         let blocking = self.holds_against(job);
         let remaining = |free: u64, counts: &dyn Fn(&CapacityHold<'_>) -> bool| {
-            let holds = (blocking.iter().map(|index| &self.holds.all[*index]))
+            let holds = blocking
+                .iter()
+                .map(|index| &self.holds.all[*index])
                 .filter(|hold| counts(hold) && self.shares_queue(hold, job));
             let mut held: u64 = holds.clone().map(|hold| hold.milligpu).sum();
             let conflicts = free
@@ -597,7 +605,7 @@ impl<'a> SchedulingRound<'a> {
                 .is_some_and(|spare| spare < held);
             // Jobs that are held on the same nodes run one after the other.
             if conflicts && holds.clone().all(|hold| !hold.nodes.is_empty()) {
-                let nodes = BTreeSet::from_iter(holds.flat_map(|hold| &hold.nodes));
+                let nodes: BTreeSet<_> = holds.flat_map(|hold| &hold.nodes).collect();
                 let nodes = nodes
                     .into_iter()
                     .filter_map(|id| self.view.state.nodes.get(id));

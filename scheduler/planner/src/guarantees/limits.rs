@@ -15,7 +15,8 @@ pub(super) struct LimitWait {
 
 impl SchedulingRound<'_> {
     pub(super) fn limit_wait(&self, job: &Job, milligpu: u64, source: RuntimeSource) -> LimitWait {
-        let (state, spec) = (&self.view.state, &job.spec);
+        let state = &self.view.state;
+        let spec = &job.spec;
         // The shortfalls under the queue's GPU limit, the user's GPU limit and the user's job limit.
         let mut shortfalls = [
             milligpu.saturating_sub(self.queues.queue_headroom(spec)),
@@ -32,10 +33,8 @@ impl SchedulingRound<'_> {
         let mut in_queue =
             releases.filter(|release| state.queue_name(release.spec) == state.queue_name(spec));
         let last = in_queue.find(|release| {
-            let (freed, same_user) = (
-                milligpu_of(release.placements()),
-                u64::from(release.spec.user == spec.user),
-            );
+            let freed = milligpu_of(release.placements());
+            let same_user = u64::from(release.spec.user == spec.user);
             for (shortfall, freed) in
                 shortfalls
                     .iter_mut()

@@ -56,11 +56,9 @@ impl<'a> SchedulingRound<'a> {
     }
 
     fn find_overload(&mut self, team_queue: TeamQueueKey<'a>) -> Option<QueueOverload<'a>> {
-        let (state, now_ms, pending) = (
-            &self.view.state,
-            self.view.now_ms,
-            self.pending_in(team_queue)?,
-        );
+        let state = &self.view.state;
+        let now_ms = self.view.now_ms;
+        let pending = self.pending_in(team_queue)?;
         let oldest = state.job(pending.oldest_head()?)?;
         let delays_ago =
             |count: u64| now_ms.checked_sub(count.saturating_mul(state.max_delay_ms(oldest)));
@@ -70,7 +68,7 @@ impl<'a> SchedulingRound<'a> {
             return None;
         }
         let mut backlogged = BTreeMap::<_, (i128, &Job, _)>::new();
-        let mut users = Vec::from_iter(pending.users.values());
+        let mut users: Vec<_> = pending.users.values().collect();
         if users.len() > MAX_BACKLOGGED_USERS {
             users.select_nth_unstable_by_key(MAX_BACKLOGGED_USERS, |user| {
                 user.first_job(state).map(|(first, _)| first.key.job)
@@ -102,8 +100,10 @@ impl<'a> SchedulingRound<'a> {
             .map(|(past, ..)| past)
             .sum::<i128>()
             .checked_div(backlogged.len() as i128)?;
-        let mut underserved =
-            Vec::from_iter(backlogged.into_values().filter(|(past, ..)| *past <= share));
+        let mut underserved: Vec<_> = backlogged
+            .into_values()
+            .filter(|(past, ..)| *past <= share)
+            .collect();
         underserved.sort_by_key(|(past, ..)| *past);
         let idle_since_ms = delays_ago(IDLE_DELAYS);
         let above_share = pending.users.iter().filter(|(name, user)| {

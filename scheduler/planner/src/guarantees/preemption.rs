@@ -98,13 +98,15 @@ impl<'a> PreemptionRules<'a> {
     /// True if a job would still wait after these evictions, for its node reservation or a user, team or QOS limit.
     /// Such a job must not preempt.
     pub fn is_futile(&mut self, job: &Job, evicted: &[&Job]) -> bool {
-        let (state, spec) = (&self.view.state, &job.spec);
-        let has_limit = (state.limits_for(spec)).is_some_and(|(_, limits)| {
+        let state = &self.view.state;
+        let spec = &job.spec;
+        let has_limit = state.limits_for(spec).is_some_and(|(_, limits)| {
             limits.user_limit_jobs > 0 || limits.user_limit_milligpu > 0
         });
         let is_at_limit =
             has_limit && evicted.iter().all(|victim| victim.spec.user != spec.user) && {
-                let queues = (self.queues)
+                let queues = self
+                    .queues
                     .get_or_insert_with(|| QueueAccounts::with_index(state, &self.usage.index));
                 queues.user_limit_reason(spec).is_some()
             };
@@ -200,14 +202,13 @@ pub(crate) fn can_move(state: &State, job: &Job, known_to_checkpoint: bool, now_
         .attempt
         .as_ref()
         .is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
-    let checkpoints = match job.ignores_checkpoint_requests() {
-        true => job.has_fresh_checkpoint(now_ms),
-        false => {
-            known_to_checkpoint
-                || !job.checkpoints.is_empty()
-                || job.progress.is_some()
-                || job.generation().is_some()
-        }
+    let checkpoints = if job.ignores_checkpoint_requests() {
+        job.has_fresh_checkpoint(now_ms)
+    } else {
+        known_to_checkpoint
+            || !job.checkpoints.is_empty()
+            || job.progress.is_some()
+            || job.generation().is_some()
     };
     !state.has_guarantees()
         || job.tolerates_restarts()

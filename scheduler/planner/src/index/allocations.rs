@@ -39,11 +39,10 @@ impl JobAllocation {
         let Some(attempt) = &job.attempt else {
             return (None, NEVER);
         };
-        let (milligpu, started_ms) = (base_milligpu(job), attempt.started_ms);
-        let (rate, capped_ms) = (
-            i128::from(milligpu),
-            started_ms.saturating_add(USAGE_WINDOW_MS),
-        );
+        let milligpu = base_milligpu(job);
+        let started_ms = attempt.started_ms;
+        let rate = i128::from(milligpu);
+        let capped_ms = started_ms.saturating_add(USAGE_WINDOW_MS);
         let (at_zero, usage_per_ms, expires_ms) = if now_ms < started_ms {
             (0, 0, started_ms)
         } else if now_ms < capped_ms {

@@ -181,7 +181,8 @@ impl PendingIndex {
     }
 
     pub(super) fn insert(&mut self, (request, jobs): RequestGroupRef<'_>) {
-        let ((queue, team), spec) = (request.team_queue(), request.spec());
+        let (queue, team) = request.team_queue();
+        let spec = request.spec();
         let queue = self.queues.entry(queue.to_owned()).or_default();
         let team_queue = queue.teams.entry(team).or_default();
         team_queue.by_head.extend(
@@ -209,7 +210,8 @@ impl PendingIndex {
     }
 
     pub(super) fn remove(&mut self, request: &RequestKey) -> Option<()> {
-        let ((queue, team), name) = (request.team_queue(), &request.spec().user);
+        let (queue, team) = request.team_queue();
+        let name = &request.spec().user;
         let queue = self.queues.get_mut(queue)?;
         let team_queue = queue.teams.get_mut(&team)?;
         let user = team_queue.users.get_mut(name)?;

@@ -111,7 +111,9 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
             let slots = nodes.iter().map(|node| u64::from(node.slots[group]));
             slots.sum()
         };
-        let gpu_kinds = (nodes.iter().map(|node| node.class))
+        let gpu_kinds = nodes
+            .iter()
+            .map(|node| node.class)
             .collect::<BTreeSet<usize>>()
             .into_iter()
             .map(|class| (class, gpu_kinds(shape, class, &capacity.classes[class])))
@@ -132,13 +134,16 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
 
     /// True if some group's remaining workers no longer fit, even ignoring the other groups.
     fn is_infeasible(&self) -> bool {
-        (self.total_slots.iter().zip(&self.unassigned))
+        self.total_slots
+            .iter()
+            .zip(&self.unassigned)
             .any(|(free, &unassigned)| *free < u64::from(unassigned))
     }
 
     /// True if all groups together ask for more GPUs than are free.
     fn lacks_gpus(&self) -> bool {
-        let (mut whole, mut milligpu) = (0i64, 0i64);
+        let mut whole = 0i64;
+        let mut milligpu = 0i64;
         for (group, &size) in self.shape.groups.iter().zip(self.sizes) {
             let resources = &group.resources;
             if resources.milligpu >= MILLI {
@@ -235,10 +240,12 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
             &mut combinations,
         );
         let pick = |combination: Vec<(u16, usize)>| {
-            let mut gpus: Vec<u16> = (combination.into_iter())
+            let mut gpus: Vec<u16> = combination
+                .into_iter()
                 .flat_map(|(kind, count)| {
                     let accepted = kinds.iter().map(|&other| other == kind).collect();
-                    (node.free).pick_whole(class, &GpuMatch::Some(accepted), count)
+                    node.free
+                        .pick_whole(class, &GpuMatch::Some(accepted), count)
                 })
                 .collect();
             gpus.sort_unstable();
@@ -341,7 +348,11 @@ fn candidate_nodes(
             continue;
         }
         let free = NodeFreeResources::for_node(capacity, shape.groups, node_index, mask);
-        let slots: Vec<u32> = (shape.groups.iter().zip(shape.matches.iter()).zip(sizes))
+        let slots: Vec<u32> = shape
+            .groups
+            .iter()
+            .zip(shape.matches.iter())
+            .zip(sizes)
             .map(|((group, gpu_match), &size)| {
                 free.worker_slots(&group.resources, &gpu_match[class], size)
             })
@@ -393,7 +404,8 @@ fn gpu_kinds(shape: &RequestShape<'_>, class: usize, node_class: &NodeClass) -> 
     distinct.sort_unstable();
     distinct.dedup();
     let kind_of = |accepted| distinct.binary_search(&accepted).unwrap_or(0);
-    (by_gpu.iter())
+    by_gpu
+        .iter()
         .map(|accepted| u16::try_from(kind_of(accepted)).unwrap_or(u16::MAX))
         .collect()
 }

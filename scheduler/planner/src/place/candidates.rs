@@ -152,11 +152,15 @@ pub struct PlacementChoice {
 /// True if a job may leave free GPUs of [some models](crate::Proposal::avoided_models) to others. It keeps its backfill reservation on
 /// the remaining models, so it may do so until its window closes.
 pub fn may_avoid_models(view: &ClusterSnapshot, job: &Job) -> bool {
-    let (state, now_ms) = (&view.state, view.now_ms);
+    let state = &view.state;
+    let now_ms = view.now_ms;
     job.is_pending()
         && job.kind().can_wait_for_better_gpus()
         && !job.spec.start_now
-        && (state.pending.get_max()).is_none_or(|key| key.priority.0 >= job.spec.priority)
+        && state
+            .pending
+            .get_max()
+            .is_none_or(|key| key.priority.0 >= job.spec.priority)
         && (!state.is_overdue(job, now_ms)
             || state.backfill_phase(job, now_ms).trusts_predictions())
 }
@@ -214,10 +218,11 @@ impl CandidateSearch<'_> {
             let narrowed = self
                 .capacity
                 .restrict_to_models(shape, &|other| other == model);
-            let base = match first_model == Some(model) {
-                true => Some(first.clone()),
-                false => place(self.capacity, &narrowed, &sizes, self.mask, self.checks)
-                    .map(|placement| self.to_candidate(placement)),
+            let base = if first_model == Some(model) {
+                Some(first.clone())
+            } else {
+                place(self.capacity, &narrowed, &sizes, self.mask, self.checks)
+                    .map(|placement| self.to_candidate(placement))
             };
             if let Some(base) = base {
                 self.add_variants(&narrowed, base, suspects, &mut placements);
@@ -252,7 +257,8 @@ impl CandidateSearch<'_> {
         shape: &RequestShape<'_>,
         suspects: &SuspectHardware,
     ) -> Option<PlacementCandidates> {
-        let (groups, tasks) = (&self.job.spec.groups, crate::live_placements(self.job));
+        let groups = &self.job.spec.groups;
+        let tasks = crate::live_placements(self.job);
         self.capacity.dry_run(|capacity| {
             capacity.release(groups, &tasks);
             let current = slots::validate(capacity, shape, &tasks, self.mask);
@@ -324,7 +330,10 @@ impl CandidateSearch<'_> {
         accepts: &dyn Fn(&JobPlacement) -> bool,
     ) -> Option<JobPlacement> {
         let ranked = &suspects.worst_first;
-        let (mut fits, mut fails, mut count, mut best) = (0, ranked.len() + 1, ranked.len(), None);
+        let mut fits = 0;
+        let mut fails = ranked.len() + 1;
+        let mut count = ranked.len();
+        let mut best = None;
         while count > fits {
             match self
                 .place_excluding(shape, sizes, &ranked[..count])
@@ -345,7 +354,8 @@ impl CandidateSearch<'_> {
         avoided: &[HardwareId],
     ) -> Option<JobPlacement> {
         *self.checks += avoided.len() as u64;
-        let (mut nodes, mut gpus) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut gpus = Vec::new();
         for &(node, gpu) in avoided {
             let Some(node_index) = self.capacity.node_index(node) else {
                 continue;
@@ -372,7 +382,8 @@ impl CandidateSearch<'_> {
                 Some(_) | None => {}
             }
         }
-        let (mask, checks) = (self.mask, &mut *self.checks);
+        let mask = self.mask;
+        let checks = &mut *self.checks;
         self.capacity.dry_run(|capacity| {
             capacity.set_closed(&nodes, true);
             capacity.allocate(&[], &gpus, BackfillMask::ALL);
@@ -401,7 +412,8 @@ impl CandidateSearch<'_> {
                 .map(|node_index| node_index as usize)
         };
         let nodes = nodes_of(&placement);
-        let (mut gpus, mut models) = (Vec::new(), Vec::new());
+        let mut gpus = Vec::new();
+        let mut models = Vec::new();
         for task in &placement.tasks {
             let Some(entry) = index_of(task.node).map(|entry| &capacity.nodes[entry]) else {
                 continue;
@@ -412,9 +424,10 @@ impl CandidateSearch<'_> {
                     .iter()
                     .filter_map(|share| by_gpu.get(usize::from(share.gpu))),
             );
-            match self.can_pick_gpus(task.node) || task.gpus.is_empty() {
-                true => gpus.extend(task.gpus.iter().map(|share| (task.node, share.gpu))),
-                false => gpus.extend((0..entry.gpu_count).map(|gpu| (task.node, gpu))),
+            if self.can_pick_gpus(task.node) || task.gpus.is_empty() {
+                gpus.extend(task.gpus.iter().map(|share| (task.node, share.gpu)))
+            } else {
+                gpus.extend((0..entry.gpu_count).map(|gpu| (task.node, gpu)))
             }
         }
         gpus.sort_unstable();
@@ -466,12 +479,13 @@ impl ClusterCapacity {
             .iter()
             .zip(shape.matches.iter())
             .map(|(group, original)| {
-                let narrowed = Vec::from_iter(original.iter().zip(by_class).map(narrow));
-                match group.resources.milligpu > 0
+                let narrowed: Vec<_> = original.iter().zip(by_class).map(narrow).collect();
+                if group.resources.milligpu > 0
                     && narrowed.iter().any(|gpu_match| *gpu_match != GpuMatch::No)
                 {
-                    true => narrowed,
-                    false => original.clone(),
+                    narrowed
+                } else {
+                    original.clone()
                 }
             });
         RequestShape {
@@ -493,7 +507,8 @@ impl ClusterCapacity {
             let groups = shape.groups.iter().zip(shape.matches.iter());
             let with_gpus = groups.filter(|(group, _)| group.resources.milligpu > 0);
             // A class's free GPUs are not counted by model, so those of a node with several models are shared out evenly.
-            let (free, count) = (self.free.whole_in_class[class] as usize, gpus.len());
+            let free = self.free.whole_in_class[class] as usize;
+            let count = gpus.len();
             for (gpu, model) in gpus.iter().enumerate() {
                 if with_gpus
                     .clone()
@@ -509,7 +524,7 @@ impl ClusterCapacity {
 }
 
 fn nodes_of(placement: &JobPlacement) -> Vec<NodeId> {
-    let mut nodes = Vec::from_iter(placement.tasks.iter().map(|task| task.node));
+    let mut nodes: Vec<_> = placement.tasks.iter().map(|task| task.node).collect();
     nodes.sort_unstable();
     nodes.dedup();
     nodes

@@ -35,7 +35,7 @@ impl<'a> FailoverPlanner<'a> {
     /// Considers the schedulable nodes and the `incoming` ones that pools would add, whose ids must be above all
     /// others. Returns `None` while too many jobs are restarting to predict the free capacity.
     pub fn new(state: &'a State, incoming: &'a [Node]) -> Option<Self> {
-        let records = Vec::from_iter(incoming.iter().cloned().map(std::sync::Arc::new));
+        let records: Vec<_> = incoming.iter().cloned().map(std::sync::Arc::new).collect();
         let existing = state.nodes.values();
         let existing = existing.filter(|node| node.is_schedulable());
         let mut planner = Self {
@@ -52,7 +52,8 @@ impl<'a> FailoverPlanner<'a> {
             .take(MAX_PENDING_JOBS)
             .map(|key| &key.job);
         let jobs = active.chain(queued).filter_map(|id| state.jobs.get(id));
-        let (mut examined, mut blocked) = (0, BTreeSet::new());
+        let mut examined = 0;
+        let mut blocked = BTreeSet::new();
         for job in jobs.filter(|job| is_moving(state, job)) {
             let key = planner.demand_key(job);
             if job.is_pending() && blocked.contains(&key) {
@@ -154,7 +155,8 @@ impl<'a> FailoverPlanner<'a> {
             return false;
         };
         let spec = self.state.next_spec(job);
-        (self.capacity).allocate(&spec.groups, &placement.tasks, BackfillMask::ALL);
+        self.capacity
+            .allocate(&spec.groups, &placement.tasks, BackfillMask::ALL);
         self.queues.allocate(&job.spec, &placement.tasks);
         true
     }
@@ -164,13 +166,17 @@ impl<'a> FailoverPlanner<'a> {
         let headroom = self.queues.headroom(&job.spec);
         let is_blocked = job.attempt.is_none()
             && (self.state.suspension_reason(spec).is_some()
-                || (self.queues.teams.as_ref())
+                || self
+                    .queues
+                    .teams
+                    .as_ref()
                     .is_some_and(|teams| teams.violation_at_min_size(job).is_some()));
         if is_blocked || spec.min_milligpu() > headroom {
             return None;
         }
         let shape = self.shapes.intern(spec, &self.capacity);
-        let (shape, max_sizes) = (self.shapes.get(shape), max_sizes_within(spec, headroom));
+        let shape = self.shapes.get(shape);
+        let max_sizes = max_sizes_within(spec, headroom);
         place_largest_up_to(&self.capacity, shape, max_sizes, BackfillMask::ALL, &mut 0)
     }
 
@@ -182,7 +188,8 @@ impl<'a> FailoverPlanner<'a> {
 
     fn allocate(&mut self, job: &Job) {
         let tasks = live_placements(job);
-        (self.capacity).allocate(&job.spec.groups, &tasks, BackfillMask::ALL);
+        self.capacity
+            .allocate(&job.spec.groups, &tasks, BackfillMask::ALL);
         self.queues.allocate(&job.spec, &tasks);
     }
 }

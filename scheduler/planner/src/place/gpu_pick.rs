@@ -113,7 +113,9 @@ impl NodeFreeResources {
             .min_by_key(|&(gpu, &free)| (free, gpu))
             .map(|(gpu, _)| gpu);
         let unused = || {
-            (class.nvlink_groups.iter())
+            class
+                .nvlink_groups
+                .iter()
                 .filter_map(|link_group| {
                     let free: Vec<u16> = self.free_gpus_in(link_group, gpu_match);
                     free.first().map(|&first| (free.len(), first))
@@ -142,8 +144,10 @@ impl NodeFreeResources {
         let mut link_groups: Vec<Vec<u16>> = link_groups.collect();
         keep_one_model(class, &mut link_groups, count);
         link_groups.retain(|free| !free.is_empty());
-        let tightest =
-            (link_groups.iter().filter(|free| free.len() >= count)).min_by_key(|free| free.len());
+        let tightest = link_groups
+            .iter()
+            .filter(|free| free.len() >= count)
+            .min_by_key(|free| free.len());
         if let Some(free) = tightest {
             return free[..count].to_vec();
         }
@@ -189,7 +193,8 @@ fn keep_one_model(class: &NodeClass, link_groups: &mut [Vec<u16>], count: usize)
 }
 
 fn whole_shares(gpus: &[u16]) -> Vec<GpuShare> {
-    let mut shares: Vec<GpuShare> = (gpus.iter())
+    let mut shares: Vec<GpuShare> = gpus
+        .iter()
         .map(|&gpu| GpuShare {
             gpu,
             milligpu: MILLI,

@@ -325,7 +325,8 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         while remaining > 0 {
             let rest = largest.as_slice();
             let enough = rest.partition_point(|node| node.slots >= remaining);
-            let tightest = (rest[..enough].iter())
+            let tightest = rest[..enough]
+                .iter()
                 .min_by_key(|node| (node.slots, !node.touched, node.whole_gpus, node.node_index));
             let candidate = match tightest {
                 Some(candidate) => candidate,
@@ -398,10 +399,8 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                     Some(free) => free.worker_slots(resources, gpu_match, max_workers),
                     None => {
                         let gpus = &free.amounts.gpus[node.gpu_range()];
-                        let (cpu, mem) = (
-                            free.amounts.cpu[node_index as usize],
-                            free.amounts.mem[node_index as usize],
-                        );
+                        let cpu = free.amounts.cpu[node_index as usize];
+                        let mem = free.amounts.mem[node_index as usize];
                         let max_workers = max_workers.min(free.amounts.counted_fit(
                             node_index,
                             node,

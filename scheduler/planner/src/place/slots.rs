@@ -86,7 +86,7 @@ fn group_sizes(shape: &RequestShape<'_>, slots: &[TaskPlacement]) -> Option<Vec<
     for task in slots {
         *sizes.get_mut(usize::from(task.group))? += 1;
     }
-    let sizes_valid = (shape.groups.iter().zip(&sizes)).all(|(group, size)| {
+    let sizes_valid = shape.groups.iter().zip(&sizes).all(|(group, size)| {
         group.supports_size(*size) && shape.fixed_size.is_none_or(|fixed| fixed == *size)
     });
     sizes_valid.then_some(sizes)

@@ -23,7 +23,8 @@ pub struct SpareCapacity<'a> {
 /// Returns the free capacity of the nodes that no pending job could use.
 pub fn uncontended_capacity(state: &State, now_ms: u64) -> SpareCapacity<'_> {
     let mut capacity = ClusterCapacity::from_state(state);
-    let (mut shapes, mut contended) = (ShapeTable::new(), BTreeSet::new());
+    let mut shapes = ShapeTable::new();
+    let mut contended = BTreeSet::new();
     let has_waited = |key: &PendingKey| {
         let since_ms = state
             .job(key.job)
@@ -76,7 +77,10 @@ impl SpareCapacity<'_> {
             .state
             .speculations_of(job.id)
             .map(|(_, copy)| &copy.task);
-        let failed = (attempt.tasks.iter().chain(copies))
+        let failed = attempt
+            .tasks
+            .iter()
+            .chain(copies)
             .filter(|task| matches!(task.phase, TaskPhase::Ended { code, .. } if code != 0));
         // An agent that has stopped one rank's lost copy never starts another rank of that attempt.
         let copies = self.state.speculations_of(job.id);

@@ -73,7 +73,8 @@ impl GuardVerdict {
 
     /// Returns the command that demotes the policy or drops the candidate, if the verdict calls for it.
     pub fn demotion_command(&self) -> Option<Command> {
-        let (serial, reason) = (self.serial, self.demotion.clone()?);
+        let serial = self.serial;
+        let reason = self.demotion.clone()?;
         Some(match self.candidate.clone() {
             None => Command::DemotePolicy { serial, reason },
             Some(version) => Command::ChangePolicy(PolicyCommand {

@@ -49,7 +49,8 @@ impl SchedulingRound<'_> {
             return false;
         };
         if pass.bundles_planned < self.plan.bundles.len() {
-            (pass.bundles_planned, pass.depth) = (self.plan.bundles.len(), 0);
+            pass.bundles_planned = self.plan.bundles.len();
+            pass.depth = 0;
         }
         if pass.depth >= QUEUE_DEPTH && pass.changes_left == 0 {
             self.plan.wake_ms = Some(self.plan.wake_ms.unwrap_or(u64::MAX).min(pass.next_full_ms));

@@ -22,7 +22,8 @@ impl Planner {
         view: &ClusterSnapshot,
         limits: &PlanLimits,
     ) -> Vec<(JobId, String)> {
-        let (mut moves, mut started) = (Vec::new(), None);
+        let mut moves = Vec::new();
+        let mut started = None;
         let groups = multi_queue_groups(view);
         let choices = groups
             .iter()

@@ -24,10 +24,8 @@ pub fn order_pending(view: &ClusterSnapshot, ranked: impl Iterator<Item = JobId>
         ..Proposal::default()
     };
     let index = JobIndex::new(state, view.now_ms);
-    let (mut queues, mut usage) = (
-        QueueAccounts::with_index(state, &index),
-        UsageTracker::new(state, Cow::Borrowed(&index)),
-    );
+    let mut queues = QueueAccounts::with_index(state, &index);
+    let mut usage = UsageTracker::new(state, Cow::Borrowed(&index));
     let mut team_queues = TeamQueue::build_all(state, &queues, &proposal, &index, &mut usage);
     let heads = team_queues
         .iter()
@@ -38,8 +36,10 @@ pub fn order_pending(view: &ClusterSnapshot, ranked: impl Iterator<Item = JobId>
         .keys()
         .filter(|id| !state.active.contains(*id));
     let mut order = Vec::from_iter(nominated.copied());
-    let mut seen = BTreeSet::from_iter(order.iter().copied());
-    while let Some(index) = tournament.pop().filter(|_| order.len() < MAX_WAIT_REASONS) {
+    let mut seen: BTreeSet<_> = order.iter().copied().collect();
+    while let Some(index) = tournament.pop()
+        && order.len() < MAX_WAIT_REASONS
+    {
         let team_queue = &mut team_queues[index];
         let Some(item) = team_queue.peek() else { break };
         if let Some(job) = item.job().filter(|job| {

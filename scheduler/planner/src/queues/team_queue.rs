@@ -99,7 +99,9 @@ impl<'a> UserQueue<'a> {
         let cursor = self
             .cursor
             .get_or_insert_with(|| PendingCursor::new(groups, None).into());
-        if let Some((_, group)) = cursor.pop().filter(|_| !skip_group) {
+        if let Some((_, group)) = cursor.pop()
+            && !skip_group
+        {
             cursor.advance(group);
         }
     }
@@ -241,7 +243,8 @@ impl<'a> TeamQueue<'a> {
 
     /// Returns the mean past usage of the waiting users, and an equal part of the cluster's GPUs.
     fn equal_share(&self, pending: &PendingTeamQueue, index: &JobIndex) -> Option<UserUsage> {
-        let (state, users) = (self.state, pending.users.values());
+        let state = self.state;
+        let users = pending.users.values();
         if self.expedited.is_empty()
             || users.len() < 2
             || state.has_strict_fair_share(&users.clone().next()?.spec)
@@ -341,7 +344,9 @@ impl<'a> TeamQueue<'a> {
         usage: &mut UsageTracker<'a>,
     ) {
         if let QueueItem::Overdue(_) = item {
-            if let Some((_, group)) = self.overdue.pop().filter(|_| !skip_group) {
+            if let Some((_, group)) = self.overdue.pop()
+                && !skip_group
+            {
                 self.overdue.advance(group);
             }
         } else if let Some(Reverse((.., index))) = self.heap.pop() {

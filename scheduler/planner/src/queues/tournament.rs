@@ -85,7 +85,8 @@ impl<'a> FairShareTournament<'a> {
     }
 
     fn push_team_queue(&mut self, queues: &QueueAccounts<'a>, index: usize, head: QueueHead<'a>) {
-        let ((queue, team), teams) = (head.team_queue, queues.teams.as_ref());
+        let (queue, team) = head.team_queue;
+        let teams = queues.teams.as_ref();
         let queue_rank = (!queues.is_empty()).then(|| queues.fair_share_rank(queue, head.milligpu));
         let entry = TournamentEntry {
             may_fit: !head.models.all_busy,
@@ -113,10 +114,9 @@ impl<'a> FairShareTournament<'a> {
             let is_usable = |model: &str| head.models.names.contains(&model);
             entry.borrows =
                 entry.borrows && !teams.quota_covers(team, self.claimed_milligpu(head), is_usable);
-            (entry.weighted_usage, entry.queue_rank) = (
-                teams.rank(team, head.team_queue.1, &head.models, &queues.skipped),
-                None,
-            );
+            entry.weighted_usage =
+                teams.rank(team, head.team_queue.1, &head.models, &queues.skipped);
+            entry.queue_rank = None;
             self.heap(team.parent).push(Reverse(entry));
         }
         Some(team.parent)
@@ -189,11 +189,9 @@ impl<'a> FairShareTournament<'a> {
                 .pop()
                 .map(|Reverse(entry)| entry)
         };
-        let jobs = Vec::from_iter([job].into_iter().chain(competitors));
-        let (job_entry, winner) = (
-            best(&jobs[..1])?,
-            best(&jobs).filter(|winner| winner.index > 0)?,
-        );
+        let jobs: Vec<_> = [job].into_iter().chain(competitors).collect();
+        let job_entry = best(&jobs[..1])?;
+        let winner = best(&jobs).filter(|winner| winner.index > 0)?;
         let reason = if job_entry.borrows && !winner.borrows {
             "whose quota covers what it asks for"
         } else if winner.class < job_entry.class {

@@ -92,7 +92,8 @@ impl<'a> SchedulingRound<'a> {
                 continue;
             }
             if !is_ineligible && !is_blocked {
-                let (state, job) = (&self.view.state, item.job());
+                let state = &self.view.state;
+                let job = item.job();
                 let shape = job
                     .filter(|_| state.teams.is_active())
                     .map(|job| self.shape_of(job));
@@ -176,8 +177,12 @@ impl<'a> SchedulingRound<'a> {
             && groups
                 .iter()
                 .any(|group| group.min_workers < group.max_workers);
-        let min_sizes = (is_sized && crate::may_resize(self.view, job))
-            .then(|| Vec::from_iter(groups.iter().map(|group| group.min_workers)));
+        let min_sizes = (is_sized && crate::may_resize(self.view, job)).then(|| {
+            groups
+                .iter()
+                .map(|group| group.min_workers)
+                .collect::<Vec<_>>()
+        });
         let request = StartRequest {
             job: job.id,
             workers: min_sizes.as_deref(),
@@ -246,9 +251,10 @@ impl<'a> SchedulingRound<'a> {
         let is_predicted = self
             .runtimes
             .is_some_and(|runtimes| runtimes.pending_ms.contains_key(&job.id));
-        let mut widest = match job.kind() == JobKind::Pods || is_predicted {
-            true => self.backfill_mask(job),
-            false => BackfillMask::excluding_first(self.reservations.len()),
+        let mut widest = if job.kind() == JobKind::Pods || is_predicted {
+            self.backfill_mask(job)
+        } else {
+            BackfillMask::excluding_first(self.reservations.len())
         };
         for (index, reservation) in self.reservations.iter().enumerate() {
             if self.request_group_fits_gap(job, self.gap_for(job, reservation)) {

@@ -120,7 +120,9 @@ impl QueueAccounts<'_> {
     /// Returns the wait reason if a per-user limit blocks the job.
     pub(crate) fn user_limit_reason(&self, spec: &JobSpec) -> Option<WaitReason> {
         let users = self.users(spec)?;
-        let (user, limits, queue) = (users.get(&spec.user), users.limits, self.name_of(spec));
+        let user = users.get(&spec.user);
+        let limits = users.limits;
+        let queue = self.name_of(spec);
         if (1..=user.jobs).contains(&limits.user_limit_jobs) {
             let text = format!(
                 "queue {queue} runs at most {} jobs of one user",
@@ -129,10 +131,8 @@ impl QueueAccounts<'_> {
             return Some(WaitReason::new(WaitCode::QosMaxJobsPerUser, text));
         }
         (spec.min_milligpu() > self.user_headroom(spec)).then(|| {
-            let (limit, in_use) = (
-                pluralise(reason::format_milli(limits.user_limit_milligpu), "GPU"),
-                reason::format_milli(user.milligpu),
-            );
+            let limit = pluralise(reason::format_milli(limits.user_limit_milligpu), "GPU");
+            let in_use = reason::format_milli(user.milligpu);
             let text = format!(
                 "queue {queue} gives one user at most {limit}, and {} has {in_use}",
                 spec.user

@@ -41,7 +41,8 @@ pub(crate) fn keep_running_tasks(
     let Some(generation) = job.generation().filter(|_| job.can_regroup(false)) else {
         return Vec::new();
     };
-    let (workers, mut added) = (worker_placements(job), placements.clone());
+    let workers = worker_placements(job);
+    let mut added = placements.clone();
     let mut kept = Vec::new();
     for old in &workers {
         let is_same = |task: &TaskPlacement| (old.node, &old.gpus) == (task.node, &task.gpus);
@@ -143,7 +144,8 @@ impl SchedulingRound<'_> {
         let Some(group) = groups.first_mut().filter(|_| extra > 0) else {
             return Vec::new();
         };
-        (group.min_workers, group.max_workers) = (1, extra);
+        group.min_workers = 1;
+        group.max_workers = extra;
         group.sizes.clear();
         let per_node = group.resources.per_node as usize;
         let mut occupied: Vec<_> = current

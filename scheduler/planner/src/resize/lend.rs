@@ -112,7 +112,7 @@ impl<'a> SchedulingRound<'a> {
         let goodput = |placements: &[TaskPlacement]| {
             let last = placements.last()?;
             let gpus = &self.view.state.nodes.get(&last.node)?.spec.gpus;
-            let nodes = BTreeSet::from_iter(placements.iter().map(|task| task.node));
+            let nodes: BTreeSet<_> = placements.iter().map(|task| task.node).collect();
             speed?.goodput(&WorkerConfiguration {
                 gpu_model: &gpus.get(usize::from(last.gpus.first()?.gpu))?.model,
                 nodes: u32::try_from(nodes.len()).ok()?,
@@ -136,7 +136,7 @@ impl<'a> SchedulingRound<'a> {
             .borrowers(state)
             .iter()
             .filter(|id| state.resizable.contains(*id));
-        let mut jobs = Vec::from_iter(ids.filter_map(|id| self.evictable(*id)));
+        let mut jobs: Vec<_> = ids.filter_map(|id| self.evictable(*id)).collect();
         jobs.retain(|job| !state.next_specs.contains_key(&job.id));
         jobs.sort_by_cached_key(|job| {
             (

@@ -84,7 +84,8 @@ impl<'a> SchedulingRound<'a> {
 
     /// Returns a job's allocation at the minimum size of its shape.
     pub(crate) fn min_allocation(&self, job: &Job, shape: ShapeId) -> ResourceTotals {
-        let (state, shape) = (&self.view.state, self.shapes.get(shape));
+        let state = &self.view.state;
+        let shape = self.shapes.get(shape);
         let workers = shape
             .groups
             .iter()
@@ -131,7 +132,8 @@ impl<'a> SchedulingRound<'a> {
             };
             self.team_memo.blocked_group_head = Some(job.id);
             if needs_reason {
-                let (claimant, owner) = (claimant.label(), scope.text(&self.view.state));
+                let claimant = claimant.label();
+                let owner = scope.text(&self.view.state);
                 let text =
                     format!("it could delay job {claimant}, which waits for the limit of {owner}");
                 self.wait_or_reject(job, WaitReason::new(WaitCode::Priority, text));
@@ -160,20 +162,21 @@ impl<'a> SchedulingRound<'a> {
                 left_gpu_ms,
                 ..
             } => {
-                let min_gpu_ms = match budget.is_strict && job.replica.is_none() {
-                    true => job
-                        .spec
+                let min_gpu_ms = if budget.is_strict && job.replica.is_none() {
+                    job.spec
                         .min_milligpu()
                         .saturating_mul(job.spec.time_limit_ms)
-                        .div_ceil(MILLI.into()),
-                    false => 1,
+                        .div_ceil(MILLI.into())
+                } else {
+                    1
                 };
                 let renews_ms = Some(budget.period.containing(self.view.now_ms).end)
                     .filter(|ms| *ms < u64::MAX && (1..=budget.gpu_ms).contains(&min_gpu_ms));
                 self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(renews_ms).min();
                 blocks_group &= left_gpu_ms.is_none_or(|left| {
                     let shortest_ms =
-                        (self.index).shortest_ms(&self.view.state, job, RuntimeMeasure::TimeLimit);
+                        self.index
+                            .shortest_ms(&self.view.state, job, RuntimeMeasure::TimeLimit);
                     shortest_ms.is_none_or(|ms| {
                         ms.saturating_mul(job.spec.min_milligpu()) / u64::from(MILLI) > left
                     })
@@ -220,8 +223,11 @@ impl<'a> SchedulingRound<'a> {
         shape: ShapeId,
         limit: (LimitScope, TrackedResource<'a>),
     ) {
-        let is_settled =
-            (self.team_memo.claims.get(&limit)).is_some_and(|(_, overdue)| overdue.is_some());
+        let is_settled = self
+            .team_memo
+            .claims
+            .get(&limit)
+            .is_some_and(|(_, overdue)| overdue.is_some());
         if is_settled
             || job.spec.start_now
             || !self.fits_when_empty(shape)
@@ -235,13 +241,15 @@ impl<'a> SchedulingRound<'a> {
 
     /// Returns a job that has claimed a limit which `job` would use, and the limit's scope.
     fn earlier_claimant(&self, job: &Job, shape: ShapeId) -> Option<(&'a Job, LimitScope)> {
-        let (state, claims) = (&self.view.state, &self.team_memo.claims);
+        let state = &self.view.state;
+        let claims = &self.team_memo.claims;
         let requested = (!claims.is_empty()).then(|| self.min_allocation(job, shape))?;
-        let outranks = |first: &&Job| match state.team_queue_of(&first.spec)
-            == state.team_queue_of(&job.spec)
-        {
-            true => first.spec.priority > job.spec.priority,
-            false => state.priority_class(&first.spec) > state.priority_class(&job.spec),
+        let outranks = |first: &&Job| {
+            if state.team_queue_of(&first.spec) == state.team_queue_of(&job.spec) {
+                first.spec.priority > job.spec.priority
+            } else {
+                state.priority_class(&first.spec) > state.priority_class(&job.spec)
+            }
         };
         state.limit_scopes(&job.spec).find_map(|(scope, limits)| {
             let mut needed = TrackedResource::entries(limits)
@@ -266,15 +274,18 @@ impl<'a> SchedulingRound<'a> {
 
     /// True if the team and QOS limits allow `workers` per group on every matching GPU model.
     fn team_allows_workers(&mut self, job: &Job, shape: ShapeId, workers: &[u32]) -> bool {
-        let (usable, state) = (self.usable_models(shape).names, &self.view.state);
+        let usable = self.usable_models(shape).names;
+        let state = &self.view.state;
         let mut requested =
             ResourceTotals::requested(state, state.next_spec(job), workers.iter().copied());
-        (requested.models).extend(
+        requested.models.extend(
             usable
                 .into_iter()
                 .map(|model| (model.to_owned(), requested.milligpu)),
         );
-        (self.queues.teams.as_ref())
+        self.queues
+            .teams
+            .as_ref()
             .is_none_or(|teams| teams.headroom.excess(job, &requested).is_none())
     }
 
@@ -322,9 +333,10 @@ impl<'a> SchedulingRound<'a> {
         let mut low = 0;
         while low < high {
             let middle = low + (high - low).div_ceil(2);
-            match self.team_allows_workers(job, shape, &sizes_with(middle)) {
-                true => low = middle,
-                false => high = middle - 1,
+            if self.team_allows_workers(job, shape, &sizes_with(middle)) {
+                low = middle
+            } else {
+                high = middle - 1
             }
         }
         sizes_with(low)

@@ -35,12 +35,12 @@ impl<'a> UsableModels<'a> {
                 .filter(matches_any)
                 .map(String::as_str)
                 .collect(),
-            weighted: (tree
+            weighted: tree
                 .weighted_models
                 .iter()
                 .filter(matches_any)
-                .find(matches_all))
-            .map(String::as_str),
+                .find(matches_all)
+                .map(String::as_str),
             ..Self::default()
         }
     }
@@ -77,7 +77,10 @@ impl<'a> UsableModels<'a> {
             };
         }
         let mut models = BTreeSet::new();
-        for (_, by_class) in (shape.groups.iter().zip(&*shape.matches))
+        for (_, by_class) in shape
+            .groups
+            .iter()
+            .zip(&*shape.matches)
             .filter(|(group, _)| group.resources.milligpu > 0)
         {
             for (class, gpu_match) in capacity.classes.iter().zip(by_class) {
@@ -90,8 +93,10 @@ impl<'a> UsableModels<'a> {
                 models.extend(gpus.map(|(_, gpu)| gpu.model.as_str()));
             }
         }
-        let needs_whole_gpus =
-            (shape.groups.iter()).any(|group| group.resources.milligpu >= berth_types::MILLI);
+        let needs_whole_gpus = shape
+            .groups
+            .iter()
+            .any(|group| group.resources.milligpu >= berth_types::MILLI);
         Self {
             class_bits,
             all_busy: needs_whole_gpus

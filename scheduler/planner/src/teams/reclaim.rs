@@ -27,12 +27,13 @@ impl<'a> SchedulingRound<'a> {
         if !state.teams.tree.has_quotas || state.is_preemptible(&job.spec) == Some(true) {
             return false;
         }
-        let (usable, needed) = (
-            self.usable_models(shape).names,
-            missing_milligpu(job, self.shapes.get(shape).min_milligpu()),
-        );
+        let usable = self.usable_models(shape).names;
+        let needed = missing_milligpu(job, self.shapes.get(shape).min_milligpu());
         self.queues.teams.as_ref().is_some_and(|teams| {
-            (state.teams.tree.lineage(job.spec.team()))
+            state
+                .teams
+                .tree
+                .lineage(job.spec.team())
                 .any(|team| teams.quota_covers(team, needed, |model| usable.contains(&model)))
         })
     }
@@ -40,7 +41,10 @@ impl<'a> SchedulingRound<'a> {
     /// True if some running job may be of a preemptible class below that of `job`.
     fn may_preempt_by_class(&self, job: &Job) -> bool {
         let state = &self.view.state;
-        (state.teams.tree.lowest_preemptible)
+        state
+            .teams
+            .tree
+            .lowest_preemptible
             .is_some_and(|lowest| state.priority_class(&job.spec) > lowest)
             && !self.index.preemptible(state).is_empty()
     }
@@ -50,15 +54,16 @@ impl<'a> SchedulingRound<'a> {
         if self.queues.teams.is_none() || job.spec.start_now || !may_preempt(job) {
             return false;
         }
-        let has_borrowers = (self.team_memo.borrowers.as_ref()).is_none_or(|jobs| !jobs.is_empty());
+        let has_borrowers = self
+            .team_memo
+            .borrowers
+            .as_ref()
+            .is_none_or(|jobs| !jobs.is_empty());
         let has_quota = has_borrowers && self.is_within_team_quota(job, shape);
         let has_failed = |team| {
-            (self.team_memo.without_victims).contains(&(
-                shape,
-                &job.spec.queue,
-                job.spec.qos(),
-                team,
-            ))
+            self.team_memo
+                .without_victims
+                .contains(&(shape, &job.spec.queue, job.spec.qos(), team))
         };
         (has_quota || self.may_preempt_by_class(job) && !has_failed(None))
             && !has_failed(Some(job.spec.team()))
@@ -71,10 +76,8 @@ impl<'a> SchedulingRound<'a> {
             return false;
         }
         let mut candidates = self.borrowed_workers();
-        let (borrowed_count, classes) = (
-            candidates.len(),
-            Vec::from_iter(self.shapes.get(shape).classes()),
-        );
+        let borrowed_count = candidates.len();
+        let classes = Vec::from_iter(self.shapes.get(shape).classes());
         let victims = self.team_victims(job, shape, |round, victim| {
             let victim_classes = round.capacity.classes_of(&live_placements(victim));
             victim_classes
@@ -97,7 +100,9 @@ impl<'a> SchedulingRound<'a> {
             let is_team_specific =
                 self.is_within_team_quota(job, shape) || !self.holds_against(job).is_empty();
             let team = is_team_specific.then_some(job.spec.team());
-            (self.team_memo.without_victims).insert((shape, &job.spec.queue, job.spec.qos(), team));
+            self.team_memo
+                .without_victims
+                .insert((shape, &job.spec.queue, job.spec.qos(), team));
         }
         started
     }
@@ -111,7 +116,8 @@ impl<'a> SchedulingRound<'a> {
         scope: &LimitScope,
         resource: TrackedResource<'_>,
     ) -> bool {
-        let (state, spec) = (&self.view.state, &*job.spec);
+        let state = &self.view.state;
+        let spec = &*job.spec;
         let team = if let LimitScope::Team(team) = scope {
             *team
         } else {
@@ -119,12 +125,15 @@ impl<'a> SchedulingRound<'a> {
         };
         // Evictions under way may free enough, so wait for them before preempting more.
         let has_stopping = state.teams.record(team).leaving.get(resource) > 0
-            || (self.queues.teams.as_ref())
+            || self
+                .queues
+                .teams
+                .as_ref()
                 .is_some_and(|teams| teams.surviving.contains_key(&team));
         let preempts = matches!(scope, LimitScope::Team(_)) && may_preempt(job) && !spec.start_now;
         if has_stopping
             || !preempts && state.resizable.is_empty()
-            || !(self.team_memo.tried_at_limit).insert((
+            || !self.team_memo.tried_at_limit.insert((
                 shape,
                 &spec.queue,
                 spec.qos(),
@@ -163,7 +172,8 @@ impl<'a> SchedulingRound<'a> {
         self.reserve_deferred();
         self.add_holds_ahead_of(job);
         self.preempt_for_team(job, None, pool, &evicted)
-            || (self.find_victims(job, shape, &candidates))
+            || self
+                .find_victims(job, shape, &candidates)
                 .and_then(|(blocking, _)| self.victims_for_limits(job, &requested, pool, blocking))
                 .is_some_and(|evicted| self.preempt_for_team(job, None, pool, &evicted))
     }
@@ -231,7 +241,8 @@ impl<'a> SchedulingRound<'a> {
         (candidates, borrowed_count): (&[VictimTasks<'a>], usize),
         evicted: &[usize],
     ) -> bool {
-        let (state, spec) = (&self.view.state, &job.spec);
+        let state = &self.view.state;
+        let spec = &job.spec;
         let reason = match evicted
             .iter()
             .max()
@@ -256,7 +267,10 @@ impl<'a> SchedulingRound<'a> {
                 state.teams.tree.name(spec.team())
             ),
         };
-        let evicted = Vec::from_iter(evicted.iter().map(|index| candidates[*index].clone()));
+        let evicted: Vec<_> = evicted
+            .iter()
+            .map(|index| candidates[*index].clone())
+            .collect();
         self.preempt_and_start(job, placement, &evicted, &reason)
     }
 
@@ -267,7 +281,8 @@ impl<'a> SchedulingRound<'a> {
         shape: ShapeId,
         is_relevant: impl Fn(&Self, &Job) -> bool,
     ) -> Vec<&'a Job> {
-        let (state, has_quota) = (&self.view.state, self.is_within_team_quota(job, shape));
+        let state = &self.view.state;
+        let has_quota = self.is_within_team_quota(job, shape);
         if !has_quota && !self.may_preempt_by_class(job) {
             return Vec::new();
         }
@@ -275,10 +290,8 @@ impl<'a> SchedulingRound<'a> {
         let Some(teams) = &self.queues.teams else {
             return Vec::new();
         };
-        let (needed, mut surviving) = (
-            missing_milligpu(job, self.shapes.get(shape).min_milligpu()),
-            teams.surviving.clone(),
-        );
+        let needed = missing_milligpu(job, self.shapes.get(shape).min_milligpu());
+        let mut surviving = teams.surviving.clone();
         let mut try_reclaim = |victim: &Job| {
             let charge = state
                 .teams
@@ -313,18 +326,19 @@ impl<'a> SchedulingRound<'a> {
             .chain(borrowers)
             .flatten()
             .copied();
-        (candidates
-            .filter(|victim| !self.decided.contains(&victim.id) && is_relevant(self, victim)))
-        .filter(|victim| {
-            state.yields_to_class(&victim.spec, &job.spec)
-                || has_quota && try_reclaim(victim).is_some()
-        })
-        .take(MAX_VICTIM_CANDIDATES)
-        .collect()
+        candidates
+            .filter(|victim| !self.decided.contains(&victim.id) && is_relevant(self, victim))
+            .filter(|victim| {
+                state.yields_to_class(&victim.spec, &job.spec)
+                    || has_quota && try_reclaim(victim).is_some()
+            })
+            .take(MAX_VICTIM_CANDIDATES)
+            .collect()
     }
 
     fn cache_victim_candidates(&mut self, with_borrowers: bool) {
-        let (view, state) = (self.view, &self.view.state);
+        let view = self.view;
+        let state = &self.view.state;
         let ranked = |ids: &mut dyn Iterator<Item = &berth_types::JobId>| {
             let jobs = ids.filter_map(|id| state.job(*id)).map(AsRef::as_ref);
             let mut jobs = Vec::from_iter(
@@ -342,7 +356,8 @@ impl<'a> SchedulingRound<'a> {
             });
             jobs
         };
-        (self.team_memo.preemptible)
+        self.team_memo
+            .preemptible
             .get_or_insert_with(|| ranked(&mut self.index.preemptible(state).iter()));
         if with_borrowers && self.team_memo.borrowers.is_none() {
             // A parent team's own jobs can occupy the quotas of its children.

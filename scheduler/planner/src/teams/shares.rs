@@ -57,10 +57,8 @@ fn team_weight(team: &TeamNode, models: &UsableModels<'_>) -> u128 {
 impl TeamAccounts<'_> {
     /// Returns a team's usage of one GPU model, or of all if `model` is `None`. Jobs without GPUs count slightly.
     fn model_usage(&self, team: TeamId, model: Option<&str>) -> FairShareUsage {
-        let (record, allocated) = (
-            self.state.teams.record(team),
-            self.headroom.allocated(&LimitScope::Team(team)),
-        );
+        let record = self.state.teams.record(team);
+        let allocated = self.headroom.allocated(&LimitScope::Team(team));
         let current = match model.map(TrackedResource::Model) {
             Some(model) => allocated
                 .get(model)
@@ -89,7 +87,8 @@ impl TeamAccounts<'_> {
 
     /// Returns a team's usage divided by its weight. Among siblings, the lowest goes first.
     fn weighted_usage(&self, team: &TeamNode, models: &UsableModels<'_>) -> FairShareUsage {
-        let (usage, weight) = (self.usage(team.id, models), team_weight(team, models));
+        let usage = self.usage(team.id, models);
+        let weight = team_weight(team, models);
         FairShareUsage {
             past: usage.past / weight,
             total: usage.total / weight,
@@ -103,7 +102,9 @@ impl TeamAccounts<'_> {
         if tree.ids.is_empty() || children.is_empty() && team != TeamId::ROOT {
             return FairShareUsage::default();
         }
-        (children.iter().map(|child| self.usage(*child, models)))
+        children
+            .iter()
+            .map(|child| self.usage(*child, models))
             .fold(self.usage(team, models), FairShareUsage::saturating_sub)
     }
 
@@ -126,10 +127,8 @@ impl TeamAccounts<'_> {
             self.state.teams.tree.lineage(other).find(|ancestor| {
                 ancestor.id == level.id && models.class_bits & !skipped.models.class_bits == 0
             })?;
-            let (behind, ahead) = (
-                self.usage_against(other, team, models),
-                self.usage_against(team, other, models),
-            );
+            let behind = self.usage_against(other, team, models);
+            let ahead = self.usage_against(team, other, models);
             let weight = super::diverging_ancestors(self.state, other, team)
                 .last()
                 .map_or(1, |sibling| team_weight(sibling, models));

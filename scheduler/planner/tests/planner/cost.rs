@@ -28,7 +28,8 @@ fn run_round(cluster: &mut TestCluster, planner: &mut Planner, backfill: Backfil
 
 #[test]
 fn blocked_request_is_not_searched_until_node_frees_up() {
-    let (mut cluster, mut planner) = (TestCluster::new(), Planner::new().audited(true));
+    let mut cluster = TestCluster::new();
+    let mut planner = Planner::new().audited(true);
     let mut all_cpus = job(1, 0);
     all_cpus.groups[0].resources.millicpu = node("any", 0, "").millicpu;
     for number in 0..50 {
@@ -63,7 +64,8 @@ fn blocked_request_is_not_searched_until_node_frees_up() {
 
 #[test]
 fn backfill_skips_request_group_until_it_has_short_job() {
-    let (mut cluster, mut planner) = (TestCluster::new(), Planner::new().audited(true));
+    let mut cluster = TestCluster::new();
+    let mut planner = Planner::new().audited(true);
     let with_time_limit = |minutes: u64| JobSpec {
         time_limit_ms: minutes * 60_000,
         ..job(1, 1_000)

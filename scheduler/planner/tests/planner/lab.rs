@@ -228,7 +228,8 @@ impl TestCluster {
     /// Commits a plan: every bundle must be accepted, since nothing happened in between.
     pub(crate) fn apply_plan(&mut self, plan: &Plan) {
         for (job, reason) in &plan.rejects {
-            let (job, reason) = (*job, reason.clone());
+            let job = *job;
+            let reason = reason.clone();
             assert_eq!(
                 self.commit(Command::RejectJob { job, reason }),
                 CommandResult::Done
@@ -307,7 +308,10 @@ impl TestCluster {
                 self.report_checkpoint(job);
             }
         }
-        let stopping: Vec<JobId> = (self.state.active.iter())
+        let stopping: Vec<JobId> = self
+            .state
+            .active
+            .iter()
             .filter_map(|id| self.state.job(*id))
             .filter(|job| {
                 let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);

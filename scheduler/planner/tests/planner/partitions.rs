@@ -38,12 +38,12 @@ fn run_round(cluster: &mut TestCluster) -> (Vec<JobId>, Option<u64>) {
         BackfillMode::BehindReservation,
     ));
     cluster.apply_plan(&plan);
-    let started = Vec::from_iter(
-        plan.bundles
-            .iter()
-            .flat_map(|bundle| &bundle.starts)
-            .map(|start| start.job),
-    );
+    let started: Vec<_> = plan
+        .bundles
+        .iter()
+        .flat_map(|bundle| &bundle.starts)
+        .map(|start| start.job)
+        .collect();
     started.iter().for_each(|job| cluster.report_running(*job));
     (started, plan.wake_ms)
 }
@@ -54,7 +54,8 @@ fn reservation_admits_only_its_jobs_and_those_that_end_before_it() {
         weight: Some(1),
         ..QueueChange::default()
     });
-    let (from_ms, until_ms) = (cluster.now_ms + HOUR_MS, cluster.now_ms + 2 * HOUR_MS);
+    let from_ms = cluster.now_ms + HOUR_MS;
+    let until_ms = cluster.now_ms + 2 * HOUR_MS;
     let reservation = NodeReservation {
         name: "course".into(),
         from_ms,
@@ -123,7 +124,8 @@ fn fair_share_starts_user_with_lower_usage_first() {
 #[test]
 fn repeating_reservation_protects_its_next_occurrence() {
     let mut cluster = cluster_with_queue(QueueChange::default());
-    let (from_ms, repeat_ms) = (cluster.now_ms, 24 * HOUR_MS);
+    let from_ms = cluster.now_ms;
+    let repeat_ms = 24 * HOUR_MS;
     let reservation = NodeReservation {
         name: "lab".into(),
         from_ms,

@@ -212,9 +212,10 @@ fn apply_event(cluster: &mut TestCluster, event: &TestEvent) {
             };
             let name = QUEUES[usize::from(*queue)].to_owned();
             // Some changes are rejected, such as a weight of 0 or a quota above the limit.
-            cluster.commit(match *weight == 0 && *limit == 0 {
-                true => Command::DeleteQueue { name },
-                false => Command::SetQueue { name, change },
+            cluster.commit(if *weight == 0 && *limit == 0 {
+                Command::DeleteQueue { name }
+            } else {
+                Command::SetQueue { name, change }
             });
         }
         TestEvent::AdvanceClock(ms) => cluster.now_ms += u64::from(*ms),
@@ -365,7 +366,10 @@ fn assert_no_pending_job_fits(cluster: &TestCluster) {
             continue;
         }
         let needs_port = group.max_workers > 1;
-        let slots: u32 = (cluster.state.nodes.values())
+        let slots: u32 = cluster
+            .state
+            .nodes
+            .values()
             .filter(|node| !needs_port || node.ports.len() < usize::from(node.spec.port_count))
             .map(|node| workers_on(node, job))
             .sum();
@@ -387,7 +391,11 @@ fn workers_on(node: &Node, job: &Job) -> u32 {
         return 0;
     }
     let resources = &group.resources;
-    let free: BTreeMap<usize, u32> = (node.spec.gpus.iter().enumerate())
+    let free: BTreeMap<usize, u32> = node
+        .spec
+        .gpus
+        .iter()
+        .enumerate()
         .filter(|(_, gpu)| {
             gpu.mem_bytes >= resources.gpu_mem_bytes && matches_gpu_type(resources, &gpu.model)
         })

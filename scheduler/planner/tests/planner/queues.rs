@@ -49,9 +49,10 @@ fn run_round(cluster: &mut TestCluster) -> Vec<(Vec<JobId>, JobId)> {
     for bundle in &plan.bundles {
         let victims: Vec<JobId> = bundle.evictions.iter().map(|e| e.job).collect();
         for start in &bundle.starts {
-            match victims.is_empty() {
-                true => cluster.report_running(start.job),
-                false => evicted.push((victims.clone(), start.job)),
+            if victims.is_empty() {
+                cluster.report_running(start.job)
+            } else {
+                evicted.push((victims.clone(), start.job))
             }
         }
     }
@@ -72,7 +73,8 @@ fn saturated_queues_share_gpu_time_by_weight() {
     let mut usage: BTreeMap<String, u64> = BTreeMap::new();
     for hour in 0..21 * 24 {
         cluster.now_ms += HOUR_MS;
-        let finished: Vec<JobId> = (ends.iter())
+        let finished: Vec<JobId> = ends
+            .iter()
             .filter(|(_, end)| **end <= hour)
             .map(|(job, _)| *job)
             .collect();
@@ -123,7 +125,8 @@ fn large_gang_does_not_starve_behind_other_queues() {
     let mut ends: BTreeMap<JobId, u64> = BTreeMap::new();
     for minute in 0..6_000 {
         cluster.now_ms += 60_000;
-        let finished: Vec<JobId> = (ends.iter())
+        let finished: Vec<JobId> = ends
+            .iter()
             .filter(|(_, end)| **end <= minute)
             .map(|(job, _)| *job)
             .collect();
@@ -223,7 +226,9 @@ fn assert_no_needless_eviction(
     let before = cluster.state.clone();
     let evicted = run_round(&mut cluster);
     for job in evicted.iter().flat_map(|(victims, _)| victims) {
-        let queue = (before.queue_of(&before.jobs[job].spec)).expect("queues have rules");
+        let queue = before
+            .queue_of(&before.jobs[job].spec)
+            .expect("queues have rules");
         let queue = &before.queues[queue];
         assert!(queue.used_milligpu > queue.quota.quota_milligpu);
     }
@@ -254,7 +259,8 @@ proptest! {
 /// Regression test: after a job reclaimed its quota, the next job with the same request was skipped.
 #[test]
 fn job_behind_reclaiming_job_gets_backfill_reservation() {
-    let (borrowers, owners) = ([(0, 1), (1, 2), (1, 2)], [(2, 2), (0, 1), (2, 2)]);
+    let borrowers = [(0, 1), (1, 2), (1, 2)];
+    let owners = [(2, 2), (0, 1), (2, 2)];
     assert_no_needless_eviction(&[2, 5], &[2, 0, 2], &borrowers, &owners);
 }
 

@@ -53,10 +53,8 @@ fn generation(cluster: &TestCluster, job: JobId) -> Generation {
 }
 
 fn regroup(cluster: &mut TestCluster, job: JobId, step: RegroupStep) {
-    let (epoch, generation) = (
-        cluster.state.jobs[&job].epoch,
-        generation(cluster, job).number,
-    );
+    let epoch = cluster.state.jobs[&job].epoch;
+    let generation = generation(cluster, job).number;
     cluster.commit(Command::Regroup(RegroupCommand {
         job,
         epoch,
@@ -205,7 +203,9 @@ fn late_failure_is_not_hidden_by_successful_workers() {
 #[test]
 fn failed_joining_worker_costs_no_restart_and_stops_growth() {
     let (mut cluster, job) = start_regrouping_job(2, 2);
-    let (min_workers, max_workers, user) = (2, 4, String::new());
+    let min_workers = 2;
+    let max_workers = 4;
+    let user = String::new();
     cluster.commit(Command::ScaleJob {
         job,
         group: 0,

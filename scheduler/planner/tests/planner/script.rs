@@ -98,7 +98,8 @@ impl PlannerScript {
                 String::new()
             }
             "cancel" => {
-                let (job, user) = (self.jobs[args[0]], String::new());
+                let job = self.jobs[args[0]];
+                let user = String::new();
                 self.cluster.commit(Command::CancelJob { job, user });
                 String::new()
             }
@@ -245,7 +246,8 @@ impl PlannerScript {
         let count = |key, default| u32::try_from(options.number(key, default)).expect("few");
         let gpus = u16::try_from(options.number("gpus", 8)).expect("few GPUs");
         let mut node = lab::node("imagined", gpus, "a100");
-        (node.labels).insert(POOL_LABEL.to_owned(), words[0].to_owned());
+        node.labels
+            .insert(POOL_LABEL.to_owned(), words[0].to_owned());
         self.cluster.pools.retain(|pool| pool.name != words[0]);
         self.cluster.pools.push(NodePool {
             name: words[0].to_owned(),
@@ -450,7 +452,9 @@ impl PlannerScript {
     fn show_gpu_usage(&self) -> String {
         let mut out = String::new();
         for node in self.cluster.state.nodes.values() {
-            let gpus: Vec<String> = (node.gpus.iter())
+            let gpus: Vec<String> = node
+                .gpus
+                .iter()
                 .map(|gpu| match (gpu.milligpu, gpu.reserved) {
                     (used, 0) => used.to_string(),
                     (used, nominated) => format!("{used}+{nominated}"),

@@ -85,7 +85,9 @@ impl JobStream<'_> {
     }
 
     fn step(&mut self, backfill: BackfillMode) {
-        let finished: Vec<JobId> = (self.end_times_ms.iter())
+        let finished: Vec<JobId> = self
+            .end_times_ms
+            .iter()
             .filter(|(_, end)| **end <= self.cluster.now_ms)
             .map(|(job, _)| *job)
             .collect();
@@ -157,7 +159,8 @@ fn gang_excess_wait_ms(
         .submit(lab::job(workers, 1_000 * gpus))
         .expect("it fits");
     // Earlier jobs go first, so the wait counts from when the gang reaches the head of the queue.
-    let (mut head_since, mut predicted_ms) = (None, 0);
+    let mut head_since = None;
+    let mut predicted_ms = 0;
     for _ in 0..2_000 {
         let is_head = stream
             .cluster

@@ -112,7 +112,8 @@ impl Leader<'_> {
 
     /// Logs the copies that a node reports, and orders it to drop those that no job needs.
     pub(super) fn reconcile_copies(&mut self, id: u64) {
-        let (state, proposals) = (self.state, &mut *self.proposals);
+        let state = self.state;
+        let proposals = &mut *self.proposals;
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
@@ -161,12 +162,15 @@ impl Leader<'_> {
     /// Orders the missing copies. Only a job's newest checkpoint is copied, since older ones are superseded before they
     /// are needed.
     pub(crate) fn request_copies(&mut self) {
-        let (state, now_ms, agents) = (self.state, self.now_ms, &mut *self.agents);
+        let state = self.state;
+        let now_ms = self.now_ms;
+        let agents = &mut *self.agents;
         let tracker = &mut agents.copies;
         tracker
             .backoff_until_ms
             .retain(|_, until_ms| *until_ms > now_ms);
-        let (by_node, sessions) = (&agents.session_by_node, &mut agents.sessions);
+        let by_node = &agents.session_by_node;
+        let sessions = &mut agents.sessions;
         tracker.in_flight.retain(|_, pending| {
             let copies = state.checkpoint_copies.get(&pending.checkpoint);
             let is_done = copies.is_none_or(|copies| copies.nodes.contains(&pending.node));
@@ -222,7 +226,11 @@ fn may_use_local_disk(job: &Job) -> bool {
 /// The number of copies per checkpoint. On a node's local disk it defaults to one, so that the checkpoint survives the
 /// node.
 fn desired_copies(job: &Job) -> usize {
-    let copies = (job.spec.checkpoint.copies).unwrap_or(job.spec.checkpoint.dir.is_empty().into());
+    let copies = job
+        .spec
+        .checkpoint
+        .copies
+        .unwrap_or(job.spec.checkpoint.dir.is_empty().into());
     usize::try_from(copies).unwrap_or(0)
 }
 

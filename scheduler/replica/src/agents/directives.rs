@@ -62,7 +62,9 @@ impl Leader<'_> {
 
     pub(crate) fn send_directives(&mut self, out: &mut Vec<Effect>) {
         self.refresh_dirty_nodes();
-        let (term, applied, now_ms) = (self.raft.term(), self.applied, self.now_ms);
+        let term = self.raft.term();
+        let applied = self.applied;
+        let now_ms = self.now_ms;
         let agents = &mut *self.agents;
         for id in std::mem::take(&mut agents.dirty_sessions) {
             let Some(session) = agents.sessions.get_mut(&id) else {
@@ -78,8 +80,10 @@ impl Leader<'_> {
             agents
                 .lease_renewed_ms
                 .extend(session.node.map(|node| (node, now_ms)));
-            let (cluster_id, lease_ms) = (self.state.cluster_id, self.config.lease_ms);
-            let (mut masters, mut revoked) = (Vec::new(), BTreeMap::new());
+            let cluster_id = self.state.cluster_id;
+            let lease_ms = self.config.lease_ms;
+            let mut masters = Vec::new();
+            let mut revoked = BTreeMap::new();
             let mut revoked_people = BTreeMap::new();
             if peers_due {
                 let members = self.announced.masters.iter();
@@ -313,7 +317,8 @@ fn queue_stop(
             && let Some(cause) = StopCause::from_end(end)
             && job.spec.is_held_for(AllocationKind::Script)
         {
-            let (job, epoch) = (job.id, attempt.epoch);
+            let job = job.id;
+            let epoch = attempt.epoch;
             session
                 .outbox
                 .stop_notes
@@ -390,7 +395,8 @@ fn queue_signal_time(
             .then(|| since_ms.saturating_sub(attempt.started_ms))
     });
     let after_ms = after_ms.saturating_sub(waited_ms.max().unwrap_or(0));
-    let (job, epoch) = (job.id, attempt.epoch);
+    let job = job.id;
+    let epoch = attempt.epoch;
     let is_new = session.sent_signal_times.insert((job, epoch), after_ms) != Some(after_ms);
     let time = SignalTime {
         job,
@@ -425,7 +431,9 @@ fn queue_interval(
     context: &mut DirectiveContext<'_>,
 ) -> bool {
     let interval_ms = context.intervals.for_attempt(state, job, attempt);
-    let last_sent = (session.sent_intervals).insert((job.id, attempt.epoch), interval_ms);
+    let last_sent = session
+        .sent_intervals
+        .insert((job.id, attempt.epoch), interval_ms);
     let is_new = last_sent != Some(interval_ms);
     if is_new {
         session.outbox.intervals.push(CheckpointInterval {

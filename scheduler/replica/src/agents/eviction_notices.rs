@@ -144,7 +144,8 @@ impl AgentTracker {
 impl Leader<'_> {
     /// Ends the notices whose time is up, and forgets those of attempts that are over.
     pub(crate) fn poll_notices(&mut self) {
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
         self.agents.begin_notices(state, now_ms);
         let notices = &mut self.agents.notices;
 

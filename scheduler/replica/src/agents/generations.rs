@@ -232,7 +232,8 @@ impl Leader<'_> {
 
     /// Abandons regroups that have timed out, and forgets ended tasks.
     pub(crate) fn poll_regroups(&mut self) {
-        let (state, now_ms) = (self.state, self.now_ms.max(self.state.time_ms));
+        let state = self.state;
+        let now_ms = self.now_ms.max(self.state.time_ms);
         let generations = &mut self.agents.generations;
         for id in std::mem::take(&mut generations.unsettled) {
             let attempt = state.job(id).and_then(|job| job.attempt.as_ref());

@@ -63,7 +63,8 @@ impl Leader<'_> {
         let last_ms = self.agents.warned_ms.get(&(node, kind));
         if last_ms.is_none_or(|last_ms| self.now_ms >= last_ms + WARNING_INTERVAL_MS) {
             self.agents.warned_ms.insert((node, kind), self.now_ms);
-            let (gpu, evidence) = (None, HealthEvidence::Warning { text });
+            let gpu = None;
+            let evidence = HealthEvidence::Warning { text };
             self.propose_findings(node, vec![HealthFinding { gpu, evidence }]);
         }
     }

@@ -104,7 +104,10 @@ impl Leader<'_> {
         let ports = (!host.ports_down.is_empty() && !rules.ignore.contains(INFINIBAND))
             .then(|| format!("InfiniBand ports have gone down: {}", host.ports_down));
         let drains = rules.quarantine_on.contains(INFINIBAND);
-        let failure = (host.unhealthy_reason.as_deref()).or(ports.as_deref().filter(|_| drains));
+        let failure = host
+            .unhealthy_reason
+            .as_deref()
+            .or(ports.as_deref().filter(|_| drains));
         if let Some(drain) = drain_update(record.drain.as_ref(), failure)
             && (drain.is_some() || !host.is_checking)
         {
@@ -117,7 +120,9 @@ impl Leader<'_> {
             self.proposals
                 .push(Command::OrderNode(node, NodeCommand::Vacate), None);
         }
-        if let Some(text) = ports.filter(|_| !drains) {
+        if let Some(text) = ports
+            && !drains
+        {
             self.propose_node_warning(node, INFINIBAND, text);
         }
     }
@@ -128,11 +133,16 @@ impl Leader<'_> {
         let host = self.agents.host_report(node);
         let drain =
             drain_update(None, host.and_then(|host| host.unhealthy_reason.as_deref())).flatten();
-        let is_drained = (self.state.nodes.get(&node)).is_some_and(|record| record.drain.is_some());
+        let is_drained = self
+            .state
+            .nodes
+            .get(&node)
+            .is_some_and(|record| record.drain.is_some());
         // A reboot that is still queued has no drain to end.
-        match !is_drained && self.state.reboots.contains_key(&node) {
-            true => Command::OrderNode(node, NodeCommand::Change(NodeChange::CancelReboot)),
-            false => Command::SetDrain { node, drain },
+        if !is_drained && self.state.reboots.contains_key(&node) {
+            Command::OrderNode(node, NodeCommand::Change(NodeChange::CancelReboot))
+        } else {
+            Command::SetDrain { node, drain }
         }
     }
 
@@ -187,7 +197,8 @@ mod tests {
             reason: reason.into(),
             evict: false,
         };
-        let (check_drain, manual) = (drain("health check: no link"), drain("new fan"));
+        let check_drain = drain("health check: no link");
+        let manual = drain("new fan");
         for (current, failure, expected) in [
             (None, None, None),
             (None, Some("no link"), Some(Some(&check_drain))),

@@ -49,7 +49,8 @@ impl Leader<'_> {
 
     /// Returns when to check again, or `None` if only a log entry can change anything.
     fn check_liveness(&mut self, id: NodeId) -> Option<u64> {
-        let (agents, now_ms) = (&mut *self.agents, self.now_ms);
+        let agents = &mut *self.agents;
+        let now_ms = self.now_ms;
         let node = self.state.nodes.get(&id)?;
         if agents.marking_lost.contains(&id) || node.lost && node.fenced {
             return None;
@@ -92,7 +93,8 @@ impl Leader<'_> {
     /// Restarts the jobs whose wait for a lost node has expired, if they fit elsewhere or other jobs can use their
     /// resources. The rest keep waiting.
     pub(crate) fn end_node_waits(&mut self) {
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
         let scan = &mut self.agents.wait_scan;
         if state.absences.waits.is_empty() || now_ms < scan.scanned_ms + SCAN_INTERVAL_MS {
             return;

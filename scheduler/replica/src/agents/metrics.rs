@@ -53,7 +53,8 @@ impl Leader<'_> {
     pub(super) fn on_loss(&mut self, key: TaskKey, progress: &TaskProgress) {
         if let Some(micros) = progress.loss_micros {
             let point = (progress.step, MetricValue::new(micros as f64 / 1e6));
-            (self.metric_buffer(key)).record(PROGRESS_RANK_OFFSET | key.rank.0, "loss", &[point]);
+            self.metric_buffer(key)
+                .record(PROGRESS_RANK_OFFSET | key.rank.0, "loss", &[point]);
         }
     }
 
@@ -70,14 +71,15 @@ impl Leader<'_> {
     }
 
     pub(crate) fn propose_metrics(&mut self) {
-        self.propose_metrics_of(Vec::from_iter(self.agents.metrics.keys().copied()));
+        self.propose_metrics_of(self.agents.metrics.keys().copied().collect::<Vec<_>>());
     }
 
     pub(super) fn propose_metrics_of(&mut self, jobs: impl IntoIterator<Item = JobId>) {
         if self.state.cluster_version < RELEASE_0_3 {
             return;
         }
-        let (mut batch, mut size) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut size = 0;
         for job in jobs {
             let Some((epoch, buffer)) = self.agents.metrics.get_mut(&job) else {
                 continue;

@@ -36,10 +36,8 @@ impl Leader<'_> {
     /// The reason to refuse an agent, if another machine has its node name.
     pub(super) fn name_conflict(&mut self, id: NodeId, hello: &SessionHello) -> Option<String> {
         let node = self.state.nodes.get(&id)?;
-        let (last_seen_ms, conflicts) = (
-            *self.agents.last_seen_ms.get(&id)?,
-            &mut self.agents.name_conflicts,
-        );
+        let last_seen_ms = *self.agents.last_seen_ms.get(&id)?;
+        let conflicts = &mut self.agents.name_conflicts;
         if hello.machine == 0
             || hello.incarnation == node.incarnation
             || conflicts.machines.get(&id) == Some(&hello.machine)
@@ -50,7 +48,8 @@ impl Leader<'_> {
         {
             return None;
         }
-        let (name, address) = (node.name(), &node.spec.address);
+        let name = node.name();
+        let address = &node.spec.address;
         let reason = format!(
             "{NAME_TAKEN}: the machine at {address} is node {name}; set another `name` in agent.toml, or stop that agent and run `berth node remove {name}`"
         );

@@ -86,7 +86,8 @@ impl Leader<'_> {
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
-        let (state, census) = (self.state, &mut self.agents.census);
+        let state = self.state;
+        let census = &mut self.agents.census;
         if let Some(node) = session.node {
             census.unreported.remove(&node);
         }
@@ -155,7 +156,8 @@ impl Leader<'_> {
 
     /// Proposes the orphans that agents have described, and processes deferred events.
     pub(crate) fn advance_census(&mut self) {
-        let (census, sessions) = (&mut self.agents.census, &self.agents.sessions);
+        let census = &mut self.agents.census;
+        let sessions = &self.agents.sessions;
         census.awaits_new_nodes &= self.now_ms < census.since_ms + NEW_NODE_WAIT_MS;
         let is_expected = |node: &NodeId| {
             self.state
@@ -182,12 +184,11 @@ impl Leader<'_> {
                 independent: true,
                 ..TaskDescription::default()
             };
-            let tasks = Vec::from_iter(
-                pending
-                    .tasks
-                    .iter()
-                    .map(|(key, task)| task.clone().unwrap_or_else(|| placeholder(*key))),
-            );
+            let tasks: Vec<_> = pending
+                .tasks
+                .iter()
+                .map(|(key, task)| task.clone().unwrap_or_else(|| placeholder(*key)))
+                .collect();
             for chunk in tasks.chunks(TASKS_PER_COMMAND) {
                 self.proposals
                     .push(Command::RecordOrphans(node, chunk.to_vec()), None);

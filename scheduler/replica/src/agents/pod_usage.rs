@@ -41,12 +41,13 @@ impl PodOnGpu {
         };
         if let Some(percent) = digest.util_pct.map(|percent| percent.min(100)) {
             self.was_busy |= percent > 0;
-            (usage.read_ms, usage.busy_ms, usage.peak_pct) =
-                (elapsed_ms, elapsed_ms * percent / 100, percent as u32);
+            usage.read_ms = elapsed_ms;
+            usage.busy_ms = elapsed_ms * percent / 100;
+            usage.peak_pct = percent as u32;
         }
         if let Some(bytes) = digest.mem_used_bytes {
-            (usage.gpu_mem_read_ms, usage.gpu_mem_mib_ms) =
-                (elapsed_ms, (bytes >> 20).saturating_mul(elapsed_ms));
+            usage.gpu_mem_read_ms = elapsed_ms;
+            usage.gpu_mem_mib_ms = (bytes >> 20).saturating_mul(elapsed_ms);
             usage.gpu_mem_peak_bytes = bytes;
             usage.gpu_mem_total_bytes = digest.mem_total_bytes.unwrap_or(0);
         }
@@ -62,7 +63,8 @@ impl Leader<'_> {
         node: NodeId,
         digests: &mut [GpuDigest],
     ) {
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
         let Some(record) = state.nodes.get(&node).filter(|node| node.kubelet.is_some()) else {
             return;
         };

@@ -28,10 +28,8 @@ pub(super) fn queue_probes(job: &Job, node: NodeId, session: &mut NodeSession) -
         };
         if session.tasks.contains(&key) && !session.probes.contains_key(&key) {
             session.probes.insert(key, false);
-            let (ready, live) = (
-                check_with_port(ready, port),
-                live.map(|live| check_with_port(live, port)),
-            );
+            let ready = check_with_port(ready, port);
+            let live = live.map(|live| check_with_port(live, port));
             session.outbox.check_orders.push(ProbeOrder {
                 key,
                 port,
@@ -53,7 +51,9 @@ pub(super) fn queue_probes(job: &Job, node: NodeId, session: &mut NodeSession) -
             replica.was_ready,
         );
     }
-    if let Some(attempt) = job.attempt.as_ref().filter(|_| job.spec.has_roles()) {
+    if let Some(attempt) = job.attempt.as_ref()
+        && job.spec.has_roles()
+    {
         for ((host, ports), rank) in ports_of(&job.spec, attempt).zip((0..).map(Rank)) {
             if host == node
                 && job.is_probed(rank)
@@ -101,10 +101,8 @@ impl Leader<'_> {
                 .saturating_sub(since_ms)
                 .saturating_sub(job.uncounted_ms);
             (is_unready && ran_ms >= group.start_timeout_ms()).then(|| {
-                let (timeout, detail) = (
-                    exact_duration(group.start_timeout_ms()),
-                    job.unready_text(key.rank),
-                );
+                let timeout = exact_duration(group.start_timeout_ms());
+                let detail = job.unready_text(key.rank);
                 let reason = format!("not ready within its `start_timeout` of {timeout}: {detail}");
                 ServiceCommand::RecordRoleReadiness(key, ProbeStatus::Dead(reason))
             })
@@ -150,7 +148,8 @@ impl Leader<'_> {
     }
 
     pub(super) fn on_readiness(&mut self, session: u64, key: TaskKey, mut readiness: ProbeStatus) {
-        let (state, node) = (self.state, self.agents.node_of(session));
+        let state = self.state;
+        let node = self.agents.node_of(session);
         let Some(job) = state.job(key.job).filter(|job| job.epoch == key.epoch) else {
             return;
         };
@@ -174,7 +173,9 @@ impl Leader<'_> {
             self.begin_canary(job);
         }
         let is_dead = matches!(readiness, ProbeStatus::Dead(_));
-        let readiness = (self.services).defer_death(job, readiness, self.clock.steady_ms);
+        let readiness = self
+            .services
+            .defer_death(job, readiness, self.clock.steady_ms);
         let is_deferred = is_dead && !matches!(readiness, ProbeStatus::Dead(_));
         let TaskKey { job, epoch, .. } = key;
         let order = ServiceCommand::RecordReadiness {

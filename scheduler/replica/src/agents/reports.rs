@@ -367,7 +367,10 @@ impl Leader<'_> {
 
     fn propose_progress_of(&mut self, jobs: impl IntoIterator<Item = JobId>) {
         let entry = |job| {
-            (self.agents.progress.get(&job)).map(|(epoch, progress)| (job, *epoch, *progress))
+            self.agents
+                .progress
+                .get(&job)
+                .map(|(epoch, progress)| (job, *epoch, *progress))
         };
         let progress: Vec<_> = jobs.into_iter().filter_map(entry).collect();
         for chunk in progress.chunks(MAX_TASKS_PER_COMMAND) {

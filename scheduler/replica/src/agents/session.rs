@@ -177,7 +177,8 @@ impl Replica {
 
 impl Leader<'_> {
     fn on_agent_connected(&mut self, id: u64, hello: SessionHello, out: &mut Vec<Effect>) {
-        let (cluster_id, agent_cluster_id) = (self.state.cluster_id, hello.cluster_id);
+        let cluster_id = self.state.cluster_id;
+        let agent_cluster_id = hello.cluster_id;
         if agent_cluster_id != 0 && agent_cluster_id != cluster_id {
             out.push(Effect::CloseAgent {
                 session: id,
@@ -188,7 +189,8 @@ impl Leader<'_> {
         }
         let node = self.state.node_ids.get(&hello.spec.name).copied();
         if let Some(reason) = node.and_then(|node| self.name_conflict(node, &hello)) {
-            let (session, leader) = (id, None);
+            let session = id;
+            let leader = None;
             return out.push(Effect::CloseAgent {
                 session,
                 reason,
@@ -247,7 +249,8 @@ impl Leader<'_> {
         }
         if self.state.cluster_version < RELEASE_0_3 {
             let abilities = &mut Arc::make_mut(&mut spec).admission.abilities;
-            (abilities.services, abilities.scripts) = (false, false);
+            abilities.services = false;
+            abilities.scripts = false;
         }
         if self.state.cluster_version < REQUESTS_SINCE && !spec.counted.is_empty() {
             Arc::make_mut(&mut spec).counted = ResourceCounts::default();

@@ -110,7 +110,8 @@ impl Leader<'_> {
     /// Copies a group's late tasks onto GPUs that no job waits for, and stops copies whose GPUs are needed. Proposes
     /// one change at a time, so that the next sees its result.
     pub(crate) fn poll_speculation(&mut self) {
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
         if now_ms < self.agents.search_backoff.stragglers_ms {
             return;
         }
@@ -133,7 +134,8 @@ impl Leader<'_> {
 
     /// Reruns tasks that were lost with their nodes, one at a time, while the rest of the attempt continues.
     pub(crate) fn replace_lost_tasks(&mut self) {
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
         if now_ms < self.agents.search_backoff.lost_tasks_ms {
             return;
         }

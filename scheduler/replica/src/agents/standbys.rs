@@ -54,7 +54,8 @@ impl StandbyTracker {
 
     /// The job's imports, if it may start warm on the node.
     fn imports_on(&self, state: &State, node: NodeId, id: JobId) -> Option<&Arc<PythonImports>> {
-        let (imports, node) = (self.imports.get(&id)?, state.nodes.get(&node)?);
+        let imports = self.imports.get(&id)?;
+        let node = state.nodes.get(&node)?;
         state.job(id)?.may_start_warm(node).then_some(imports)
     }
 
@@ -82,8 +83,12 @@ impl StandbyTracker {
                 !self.eligible_at_ms.contains_key(id) || grows || session.standbys.contains_key(id);
             self.imports_on(state, node.id, **id).is_some() && is_eligible
         };
-        let mut desired =
-            BTreeMap::from_iter(node.jobs.keys().filter(is_due).map(|id| (*id, false)));
+        let mut desired: BTreeMap<_, _> = node
+            .jobs
+            .keys()
+            .filter(is_due)
+            .map(|id| (*id, false))
+            .collect();
         desired.extend(planned.map(|(_, id)| (*id, true)));
         desired
     }
@@ -119,7 +124,8 @@ impl StandbyTracker {
                     .ready_standbys
                     .iter_mut()
                     .for_each(|ready| _ = ready.remove(id));
-                let (imports, is_planned) = (standby.imports.clone(), standby.is_planned);
+                let imports = standby.imports.clone();
+                let is_planned = standby.is_planned;
                 session.outbox.standbys.push(StandbyOrder {
                     launch,
                     imports,
@@ -212,7 +218,7 @@ impl AgentTracker {
         let (Some(job), Some(nomination)) = (state.job(id), state.nominations.get(&id)) else {
             return false;
         };
-        let blocks_pending_job = (state.nominations.values()).any(|other| {
+        let blocks_pending_job = state.nominations.values().any(|other| {
             !state.active.contains(&other.job) && other.waits_for.contains(&(id, job.epoch))
         });
         let is_preparing = |node: NodeId| {
@@ -292,7 +298,8 @@ impl Leader<'_> {
     }
 
     pub(crate) fn poll_standbys(&mut self) {
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
         let agents = &mut *self.agents;
         let standbys = &mut agents.standbys;
         standbys

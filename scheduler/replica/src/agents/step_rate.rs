@@ -171,23 +171,26 @@ impl Leader<'_> {
             return Vec::new();
         };
         let slow = monitor.stragglers.slowdowns();
-        let slow = BTreeMap::from_iter(slow.filter_map(|slow| Some((slow.rank?, slow.cause))));
+        let slow: BTreeMap<_, _> = slow
+            .filter_map(|slow| Some((slow.rank?, slow.cause)))
+            .collect();
         let to_view = |(rank, (step, step_us)): (&Rank, &(u64, Option<u64>))| RankProgress {
             rank: rank.0,
             step: *step,
             step_us: *step_us,
-            straggler_reason: (job
+            straggler_reason: job
                 .attempt
                 .as_ref()
-                .and_then(|attempt| slow.get(&attempt.member_rank(*rank)?)))
-            .map_or_else(String::new, ToString::to_string),
+                .and_then(|attempt| slow.get(&attempt.member_rank(*rank)?))
+                .map_or_else(String::new, ToString::to_string),
         };
         monitor.steps.iter().map(to_view).collect()
     }
 
     /// Checks the attempts that have reported, changed or gone silent, and proposes events and mitigations.
     pub(crate) fn poll_step_rates(&mut self) {
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
         let mut tracker = std::mem::take(&mut self.agents.step_rates);
         let due = tracker.timers.take_due(now_ms);
         for id in &due {
@@ -244,7 +247,8 @@ impl Leader<'_> {
         }
         for (node, jobs) in tracker.new_slow_nodes(state, &due) {
             let text = format!("{jobs} jobs have stragglers on this node");
-            let (sign, points) = (HealthSymptom::SlowsJobs, SLOW_NODE_POINTS);
+            let sign = HealthSymptom::SlowsJobs;
+            let points = SLOW_NODE_POINTS;
             let evidence = HealthEvidence::Sign { sign, points, text };
             let findings = vec![HealthFinding {
                 gpu: None,
@@ -306,9 +310,12 @@ impl AttemptMonitor {
         let silent_ms = self.hang_detector.hung_for_ms(now_ms);
         let has_timed_out =
             |silent_ms| timeout_ms.is_some_and(|timeout_ms| silent_ms >= timeout_ms);
-        let hang = silent_ms.map(|silent_ms| match has_timed_out(silent_ms) {
-            true => StragglerEvent::Hung,
-            false => StragglerEvent::Hangs,
+        let hang = silent_ms.map(|silent_ms| {
+            if has_timed_out(silent_ms) {
+                StragglerEvent::Hung
+            } else {
+                StragglerEvent::Hangs
+            }
         });
         if self.hang == hang {
             return None;

@@ -74,7 +74,7 @@ impl Leader<'_> {
             };
         }
         meter.pending.get_or_insert_default().add(&report.usage);
-        (meter.tasks).insert(
+        meter.tasks.insert(
             key.rank,
             (self.now_ms, report.idle_ms, report.usage.busy_gpus),
         );
@@ -82,7 +82,8 @@ impl Leader<'_> {
 
     /// Proposes the usage of the attempts that are due. An attempt near its queue's idle limit is always due.
     pub(crate) fn propose_usage(&mut self) {
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
 
         let is_due = |id: &JobId, meter: &AttemptMeter| {
             let job = state.job(*id)?;
@@ -121,10 +122,11 @@ impl Leader<'_> {
         let report = |id: JobId| {
             let meter = Arc::make_mut(self.agents.meters.get_mut(&id)?);
             let report = meter.pending.and_then(|_| meter.report(self.now_ms))?;
-            (meter.pending, meter.recorded_ms) = (None, self.now_ms);
+            meter.pending = None;
+            meter.recorded_ms = self.now_ms;
             Some((id, meter.epoch, report))
         };
-        let reports = Vec::from_iter(jobs.into_iter().filter_map(report));
+        let reports: Vec<_> = jobs.into_iter().filter_map(report).collect();
         for chunk in reports.chunks(MAX_TASKS_PER_COMMAND) {
             self.proposals
                 .push(Command::RecordUsage(chunk.to_vec()), None);

@@ -45,7 +45,7 @@ impl AgentsView {
             view.reason_text = "its work has ended, and the epilog runs".to_owned();
         }
         let buffered = buffered_series(&self.metrics, job);
-        (view.metrics)
+        view.metrics
             .extend(buffered.filter_map(|(name, points)| Some((name.clone(), points.last()?.1))));
         if let Some((epoch, progress)) = self.progress.get(&job.id)
             && *epoch == job.epoch

@@ -101,11 +101,13 @@ impl RankScope {
             workers[usize::from(task.placement.group)].push((host, port));
         }
         // If tasks may treat their peers as a framework's cluster, as in `TF_CONFIG`, the agent lists only this world.
-        let reads_peers = |group: &GroupSpec| match spec.has_roles() {
-            true => spec
-                .launcher_of(group)
-                .is_some_and(|launcher| launcher.mentions(PEERS_VAR)),
-            false => group.listens(),
+        let reads_peers = |group: &GroupSpec| {
+            if spec.has_roles() {
+                spec.launcher_of(group)
+                    .is_some_and(|launcher| launcher.mentions(PEERS_VAR))
+            } else {
+                group.listens()
+            }
         };
         let mut groups = (0u16..).zip(&spec.groups);
         let is_cluster =
@@ -183,7 +185,8 @@ pub(super) fn apply_role(
 ) -> LaunchTask {
     // Each world has a rank 0, and only one may register checkpoints. A server would die of the signal.
     if !spec.is_in_main_world(group) {
-        (launch.watch, launch.rules.signal) = (None, None);
+        launch.watch = None;
+        launch.rules.signal = None;
     }
     let probed_rank = if group.gang {
         launch.group.first_rank

@@ -135,7 +135,8 @@ impl PoolManager {
         now_ms: u64,
     ) -> PoolMembers<'s> {
         let launching = self.launching.keys().filter(|name| pool.owns_name(name));
-        let (roster, in_transit) = (&self.rosters[&pool.name], self.in_transit(state));
+        let roster = &self.rosters[&pool.name];
+        let in_transit = self.in_transit(state);
         let moving = in_transit.keys().filter(|id| roster.serving.contains(id));
         let mut members = PoolMembers {
             serving: u32::try_from(roster.serving.len() - moving.count()).unwrap_or(u32::MAX),

@@ -36,7 +36,10 @@ fn logged_instances<'s>(
     pool: &PoolConfig,
     state: &'s State,
 ) -> impl Iterator<Item = (&'s String, InstancePhase)> {
-    (state.operations.instances.iter())
+    state
+        .operations
+        .instances
+        .iter()
         .filter(|(_, instance)| instance.pool == pool.name)
         .map(|(name, instance)| (name, instance.phase))
 }
@@ -90,7 +93,8 @@ impl PoolManager {
 impl Leader<'_> {
     /// Proposes the records of a pool that are out of date.
     pub(super) fn record_instances(&mut self, pool: &PoolConfig) {
-        let (pools, state) = (&*self.pools, self.state);
+        let pools = &*self.pools;
+        let state = self.state;
         let changed: BTreeMap<String, Option<InstancePhase>> = logged_instances(pool, state)
             .map(|(name, _)| name)
             .chain(pools.launching.keys().filter(|name| pool.owns_name(name)))

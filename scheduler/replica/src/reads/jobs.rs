@@ -44,15 +44,18 @@ impl ReadSnapshot {
         let next = query::next_element(&self.state, job);
         if let Some(next) = next {
             let next = self.view_of(next);
-            (view.reason, view.reason_text) = (next.reason, next.reason_text);
+            view.reason = next.reason;
+            view.reason_text = next.reason_text;
         }
         if let Some(explanation) = self.explain_unplanned(job) {
-            (view.reason, view.reason_text) = (explanation.reason, explanation.text);
+            view.reason = explanation.reason;
+            view.reason_text = explanation.text;
         }
         let pending = next.map_or(job, |next| next);
         view.position = self.order.position(pending);
         let estimate = self.start_estimates.get(&pending.id);
-        view.expected = (estimate.filter(|_| pending.is_pending()))
+        view.expected = estimate
+            .filter(|_| pending.is_pending())
             .and_then(|estimate| self.credible_estimate(job, estimate.expected));
         if let Some(service) = &mut view.service {
             self.add_service_data(job, service);

@@ -56,9 +56,10 @@ pub(super) fn cost(state: &State, filter: &JobFilter) -> ReadCost {
         &filter.workflow,
     ];
     let full_scan = ReadCost::for_records(query::candidate_count(state, filter));
-    let cost = match unindexed.iter().any(|text| text.is_some()) {
-        true => full_scan,
-        false => full_scan.min(ReadCost::for_records(page_size(filter.limit) as usize)),
+    let cost = if unindexed.iter().any(|text| text.is_some()) {
+        full_scan
+    } else {
+        full_scan.min(ReadCost::for_records(page_size(filter.limit) as usize))
     };
     // Even one job may have thousands of tasks.
     if token & HISTORY_PAGE == 0 {
@@ -78,7 +79,8 @@ fn trim_for_list(filter: &JobFilter, mut view: JobView) -> JobView {
 impl ReadSnapshot {
     /// A page of unfinished jobs, or the history lookup for the next page.
     pub(super) fn list(&self, filter: &JobFilter) -> Result<Response, Box<HistoryLookup>> {
-        let (state, limit) = (&self.state, page_size(filter.limit));
+        let state = &self.state;
+        let limit = page_size(filter.limit);
         let lookup = |before| {
             Box::new(HistoryLookup::List {
                 filter: filter.clone(),
@@ -92,7 +94,8 @@ impl ReadSnapshot {
         {
             Some(token) if token & HISTORY_PAGE != 0 => return Err(lookup(token & !HISTORY_PAGE)),
             Some(token) if token & QUEUE_ORDER_PAGE != 0 => {
-                let (order, from) = (self.order.pending_jobs(state), decode_token(state, token));
+                let order = self.order.pending_jobs(state);
+                let from = decode_token(state, token);
                 let (page, next) =
                     query::list_in_queue_order(state, order, filter, from, limit as usize);
                 (page, next.map(encode_token))
@@ -119,7 +122,8 @@ impl ReadSnapshot {
                 .collect();
             return Ok(Response::Jobs { jobs, next });
         }
-        let (mut briefs, mut jobs) = (Vec::with_capacity(page.len()), Vec::new());
+        let mut briefs = Vec::with_capacity(page.len());
+        let mut jobs = Vec::new();
         for job in page {
             match self.brief_of(job) {
                 Some(brief) => briefs.push(brief),

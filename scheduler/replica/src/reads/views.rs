@@ -81,11 +81,13 @@ impl Leader<'_> {
 
 impl ReadSnapshot {
     pub(super) fn overview(&self, request: &OverviewRequest) -> Response {
-        let (state, after, (from, more)) = (&self.state, request.changed_after, request.more);
+        let state = &self.state;
+        let after = request.changed_after;
+        let (from, more) = request.more;
         let (first, version) = self.versions.span.unwrap_or_default();
         let is_full = !(first..=version).contains(&after);
         let nodes = if is_full {
-            Vec::from_iter(state.nodes.values())
+            state.nodes.values().collect::<Vec<_>>()
         } else {
             let changed = self
                 .versions
@@ -93,9 +95,9 @@ impl ReadSnapshot {
                 .iter()
                 .filter(|(_, version)| **version > after);
             let more = state.nodes.range(from..).take(more as usize);
-            let ids = (changed.map(|(id, _)| id)).chain(more.map(|(id, _)| id));
+            let ids = changed.map(|(id, _)| id).chain(more.map(|(id, _)| id));
             let ids = BTreeSet::from_iter(ids).into_iter();
-            Vec::from_iter(ids.filter_map(|id| state.nodes.get(id)))
+            ids.filter_map(|id| state.nodes.get(id)).collect::<Vec<_>>()
         };
         let mut jobs = BTreeMap::new();
         let nodes = nodes.into_iter().map(|node| {
@@ -130,7 +132,8 @@ impl ReadSnapshot {
         &self,
         request: &AllocationsRequest,
     ) -> Result<Response, Box<HistoryLookup>> {
-        let (state, token) = (&self.state, request.page_token.unwrap_or(0));
+        let state = &self.state;
+        let token = request.page_token.unwrap_or(0);
         if token & HISTORY_PAGE != 0 {
             let before = token & !HISTORY_PAGE;
             let remaining = before.saturating_sub(request.after_finished.saturating_add(1));
@@ -145,7 +148,9 @@ impl ReadSnapshot {
         let jobs = ids.iter().filter_map(|id| state.job(*id));
         Ok(Response::Holdings(AllocationsPage {
             attempts: jobs.flat_map(|job| allocations::allocations(job)).collect(),
-            next: (more.map(|id| id.0)).or(finished.map(|before| HISTORY_PAGE | before)),
+            next: more
+                .map(|id| id.0)
+                .or(finished.map(|before| HISTORY_PAGE | before)),
             finished: state.finished,
         }))
     }

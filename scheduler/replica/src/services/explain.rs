@@ -39,7 +39,8 @@ pub(super) fn scaling_evidence(load: &ServiceLoadView, spec: &ServiceSpec) -> Ve
         held,
         ..
     } = traffic;
-    let (span, target) = (approx_duration(traffic.span_ms), spec.target_text());
+    let span = approx_duration(traffic.span_ms);
+    let target = spec.target_text();
     let mut lines = vec![format!(
         "{requests} requests in the last {span}, of which {missed} missed the target of {target}; {held} wait now"
     )];
@@ -75,7 +76,8 @@ pub(super) fn scaling_evidence(load: &ServiceLoadView, spec: &ServiceSpec) -> Ve
             load.history_minutes
         ),
     };
-    let (grow, keep) = (decision.band.0.max(1), decision.band.1.max(1));
+    let grow = decision.band.0.max(1);
+    let keep = decision.band.1.max(1);
     lines.push(format!(
         "{decided_by} wants at least {grow} and keeps up to {keep}; `replicas` is {}",
         spec.replicas_text()

@@ -43,13 +43,15 @@ pub(crate) struct GatewayTracker {
 impl GatewayTracker {
     /// Whether the report's usage is new. Must be called before `record_report`.
     pub(super) fn has_new_usage(&self, report: &GatewayReport) -> bool {
-        (self.by_id.get(&report.gateway))
+        self.by_id
+            .get(&report.gateway)
             .is_none_or(|gateway| report.usage_serial > gateway.usage_serial)
     }
 
     /// False while a new leader may not have heard from all gateways yet.
     pub(super) fn is_discovery_over(&self, now_ms: u64) -> bool {
-        (self.led_since_ms).is_some_and(|since_ms| now_ms.abs_diff(since_ms) >= DISCOVERY_MS)
+        self.led_since_ms
+            .is_some_and(|since_ms| now_ms.abs_diff(since_ms) >= DISCOVERY_MS)
     }
 
     /// Returns whether the report's counts are new.
@@ -92,7 +94,9 @@ impl GatewayTracker {
     pub(super) fn annotate_routes(&mut self, id: u64, routes: &mut GatewayRoutes, now_ms: u64) {
         let mut caller = self.by_id.remove(&id);
         for route in &mut routes.routes {
-            let fresh = (self.by_id.values())
+            let fresh = self
+                .by_id
+                .values()
                 .filter(|other| now_ms.abs_diff(other.last_seen_ms) < QUEUE_REPORT_TTL_MS);
             let waits = fresh.filter_map(|other| Some(other.queued.get(&route.service)?.1));
             route.waited_ms = waits.max().unwrap_or(0);

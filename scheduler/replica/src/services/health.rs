@@ -68,7 +68,11 @@ impl Leader<'_> {
             return;
         };
         // A new leader does not know yet whether there is traffic.
-        let has_traffic = (self.services.loads.get(&name)).is_some_and(|load| load.has_traffic())
+        let has_traffic = self
+            .services
+            .loads
+            .get(&name)
+            .is_some_and(|load| load.has_traffic())
             || !self
                 .services
                 .gateways
@@ -78,7 +82,7 @@ impl Leader<'_> {
             && has_traffic
             && self.state.cluster_version >= REQUESTS_SINCE
         {
-            (self.proposals).push(
+            self.proposals.push(
                 Command::Serve(ServiceCommand::SetCanary(job.id, true)),
                 None,
             );
@@ -86,9 +90,12 @@ impl Leader<'_> {
     }
 
     pub(super) fn check_replica_health(&mut self) {
-        let (state, mut orders) = (self.state, Vec::new());
-        (self.services.outcomes.0).retain(|(id, epoch), _| {
-            (state.job(*id)).is_some_and(|job| job.epoch == *epoch && job.attempt.is_some())
+        let state = self.state;
+        let mut orders = Vec::new();
+        self.services.outcomes.0.retain(|(id, epoch), _| {
+            state
+                .job(*id)
+                .is_some_and(|job| job.epoch == *epoch && job.attempt.is_some())
         });
         for name in state.services.keys() {
             let versions = state.service_versions(name);
@@ -103,7 +110,9 @@ impl Leader<'_> {
                 orders.extend(self.check_update(name, (job, service), previous));
             } else if let [(job, service)] = versions[..] {
                 orders.extend(
-                    (service.is_canary).then_some(ServiceCommand::SetCanary(job.id, false)),
+                    service
+                        .is_canary
+                        .then_some(ServiceCommand::SetCanary(job.id, false)),
                 );
             }
             orders.extend(self.restart_outliers(&replicas));
@@ -132,7 +141,9 @@ impl Leader<'_> {
     /// Restarts the replicas that fail requests while the others answer theirs.
     fn restart_outliers(&mut self, replicas: &[&Job]) -> Vec<ServiceCommand> {
         let outcomes = &mut self.services.outcomes;
-        let healthy = (replicas.iter().filter_map(|job| outcomes.for_job(job)))
+        let healthy = replicas
+            .iter()
+            .filter_map(|job| outcomes.for_job(job))
             .filter(|outcome| outcome.ejections == 0);
         let (succeeded, failed) = healthy.fold((0, 0), |sums, outcome| {
             (sums.0 + outcome.succeeded, sums.1 + outcome.failed)
@@ -144,12 +155,14 @@ impl Leader<'_> {
                 return None;
             }
             // The sums fall when a replica leaves, and the comparison starts again.
-            (outcome.others_at_ejection)
+            outcome
+                .others_at_ejection
                 .take_if(|before| before.0 > succeeded || before.1 > failed);
             let before = *outcome
                 .others_at_ejection
                 .get_or_insert((succeeded, failed));
-            let (good, bad) = (succeeded - before.0, failed - before.1);
+            let good = succeeded - before.0;
+            let bad = failed - before.1;
             let are_peers_healthy =
                 good >= PEER_SUCCESSES && bad * PEER_SUCCESSES_PER_FAILURE <= good;
             let is_idle = self.services.gateways.open_requests(job.id) == 0;
@@ -196,9 +209,12 @@ impl Leader<'_> {
         }
         let outcomes_of = |service| {
             let replicas = self.state.replicas_of(service);
-            Vec::from_iter(replicas.filter_map(|replica| self.services.outcomes.for_job(replica)))
+            replicas
+                .filter_map(|replica| self.services.outcomes.for_job(replica))
+                .collect::<Vec<_>>()
         };
-        let (new, old) = (outcomes_of(service), outcomes_of(previous));
+        let new = outcomes_of(service);
+        let old = outcomes_of(previous);
         let is_broken = |outcome: &&RequestOutcomes| {
             outcome.ejections >= CANARY_ROLLBACK_EJECTIONS && outcome.is_failing()
         };
@@ -213,7 +229,11 @@ impl Leader<'_> {
             );
             return Some(ServiceCommand::RollBack(job.id, reason));
         }
-        let has_traffic = (self.services.loads.get(name)).is_some_and(|load| load.has_traffic());
+        let has_traffic = self
+            .services
+            .loads
+            .get(name)
+            .is_some_and(|load| load.has_traffic());
         let passes = |outcome: &&RequestOutcomes| {
             let age_ms = self.clock.steady_ms.abs_diff(outcome.first_seen_ms);
             outcome.succeeded >= CANARY_PASS_SUCCESSES && outcome.ejections == 0

@@ -17,8 +17,13 @@ const RELEASE_EVERY_MS: u64 = 15_000;
 
 /// How many workers of a group would fit on a node without these replicas.
 fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
-    let mut used = Vec::from_iter(node.gpus.iter().map(|gpu| gpu.milligpu + gpu.reserved));
-    let (mut millicpu, mut mem_bytes) = (node.used_millicpu, node.used_mem_bytes);
+    let mut used: Vec<_> = node
+        .gpus
+        .iter()
+        .map(|gpu| gpu.milligpu + gpu.reserved)
+        .collect();
+    let mut millicpu = node.used_millicpu;
+    let mut mem_bytes = node.used_mem_bytes;
     for replica in replicas {
         let tasks = replica.attempt.iter().flat_map(|attempt| &attempt.tasks);
         for task in tasks.filter(|task| task.placement.node == node.id) {
@@ -33,7 +38,8 @@ fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
             }
         }
     }
-    let (constraints, per_worker) = (group.constraints(), &group.resources);
+    let constraints = group.constraints();
+    let per_worker = &group.resources;
     let gpus = node.spec.gpus.iter().zip(&node.gpus).zip(used);
     let shares = gpus
         .filter(|((info, gpu), _)| {
@@ -75,12 +81,14 @@ pub(super) fn select_victims<'s>(
                 .push(replica);
         }
     }
-    let (mut chosen, mut missing) = (Vec::<&Job>::new(), u64::from(group.min_workers));
+    let mut chosen = Vec::<&Job>::new();
+    let mut missing = u64::from(group.min_workers);
     for (node, replicas) in by_node {
         let Some(node) = state.nodes.get(&node).filter(|node| node.is_schedulable()) else {
             continue;
         };
-        let (mut candidates, mut remaining) = (chosen.clone(), spare.clone());
+        let mut candidates = chosen.clone();
+        let mut remaining = spare.clone();
         for replica in replicas {
             let count = replica
                 .parent()
@@ -95,7 +103,9 @@ pub(super) fn select_victims<'s>(
         }
         let workers = workers_without(group, node, &candidates);
         if workers > 0 {
-            (chosen, spare, missing) = (candidates, remaining, missing.saturating_sub(workers));
+            chosen = candidates;
+            spare = remaining;
+            missing = missing.saturating_sub(workers);
         }
         if missing == 0 {
             return chosen;
@@ -106,8 +116,11 @@ pub(super) fn select_victims<'s>(
 
 impl Leader<'_> {
     pub(super) fn release_idle_replicas(&mut self) {
-        let (state, now_ms) = (self.state, self.clock.steady_ms);
-        (self.services.released_ms).retain(|_, at_ms| now_ms.abs_diff(*at_ms) < RELEASE_EVERY_MS);
+        let state = self.state;
+        let now_ms = self.clock.steady_ms;
+        self.services
+            .released_ms
+            .retain(|_, at_ms| now_ms.abs_diff(*at_ms) < RELEASE_EVERY_MS);
         if state.cluster_version < REQUESTS_SINCE {
             return;
         }
@@ -157,7 +170,8 @@ impl Leader<'_> {
 
     /// Idle replicas with GPUs, and how many replicas each of their services has above its minimum.
     fn idle_replicas(&self) -> (Vec<&Job>, BTreeMap<JobId, u32>) {
-        let (mut idle, mut spare) = (Vec::new(), BTreeMap::new());
+        let mut idle = Vec::new();
+        let mut spare = BTreeMap::new();
         for name in self.state.services.keys() {
             let [(job, service)] = self.state.service_versions(name)[..] else {
                 continue;

@@ -99,10 +99,11 @@ pub(super) struct ServiceLoadView {
 
 impl ServiceLoad {
     fn new(state: &State, name: &ServiceName, now_ms: u64) -> Self {
-        let (learned, mut autoscaler) =
-            (learned_scaling(state, name), ServiceAutoscaler::default());
+        let learned = learned_scaling(state, name);
+        let mut autoscaler = ServiceAutoscaler::default();
         autoscaler.observer = LoadObserver::new(request_history(state, name));
-        (autoscaler.scaler.margin, autoscaler.capacity) = (learned.margin, learned.capacity);
+        autoscaler.scaler.margin = learned.margin;
+        autoscaler.capacity = learned.capacity;
         Self {
             autoscaler,
             measured_version: learned.job,
@@ -118,7 +119,10 @@ impl ServiceLoad {
 
     /// True if the service received a request in the last minute.
     pub(super) fn has_traffic(&self) -> bool {
-        (self.counts.iter().take(TICKS_PER_MINUTE + 1)).any(|(requests, _)| *requests > 0)
+        self.counts
+            .iter()
+            .take(TICKS_PER_MINUTE + 1)
+            .any(|(requests, _)| *requests > 0)
     }
 
     /// The replicas that the recent load needs, whatever the service's range; `None` until that is measured.
@@ -164,7 +168,7 @@ impl ServiceLoad {
         if decision.reason == ScalingReason::Learned {
             let ready_minute =
                 (tick + params.startup_s as u64 / TICK_S) / TICKS_PER_MINUTE as u64 + 1;
-            (self.by_minute).record_forecast(
+            self.by_minute.record_forecast(
                 ready_minute,
                 (decision.expected * params.replica_rpm) as u64,
             );
@@ -237,7 +241,9 @@ impl ServiceLoad {
             (self.tick / TICKS_PER_MINUTE as u64).saturating_sub(minutes_ago) / 60
         });
         let hours = BTreeSet::from(hours).into_iter();
-        (BTreeSet::from(days).into_iter().map(day))
+        BTreeSet::from(days)
+            .into_iter()
+            .map(day)
             .chain(hours.map(|hour| self.by_minute.export_hour(name, hour * 60)))
             .chain([learned])
             .collect()
@@ -247,17 +253,16 @@ impl ServiceLoad {
 impl Leader<'_> {
     /// Records a gateway's counts. A service without replicas gets one as soon as a request waits.
     pub(super) fn record_counts(&mut self, counts: &RequestCounts) {
-        let (name, now_ms) = (&counts.service, self.now_ms);
+        let name = &counts.service;
+        let now_ms = self.now_ms;
         let Some((job, service)) = self.state.scaled_version(name) else {
             return;
         };
         let load = self.services.loads.entry(name.clone());
         let load = load.or_insert_with(|| ServiceLoad::new(self.state, name, now_ms));
         if let Some((requests, missed)) = load.counts.front_mut() {
-            (*requests, *missed) = (
-                *requests + u64::from(counts.requests),
-                *missed + u64::from(counts.missed),
-            );
+            *requests = *requests + u64::from(counts.requests);
+            *missed = *missed + u64::from(counts.missed);
         }
         load.autoscaler.record_report(counts);
         if counts.held > 0 && service.desired == 0 && now_ms.abs_diff(load.woken_ms) >= 1_000 {
@@ -294,7 +299,8 @@ impl Leader<'_> {
     }
 
     pub(super) fn scale_services(&mut self) {
-        let (state, now_ms) = (self.state, self.now_ms);
+        let state = self.state;
+        let now_ms = self.now_ms;
         // Fitting a forecast takes milliseconds, so each call handles a limited number of services.
         let mut budget = 32;
         for name in state.services.keys() {
@@ -303,7 +309,10 @@ impl Leader<'_> {
                 continue;
             }
             budget -= 1;
-            let mut load = (self.services.loads.remove(name))
+            let mut load = self
+                .services
+                .loads
+                .remove(name)
                 .unwrap_or_else(|| ServiceLoad::new(state, name, now_ms));
             let tick = std::mem::replace(&mut load.tick, now_ms / TICK_MS);
             if tick != load.tick
@@ -360,7 +369,8 @@ impl Leader<'_> {
         };
         let review = load.autoscaler.end_tick(tick, &inputs);
         let network = load.weights.as_ref().map(|(_, network)| network);
-        let (decision, params) = (load.autoscaler.decide(&review, network), review.params);
+        let decision = load.autoscaler.decide(&review, network);
+        let params = review.params;
         let counts = (review.requests, review.missed);
         load.end_tick(tick, counts, ready, (decision, params, review.capacity));
         // Do not scale down before the first replica has become ready.
@@ -386,15 +396,24 @@ impl Leader<'_> {
     ) -> (u32, [Option<f64>; 2]) {
         let replicas = versions.flat_map(|service| self.state.replicas_of(service));
         let ready = Vec::from_iter(replicas.filter(|replica| replica.is_serving()));
-        let tasks =
-            (ready.iter().flat_map(|replica| &replica.attempt)).flat_map(|attempt| &attempt.tasks);
-        let digests = Vec::from_iter(tasks.map(|task| &task.placement).flat_map(|placement| {
-            let telemetry = self.agents.telemetry().get(&placement.node).into_iter();
-            (telemetry.flat_map(|digests| digests.iter()))
-                .filter(|digest| placement.gpus.iter().any(|share| share.gpu == digest.gpu))
-        }));
+        let tasks = ready
+            .iter()
+            .flat_map(|replica| &replica.attempt)
+            .flat_map(|attempt| &attempt.tasks);
+        let digests: Vec<_> = tasks
+            .map(|task| &task.placement)
+            .flat_map(|placement| {
+                let telemetry = self.agents.telemetry().get(&placement.node).into_iter();
+                telemetry
+                    .flat_map(|digests| digests.iter())
+                    .filter(|digest| placement.gpus.iter().any(|share| share.gpu == digest.gpu))
+            })
+            .collect();
         let mean = |reading: fn(&GpuDigest) -> Option<u64>| {
-            let values = Vec::from_iter(digests.iter().filter_map(|digest| reading(digest)));
+            let values: Vec<_> = digests
+                .iter()
+                .filter_map(|digest| reading(digest))
+                .collect();
             let sum: f64 = values.iter().map(|value| *value as f64).sum();
             (!values.is_empty()).then(|| sum / values.len() as f64)
         };

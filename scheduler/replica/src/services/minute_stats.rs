@@ -33,7 +33,8 @@ impl MinuteStats {
 
     pub(super) fn record(&mut self, minute: u64, (requests, missed): (u64, u64), ready: u32) {
         let stats = self.by_minute.entry(minute).or_default();
-        (stats.minute, stats.ready) = (minute, ready);
+        stats.minute = minute;
+        stats.ready = ready;
         stats.requests = stats.requests.saturating_add(requests);
         stats.missed = stats.missed.saturating_add(missed);
         stats.forecast = self.forecasts.get(&minute).copied();

@@ -61,7 +61,8 @@ impl OutcomesByReplica {
             outcome.succeeded += u64::from(endpoint.succeeded);
             outcome.failed += u64::from(endpoint.failed);
             if endpoint.succeeded > 0 {
-                (outcome.failure_streak, outcome.ejections) = (0, endpoint.ejections);
+                outcome.failure_streak = 0;
+                outcome.ejections = endpoint.ejections;
             }
             if endpoint.failed > 0 {
                 outcome.failure_streak += u64::from(endpoint.failed);
@@ -78,7 +79,9 @@ impl OutcomesByReplica {
     /// Describes each failing replica.
     pub(super) fn failures(&self) -> BTreeMap<JobId, String> {
         let failing = self.0.iter().filter(|(_, outcome)| outcome.is_failing());
-        (failing.map(|((job, _), outcome)| (*job, outcome.describe()))).collect()
+        failing
+            .map(|((job, _), outcome)| (*job, outcome.describe()))
+            .collect()
     }
 }
 

@@ -61,7 +61,8 @@ impl Leader<'_> {
             let replicas = self.state.replicas_of(service).map(|job| &**job);
             replicas.filter(|job| job.is_serving()).collect()
         };
-        let (candidates, new_ready) = (ready(old_service), ready(new_service).len() as u64);
+        let candidates = ready(old_service);
+        let new_ready = ready(new_service).len() as u64;
         // Smaller new replicas count as replacements in proportion to their GPUs.
         let replaced =
             new_ready.min(new_ready * waiting.spec.min_milligpu() / old.spec.min_milligpu().max(1));

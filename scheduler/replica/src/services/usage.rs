@@ -30,7 +30,8 @@ impl KeyUsageBuffer {
 impl Leader<'_> {
     /// During an upgrade, usage is kept until all masters can record it.
     pub(super) fn record_key_usage(&mut self) {
-        let (usage, now_ms) = (&mut self.services.usage, self.clock.steady_ms);
+        let usage = &mut self.services.usage;
+        let now_ms = self.clock.steady_ms;
         let is_due = now_ms.abs_diff(usage.recorded_ms) >= RECORD_EVERY_MS;
         if usage.rows.is_empty() || !is_due || self.state.cluster_version < REQUESTS_SINCE {
             return;

@@ -66,9 +66,10 @@ impl StepBaseline {
     /// The baseline cost of a step with `samples` samples.
     pub(super) fn cost_for(&self, samples: f64) -> StepCost {
         let before = self.samples.median();
-        let scale = match before > 0.0 && samples > 0.0 {
-            true => samples / before,
-            false => 1.0,
+        let scale = if before > 0.0 && samples > 0.0 {
+            samples / before
+        } else {
+            1.0
         };
         StepCost {
             compute: self.compute.median() * scale,

@@ -82,9 +82,10 @@ pub(super) fn attribute_cause(
         return SlowdownCause::Input;
     }
     // Compute time that extra samples explain is not the processor's fault.
-    let explained = match baseline.samples > 0.0 {
-        true => baseline.compute * excess(slow.samples / baseline.samples, 1.0),
-        false => 0.0,
+    let explained = if baseline.samples > 0.0 {
+        baseline.compute * excess(slow.samples / baseline.samples, 1.0)
+    } else {
+        0.0
     };
     if explained >= compute / 2.0 {
         SlowdownCause::Data

@@ -85,7 +85,8 @@ mod tests {
     use super::{CusumTest, RECOVERY_OBSERVATIONS, SlowdownThresholds};
 
     fn observations_until_alarm(rise: f64, noise: f64) -> Option<usize> {
-        let (mut test, thresholds) = (CusumTest::default(), SlowdownThresholds::default());
+        let mut test = CusumTest::default();
+        let thresholds = SlowdownThresholds::default();
         (1..1000).find(|_| test.update(rise, noise, &thresholds) == Some(true))
     }
 
@@ -94,16 +95,15 @@ mod tests {
         let fewest = SlowdownThresholds::default().min_observations as usize;
         assert_eq!(observations_until_alarm(0.5, 0.0), Some(fewest));
         assert_eq!(observations_until_alarm(0.07, 0.0), None);
-        let (quiet, noisy) = (
-            observations_until_alarm(0.2, 0.02),
-            observations_until_alarm(0.2, 0.1),
-        );
+        let quiet = observations_until_alarm(0.2, 0.02);
+        let noisy = observations_until_alarm(0.2, 0.1);
         assert!(quiet < noisy, "{quiet:?} {noisy:?}");
     }
 
     #[test]
     fn single_outlier_is_ignored_and_recovery_is_delayed() {
-        let (mut test, thresholds) = (CusumTest::default(), SlowdownThresholds::default());
+        let mut test = CusumTest::default();
+        let thresholds = SlowdownThresholds::default();
         let mut update = |rise| test.update(rise, 0.02, &thresholds);
         for rise in [100.0, 0.0, 0.0] {
             assert_eq!(update(rise), None);

@@ -149,11 +149,12 @@ impl StragglerDetector {
             // Chips differ by a few percent, so only a larger excess counts as structural.
             let imbalance = Some(baseline.min(imbalance))
                 .filter(|imbalance| *imbalance > self.thresholds.tolerance / 2.0);
-            let (index, rise) = (
-                Some(span.rank),
-                excess - imbalance.unwrap_or(0.0).max(median_excess),
+            let index = Some(span.rank);
+            let rise = excess - imbalance.unwrap_or(0.0).max(median_excess);
+            changes.extend(
+                rank.evidence
+                    .update(index, sample, (rise, noise), &self.thresholds),
             );
-            changes.extend((rank.evidence).update(index, sample, (rise, noise), &self.thresholds));
             if !rank.evidence.is_suspect() {
                 *baseline += SMOOTHING * (excess - *baseline).clamp(-noise, noise);
             }
@@ -279,8 +280,8 @@ impl StragglerDetector {
             self.add_loss((cost.total() - baseline.total()).max(0.0) * steps);
         }
         if self.job_evidence.observations() >= REBASELINE_OBSERVATIONS {
-            (self.job_evidence, self.baseline) =
-                (SlowdownEvidence::default(), StepBaseline::default());
+            self.job_evidence = SlowdownEvidence::default();
+            self.baseline = StepBaseline::default();
         } else if !self.job_evidence.is_suspect() {
             self.baseline.push(&cost, rise);
         }

@@ -54,7 +54,8 @@ impl SlowdownEvidence {
     ) -> Option<SlowdownChange> {
         let change = self.test.update(rise, noise, thresholds);
         if !self.is_suspect() {
-            (self.observations, self.sums) = (0, CostSample::default());
+            self.observations = 0;
+            self.sums = CostSample::default();
             return self.slowdown.take().map(SlowdownChange::Ended);
         }
         let add = |a: f64, b: f64| a + b;
@@ -75,7 +76,8 @@ impl SlowdownEvidence {
     fn confirm(&mut self, rank: Option<usize>) -> DetectedSlowdown {
         let observations = f64::from(self.observations);
         let mean = |sum: &StepCost| sum.zip_with(sum, |sum, _| sum / observations);
-        let (cost, baseline) = (mean(&self.sums.cost), mean(&self.sums.baseline));
+        let cost = mean(&self.sums.cost);
+        let baseline = mean(&self.sums.baseline);
         let cause = attribute_cause(&cost, &baseline, self.sums.contention / observations);
         *self.slowdown.insert(DetectedSlowdown {
             rank,

@@ -57,7 +57,8 @@ impl HangDetector {
             self.step_times_ms.push(took_ms as f64 / steps as f64);
             self.longest_gap_ms = self.longest_gap_ms.max(took_ms);
         }
-        (self.step, self.at_ms) = (progress.step, now_ms);
+        self.step = progress.step;
+        self.at_ms = now_ms;
     }
 
     /// The newest step.

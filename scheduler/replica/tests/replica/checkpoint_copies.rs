@@ -77,7 +77,8 @@ impl CopyFixture {
             manifest_sha256: "ab".repeat(32),
             save_ms: 5,
         };
-        let (job, job_node) = (self.job, self.job_node);
+        let job = self.job;
+        let job_node = self.job_node;
         let checkpoint = record.key(job);
         self.report(
             job_node,
@@ -163,7 +164,8 @@ fn each_checkpoint_is_copied_once_and_dropped_with_its_job() {
     fixture.advance(10);
     assert_eq!(fixture.take_copy_orders(), [], "there are enough");
 
-    let (job, user) = (fixture.job, "ada".to_owned());
+    let job = fixture.job;
+    let user = "ada".to_owned();
     let master = fixture.cluster.leader();
     fixture
         .cluster
@@ -209,14 +211,16 @@ fn launch_lists_nodes_that_hold_the_checkpoint() {
     let mut fixture = CopyFixture::start(0);
     fixture.write_checkpoint(10);
     assert_eq!(fixture.take_copy_orders(), [], "no copies are wanted");
-    let (job, job_node) = (fixture.job, fixture.job_node);
+    let job = fixture.job;
+    let job_node = fixture.job_node;
     // Restart the job on another node.
     let master = fixture.cluster.leader();
     let drain = NodeDrain {
         reason: "maintenance".into(),
         evict: false,
     };
-    let (name, drain) = (format!("n{job_node}"), Some(drain));
+    let name = format!("n{job_node}");
+    let drain = Some(drain);
     fixture
         .cluster
         .request(master, Request::SetDrain { name, drain });

@@ -109,7 +109,8 @@ fn skew_on_all_masters_shifts_cluster_time_without_affecting_jobs() {
 #[test]
 fn two_masters_with_disagreeing_clocks_still_serve() {
     let (mut cluster, job) = cluster_with_time_limited_job(3, BTreeSet::new());
-    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let follower = cluster.follower();
     cluster.replicas.remove(&follower);
     for _ in 0..4 {
         cluster.run(1_000);

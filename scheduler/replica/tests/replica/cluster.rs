@@ -181,7 +181,8 @@ impl ReplicaCluster {
                 membership,
                 ..RecoveredLog::default()
             };
-            (recovered.hard_state.term, recovered.hard_state.commit) = (9, 9);
+            recovered.hard_state.term = 9;
+            recovered.hard_state.commit = 9;
             let config = ReplicaConfig {
                 id,
                 seed: id.0,
@@ -214,7 +215,8 @@ impl ReplicaCluster {
 
     /// Makes the leader hand over to another master.
     pub(crate) fn change_leader(&mut self) {
-        let (leader, mut effects) = (self.leader(), Vec::new());
+        let leader = self.leader();
+        let mut effects = Vec::new();
         self.replicas
             .get_mut(&leader)
             .unwrap()

@@ -78,7 +78,8 @@ fn connect(session: u64) -> Input {
 
 impl BusyCluster {
     fn new(nodes: u64) -> Self {
-        let (id, address) = (MasterId(1), "127.0.0.1:7601".to_owned());
+        let id = MasterId(1);
+        let address = "127.0.0.1:7601".to_owned();
         let pool = PoolConfig {
             name: "big".to_owned(),
             node: Arc::new(node("")),
@@ -272,7 +273,8 @@ fn visit_counts(nodes: u64) -> [u64; 3] {
 
 #[test]
 fn ticks_and_entries_visit_as_many_records_on_1_000_nodes_as_on_100() {
-    let (small, large) = (visit_counts(100), visit_counts(1_000));
+    let small = visit_counts(100);
+    let large = visit_counts(1_000);
     println!("records visited: {small:?} and {large:?}");
     assert!(small.iter().all(|count| *count > 0), "{small:?}");
     assert_eq!(small, large);

@@ -10,7 +10,8 @@ use crate::cluster::{ReplicaCluster, gang};
 #[test]
 fn leader_with_hung_disk_hands_over_and_later_catches_up() {
     let mut cluster = ReplicaCluster::new(3);
-    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let follower = cluster.follower();
     cluster.hung_disk = Some((leader, VecDeque::new()));
     let key = cluster.submission_key();
     let submit = Request::Submit {

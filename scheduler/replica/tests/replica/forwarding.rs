@@ -41,7 +41,8 @@ fn start_joiner(cluster: &mut ReplicaCluster, proposer: u64) {
 
 /// Asks the joining master for a job, and returns the forwarded call instead of delivering it.
 fn delayed_forward(cluster: &mut ReplicaCluster, id: u64, job: JobId) -> Vec<Effect> {
-    let (request, mut effects) = (Request::GetJob { job }, Vec::new());
+    let request = Request::GetJob { job };
+    let mut effects = Vec::new();
     let joiner = cluster.replicas.get_mut(&JOINER).unwrap();
     joiner.step(cluster.now_ms, Input::Request { id, request }, &mut effects);
     assert!(matches!(
@@ -82,7 +83,8 @@ fn job_forwarded_by_newly_joined_master_keeps_its_dependencies() {
     }];
     let mut spec = gang(1);
     spec.starts.after = after.to_vec();
-    let (key, spec) = (cluster.submission_key(), Arc::new(spec));
+    let key = cluster.submission_key();
+    let spec = Arc::new(spec);
     let call = cluster.send_request(JOINER, Request::Submit { key, spec });
     cluster.run(200);
     cluster.resume_disk();

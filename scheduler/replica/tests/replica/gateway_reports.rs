@@ -35,7 +35,8 @@ fn succeeds(endpoint: &mut ReplicaEndpoint) {
 }
 
 fn fails(endpoint: &mut ReplicaEndpoint) {
-    (endpoint.failed, endpoint.ejections) = (1, 3);
+    endpoint.failed = 1;
+    endpoint.ejections = 3;
 }
 
 impl GatewayFixture {
@@ -323,7 +324,8 @@ fn update_on_full_cluster_releases_only_spare_replicas() {
         let update = fixture.submit("chat", (new, new), 1);
         for _ in 0..45 {
             fixture.advance(1, succeeds);
-            let (ready, min_ready) = (fixture.ready(), if completes { 2 } else { old });
+            let ready = fixture.ready();
+            let min_ready = if completes { 2 } else { old };
             assert!(ready.len() as u32 >= min_ready, "{old} to {new}: {ready:?}");
         }
         let updated = fixture

@@ -331,11 +331,10 @@ fn check_operation(
     cluster.run_agents(2);
     cluster.policy_paused = true;
     let before = cluster.state().jobs.clone();
-    let leaves = Vec::from_iter(
-        before
-            .values()
-            .filter(|job| job.array.is_none() && job.service.is_none()),
-    );
+    let leaves: Vec<_> = before
+        .values()
+        .filter(|job| job.array.is_none() && job.service.is_none())
+        .collect();
     assert!(
         !leaves.is_empty() && leaves.iter().all(|job| job.state() == state),
         "{case}: {leaves:?}"

@@ -99,19 +99,18 @@ impl ReplicaCluster {
     fn placements(&mut self, job: JobId) -> String {
         self.run_agents(3);
         let state = self.state();
-        let mut placements = Vec::from_iter(
-            state
-                .with_children(&state.jobs[&job])
-                .iter()
-                .filter_map(|id| {
-                    let job = &state.jobs[id];
-                    Some(format!(
-                        "{}/{}",
-                        job.spec.queue,
-                        state.nodes[&job.attempt.as_ref()?.tasks[0].placement.node].name()
-                    ))
-                }),
-        );
+        let mut placements: Vec<_> = state
+            .with_children(&state.jobs[&job])
+            .iter()
+            .filter_map(|id| {
+                let job = &state.jobs[id];
+                Some(format!(
+                    "{}/{}",
+                    job.spec.queue,
+                    state.nodes[&job.attempt.as_ref()?.tasks[0].placement.node].name()
+                ))
+            })
+            .collect();
         placements.dedup();
         placements.join(" ")
     }
@@ -611,11 +610,13 @@ fn equal_environments_are_stored_once_and_freed_with_their_last_job() {
             SecretValue(vec![number]),
         ])
     };
-    let jobs = Vec::from_iter((0..50).map(|number| {
-        let mut script = spec("script");
-        Arc::make_mut(script.batch.as_mut().unwrap()).payload = payload(number);
-        cluster.submit(cluster.leader(), script)
-    }));
+    let jobs: Vec<_> = (0..50)
+        .map(|number| {
+            let mut script = spec("script");
+            Arc::make_mut(script.batch.as_mut().unwrap()).payload = payload(number);
+            cluster.submit(cluster.leader(), script)
+        })
+        .collect();
     let bytes = codec::encode_state(cluster.state());
     assert!(bytes.len() < 80_000, "{}", bytes.len());
     let state = codec::decode_state(&bytes).unwrap();

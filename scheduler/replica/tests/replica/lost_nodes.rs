@@ -300,7 +300,9 @@ fn policy_enabled_during_a_round_gets_another_round() {
         panic!("{:?}", cluster.unanswered_rounds);
     };
     let plan = Some(Box::default());
-    (cluster.inputs).push_back((leader, Input::PolicyAnswer { round, plan }));
+    cluster
+        .inputs
+        .push_back((leader, Input::PolicyAnswer { round, plan }));
     cluster.run(1_000);
     assert_eq!(cluster.unanswered_rounds, [round, round + 1]);
 }

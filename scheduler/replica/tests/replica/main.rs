@@ -89,7 +89,8 @@ fn job_submitted_through_follower_runs_to_completion() {
 #[test]
 fn submission_key_is_idempotent_across_masters() {
     let mut cluster = ReplicaCluster::new(3);
-    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let follower = cluster.follower();
     let key = cluster.submission_key();
     let request = Request::Submit {
         key,
@@ -123,7 +124,8 @@ fn submission_key_is_idempotent_across_masters() {
 #[test]
 fn calls_survive_the_loss_of_the_leader() {
     let mut cluster = ReplicaCluster::new(3);
-    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let follower = cluster.follower();
     let key = cluster.submission_key();
     let submission = cluster.send_request(
         follower,
@@ -504,7 +506,8 @@ fn cancel_stops_tasks_and_ends_job() {
 #[test]
 fn joining_master_replaces_another_and_becomes_voter() {
     let mut cluster = ReplicaCluster::new(3);
-    let (leader, old) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let old = cluster.follower();
     let info = MasterInfo {
         address: "127.0.0.1:7700".into(),
     };
@@ -643,7 +646,8 @@ fn unhealthy_node_drains_until_it_recovers_and_other_drains_persist() {
     drain(&mut cluster, None);
     assert_eq!(send_event(&mut cluster, host(None)), ready);
     let hook = berth_types::NodeHook::Epilog;
-    let (key, reason) = (task_key(JobId(3), 1, 0), "exit code 1".to_owned());
+    let key = task_key(JobId(3), 1, 0);
+    let reason = "exit code 1".to_owned();
     let failed = TaskEvent::HookFailed { key, hook, reason };
     assert_eq!(
         send_event(&mut cluster, failed),
@@ -700,7 +704,8 @@ fn new_node_fields_are_recorded_once_all_masters_are_upgraded() {
     };
     cluster.connect_as(1, spec, 7, Vec::new());
     let heartbeat = |cluster: &mut ReplicaCluster| {
-        let (session, report) = (1, AgentReport::default());
+        let session = 1;
+        let report = AgentReport::default();
         let master = cluster.leader();
         let input = Input::AgentReport { session, report };
         cluster.inputs.push_back((master, input));

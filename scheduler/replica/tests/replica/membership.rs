@@ -25,7 +25,9 @@ fn expect_accepted(cluster: &mut ReplicaCluster, request: Request) -> String {
 #[track_caller]
 fn assert_voters(cluster: &mut ReplicaCluster, last: u64, removed: &[MasterId]) {
     cluster.run(4_000);
-    let expected = Vec::from_iter((1..=last).filter(|id| !removed.contains(&MasterId(*id))));
+    let expected: Vec<_> = (1..=last)
+        .filter(|id| !removed.contains(&MasterId(*id)))
+        .collect();
     assert_eq!(
         cluster.replicas[&cluster.leader()]
             .status()
@@ -41,7 +43,7 @@ fn assert_voters(cluster: &mut ReplicaCluster, last: u64, removed: &[MasterId]) 
 fn all_masters_are_replaced_at_once_the_leader_included() {
     for count in [1, 3] {
         let mut cluster = ReplicaCluster::new(count);
-        let old = Vec::from_iter((1..=count).map(MasterId));
+        let old: Vec<_> = (1..=count).map(MasterId).collect();
         for id in &old {
             expect_accepted(&mut cluster, add_request(id.0 + count, Some(*id)));
         }
@@ -57,7 +59,8 @@ fn replacement_finishes_whenever_the_leader_dies() {
     for after_ms in (20..700).step_by(60) {
         for choose in [ReplicaCluster::leader, ReplicaCluster::follower] {
             let mut cluster = ReplicaCluster::new(3);
-            let (leader, old) = (cluster.leader(), choose(&cluster));
+            let leader = cluster.leader();
+            let old = choose(&cluster);
             cluster.add_master(MasterId(4), None);
             cluster.send_request(leader, add_request(4, Some(old)));
             cluster.run(after_ms);

@@ -105,7 +105,9 @@ fn reboot_completes_only_when_all_gpus_respond() {
         );
     };
     boot(&mut cluster, 1);
-    let (name, at_once, evict) = ("n1".into(), 1, false);
+    let name = "n1".into();
+    let at_once = 1;
+    let evict = false;
     let change = NodeChange::Reboot { at_once, evict };
     cluster.request(cluster.leader(), Request::ChangeNode { name, change });
     send_events(&mut cluster, 1, Vec::new());

@@ -24,7 +24,8 @@ impl ReplicaCluster {
 
     /// The jobs of all pages, and how many records each page has visited.
     pub(crate) fn list_all_pages(&mut self, mut filter: JobFilter) -> (Vec<JobId>, Vec<u64>) {
-        let (mut ids, mut costs) = (Vec::new(), Vec::new());
+        let mut ids = Vec::new();
+        let mut costs = Vec::new();
         loop {
             let read = self.confirmed_read(Request::ListJobs(filter.clone()));
             let before = visit_count();
@@ -56,7 +57,8 @@ impl ReplicaCluster {
             if n % 291 < 2 {
                 spec.user = "bob".into();
             }
-            let (key, spec) = (cluster.submission_key(), Arc::new(spec));
+            let key = cluster.submission_key();
+            let spec = Arc::new(spec);
             cluster.send_request(cluster.leader(), Request::Submit { key, spec });
         }
         cluster.run(100);
@@ -121,7 +123,7 @@ fn pages_match_a_full_scan() {
     }
     for mut filter in filters {
         let matches = |id: &JobId| query::matches(&filter, &state.jobs[id]);
-        let newest_first = Vec::from_iter(state.jobs.keys().rev().copied().filter(matches));
+        let newest_first: Vec<_> = state.jobs.keys().rev().copied().filter(matches).collect();
         assert_eq!(
             cluster.list_all_pages(filter.clone()).0,
             newest_first,
@@ -134,11 +136,10 @@ fn pages_match_a_full_scan() {
             element.map_or(key.job, |element| element.array)
         });
         let mut seen = std::collections::BTreeSet::new();
-        let in_queue_order = Vec::from_iter(
-            pending
-                .chain(state.jobs.keys().copied())
-                .filter(|id| matches(id) && seen.insert(*id)),
-        );
+        let in_queue_order: Vec<_> = pending
+            .chain(state.jobs.keys().copied())
+            .filter(|id| matches(id) && seen.insert(*id))
+            .collect();
         filter.in_queue_order = true;
         assert_eq!(
             cluster.list_all_pages(filter.clone()).0,

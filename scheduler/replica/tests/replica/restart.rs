@@ -19,10 +19,8 @@ fn recorded_times_survive_an_upgrade_after_some_days() {
             Arc::make_mut(&mut stored.rollout).since_ms = stored.time_ms;
             cluster.restart_from(&stored, present, 1);
 
-            let (state, case) = (
-                cluster.state(),
-                format!("version {version}, {present} of {masters}"),
-            );
+            let state = cluster.state();
+            let case = format!("version {version}, {present} of {masters}");
             assert_eq!(
                 state.jobs[&job].submitted_ms, stored.jobs[&job].submitted_ms,
                 "{case}"
@@ -90,7 +88,8 @@ fn violated_invariant_pauses_planning_by_default() {
 #[test]
 fn largest_scripts_are_paged_and_resealed_through_a_follower() {
     let mut cluster = ReplicaCluster::new(3);
-    let (follower, mut spec) = (cluster.follower(), gang(1));
+    let follower = cluster.follower();
+    let mut spec = gang(1);
     let payload = |key: u8| SecretValue(vec![key; berth_types::slurm_job::MAX_PAYLOAD_BYTES]);
     spec.batch = Some(Arc::new(BatchSpec {
         payload: payload(1),
@@ -105,7 +104,8 @@ fn largest_scripts_are_paged_and_resealed_through_a_follower() {
             panic!("no scripts");
         };
         assert_eq!((page.len(), page[0].job), (1, job));
-        (page[0].sealed, after) = (payload(2), job);
+        page[0].sealed = payload(2);
+        after = job;
         cluster.request(follower, Request::ResealScript(page.remove(0)));
         let state = cluster.replicas[&follower].state();
         assert_eq!(state.script_payload_of(&state.jobs[&job]), Some(payload(2)));

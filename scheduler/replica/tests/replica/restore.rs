@@ -147,7 +147,8 @@ fn orphan_keeps_its_gpus_across_leaders_until_cancelled() {
 
 #[test]
 fn job_started_after_backup_runs_once_and_resumes_from_its_checkpoint() {
-    let (mut cluster, job) = (restored_cluster(vec![gang(1)], false), JobId(1));
+    let mut cluster = restored_cluster(vec![gang(1)], false);
+    let job = JobId(1);
     cluster.reconnect_node(1, Vec::new());
     cluster.reconnect_node(2, vec![(task_key(job, 1, 0), running())]);
     assert_eq!(cluster.take_orders(), (vec![], vec![]));
@@ -180,7 +181,8 @@ fn job_started_after_backup_runs_once_and_resumes_from_its_checkpoint() {
 
 #[test]
 fn later_attempt_replaces_backed_up_one_and_ends_with_its_last_task() {
-    let (mut cluster, job) = (restored_cluster(vec![gang(2)], true), JobId(1));
+    let mut cluster = restored_cluster(vec![gang(2)], true);
+    let job = JobId(1);
     cluster.reconnect_node(1, vec![(task_key(job, 3, 0), exit(0))]);
     cluster.reconnect_node(2, vec![(task_key(job, 3, 1), running())]);
     assert_eq!(
@@ -215,7 +217,8 @@ fn array_element_created_after_backup_keeps_running_and_is_counted() {
 
 #[test]
 fn orphan_beyond_id_gap_raises_next_id_and_holds_all_gpus_of_older_agent() {
-    let (mut cluster, high_id) = (restored_cluster(Vec::new(), false), JobId(5_000));
+    let mut cluster = restored_cluster(Vec::new(), false);
+    let high_id = JobId(5_000);
     cluster.connect(1, "n1", 7, vec![(task_key(high_id, 1, 0), running())]);
     let drain = Some(NodeDrain {
         reason: "gone".into(),
@@ -253,7 +256,8 @@ fn silent_node_delays_planning_for_ten_minutes() {
 
 #[test]
 fn node_added_after_backup_can_report_before_its_job_restarts() {
-    let (mut cluster, job) = (restored_cluster(vec![gang(1)], false), JobId(1));
+    let mut cluster = restored_cluster(vec![gang(1)], false);
+    let job = JobId(1);
     cluster.replicas.remove(&cluster.leader());
     while !cluster
         .replicas
@@ -289,7 +293,8 @@ fn orphan_accepts_steps_and_release_once_its_node_reports() {
             vec![ORPHAN],
         ),
     ] {
-        let (job, user) = (ORPHAN, "bob".into());
+        let job = ORPHAN;
+        let user = "bob".into();
         cluster.request(cluster.leader(), Request::ChangeJob { job, change, user });
         assert_eq!(cluster.take_orders(), (vec![], stopped));
         assert_eq!(cluster.state().job(ORPHAN).unwrap().steps().count(), 1);
@@ -314,7 +319,12 @@ fn silent_node_is_lost_once_operator_evicts_its_jobs() {
             },
         );
         cluster.run(30_000);
-        let lost = Vec::from_iter(cluster.state().nodes.values().map(|node| node.lost));
+        let lost: Vec<_> = cluster
+            .state()
+            .nodes
+            .values()
+            .map(|node| node.lost)
+            .collect();
         assert_eq!(lost, [false, evict]);
     }
 }
@@ -324,7 +334,7 @@ fn starting_attempt_unknown_to_agents_gets_new_epoch() {
     let mut cluster = restored_cluster(vec![gang(2)], true);
     cluster.reconnect_node(1, Vec::new());
     cluster.reconnect_node(2, Vec::new());
-    let launched = Vec::from_iter((0..20).flat_map(|_| cluster.take_orders().0));
+    let launched: Vec<_> = (0..20).flat_map(|_| cluster.take_orders().0).collect();
     assert_eq!(launched.len(), 2, "{launched:?}");
     assert!(
         launched

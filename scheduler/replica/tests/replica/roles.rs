@@ -124,7 +124,8 @@ fn trainers_wait_for_the_server_and_the_job_ends_without_it() {
 fn gang_sees_other_groups_unless_its_launcher_reads_the_peer_list() {
     fn without_roles(spec: &mut JobSpec) {
         spec.groups.iter_mut().for_each(|group| group.role = None);
-        (spec.groups[0].gang, spec.groups[0].resources.ports) = (false, 1);
+        spec.groups[0].gang = false;
+        spec.groups[0].resources.ports = 1;
     }
     let tasks = take_launches(&mut start_job(without_roles).0, 1);
     assert_eq!(tasks[1].world_size, 2);
@@ -199,7 +200,9 @@ fn new_leader_awaits_readiness_report_before_timing_out_server() {
 fn independent_servers_are_all_awaited_and_a_crash_restarts_all_roles() {
     let (mut cluster, job) = start_job(|spec| {
         let server = &mut spec.groups[0];
-        (server.gang, server.min_workers, server.max_workers) = (false, 2, 2);
+        server.gang = false;
+        server.min_workers = 2;
+        server.max_workers = 2;
     });
     report_readiness(&mut cluster, 1, task_key(job, 1, 0), READY);
     let [first, second] = take_launches(&mut cluster, 1).try_into().unwrap();

@@ -97,10 +97,8 @@ impl SweepFixture {
         self.copy = *node;
         assert_ne!(self.copy, self.original);
         assert_eq!(launch.key, self.straggler());
-        let (launch, copy_dir) = (
-            launch,
-            format!("/shared/job-{}/copy-of-3/epoch-1", self.job),
-        );
+        let launch = launch;
+        let copy_dir = format!("/shared/job-{}/copy-of-3/epoch-1", self.job);
         assert_eq!((&launch.checkpoint_dir, launch.master_port), (&copy_dir, 0));
         assert_eq!(launch.env.get("BERTH_COPY").map(String::as_str), Some("1"));
         assert_eq!(
@@ -131,7 +129,9 @@ fn original_is_stopped_when_copy_finishes_first() {
     sweep.start_copy();
     let reason = sweep.events("job.copied").concat();
     assert!(reason.contains("3 of 4 tasks took"), "{reason}");
-    let (straggler, original, copy) = (sweep.straggler(), sweep.original, sweep.copy);
+    let straggler = sweep.straggler();
+    let original = sweep.original;
+    let copy = sweep.copy;
     sweep.take_directive(original);
     sweep.cluster.report(copy, straggler, exit(0));
     assert_eq!(sweep.take_directive(copy).forget, [straggler]);
@@ -149,7 +149,9 @@ fn original_is_stopped_when_copy_finishes_first() {
 fn copy_is_stopped_when_original_finishes_first() {
     let mut sweep = SweepFixture::start();
     sweep.start_copy();
-    let (straggler, original, copy) = (sweep.straggler(), sweep.original, sweep.copy);
+    let straggler = sweep.straggler();
+    let original = sweep.original;
+    let copy = sweep.copy;
     sweep.cluster.report(original, straggler, exit(0));
     let directive = sweep.take_directive(copy);
     assert_eq!(
@@ -173,7 +175,8 @@ fn copy_yields_to_pending_job() {
     let master = sweep.cluster.leader();
     let large = sweep.cluster.submit(master, gang(5));
     sweep.advance(3_000);
-    let (straggler, copy) = (sweep.straggler(), sweep.copy);
+    let straggler = sweep.straggler();
+    let copy = sweep.copy;
     assert_eq!(sweep.take_directive(copy).stop_tasks, [straggler]);
     sweep.cluster.report(copy, straggler, exit(143));
     assert_eq!(sweep.cluster.job(large).state, JobState::Starting);
@@ -196,7 +199,8 @@ fn lagging_task_is_not_reported_as_hung() {
             full_inventory: false,
             events: vec![TaskEvent::Progress { key, progress }],
         };
-        let (master, session) = (sweep.cluster.leader(), sweep.original);
+        let master = sweep.cluster.leader();
+        let session = sweep.original;
         let input = Input::AgentReport { session, report };
         sweep.cluster.inputs.push_back((master, input));
         sweep.advance(1_000);

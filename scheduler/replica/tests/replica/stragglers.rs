@@ -335,7 +335,8 @@ fn straggler_time_is_recorded_in_ledger() {
 #[test]
 fn node_that_slows_two_jobs_becomes_suspect() {
     let configure = |spec: &mut JobSpec| {
-        (spec.groups[0].min_workers, spec.groups[0].max_workers) = (3, 3);
+        spec.groups[0].min_workers = 3;
+        spec.groups[0].max_workers = 3;
         spec.restart.cure_slow = Some(false);
     };
     let mut training = TrainingFixture::start(configure);

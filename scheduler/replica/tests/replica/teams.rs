@@ -208,10 +208,8 @@ fn user_in_several_teams_must_name_one_or_have_a_default() {
 fn config_change_is_atomic() {
     let mut cluster = ReplicaCluster::with_teams("job");
     cluster.try_submit(spec("job")).unwrap();
-    let (before, revision) = (
-        query::site_config(cluster.state()),
-        cluster.state().teams.revision,
-    );
+    let before = query::site_config(cluster.state());
+    let revision = cluster.state().teams.revision;
     type Change = fn(&mut SiteConfig);
     let changes: [(Change, _, _); 4] = [
         (
@@ -337,11 +335,9 @@ fn script_gets_default_cpus_and_memory_per_gpu() {
     let mut cluster = ReplicaCluster::for_all_kinds();
     cluster.configure(|config| {
         let limits = &mut config.queues.entry("default".into()).or_default().limits;
-        (
-            limits.cpus_per_gpu,
-            limits.mem_per_gpu_bytes,
-            limits.mem_per_cpu_bytes,
-        ) = (3, 100, 7);
+        limits.cpus_per_gpu = 3;
+        limits.mem_per_gpu_bytes = 100;
+        limits.mem_per_cpu_bytes = 7;
     });
     for (gpus_per_node, cpus_per_task, expected) in [
         (2, 0, (6_000, 200)),
@@ -404,7 +400,8 @@ fn second_component_obeys_state_and_limits_of_its_queue() {
     let with_second_in = |queue: &str| {
         let mut script = spec("script");
         let mut second = script.groups[0].clone();
-        (second.name, second.resources.milligpu) = ("second".into(), 0);
+        second.name = "second".into();
+        second.resources.milligpu = 0;
         script.groups.push(second);
         let names = ["", queue].map(|queue| berth_types::ComponentNames {
             queue: queue.into(),

@@ -75,7 +75,8 @@ impl Transition<'_> {
 
 /// A start with only the GPUs that each worker holds, if [those differ](JobSpec::uneven_gpus).
 fn trim_surplus_gpus(state: &State, start: &JobStart) -> Option<JobStart> {
-    let (spec, mut trimmed) = (&state.job(start.job)?.spec, None);
+    let spec = &state.job(start.job)?.spec;
+    let mut trimmed = None;
     for (index, group) in (0..).zip(&spec.groups) {
         let Some(gpus) = spec.uneven_gpus(group) else {
             continue;
@@ -177,14 +178,15 @@ fn check_node_reservations(
         .values()
         .filter(|reservation| state.is_excluded_by(reservation, &job.spec, state.time_ms));
     let node = placement.node;
-    match excluding.any(|reservation| {
+    if excluding.any(|reservation| {
         state
             .nodes
             .get(&node)
             .is_some_and(|node| reservation.covers(node.name()))
     }) {
-        true => Err(PlanError::NodeUnavailable(node)),
-        false => Ok(()),
+        Err(PlanError::NodeUnavailable(node))
+    } else {
+        Ok(())
     }
 }
 
@@ -280,7 +282,8 @@ fn check_startable<'a>(
         return Err(PlanError::NotPending(job));
     }
     if state.next_epoch(record) != Some(start.epoch) {
-        let (newest, epoch) = (record.epoch, start.epoch);
+        let newest = record.epoch;
+        let epoch = start.epoch;
         return Err(PlanError::WrongEpoch { job, epoch, newest });
     }
     if record.not_before_ms > state.time_ms {

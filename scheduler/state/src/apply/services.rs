@@ -125,7 +125,9 @@ impl Transition<'_> {
     }
 
     fn change_desired(&mut self, id: JobId, (before, desired): (u32, u32), reason: &str) {
-        if let Some(service) = self.service_mut(id).filter(|_| desired != before) {
+        if let Some(service) = self.service_mut(id)
+            && desired != before
+        {
             service.desired = desired;
             let text = format!(
                 "goes from {before} to {desired} replicas: {}",
@@ -143,10 +145,8 @@ impl Transition<'_> {
         user: &str,
     ) -> Result<(), Rejection> {
         let job = self.require_job(id)?;
-        let (mut spec, desired) = (
-            JobSpec::clone(&job.spec),
-            job.service.as_ref().map(|service| service.desired),
-        );
+        let mut spec = JobSpec::clone(&job.spec);
+        let desired = job.service.as_ref().map(|service| service.desired);
         let (Some(service), Some(desired)) = (spec.service.as_mut().map(Arc::make_mut), desired)
         else {
             return Err(Rejection::NotAService(id));
@@ -214,7 +214,8 @@ impl Transition<'_> {
             .replica
             .as_ref()
             .ok_or(Rejection::NotAService(replica))?;
-        let (id, is_serving) = (status.service, job.is_serving());
+        let id = status.service;
+        let is_serving = job.is_serving();
         let job = self.require_job(id)?;
         // The minimum of a version that is being replaced does not hold up its successor.
         let newest = self
@@ -224,9 +225,12 @@ impl Transition<'_> {
         let is_superseded = self.state.cluster_version >= RELEASE_0_5
             && newest.is_some_and(|(newest, _)| newest.id != id);
         let releasable =
-            (job.service.as_ref().zip(job.spec.service.as_ref())).filter(|(service, spec)| {
-                is_serving && (is_superseded || service.desired > spec.min_replicas)
-            });
+            job.service
+                .as_ref()
+                .zip(job.spec.service.as_ref())
+                .filter(|(service, spec)| {
+                    is_serving && (is_superseded || service.desired > spec.min_replicas)
+                });
         if let Some((service, _)) = releasable {
             self.change_desired(
                 id,

@@ -10,7 +10,8 @@ pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport
         });
     }
     report.expect(derived.pending == state.pending, "PENDING_INDEX", || {
-        let (actual, expected) = (state.pending.len(), derived.pending.len());
+        let actual = state.pending.len();
+        let expected = derived.pending.len();
         format!("{actual} jobs in the pending index, {expected} jobs wait")
     });
     report.expect(derived.overtaken == state.overtaken, "PASSED_INDEX", || {
@@ -20,12 +21,14 @@ pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport
         derived.request_groups == state.request_groups,
         "PENDING_LINES",
         || {
-            let (actual, expected) = (state.request_groups.len(), derived.request_groups.len());
+            let actual = state.request_groups.len();
+            let expected = derived.request_groups.len();
             format!("{actual} lines of pending jobs are not the {expected} that there should be")
         },
     );
     report.expect(derived.active == state.active, "ACTIVE_INDEX", || {
-        let (actual, expected) = (state.active.len(), derived.active.len());
+        let actual = state.active.len();
+        let expected = derived.active.len();
         format!("{actual} jobs in the active index, {expected} have an attempt")
     });
     report.expect(
@@ -38,13 +41,16 @@ pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport
             job.task_counts == expected.task_counts,
             "TASK_COUNT",
             || {
-                let (id, actual, expected) = (job.id, job.task_counts, expected.task_counts);
+                let id = job.id;
+                let actual = job.task_counts;
+                let expected = expected.task_counts;
                 format!("job {id} counts its tasks as {actual:?} but should as {expected:?}")
             },
         );
     }
     report.expect(derived.queues == state.queues, "QUEUE_USE", || {
-        let (actual, expected) = (&state.queues, &derived.queues);
+        let actual = &state.queues;
+        let expected = &derived.queues;
         format!("what queues hold is recorded as {actual:?} but should be {expected:?}")
     });
     let overlap = state.pending.iter().find(|k| state.active.contains(&k.job));

@@ -25,13 +25,12 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         let (Some(attempt), Some(generation)) = (&job.attempt, job.generation()) else {
             continue;
         };
-        let ranks = Vec::from_iter(
-            generation
-                .members
-                .iter()
-                .chain(&generation.joining)
-                .chain(&generation.leaving),
-        );
+        let ranks: Vec<_> = generation
+            .members
+            .iter()
+            .chain(&generation.joining)
+            .chain(&generation.leaving)
+            .collect();
         let is_valid = BTreeSet::from_iter(&ranks).len() == ranks.len()
             && ranks
                 .iter()

@@ -18,12 +18,16 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
             continue;
         };
         let copies = state.speculative_milligpu(*id);
-        let allocated = (job.attempt.as_ref()).map(|attempt| attempt.allocated_milligpu() + copies);
+        let allocated = job
+            .attempt
+            .as_ref()
+            .map(|attempt| attempt.allocated_milligpu() + copies);
         let recorded = account.allocation.map(|allocation| allocation.milligpu);
         report.expect(allocated == recorded, "LEDGER_HELD", || {
             format!("job {id} holds {allocated:?} milli-GPUs, its account says {recorded:?}")
         });
-        let (classes, tasks) = (account.sum(), gpu_time_by_task(state, job, account));
+        let classes = account.sum();
+        let tasks = gpu_time_by_task(state, job, account);
         report.expect(classes == tasks, "LEDGER_SUM", || {
             format!("the tasks of job {id} held {tasks} milli-GPU-ms, its classes sum to {classes}")
         });
@@ -47,7 +51,9 @@ fn gpu_time_by_task(state: &State, job: &Job, account: &JobAccount) -> u64 {
     };
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
     let copies = state.speculations_of(job.id).map(|(_, copy)| &copy.task);
-    let live = (tasks.chain(copies)).filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }));
+    let live = tasks
+        .chain(copies)
+        .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }));
     live.fold(account.released, |sum, task| {
         let time = allocation
             .until_ms

@@ -6,7 +6,8 @@ use crate::State;
 use crate::reboot::RebootStage;
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
-    let (names, nodes) = (state.node_ids.len(), state.nodes.len());
+    let names = state.node_ids.len();
+    let nodes = state.nodes.len();
     report.expect(names == nodes, "NODE_NAME_TWICE", || {
         format!("{nodes} nodes have {names} names")
     });

@@ -9,13 +9,14 @@ use crate::State;
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for (id, nomination) in &state.nominations {
         let job = state.jobs.get(id);
-        let usable = job.is_some_and(|j| match nomination.joins {
-            true => {
+        let usable = job.is_some_and(|j| {
+            if nomination.joins {
                 j.generation()
                     .is_some_and(|generation| !generation.is_final)
                     && j.state() != JobState::Stopping
+            } else {
+                j.is_pending() || nomination.waits_for.contains(&(j.id, j.epoch))
             }
-            false => j.is_pending() || nomination.waits_for.contains(&(j.id, j.epoch)),
         });
         report.expect(usable && nomination.job == *id, "RESERVATION_JOB", || {
             format!("a place is kept for job {id}, which cannot start")

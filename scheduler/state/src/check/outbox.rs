@@ -6,7 +6,8 @@ use super::ViolationReport;
 use crate::{MAX_NOTIFICATIONS, State};
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
-    let (outbox, mut counted) = (&state.outbox, BTreeMap::<&str, u32>::new());
+    let outbox = &state.outbox;
+    let mut counted = BTreeMap::<&str, u32>::new();
     for (id, message) in &outbox.waiting {
         *counted.entry(&message.user).or_default() += 1;
         let is_valid = *id == message.id && *id <= outbox.last_id;

@@ -35,7 +35,8 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         && rollout.before.len() <= MAX_STAGES
         && sizes.max().unwrap_or(0) <= MAX_ARTIFACT_BYTES;
     report.expect(is_bounded, "POLICY_BOUNDS", || {
-        let (artifacts, before) = (rollout.artifacts.len(), rollout.before.len());
+        let artifacts = rollout.artifacts.len();
+        let before = rollout.before.len();
         format!("{artifacts} artifacts and {before} stages of the learned policy")
     });
 }

@@ -8,22 +8,21 @@ use crate::State;
 use crate::apply::MAX_UNFINISHED;
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
-    let (mut replicas, mut services) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeSet::new());
+    let mut replicas = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut services = BTreeSet::new();
     for (id, job) in &state.jobs {
         if let Some(replica) = &job.replica {
             replicas.entry(replica.service).or_default().insert(*id);
         }
         services.extend(job.service.as_ref().map(|_| *id));
     }
-    let indexed = BTreeSet::from_iter(state.services.values().flatten().copied());
+    let indexed: BTreeSet<_> = state.services.values().flatten().copied().collect();
     report.expect(indexed == services, "SERVICE_INDEX", || {
         format!("{indexed:?} are not {services:?}")
     });
     for job in services.iter().filter_map(|id| state.job(*id)) {
-        let (recorded, actual) = (
-            job.service.as_ref().map(|service| &service.replicas),
-            replicas.remove(&job.id),
-        );
+        let recorded = job.service.as_ref().map(|service| &service.replicas);
+        let actual = replicas.remove(&job.id);
         let holds = recorded == Some(&actual.unwrap_or_default()) && job.attempt.is_none();
         report.expect(holds, "SERVICE_REPLICAS", || {
             format!("service {} counts {recorded:?}", job.id)

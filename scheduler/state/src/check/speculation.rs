@@ -18,7 +18,8 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
             });
             continue;
         };
-        let (placement, source) = (&copy.task.placement, &original.placement);
+        let placement = &copy.task.placement;
+        let source = &original.placement;
         let is_valid_copy = placement.rank == *rank
             && placement.group == source.group
             && placement.node != source.node;

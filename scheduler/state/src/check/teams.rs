@@ -41,7 +41,10 @@ pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport
     }
     let mut summed = teams.clone();
     (summed.records, summed.sums) = Default::default();
-    (teams.charges.values()).for_each(|charge| summed.apply_charge(charge, true, 0));
+    teams
+        .charges
+        .values()
+        .for_each(|charge| summed.apply_charge(charge, true, 0));
     let sums = |record: &TeamRecord| {
         [
             &record.allocated,

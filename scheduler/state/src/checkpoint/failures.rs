@@ -56,7 +56,8 @@ pub struct FailureRates {
 
 impl FailureRates {
     pub fn new<'a>(nodes: impl Iterator<Item = &'a NodeReliability>, now_ms: u64) -> Self {
-        let (mut failures, mut uptime_s) = (0.0, 0.0);
+        let mut failures = 0.0;
+        let mut uptime_s = 0.0;
         for node in nodes {
             failures += f64::from(node.failures);
             uptime_s += seconds(node.total_uptime_ms(now_ms));
@@ -113,7 +114,8 @@ mod tests {
         let mut nodes = vec![observed(100, 1); 99];
         nodes.push(observed(100, 20));
         let rates = FailureRates::new(nodes.iter(), 0);
-        let (good, bad) = (rates.node_per_s(&nodes[0]), rates.node_per_s(&nodes[99]));
+        let good = rates.node_per_s(&nodes[0]);
+        let bad = rates.node_per_s(&nodes[99]);
         assert!(bad > 4.0 * good, "{bad} and {good}");
         assert!(rates.node_per_s(&NodeReliability::default()) > good);
     }

@@ -151,7 +151,8 @@ pub(super) fn decode_finished(bytes: &[u8]) -> Result<FinishedJob, CodecError> {
     let (mut job, mut rest) = decode_prefix::<FinishedJob>(FIXED, body, RECORD)?;
     if version == FINISHED_VERSIONS.end() {
         let (ledger, after) = decode_prefix::<GoodputLedger>(FIXED, rest, RECORD)?;
-        (job.ledger, rest) = (Some(ledger), after);
+        job.ledger = Some(ledger);
+        rest = after;
     }
     expect_end(rest, RECORD)?;
     Arc::make_mut(&mut job.job.spec).migrate_legacy_labels();
@@ -214,7 +215,8 @@ fn restore_part(state: &mut State, (number, bytes): StatePart) -> Result<(), Cod
         NODE_RELIABILITY => state.node_reliability = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
         COPIES => {
             let (copies, stores): (StandaloneMap<_, _>, StandaloneMap<_, _>) = decode_part(&bytes)?;
-            (state.checkpoint_copies, state.copy_stores) = (copies.0, stores.0);
+            state.checkpoint_copies = copies.0;
+            state.copy_stores = stores.0;
         }
         ROLLOUT => state.rollout = Arc::new(decode_part(&bytes)?),
         SPECULATIONS => state.speculations = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,

@@ -117,7 +117,8 @@ impl GpuTrends {
         let peers = self.newest.values();
         let peers =
             peers.filter(|other| is_busy(other) && context.are_peers(reading.gpu, other.gpu));
-        let (mut temps, mut clocks) = (Vec::new(), Vec::new());
+        let mut temps = Vec::new();
+        let mut clocks = Vec::new();
         for peer in peers {
             temps.extend(peer.temp_c);
             clocks.extend(peer.sm_mhz);

@@ -224,7 +224,8 @@ impl SignHistory {
         }
         self.max_lanes = self.max_lanes.max(reading.pcie_width.unwrap_or(0));
         // An idle card may give up lanes to save power.
-        if let Some(width) = reading.pcie_width.filter(|_| reading.util_pct != Some(0))
+        if let Some(width) = reading.pcie_width
+            && reading.util_pct != Some(0)
             && width < self.max_lanes
         {
             let text = format!("{width} of {} PCIe lanes in use", self.max_lanes);

@@ -336,7 +336,8 @@ impl HealthRecord {
         self.evidence.retain(|note| note.text != text);
         self.log_evidence(text, now_ms);
         self.score = self.score(now_ms).max(SUSPECT_POINTS);
-        (self.score_ms, self.warned_ms) = (now_ms, now_ms);
+        self.score_ms = now_ms;
+        self.warned_ms = now_ms;
         if self.stage != HealthStage::Healthy {
             return HealthEffect::None;
         }
@@ -611,7 +612,8 @@ impl HealthRecord {
 }
 
 pub(super) fn forecast_text(per_mille: u32, text: &str) -> String {
-    let (percent, tenth) = (per_mille / 10, per_mille % 10);
+    let percent = per_mille / 10;
+    let tenth = per_mille % 10;
     format!("will probably fail soon ({percent}.{tenth} % a day): {text}")
 }
 

@@ -39,7 +39,10 @@ pub struct HealthRules {
 impl HealthRules {
     /// The names of all soft signs.
     pub fn names() -> impl Iterator<Item = &'static str> {
-        (SOFT_SIGNS.iter().map(|(_, name)| *name)).chain([FORECAST, INFINIBAND])
+        SOFT_SIGNS
+            .iter()
+            .map(|(_, name)| *name)
+            .chain([FORECAST, INFINIBAND])
     }
 
     /// Returns rules under which every sign counts as hard evidence.
@@ -63,9 +66,10 @@ impl HealthRules {
             }
             _ => return Some(evidence),
         };
-        match self.quarantine_on.contains(name) {
-            true => Some(evidence),
-            false => (!self.ignore.contains(name)).then_some(HealthEvidence::Warning { text }),
+        if self.quarantine_on.contains(name) {
+            Some(evidence)
+        } else {
+            (!self.ignore.contains(name)).then_some(HealthEvidence::Warning { text })
         }
     }
 }

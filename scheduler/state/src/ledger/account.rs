@@ -139,7 +139,8 @@ impl JobAccount {
         let saved_ms = done_ms.saturating_add(record.save_ms).min(end_ms);
         settled.extend(self.settle_range(0, done_ms, TimeClass::Productive));
         settled.extend(self.settle_range(done_ms, saved_ms, TimeClass::Checkpoint));
-        (self.safe_step, self.safe_ms) = (record.step, saved_ms.max(done_ms));
+        self.safe_step = record.step;
+        self.safe_ms = saved_ms.max(done_ms);
         self.stage = AttemptStage::Working;
         settled
     }
@@ -172,7 +173,9 @@ impl JobAccount {
         let mut settled = self.accrue(now_ms);
         let since_ms = since_ms.max(self.safe_ms);
         let time_ms = now_ms.saturating_sub(since_ms);
-        if let Some(allocation) = self.allocation.filter(|_| time_ms > 0) {
+        if let Some(allocation) = self.allocation
+            && time_ms > 0
+        {
             let part = u128::from(allocation.milligpu) * u128::from(lost_ms.min(time_ms));
             let milligpu = u64::try_from(part / u128::from(time_ms)).unwrap_or(allocation.milligpu);
             let waited = self.open.take(since_ms, now_ms, milligpu);
@@ -238,9 +241,10 @@ impl JobAccount {
     /// redone.
     pub fn end(&mut self, is_productive: bool) -> Vec<SettledTime> {
         self.allocation = None;
-        match is_productive {
-            true => self.settle_open(TimeClass::Productive),
-            false => Vec::new(),
+        if is_productive {
+            self.settle_open(TimeClass::Productive)
+        } else {
+            Vec::new()
         }
     }
 

@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn aligned_spans_sum_to_their_exact_time() {
-        let (mut periods, hours) = (UsageHistory::default(), 24 * 2_000);
+        let mut periods = UsageHistory::default();
+        let hours = 24 * 2_000;
         for hour in 0..hours {
             periods.add(
                 0,

@@ -74,7 +74,8 @@ impl GpuTimeSpan {
 
     /// True if `next` follows directly at the same rate.
     fn is_continued_by(&self, next: &Self) -> bool {
-        let (length, next_length) = (self.length_ms(), next.length_ms());
+        let length = self.length_ms();
+        let next_length = next.length_ms();
         let rate = u128::from(self.amount) * u128::from(next_length);
         self.to_ms == next.from_ms && rate == u128::from(next.amount) * u128::from(length)
     }

@@ -130,7 +130,8 @@ fn per_node_error(
     (i, group): (usize, &GroupSpec),
     capacity: u64,
 ) -> Option<ValidationError> {
-    let (per_node, needed) = (group.resources.per_node, u64::from(group.min_workers));
+    let per_node = group.resources.per_node;
+    let needed = u64::from(group.min_workers);
     let mut packed = Some(group)
         .filter(|_| per_node > 0 && capacity < needed)?
         .clone();
@@ -235,7 +236,8 @@ fn total_capacity_errors(state: &State, spec: &JobSpec) -> Vec<ValidationError> 
     };
     let mut compare = |needed: u64, available: u64, describe: &dyn Fn(u64) -> String| {
         if needed > available {
-            let (needed, available) = (describe(needed), describe(available));
+            let needed = describe(needed);
+            let available = describe(available);
             let text =
                 format!("all groups together need {needed}, and the cluster has {available}");
             errors.push(ValidationError::new(

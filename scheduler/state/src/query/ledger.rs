@@ -20,7 +20,9 @@ pub fn job_ledger(state: &State, job: JobId, now_ms: u64) -> JobLedger {
         classes: account.provisional(now_ms).0,
         // A pending job has already lost its open work.
         unsaved: account.allocation.map_or(0, |_| account.unsaved(now_ms)),
-        borrowed: (state.job(job).and_then(|job| job.borrowed.as_ref()))
+        borrowed: state
+            .job(job)
+            .and_then(|job| job.borrowed.as_ref())
             .map_or(0, |borrowed| borrowed.total_until(now_ms)),
     }
 }
@@ -70,7 +72,8 @@ pub fn goodput_report(state: &State, last_ms: u64, now_ms: u64) -> GoodputReport
             sum.add(&time);
         }
     }
-    let mut rows: Vec<GoodputRow> = (sums.into_iter())
+    let mut rows: Vec<GoodputRow> = sums
+        .into_iter()
         .filter(|(key, classes)| classes.total() > 0 || used.contains_key(key))
         .map(|((queue, user), classes)| GoodputRow {
             queue: queue.to_owned(),
@@ -100,11 +103,14 @@ fn key_usage(state: &State, first_hour: u64) -> Vec<KeyUsage> {
     for ((_, service, key), tokens) in state.hours.keys.range(from..) {
         sums.entry((service, key)).or_default().add(tokens);
     }
-    let mut rows = Vec::from_iter(sums.into_iter().map(|((service, key), tokens)| KeyUsage {
-        service: service.clone(),
-        key: key.to_owned(),
-        tokens,
-    }));
+    let mut rows: Vec<_> = sums
+        .into_iter()
+        .map(|((service, key), tokens)| KeyUsage {
+            service: service.clone(),
+            key: key.to_owned(),
+            tokens,
+        })
+        .collect();
     rows.sort_by_key(|row| Reverse(row.tokens.requests));
     rows
 }

@@ -110,7 +110,8 @@ fn in_direction<'s>(
 
 /// The union of two sorted sequences.
 fn merge<'s>(left: JobIter<'s>, right: JobIter<'s>, newest_first: bool) -> JobIter<'s> {
-    let (mut left, mut right) = (left.peekable(), right.peekable());
+    let mut left = left.peekable();
+    let mut right = right.peekable();
     Box::new(std::iter::from_fn(move || {
         let heads = left
             .peek()
@@ -171,7 +172,9 @@ pub fn list_in_queue_order<'s>(
     limit: usize,
 ) -> (Vec<&'s Arc<Job>>, Option<JobListCursor>) {
     let (source, size) = CandidateSet::smallest(state, filter);
-    let (mut found, mut seen, needed) = (Vec::new(), BTreeSet::new(), limit.saturating_add(1));
+    let mut found = Vec::new();
+    let mut seen = BTreeSet::new();
+    let needed = limit.saturating_add(1);
     // An array takes the position of its next element.
     let listed = |job: &'s Arc<Job>| match job.element.filter(|_| filter.array.is_none()) {
         Some(element) => state.job(element.array),

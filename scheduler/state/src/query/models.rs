@@ -37,21 +37,23 @@ fn resolve_labels(
 ) {
     for requested in std::mem::take(&mut resources.gpu_types) {
         let labelled = state.shapes.keys().filter(|shape| {
-            (shape.labels.get(TYPE_LABEL))
+            shape
+                .labels
+                .get(TYPE_LABEL)
                 .is_some_and(|label| label.eq_ignore_ascii_case(&requested))
         });
-        let models = BTreeSet::from_iter(
-            labelled
-                .flat_map(|shape| shape.gpus.keys())
-                .map(|(model, _)| model.clone()),
-        );
-        match models.is_empty()
+        let models: BTreeSet<_> = labelled
+            .flat_map(|shape| shape.gpus.keys())
+            .map(|(model, _)| model.clone())
+            .collect();
+        if models.is_empty()
             || available
                 .iter()
                 .any(|(model, _)| gpu_model::is_same(&requested, model))
         {
-            true => resources.gpu_types.push(requested),
-            false => resources.gpu_types.extend(models),
+            resources.gpu_types.push(requested)
+        } else {
+            resources.gpu_types.extend(models)
         }
     }
 }
@@ -100,7 +102,10 @@ fn resolve_names(resources: &mut WorkerResources, available: &BTreeSet<(&str, u6
             implied.filter(|_| same_model.is_empty() || same_model.iter().any(|(_, mem)| *mem > 0));
         memory = memory.and_then(|min_bytes| Some(min_bytes.min(implied?)));
     }
-    if let Some(min_bytes) = memory.filter(|_| !types.is_empty() && resources.gpu_mem_bytes == 0) {
+    if let Some(min_bytes) = memory
+        && !types.is_empty()
+        && resources.gpu_mem_bytes == 0
+    {
         resources.gpu_mem_bytes = min_bytes;
     }
     resources.gpu_types = types;

@@ -46,19 +46,18 @@ fn pod_job(state: &State, job: &Job) -> Option<PodJob> {
     let pods = job.spec.pods.as_deref()?;
     let groups = job.spec.groups.iter();
     let requests = groups.flat_map(|group| (0..group.min_workers).map(|_| &group.resources));
-    let mut tasks =
-        Vec::from_iter(
-            pods.members
-                .iter()
-                .zip(requests)
-                .map(|(pod, request)| PodTask {
-                    pod: pod.clone(),
-                    millicpu: request.millicpu,
-                    mem_bytes: request.mem_bytes,
-                    slice_milligpu: request.slice_milligpu,
-                    ..PodTask::default()
-                }),
-        );
+    let mut tasks: Vec<_> = pods
+        .members
+        .iter()
+        .zip(requests)
+        .map(|(pod, request)| PodTask {
+            pod: pod.clone(),
+            millicpu: request.millicpu,
+            mem_bytes: request.mem_bytes,
+            slice_milligpu: request.slice_milligpu,
+            ..PodTask::default()
+        })
+        .collect();
     for (task, record) in tasks
         .iter_mut()
         .zip(job.attempt.iter().flat_map(|attempt| &attempt.tasks))

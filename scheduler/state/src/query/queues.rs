@@ -58,8 +58,10 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
     let usage = |queue: &Queue| queue.fair_share_milligpu(now_ms);
     let weight = |queue: &Queue| u64::from(queue.quota.weight);
     // A queue with neither usage nor pending jobs does not compete for a share.
-    let competing =
-        (state.queues.iter()).filter(|(name, queue)| usage(queue) > 0 || pending(name) > 0);
+    let competing = state
+        .queues
+        .iter()
+        .filter(|(name, queue)| usage(queue) > 0 || pending(name) > 0);
     let (total_usage, total_weight) = competing.fold((0u64, 0u64), |(sum, weights), (_, queue)| {
         (sum + usage(queue), weights + weight(queue))
     });

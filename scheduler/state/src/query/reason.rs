@@ -29,9 +29,10 @@ pub(super) fn job_reason(
         if let Some(text) = lost_node_reason(state, job, state.time_ms) {
             return with_code("NodeDown", text);
         }
-        let until = match fencing.operator_only {
-            true => "is back, or an operator runs `berth node fence`",
-            false => "is back or fenced",
+        let until = if fencing.operator_only {
+            "is back, or an operator runs `berth node fence`"
+        } else {
+            "is back or fenced"
         };
         let text = format!(
             "part of it may still run on lost node {}: waits until it {until}",

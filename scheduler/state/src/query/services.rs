@@ -109,7 +109,10 @@ fn models_of<'s>(
     let mut seen = BTreeSet::new();
     let listed = versions.flat_map(|service| {
         let ready = state.replicas_of(service).filter(|job| job.is_serving());
-        (service.models.iter()).chain(ready.flat_map(move |job| replica_models(job, service)))
+        service
+            .models
+            .iter()
+            .chain(ready.flat_map(move |job| replica_models(job, service)))
     });
     listed
         .filter(|model| seen.insert(*model))
@@ -168,7 +171,11 @@ pub fn routes(state: &State) -> GatewayRoutes {
             models,
             within_ms: job.spec.service.as_ref().map_or(0, |spec| spec.within_ms),
             hold_ms: if is_paused { 0 } else { hold_ms },
-            max_concurrency: (job.spec.service.as_ref()).and_then(|spec| spec.max_concurrency),
+            max_concurrency: job
+                .spec
+                .service
+                .as_ref()
+                .and_then(|spec| spec.max_concurrency),
             waited_ms: 0,
         });
     }

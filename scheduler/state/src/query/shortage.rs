@@ -75,7 +75,8 @@ impl ResourceKind {
         let fits = |steps: u64| {
             workers_that_fit(state, &self.with_amount(group, steps * step), needed) >= needed
         };
-        let (mut low, mut high) = (0, current / step + 1);
+        let mut low = 0;
+        let mut high = current / step + 1;
         while high - low > 1 {
             let middle = low + (high - low) / 2;
             if fits(middle) {
@@ -169,7 +170,9 @@ pub(super) fn shortage_error(
 /// Explains why one worker fits on no node. Only the first cause is given, in the order in which people think of them.
 pub(super) fn worker_size_error(state: &State, index: usize, group: &GroupSpec) -> ValidationError {
     let shapes: Vec<&NodeShape> = state.shapes.keys().map(AsRef::as_ref).collect();
-    let labelled: Vec<&NodeShape> = (shapes.iter().copied())
+    let labelled: Vec<&NodeShape> = shapes
+        .iter()
+        .copied()
         .filter(|shape| group.constraints().accepts_host(*shape))
         .collect();
     let shortage = if labelled.is_empty() {
@@ -235,9 +238,10 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
     let is_named = |model: &str| accepts_model(&request.gpu_types, model);
     let memory = gpus().filter(|(model, _)| is_named(model)).map(|gpu| gpu.1);
     let Some(memory) = memory.max() else {
-        let message = match types.is_empty() {
-            true => "the nodes have only MIG instances, which a job requests by profile".to_owned(),
-            false => format!("no node has a GPU of type {types}"),
+        let message = if types.is_empty() {
+            "the nodes have only MIG instances, which a job requests by profile".to_owned()
+        } else {
+            format!("no node has a GPU of type {types}")
         };
         let models: BTreeSet<&str> = gpus().map(|(model, _)| model.as_str()).collect();
         let shown: Vec<&str> = models.iter().copied().take(MAX_NAMED_MODELS).collect();
@@ -253,9 +257,10 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
         );
         return Some(("resources.gpu_memory", message, "ask for less".to_owned()));
     }
-    let field = match request.gpu_types.is_empty() && request.gpu_mem_bytes > 0 {
-        true => "resources.gpu_memory",
-        false => "resources.gpu_types",
+    let field = if request.gpu_types.is_empty() && request.gpu_mem_bytes > 0 {
+        "resources.gpu_memory"
+    } else {
+        "resources.gpu_types"
     };
     let mut description = match request.gpu_types.is_empty() {
         true if request.gpu_mem_bytes == 0 => "GPUs that are no MIG instances".to_owned(),
@@ -331,7 +336,8 @@ fn combined_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
         let less = kind.with_amount(group, 0);
         shapes.iter().any(|shape| workers_on(shape, &less) > 0)
     };
-    let requests: Vec<String> = (ResourceKind::ALL.into_iter())
+    let requests: Vec<String> = ResourceKind::ALL
+        .into_iter()
         .filter(|kind| kind.with_amount(group, 0) != *group)
         .map(|kind| kind.describe(group))
         .chain(group.resources.counted.descriptions())
@@ -345,9 +351,10 @@ fn combined_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
         .filter(helps)
         .map(ResourceKind::key)
         .collect();
-    let hint = match less.is_empty() {
-        true => "ask for less".to_owned(),
-        false => format!("lower {}", less.join(" or ")),
+    let hint = if less.is_empty() {
+        "ask for less".to_owned()
+    } else {
+        format!("lower {}", less.join(" or "))
     };
     ("resources", message, hint)
 }

@@ -12,7 +12,8 @@ use crate::{State, USAGE_WINDOW_MS};
 /// All queues, teams and QOS.
 pub fn site_config(state: &State) -> SiteConfig {
     let queues = state.queues.iter().map(|(name, queue)| {
-        let (quota, limits) = (queue.quota, super::queues::effective_limits(state, name));
+        let quota = queue.quota;
+        let limits = super::queues::effective_limits(state, name);
         (name.to_string(), QueueConfig { quota, limits })
     });
     let queues =
@@ -28,7 +29,7 @@ pub fn team_views(state: &State, now_ms: u64) -> Vec<TeamView> {
     let tree = &state.teams.tree;
     let mut pending = vec![0; tree.id_count()];
     for (key, group) in &state.request_groups {
-        (tree.lineage(key.spec().team()))
+        tree.lineage(key.spec().team())
             .for_each(|team| pending[team.id.index()] += group.len() as u64);
     }
     let views = tree
@@ -36,10 +37,8 @@ pub fn team_views(state: &State, now_ms: u64) -> Vec<TeamView> {
         .values()
         .filter_map(|id| tree.get(*id))
         .map(|team| {
-            let (record, period) = (
-                state.teams.record(team.id),
-                team.budget.map(|budget| budget.period),
-            );
+            let record = state.teams.record(team.id);
+            let period = team.budget.map(|budget| budget.period);
             let models = record
                 .running
                 .models
@@ -80,15 +79,19 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
         (teams.tree.name(charge.team), charge.user.as_str(), time)
     });
     let mut sums: BTreeMap<(&str, &str), [u64; 2]> = BTreeMap::new();
-    for (team, user, time) in
-        (teams.periods.rows(span.clone()).chain(ongoing)).filter(|(.., time)| *time != [0; 2])
+    for (team, user, time) in teams
+        .periods
+        .rows(span.clone())
+        .chain(ongoing)
+        .filter(|(.., time)| *time != [0; 2])
     {
         let sum = sums.entry((team, user)).or_default();
         *sum = [0, 1].map(|index| sum[index].saturating_add(time[index] / u64::from(MILLI)));
     }
     let ongoing = teams.charges.values().flat_map(|charge| {
         let ms = to_ms.saturating_sub(charge.since_ms.max(span.start));
-        let (team, user) = (teams.tree.name(charge.team), charge.user.as_str());
+        let team = teams.tree.name(charge.team);
+        let user = charge.user.as_str();
         charge
             .milligpu_by_model
             .iter()

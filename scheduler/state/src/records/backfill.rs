@@ -84,7 +84,9 @@ impl State {
         } else {
             FIRST_WINDOW_DIVISOR
         };
-        let length_ms = (window.predicted_wait_ms.saturating_mul(WINDOW_WAIT_FACTOR))
+        let length_ms = window
+            .predicted_wait_ms
+            .saturating_mul(WINDOW_WAIT_FACTOR)
             .saturating_add(max_delay_ms.div_ceil(divisor))
             .min(max_delay_ms.saturating_mul(MAX_WINDOW_DELAYS));
         match now_ms.saturating_sub(window.opened_ms) {

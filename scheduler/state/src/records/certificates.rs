@@ -67,7 +67,8 @@ impl CertificateRegistry {
 
     /// True if the newest certificate of a node has expired.
     pub fn has_expired(&self, node: &str, now_ms: u64) -> bool {
-        let (role, name) = (AccessRole::Node, node.to_owned());
+        let role = AccessRole::Node;
+        let name = node.to_owned();
         let newest = self.newest.get(&CertIdentity { role, name });
         newest.is_some_and(|newest| newest.expires_ms <= now_ms)
     }

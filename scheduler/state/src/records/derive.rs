@@ -26,12 +26,12 @@ impl State {
         self.derive_orphans();
         self.derive_queues();
         let kubelets = self.nodes.values().filter(|node| node.kubelet.is_some());
-        let to_refresh = Vec::from_iter(
-            self.health
-                .keys()
-                .copied()
-                .chain(kubelets.map(|node| node.id)),
-        );
+        let to_refresh: Vec<_> = self
+            .health
+            .keys()
+            .copied()
+            .chain(kubelets.map(|node| node.id))
+            .collect();
         for node in to_refresh {
             self.refresh_health(node);
         }

@@ -161,7 +161,9 @@ impl ArrayStatus {
 
 impl Job {
     pub(crate) fn is_held_by_admin(&self) -> bool {
-        (self.hold.as_ref()).is_some_and(|hold| hold.cause == HoldCause::Admin)
+        self.hold
+            .as_ref()
+            .is_some_and(|hold| hold.cause == HoldCause::Admin)
     }
 
     /// Sets a hold, but never replaces an admin's.

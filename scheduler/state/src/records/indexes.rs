@@ -160,10 +160,8 @@ fn key_changes<'a, K, S, T: PartialEq>(
     change: &'a RecordChange<K, S>,
     key: impl Fn(&'a S) -> Option<T>,
 ) -> impl Iterator<Item = (T, i32)> {
-    let (before, after) = (
-        change.before.as_ref().and_then(&key),
-        change.after.as_ref().and_then(&key),
-    );
+    let before = change.before.as_ref().and_then(&key);
+    let after = change.after.as_ref().and_then(&key);
     if before == after {
         signed(None, None)
     } else {
@@ -215,7 +213,8 @@ impl State {
 
     /// Brings the indexes up to date with what has changed since [`track_changes`](Self::track_changes).
     pub(crate) fn index_changes(&mut self) -> EntryChanges {
-        let (jobs, nodes) = (self.jobs.take_changes(), self.nodes.take_changes());
+        let jobs = self.jobs.take_changes();
+        let nodes = self.nodes.take_changes();
         for change in &jobs {
             self.index.on_job(change);
         }

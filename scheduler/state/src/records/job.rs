@@ -258,7 +258,11 @@ impl Job {
     /// When the current attempt reaches its time limit.
     pub fn deadline_ms(&self) -> Option<u64> {
         let limit_ms = Some(self.effective_limit_ms()).filter(|ms| *ms > 0)?;
-        let from_ms = (self.attempt.as_ref()?.started_ms).saturating_add(self.uncounted_ms);
+        let from_ms = self
+            .attempt
+            .as_ref()?
+            .started_ms
+            .saturating_add(self.uncounted_ms);
         Some(from_ms.saturating_add(limit_ms))
     }
 

@@ -217,7 +217,8 @@ impl Node {
 
     /// Returns the thousandths of CPUs and the bytes of memory that the node has without other schedulers' pods.
     pub fn host_capacity(&self) -> (u32, u64) {
-        let (spec, registered) = (&self.spec, self.registered_spec());
+        let spec = &self.spec;
+        let registered = self.registered_spec();
         let Some(kubelet) = &self.kubelet else {
             return (spec.millicpu, spec.mem_bytes);
         };

@@ -40,8 +40,11 @@ impl State {
         job: &'s Job,
         occasion: NotifyTrigger,
     ) -> Option<&'s Arc<NotifySettings>> {
-        let settings =
-            (job.spec.notify.as_ref()).or_else(|| self.outbox.settings_of(&job.spec.user))?;
+        let settings = job
+            .spec
+            .notify
+            .as_ref()
+            .or_else(|| self.outbox.settings_of(&job.spec.user))?;
         let applies = job.parent().is_none() || occasion == NotifyTrigger::Idle;
         let is_subscribed = settings.on.contains(&occasion);
         (applies && is_subscribed).then_some(settings)
@@ -50,10 +53,11 @@ impl State {
     /// True if an unblocked job has waited beyond its owner's threshold, and the owner has not been notified yet.
     pub fn needs_wait_notification(&self, job: &Job, now_ms: u64) -> bool {
         let since_ms = job.submitted_ms.max(job.spec.starts.begin_ms);
-        (self.notify_settings(job, NotifyTrigger::Wait)).is_some_and(|settings| {
-            let is_due = since_ms.saturating_add(settings.wait_ms) <= now_ms;
-            let is_waiting = job.first_started_ms.is_none() && job.waits_for.is_empty();
-            is_due && is_waiting && job.hold.is_none() && !job.wait_sent
-        })
+        self.notify_settings(job, NotifyTrigger::Wait)
+            .is_some_and(|settings| {
+                let is_due = since_ms.saturating_add(settings.wait_ms) <= now_ms;
+                let is_waiting = job.first_started_ms.is_none() && job.waits_for.is_empty();
+                is_due && is_waiting && job.hold.is_none() && !job.wait_sent
+            })
     }
 }

@@ -34,18 +34,20 @@ impl<'s> PendingCursor<'s> {
         groups: impl Iterator<Item = (&'s RequestKey, &'s OrdSet<PendingKey>)>,
         from: Option<PendingKey>,
     ) -> Self {
-        let groups = Vec::from_iter(groups.filter_map(|(request, jobs)| {
-            let first = match (*jobs.get_min()?, from) {
-                (first, Some(from)) if first < from => *jobs.get_next(&from)?,
-                (first, _) => first,
-            };
-            Some(GroupCursor {
-                request,
-                jobs,
-                first,
-                rest: None,
+        let groups: Vec<_> = groups
+            .filter_map(|(request, jobs)| {
+                let first = match (*jobs.get_min()?, from) {
+                    (first, Some(from)) if first < from => *jobs.get_next(&from)?,
+                    (first, _) => first,
+                };
+                Some(GroupCursor {
+                    request,
+                    jobs,
+                    first,
+                    rest: None,
+                })
             })
-        }));
+            .collect();
         let heads = groups
             .iter()
             .enumerate()

@@ -28,7 +28,8 @@ impl Node {
 
     /// Returns the node's free ports, starting at `from` and wrapping around.
     pub(crate) fn free_ports(&self, from: u16) -> impl Iterator<Item = u16> + '_ {
-        let (first, count) = (self.spec.port_first, self.spec.port_count);
+        let first = self.spec.port_first;
+        let count = self.spec.port_count;
         let skip = from.saturating_sub(first).min(count);
         let ports = (0..count).map(move |offset| first + (offset + skip) % count);
         ports.filter(|port| !self.is_port_leased(*port))

@@ -101,7 +101,8 @@ impl Queue {
 pub(crate) fn decayed_usage(mut usage: u64, milligpu: u64, mut at_ms: u64, now_ms: u64) -> u64 {
     let hours = (now_ms / HOUR_MS).saturating_sub(at_ms / HOUR_MS);
     if hours > DECAY_HORIZON_HOURS {
-        (usage, at_ms) = (0, (now_ms / HOUR_MS - DECAY_HORIZON_HOURS) * HOUR_MS);
+        usage = 0;
+        at_ms = (now_ms / HOUR_MS - DECAY_HORIZON_HOURS) * HOUR_MS;
     }
     while (usage, milligpu) != (0, 0) && at_ms / HOUR_MS < now_ms / HOUR_MS {
         let next_ms = (at_ms / HOUR_MS + 1) * HOUR_MS;
@@ -149,7 +150,10 @@ impl State {
         let now_ms = self.time_ms;
         if let Some(queue) = self.queue_mut(job) {
             queue.settle(now_ms);
-            queue.used_milligpu = (queue.used_milligpu.saturating_add(taken)).saturating_sub(freed);
+            queue.used_milligpu = queue
+                .used_milligpu
+                .saturating_add(taken)
+                .saturating_sub(freed);
         }
     }
 
@@ -164,9 +168,10 @@ impl State {
             .queues
             .get(queue)
             .and_then(|queue| queue.limits.as_ref());
-        match self.has_guarantees() {
-            true => limits.is_none_or(|limits| !limits.fair_share_off),
-            false => limits.is_some_and(|limits| limits.fair_share),
+        if self.has_guarantees() {
+            limits.is_none_or(|limits| !limits.fair_share_off)
+        } else {
+            limits.is_some_and(|limits| limits.fair_share)
         }
     }
 
@@ -182,7 +187,8 @@ impl State {
         if gpu_ms == 0 || !self.has_fair_share(name) {
             return;
         }
-        let (key, now_ms) = ((Arc::from(name), spec.user.clone()), self.time_ms);
+        let key = (Arc::from(name), spec.user.clone());
+        let now_ms = self.time_ms;
         if self.has_guarantees()
             && self.user_usage.len() >= MAX_USAGE_RECORDS
             && !self.user_usage.contains_key(&key)
@@ -233,7 +239,8 @@ impl State {
         let Some(job) = self.jobs.get(&id) else {
             return;
         };
-        let (before, is_resizable) = (job.borrowed_milligpu(), self.is_resizable(job));
+        let before = job.borrowed_milligpu();
+        let is_resizable = self.is_resizable(job);
         let milligpu = if is_resizable {
             job.surplus_milligpu()
         } else {
@@ -254,8 +261,9 @@ impl State {
         }
         if let Some(job) = self.job_mut(id) {
             let borrowed = job.borrowed.get_or_insert_default();
-            (borrowed.before, borrowed.since_ms, borrowed.milligpu) =
-                (borrowed.total_until(now_ms), now_ms, milligpu);
+            borrowed.before = borrowed.total_until(now_ms);
+            borrowed.since_ms = now_ms;
+            borrowed.milligpu = milligpu;
         }
     }
 
@@ -294,11 +302,9 @@ impl State {
 
     pub(super) fn clear_queues(&mut self) {
         self.for_each_queue(|queue| {
-            (
-                queue.used_milligpu,
-                queue.nominated_milligpu,
-                queue.borrowed_milligpu,
-            ) = (0, 0, 0);
+            queue.used_milligpu = 0;
+            queue.nominated_milligpu = 0;
+            queue.borrowed_milligpu = 0;
         });
     }
 
@@ -307,7 +313,9 @@ impl State {
         if self.queues.is_empty() {
             return;
         }
-        let active: Vec<(JobId, u64)> = (self.active.iter())
+        let active: Vec<(JobId, u64)> = self
+            .active
+            .iter()
             .filter_map(|id| {
                 let allocated = allocated_milligpu(self.jobs.get(id)?);
                 Some((
@@ -316,7 +324,9 @@ impl State {
                 ))
             })
             .collect();
-        let nominated: Vec<(JobId, u64)> = (self.nominations.iter())
+        let nominated: Vec<(JobId, u64)> = self
+            .nominations
+            .iter()
             .map(|(id, nomination)| (*id, milligpu_of(&nomination.placements)))
             .collect();
         for (job, allocated) in active {

@@ -83,8 +83,11 @@ fn limits_key(spec: &JobSpec) -> impl Ord {
         .authorization
         .as_ref()
         .map(|auth| (auth.team, auth.lost_team, auth.lost_qos));
-    let queues = (spec.groups.len() > 1)
-        .then(|| Vec::from_iter((0..spec.groups.len()).map(|group| spec.name_and_queue(group).1)));
+    let queues = (spec.groups.len() > 1).then(|| {
+        (0..spec.groups.len())
+            .map(|group| spec.name_and_queue(group).1)
+            .collect::<Vec<_>>()
+    });
     (authorization.unwrap_or_default(), spec.qos(), queues)
 }
 
@@ -114,17 +117,23 @@ fn queue_choice_key(spec: &JobSpec) -> Option<impl Ord> {
 
 impl Ord for RequestKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        let by_request = || match Arc::ptr_eq(&self.spec, &other.spec) {
-            true => Ordering::Equal,
-            false => (self.spec.user.cmp(&other.spec.user))
-                .then_with(|| {
-                    PlacementKey(&self.spec.groups).cmp(&PlacementKey(&other.spec.groups))
-                })
-                .then_with(|| queue_choice_key(&self.spec).cmp(&queue_choice_key(&other.spec)))
-                .then_with(|| reservation_key(&self.spec).cmp(&reservation_key(&other.spec)))
-                .then_with(|| limits_key(&self.spec).cmp(&limits_key(&other.spec))),
+        let by_request = || {
+            if Arc::ptr_eq(&self.spec, &other.spec) {
+                Ordering::Equal
+            } else {
+                self.spec
+                    .user
+                    .cmp(&other.spec.user)
+                    .then_with(|| {
+                        PlacementKey(&self.spec.groups).cmp(&PlacementKey(&other.spec.groups))
+                    })
+                    .then_with(|| queue_choice_key(&self.spec).cmp(&queue_choice_key(&other.spec)))
+                    .then_with(|| reservation_key(&self.spec).cmp(&reservation_key(&other.spec)))
+                    .then_with(|| limits_key(&self.spec).cmp(&limits_key(&other.spec)))
+            }
         };
-        (self.is_plain.cmp(&other.is_plain))
+        self.is_plain
+            .cmp(&other.is_plain)
             .then_with(|| self.queue.cmp(&other.queue))
             .then_with(by_request)
     }
@@ -150,7 +159,7 @@ pub struct PlacementKey<'a>(pub &'a [GroupSpec]);
 
 impl PlacementKey<'_> {
     fn layout_key(group: &GroupSpec) -> (bool, &[String]) {
-        (group.layout.as_deref()).map_or((false, &[]), |layout| {
+        group.layout.as_deref().map_or((false, &[]), |layout| {
             (layout.whole_nodes, &layout.features)
         })
     }
@@ -185,7 +194,9 @@ impl PlacementKey<'_> {
 impl Ord for PlacementKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         self.0.len().cmp(&other.0.len()).then_with(|| {
-            (self.0.iter().zip(other.0))
+            self.0
+                .iter()
+                .zip(other.0)
                 .map(|(a, b)| Self::cmp_group(a, b))
                 .find(|order| order.is_ne())
                 .unwrap_or(Ordering::Equal)
@@ -236,7 +247,7 @@ impl State {
     /// Shares equal specs again after a snapshot, which has a copy for each job.
     pub(crate) fn share_specs(&mut self) {
         let mut latest: BTreeMap<RequestKey, Vec<Arc<JobSpec>>> = BTreeMap::new();
-        for id in Vec::from_iter(self.jobs.keys().copied()) {
+        for id in self.jobs.keys().copied().collect::<Vec<_>>() {
             let job = Arc::make_mut(&mut self.jobs[&id]);
             let recent = latest.entry(RequestKey::for_job(job, None)).or_default();
             if let Some(equal) = recent.iter().find(|spec| **spec == job.spec) {

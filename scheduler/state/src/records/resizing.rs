@@ -41,9 +41,10 @@ impl Job {
 
     /// Computes the value that [`borrowed_milligpu`](Self::borrowed_milligpu) must have.
     pub(crate) fn surplus_milligpu(&self) -> u64 {
-        match self.is_borrowing() {
-            true => allocated_milligpu(self).saturating_sub(self.spec.min_milligpu()),
-            false => 0,
+        if self.is_borrowing() {
+            allocated_milligpu(self).saturating_sub(self.spec.min_milligpu())
+        } else {
+            0
         }
     }
 

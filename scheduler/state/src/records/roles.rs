@@ -54,12 +54,11 @@ impl Job {
             .is_some();
         self.tasks_of(group).iter().filter(move |task| {
             let rank = task.placement.rank;
-            match has_check {
-                true => self.is_probed(rank) && !self.was_ready(rank),
-                false => {
-                    !matches!(task.phase, TaskPhase::Ended { code: 0, .. })
-                        && self.head_of(rank).is_none()
-                }
+            if has_check {
+                self.is_probed(rank) && !self.was_ready(rank)
+            } else {
+                !matches!(task.phase, TaskPhase::Ended { code: 0, .. })
+                    && self.head_of(rank).is_none()
             }
         })
     }

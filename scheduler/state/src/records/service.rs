@@ -80,7 +80,8 @@ impl ServiceStatus {
 pub(crate) fn replica_spec(service: &JobSpec) -> Arc<JobSpec> {
     let mut spec = service.clone();
     spec.starts = StartRules::default();
-    (spec.time_limit_ms, spec.expected_ms) = (0, 0);
+    spec.time_limit_ms = 0;
+    spec.expected_ms = 0;
     spec.restart.after_time_limit = None;
     spec.share_gpus = Some(spec.share_gpus == Some(true));
     if let Some(first) = spec.groups.first_mut() {
@@ -98,9 +99,13 @@ impl Job {
 
     /// True for a replica that should receive requests.
     pub fn is_serving(&self) -> bool {
-        let is_running =
-            (self.attempt.as_ref()).is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
-        let is_ready = (self.replica.as_ref())
+        let is_running = self
+            .attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
+        let is_ready = self
+            .replica
+            .as_ref()
             .is_some_and(|replica| replica.was_ready && replica.unready.is_none());
         is_running && is_ready && self.fencing.is_none()
     }
@@ -137,7 +142,8 @@ impl Job {
     }
 
     pub fn is_being_cancelled(&self) -> bool {
-        (self.attempt.as_ref())
+        self.attempt
+            .as_ref()
             .is_some_and(|attempt| attempt.phase == AttemptPhase::Stopping(AttemptEnd::Cancelled))
     }
 }

@@ -34,9 +34,10 @@ impl State {
             })
         };
         let is_enabled = allowed != GpuSharing::Off && self.cluster_version >= USAGE_SINCE;
-        match is_enabled && has_whole_gpus(spec) && !has_failed_sharing() {
-            true => allowed,
-            false => GpuSharing::Off,
+        if is_enabled && has_whole_gpus(spec) && !has_failed_sharing() {
+            allowed
+        } else {
+            GpuSharing::Off
         }
     }
 

@@ -73,7 +73,9 @@ impl State {
         job: JobId,
     ) -> impl Iterator<Item = (Rank, &Arc<SpeculativeCopy>)> {
         let range = (job, Rank(0))..=(job, Rank(u32::MAX));
-        (self.speculations.range(range)).map(|((_, rank), copy)| (*rank, copy))
+        self.speculations
+            .range(range)
+            .map(|((_, rank), copy)| (*rank, copy))
     }
 
     /// True while the process of any copy of a job's tasks may run.
@@ -86,7 +88,9 @@ impl State {
         let is_ended = |task: &TaskRecord| matches!(task.phase, TaskPhase::Ended { .. });
         let attempt = job.attempt.as_ref();
         attempt.is_some_and(|attempt| attempt.tasks.iter().all(is_ended))
-            && !(self.speculations_of(job.id)).any(|(_, copy)| copy.is_needed())
+            && !self
+                .speculations_of(job.id)
+                .any(|(_, copy)| copy.is_needed())
     }
 
     /// Thousandths of GPUs that copies of a job's tasks hold.

@@ -120,11 +120,11 @@ impl State {
         self.update_charges();
         self.teams.discharge_all(self.time_ms);
         self.time_ms = now_ms;
-        match self.cluster_version >= QUEUE_LIMITS_SINCE {
-            true => self
-                .jobs
-                .update_each(|job| shift_job_timers(Arc::make_mut(job), shift)),
-            false => self.shift_job_history(shift),
+        if self.cluster_version >= QUEUE_LIMITS_SINCE {
+            self.jobs
+                .update_each(|job| shift_job_timers(Arc::make_mut(job), shift))
+        } else {
+            self.shift_job_history(shift)
         }
         self.shift_timers(shift);
         self.shift_nodes(shift);

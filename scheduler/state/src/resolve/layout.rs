@@ -30,7 +30,8 @@ pub fn with_layouts(state: &State, spec: &JobSpec) -> Option<JobSpec> {
 
 fn fit_group(state: &State, group: &mut GroupSpec, layout: &SlurmLayout) {
     let counts = layout.node_counts();
-    let (min_nodes, max_nodes) = (*counts.start(), *counts.end());
+    let min_nodes = *counts.start();
+    let max_nodes = *counts.end();
     let node_count = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
     let mut fits = |nodes: &u32| {
         size_group(state, group, layout, *nodes);
@@ -41,12 +42,14 @@ fn fit_group(state: &State, group: &mut GroupSpec, layout: &SlurmLayout) {
         size_group(state, group, layout, min_nodes);
     }
     if layout.is_per_node() && max_nodes > min_nodes {
-        (group.max_workers, group.resources.per_node) = (max_nodes, 1);
+        group.max_workers = max_nodes;
+        group.resources.per_node = 1;
     }
 }
 
 fn size_group(state: &State, group: &mut GroupSpec, layout: &SlurmLayout, nodes: u32) {
-    (group.min_workers, group.max_workers) = (nodes, nodes);
+    group.min_workers = nodes;
+    group.max_workers = nodes;
     group.resources.per_node = u32::from(nodes > 1);
     group.resources.cpus_by_gpus = false;
     set_resources(group, layout.node_share(nodes));
@@ -90,7 +93,8 @@ fn typical_node(state: &State, group: &GroupSpec) -> Option<(u32, u32, u64)> {
         let (total, min_bytes) = kinds
             .entry((shape.millicpu, shape.gpu_count()))
             .or_insert((0, u64::MAX));
-        (*total, *min_bytes) = (*total + count, shape.mem_bytes.min(*min_bytes));
+        *total = *total + count;
+        *min_bytes = shape.mem_bytes.min(*min_bytes);
     }
     let ((millicpu, gpus), (_, mem_bytes)) =
         kinds.into_iter().max_by_key(|(_, (count, _))| *count)?;

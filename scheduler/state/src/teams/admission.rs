@@ -32,14 +32,16 @@ fn join_names<'n>(names: impl Iterator<Item = &'n str>) -> String {
 
 /// Slurm takes names in any case, and keeps them in lower case.
 fn normalise_case(name: &str, exists: impl Fn(&str) -> bool) -> Cow<'_, str> {
-    match name.chars().any(char::is_uppercase) && !exists(name) {
-        true => name.to_lowercase().into(),
-        false => name.into(),
+    if name.chars().any(char::is_uppercase) && !exists(name) {
+        name.to_lowercase().into()
+    } else {
+        name.into()
     }
 }
 
 fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError> {
-    let (tree, user) = (&state.teams.tree, &spec.user);
+    let tree = &state.teams.tree;
+    let user = &spec.user;
     if tree.ids.is_empty() {
         return Ok(TeamId::ROOT);
     }
@@ -57,15 +59,15 @@ fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError>
             .or_else(|| open_teams().find(has_name))
     };
     let error = |message: String| {
-        let teams = BTreeSet::from_iter(
-            member_of
-                .clone()
-                .chain(open_teams())
-                .map(|team| tree.name(team)),
-        );
-        let hint = match teams.is_empty() {
-            true => "ask an admin for membership in one of `berth teams`".to_owned(),
-            false => format!("name one of {}", join_names(teams.into_iter())),
+        let teams: BTreeSet<_> = member_of
+            .clone()
+            .chain(open_teams())
+            .map(|team| tree.name(team))
+            .collect();
+        let hint = if teams.is_empty() {
+            "ask an admin for membership in one of `berth teams`".to_owned()
+        } else {
+            format!("name one of {}", join_names(teams.into_iter()))
         };
         ValidationError::new("account", message, hint)
     };
@@ -73,14 +75,21 @@ fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError>
     if !named.is_empty() {
         return usable(&normalise_case(named, |name| tree.ids.contains_key(name))).ok_or_else(
             || {
-                error(match tree.ids.contains_key(named) {
-                    true => format!("{user} is no member of team `{named}`"),
-                    false => format!("there is no team `{}`", named.escape_debug()),
+                error(if tree.ids.contains_key(named) {
+                    format!("{user} is no member of team `{named}`")
+                } else {
+                    format!("there is no team `{}`", named.escape_debug())
                 })
             },
         );
     }
-    if let Some(team) = (state.teams.config.default_teams.get(user)).and_then(|name| usable(name)) {
+    if let Some(team) = state
+        .teams
+        .config
+        .default_teams
+        .get(user)
+        .and_then(|name| usable(name))
+    {
         return Ok(team);
     }
     match (member_of.clone().next(), open_teams().next()) {
@@ -95,15 +104,21 @@ fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError>
 
 impl<'a> TeamAssignment<'a> {
     pub(crate) fn for_spec(state: &'a State, spec: &JobSpec) -> Self {
-        let (tree, found) = (&state.teams.tree, choose_team(state, spec));
-        let was_admitted = (spec.authorization.as_ref())
+        let tree = &state.teams.tree;
+        let found = choose_team(state, spec);
+        let was_admitted = spec
+            .authorization
+            .as_ref()
             .is_some_and(|auth| auth.team != TeamId::ROOT || auth.lost_team);
         let named = || {
             tree.ids
                 .get(spec.accounting_field(|accounting| &accounting.account))
                 .copied()
         };
-        let team = (found.as_ref().ok().copied())
+        let team = found
+            .as_ref()
+            .ok()
+            .copied()
             .or_else(|| named().filter(|_| was_admitted))
             .unwrap_or_default();
         let member = tree.get(team).map(|team| team.member(&spec.user));
@@ -174,7 +189,10 @@ impl<'a> TeamAssignment<'a> {
         } else if let Cow::Owned(lower) =
             normalise_case(spec.qos(), |name| all_qos.contains_key(name))
         {
-            self.default_qos = (all_qos.keys().map(String::as_str).chain([DEFAULT_QOS]))
+            self.default_qos = all_qos
+                .keys()
+                .map(String::as_str)
+                .chain([DEFAULT_QOS])
                 .find(|name| *name == lower);
         }
         let name = self.default_qos.unwrap_or(spec.qos());
@@ -182,11 +200,16 @@ impl<'a> TeamAssignment<'a> {
             self.qos_priority = all_qos.get(name).map_or(0, |qos| qos.priority);
             return;
         }
-        let message = match all_qos.contains_key(name) || name == DEFAULT_QOS {
-            true => format!("{} may not use QOS `{name}`", spec.user),
-            false => format!("there is no QOS `{}`", name.escape_debug()),
+        let message = if all_qos.contains_key(name) || name == DEFAULT_QOS {
+            format!("{} may not use QOS `{name}`", spec.user)
+        } else {
+            format!("there is no QOS `{}`", name.escape_debug())
         };
-        let names = BTreeSet::from_iter(all_qos.keys().map(String::as_str).chain([DEFAULT_QOS]));
+        let names: BTreeSet<_> = all_qos
+            .keys()
+            .map(String::as_str)
+            .chain([DEFAULT_QOS])
+            .collect();
         let hint = match join_names(names.into_iter().filter(is_usable)).as_str() {
             "" => "ask an admin for access to one of `berth qos`".to_owned(),
             usable => format!("name one of {usable}"),
@@ -214,8 +237,9 @@ impl<'a> TeamAssignment<'a> {
     pub(crate) fn apply(self, state: &State, spec: &mut JobSpec) -> (i32, Vec<ValidationError>) {
         if !self.matches_authorization(spec) {
             let auth = Arc::make_mut(spec.authorization.get_or_insert_default());
-            (auth.team, auth.lost_team, auth.lost_qos) =
-                (self.team, self.lost_team, self.qos_error.is_some());
+            auth.team = self.team;
+            auth.lost_team = self.lost_team;
+            auth.lost_qos = self.qos_error.is_some();
         }
         if let Some(team) = state
             .teams
@@ -223,7 +247,9 @@ impl<'a> TeamAssignment<'a> {
             .get(self.team)
             .filter(|team| spec.accounting_field(|accounting| &accounting.account) != team.name)
         {
-            (Arc::make_mut(spec.accounting.get_or_insert_default()).account).clone_from(&team.name);
+            Arc::make_mut(spec.accounting.get_or_insert_default())
+                .account
+                .clone_from(&team.name);
         }
         if let Some(qos) = self.default_qos {
             qos.clone_into(&mut Arc::make_mut(spec.accounting.get_or_insert_default()).qos);
@@ -249,10 +275,8 @@ pub(crate) fn time_limit_error(state: &State, spec: &JobSpec) -> Option<Validati
 /// maximum, as in sbatch(1).
 pub(crate) fn priority_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
     let limits = state.limits_for(spec).map(|(_, limits)| limits);
-    let (is_raised, is_strict) = (
-        spec.base_priority() > 0,
-        limits.is_some_and(|limits| limits.admins_raise),
-    );
+    let is_raised = spec.base_priority() > 0;
+    let is_strict = limits.is_some_and(|limits| limits.admins_raise);
     let is_slurm_default = JobKind::from_spec(spec).is_slurm()
         && limits.is_none_or(|limits| limits.max_priority.is_none());
     (is_raised && (is_strict || is_slurm_default)).then(|| {
@@ -275,8 +299,11 @@ pub(crate) fn size_error(state: &State, spec: &JobSpec) -> Option<ValidationErro
     let gpu_ms = requested.milligpu.saturating_mul(spec.time_limit_ms) / u64::from(MILLI);
     let is_exceeded =
         |budget: GpuBudget| budget.is_strict && spec.service.is_none() && gpu_ms > budget.gpu_ms;
-    if let Some(team) =
-        (state.teams.tree.lineage(spec.team())).find(|team| team.budget.is_some_and(is_exceeded))
+    if let Some(team) = state
+        .teams
+        .tree
+        .lineage(spec.team())
+        .find(|team| team.budget.is_some_and(is_exceeded))
     {
         let message = format!(
             "its GPUs for its time limit exceed the whole budget of team {} [AssocGrpGRESMinutes]",
@@ -311,9 +338,11 @@ impl State {
     /// pending elements count too.
     pub(crate) fn move_error(&self, job: &Job, moved: &JobSpec) -> Option<ValidationError> {
         self.limits_submissions(moved).then_some(())?;
-        let (mut capacity, mut requested) =
-            (TeamCapacity::new(self, self.time_ms), ResourceTotals::NONE);
-        for job in (self.with_children(job).into_iter())
+        let mut capacity = TeamCapacity::new(self, self.time_ms);
+        let mut requested = ResourceTotals::NONE;
+        for job in self
+            .with_children(job)
+            .into_iter()
             .filter_map(|id| self.job(id).filter(|job| job.attempt.is_none()))
         {
             capacity.adjust_charge(job, false);

@@ -186,11 +186,12 @@ impl TeamAccounting {
             if charge.is_leaving {
                 record.leaving.adjust(&charge.running, is_added);
             }
-            record.borrowed_milligpu = match is_added {
-                true => record.borrowed_milligpu + charge.borrowed_milligpu,
-                false => record
+            record.borrowed_milligpu = if is_added {
+                record.borrowed_milligpu + charge.borrowed_milligpu
+            } else {
+                record
                     .borrowed_milligpu
-                    .saturating_sub(charge.borrowed_milligpu),
+                    .saturating_sub(charge.borrowed_milligpu)
             };
         }
         for scope in &charge.scopes {
@@ -241,7 +242,8 @@ fn is_leaving(job: &Job) -> bool {
 
 impl State {
     pub(crate) fn charge_of(&self, job: &Job) -> Option<JobCharge> {
-        let (spec, nomination) = (&*job.spec, self.nominations.get(&job.id));
+        let spec = &*job.spec;
+        let nomination = self.nominations.get(&job.id);
         let is_placed = job.attempt.is_some() || nomination.is_some();
         let submitted = match &job.array {
             _ if job.replica.is_some() || !self.limits_submissions(spec) => 0,
@@ -264,25 +266,29 @@ impl State {
         };
         let running = ResourceTotals::placed(self, spec, live.iter().copied());
         let milligpu_by_model = self.milligpu_by_model(&live);
-        let deadline_ms =
-            (job.deadline_ms()).or_else(|| super::limits::deadline_ms(spec, nomination?.since_ms));
+        let deadline_ms = job
+            .deadline_ms()
+            .or_else(|| super::limits::deadline_ms(spec, nomination?.since_ms));
         let mut allocated =
             ResourceTotals::placed(self, spec, live.iter().copied().chain(nominated()))
                 .with_deadline(deadline_ms);
-        (allocated.jobs, allocated.submitted) = (is_placed.into(), submitted);
-        let (borrowed_milligpu, is_leaving) = (job.borrowed_milligpu(), is_leaving(job));
+        allocated.jobs = is_placed.into();
+        allocated.submitted = submitted;
+        let borrowed_milligpu = job.borrowed_milligpu();
+        let is_leaving = is_leaving(job);
         let staying = match borrowed_milligpu {
             _ if is_leaving => 0,
             0 => live.len(),
             _ => spec.min_workers() as usize,
         };
-        let firm = match self.teams.tree.has_quotas && self.is_preemptible(spec) != Some(true) {
-            true => ResourceTotals::placed(
+        let firm = if self.teams.tree.has_quotas && self.is_preemptible(spec) != Some(true) {
+            ResourceTotals::placed(
                 self,
                 spec,
                 live.into_iter().take(staying).chain(nominated()),
-            ),
-            false => ResourceTotals::NONE,
+            )
+        } else {
+            ResourceTotals::NONE
         };
         Some(JobCharge {
             team: spec.team(),

@@ -91,7 +91,8 @@ impl State {
         spec: &JobSpec,
     ) -> impl Iterator<Item = (LimitScope, &ResourceAmounts)> + use<'_> {
         let mut scopes = Vec::new();
-        let (team, user) = (spec.team(), || spec.user.clone());
+        let team = spec.team();
+        let user = || spec.user.clone();
         if let Some(node) = self.teams.tree.get(team) {
             let limits = &node.member(&spec.user).limits.per_user;
             scopes.extend((!limits.is_empty()).then(|| (LimitScope::Member(team, user()), limits)));
@@ -119,7 +120,7 @@ impl State {
         spec: &JobSpec,
     ) -> impl Iterator<Item = (LimitScope, &ResourceAmounts)> + use<'_> {
         let teams = self.teams.tree.lineage(spec.team());
-        (self.non_team_scopes(spec))
+        self.non_team_scopes(spec)
             .chain(teams.map(|team| (LimitScope::Team(team.id), &team.limit)))
     }
 
@@ -147,10 +148,9 @@ impl State {
                 &team.member(&spec.user).limits,
             )
         });
-        (self
-            .limiting_qos(spec)
-            .map(|(name, qos)| (LimitSource::Qos(name), &qos.limits)))
-        .chain(team)
+        self.limiting_qos(spec)
+            .map(|(name, qos)| (LimitSource::Qos(name), &qos.limits))
+            .chain(team)
     }
 
     /// The longest time limit that a job's QOS or team allows.
@@ -240,7 +240,9 @@ impl<'a> TeamCapacity<'a> {
 
     /// Returns a scope's allocation, including the plan's changes.
     pub fn allocated(&self, scope: &LimitScope) -> &ResourceTotals {
-        (self.changed.get(scope)).unwrap_or_else(|| self.state.teams.allocated(scope))
+        self.changed
+            .get(scope)
+            .unwrap_or_else(|| self.state.teams.allocated(scope))
     }
 
     /// Adds an allocation that starts now to a job's scopes, or subtracts it.
@@ -307,7 +309,8 @@ impl<'a> TeamCapacity<'a> {
             }
         };
         let mut teams = self.state.teams.tree.lineage(spec.team());
-        (self.state.job_excess(spec, requested))
+        self.state
+            .job_excess(spec, requested)
             .or_else(|| {
                 teams.find_map(|team| {
                     self.budget_excess(team, spec, requested(TrackedResource::Gpus))

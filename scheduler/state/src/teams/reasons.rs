@@ -122,16 +122,16 @@ impl LimitExcess<'_> {
                 allocated,
                 requested,
             } => {
-                let (owner, can_fit) = (scope.text(state), requested <= limit);
+                let owner = scope.text(state);
+                let can_fit = requested <= limit;
                 let [limit, allocated, requested] =
                     [limit, allocated, requested].map(|amount| resource.format_amount(*amount));
-                match can_fit {
-                    true => format!(
+                if can_fit {
+                    format!(
                         "{owner} has a limit of {limit}: it has {allocated}, and this adds {requested}"
-                    ),
-                    false => {
-                        format!("{owner} has a limit of {limit}, and this alone is {requested}")
-                    }
+                    )
+                } else {
+                    format!("{owner} has a limit of {limit}, and this alone is {requested}")
                 }
             }
             Self::Budget {
@@ -198,10 +198,8 @@ impl State {
         if self.teams.revision == 0 {
             return None;
         }
-        let (user, account) = (
-            &spec.user,
-            spec.accounting_field(|accounting| &accounting.account),
-        );
+        let user = &spec.user;
+        let account = spec.accounting_field(|accounting| &accounting.account);
         match spec.authorization.as_deref() {
             Some(auth) if auth.lost_team => {
                 let text = format!("{user} may no longer use team {account} here");

@@ -123,8 +123,9 @@ impl ResourceTotals {
         let milligpu = workers * per_worker.charged_milligpu();
         self.milligpu += milligpu;
         self.millicpu += workers * u64::from(per_worker.millicpu);
-        self.mem_bytes =
-            (self.mem_bytes).saturating_add(workers.saturating_mul(per_worker.mem_bytes));
+        self.mem_bytes = self
+            .mem_bytes
+            .saturating_add(workers.saturating_mul(per_worker.mem_bytes));
         self.nodes += workers;
         milligpu
     }
@@ -148,7 +149,9 @@ impl ResourceTotals {
 
     /// Thousandths of GPUs times the milliseconds that are left of time limits.
     pub(super) fn committed(&self, now_ms: u64) -> u128 {
-        (self.timed.1).saturating_sub(u128::from(self.timed.0) * u128::from(now_ms))
+        self.timed
+            .1
+            .saturating_sub(u128::from(self.timed.0) * u128::from(now_ms))
     }
 
     pub fn get(&self, resource: TrackedResource<'_>) -> u64 {
@@ -173,9 +176,10 @@ impl ResourceTotals {
 
     /// Adds or subtracts `part`.
     pub fn adjust(&mut self, part: &Self, is_added: bool) {
-        let (apply, apply_wide): (fn(_, _) -> _, fn(_, _) -> _) = match is_added {
-            true => (u64::saturating_add, u128::saturating_add),
-            false => (u64::saturating_sub, u128::saturating_sub),
+        let (apply, apply_wide): (fn(_, _) -> _, fn(_, _) -> _) = if is_added {
+            (u64::saturating_add, u128::saturating_add)
+        } else {
+            (u64::saturating_sub, u128::saturating_sub)
         };
         for (sum, part) in [
             (&mut self.milligpu, part.milligpu),

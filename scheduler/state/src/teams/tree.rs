@@ -122,7 +122,8 @@ fn models(amounts: &ResourceAmounts) -> impl Iterator<Item = String> {
 
 impl TeamTree {
     pub(super) fn build(state: &State) -> Self {
-        let (config, names) = (&state.teams.config, &state.teams.names);
+        let config = &state.teams.config;
+        let names = &state.teams.names;
         let ids = names.iter().cloned().zip((0..).map(TeamId));
         let mut tree = Self {
             nodes: vec![None; names.len()],
@@ -159,7 +160,7 @@ impl TeamTree {
             (&mut self.by_member, &team.members),
             (&mut self.by_group, &team.groups),
         ] {
-            (names.iter()).for_each(|name| index.add(name, id));
+            names.iter().for_each(|name| index.add(name, id));
         }
         self.unix_groups.extend(team.groups.iter().cloned());
         self.weighted_models.extend(models(&team.model_weights));
@@ -167,10 +168,14 @@ impl TeamTree {
         self.index_amounts(&team.model_weights);
         self.index_amounts(&team.quota);
         self.index_limits(&team.limits);
-        (team.overrides.values()).for_each(|member| self.index_limits(&member.limits));
+        team.overrides
+            .values()
+            .for_each(|member| self.index_limits(&member.limits));
         let mut quota = ResourceAmounts::new();
-        for (name, amount) in
-            (children.iter().filter_map(|child| self.get(*child))).flat_map(|child| &child.quota)
+        for (name, amount) in children
+            .iter()
+            .filter_map(|child| self.get(*child))
+            .flat_map(|child| &child.quota)
         {
             let sum = quota.entry(name.clone()).or_default();
             *sum = sum.saturating_add(*amount);
@@ -180,7 +185,9 @@ impl TeamTree {
             *sum = (*sum).max(*amount);
         }
         let with_inherited = |mut member: MemberOverride| {
-            (config.lineage(name)).for_each(|(_, team)| inherit(&mut member, team));
+            config
+                .lineage(name)
+                .for_each(|(_, team)| inherit(&mut member, team));
             member
         };
         let overrides = team.overrides.clone().into_iter();
@@ -218,12 +225,15 @@ impl TeamTree {
         let qos = || state.teams.config.qos.values();
         let min_tier = queues().map(|limits| limits.tier).fold(0, i32::min);
         let min_priority = qos().map(|qos| qos.priority).fold(0, i32::min);
-        let classes = (qos().map(|qos| (qos.preemptible, (min_tier, qos.priority))))
+        let classes = qos()
+            .map(|qos| (qos.preemptible, (min_tier, qos.priority)))
             .chain(queues().map(|limits| (limits.preemptible, (limits.tier, min_priority))));
-        let classes =
-            Vec::from_iter(classes.filter_map(|(preemptible, class)| Some((preemptible?, class))));
+        let classes: Vec<_> = classes
+            .filter_map(|(preemptible, class)| Some((preemptible?, class)))
+            .collect();
         self.has_preemption = !classes.is_empty();
-        self.lowest_preemptible = (classes.into_iter())
+        self.lowest_preemptible = classes
+            .into_iter()
             .filter_map(|(is_preemptible, class)| is_preemptible.then_some(class))
             .min();
     }

@@ -225,7 +225,8 @@ fn job_starts_only_if_it_can_meet_its_deadline() {
             let spec = Arc::make_mut(spec);
             spec.time_limit_ms = 600_000;
             let batch = Arc::make_mut(spec.batch.get_or_insert_default());
-            (batch.deadline_ms, batch.min_time_ms) = (NOW + left_ms, min_time_ms);
+            batch.deadline_ms = NOW + left_ms;
+            batch.min_time_ms = min_time_ms;
         }
         assert_eq!(submission.since(), berth_types::job_rules::REQUESTS_SINCE);
         let mut state = build_state(CLUSTER_VERSION, [register_node(), submission]);

@@ -119,7 +119,8 @@ fn pattern_token_cannot_replace_an_identity() {
 #[test]
 fn revocation_covers_only_earlier_certificates() {
     let mut fixture = CertificateFixture::new();
-    let (a, b) = (node("a"), node("b"));
+    let a = node("a");
+    let b = node("b");
     assert_eq!(fixture.issue(&a, token(1, 1, true)), Ok(1));
     assert_eq!(fixture.issue(&b, token(2, 1, true)), Ok(2));
     assert_eq!(fixture.revoke(&a), CommandResult::Done);
@@ -144,7 +145,9 @@ fn revocation_covers_only_earlier_certificates() {
 #[test]
 fn expired_records_are_pruned() {
     let mut fixture = CertificateFixture::new();
-    let (a, b, c) = (node("a"), node("b"), node("c"));
+    let a = node("a");
+    let b = node("b");
+    let c = node("c");
     fixture.issue(&a, token(1, 1, true)).unwrap();
     fixture.revoke(&b);
     fixture.now_ms += MAX_LIFETIME_MS;

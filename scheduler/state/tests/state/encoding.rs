@@ -236,7 +236,7 @@ fn clear_newer_fields(state: &mut State) {
     state.unsuccessful.clear();
     state.outcomes_known_from = 0;
     state.cancelled_elements = 0;
-    for id in Vec::from_iter(state.jobs.keys().copied()) {
+    for id in state.jobs.keys().copied().collect::<Vec<_>>() {
         std::sync::Arc::make_mut(&mut state.jobs[&id]).checkpointing = None;
     }
 }

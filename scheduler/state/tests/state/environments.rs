@@ -187,7 +187,8 @@ fn first_image_import_result_wins() {
 #[test]
 fn single_user_node_admits_only_that_user_in_any_order() {
     for user in ["ada", "bob"] {
-        let (node, job) = (register_node(&["ada"], false), submit(user, None));
+        let node = register_node(&["ada"], false);
+        let job = submit(user, None);
         for commands in [[node.clone(), job.clone()], [job, node]] {
             assert_eq!(try_start(&mut build_state(7, commands)), user == "ada");
         }

@@ -37,7 +37,8 @@ fn assert_changes<K: Ord + Copy, V: Summarise<Summary: PartialEq> + PartialEq>(
 ) {
     assert!(changes.is_sorted_by(|a, b| a.id < b.id));
     for id in before.keys().chain(after.keys()) {
-        let (old, new) = (before.get(id), after.get(id));
+        let old = before.get(id);
+        let new = after.get(id);
         assert!(match changes.iter().find(|change| change.id == *id) {
             Some(change) =>
                 change.before == old.map(|old| old.summary())
@@ -288,7 +289,9 @@ mod full_size {
             let mut run = RandomRun::new();
             for _ in 0..400 {
                 let kind = (next() % u16::from(KIND_COUNT)) as u8;
-                let (a, b, c) = (next(), next(), next());
+                let a = next();
+                let b = next();
+                let c = next();
                 run.apply_random(CommandSeed { kind, a, b, c });
             }
             for (label, count) in run.counts {

@@ -22,12 +22,14 @@ fn notify_on(on: &[NotifyTrigger]) -> Option<Arc<NotifySettings>> {
 }
 
 fn subscribe(on: &[NotifyTrigger]) -> Command {
-    let (user, notify) = ("ann".into(), notify_on(on));
+    let user = "ann".into();
+    let notify = notify_on(on);
     Command::OrderMessages(NotificationChange::Subscribe { user, notify })
 }
 
 fn record_wait(job: u64) -> Command {
-    let (job, reason) = (JobId(job), "no GPU is free".into());
+    let job = JobId(job);
+    let reason = "no GPU is free".into();
     Command::OrderMessages(NotificationChange::RecordWait { job, reason })
 }
 

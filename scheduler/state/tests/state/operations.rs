@@ -25,7 +25,8 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
 }
 
 fn retire(id: u64, successor: Option<u64>) -> Command {
-    let (id, successor) = (MasterId(id), successor.map(MasterId));
+    let id = MasterId(id);
+    let successor = successor.map(MasterId);
     Command::RecordOperation(OperationStep::RetireMaster { id, successor })
 }
 

@@ -256,7 +256,11 @@ fn fit_errors(change: impl FnOnce(&mut JobSpec)) -> Vec<ValidationError> {
 #[test]
 fn excluded_nodes_add_no_capacity() {
     let without = |excluded: &str, named: &str, workers: u32| {
-        let names = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
+        let names = |text: &str| {
+            text.split_whitespace()
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
+        };
         error_fields(|s| {
             s.groups[0].exclude_nodes = names(excluded);
             s.groups[0].nodes = names(named);

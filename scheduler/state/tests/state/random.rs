@@ -576,7 +576,8 @@ fn certificate_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command
 }
 
 fn lifecycle_command(seed: CommandSeed) -> NodeCommand {
-    let (at_once, evict) = (u32::from(seed.c % 3), seed.c.is_multiple_of(2));
+    let at_once = u32::from(seed.c % 3);
+    let evict = seed.c.is_multiple_of(2);
     match seed.b % 8 {
         0 => NodeCommand::Change(NodeChange::Reboot { at_once, evict }),
         1 => NodeCommand::Change(NodeChange::CancelReboot),

@@ -30,7 +30,8 @@ pub(crate) fn commands() -> [(&'static str, Command); 3] {
 }
 
 fn orphan(node: NodeId, key: TaskKey) -> Command {
-    let (independent, allocation) = (key.job.0 % 3 == 1, key.job.0 % 3 == 2);
+    let independent = key.job.0 % 3 == 1;
+    let allocation = key.job.0 % 3 == 2;
     Command::RecordOrphans(
         node,
         vec![TaskDescription {
@@ -114,7 +115,8 @@ fn used_cluster_keeps_its_defaults_after_upgrade_or_restore() {
         GUARANTEES_SINCE,
         [register_node(1, 1), submit_inheriting(None)],
     );
-    let (mut restored, mut new) = (old.clone(), State::new());
+    let mut restored = old.clone();
+    let mut new = State::new();
     for state in [&mut old, &mut new] {
         commit(
             state,
@@ -253,7 +255,9 @@ fn restored_state() -> State {
 fn post_restore_command() -> impl Strategy<Value = Command> {
     (0..14, 1..3u32, 1..9u64, 1..3u32, 0..2u32, any::<bool>()).prop_map(
         |(kind, id, job, epoch, rank, flag)| {
-            let (node_id, job, epoch) = (NodeId(id), JobId(job), Epoch(epoch));
+            let node_id = NodeId(id);
+            let job = JobId(job);
+            let epoch = Epoch(epoch);
             let key = TaskKey {
                 job,
                 epoch,

@@ -66,10 +66,12 @@ fn cancel(job: u64) -> Command {
 }
 
 fn depends_on(jobs: &[u64], when: DependencyKind) -> Vec<JobDependency> {
-    Vec::from_iter(jobs.iter().map(|job| JobDependency {
-        job: JobId(*job),
-        when,
-    }))
+    jobs.iter()
+        .map(|job| JobDependency {
+            job: JobId(*job),
+            when,
+        })
+        .collect()
 }
 
 fn waits_for(jobs: &[u64], when: DependencyKind) -> PendingJobUpdate {
@@ -105,7 +107,7 @@ fn array(elements: u32, limit: u32, held: bool) -> State {
 
 /// Returns the sorted ids of the jobs that are eligible for placement.
 fn eligible(state: &State) -> Vec<u64> {
-    let mut ids = Vec::from_iter(state.pending.iter().map(|key| key.job.0));
+    let mut ids: Vec<_> = state.pending.iter().map(|key| key.job.0).collect();
     ids.sort_unstable();
     ids
 }
@@ -224,7 +226,8 @@ fn element_released_early_runs_once() {
     let mut state = array(4, 0, true);
     assert!(commit(&mut state, change_job(4, JobChange::Release)));
     assert_eq!(eligible(&state), [4]);
-    let (mut cancelled, mut released) = (state.clone(), state);
+    let mut cancelled = state.clone();
+    let mut released = state;
     assert!(commit(&mut cancelled, cancel(1)) && cancelled.jobs.is_empty());
     assert!(
         commit(&mut released, cancel(4))

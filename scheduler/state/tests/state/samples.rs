@@ -68,7 +68,8 @@ fn site_config() -> berth_types::SiteConfig {
     use berth_types::{CalendarPeriod, GpuBudget, QueueState, SiteConfig};
     let mut site_config = SiteConfig::default();
     let team = site_config.teams.entry("vision".into()).or_default();
-    (team.members, team.quota) = (vec!["ada".into()], [("gpus:h100".into(), 8_000)].into());
+    team.members = vec!["ada".into()];
+    team.quota = [("gpus:h100".into(), 8_000)].into();
     team.budget = Some(GpuBudget {
         gpu_ms: 300,
         period: CalendarPeriod::Month,
@@ -100,8 +101,10 @@ fn maintenance_commands() -> Vec<(&'static str, Command)> {
     let node = NodeId(7);
     let command = |command| Command::OrderNode(node, command);
     let change = |change| command(NodeCommand::Change(change));
-    let (at_once, evict) = (2, true);
-    let (text, gpu) = (String::from("seen"), Some(1));
+    let at_once = 2;
+    let evict = true;
+    let text = String::from("seen");
+    let gpu = Some(1);
     let warning = HealthEvidence::Warning { text: text.clone() };
     let findings = [warning, HealthEvidence::DriverError { text }];
     let findings = findings

@@ -349,7 +349,9 @@ impl LifecycleScript {
         if args.flag("speculation") {
             spec.speculation = Some(true);
         }
-        spec.service = (args.options.get("replicas"))
+        spec.service = args
+            .options
+            .get("replicas")
             .map(|range| crate::services::service_spec(range, args.options.contains_key("update")));
         apply_scheduling_options(args, &mut spec);
         self.submission_count += 1;
@@ -520,7 +522,8 @@ impl LifecycleScript {
                 }
             }
             "order" => {
-                let (change, user) = (parse_job_change(args), "bob".into());
+                let change = parse_job_change(args);
+                let user = "bob".into();
                 Command::ChangeJob(JobCommand { job, change, user })
             }
             "reject" => Command::RejectJob {
@@ -586,7 +589,9 @@ impl LifecycleScript {
     fn show_job(&self, job: &berth_state::Job) -> String {
         let mut out = format!("job {} {:?} epoch {}", job.id, job.state(), job.epoch);
         if let Some(array) = &job.array {
-            let (left, live, placed) = (array.left, array.live, array.placed);
+            let left = array.left;
+            let live = array.live;
+            let placed = array.placed;
             out += &format!(" array {left} to come, {live} live, {placed} placed");
         }
         if let Some(hold) = &job.hold {

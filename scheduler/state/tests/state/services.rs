@@ -144,7 +144,8 @@ pub(crate) fn service_command((job, epoch): (JobId, Epoch), words: &[&str]) -> C
         "unready" => ProbeStatus::NotReady("GET /health: 503".into()),
         "dead" => ProbeStatus::Dead("GET /health: no answer".into()),
         _ => {
-            let (desired, reason) = (words[2].parse().expect("a number"), "its load".into());
+            let desired = words[2].parse().expect("a number");
+            let reason = "its load".into();
             return Command::Serve(ServiceCommand::SetReplicas {
                 job,
                 desired,
@@ -173,12 +174,11 @@ pub(crate) fn show_routes(state: &State) -> String {
 
 /// Returns the script line that advances one replica that is not serving, if there is one.
 fn next_replica_step(state: &State, pick: usize, fails: bool) -> Option<String> {
-    let replicas = Vec::from_iter(
-        state
-            .jobs
-            .values()
-            .filter(|job| job.replica.is_some() && !job.is_serving()),
-    );
+    let replicas: Vec<_> = state
+        .jobs
+        .values()
+        .filter(|job| job.replica.is_some() && !job.is_serving())
+        .collect();
     let job = replicas.get(pick % replicas.len().max(1))?;
     Some(match job.attempt.as_ref().map(|attempt| &attempt.phase) {
         None => format!("start {} n{}:", job.id, pick % 2),

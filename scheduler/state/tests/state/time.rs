@@ -27,7 +27,8 @@ fn state_at_version(version: u32) -> State {
 
 fn state_with_node(version: u32) -> State {
     let mut state = state_at_version(version);
-    let (spec, incarnation) = (make::node("n1", 4).into(), 1);
+    let spec = make::node("n1", 4).into();
+    let incarnation = 1;
     commit(&mut state, NOW, Command::RegisterNode { spec, incarnation });
     state
 }
@@ -219,7 +220,8 @@ fn recorded_times_survive_master_outage_of_one_day() {
     assert!(is_new(&submit(&mut state, NOW + 1, NOW + 1)));
     let now_ms = NOW + 1 + DAY;
     commit(&mut state, 0, Command::SetTime { now_ms });
-    let (running, waiting) = (&state.jobs[&JobId(1)], &state.jobs[&JobId(2)]);
+    let running = &state.jobs[&JobId(1)];
+    let waiting = &state.jobs[&JobId(2)];
     assert_eq!((running.submitted_ms, waiting.submitted_ms), (NOW, NOW + 1));
     assert_eq!(running.attempt.as_ref().unwrap().started_ms, NOW);
     assert_eq!(running.deadline_ms(), Some(NOW + DAY + HOUR));

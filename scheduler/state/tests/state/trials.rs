@@ -110,10 +110,8 @@ fn other_policy_changes_end_trial() {
 
 #[test]
 fn mode_set_by_configuration_cannot_be_rolled_back() {
-    let (mut state, live) = (
-        LifecycleScript::new().state,
-        PolicyChange::Mode(PolicyMode::Live),
-    );
+    let mut state = LifecycleScript::new().state;
+    let live = PolicyChange::Mode(PolicyMode::Live);
     commit(&mut state, |_| {
         Command::ChangePolicy(PolicyCommand {
             change: live,

@@ -43,9 +43,9 @@ impl RecordedCompletions {
     /// Compares the replayed jobs that were submitted at or after `from_ms` and have ended.
     pub fn compare(&self, outcome: &SimOutcome, from_ms: u64) -> ReplayFidelity {
         let jobs = outcome.jobs.iter().filter(|job| job.submit_ms >= from_ms);
-        let pairs = Vec::from_iter(
-            jobs.filter_map(|job| Some([*self.0.get(&job.key)?, job.end_ms? - job.submit_ms])),
-        );
+        let pairs: Vec<_> = jobs
+            .filter_map(|job| Some([*self.0.get(&job.key)?, job.end_ms? - job.submit_ms]))
+            .collect();
         let [recorded_s, simulated_s] = [0, 1].map(|side| {
             pairs
                 .iter()
@@ -69,10 +69,8 @@ impl ReplayFidelity {
 
     /// True if conclusions may be drawn from the replay.
     pub fn is_close(&self) -> bool {
-        let (share, error_s) = (
-            self.relative_error().abs(),
-            (self.simulated_s - self.recorded_s).abs(),
-        );
+        let share = self.relative_error().abs();
+        let error_s = (self.simulated_s - self.recorded_s).abs();
         share <= MAX_ERROR || error_s <= SLACK_S || error_s <= WIDE_SLACK_S && share <= 0.5
     }
 }

@@ -92,10 +92,8 @@ impl SacctColumns {
             let missing = required.iter().filter(|(_, found)| found.is_none());
             let missing: Vec<&str> = missing.map(|(name, _)| *name).collect();
             let first = missing.first().copied().unwrap_or_default();
-            let (add, present) = (
-                missing.join(","),
-                truncate_text(&names.join(", "), MAX_SHOWN_CHARS),
-            );
+            let add = missing.join(",");
+            let present = truncate_text(&names.join(", "), MAX_SHOWN_CHARS);
             let hint = format!("add {add} to -o of sacct; the file has: {present}");
             return Err(location
                 .clone()

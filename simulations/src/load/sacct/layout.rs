@@ -203,9 +203,10 @@ fn split_quoted<'l>(line: &'l str, separator: &str) -> Option<(Cow<'l, str>, Opt
             continue;
         }
         let text = inside[..index].trim();
-        let text = match text.contains("\"\"") {
-            true => text.replace("\"\"", "\"").into(),
-            false => text.into(),
+        let text = if text.contains("\"\"") {
+            text.replace("\"\"", "\"").into()
+        } else {
+            text.into()
         };
         let after = after.trim_start_matches(' ');
         return match after.strip_prefix(separator) {

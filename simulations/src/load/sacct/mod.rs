@@ -148,7 +148,7 @@ impl RowAssembler<'_> {
     /// Counts the partial row, if there is one, as unreadable.
     fn reject_partial(&mut self) -> Result<(), InputError> {
         match self.partial.take() {
-            Some(partial) => (self.builder).record_bad_row(
+            Some(partial) => self.builder.record_bad_row(
                 partial
                     .error
                     .into_input_error(partial.location, &self.layout),
@@ -168,7 +168,8 @@ impl RowAssembler<'_> {
     }
 
     fn read(&mut self, text: &str) -> Result<JobOrSkipReason, RowError> {
-        let (layout, parser) = (&self.layout, &mut self.parser);
+        let layout = &self.layout;
+        let parser = &mut self.parser;
         layout.parse_line(text, |fields| parser.parse_job(layout, fields))
     }
 }
@@ -227,15 +228,16 @@ fn read_header(lines: &mut LineReader) -> Result<SacctLayout, InputError> {
         return Err(InputLocation::line(&file, 1).error("the file is empty", hint));
     };
     let hint = "docs/reference/workloads.md has the command of sacct that writes them";
-    Err(match text.starts_with(['{', '[']) {
-        true => location.error(
+    Err(if text.starts_with(['{', '[']) {
+        location.error(
             "this is JSON",
             "use -P instead of --json: sacct -a -P -o JobIDRaw,…",
-        ),
-        false => location.error(
+        )
+    } else {
+        location.error(
             format!("no line names the columns: {}", quote_value(&text)),
             hint,
-        ),
+        )
     })
 }
 

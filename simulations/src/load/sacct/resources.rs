@@ -76,7 +76,8 @@ impl SacctResources {
                 .trim_start_matches("gres/");
             let mut fields = part.split([':', '=']);
             let name = fields.next().unwrap_or_default();
-            let (mut model, mut count) = ("", 1);
+            let mut model = "";
+            let mut count = 1;
             for field in fields {
                 match field.parse() {
                     Ok(number) => count = number,

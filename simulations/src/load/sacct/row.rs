@@ -54,9 +54,12 @@ impl RowError {
 pub(super) fn quote_value(text: &str) -> String {
     let escaped: String = text
         .chars()
-        .flat_map(|c| match c.is_control() {
-            true => c.escape_default().collect::<Vec<_>>(),
-            false => vec![c],
+        .flat_map(|c| {
+            if c.is_control() {
+                c.escape_default().collect::<Vec<_>>()
+            } else {
+                vec![c]
+            }
         })
         .collect();
     format!("`{}`", truncate_text(&escaped, MAX_SHOWN_CHARS))
@@ -189,16 +192,15 @@ impl<'r> SacctRow<'r> {
     /// Returns a field, or an error if `sacct` truncated it.
     fn untruncated(&self, column: usize) -> Result<&'r str, RowError> {
         let text = self.text(column);
-        match text.ends_with('+') {
-            true => {
-                let message = format!("{} is cut off", quote_value(text));
-                Err(RowError::new(
-                    column,
-                    message,
-                    "add -P to the command of sacct: without it columns are cut",
-                ))
-            }
-            false => Ok(text),
+        if text.ends_with('+') {
+            let message = format!("{} is cut off", quote_value(text));
+            Err(RowError::new(
+                column,
+                message,
+                "add -P to the command of sacct: without it columns are cut",
+            ))
+        } else {
+            Ok(text)
         }
     }
 }

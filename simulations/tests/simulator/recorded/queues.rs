@@ -34,7 +34,8 @@ fn mean_jct_s(rows: &[QueueingResult], policy: &str) -> f64 {
 
 fn assert_published_order(rows: &[QueueingResult]) {
     for pair in queues::PUBLISHED_ORDER.windows(2) {
-        let (better, worse) = (mean_jct_s(rows, pair[0]), mean_jct_s(rows, pair[1]));
+        let better = mean_jct_s(rows, pair[0]);
+        let worse = mean_jct_s(rows, pair[1]);
         assert!(
             better <= worse,
             "{}: {pair:?} {better} {worse}",
@@ -59,11 +60,14 @@ mod published {
         for rows in per_cluster.chunks(POLICIES.len()) {
             for better in rows {
                 for worse in rows {
-                    let (a, b) = (better.published_jct_s, worse.published_jct_s);
+                    let a = better.published_jct_s;
+                    let b = worse.published_jct_s;
                     let is_published_better =
                         a.zip(b).is_some_and(|(a, b)| a * (1.0 + TIE_MARGIN) < b);
                     let holds = better.avg_jct_s <= worse.avg_jct_s * (1.0 + TIE_MARGIN);
-                    let (cluster, better, worse) = (&better.cluster, better.policy, worse.policy);
+                    let cluster = &better.cluster;
+                    let better = better.policy;
+                    let worse = worse.policy;
                     assert!(
                         !is_published_better || holds,
                         "{cluster}: {better} is worse than {worse}"

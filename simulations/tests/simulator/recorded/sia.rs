@@ -12,7 +12,9 @@ fn assert_reproduces(workload: &str, policy: &str) {
     let is_selected = |case: &SiaCase| {
         (&*case.cluster, &*case.workload, &*case.policy) == ("het64", workload, policy)
     };
-    let (case, reference) = (cases.find(|(case, _)| is_selected(case))).expect("it was measured");
+    let (case, reference) = cases
+        .find(|(case, _)| is_selected(case))
+        .expect("it was measured");
     let comparison = measure(&case, reference, &traces).expect("it runs");
     for (metric, actual, expected, deviation, passed) in comparison.rows() {
         assert!(

@@ -107,7 +107,8 @@ pub fn cost(artifact: &ModelArtifact, threads: usize, out: &mut dyn Write) -> an
 
 /// A sample of the jobs on one pool. The traces have no priorities, so a tenth gets a higher one; their virtual clusters stand for users.
 fn checked(recorded: &Recorded, days: &std::ops::Range<u64>, turn: usize) -> SimSettings {
-    let (jobs, mut random) = (recorded.days(days), ScalingRng::new(turn as u64, 11));
+    let jobs = recorded.days(days);
+    let mut random = ScalingRng::new(turn as u64, 11);
     let share = CHECKED_JOBS / jobs.len() as f64;
     let mut jobs = thinned(jobs, share, &mut random);
     for job in &mut jobs {
@@ -147,8 +148,9 @@ pub fn violations(
     )?;
     for origin in [VENUS, PHILLY] {
         let recorded = origin.read()?;
-        let settings =
-            Vec::from_iter((0..LOADS).map(|turn| checked(&recorded, &origin.unseen, turn)));
+        let settings: Vec<_> = (0..LOADS)
+            .map(|turn| checked(&recorded, &origin.unseen, turn))
+            .collect();
         for name in registry::NAMES.into_iter().rev().chain(WITH_SETTINGS) {
             let runs = measured(threads, LOADS, &|turn| {
                 run(&settings[turn], name, artifact).with_context(|| {

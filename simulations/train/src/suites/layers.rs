@@ -30,7 +30,8 @@ fn learned(artifact: &ModelArtifact) -> LearnedPolicy {
 
 /// What a cluster has learned of its jobs after a run. The condition of GPUs is left out, since the next run draws its faults anew.
 fn notes_after(artifact: &ModelArtifact, setting: &SimSettings) -> anyhow::Result<LearnedState> {
-    let (mut learned, mut notes) = (learned(artifact), LearnedState::default());
+    let mut learned = learned(artifact);
+    let mut notes = LearnedState::default();
     rollout(setting, &mut learned)?;
     loop {
         let mut news = Vec::new();
@@ -54,7 +55,9 @@ fn gains(
     let fifo = mean_s(&mut *policy_by_name("fifo")?)?;
     let blind = mean_s(&mut Blind(Box::new(learned(&rule))))?;
     let read = mean_s(&mut learned(&rule))?;
-    let trained = (artifacts.iter()).map(|artifact| Ok(mean_s(&mut learned(artifact))? / read));
+    let trained = artifacts
+        .iter()
+        .map(|artifact| Ok(mean_s(&mut learned(artifact))? / read));
     let trained = trained.collect::<anyhow::Result<Vec<f64>>>()?;
     let mut taught = learned(&artifacts[0]);
     taught.restore_state(&notes_after(&artifacts[0], before)?);
@@ -80,26 +83,29 @@ pub fn evaluate(
     threads: usize,
     out: &mut dyn Write,
 ) -> anyhow::Result<()> {
-    let (unseen, before) = (weeks::unseen()?, weeks::before_unseen()?);
+    let unseen = weeks::unseen()?;
+    let before = weeks::before_unseen()?;
     head(
         out,
         &[&["cluster"], &LAYERS[..], &["weights, by seed"]].concat(),
     )?;
     for hardware in [Hardware::uniform(), Hardware::gavel()?] {
         let ailing = |weeks| {
-            anyhow::Ok(Vec::from_iter(
+            anyhow::Ok(
                 hardware
                     .settings(weeks, LOAD)?
                     .into_iter()
-                    .map(|week| mixed::with_ailing_gpus(week, mixed::THROTTLED_PERCENT)),
-            ))
+                    .map(|week| mixed::with_ailing_gpus(week, mixed::THROTTLED_PERCENT))
+                    .collect::<Vec<_>>(),
+            )
         };
-        let (unseen, before) = (ailing(&unseen)?, ailing(&before)?);
+        let unseen = ailing(&unseen)?;
+        let before = ailing(&before)?;
         let runs = measured(threads, unseen.len(), &|week| {
             gains(artifacts, &unseen[week], &before[week])
         })?;
         let column = |at: usize| runs.iter().map(move |gains| gains[at]);
-        let layers = Vec::from_iter((0..LAYERS.len()).map(|at| ratio(column(at))));
+        let layers: Vec<_> = (0..LAYERS.len()).map(|at| ratio(column(at))).collect();
         let seeds = (0..artifacts.len())
             .map(|seed| format!("{:.3}", geometric_mean(column(LAYERS.len() + seed))));
         writeln!(

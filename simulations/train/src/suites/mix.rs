@@ -44,7 +44,8 @@ pub fn evaluate(
     threads: usize,
     out: &mut dyn Write,
 ) -> anyhow::Result<()> {
-    let (library, recorded) = (Library::open()?, PHILLY.read()?.days(&PHILLY.unseen));
+    let library = Library::open()?;
+    let recorded = PHILLY.read()?.days(&PHILLY.unseen);
     head(out, &["policy", "mean, s", "learned vs this policy"])?;
     let mut own = Vec::new();
     for (name, sizes) in POLICIES {

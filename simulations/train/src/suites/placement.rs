@@ -103,13 +103,14 @@ fn compare(
         (&rule, PlacementMode::Learned),
         (tuned, PlacementMode::Learned),
     ];
-    let policies = Vec::from_iter(
-        baselines.into_iter().chain(
+    let policies: Vec<_> = baselines
+        .into_iter()
+        .chain(
             artifacts
                 .iter()
                 .map(|artifact| (artifact, PlacementMode::Learned)),
-        ),
-    );
+        )
+        .collect();
     let runs = measured(threads, settings.len() * policies.len(), &|turn| {
         let (artifact, placement) = policies[turn % policies.len()];
         let times = rollout(
@@ -120,14 +121,17 @@ fn compare(
     })?;
     let weeks = || runs.chunks(policies.len());
     let network = |week: &[[f64; 2]], figure: usize| {
-        average(&Vec::from_iter(
-            week[baselines.len()..].iter().map(|run| run[figure].ln()),
-        ))
+        average(
+            &week[baselines.len()..]
+                .iter()
+                .map(|run| run[figure].ln())
+                .collect::<Vec<_>>(),
+        )
         .exp()
     };
-    let mut cells = Vec::from_iter(
-        (1..baselines.len()).map(|at| ratio(weeks().map(|week| week[at][0] / week[0][0]))),
-    );
+    let mut cells: Vec<_> = (1..baselines.len())
+        .map(|at| ratio(weeks().map(|week| week[at][0] / week[0][0])))
+        .collect();
     cells.extend(
         [(0, 0), (0, 1), (1, 0), (3, 0)].map(|(of, figure)| {
             ratio(weeks().map(|week| network(week, figure) / week[of][figure]))
@@ -188,7 +192,8 @@ pub fn evaluate(
     threads: usize,
     out: &mut dyn Write,
 ) -> anyhow::Result<()> {
-    let (weeks, gavel) = (weeks::unseen()?, Hardware::gavel()?);
+    let weeks = weeks::unseen()?;
+    let gavel = Hardware::gavel()?;
     let tuned = tuned(&artifacts[0], threads)?;
     writeln!(
         out,
@@ -224,12 +229,12 @@ pub fn evaluate(
     )?;
     for percent in [mixed::THROTTLED_PERCENT, mixed::SUSPECT_PERCENT] {
         for hardware in [&Hardware::uniform(), &gavel] {
-            let (name, healthy) = (hardware.name, hardware.settings(&weeks, LOADS[0])?);
-            let ailing = Vec::from_iter(
-                healthy
-                    .into_iter()
-                    .map(|week| mixed::with_ailing_gpus(week, percent)),
-            );
+            let name = hardware.name;
+            let healthy = hardware.settings(&weeks, LOADS[0])?;
+            let ailing: Vec<_> = healthy
+                .into_iter()
+                .map(|week| mixed::with_ailing_gpus(week, percent))
+                .collect();
             let nvml = against(&ailing, &|| {
                 Box::new(Blind(Box::new(learned(artifact, PlacementMode::Learned))))
             })?;

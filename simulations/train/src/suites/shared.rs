@@ -54,7 +54,8 @@ fn state_runtimes(jobs: &mut [TraceJob], random: &mut ScalingRng) {
         let JobTruth::Rigid(rigid) = job.truth else {
             continue;
         };
-        let (spec, run_ms) = (Arc::make_mut(&mut job.spec), rigid.run_ms as f64);
+        let spec = Arc::make_mut(&mut job.spec);
+        let run_ms = rigid.run_ms as f64;
         match random.index(5) {
             0 | 1 => {
                 let hours = (run_ms * random.log_uniform(1.2, 10.0) / 3_600_000.0).ceil() as u64;
@@ -73,7 +74,9 @@ fn with(habits: JobBehaviourMix, mut setting: SimSettings) -> SimSettings {
 
 /// Workloads in which no job can be preempted, each with its name.
 fn without_checkpoints() -> anyhow::Result<Vec<(String, SimSettings)>> {
-    let (kth, venus, usual) = (KTH.read()?, VENUS.read()?, JobBehaviourMix::default());
+    let kth = KTH.read()?;
+    let venus = VENUS.read()?;
+    let usual = JobBehaviourMix::default();
     let mut workloads = Vec::new();
     for (stated, time_limits) in [
         ("time limits", TimeLimitMode::Enforced),
@@ -141,7 +144,8 @@ fn with_mixed_habits() -> anyhow::Result<Vec<(String, SimSettings)>> {
         )?;
     }
     for origin in [VENUS, PHILLY, PAI] {
-        let (recorded, mut random) = (origin.read()?, ScalingRng::new(0, 16));
+        let recorded = origin.read()?;
+        let mut random = ScalingRng::new(0, 16);
         let jobs = recorded.days(&(origin.trained.end..origin.trained.end + 42));
         let share = POOLED_JOBS / jobs.len() as f64;
         let mut jobs = thinned(jobs, share, &mut random);

@@ -26,14 +26,12 @@ pub(super) fn settings(
     load: f64,
     seed: u64,
 ) -> anyhow::Result<[SimSettings; 2]> {
-    let (jobs, mut random) = (
-        recorded.days(&(first_day..first_day + DAYS)),
-        ScalingRng::new(seed, 4),
-    );
+    let jobs = recorded.days(&(first_day..first_day + DAYS));
+    let mut random = ScalingRng::new(seed, 4);
     let share = JOBS / jobs.len() as f64;
     let mut setting = recorded.pooled(thinned(jobs, share, &mut random), load, true);
     interference::apply(&interference::default_file()?, &mut setting)?;
-    let kinds = Vec::from_iter(setting.gpu_needs.0.keys().cloned());
+    let kinds: Vec<_> = setting.gpu_needs.0.keys().cloned().collect();
     for job in &mut Arc::make_mut(&mut setting.trace).jobs {
         let kind = kinds[random.index(kinds.len())].clone();
         Arc::make_mut(&mut job.spec).labels = [("family".to_owned(), kind)].into_iter().collect();

@@ -76,10 +76,8 @@ pub fn evaluate(
             jobs: threads,
         })?;
         let test = site.test(&candidate, threads)?;
-        let (wins, later) = (
-            test.objection().is_none(),
-            with_jobs(&whole, later.to_vec()),
-        );
+        let wins = test.objection().is_none();
+        let later = with_jobs(&whole, later.to_vec());
         let ratios = in_parallel(threads, 5, &|draw| {
             let setting = shaken(&later, draw as u64);
             Ok(

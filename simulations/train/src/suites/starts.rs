@@ -58,7 +58,8 @@ pub fn evaluate(
         ],
     )?;
     let rows = measured(threads, 4, &|turn| {
-        let (origin, saves) = (&[VENUS, PHILLY][turn / 2], turn % 2 == 0);
+        let origin = &[VENUS, PHILLY][turn / 2];
+        let saves = turn % 2 == 0;
         let recorded = origin.read()?;
         let setting = recorded.pooled(
             thinned(
@@ -74,12 +75,15 @@ pub fn evaluate(
             said: BTreeMap::new(),
         };
         let times = rollout(&setting, &mut asker)?;
-        let (mut waits_s, mut factors, mut within) = (Vec::new(), Vec::new(), 0);
+        let mut waits_s = Vec::new();
+        let mut factors = Vec::new();
+        let mut within = 0;
         for (job, (at_ms, expected)) in asker.said {
             let start_ms = (1000.0
                 * (times.submit_s[job.0 as usize - 1] + times.wait_s[job.0 as usize - 1]))
                 as u64;
-            if let Some((earliest_ms, latest_ms)) = expected.between_ms.filter(|_| start_ms > at_ms)
+            if let Some((earliest_ms, latest_ms)) = expected.between_ms
+                && start_ms > at_ms
             {
                 let [real_s, said_s] =
                     [start_ms, expected.at_ms].map(|ms| ((ms - at_ms) as f64 / 1000.0).max(1.0));

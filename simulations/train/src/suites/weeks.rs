@@ -111,7 +111,8 @@ pub(super) fn before_unseen() -> anyhow::Result<Vec<Arrivals>> {
 fn earlier_by(days: u64) -> anyhow::Result<Vec<Arrivals>> {
     let mut weeks = Vec::new();
     for origin in [VENUS, PHILLY] {
-        let (recorded, first) = (origin.read()?, origin.trained.end - days);
+        let recorded = origin.read()?;
+        let first = origin.trained.end - days;
         let week = |week: u64| recorded.days(&(first + 7 * week..first + 7 * week + 7));
         weeks.extend((0..WEEKS).map(|number| mixed::arrivals(&week(number))));
     }

@@ -38,7 +38,8 @@ fn a_cluster_fills_up_as_in_the_twin() {
 fn trouble_costs_time_and_is_the_same_each_time() {
     let library = Library::open().expect("BERTH_TRACES has sia-2023");
     let course = Course::new(library, FamilyPriors::default()).expect("there are jobs");
-    let (mut troubled, mut perfect) = (0.0, 0.0);
+    let mut troubled = 0.0;
+    let mut perfect = 0.0;
     for number in 0..LESSONS {
         let mut lesson = course.lesson(number).expect("its jobs hold together");
         let times = under_flow(&lesson);

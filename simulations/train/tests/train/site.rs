@@ -13,7 +13,8 @@ const CLUSTER: &str = "name = \"ours\"\n[gpu_models.a100]\n[[pools]]\nname = \"a
 fn train(folder: &Path, days: u32, policy: &str) -> Output {
     let mut text = "JobIDRaw|User|Submit|Start|End|State|AllocTRES\n".to_owned();
     for number in 0..20 * days {
-        let (day, minute) = (1 + number / 20, number % 20);
+        let day = 1 + number / 20;
+        let minute = number % 20;
         let (user, end) = if minute < 8 && minute % 2 == 0 {
             ("bob", "13:00:00")
         } else {

@@ -40,9 +40,10 @@ fn may_start(state: &State, starts: &StartRules) -> bool {
         .after
         .iter()
         .map(|dependency| is_met(state, *dependency));
-    match starts.one_of {
-        true => met.any(|is_met| is_met),
-        false => met.all(|is_met| is_met),
+    if starts.one_of {
+        met.any(|is_met| is_met)
+    } else {
+        met.all(|is_met| is_met)
     }
 }
 

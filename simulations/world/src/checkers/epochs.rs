@@ -26,8 +26,11 @@ pub(crate) struct EpochChecker {
 impl EpochChecker {
     /// Checks a state that is more advanced than any seen before.
     pub(crate) fn on_new_state(&mut self, state: &State) -> CheckResult {
-        let new_events =
-            (state.events.iter().rev()).take_while(|event| event.seq >= self.next_event);
+        let new_events = state
+            .events
+            .iter()
+            .rev()
+            .take_while(|event| event.seq >= self.next_event);
         let time_was_set = new_events.into_iter().any(|event| event.kind == "time.set");
         self.next_event = state.next_event;
         ChaosViolation::ensure(

@@ -89,14 +89,13 @@ impl FinishedJobChecker {
             let array = record.job.element.map(|element| element.array);
             let was_cancelled =
                 cancel_requested(record.job.id) || array.is_some_and(&cancel_requested);
-            let is_valid = match record.job.array.is_some() {
-                true => dependencies::array_matches_elements(record, &self.by_job),
-                false => {
-                    let is_unsatisfiable =
-                        || dependencies::has_unsatisfiable_dependency(record, &self.by_job);
-                    is_possible_outcome(&plan, record, was_cancelled)
-                        || record.outcome == FinalOutcome::Cancelled && is_unsatisfiable()
-                }
+            let is_valid = if record.job.array.is_some() {
+                dependencies::array_matches_elements(record, &self.by_job)
+            } else {
+                let is_unsatisfiable =
+                    || dependencies::has_unsatisfiable_dependency(record, &self.by_job);
+                is_possible_outcome(&plan, record, was_cancelled)
+                    || record.outcome == FinalOutcome::Cancelled && is_unsatisfiable()
             };
             ChaosViolation::ensure(is_valid, "every job reaches its right end", || {
                 let ends: Vec<_> = record.job.past.iter().map(|p| (p.epoch, &p.end)).collect();

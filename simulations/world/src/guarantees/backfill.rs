@@ -137,7 +137,8 @@ fn worst_case_starts<'a>(
     (job, start): (&'a Job, &JobStart),
     waiting: &'a Job,
 ) -> [Option<u64>; 2] {
-    let (state, now_ms) = (&view.state, view.now_ms);
+    let state = &view.state;
+    let now_ms = view.now_ms;
     let mut capacity = ClusterCapacity::from_state(state).with_future_access();
     let mut allocations: Vec<TimedAllocation<'_>> = state
         .active

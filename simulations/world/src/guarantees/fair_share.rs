@@ -65,7 +65,8 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
 
 /// Whether a user with less usage has a pending job that was submitted at least 24 maximum delays ago.
 pub(super) fn may_be_above_share(view: &ClusterSnapshot, job: &Job) -> bool {
-    let (state, past) = (&view.state, past_usage_of_waiting_users(view, job));
+    let state = &view.state;
+    let past = past_usage_of_waiting_users(view, job);
     let mut waiting = state.pending.iter().map(|key| &state.jobs[&key.job]);
     !state.has_strict_fair_share(&job.spec)
         && waiting.any(|other| {
@@ -80,7 +81,8 @@ fn past_usage_of_waiting_users<'v>(
     view: &'v ClusterSnapshot,
     job: &Job,
 ) -> BTreeMap<&'v String, u128> {
-    let (state, now_ms) = (&view.state, view.now_ms);
+    let state = &view.state;
+    let now_ms = view.now_ms;
     let queue = state.queue_name(&job.spec);
     let mut past = BTreeMap::new();
     for group in state.request_groups.values() {
@@ -126,7 +128,8 @@ fn usage_bounds(view: &ClusterSnapshot, plan: &Plan, job: &Job) -> (u64, u64) {
     };
     let past = state.past_usage(state.queue_name(&job.spec), &job.spec.user, view.now_ms)
         / USAGE_WINDOW_MS;
-    let (mut min, mut max) = (past, past + 1);
+    let mut min = past;
+    let mut max = past + 1;
     for other in state
         .active
         .iter()

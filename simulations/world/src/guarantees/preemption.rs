@@ -28,7 +28,8 @@ fn eviction_violation(
     eviction: &Eviction,
     victim: &Job,
 ) -> Option<&'static str> {
-    let (state, attempt) = (&view.state, victim.attempt.as_ref()?);
+    let state = &view.state;
+    let attempt = victim.attempt.as_ref()?;
     let others = bundle
         .starts
         .iter()
@@ -41,8 +42,10 @@ fn eviction_violation(
             .is_none_or(|pods| !pods.never_preempts)
     }));
     if let Some(restart) = bundle.starts.iter().find(|start| start.job == victim.id) {
-        let mut nodes =
-            (attempt.tasks.iter()).filter_map(|task| state.nodes.get(&task.placement.node));
+        let mut nodes = attempt
+            .tasks
+            .iter()
+            .filter_map(|task| state.nodes.get(&task.placement.node));
         let drains = nodes.any(|node| node.drain.is_some());
         if drains || state.next_specs.contains_key(&victim.id) || victim.lacks_workers() {
             return None;
@@ -82,7 +85,8 @@ fn stop_violation(
     victim: &Job,
     preemptors: Vec<&std::sync::Arc<Job>>,
 ) -> Option<&'static str> {
-    let (state, attempt) = (&view.state, victim.attempt.as_ref()?);
+    let state = &view.state;
+    let attempt = victim.attempt.as_ref()?;
     let min_run_ms = state
         .limits_for(&victim.spec)
         .map_or(0, |(_, limits)| limits.min_run_ms);
@@ -138,6 +142,10 @@ fn optimisation_violation(
 fn has_quota(view: &ClusterSnapshot, job: &Job) -> bool {
     let queue = view.state.queues.get(view.state.queue_name(&job.spec));
     queue.is_some_and(|queue| (1..=queue.quota.quota_milligpu).contains(&job.spec.min_milligpu()))
-        || (view.state.teams.tree.lineage(job.spec.team()))
+        || view
+            .state
+            .teams
+            .tree
+            .lineage(job.spec.team())
             .any(|team| (1..=team.quota.values().sum()).contains(&job.spec.min_milligpu()))
 }

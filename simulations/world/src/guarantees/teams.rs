@@ -27,7 +27,7 @@ fn amount(state: &State, job: &Job, tasks: &[TaskPlacement], resource: TrackedRe
             TrackedResource::Gpus => task.milligpu(),
             TrackedResource::Model(model) => {
                 let gpus = &state.nodes[&task.node].spec.gpus;
-                let shares = (task.gpus.iter()).filter(|share| {
+                let shares = task.gpus.iter().filter(|share| {
                     gpus.get(usize::from(share.gpu))
                         .is_some_and(|gpu| gpu.model == model)
                 });
@@ -54,10 +54,8 @@ fn nodes_with<'t>(
     tasks: &[TaskPlacement],
     others: impl Iterator<Item = &'t TaskPlacement>,
 ) -> u64 {
-    let (mut nodes, before) = (
-        BTreeSet::from_iter(others.map(|task| task.node)),
-        live_placements(job),
-    );
+    let mut nodes = BTreeSet::from_iter(others.map(|task| task.node));
+    let before = live_placements(job);
     let adds_node = tasks
         .iter()
         .any(|task| !nodes.contains(&task.node) && before.iter().all(|old| old.node != task.node));
@@ -129,7 +127,9 @@ fn check_start(
         check_limits(name, &team.limits.total, &|other| {
             lineage(state, other).any(|(ancestor, _)| ancestor == name)
         })?;
-        if let Some(budget) = team.budget.filter(|_| grows(TrackedResource::Gpus)) {
+        if let Some(budget) = team.budget
+            && grows(TrackedResource::Gpus)
+        {
             let usage = query::team_usage(
                 state,
                 budget.period.containing(view.now_ms).start,

@@ -64,12 +64,14 @@ impl MoeGang {
             * POPULARITY_SIGMA
             * normal(&mut self.rng);
         self.popularity[rank] = AUTOCORRELATION * self.popularity[rank] + innovation;
-        let (share, load) = (self.shares[rank] * batch_scale, exp(self.popularity[rank]));
+        let share = self.shares[rank] * batch_scale;
+        let load = exp(self.popularity[rank]);
         let noise = exp(0.005 * normal(&mut self.rng));
         let compute = (self.dense_us + self.experts_us * load) * share * noise;
-        let stall_us = match self.rng.chance(LINK_STALL_PER_MILLE) {
-            true => self.network_us * exponential(&mut self.rng),
-            false => 0.0,
+        let stall_us = if self.rng.chance(LINK_STALL_PER_MILLE) {
+            self.network_us * exponential(&mut self.rng)
+        } else {
+            0.0
         };
         let network = self.network_us * load * exp(0.05 * normal(&mut self.rng)) + stall_us;
         let input = self.input_us * exponential(&mut self.rng).min(5.0);

@@ -77,7 +77,8 @@ impl PipelineGang {
     /// Draws a replica's attention cost relative to the mean. The cost is quadratic in sequence length, whereas
     /// sequences are packed to a fixed token count.
     fn attention_factor(&mut self) -> f64 {
-        let (mut tokens, mut squares) = (0.0, 0.0);
+        let mut tokens = 0.0;
+        let mut squares = 0.0;
         for _ in 0..SEQUENCES {
             let length = exp(LENGTH_SIGMA * normal(&mut self.rng));
             tokens += length;
@@ -103,7 +104,8 @@ impl TrainingModel for PipelineGang {
         let mut duration_us = 0.0_f64;
         let mut rank_costs = Vec::with_capacity(self.times.len());
         for rank in 0..self.times.len() {
-            let (mut tokens, share) = (1.0, self.shares[rank]);
+            let mut tokens = 1.0;
+            let share = self.shares[rank];
             let work = 1.0 - self.attention + self.attention * factors[rank % REPLICAS];
             let noise = exp(0.01 * normal(&mut self.rng));
             let mut compute = self.step_us * self.stage_factors[rank / REPLICAS] * work * noise;
@@ -122,7 +124,9 @@ impl TrainingModel for PipelineGang {
                     }
                 }
             }
-            (compute, input, tokens) = (compute * share, input * share, tokens * share);
+            compute = compute * share;
+            input = input * share;
+            tokens = tokens * share;
             if self.next_gc_step[rank] == self.step {
                 self.next_gc_step[rank] += self.gc_interval;
                 compute += GC_PAUSE_US;

@@ -197,7 +197,8 @@ impl StragglerTrials {
         for seed in seeds {
             let mut model = (self.new_model)(seed, None);
             let mut detector = StragglerDetector::new(RANKS, thresholds);
-            let (mut elapsed_us, mut step) = (0, 0);
+            let mut elapsed_us = 0;
+            let mut step = 0;
             while elapsed_us < hours * 3_600_000_000 {
                 elapsed_us += model.step();
                 step += 1;
@@ -230,7 +231,8 @@ impl StragglerTrials {
                 let mut model = (self.new_model)(seed, slowdown);
                 (0..steps).map(|_| model.step()).sum::<u64>()
             };
-            let (healthy, unmitigated) = (run_unmitigated(None), run_unmitigated(Some(slowdown)));
+            let healthy = run_unmitigated(None);
+            let unmitigated = run_unmitigated(Some(slowdown));
             let mitigated =
                 train_with_mitigation((self.new_model)(seed, Some(slowdown)), steps, thresholds);
             let excess_s = |us: u64, baseline_us: u64| (us as f64 - baseline_us as f64) / 1e6;
@@ -260,7 +262,8 @@ fn train_with_mitigation(
     thresholds: SlowdownThresholds,
 ) -> u64 {
     let mut detector = StragglerDetector::new(RANKS, thresholds);
-    let (mut total_us, mut since_checkpoint_us) = (0, 0);
+    let mut total_us = 0;
+    let mut since_checkpoint_us = 0;
     let mut pending_shares: Option<(u64, Vec<f64>)> = None;
     for step in 1..=steps {
         let step_us = model.step();

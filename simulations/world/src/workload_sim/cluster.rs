@@ -53,7 +53,8 @@ pub struct SimGpuModel {
 impl SimCluster {
     /// The initial nodes' GPUs, in thousandths.
     pub fn milligpu(&self) -> u64 {
-        (self.nodes.iter())
+        self.nodes
+            .iter()
             .map(|node| node.gpus.len() as u64 * u64::from(berth_types::MILLI))
             .sum()
     }

@@ -171,7 +171,8 @@ pub(crate) fn with_defaults(spec: &NodeSpec) -> Arc<NodeSpec> {
         spec.address.clone_from(&spec.name);
     }
     if spec.port_count == 0 {
-        (spec.port_first, spec.port_count) = (DEFAULT_FIRST_PORT, DEFAULT_PORT_COUNT);
+        spec.port_first = DEFAULT_FIRST_PORT;
+        spec.port_count = DEFAULT_PORT_COUNT;
     }
     Arc::new(spec)
 }

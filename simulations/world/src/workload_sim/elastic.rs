@@ -101,7 +101,10 @@ impl ElasticProfile {
         let rate = |model: &str| {
             self.rate_with_slowdown(allocation.network_slowdown, model, workers, nodes)
         };
-        let rates = (allocation.nodes.iter()).map(|node| rate(&node.gpu_model).unwrap_or(0.0));
+        let rates = allocation
+            .nodes
+            .iter()
+            .map(|node| rate(&node.gpu_model).unwrap_or(0.0));
         rates.reduce(f64::min).unwrap_or(0.0)
     }
 }

@@ -293,7 +293,10 @@ impl<'a> SimEngine<'a> {
             next_report_ms: BTreeMap::new(),
             training_jobs: BTreeSet::new(),
             gauges: BTreeMap::new(),
-            smallest_gpu_bytes: (settings.cluster.all_nodes().flat_map(|node| &node.gpus))
+            smallest_gpu_bytes: settings
+                .cluster
+                .all_nodes()
+                .flat_map(|node| &node.gpus)
                 .map(|gpu| gpu.mem_bytes)
                 .min()
                 .filter(|_| !settings.speeds.is_empty()),
@@ -329,7 +332,12 @@ impl<'a> SimEngine<'a> {
         if self.finished == self.jobs.len() || (is_idle && !self.has_due_job()) {
             return None;
         }
-        let arrival_ms = (self.settings.trace.jobs.get(self.arrived)).map(|job| job.submit_ms);
+        let arrival_ms = self
+            .settings
+            .trace
+            .jobs
+            .get(self.arrived)
+            .map(|job| job.submit_ms);
         let warm_start_ms = self.pending_warm_start().map(|start| start.at_ms);
         let times = [
             arrival_ms,
@@ -344,8 +352,10 @@ impl<'a> SimEngine<'a> {
 
     /// True if some job that runs will end, or change, by itself.
     fn has_due_job(&self) -> bool {
-        let mut behaviours =
-            (self.running.iter()).filter_map(|&job| self.jobs[job].behaviour.as_ref());
+        let mut behaviours = self
+            .running
+            .iter()
+            .filter_map(|&job| self.jobs[job].behaviour.as_ref());
         behaviours.any(|b| b.due_ms().is_some())
     }
 
@@ -446,7 +456,10 @@ impl<'a> SimEngine<'a> {
         let Some(checks) = &mut self.checks else {
             return Ok(());
         };
-        let attempts = (self.running.iter()).filter_map(|&index| self.jobs[index].attempt);
+        let attempts = self
+            .running
+            .iter()
+            .filter_map(|&index| self.jobs[index].attempt);
         let snapshot = EngineSnapshot {
             state: &self.log.state,
             arrived: self.arrived,
@@ -484,7 +497,10 @@ impl<'a> SimEngine<'a> {
 
     /// Passes a job's new estimate, if it has one, to the scheduler.
     fn update_estimate(&mut self, index: usize) {
-        let estimate = (self.jobs[index].behaviour.as_mut()).and_then(|b| b.take_estimate());
+        let estimate = self.jobs[index]
+            .behaviour
+            .as_mut()
+            .and_then(|b| b.take_estimate());
         if let Some(estimate) = estimate {
             if estimate.history.is_some() && self.running.contains(&index) {
                 self.training_jobs.insert(index);
@@ -495,7 +511,10 @@ impl<'a> SimEngine<'a> {
 
     fn into_outcome(mut self) -> SimOutcome {
         self.outcome.jobs = self.jobs.into_iter().map(|entry| entry.outcome).collect();
-        self.outcome.unfinished = (self.outcome.jobs.iter())
+        self.outcome.unfinished = self
+            .outcome
+            .jobs
+            .iter()
             .filter(|job| job.outcome.is_none())
             .count() as u64;
         self.outcome.hash = self.log.hash();

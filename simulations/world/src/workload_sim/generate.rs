@@ -220,11 +220,12 @@ impl JobGenerator {
 
     fn draw_max_milligpu(&mut self, milligpu: u32) -> u32 {
         let is_elastic = self.elastic_rng.chance(self.elastic_per_mille);
-        match is_elastic && milligpu >= MILLI {
-            true => milligpu
+        if is_elastic && milligpu >= MILLI {
+            milligpu
                 .saturating_mul(ELASTIC_FACTOR)
-                .min(self.max_milligpu),
-            false => milligpu,
+                .min(self.max_milligpu)
+        } else {
+            milligpu
         }
     }
 
@@ -255,7 +256,9 @@ fn user_estimate_ms(rng: &mut SimRng, run_ms: f64) -> u64 {
         return 0;
     }
     let minutes = run_ms * factor / 60_000.0;
-    let round = (ESTIMATE_MINUTES.iter()).find(|round| **round as f64 >= minutes);
+    let round = ESTIMATE_MINUTES
+        .iter()
+        .find(|round| **round as f64 >= minutes);
     round.or(ESTIMATE_MINUTES.last()).copied().unwrap_or(0) * 60_000
 }
 

@@ -44,10 +44,8 @@ impl GpuNeeds {
                 }),
                 0,
             );
-            let (decile, fraction) = (
-                rng.between(0, 9) as usize,
-                rng.between(0, 100) as f64 / 100.0,
-            );
+            let decile = rng.between(0, 9) as usize;
+            let fraction = rng.between(0, 100) as f64 / 100.0;
             GpuNeed {
                 utilisation: (UTILISATION_DECILES[decile] * (1.0 - fraction)
                     + UTILISATION_DECILES[decile + 1] * fraction)

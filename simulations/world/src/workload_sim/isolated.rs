@@ -201,8 +201,8 @@ fn packed_allocation(
     let needed = needed + u64::from(needed * per_node < milligpu);
     let needed = usize::try_from(needed.max(1)).ok()?;
     let total_workers: u32 = workers.iter().sum();
-    let (mut workers_left, mut gpus_left) =
-        (total_workers, milligpu.div_ceil(u64::from(MILLI)) as u32);
+    let mut workers_left = total_workers;
+    let mut gpus_left = milligpu.div_ceil(u64::from(MILLI)) as u32;
     let allocated = nodes
         .get(..needed)?
         .iter()

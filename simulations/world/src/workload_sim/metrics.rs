@@ -52,10 +52,13 @@ pub(super) fn is_completed(job: &SimJobOutcome) -> bool {
 }
 
 pub(super) fn from_outcome(outcome: &SimOutcome, policy: &str, trace: &str) -> SimMetrics {
-    let completed: Vec<&SimJobOutcome> = (outcome.jobs.iter())
+    let completed: Vec<&SimJobOutcome> = outcome
+        .jobs
+        .iter()
         .filter(|job| is_completed(job))
         .collect();
-    let mut jct_ms: Vec<u64> = (completed.iter())
+    let mut jct_ms: Vec<u64> = completed
+        .iter()
         .map(|job| job.end_ms.unwrap_or(0).saturating_sub(job.submit_ms))
         .collect();
     jct_ms.sort_unstable();
@@ -65,7 +68,7 @@ pub(super) fn from_outcome(outcome: &SimOutcome, policy: &str, trace: &str) -> S
     });
     let ledger = outcome.ledger();
     let restarts: u64 = outcome.jobs.iter().map(|job| u64::from(job.restarts)).sum();
-    let first_ms = (outcome.jobs.iter()).map(|job| job.submit_ms).min();
+    let first_ms = outcome.jobs.iter().map(|job| job.submit_ms).min();
     let last_ms = completed.iter().filter_map(|job| job.end_ms).max();
     let makespan_ms = last_ms.unwrap_or(0).saturating_sub(first_ms.unwrap_or(0));
     SimMetrics {

@@ -153,8 +153,10 @@ impl SimOutcome {
     /// `percent` of it. `None` if there are none. This follows the evaluation of FGD (ATC'23).
     pub fn gpu_allocation_at(&self, percent: u64, capacity_milligpu: u64) -> Option<f64> {
         let share = |milligpu: u64| 100.0 * milligpu as f64 / capacity_milligpu as f64;
-        let matching =
-            (self.packing.iter()).filter(|p| share(p.arrived_milligpu).round() == percent as f64);
+        let matching = self
+            .packing
+            .iter()
+            .filter(|p| share(p.arrived_milligpu).round() == percent as f64);
         let shares: Vec<f64> = matching.map(|p| share(p.allocated_milligpu)).collect();
         (!shares.is_empty()).then(|| shares.iter().sum::<f64>() / shares.len() as f64)
     }

@@ -81,7 +81,7 @@ impl JobBehaviour for RigidJob {
 
     fn on_handover(&mut self, handover: super::AttemptHandover, now_ms: u64) {
         let change = Some(self.work_progress.apply_handover(handover, now_ms));
-        self.estimate = (self.initial_estimate.as_deref()).map(|initial| {
+        self.estimate = self.initial_estimate.as_deref().map(|initial| {
             Arc::new(JobEstimate {
                 last_resize: change,
                 ..initial.clone()

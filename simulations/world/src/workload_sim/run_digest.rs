@@ -41,7 +41,9 @@ impl RunDigest {
                 bundles.iter().for_each(|bundle| self.on_bundle(bundle));
             }
             Command::RecordTasks { node, tasks } => {
-                (tasks.iter()).for_each(|(key, status)| self.on_task(node.0.into(), *key, status));
+                tasks
+                    .iter()
+                    .for_each(|(key, status)| self.on_task(node.0.into(), *key, status));
             }
             Command::RejectJob { job, .. } => self.record(&[5, job.0]),
             Command::CancelJob { job, .. } => self.record(&[6, job.0]),
@@ -135,7 +137,8 @@ impl RunDigest {
             // Agents repeat their reports.
             TaskInventory::Running { .. } | TaskInventory::Ended(_) => return,
         };
-        let (epoch, rank) = (u64::from(key.epoch.0), u64::from(key.rank.0));
+        let epoch = u64::from(key.epoch.0);
+        let rank = u64::from(key.rank.0);
         self.record(&[4, node, key.job.0, epoch, rank, code]);
     }
 

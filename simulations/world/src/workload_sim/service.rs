@@ -50,7 +50,8 @@ impl ServiceProfile {
         let mut at_ms = from_ms;
         while at_ms < to_ms {
             let until_ms = self.next_change_ms(at_ms).unwrap_or(to_ms).min(to_ms);
-            let (seconds, load) = ((until_ms - at_ms) as f64 / 1_000.0, self.load_at(at_ms));
+            let seconds = (until_ms - at_ms) as f64 / 1_000.0;
+            let load = self.load_at(at_ms);
             sum.received += load * seconds;
             sum.served += load.min(limit) * seconds;
             at_ms = until_ms;
@@ -143,16 +144,18 @@ impl ServiceJob {
     fn count_requests(&mut self, now_ms: u64) {
         let now_ms = now_ms.min(self.end_ms()).max(self.at_ms);
         let before = self.service.load_at(self.at_ms - self.submit_ms);
-        let cold_until_ms = match self.is_running {
-            true => self.ready_ms.clamp(self.at_ms, now_ms),
-            false => now_ms,
+        let cold_until_ms = if self.is_running {
+            self.ready_ms.clamp(self.at_ms, now_ms)
+        } else {
+            now_ms
         };
         let limit = self.capacity_rps * self.speed_factor;
         for (from_ms, to_ms, limit) in [
             (self.at_ms, cold_until_ms, 0.0),
             (cold_until_ms, now_ms, limit),
         ] {
-            let (from_ms, to_ms) = (from_ms - self.submit_ms, to_ms - self.submit_ms);
+            let from_ms = from_ms - self.submit_ms;
+            let to_ms = to_ms - self.submit_ms;
             let part = self.service.requests(from_ms, to_ms, limit);
             self.counts.received += part.received;
             self.counts.served += part.served;

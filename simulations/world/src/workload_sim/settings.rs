@@ -204,7 +204,8 @@ impl FamilyOverheads {
             .unwrap_or(&self.default);
         overhead.eviction_loses_work |= spec.labels.contains_key(OWN_SCHEDULE_LABEL);
         if spec.labels.contains_key(NO_CHECKPOINTS_LABEL) {
-            (overhead.checkpoint_every_ms, overhead.eviction_loses_work) = (u64::MAX, true);
+            overhead.checkpoint_every_ms = u64::MAX;
+            overhead.eviction_loses_work = true;
         }
         overhead
     }

@@ -20,9 +20,12 @@ pub(super) fn for_replay(site: &SiteConfig, trace: &WorkloadTrace) -> SiteConfig
     let has_time_limits = trace.jobs.iter().all(|job| job.spec.time_limit_ms > 0);
     for (name, team) in &mut site.teams {
         // `as_replayed` puts each job's user in a group named after its team.
-        (team.groups, team.qos) = (vec![name.clone()], Vec::new());
+        team.groups = vec![name.clone()];
+        team.qos = Vec::new();
         remove_admission_limits(&mut team.limits);
-        (team.budget.iter_mut()).for_each(|budget| budget.is_strict &= has_time_limits);
+        team.budget
+            .iter_mut()
+            .for_each(|budget| budget.is_strict &= has_time_limits);
         for member in team.overrides.values_mut() {
             remove_admission_limits(&mut member.limits);
             (member.qos, member.queues) = Default::default();

@@ -115,10 +115,13 @@ fn score(
     let is_match = |warning: &SimGpuWarning, incident: &GpuIncident| {
         (warning.node, warning.gpu) == (incident.node, incident.gpu) && is_match(warning, incident)
     };
-    let correct = (raised.iter()).filter(|warning| incidents.iter().any(|i| is_match(warning, i)));
+    let correct = raised
+        .iter()
+        .filter(|warning| incidents.iter().any(|i| is_match(warning, i)));
     let correct = correct.count();
     let first = |incident: &GpuIncident| raised.iter().find(|warning| is_match(warning, incident));
-    let mut lead_ms: Vec<u64> = (incidents.iter())
+    let mut lead_ms: Vec<u64> = incidents
+        .iter()
         .filter_map(|incident| Some(lead(first(incident)?, incident)))
         .collect();
     lead_ms.sort_unstable();

@@ -186,7 +186,8 @@ impl WorkTracker {
         };
         let saving_ms = attempt.save_left_ms + checkpoints * self.overhead.save_ms;
         Some(
-            (attempt.at_ms)
+            attempt
+                .at_ms
                 .saturating_add(attempt.startup_left_ms)
                 .saturating_add(remaining_ms)
                 .saturating_add(saving_ms),
@@ -349,8 +350,8 @@ mod tests {
             };
             let work_ms = rng.between(0, 400);
             let speed = rng.pick(&[1.0, 0.3, 2.7]).unwrap_or(1.0);
-            let (mut at_once, mut stepwise) =
-                (tracker(work_ms, overhead), tracker(work_ms, overhead));
+            let mut at_once = tracker(work_ms, overhead);
+            let mut stepwise = tracker(work_ms, overhead);
             at_once.start(speed, 0);
             stepwise.start(speed, 0);
             let due_ms = at_once.due_ms();

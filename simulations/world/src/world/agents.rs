@@ -79,7 +79,11 @@ impl ChaosSim<'_> {
         let continues = self.healing.is_none();
         self.machines[index].is_shutting_down = continues;
         self.step_agent(index, AgentInput::Shutdown(continues));
-        if (self.machines[index].agent.as_ref()).is_some_and(AgentCore::is_vacated) {
+        if self.machines[index]
+            .agent
+            .as_ref()
+            .is_some_and(AgentCore::is_vacated)
+        {
             self.switch_off(index);
         }
     }
@@ -358,7 +362,8 @@ impl ChaosSim<'_> {
 
     /// Verification always succeeds, because no file corruption is simulated here.
     fn verify_checkpoint(&mut self, agent: AgentInstance, job: JobId, record: CheckpointRecord) {
-        let (epoch, step) = (record.epoch, record.step);
+        let epoch = record.epoch;
+        let step = record.step;
         let delay = self.rng.machine.between(5, 50);
         let input = AgentInput::CheckpointVerified {
             job,

@@ -97,14 +97,17 @@ impl ChaosSim<'_> {
                 .get(job)
                 .is_some_and(|submitted| self.workload.jobs[submitted.planned].spec.batch.is_some())
         };
-        let scripts = Vec::from_iter(self.clients[client].jobs.iter().copied().filter(is_script));
+        let scripts: Vec<_> = self.clients[client]
+            .jobs
+            .iter()
+            .copied()
+            .filter(is_script)
+            .collect();
         let job = *scripts.last()?;
         let now_ms = super::EPOCH_MS + self.now();
         let rng = &mut self.rng.client;
-        let (key, name) = (
-            format!("step{}", rng.between(0, 3)),
-            format!("window{}", rng.between(0, 1)),
-        );
+        let key = format!("step{}", rng.between(0, 3));
+        let name = format!("window{}", rng.between(0, 1));
         let change = match rng.between(0, 11) {
             0..=2 => {
                 let epoch = Epoch(rng.pick(&[1, 1, 2])?);
@@ -129,12 +132,16 @@ impl ChaosSim<'_> {
             ))),
             10 | 11 => JobChange::Revise(Box::new(PendingJobUpdate {
                 after: Some(DependencyUpdate {
-                    jobs: Vec::from_iter(scripts.iter().rev().skip(1).take(2).map(|job| {
-                        JobDependency {
+                    jobs: scripts
+                        .iter()
+                        .rev()
+                        .skip(1)
+                        .take(2)
+                        .map(|job| JobDependency {
                             job: *job,
                             when: DependencyKind::Any,
-                        }
-                    })),
+                        })
+                        .collect(),
                     one_of: rng.pick(&[false, true])?,
                     delay_ms: 0,
                 }),

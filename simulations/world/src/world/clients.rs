@@ -59,8 +59,9 @@ impl ChaosSim<'_> {
         {
             return call;
         }
-        if let Some(call) =
-            (self.next_sender_call(client)).or_else(|| self.next_service_call(client))
+        if let Some(call) = self
+            .next_sender_call(client)
+            .or_else(|| self.next_service_call(client))
         {
             return call;
         }
@@ -182,7 +183,8 @@ impl ChaosSim<'_> {
         if dies {
             self.clients[client].call = None;
             // A new client replaces the dead one after the call's timeout.
-            (self.calendar).schedule_in(CALL_TIMEOUT_MS, ChaosEvent::ClientActs(client));
+            self.calendar
+                .schedule_in(CALL_TIMEOUT_MS, ChaosEvent::ClientActs(client));
         }
     }
 
@@ -336,9 +338,10 @@ impl ChaosSim<'_> {
                 self.on_workflow_response(client, sent, &response)
             }
             (CallPurpose::Submit { planned, .. }, Response::Error(error)) => {
-                match self.on_submit_error(client, *planned, &error.reason) {
-                    true => Ok(()),
-                    false => violation("with an error", &response),
+                if self.on_submit_error(client, *planned, &error.reason) {
+                    Ok(())
+                } else {
+                    violation("with an error", &response)
                 }
             }
             (ReuseKey | Nonsense | Missing | Look, Response::Error(error)) => match error.kind {
@@ -358,9 +361,10 @@ impl ChaosSim<'_> {
             }
             (CallPurpose::List, Response::Jobs { jobs, .. }) => {
                 let ids: BTreeSet<JobId> = jobs.iter().map(|view| view.id).collect();
-                match ids.len() == jobs.len() {
-                    true => Ok(()),
-                    false => violation("with a job twice", &response),
+                if ids.len() == jobs.len() {
+                    Ok(())
+                } else {
+                    violation("with a job twice", &response)
                 }
             }
             (CallPurpose::Send, _) => self.on_sender_response(response),

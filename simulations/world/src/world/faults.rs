@@ -366,7 +366,9 @@ impl ChaosSim<'_> {
             let machine = &mut self.machines[victim];
             machine.configured_hosts.push(host);
             machine.load_masters();
-            if let Some(session) = self.machines[victim].session.filter(|_| victim % 2 == 0) {
+            if let Some(session) = self.machines[victim].session
+                && victim % 2 == 0
+            {
                 self.on_stream_broken(session, true);
                 self.machines[victim].on_redirect(host, Some(host));
             }
@@ -386,7 +388,8 @@ impl ChaosSim<'_> {
             .iter()
             .find(|machine| !machine.has_power && lost(&machine.spec.name));
         let Some(dead) = dead else { return false };
-        let (name, machine) = (dead.spec.name.clone(), dead.number);
+        let name = dead.spec.name.clone();
+        let machine = dead.number;
         self.enqueue_operation(AdminOperation::Fence { name, machine });
         true
     }

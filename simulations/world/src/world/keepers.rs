@@ -112,7 +112,7 @@ impl ChaosSim<'_> {
 
     pub(super) fn send_to_agent(&mut self, machine: usize, input: AgentInput) {
         let agent = self.current_agent(machine);
-        let delay = (self.rng.machine).between(0, self.options.local.answer_ms);
+        let delay = self.rng.machine.between(0, self.options.local.answer_ms);
         self.schedule_agent_input(agent, delay, input);
     }
 

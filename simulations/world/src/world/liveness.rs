@@ -122,7 +122,8 @@ impl ChaosSim<'_> {
             if host.cluster == ClusterKind::Impostor {
                 continue;
             }
-            let (id, applied) = (host.id, replica.applied());
+            let id = host.id;
+            let applied = replica.applied();
             let state = replica.state();
             let digest = StableHasher::hash_bytes(&encode_state(state));
             let verdict = invariants::check(id, applied, state)
@@ -289,7 +290,8 @@ impl ChaosSim<'_> {
             healing.progress = progress;
             healing.progressed_ms = now;
         }
-        let (stalled_ms, elapsed_ms) = (now - healing.progressed_ms, now - healing.since_ms);
+        let stalled_ms = now - healing.progressed_ms;
+        let elapsed_ms = now - healing.since_ms;
         let is_in_time = stalled_ms < MAX_STALL_MS && elapsed_ms < END_WITHIN_MS;
         if !is_in_time {
             let text = self.describe_unfinished();
@@ -484,7 +486,9 @@ impl ChaosSim<'_> {
         leaks::check(&self.latest.state, &self.machines)?;
         self.checkers.exits.check_against_machines(&self.machines)?;
         self.check_notifications()?;
-        (self.checkers.workflows).check(self.checkers.finished.all())?;
+        self.checkers
+            .workflows
+            .check(self.checkers.finished.all())?;
         let submissions = &self.checkers.submissions;
         for (job, submitted) in &submissions.jobs {
             let done = self.checkers.finished.get(*job);

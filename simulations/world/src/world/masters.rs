@@ -31,7 +31,8 @@ impl ChaosSim<'_> {
 
     pub(crate) fn on_master_starts(&mut self, index: usize) {
         let now = self.now();
-        let (seed, proposer) = (self.rng.master.bits(), self.rng.master.bits());
+        let seed = self.rng.master.bits();
+        let proposer = self.rng.master.bits();
         let host = &mut self.hosts[index];
         if host.is_up() || host.removed {
             return;
@@ -151,7 +152,9 @@ impl ChaosSim<'_> {
                 for entry in &batch.entries {
                     host.log_digests.insert(entry.index, entry_digest(entry));
                 }
-                if let Some(replay) = self.replay.as_mut().filter(|_| index == 0) {
+                if let Some(replay) = self.replay.as_mut()
+                    && index == 0
+                {
                     replay.on_entries(&batch.entries);
                 }
             }
@@ -382,7 +385,9 @@ impl ChaosSim<'_> {
 
     fn append_history(&mut self, master: HostBoot, jobs: Vec<FinishedJob>) {
         let is_real = self.hosts[master.host].cluster == ClusterKind::Real;
-        if let Some(replay) = self.replay.as_mut().filter(|_| master.host == 0) {
+        if let Some(replay) = self.replay.as_mut()
+            && master.host == 0
+        {
             replay.on_finished(&jobs);
         }
         if is_real {
@@ -451,7 +456,9 @@ fn query_history(host: &MasterHost, lookup: &HistoryLookup) -> Vec<FinishedJob> 
             .filter(|job| job.job.id == *id)
             .map(|job| (*job).clone())
             .collect(),
-        HistoryLookup::Newest { before, limit } => (history.range(..before).rev())
+        HistoryLookup::Newest { before, limit } => history
+            .range(..before)
+            .rev()
             .take(*limit as usize)
             .map(|(_, job)| (*job).clone())
             .collect(),

@@ -37,7 +37,8 @@ impl ChaosSim<'_> {
     pub(super) fn add_notification_sender(&mut self) {
         if self.options.seed % 8 == 5 {
             self.sender.client = Some(self.clients.len());
-            (self.calendar).schedule_at(1_000, ChaosEvent::ClientActs(self.clients.len()));
+            self.calendar
+                .schedule_at(1_000, ChaosEvent::ClientActs(self.clients.len()));
             self.clients.push(SimClient {
                 think_ms: 300,
                 ..SimClient::default()
@@ -85,7 +86,11 @@ impl ChaosSim<'_> {
             Response::Error(error) if error.reason == "CLUSTER_NOT_UPGRADED" => {}
             Response::Messages(messages) => {
                 for message in messages {
-                    let first = (self.sender.seen.entry(message.id)).or_insert(message.clone());
+                    let first = self
+                        .sender
+                        .seen
+                        .entry(message.id)
+                        .or_insert(message.clone());
                     ChaosViolation::ensure(*first == message, "an id means one message", || {
                         format!("{first:?} and {message:?}")
                     })?;
@@ -118,7 +123,7 @@ impl ChaosSim<'_> {
     pub(super) fn check_notifications(&self) -> CheckResult {
         let waiting = self.latest.state.outbox.waiting.values().map(Arc::as_ref);
         let waiting = waiting.filter(|message| !self.sender.seen.contains_key(&message.id));
-        let messages = Vec::from_iter(self.sender.seen.values().chain(waiting));
+        let messages: Vec<_> = self.sender.seen.values().chain(waiting).collect();
         for job in self.checkers.finished.all().map(|done| &done.job) {
             let count = messages
                 .iter()

@@ -109,7 +109,9 @@ impl ChaosSim<'_> {
         let Some(change) = self.member_change else {
             return;
         };
-        let is_in_time = (self.healing.as_ref())
+        let is_in_time = self
+            .healing
+            .as_ref()
             .is_none_or(|healing| self.now() < healing.since_ms + FINISHED_WITHIN_MS);
         self.record_verdict(ChaosViolation::ensure(
             is_in_time,

@@ -14,7 +14,8 @@ impl ChaosSim<'_> {
     /// Sends a message between masters, if the sender knows where the receiver is.
     pub(crate) fn send_peer(&mut self, from: usize, to: MasterId, message: PeerMessage) {
         let sender = self.current_boot(from);
-        let (realm, id) = (self.hosts[from].cluster, self.hosts[from].id);
+        let realm = self.hosts[from].cluster;
+        let id = self.hosts[from].id;
         let Some(host) = self.resolve_peer(from, to) else {
             self.calendar
                 .schedule_in(1, ChaosEvent::PeerUnreachable { sender, to });

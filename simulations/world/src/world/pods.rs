@@ -115,10 +115,8 @@ impl ChaosSim<'_> {
         if self.options.seed % 7 != 3 || gpus == 0 {
             return;
         }
-        let (mut rng, kubernetes) = (
-            SimRng::new(self.options.seed, 34),
-            &mut self.pods.kubernetes,
-        );
+        let mut rng = SimRng::new(self.options.seed, 34);
+        let kubernetes = &mut self.pods.kubernetes;
         self.machines
             .iter()
             .for_each(|machine| kubernetes.add_node(&machine.full_spec));
@@ -164,12 +162,14 @@ impl ChaosSim<'_> {
             .bridges
             .iter()
             .position(|process| process.client == client)?;
-        let (now, is_healed) = (self.now(), self.healing.is_some());
+        let now = self.now();
+        let is_healed = self.healing.is_some();
         let is_over = self.pods.are_done() && self.latest.state.jobs.is_empty();
         if is_healed && (index > 0 || is_over) {
             return Some(None);
         }
-        let (process, rng) = (&mut self.pods.bridges[index], &mut self.rng.client);
+        let process = &mut self.pods.bridges[index];
+        let rng = &mut self.rng.client;
         let mut draw_fault = |per_mille| !is_healed && rng.chance(per_mille);
         if draw_fault(15) {
             *process = BridgeProcess::new(client, process.incarnation + 1);
@@ -225,7 +225,8 @@ impl ChaosSim<'_> {
                         .map(|report| Request::ReportPods(report.into())),
                 );
                 for spec in decision.submissions {
-                    let (key, spec) = (self.draw_key(), Arc::new(spec));
+                    let key = self.draw_key();
+                    let spec = Arc::new(spec);
                     self.pods.bridges[index]
                         .calls
                         .push_back(Request::Submit { key, spec });
@@ -254,7 +255,8 @@ impl ChaosSim<'_> {
         if self.pods.bridges.is_empty() {
             return Ok(());
         }
-        let (now, state) = (self.now(), &self.latest.state);
+        let now = self.now();
+        let state = &self.latest.state;
         let cut_off = state
             .pods
             .iter()
@@ -321,10 +323,8 @@ impl ChaosSim<'_> {
     }
 
     fn check_binding(&self, write: &ApiCall) -> CheckResult {
-        let (state, node) = (
-            &self.latest.state,
-            str_or_empty(&write.body["target"]["name"]),
-        );
+        let state = &self.latest.state;
+        let node = str_or_empty(&write.body["target"]["name"]);
         let job = state.pods.get(&write.pod_uid).and_then(|id| state.job(*id));
         let is_placed = job
             .zip(state.node_ids.get(node))
@@ -342,7 +342,8 @@ impl ChaosSim<'_> {
     }
 
     fn check_deletion(&self, uid: &String) -> CheckResult {
-        let (state, objects) = (&self.latest.state, &self.pods.kubernetes.objects);
+        let state = &self.latest.state;
+        let objects = &self.pods.kubernetes.objects;
         let job = state.pods.get(uid).and_then(|id| state.job(*id));
         let phase = job.and_then(|job| Some(&job.attempt.as_ref()?.phase));
         let mut members = job
@@ -367,17 +368,18 @@ impl ChaosSim<'_> {
 
     /// Deletes pods and cordons nodes at random, as users would.
     fn disturb_pods(&mut self) {
-        let (kubernetes, rng, is_healed) = (
-            &mut self.pods.kubernetes,
-            &mut self.rng.client,
-            self.healing.is_some(),
-        );
+        let kubernetes = &mut self.pods.kubernetes;
+        let rng = &mut self.rng.client;
+        let is_healed = self.healing.is_some();
         let pod = rng.pick(&Vec::from_iter(
             kubernetes
                 .list(ObjectKind::Pod)
                 .map(|(name, _)| name.clone()),
         ));
-        if let Some(name) = pod.filter(|_| !is_healed && rng.chance(30)) {
+        if let Some(name) = pod
+            && !is_healed
+            && rng.chance(30)
+        {
             kubernetes.delete(ObjectKind::Pod, &name);
         }
         let nodes = kubernetes
@@ -413,28 +415,31 @@ impl ChaosSim<'_> {
             .kubernetes
             .list(ObjectKind::Pod)
             .filter(|_| self.healing.is_none());
-        let stalled = Vec::from_iter(pods.filter_map(|(name, pod)| {
-            let grace_ends = match pod["metadata"]["deletionTimestamp"].as_str()? {
-                STUCK_DELETION_TIME => None,
-                OVERDUE_DELETION_TIME => (str_or_empty(&pod["metadata"]["resourceVersion"])
-                    .parse::<usize>()
-                    .ok()
-                    < seen)
-                    .then_some(STUCK_DELETION_TIME),
-                _ => self.rng.client.chance(20).then_some(OVERDUE_DELETION_TIME),
-            };
-            Some((
-                name.clone(),
-                json!({ "metadata": { "deletionTimestamp": grace_ends? } }),
-            ))
-        }));
+        let stalled: Vec<_> = pods
+            .filter_map(|(name, pod)| {
+                let grace_ends = match pod["metadata"]["deletionTimestamp"].as_str()? {
+                    STUCK_DELETION_TIME => None,
+                    OVERDUE_DELETION_TIME => (str_or_empty(&pod["metadata"]["resourceVersion"])
+                        .parse::<usize>()
+                        .ok()
+                        < seen)
+                        .then_some(STUCK_DELETION_TIME),
+                    _ => self.rng.client.chance(20).then_some(OVERDUE_DELETION_TIME),
+                };
+                Some((
+                    name.clone(),
+                    json!({ "metadata": { "deletionTimestamp": grace_ends? } }),
+                ))
+            })
+            .collect();
         for (name, patch) in stalled {
             self.pods.kubernetes.patch(ObjectKind::Pod, &name, &patch);
         }
     }
 
     fn run_kubelets(&mut self) -> CheckResult {
-        let (kubernetes, mut used) = (&mut self.pods.kubernetes, BTreeSet::new());
+        let kubernetes = &mut self.pods.kubernetes;
+        let mut used = BTreeSet::new();
         let live = kubernetes.list(ObjectKind::Pod).filter(|(_, pod)| {
             !["Succeeded", "Failed"].contains(&str_or_empty(&pod["status"]["phase"]))
         });
@@ -447,13 +452,11 @@ impl ChaosSim<'_> {
             else {
                 continue;
             };
-            let (gpu, is_running) = (
-                kubernetes
-                    .gpu_of(&pod)
-                    .filter(|gpu| gpu.0 == node)
-                    .map(|gpu| gpu.1),
-                pod["status"]["phase"] == "Running",
-            );
+            let gpu = kubernetes
+                .gpu_of(&pod)
+                .filter(|gpu| gpu.0 == node)
+                .map(|gpu| gpu.1);
+            let is_running = pod["status"]["phase"] == "Running";
             let grace_ends = str_or_empty(&pod["metadata"]["deletionTimestamp"]);
             let may_stop = !grace_ends.is_empty()
                 && (![OVERDUE_DELETION_TIME, STUCK_DELETION_TIME].contains(&grace_ends)

@@ -47,8 +47,10 @@ impl ChaosSim<'_> {
         }
         let node = Arc::clone(&self.machines[0].full_spec);
         for index in 0..MAX_NODES {
-            let (number, mut spec) = (self.machines.len(), (*node).clone());
-            (spec.name, spec.address) = (format!("{POOL_NAME}-{index}"), format!("10.0.1.{index}"));
+            let number = self.machines.len();
+            let mut spec = (*node).clone();
+            spec.name = format!("{POOL_NAME}-{index}");
+            spec.address = format!("10.0.1.{index}");
             for gpu in &mut spec.gpus {
                 gpu.uuid.push_str(&spec.name);
             }
@@ -173,7 +175,10 @@ impl ChaosSim<'_> {
                 self.step_master(caller.host, result);
             }
         }
-        if (self.healing.as_ref()).is_some_and(|healing| now > healing.since_ms + SETTLED_WITHIN_MS)
+        if self
+            .healing
+            .as_ref()
+            .is_some_and(|healing| now > healing.since_ms + SETTLED_WITHIN_MS)
             && self.latest.state.jobs.is_empty()
         {
             self.record_verdict(ChaosViolation::ensure(

@@ -54,7 +54,8 @@ fn clusters() -> impl Iterator<Item = ChaosSim<'static>> {
     (1..=4).map(|seed| {
         let mut options = super::replay::fault_free_options(seed, 3, &MaxLatencies::default());
         options.tick_ms = ReplicaConfig::default().tick_ms;
-        (options.network.delay_max_ms, options.disk.flush_max_ms) = (2, 5);
+        options.network.delay_max_ms = 2;
+        options.disk.flush_max_ms = 5;
         let mut sim = ChaosSim::empty(
             options,
             ChaosWorkload { jobs: Vec::new() },
@@ -123,16 +124,17 @@ impl ChaosSim<'_> {
     }
 
     fn is_running(&self, job: JobId, epoch: u32) -> bool {
-        (self.latest.state.job(job))
+        self.latest
+            .state
+            .job(job)
             .is_some_and(|job| job.state() == JobState::Running && job.epoch.0 == epoch)
     }
 
     fn is_lost(&self, machine: usize) -> bool {
-        (self
-            .latest
+        self.latest
             .state
-            .node_named(&self.machines[machine].spec.name))
-        .is_some_and(|node| node.lost)
+            .node_named(&self.machines[machine].spec.name)
+            .is_some_and(|node| node.lost)
     }
 
     fn has_completed(&self) -> bool {
@@ -152,7 +154,8 @@ impl ChaosSim<'_> {
 }
 
 fn make_short(job: &mut PlannedJob) {
-    (job.behaviour.ending, job.behaviour.run_ms) = (ExitPattern::Succeeds, 1_000);
+    job.behaviour.ending = ExitPattern::Succeeds;
+    job.behaviour.run_ms = 1_000;
     Arc::make_mut(&mut job.spec).restart.on_lost_node = LostNodePolicy::Wait;
 }
 
@@ -262,7 +265,8 @@ fn quota() {
     let in_queue = |queue: &'static str| {
         move |job: &mut PlannedJob| {
             let spec = Arc::make_mut(&mut job.spec);
-            (spec.queue, spec.groups[0].resources.milligpu) = (queue.into(), 2_000);
+            spec.queue = queue.into();
+            spec.groups[0].resources.milligpu = 2_000;
         }
     };
     for mut sim in clusters() {

@@ -140,7 +140,11 @@ pub fn run_full_mode(
             "it has costs, faults, speeds, queue settings, an outset or jobs that scale".to_owned();
         return Err(WorkloadSimError::UnsupportedInFullMode(reason));
     }
-    let planned = (config.trace.jobs.iter().enumerate())
+    let planned = config
+        .trace
+        .jobs
+        .iter()
+        .enumerate()
         .map(|(index, job)| plan_job(index, job, latency.stop_ms));
     let workload = ChaosWorkload {
         jobs: planned.collect::<Result<_, _>>()?,
@@ -162,7 +166,7 @@ pub fn run_full_mode(
             detail: violation,
         });
     }
-    let jobs = (config.trace.jobs.iter().enumerate()).map(|(index, job)| {
+    let jobs = config.trace.jobs.iter().enumerate().map(|(index, job)| {
         let id = JobId(index as u64 + 1);
         let times = replay.finished.get(&id).copied();
         let (start_ms, end_ms) = times.ok_or_else(|| WorkloadSimError::InconsistentModel {

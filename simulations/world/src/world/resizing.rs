@@ -96,7 +96,10 @@ impl ChaosSim<'_> {
         let resizing = self.clients[client].jobs.iter().filter_map(|job| {
             let planned = &self.workload.jobs[self.checkers.submissions.jobs.get(job)?.planned];
             let group = planned.spec.groups.first()?;
-            (planned.behaviour.has_imports).then_some((*job, group.min_workers, group.max_workers))
+            planned
+                .behaviour
+                .has_imports
+                .then_some((*job, group.min_workers, group.max_workers))
         });
         let resizing: Vec<_> = resizing.collect();
         if resizing.is_empty() {
@@ -116,9 +119,10 @@ impl ChaosSim<'_> {
 
     pub(super) fn start_standby(&mut self, agent: AgentInstance, key: TaskKey) {
         let rng = &mut self.rng.machine;
-        let result = match rng.chance(100) {
-            true => Err("simulated failure".to_owned()),
-            false => Ok(rng.between(100, 900) << 20),
+        let result = if rng.chance(100) {
+            Err("simulated failure".to_owned())
+        } else {
+            Ok(rng.between(100, 900) << 20)
         };
         let delay = rng.between(10, 1_500);
         self.schedule_agent_input(agent, delay, AgentInput::Standby { key, result });
@@ -235,7 +239,9 @@ impl ChaosSim<'_> {
             .processes
             .get_mut(&key)
         {
-            (process.ends_ms, process.code, process.dying) = (Some(ends_ms), code, is_early);
+            process.ends_ms = Some(ends_ms);
+            process.code = code;
+            process.dying = is_early;
             process.version += 1;
             let version = process.version;
             self.calendar.schedule_at(

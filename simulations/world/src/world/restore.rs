@@ -65,9 +65,9 @@ impl ChaosSim<'_> {
         };
         self.log_event(Actor::World, "restores the backup", [0; 4]);
         self.rewind(&state);
-        let hosts = Vec::from_iter(
-            (0..self.options.masters).map(|_| self.add_host(ClusterKind::Real, None)),
-        );
+        let hosts: Vec<_> = (0..self.options.masters)
+            .map(|_| self.add_host(ClusterKind::Real, None))
+            .collect();
         state.masters = hosts
             .iter()
             .map(|host| (master_id(*host), MasterHost::address(*host)))
@@ -89,7 +89,8 @@ impl ChaosSim<'_> {
             membership,
             ..RecoveredLog::default()
         };
-        (recovered.hard_state.term, recovered.hard_state.commit) = (RESTORED_TERM, index);
+        recovered.hard_state.term = RESTORED_TERM;
+        recovered.hard_state.commit = index;
         for host in &hosts {
             let mut disk = SimDisk::new(recovered.clone(), self.options.disk);
             disk.append_history(

@@ -52,7 +52,8 @@ fn draw_version(number: usize, rng: &mut SimRng) -> PlannedJob {
         2 => (ExitPattern::Succeeds, 8_000, "/"),
         _ => (ExitPattern::NeverExits, 0, "/"),
     };
-    let (workers, min_replicas) = (1 + u32::from(rng.chance(200)), rng.between(0, 2) as u32);
+    let workers = 1 + u32::from(rng.chance(200));
+    let min_replicas = rng.between(0, 2) as u32;
     let spec = JobSpec {
         name: format!("service-{}", rng.between(0, 3) / 3),
         user: "user-1".to_owned(),
@@ -132,8 +133,10 @@ impl ChaosSim<'_> {
         if self.options.seed % 2 == 1 {
             return;
         }
-        let (mut rng, first) = (SimRng::new(self.options.seed, 9), self.workload.jobs.len());
-        (self.workload.jobs)
+        let mut rng = SimRng::new(self.options.seed, 9);
+        let first = self.workload.jobs.len();
+        self.workload
+            .jobs
             .extend((first..first + VERSIONS).map(|number| draw_version(number, &mut rng)));
         // The third submission only widens the range of the second, and so adopts its replicas.
         let mut widened = self.workload.jobs[first + 1].clone();
@@ -178,7 +181,8 @@ impl ChaosSim<'_> {
     }
 
     fn next_owner_call(&mut self, client: usize) -> Option<(CallPurpose, Request)> {
-        let (roll, user) = (self.rng.client.between(0, 9), "user-1".to_owned());
+        let roll = self.rng.client.between(0, 9);
+        let user = "user-1".to_owned();
         let Some(job) = self.clients[client]
             .jobs
             .last()
@@ -186,10 +190,8 @@ impl ChaosSim<'_> {
             .filter(|_| roll < 6 && self.healing.is_none())
         else {
             let planned = self.clients[client].unsubmitted.pop_front()?;
-            let (key, spec) = (
-                self.draw_key(),
-                Arc::clone(&self.workload.jobs[planned].spec),
-            );
+            let key = self.draw_key();
+            let spec = Arc::clone(&self.workload.jobs[planned].spec);
             return Some((
                 CallPurpose::Submit { planned, key },
                 Request::Submit { key, spec },
@@ -216,16 +218,19 @@ impl ChaosSim<'_> {
     }
 
     fn gateway_report(&mut self) -> GatewayReport {
-        let (now, gateway, rng) = (self.now(), &mut self.gateway, &mut self.rng.client);
+        let now = self.now();
+        let gateway = &mut self.gateway;
+        let rng = &mut self.rng.client;
         let in_contact = now < gateway.answered_ms + CONTACT_TIMEOUT_MS;
         gateway
             .open_requests
             .retain(|(_, end_ms)| now < *end_ms && in_contact);
         let mut counts = Vec::new();
         for route in gateway.routes.routes.iter().filter(|_| in_contact) {
-            let (requests, chosen) = (rng.between(0, 2) as u32, rng.pick(&route.endpoints));
+            let requests = rng.between(0, 2) as u32;
+            let chosen = rng.pick(&route.endpoints);
             let opened = chosen.iter().filter(|_| requests > 0);
-            (gateway.open_requests).extend(opened.map(|endpoint| {
+            gateway.open_requests.extend(opened.map(|endpoint| {
                 (
                     (endpoint.job, endpoint.epoch),
                     now + rng.between(1, MAX_STREAM_MS),
@@ -252,21 +257,24 @@ impl ChaosSim<'_> {
             .flat_map(|route| &route.endpoints);
         let mut holds =
             BTreeMap::from_iter(endpoints.map(|endpoint| ((endpoint.job, endpoint.epoch), 0)));
-        (gateway.open_requests.iter())
+        gateway
+            .open_requests
+            .iter()
             .for_each(|(attempt, _)| *holds.entry(*attempt).or_default() += 1);
-        (gateway.serial, gateway.sent_ms) = (gateway.serial + 1, now);
+        gateway.serial = gateway.serial + 1;
+        gateway.sent_ms = now;
         GatewayReport {
             gateway: 1,
             serial: gateway.serial,
-            holds: (holds
+            holds: holds
                 .into_iter()
                 .map(|((job, epoch), open)| ReplicaEndpoint {
                     job,
                     epoch,
                     open,
                     ..endpoint_stats(job, now)
-                }))
-            .collect(),
+                })
+                .collect(),
             usage: counts.iter().map(usage).collect(),
             usage_serial: gateway.serial,
             counts,
@@ -282,7 +290,8 @@ impl ChaosSim<'_> {
                 gateway
                     .open_requests
                     .retain(|_| now < gateway.answered_ms + CONTACT_TIMEOUT_MS);
-                (gateway.routes, gateway.answered_ms) = (routes, gateway.sent_ms);
+                gateway.routes = routes;
+                gateway.answered_ms = gateway.sent_ms;
                 Ok(())
             }
             Response::Error(error) if error.reason == "CLUSTER_NOT_UPGRADED" => Ok(()),
@@ -295,12 +304,13 @@ impl ChaosSim<'_> {
 
     /// Checks that a draining replica has no open requests when its task is signalled.
     pub(super) fn check_drained(&self, key: TaskKey) -> CheckResult {
-        let (now, gateway) = (self.now(), &self.gateway);
+        let now = self.now();
+        let gateway = &self.gateway;
         let is_open = gateway
             .open_requests
             .iter()
             .any(|(attempt, end_ms)| *attempt == (key.job, key.epoch) && now < *end_ms);
-        let drains = (self.latest.state.job(key.job)).is_some_and(|job| {
+        let drains = self.latest.state.job(key.job).is_some_and(|job| {
             job.epoch == key.epoch
                 && job.is_draining()
                 && job.task_counts.live() == job.spec.min_workers()
@@ -320,11 +330,13 @@ impl ChaosSim<'_> {
             .get(&probe.key);
         let listens =
             process.is_some_and(|process| self.now() >= process.started_ms + READY_AFTER_MS);
-        let ready = match listens && probe.ready != ServiceProbe::Http(FAILING_PATH.to_owned()) {
-            true => ProbeResult::Passed(vec!["model".to_owned()]),
-            false => ProbeResult::Failed("it listens on no port yet".to_owned()),
+        let ready = if listens && probe.ready != ServiceProbe::Http(FAILING_PATH.to_owned()) {
+            ProbeResult::Passed(vec!["model".to_owned()])
+        } else {
+            ProbeResult::Failed("it listens on no port yet".to_owned())
         };
-        let (key, delay) = (probe.key, self.rng.machine.between(1, 50));
+        let key = probe.key;
+        let delay = self.rng.machine.between(1, 50);
         if matches!(ready, ProbeResult::Passed(_)) {
             self.passed_probes.insert((key.job, key.epoch));
         }

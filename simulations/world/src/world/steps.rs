@@ -145,7 +145,9 @@ impl ChaosSim<'_> {
             .take(3)
         {
             let mut conn = TaskConnection::default();
-            (conn.index, conn.key, conn.machine) = (connections.len(), key, machine);
+            conn.index = connections.len();
+            conn.key = key;
+            conn.machine = machine;
             (conn.run_ms, conn.code, conn.limit_ms) = (
                 rng.pick(&[100, 1_000, 5_000])?,
                 rng.pick(&[0, 0, 0, 3])?,
@@ -159,7 +161,7 @@ impl ChaosSim<'_> {
             time_limit_ms,
             ..EngineConfig::default()
         };
-        let workers = Vec::from_iter(connections.iter().map(|conn| conn.key.rank.0));
+        let workers: Vec<_> = connections.iter().map(|conn| conn.key.rank.0).collect();
         Some(StepCaller {
             step: StepEngine::new(self.now(), spec, Box::new(move |_| Some(workers.clone()))),
             key: format!("{:x}", rng.bits()),
@@ -231,7 +233,8 @@ impl ChaosSim<'_> {
                     .processes
                     .contains_key(&conn.key)
             {
-                (conn.host, conn.trace.is_lost) = (None, true);
+                conn.host = None;
+                conn.trace.is_lost = true;
             }
             // A follower that proxies the connection may break it, too.
             if self.healing.is_none() && rng.chance(30) {
@@ -338,11 +341,9 @@ impl ChaosSim<'_> {
                 .get_mut(&client)?
                 .as_mut()
                 .and_then(|caller| {
-                    let (job, change, user) = (
-                        caller.connections[0].key.job,
-                        caller.change.take()?,
-                        "tester".to_owned(),
-                    );
+                    let job = caller.connections[0].key.job;
+                    let change = caller.change.take()?;
+                    let user = "tester".to_owned();
                     Some((CallPurpose::Step, Request::ChangeJob { job, change, user }))
                 }),
         )
@@ -360,11 +361,11 @@ impl ChaosSim<'_> {
             return Ok(());
         };
         let job = self.latest.state.job(*job);
-        let records = Vec::from_iter(
-            job.iter()
-                .flat_map(|job| job.steps())
-                .filter(|step| step.key == caller.key),
-        );
+        let records: Vec<_> = job
+            .iter()
+            .flat_map(|job| job.steps())
+            .filter(|step| step.key == caller.key)
+            .collect();
         caller
             .inputs
             .push(match (change, response, records.first()) {

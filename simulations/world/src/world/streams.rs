@@ -115,7 +115,8 @@ impl ChaosSim<'_> {
             delay += RETRANSMIT_MS;
         }
         channel.last_arrival_ms = channel.last_arrival_ms.max(now + delay);
-        let (arrival_ms, frame) = (channel.last_arrival_ms, Box::new(frame));
+        let arrival_ms = channel.last_arrival_ms;
+        let frame = Box::new(frame);
         self.calendar
             .schedule_at(arrival_ms, ChaosEvent::FrameArrives { session, up, frame });
     }
@@ -124,7 +125,8 @@ impl ChaosSim<'_> {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
-        let (machine, host) = (stream.machine, stream.host);
+        let machine = stream.machine;
+        let host = stream.host;
         let host_boot = HostBoot {
             host,
             boot: stream.host_boot,
@@ -186,7 +188,8 @@ impl ChaosSim<'_> {
             return;
         };
         stream.master_open = false;
-        let (host, machine) = (stream.host, stream.machine.machine as u64);
+        let host = stream.host;
+        let machine = stream.machine.machine as u64;
         self.hosts[host].sessions.remove(&session);
         self.log_text(
             Actor::Master(host),
@@ -244,7 +247,8 @@ impl ChaosSim<'_> {
             .get(&session)
             .filter(|stream| stream.agent_open)
         {
-            let (machine, host) = (stream.machine, stream.host);
+            let machine = stream.machine;
+            let host = stream.host;
             if self.is_agent_running(machine) {
                 self.machines[machine.machine].on_connection_lost(host);
             }

@@ -96,7 +96,9 @@ impl ChaosSim<'_> {
             .iter()
             .map(|job| u64::from(job.spec.min_workers()) + 1);
         let nodes = rng.chance(300).then_some("nodes").zip(workers.max());
-        (gpus.into_iter().chain(jobs).chain(nodes))
+        gpus.into_iter()
+            .chain(jobs)
+            .chain(nodes)
             .map(|(name, limit)| (name.to_owned(), limit))
             .collect()
     }

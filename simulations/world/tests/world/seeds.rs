@@ -40,10 +40,8 @@ fn fifo_policy(_: u64) -> Box<dyn Policy> {
 #[test]
 fn same_seed_gives_same_events() {
     for seed in [1, 2, 3] {
-        let (quiet, verbose) = (
-            run_seed(seed, &fifo_policy, false),
-            run_seed(seed, &fifo_policy, true),
-        );
+        let quiet = run_seed(seed, &fifo_policy, false);
+        let verbose = run_seed(seed, &fifo_policy, true);
         assert_eq!(quiet.hash, verbose.hash, "seed {seed}");
         assert_eq!(quiet.lines.last(), verbose.lines.last());
     }

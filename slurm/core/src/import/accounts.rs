@@ -44,7 +44,8 @@ impl Association {
 
     /// Returns only the settings that differ from `parent`, since Berth inherits the rest.
     fn overrides_against(mut self, parent: &Self) -> MemberOverride {
-        let (limits, inherited) = (&mut self.limits, &parent.limits);
+        let limits = &mut self.limits;
+        let inherited = &parent.limits;
         limits
             .per_user
             .retain(|name, amount| inherited.per_user.get(name) != Some(amount));
@@ -101,7 +102,8 @@ impl SiteImporter<'_> {
     pub(super) fn add_accounts(&mut self, files: &mut ParsedFiles) -> Result<(), SlurmError> {
         let mut accounts = BTreeMap::<String, Association>::new();
         let mut members = BTreeMap::<(String, String), Association>::new();
-        let (mut parent, mut defaults) = (String::new(), Vec::new());
+        let mut parent = String::new();
+        let mut defaults = Vec::new();
         for (head, mut pairs) in files.take("Cluster|Parent|Account|User") {
             let name = head.import_value().to_lowercase();
             if head.has_key("Parent") {
@@ -146,12 +148,13 @@ impl SiteImporter<'_> {
         }
         for (user, pair) in defaults {
             let name = pair.import_value().to_lowercase();
-            match members.contains_key(&(name.clone(), user.clone())) {
-                true => _ = self.config.default_teams.insert(user, name),
-                false => pair.mark(
+            if members.contains_key(&(name.clone(), user.clone())) {
+                _ = self.config.default_teams.insert(user, name)
+            } else {
+                pair.mark(
                     ImportOutcome::NoEquivalent,
                     "the user is no member of this account",
-                ),
+                )
             }
         }
         for ((name, user), member) in members {
@@ -179,11 +182,8 @@ impl SiteImporter<'_> {
                 *member != MemberOverride::default()
             });
         }
-        if let Some(root) = self
-            .config
-            .teams
-            .get_mut(ROOT_ACCOUNT)
-            .filter(|_| !self.rules.enforces_members)
+        if let Some(root) = self.config.teams.get_mut(ROOT_ACCOUNT)
+            && !self.rules.enforces_members
         {
             root.members.push(EVERYBODY.to_owned());
         }
@@ -195,7 +195,8 @@ impl SiteImporter<'_> {
         entity: &mut AccountingEntity,
         parent: &Association,
     ) -> Result<(Association, berth_types::ResourceAmounts), SlurmError> {
-        let (mut association, limits) = (parent.clone(), self.take_limits(entity)?);
+        let mut association = parent.clone();
+        let limits = self.take_limits(entity)?;
         association.limits.per_user.extend(limits.per_user);
         association.limits.per_job.extend(limits.per_job);
         if limits.time_limit_ms > 0 {
@@ -221,12 +222,13 @@ impl SiteImporter<'_> {
                     association.qos.insert(name.to_owned());
                 }
             }
-            match self.rules.enforces_qos {
-                true => pair.mark(ImportOutcome::Imported, ""),
-                false => pair.mark(
+            if self.rules.enforces_qos {
+                pair.mark(ImportOutcome::Imported, "")
+            } else {
+                pair.mark(
                     ImportOutcome::NotNeeded,
                     "AccountingStorageEnforce does not enforce QOS",
-                ),
+                )
             }
         }
         if let Some(pair) = entity

@@ -132,7 +132,8 @@ impl SiteImporter<'_> {
             self.read_enforcement(&pair, files);
         }
         let has_qos = files.has("QOS");
-        let (rules, pairs) = (&mut self.rules, &mut files.cluster);
+        let rules = &mut self.rules;
+        let pairs = &mut files.cluster;
         if let Some(pair) = pairs.take("PreemptType") {
             match pair
                 .import_value()
@@ -154,7 +155,8 @@ impl SiteImporter<'_> {
     }
 
     fn read_enforcement(&mut self, pair: &ConfigPair, files: &ParsedFiles) {
-        let (rules, ledger) = (&mut self.rules, &self.ledger);
+        let rules = &mut self.rules;
+        let ledger = &self.ledger;
         pair.import_value();
         for word in pair
             .list_items()
@@ -182,7 +184,7 @@ impl SiteImporter<'_> {
             (rules.enforces_members && !files.has("Cluster")).then_some(NEEDS_ACCOUNTS),
             (rules.enforces_limits && !files.has("QOS")).then_some(NEEDS_QOS),
         ];
-        let reason = Vec::from_iter(missing.into_iter().flatten()).join("; ");
+        let reason = missing.into_iter().flatten().collect::<Vec<_>>().join("; ");
         rules.closes_all |= !reason.is_empty() && ledger.must_close(pair, ALL_PARTITIONS, &reason);
     }
 }

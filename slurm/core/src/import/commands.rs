@@ -34,10 +34,8 @@ impl ImportedSite {
         } else {
             limits.state
         };
-        let (default, state) = (
-            ("default", limits.is_default.to_string()),
-            ("state", state.name().to_owned()),
-        );
+        let default = ("default", limits.is_default.to_string());
+        let state = ("state", state.name().to_owned());
         if name == DEFAULT_QUEUE {
             return vec![default, state];
         }

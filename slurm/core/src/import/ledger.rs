@@ -63,7 +63,9 @@ pub(super) struct ConfigPair {
 
 /// True if `word` equals one of the `|`-separated alternatives, ignoring case.
 pub(super) fn matches_any(word: &str, alternatives: &str) -> bool {
-    (alternatives.split('|')).any(|other| other.eq_ignore_ascii_case(word))
+    alternatives
+        .split('|')
+        .any(|other| other.eq_ignore_ascii_case(word))
 }
 
 impl ConfigPair {
@@ -76,7 +78,10 @@ impl ConfigPair {
     }
 
     pub(super) fn outcome(&self) -> ImportOutcome {
-        (self.notes.borrow().last()).map_or(ImportOutcome::NoEquivalent, |(outcome, _)| *outcome)
+        self.notes
+            .borrow()
+            .last()
+            .map_or(ImportOutcome::NoEquivalent, |(outcome, _)| *outcome)
     }
 
     pub(super) fn end_of_line(&self) -> &str {
@@ -85,9 +90,10 @@ impl ConfigPair {
 
     /// Returns the value, or a placeholder if it is a password.
     pub(super) fn redacted_value(&self) -> &str {
-        match self.key.to_lowercase().ends_with("pass") {
-            true => "(hidden)",
-            false => &self.value,
+        if self.key.to_lowercase().ends_with("pass") {
+            "(hidden)"
+        } else {
+            &self.value
         }
     }
 
@@ -284,7 +290,8 @@ impl<'a> ImportLedger<'a> {
             )));
         }
         let setting = |pair: &Rc<ConfigPair>| {
-            let (outcome, notes) = (pair.outcome(), pair.notes.take());
+            let outcome = pair.outcome();
+            let notes = pair.notes.take();
             let notes = notes
                 .into_iter()
                 .filter(|note| note.0 == outcome && !note.1.is_empty());

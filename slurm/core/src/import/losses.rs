@@ -78,7 +78,8 @@ impl LossReport {
         self.records
             .sort_by_key(|(head, _)| !head.has_key("NodeName"));
         for (head, pairs) in self.records {
-            let (location, name) = (head.end_of_line(), &head.value);
+            let location = head.end_of_line();
+            let name = &head.value;
             let is_idle = head.has_key("PartitionName") && idle_partitions.contains(name);
             lines.extend(is_idle.then(|| format!("{location}: partition {name} takes no jobs")));
             let gres = pairs.0.iter().rfind(|pair| pair.has_key("Gres"));

@@ -44,7 +44,11 @@ fn parse_gpu_type(pair: &ConfigPair) -> Option<String> {
         "agents offer all GPUs that the driver has",
     );
     for word in pair.list_items() {
-        match Vec::from_iter(word.split(':').filter(|part| *part != "no_consume"))[..] {
+        match word
+            .split(':')
+            .filter(|part| *part != "no_consume")
+            .collect::<Vec<_>>()[..]
+        {
             ["gpu", name, _, ..] => _ = types.insert(name.to_owned()),
             ["gpu", ..] => {}
             _ => pair.mark(
@@ -120,7 +124,8 @@ impl SiteImporter<'_> {
 
     /// Maps leaf switches to racks, and the next two layers to pods and spines.
     fn add_switches(&mut self, lines: &mut [PairList]) -> Result<(), SlurmError> {
-        let (mut uplinks, mut racks) = (BTreeMap::new(), BTreeMap::new());
+        let mut uplinks = BTreeMap::new();
+        let mut racks = BTreeMap::new();
         for pairs in lines {
             let Some(switch) = pairs
                 .take("SwitchName|BlockName")
@@ -168,7 +173,8 @@ impl SiteImporter<'_> {
             if let Some(pair) = pairs.take("Feature") {
                 let feature = pair.import_value();
                 let has_feature = |node: &ImportedNode| {
-                    (node.labels.get(FEATURES_LABEL))
+                    node.labels
+                        .get(FEATURES_LABEL)
                         .is_some_and(|features| features.split(',').any(|name| name == feature))
                 };
                 members.extend(

@@ -172,7 +172,8 @@ fn unescape(line: &str, out: &mut String) -> bool {
 /// Splits a configuration line into its first key, that key's value, and the rest.
 fn split_first_pair(text: &str) -> Option<(&str, &str, &str)> {
     let (key, rest) = text.split_once('=')?;
-    let (key, rest) = (key.trim(), rest.trim_start());
+    let key = key.trim();
+    let rest = rest.trim_start();
     let (value, rest) = match rest.strip_prefix('"') {
         Some(quoted) => quoted.split_once('"')?,
         None => rest.split_once(char::is_whitespace).unwrap_or((rest, "")),
@@ -221,13 +222,16 @@ impl ConfigParser<'_, '_> {
     }
 
     fn parse_conf(&mut self, file: &str, depth: usize) -> Result<Vec<PairList>, SlurmError> {
-        let (mut lines, mut joined, mut starts) = (Vec::new(), String::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut joined = String::new();
+        let mut starts = Vec::new();
         for (index, line) in self.read_text(file)?.lines().chain([""]).enumerate() {
             starts.push(joined.len());
             if unescape(line, &mut joined) {
                 continue;
             }
-            let (mut rest, mut pairs) = (joined.trim_start(), PairList::default());
+            let mut rest = joined.trim_start();
+            let mut pairs = PairList::default();
             while !rest.is_empty() {
                 let later_lines = starts.len()
                     - starts.partition_point(|start| *start <= joined.len() - rest.len());
@@ -294,7 +298,8 @@ impl ConfigParser<'_, '_> {
             let (kind, rest) = head.ok_or_else(|| malformed(line))?;
             let (name, mut rest) =
                 split_first_value(kind, rest.trim()).ok_or_else(|| malformed(rest))?;
-            let (head, mut pairs) = (self.ledger.add(&location, kind, name), PairList::default());
+            let head = self.ledger.add(&location, kind, name);
+            let mut pairs = PairList::default();
             while !rest.is_empty() {
                 let pair = rest.split_once('=').filter(|(key, _)| {
                     (is_key(key) || matches_any(key, QOS_EDITS)) && !head.has_key("Parent")
@@ -324,7 +329,7 @@ impl ConfigParser<'_, '_> {
     fn parse_qos_table(&mut self, file: &str) -> Result<Vec<ConfigRecord>, SlurmError> {
         let text = self.read_text(file)?;
         let mut rows = located_lines(file, &text)
-            .map(|(location, line)| (location, Vec::from_iter(line.split('|'))));
+            .map(|(location, line)| (location, line.split('|').collect::<Vec<_>>()));
         let (_, headers) = rows.next().unwrap_or_default();
         let malformed = |location: &str, problem: String| {
             SlurmError::new(format!(

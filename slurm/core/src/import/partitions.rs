@@ -18,10 +18,8 @@ const INHERITED_KEYS: &str = "DefMemPerCPU|DefMemPerGPU|DefCpuPerGPU|MaxMemPerCP
 impl SiteImporter<'_> {
     /// Adds all partitions. This must run last, because it also consumes the remaining cluster-wide keys.
     pub(super) fn add_partitions(&mut self, mut files: ParsedFiles) -> Result<(), SlurmError> {
-        let (sets, partitions) = (
-            self.take_node_sets(&mut files)?,
-            files.take("PartitionName"),
-        );
+        let sets = self.take_node_sets(&mut files)?;
+        let partitions = files.take("PartitionName");
         let inherited = Vec::from_iter(
             files
                 .cluster
@@ -92,7 +90,8 @@ impl SiteImporter<'_> {
         mut pairs: PairList,
         sets: &NodeSets,
     ) -> Result<QueueLimits, SlurmError> {
-        let (entity, mut is_closed) = (format!("partition {name}"), self.rules.closes_all);
+        let entity = format!("partition {name}");
+        let mut is_closed = self.rules.closes_all;
         let mut limits = QueueLimits {
             admins_raise: true,
             fair_share: self.rules.fair_share.unwrap_or(true),
@@ -196,7 +195,8 @@ impl SiteImporter<'_> {
         limits: &mut QueueLimits,
         entity: &str,
     ) -> bool {
-        let (config, mut is_closed) = (&self.config, false);
+        let config = &self.config;
+        let mut is_closed = false;
         let mut take_list = |key: &str, is_overridden: bool, missing_input: Option<&str>| {
             let Some(pair) = pairs.take(key) else {
                 return Vec::new();

@@ -18,7 +18,8 @@ const LENIENT_FLAGS: &str = "NoDecay|NoReserve|PartitionMaxNodes|PartitionMinNod
 
 impl SiteImporter<'_> {
     pub(super) fn add_all_qos(&mut self, files: &mut ParsedFiles) -> Result<(), SlurmError> {
-        let (records, mut preemptions) = (files.take("QOS"), Vec::new());
+        let records = files.take("QOS");
+        let mut preemptions = Vec::new();
         let has_budgets = self.rules.enforces_limits
             && files
                 .records
@@ -132,7 +133,8 @@ impl SiteImporter<'_> {
 
     /// Berth preempts only for a higher priority, so each QOS is raised above those that it preempts.
     fn add_preemptions(&mut self, preemptions: &[(String, Rc<ConfigPair>)]) {
-        let (all_qos, mut edges) = (&mut self.config.qos, Vec::new());
+        let all_qos = &mut self.config.qos;
+        let mut edges = Vec::new();
         for (name, pair) in preemptions {
             pair.mark(
                 ImportOutcome::NotNeeded,

@@ -261,7 +261,7 @@ pub(super) fn sort<R>(
             .for_each(|index| buckets[ranks[index]].1.push(index));
         sorted.extend(buckets.into_iter().flat_map(|(_, indices)| indices));
     }
-    let mut unsorted = Vec::from_iter(rows.drain(..).map(Some));
+    let mut unsorted: Vec<_> = rows.drain(..).map(Some).collect();
     rows.extend(
         sorted
             .into_iter()
@@ -335,20 +335,19 @@ pub(super) fn render_accounting_table<R>(
     options: &SlurmOptions,
     value: impl Fn(&R, &str) -> String,
 ) -> String {
-    let (parsable, delimiter) = (
-        options.last_of(&["parsable", "parsable2"]),
-        options.get("delimiter").unwrap_or("|"),
-    );
+    let parsable = options.last_of(&["parsable", "parsable2"]);
+    let delimiter = options.get("delimiter").unwrap_or("|");
     let line = |text: &dyn Fn(AccountingColumn) -> String, cut_marker: &str| {
         let padded = |column: &AccountingColumn| {
-            let (text, width) = (text(*column), column.1.unsigned_abs() as usize);
-            let text = match text.chars().count() > width && width > 0 {
-                true => text
-                    .chars()
+            let text = text(*column);
+            let width = column.1.unsigned_abs() as usize;
+            let text = if text.chars().count() > width && width > 0 {
+                text.chars()
                     .take(width - cut_marker.len())
                     .chain(cut_marker.chars())
-                    .collect(),
-                false => text,
+                    .collect()
+            } else {
+                text
             };
             if column.1 < 0 {
                 format!("{text:<width$} ")
@@ -356,7 +355,13 @@ pub(super) fn render_accounting_table<R>(
                 format!("{text:>width$} ")
             }
         };
-        let cells = || Vec::from_iter(columns.iter().map(|column| text(*column))).join(delimiter);
+        let cells = || {
+            columns
+                .iter()
+                .map(|column| text(*column))
+                .collect::<Vec<_>>()
+                .join(delimiter)
+        };
         match parsable {
             Some(("parsable", _)) => cells() + delimiter + "\n",
             Some(_) => cells() + "\n",
@@ -392,10 +397,8 @@ pub(super) fn render_record(
     value: impl Fn(&str) -> String,
 ) -> String {
     let line = |text: &str| {
-        let (mut parts, mut has_value) = (
-            text.trim_start_matches('?').split('{'),
-            !text.starts_with('?'),
-        );
+        let mut parts = text.trim_start_matches('?').split('{');
+        let mut has_value = !text.starts_with('?');
         let mut out = parts.next()?.to_owned();
         for (name, suffix) in parts.filter_map(|part| part.split_once('}')) {
             let value = super::sanitize(value(name));
@@ -404,7 +407,7 @@ pub(super) fn render_record(
         }
         has_value.then_some(out)
     };
-    let lines = Vec::from_iter(template.lines().filter_map(line));
+    let lines: Vec<_> = template.lines().filter_map(line).collect();
     if is_one_line {
         lines.join(" ") + "\n"
     } else {

@@ -149,18 +149,22 @@ impl SlurmRow<'_> {
                 if has_failed { "failed" } else { "unfulfilled" }
             )
         };
-        match self.job.spec.starts.one_at_a_time
+        if self.job.spec.starts.one_at_a_time
             && self.job.spec.starts.after.is_empty()
             && !self.job.waits_for.is_empty()
         {
-            true => "singleton(unfulfilled)".to_owned(),
-            false => Vec::from_iter(self.job.waits_for.iter().map(describe)).join(
-                if self.job.spec.starts.one_of {
+            "singleton(unfulfilled)".to_owned()
+        } else {
+            self.job
+                .waits_for
+                .iter()
+                .map(describe)
+                .collect::<Vec<_>>()
+                .join(if self.job.spec.starts.one_of {
                     "?"
                 } else {
                     ","
-                },
-            ),
+                })
         }
     }
 
@@ -188,7 +192,8 @@ impl SlurmRow<'_> {
     }
 
     pub(super) fn expand_pattern(&self, pattern: &str) -> String {
-        let (job, nodes) = (self.job, self.nodes());
+        let job = self.job;
+        let nodes = self.nodes();
         let placeholders = OutputPlaceholders {
             job: job.id.0,
             name: &job.spec.name,
@@ -254,7 +259,8 @@ impl SlurmRow<'_> {
 
     /// Returns the value of a field, or an empty string if the row has none.
     pub(super) fn raw_field(&self, context: &DisplayContext, name: &str) -> String {
-        let (job, spec) = (self.job, &*self.job.spec);
+        let job = self.job;
+        let spec = &*self.job.spec;
         let group = || self.groups().next().map(|(group, _)| group);
         let folded = |names: Option<&Vec<String>>| {
             hostlist::fold(names.into_iter().flatten().map(String::as_str))
@@ -320,7 +326,8 @@ impl SlurmRow<'_> {
     }
 
     fn script_field(&self, name: &str) -> Option<String> {
-        let (job, spec) = (self.job, &*self.job.spec);
+        let job = self.job;
+        let spec = &*self.job.spec;
         let group = || self.groups().next().map(|(group, _)| group);
         Some(match name {
             "BatchFlag" => u8::from(
@@ -425,7 +432,8 @@ impl SlurmRow<'_> {
         {
             return None;
         }
-        let (layout, resources) = (self.layout(), &self.groups().next()?.0.resources);
+        let layout = self.layout();
+        let resources = &self.groups().next()?.0.resources;
         Some(match name {
             "NumCPUs" | "MaxCPUs" => self.total_resources().cpus.to_string(),
             "NumTasks" => self.task_count().to_string(),
@@ -455,10 +463,10 @@ impl SlurmRow<'_> {
             "tres-per-task" => {
                 let cpus =
                     (layout.cpus_per_task > 0).then(|| format!("cpu={}", layout.cpus_per_task));
-                Vec::from_iter(cpus.into_iter().chain(
-                    (layout.gpus_per_task > 0).then(|| self.gres(layout.gpus_per_task, '=')),
-                ))
-                .join(",")
+                cpus.into_iter()
+                    .chain((layout.gpus_per_task > 0).then(|| self.gres(layout.gpus_per_task, '=')))
+                    .collect::<Vec<_>>()
+                    .join(",")
             }
             "cpus-per-tres" if layout.cpus_per_gpu > 0 => {
                 format!("gres/gpu:{}", layout.cpus_per_gpu)

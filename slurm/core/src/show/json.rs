@@ -25,7 +25,7 @@ const STRING_FIELDS: &str = "account:Account allocating_node:AllocNodes batch_ho
 
 /// Renders a complete response, with `list` under `key`.
 pub fn response(key: &str, list: Vec<Value>, context: &DisplayContext) -> String {
-    let version = Vec::from_iter(VERSION.split('.'));
+    let version: Vec<_> = VERSION.split('.').collect();
     let response = json!({
         key: list,
         "last_update": seconds(Some(context.now_ms)),
@@ -70,12 +70,10 @@ fn exit_status((code, signal): (u32, u32)) -> Value {
 
 /// Returns a job's record for `squeue` and `scontrol show job`.
 pub fn job(row: &SlurmRow<'_>, context: &DisplayContext) -> Value {
-    let (job, layout, ids, has_run) = (
-        row.job,
-        row.layout(),
-        context.accounts.get(&row.job.spec.user),
-        row.attempt().is_some(),
-    );
+    let job = row.job;
+    let layout = row.layout();
+    let ids = context.accounts.get(&row.job.spec.user);
+    let has_run = row.attempt().is_some();
     let Value::Object(mut object) = json!({
         "job_id": job.id.0,
         "job_state": [row.state()],
@@ -175,12 +173,11 @@ pub fn running_steps(
 /// Returns the records of `scontrol show reservation`. Fails on an unknown name.
 pub fn reservations(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Value>, SlurmError> {
     let record = |reservation: &berth_types::NodeReservation| {
-        let nodes = Vec::from_iter(
-            cluster
-                .nodes()
-                .into_iter()
-                .filter(|node| reservation.covers(node.name())),
-        );
+        let nodes: Vec<_> = cluster
+            .nodes()
+            .into_iter()
+            .filter(|node| reservation.covers(node.name()))
+            .collect();
         json!({
             "name": reservation.name,
             "start_time": seconds(Some(reservation.from_ms)),
@@ -204,7 +201,8 @@ pub fn reservations(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Valu
 
 /// Returns `job_resources`. `used` counts what steps hold, and is 0 in Slurm's responses too.
 fn resources(row: &SlurmRow<'_>) -> Value {
-    let (names, total) = (row.nodes(), row.total_resources());
+    let names = row.nodes();
+    let total = row.total_resources();
     let count = names.len().max(1) as u64;
     let node = |(index, name)| {
         json!({
@@ -240,7 +238,11 @@ fn gres_detail(row: &SlurmRow<'_>) -> Vec<String> {
                 .is_none_or(|index| index == usize::from(placement.group))
     });
     let describe = |placement: &TaskPlacement| {
-        let numbers = BTreeSet::from_iter(placement.gpus.iter().map(|share| u32::from(share.gpu)));
+        let numbers: BTreeSet<_> = placement
+            .gpus
+            .iter()
+            .map(|share| u32::from(share.gpu))
+            .collect();
         format!(
             "gpu:{}(IDX:{})",
             numbers.len(),
@@ -287,19 +289,16 @@ const SACCT_TEXT_FIELDS: [(&str, &str); 11] = [
 ];
 
 pub fn sacct_job(row: &SlurmRow<'_>, options: &SlurmOptions, context: &DisplayContext) -> Value {
-    let (job, entry, amounts) = (
-        row.job,
-        SacctEntry {
-            row,
-            step: None,
-            context,
-            options,
-        },
-        row.total_resources(),
-    );
-    let ((from_ms, until_ms), text) = (entry.interval_ms(), |name: &str| {
-        row.raw_field(context, name)
-    });
+    let job = row.job;
+    let entry = SacctEntry {
+        row,
+        step: None,
+        context,
+        options,
+    };
+    let amounts = row.total_resources();
+    let (from_ms, until_ms) = entry.interval_ms();
+    let text = |name: &str| row.raw_field(context, name);
     let requested = tres(
         amounts.cpus,
         amounts.gpus,
@@ -355,10 +354,8 @@ fn with_accounting(row: &SlurmRow<'_>, context: &DisplayContext, mut record: Val
     record["reservation"]["name"] = text("Reservation").into();
     record["wckey"]["wckey"] = text("WCKey").into();
     record["hold"] = row.is_held().into();
-    (record["stdin"], record["stdin_expanded"]) = (
-        row.input_pattern().into(),
-        row.expand_pattern(&row.input_pattern()).into(),
-    );
+    record["stdin"] = row.input_pattern().into();
+    record["stdin_expanded"] = row.expand_pattern(&row.input_pattern()).into();
     record
 }
 
@@ -374,12 +371,10 @@ fn sacct_step(
         context,
         options,
     };
-    let (nodes, peak) = (
-        entry.nodes(),
-        entry.usage().map(
-            |usage| json!({"type": "mem", "name": "", "id": 2, "count": usage.mem_peak_bytes}),
-        ),
-    );
+    let nodes = entry.nodes();
+    let peak = entry
+        .usage()
+        .map(|usage| json!({"type": "mem", "name": "", "id": 2, "count": usage.mem_peak_bytes}));
     let record = json!({
         "step": {"id": entry.value("JobIDRaw"), "name": sacct_step.name},
         "state": [step_state(sacct_step)],
@@ -487,13 +482,12 @@ pub fn sinfo_records(
                 .sum::<u32>()
         };
         let parts = |counts| json!({"allocated": sum(counts, 0), "idle": sum(counts, 1), "other": sum(counts, 2), "total": sum(counts, 0) + sum(counts, 1) + sum(counts, 2)});
-        let (mut nodes, mut cpus, memory) = (
-            parts(|node| node.state_counts()),
-            parts(|node| node.cpu_counts()),
-            first.view.spec.mem_bytes >> 20,
-        );
+        let mut nodes = parts(|node| node.state_counts());
+        let mut cpus = parts(|node| node.cpu_counts());
+        let memory = first.view.spec.mem_bytes >> 20;
         nodes["nodes"] = line.nodes.iter().map(SlurmNode::name).collect();
-        (cpus["minimum"], cpus["maximum"]) = (first.cpus().into(), first.cpus().into());
+        cpus["minimum"] = first.cpus().into();
+        cpus["maximum"] = first.cpus().into();
         let exactly = |count: u32| json!({"minimum": count, "maximum": count});
         let record = json!({
             "sockets": exactly(first.cpus()),

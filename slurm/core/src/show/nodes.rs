@@ -41,10 +41,14 @@ impl SlurmCluster {
                 .iter()
                 .find(|reservation| reservation.is_active(self.now_ms) && reservation.covers(name))
         };
-        let mut nodes = Vec::from_iter(self.nodes.iter().map(|view| SlurmNode {
-            view,
-            reservation: reservation(&view.spec.name),
-        }));
+        let mut nodes: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|view| SlurmNode {
+                view,
+                reservation: reservation(&view.spec.name),
+            })
+            .collect();
         nodes.sort_by(|a, b| natural_cmp(a.name(), b.name()));
         nodes
     }
@@ -57,7 +61,8 @@ impl SlurmCluster {
             .iter()
             .find(|queue| queue.limits.is_default)
             .map_or(DEFAULT_QUEUE, |queue| &queue.name);
-        let (nodes, queues) = (self.nodes(), self.queues.iter());
+        let nodes = self.nodes();
+        let queues = self.queues.iter();
         let partition = |queue: &'a QueueView| {
             let QueueView { name, limits, .. } = queue;
             let is_member = |node: &&SlurmNode<'_>| {
@@ -160,7 +165,8 @@ impl<'a> SlurmNode<'a> {
 
     /// Returns the CPU counts as `[allocated, idle, other]`.
     pub(super) fn cpu_counts(&self) -> [u32; 3] {
-        let (used, free) = (self.used_cpus(), self.cpus() - self.used_cpus());
+        let used = self.used_cpus();
+        let free = self.cpus() - self.used_cpus();
         if self.view.state == NodeState::Ready {
             [used, free, 0]
         } else {
@@ -208,12 +214,11 @@ impl<'a> SlurmNode<'a> {
 
     /// Formats the node's GPUs like `gpu:a100:4`.
     pub(super) fn gres(&self) -> String {
-        Vec::from_iter(
-            self.gpus_by_model()
-                .iter()
-                .map(|(model, indices)| format!("gpu:{model}:{}", indices.len())),
-        )
-        .join(",")
+        self.gpus_by_model()
+            .iter()
+            .map(|(model, indices)| format!("gpu:{model}:{}", indices.len()))
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// Formats the allocated GPUs like `gpu:a100:2(IDX:0-1)`.
@@ -240,7 +245,11 @@ impl<'a> SlurmNode<'a> {
                 super::units::non_empty_or(runs, "N/A")
             )
         };
-        Vec::from_iter(self.gpus_by_model().iter().map(describe)).join(",")
+        self.gpus_by_model()
+            .iter()
+            .map(describe)
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     pub(super) fn tres(&self) -> String {
@@ -264,7 +273,7 @@ impl<'a> SlurmNode<'a> {
                 .then(|| format!("mem={}", format_size(self.view.used_mem_bytes, false))),
             (self.used_gpus() > 0).then(|| format!("gres/gpu={}", self.used_gpus())),
         ];
-        Vec::from_iter(parts.into_iter().flatten()).join(",")
+        parts.into_iter().flatten().collect::<Vec<_>>().join(",")
     }
 }
 
@@ -279,10 +288,8 @@ impl SlurmPartition<'_> {
 
     pub(super) fn tres(&self) -> String {
         let specs = || self.nodes.iter().map(|node| &node.view.spec);
-        let (memory, gpus) = (
-            specs().map(|spec| spec.mem_bytes >> 20 << 20).sum(),
-            specs().map(|spec| spec.gpus.len()).sum::<usize>(),
-        );
+        let memory = specs().map(|spec| spec.mem_bytes >> 20 << 20).sum();
+        let gpus = specs().map(|spec| spec.gpus.len()).sum::<usize>();
         let gpus = if gpus > 0 {
             format!(",gres/gpu={gpus}")
         } else {

@@ -76,7 +76,8 @@ pub fn job_rows(jobs: &[JobView], expand_arrays: bool) -> Vec<SlurmRow<'_>> {
             .or_default()
             .insert(element.index, job);
     }
-    let (mut rows, empty) = (Vec::new(), BTreeMap::new());
+    let mut rows = Vec::new();
+    let empty = BTreeMap::new();
     for job in jobs.iter().filter(|job| job.array.is_some()) {
         rows.extend(array_rows(
             job,
@@ -133,7 +134,9 @@ fn array_rows<'a>(
     let (Some(spec), Some(array)) = (&job.spec.array, &job.array) else {
         return Vec::new();
     };
-    let (mut rows, mut waiting, mut missing) = (Vec::new(), Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut waiting = Vec::new();
+    let mut missing = Vec::new();
     for (position, index) in (0u32..).zip(spec.indices.iter()) {
         match elements.get(&index) {
             Some(element)
@@ -243,7 +246,9 @@ impl<'a> SlurmRow<'a> {
     /// Returns the attempt that the row describes, or `None` for a pending job.
     pub(super) fn attempt(&self) -> Option<RowAttempt<'a>> {
         let job = self.job;
-        if let Some(current) = job.attempt.as_ref().filter(|_| self.past_attempt.is_none()) {
+        if let Some(current) = job.attempt.as_ref()
+            && self.past_attempt.is_none()
+        {
             return Some(RowAttempt {
                 epoch: current.epoch,
                 started_ms: current.started_ms,
@@ -374,7 +379,8 @@ impl<'a> SlurmRow<'a> {
 
     /// Yields the steps of the row's attempt and component.
     pub fn steps(&self) -> impl Iterator<Item = &'a StepRecord> {
-        let (epoch, ranks) = (self.attempt().map(|attempt| attempt.epoch), self.ranks());
+        let epoch = self.attempt().map(|attempt| attempt.epoch);
+        let ranks = self.ranks();
         self.job.steps.iter().filter(move |step| {
             Some(step.epoch) == epoch
                 && step

@@ -92,11 +92,10 @@ pub fn select_rows<'a>(
 ) -> Result<Vec<SlurmRow<'a>>, SlurmError> {
     let (from_ms, until_ms) = time_window(selection, options, context)?;
     let [cpus, nodes] = ["ncpus", "nnodes"].map(|name| options.parse_with(name, values::range));
-    let (cpus, nodes) = (cpus?, nodes?);
-    let (min_ms, max_ms) = (
-        options.parse_with("timelimit-min", values::time_limit)?,
-        options.parse_with("timelimit-max", values::time_limit)?,
-    );
+    let cpus = cpus?;
+    let nodes = nodes?;
+    let min_ms = options.parse_with("timelimit-min", values::time_limit)?;
+    let max_ms = options.parse_with("timelimit-max", values::time_limit)?;
     let is_within = |number: u32, range: Option<(u32, u32)>| {
         range.is_none_or(|(min, max)| (min..=max).contains(&number))
     };
@@ -115,15 +114,14 @@ pub fn select_rows<'a>(
             .len()
             .saturating_sub(usize::from(row.job.state.is_final()))
             * usize::from(options.has("duplicates"));
-        Vec::from_iter(
-            (0..past_count)
-                .map(Some)
-                .chain([None])
-                .map(|past_attempt| SlurmRow {
-                    past_attempt,
-                    ..row.clone()
-                }),
-        )
+        (0..past_count)
+            .map(Some)
+            .chain([None])
+            .map(|past_attempt| SlurmRow {
+                past_attempt,
+                ..row.clone()
+            })
+            .collect::<Vec<_>>()
     };
     let filter_row = |row: SlurmRow<'a>| {
         let state = match options
@@ -372,7 +370,8 @@ impl SacctEntry<'_> {
     }
 
     fn tres(&self) -> String {
-        let (total, nodes) = (self.row.total_resources(), self.row.node_count().max(1));
+        let total = self.row.total_resources();
+        let nodes = self.row.node_count().max(1);
         let node_count = self.step.map_or(nodes as usize, |_| self.nodes().len());
         let (cpus, gpus) = self
             .step
@@ -395,7 +394,7 @@ impl SacctEntry<'_> {
             }),
             Some(format!("node={node_count}")),
         ];
-        Vec::from_iter(parts.into_iter().flatten()).join(",")
+        parts.into_iter().flatten().collect::<Vec<_>>().join(",")
     }
 
     pub(super) fn exit_status(&self) -> (u32, u32) {
@@ -406,7 +405,9 @@ impl SacctEntry<'_> {
     }
 
     pub(super) fn value(&self, name: &str) -> String {
-        let (row, context, has_run) = (self.row, self.context, self.row.attempt().is_some());
+        let row = self.row;
+        let context = self.context;
+        let has_run = self.row.attempt().is_some();
         let cpus = self
             .step
             .map_or(row.total_resources().cpus, |step| step.cpus);
@@ -414,7 +415,8 @@ impl SacctEntry<'_> {
             self.step
                 .map_or(id.clone(), |step| SlurmRow::step_id(&id, step))
         };
-        let (usage, (from_ms, until_ms)) = (self.usage(), self.interval_ms());
+        let usage = self.usage();
+        let (from_ms, until_ms) = self.interval_ms();
         let peak = usage
             .map(|usage| usage.mem_peak_bytes >> 10)
             .filter(|kib| *kib > 0);
@@ -470,7 +472,9 @@ impl SacctEntry<'_> {
     }
 
     fn job_value(&self, name: &str) -> String {
-        let (row, context, job) = (self.row, self.context, self.row.job);
+        let row = self.row;
+        let context = self.context;
+        let job = self.row.job;
         let waited_s = row
             .attempt()
             .map_or(job.ended_ms.unwrap_or(context.now_ms), |attempt| {

@@ -157,7 +157,11 @@ impl<'a> SacctmgrQuery<'a> {
         };
         format::accounting_columns(
             FIELDS,
-            &Vec::from_iter(list.split(',').map(with_width)).join(","),
+            &list
+                .split(',')
+                .map(with_width)
+                .collect::<Vec<_>>()
+                .join(","),
         )
     }
 
@@ -168,7 +172,8 @@ impl<'a> SacctmgrQuery<'a> {
         options: &SlurmOptions,
         caller: &str,
     ) -> Result<String, SlurmError> {
-        let (columns, defaults) = (self.columns()?, default_teams(config));
+        let columns = self.columns()?;
+        let defaults = default_teams(config);
         let [
             accounts,
             users,
@@ -240,7 +245,8 @@ impl<'a> SacctmgrQuery<'a> {
         }
         if !self.has_associations {
             for row in rows.iter_mut().filter(|_| self.entity == "users") {
-                (row.account, row.partition) = ("", "");
+                row.account = "";
+                row.partition = "";
             }
             rows.dedup_by_key(|row| {
                 if self.entity == "users" {
@@ -325,14 +331,13 @@ fn qos_value(config: &SiteConfig, name: &str, field: &str) -> String {
         ("Priority", _) => qos.priority.to_string(),
         // A job that alone exceeds a limit is always refused.
         ("Flags", _) => "DenyOnLimit".to_owned(),
-        ("Preempt", _) => Vec::from_iter(
-            config
-                .qos
-                .iter()
-                .filter(preempts)
-                .map(|(name, _)| name.as_str()),
-        )
-        .join(","),
+        ("Preempt", _) => config
+            .qos
+            .iter()
+            .filter(preempts)
+            .map(|(name, _)| name.as_str())
+            .collect::<Vec<_>>()
+            .join(","),
         ("PreemptMode", None) => "cluster".to_owned(),
         ("PreemptMode", Some(is_on)) => if is_on { "requeue" } else { "off" }.to_owned(),
         _ => match field.strip_suffix("PerAccount") {

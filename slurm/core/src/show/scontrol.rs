@@ -103,7 +103,8 @@ MaxStartDelay=(null)";
 
 /// Renders `scontrol show job`.
 pub fn jobs(rows: &[SlurmRow<'_>], options: &SlurmOptions, context: &DisplayContext) -> String {
-    let (is_one_line, details) = (options.has("oneliner"), options.has("details"));
+    let is_one_line = options.has("oneliner");
+    let details = options.has("details");
     let job = |row: &SlurmRow<'_>| {
         let text = render_record(JOB_TEMPLATE, is_one_line, |name| {
             job_value(row, name, details, context)
@@ -131,7 +132,8 @@ pub fn jobs(rows: &[SlurmRow<'_>], options: &SlurmOptions, context: &DisplayCont
 }
 
 fn job_value(row: &SlurmRow<'_>, name: &str, details: bool, context: &DisplayContext) -> String {
-    let (layout, limit_s) = (row.layout(), row.job.spec.time_limit_ms / 1_000);
+    let layout = row.layout();
+    let limit_s = row.job.spec.time_limit_ms / 1_000;
     match name {
         "Belongs" => match (
             row.array_id().zip(row.array_task_id()),
@@ -188,7 +190,11 @@ fn node_details(row: &SlurmRow<'_>) -> Vec<String> {
             .groups
             .get(usize::from(placement.group))?
             .resources;
-        let gpus = Vec::from_iter(placement.gpus.iter().map(|share| share.gpu.to_string()));
+        let gpus: Vec<_> = placement
+            .gpus
+            .iter()
+            .map(|share| share.gpu.to_string())
+            .collect();
         let gres = if gpus.is_empty() {
             String::new()
         } else {
@@ -275,13 +281,12 @@ pub fn nodes(
             }
         }
         "States" => node.states().join("+"),
-        "Partitions" => Vec::from_iter(
-            partitions
-                .iter()
-                .filter(|partition| partition.contains(node))
-                .map(|partition| partition.queue.name.as_str()),
-        )
-        .join(","),
+        "Partitions" => partitions
+            .iter()
+            .filter(|partition| partition.contains(node))
+            .map(|partition| partition.queue.name.as_str())
+            .collect::<Vec<_>>()
+            .join(","),
         "Tres" => node.tres(),
         "TresUsed" => node.tres_used(),
         "Why" if node.view.state == NodeState::Ready => String::new(),
@@ -325,7 +330,9 @@ pub fn partitions(
     let value = |partition: &SlurmPartition<'_>, name: &str| {
         let limits = &partition.queue.limits;
         let job_limit = |resource: &str, unit: u64| {
-            (limits.job_limit.get(resource))
+            limits
+                .job_limit
+                .get(resource)
                 .map_or("UNLIMITED".to_owned(), |max| (max / unit).to_string())
         };
         let time = |ms: u64, if_zero: &str| {
@@ -381,12 +388,11 @@ pub fn reservations(
     context: &DisplayContext,
 ) -> Result<String, SlurmError> {
     let text = |reservation: &&berth_types::NodeReservation| {
-        let nodes = Vec::from_iter(
-            cluster
-                .nodes()
-                .into_iter()
-                .filter(|node| reservation.covers(node.name())),
-        );
+        let nodes: Vec<_> = cluster
+            .nodes()
+            .into_iter()
+            .filter(|node| reservation.covers(node.name()))
+            .collect();
         render_record(
             RESERVATION_TEMPLATE,
             options.has("oneliner"),
@@ -461,7 +467,8 @@ pub fn unsupported_entity(entity: &str) -> Option<Result<&'static str, SlurmErro
 
 /// Describes what the masters enforce, as a value of `AccountingStorageEnforce`.
 fn storage_enforce(config: &SiteConfig) -> String {
-    let (has_teams, has_qos) = (!config.teams.is_empty(), !config.qos.is_empty());
+    let has_teams = !config.teams.is_empty();
+    let has_qos = !config.qos.is_empty();
     let budgets = config.teams.values().filter_map(|team| team.budget);
     let are_strict = budgets.map(|budget| budget.is_strict).min() == Some(true);
     let words = [
@@ -470,7 +477,7 @@ fn storage_enforce(config: &SiteConfig) -> String {
         has_qos.then_some("qos"),
         are_strict.then_some("safe"),
     ];
-    let words = Vec::from_iter(words.into_iter().flatten());
+    let words: Vec<_> = words.into_iter().flatten().collect();
     non_empty_or(words.join(","), "none")
 }
 
@@ -512,10 +519,8 @@ pub fn config(
 ) -> String {
     let [gather, proctrack, task] = plugins(nodes);
     let enforced = config.map(storage_enforce).unwrap_or_default();
-    let (age, max_array_size) = (
-        format!("{} sec", MIN_JOB_AGE_MS / 1_000),
-        (MAX_ELEMENTS + 1).to_string(),
-    );
+    let age = format!("{} sec", MIN_JOB_AGE_MS / 1_000);
+    let max_array_size = (MAX_ELEMENTS + 1).to_string();
     let settings = [
         ("AccountingStorageEnforce", enforced.as_str()),
         ("AccountingStorageTRES", "cpu,mem,node,billing,gres/gpu"),

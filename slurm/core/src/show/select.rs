@@ -40,7 +40,13 @@ impl JobSelection {
         ids: &str,
         context: &DisplayContext,
     ) -> Result<Self, SlurmError> {
-        let owned = |name: &str| Vec::from_iter(options.list(name).into_iter().map(str::to_owned));
+        let owned = |name: &str| {
+            options
+                .list(name)
+                .into_iter()
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
+        };
         let mut states = Vec::new();
         for text in [options.list("states"), options.list("state")].concat() {
             let is_match = |(long, short): &&(&str, &str)| {

@@ -64,14 +64,23 @@ pub(super) fn group_nodes<'a>(
     let partitions = options.list("partition");
     let is_selected = |node: &SlurmNode<'_>| is_selected(node, names.as_deref(), options);
     let is_exact = options.has("exact") || options.has("Node");
-    let key_fields = Vec::from_iter(shown.iter().filter(|name| {
-        !SUMMED_FIELDS.contains(name) && (is_exact || !MINIMUM_FIELDS.contains(name))
-    }));
-    let (mut lines, mut index_by_key) = (Vec::<SinfoLine<'a>>::new(), BTreeMap::new());
+    let key_fields: Vec<_> = shown
+        .iter()
+        .filter(|name| {
+            !SUMMED_FIELDS.contains(name) && (is_exact || !MINIMUM_FIELDS.contains(name))
+        })
+        .collect();
+    let mut lines = Vec::<SinfoLine<'a>>::new();
+    let mut index_by_key = BTreeMap::new();
     for partition in cluster.partitions().iter().filter(|partition| {
         partitions.is_empty() || partitions.contains(&partition.queue.name.as_str())
     }) {
-        let mut nodes = Vec::from_iter(partition.nodes.iter().copied().filter(is_selected));
+        let mut nodes: Vec<_> = partition
+            .nodes
+            .iter()
+            .copied()
+            .filter(is_selected)
+            .collect();
         nodes.sort_by_key(|node| {
             (
                 node.view.state == NodeState::Ready,
@@ -89,11 +98,10 @@ pub(super) fn group_nodes<'a>(
             });
         }
         for node in nodes {
-            let mut key = Vec::from_iter(
-                key_fields
-                    .iter()
-                    .map(|name| field_value(partition, &[node], context, name)),
-            );
+            let mut key: Vec<_> = key_fields
+                .iter()
+                .map(|name| field_value(partition, &[node], context, name))
+                .collect();
             key.extend(
                 options
                     .has("Node")
@@ -141,13 +149,12 @@ pub fn render(
         (None, false) => "%#P %.5a %.10l %.6D %.6t %N",
     };
     let mut columns = format::parse_columns(FIELDS, options, default, "node")?;
-    let shown = Vec::from_iter(
-        columns
-            .iter()
-            .filter_map(|column| column.field)
-            .filter(|field| field.fixed.is_none())
-            .map(|field| field.name),
-    );
+    let shown: Vec<_> = columns
+        .iter()
+        .filter_map(|column| column.field)
+        .filter(|field| field.fixed.is_none())
+        .map(|field| field.name)
+        .collect();
     let mut lines = group_nodes(cluster, &shown, options, context)?;
     let cell =
         |line: &SinfoLine<'_>, name: &str| field_value(&line.partition, &line.nodes, context, name);
@@ -164,15 +171,13 @@ pub fn render(
         for column in columns.iter_mut().filter(|column| {
             column.auto_width && column.field.is_some_and(|field| field.name == "NodeList")
         }) {
-            (column.width, column.auto_width) = (
-                lines
-                    .iter()
-                    .map(|line| cell(line, "NodeList").len())
-                    .max()
-                    .unwrap_or(0)
-                    .max(9),
-                false,
-            );
+            column.width = lines
+                .iter()
+                .map(|line| cell(line, "NodeList").len())
+                .max()
+                .unwrap_or(0)
+                .max(9);
+            column.auto_width = false;
         }
     }
     Ok(format::render_table(
@@ -197,10 +202,8 @@ pub(super) fn field_value(
     let parts =
         |[used, idle, other]: [u32; 3]| format!("{used}/{idle}/{other}/{}", used + idle + other);
     let minimum = |amount: fn(&SlurmNode<'_>) -> u64| {
-        let (min, max) = (
-            nodes.iter().map(amount).min().unwrap_or(0),
-            nodes.iter().map(amount).max().unwrap_or(0),
-        );
+        let min = nodes.iter().map(amount).min().unwrap_or(0);
+        let max = nodes.iter().map(amount).max().unwrap_or(0);
         format!("{min}{}", if max > min { "+" } else { "" })
     };
     match (name, nodes.first()) {

@@ -112,15 +112,14 @@ fn filter_row<'a>(
     context: &DisplayContext,
 ) -> Option<SlurmRow<'a>> {
     let state = row.state();
-    let is_shown = match row.has_ended() {
-        true => {
-            !selection.states.is_empty()
-                && row
-                    .job
-                    .ended_ms
-                    .is_none_or(|ms| ms + MIN_JOB_AGE_MS > context.now_ms)
-        }
-        false => state == "PENDING" || !(options.has("start") && selection.states.is_empty()),
+    let is_shown = if row.has_ended() {
+        !selection.states.is_empty()
+            && row
+                .job
+                .ended_ms
+                .is_none_or(|ms| ms + MIN_JOB_AGE_MS > context.now_ms)
+    } else {
+        state == "PENDING" || !(options.has("start") && selection.states.is_empty())
     };
     selection.apply(is_shown.then_some(row)?, state, context)
 }
@@ -153,10 +152,10 @@ pub fn select_rows<'a>(
     options: &SlurmOptions,
     context: &DisplayContext,
 ) -> Vec<SlurmRow<'a>> {
-    let mut rows = Vec::from_iter(
-        rows.into_iter()
-            .filter_map(|row| filter_row(row, selection, options, context)),
-    );
+    let mut rows: Vec<_> = rows
+        .into_iter()
+        .filter_map(|row| filter_row(row, selection, options, context))
+        .collect();
     rows.sort_by_cached_key(tie_breaker);
     format::sort(&mut rows, FIELDS, sort_order(options), |row, name| {
         sort_value(row, context, name)
@@ -196,10 +195,10 @@ pub fn render_jobs(
     context: &DisplayContext,
 ) -> Result<String, SlurmError> {
     let view = RefCell::default();
-    let rows = Vec::from_iter(
-        rows.into_iter()
-            .filter_map(|row| filter_row(row, selection, options, context)),
-    );
+    let rows: Vec<_> = rows
+        .into_iter()
+        .filter_map(|row| filter_row(row, selection, options, context))
+        .collect();
     let briefs = briefs.iter().map(LineSource::Brief).filter_map(|line| {
         line.with_row(&view, |row| {
             Some((
@@ -208,21 +207,24 @@ pub fn render_jobs(
             ))
         })
     });
-    let mut lines = Vec::from_iter(
-        rows.iter()
-            .map(|row| (tie_breaker(row), LineSource::Row(row)))
-            .chain(briefs),
-    );
+    let mut lines: Vec<_> = rows
+        .iter()
+        .map(|row| (tie_breaker(row), LineSource::Row(row)))
+        .chain(briefs)
+        .collect();
     lines.sort_by_key(|(key, _)| *key);
-    let mut lines = Vec::from_iter(lines.into_iter().map(|(_, line)| line));
+    let mut lines: Vec<_> = lines.into_iter().map(|(_, line)| line).collect();
     format::sort(&mut lines, FIELDS, sort_order(options), |line, name| {
         line.with_row(&view, |row| sort_value(row, context, name))
     });
     let expands = options.has("expand-patterns");
     let value = |line: &LineSource<'_>, name: &str| {
-        line.with_row(&view, |row| match expands && name.starts_with("Std") {
-            true => row.expand_pattern(&row.field(context, name)),
-            false => row.field(context, name),
+        line.with_row(&view, |row| {
+            if expands && name.starts_with("Std") {
+                row.expand_pattern(&row.field(context, name))
+            } else {
+                row.field(context, name)
+            }
         })
     };
     Ok(format::render_table(
@@ -353,7 +355,7 @@ pub fn render_sprio(
     let is_eligible = |row: &&SlurmRow<'_>| {
         row.state() == "PENDING" && row.eligible_ms().is_some_and(|ms| ms <= context.now_ms)
     };
-    let mut rows = Vec::from_iter(rows.iter().filter(is_eligible));
+    let mut rows: Vec<_> = rows.iter().filter(is_eligible).collect();
     format::sort(
         &mut rows,
         PRIORITY_FIELDS,

@@ -110,7 +110,7 @@ impl SreportQuery {
                 format!("{word}=")
             }
         };
-        let mut args = KeyValueArgs::parse(&Vec::from_iter(rest.iter().map(with_value)))?;
+        let mut args = KeyValueArgs::parse(&rest.iter().map(with_value).collect::<Vec<_>>())?;
         let is_report = |category: &str, report: &str| {
             abbreviates(group, category, 1) && abbreviates(name, report, 1)
         };
@@ -162,10 +162,8 @@ impl SreportQuery {
     }
 
     fn sums<'a>(&self, config: &'a SiteConfig, usage: &'a TeamUsage) -> Vec<UsageSum<'a>> {
-        let (users, mut sums) = (
-            Vec::from_iter(self.users.split_terminator(',')),
-            BTreeMap::<_, [u64; 2]>::new(),
-        );
+        let users = Vec::from_iter(self.users.split_terminator(','));
+        let mut sums = BTreeMap::<_, [u64; 2]>::new();
         for row in usage
             .rows
             .iter()
@@ -194,12 +192,11 @@ impl SreportQuery {
         }
         let mut sums = Vec::from_iter(sums);
         if self.kind == SreportKind::ByAccount {
-            let order = BTreeMap::from_iter(
-                teams_in_preorder(config)
-                    .into_iter()
-                    .map(|(name, _)| name.as_str())
-                    .zip(0..),
-            );
+            let order: BTreeMap<_, _> = teams_in_preorder(config)
+                .into_iter()
+                .map(|(name, _)| name.as_str())
+                .zip(0..)
+                .collect();
             sums.sort_by_key(|((account, _), _)| order.get(account).copied().unwrap_or(usize::MAX));
         } else {
             sums.sort_by_key(|(_, ms)| Reverse(ms[self.tres[0]]));
@@ -227,15 +224,11 @@ impl SreportQuery {
         } else {
             (self.from_ms, self.to_ms)
         };
-        let (start, end, seconds) = (
-            context.format_time(from_ms),
-            context.format_time(to_ms - 1),
-            (to_ms - from_ms) / 1_000,
-        );
-        let (rule, resource) = (
-            "-".repeat(80),
-            if options.has("tres") { "TRES" } else { "CPU" },
-        );
+        let start = context.format_time(from_ms);
+        let end = context.format_time(to_ms - 1);
+        let seconds = (to_ms - from_ms) / 1_000;
+        let rule = "-".repeat(80);
+        let resource = if options.has("tres") { "TRES" } else { "CPU" };
         format!(
             "{rule}\n{title} {start} - {end} ({seconds} secs)\nUsage reported in {resource} {}\n{rule}\n",
             self.unit.0
@@ -251,11 +244,14 @@ impl SreportQuery {
         full_name: &dyn Fn(&str) -> String,
     ) -> Result<String, SlurmError> {
         let sums = self.sums(config, usage);
-        let rows = Vec::from_iter(sums.iter().flat_map(|(key, ms)| {
-            self.tres
-                .iter()
-                .map(|index| (*key, TRES[*index], ms[*index]))
-        }));
+        let rows: Vec<_> = sums
+            .iter()
+            .flat_map(|(key, ms)| {
+                self.tres
+                    .iter()
+                    .map(|index| (*key, TRES[*index], ms[*index]))
+            })
+            .collect();
         let width = rows
             .iter()
             .map(|(.., ms)| (ms / 1_000).to_string().len())
@@ -275,11 +271,11 @@ impl SreportQuery {
             () if abbreviates(name, "accounts", 1) && self.is_tree => "Account%-20".to_owned(),
             () => name.to_owned(),
         };
-        let list = Vec::from_iter(
+        let list: Vec<_> =
             non_empty_or(self.format.as_str(), &format!("Cluster,{names},{amounts}"))
                 .split(',')
-                .map(with_width),
-        );
+                .map(with_width)
+                .collect();
         let columns = format::accounting_columns(FIELDS, &list.join(","))?;
         let table = format::render_accounting_table(
             &columns,

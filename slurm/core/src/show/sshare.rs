@@ -65,12 +65,11 @@ fn fair_share_ranks<'c>(
             .lineage(name)
             .map(|(name, team)| per_weight(usage(name), team.weight));
         // Teams without usage are equal, whatever their depth.
-        let mut path = Vec::from_iter(
-            direct
-                .into_iter()
-                .chain(ancestors)
-                .skip_while(|ratio| *ratio == 0),
-        );
+        let mut path: Vec<_> = direct
+            .into_iter()
+            .chain(ancestors)
+            .skip_while(|ratio| *ratio == 0)
+            .collect();
         path.reverse();
         (path, name.as_str())
     }));
@@ -88,9 +87,10 @@ fn columns(options: &SlurmOptions) -> Result<Vec<format::AccountingColumn>, Slur
     } else {
         ""
     };
-    let default = match options.has("long") {
-        true => "NormUsage,EffectvUsage,FairShare,LevelFS,GrpTRESMins,TRESRunMins",
-        false => "EffectvUsage,FairShare",
+    let default = if options.has("long") {
+        "NormUsage,EffectvUsage,FairShare,LevelFS,GrpTRESMins,TRESRunMins"
+    } else {
+        "EffectvUsage,FairShare"
     };
     let default = format!("Account,User,{partition},RawShares,NormShares,RawUsage,{default}");
     format::accounting_columns(
@@ -107,7 +107,8 @@ pub fn render_teams(
     context: &DisplayContext,
 ) -> Result<String, SlurmError> {
     let columns = columns(options)?;
-    let (accounts, mut users) = (options.list("accounts"), options.list("users"));
+    let accounts = options.list("accounts");
+    let mut users = options.list("users");
     users.extend(users.is_empty().then_some(context.user.as_str()));
     let is_shown = |team: &str| !options.has("Users") && matches_filter(&accounts, team);
     let mut rows = associations(config, &users);
@@ -117,18 +118,20 @@ pub fn render_teams(
             matches_filter(&accounts, row.account) && (options.has("all") || users.contains(&user))
         }
     });
-    let views = BTreeMap::from_iter(views.iter().map(|view| (view.name.as_str(), view)));
+    let views: BTreeMap<_, _> = views
+        .iter()
+        .map(|view| (view.name.as_str(), view))
+        .collect();
     let usage = |team: &str| views.get(team).map_or(0, |view| view.average_milligpu);
     let levels = sibling_totals(config, &usage);
     let ranks = fair_share_ranks(config, &levels, &usage);
     let part = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
     let value = |row: &AssociationRow<'_>, field: &str| {
-        let (team, usage) = (&config.teams[row.account], usage(row.account));
+        let team = &config.teams[row.account];
+        let usage = usage(row.account);
         let siblings = levels[team.parent.as_str()];
-        let (share, used) = (
-            part(team.weight.into(), siblings.weights),
-            part(usage, siblings.usage),
-        );
+        let share = part(team.weight.into(), siblings.weights);
+        let used = part(usage, siblings.usage);
         match (field, row.user, team.budget.zip(views.get(row.account))) {
             ("Account", ..) => row.indented_account(config, is_shown),
             ("User", ..) => row.user.to_owned(),
@@ -169,10 +172,14 @@ pub fn render_queues(
     let asks_for_members = columns
         .iter()
         .all(|column| ["Account", "User"].contains(&column.0.name));
-    let (accounts, users) = (options.list("accounts"), options.list("users"));
-    let is_shown = |user: &str| match users.is_empty() {
-        true => options.has("all") || user == context.user,
-        false => users.contains(&user),
+    let accounts = options.list("accounts");
+    let users = options.list("users");
+    let is_shown = |user: &str| {
+        if users.is_empty() {
+            options.has("all") || user == context.user
+        } else {
+            users.contains(&user)
+        }
     };
     let weights: f64 = queues
         .iter()
@@ -200,7 +207,7 @@ pub fn render_queues(
         if asks_for_members || !queue.limits.fair_share {
             continue;
         }
-        let names = BTreeSet::from_iter(queue.averages.keys().chain([&context.user]));
+        let names: BTreeSet<_> = queue.averages.keys().chain([&context.user]).collect();
         for &user in names.iter().filter(|user| is_shown(user)) {
             let usage = queue.averages.get(user).copied().unwrap_or(0);
             let used = usage as f64 / total.max(1) as f64;

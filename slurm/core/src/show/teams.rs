@@ -33,7 +33,12 @@ pub(super) fn associations<'a>(
 ) -> Vec<AssociationRow<'a>> {
     let mut rows = Vec::new();
     for (account, team) in teams_in_preorder(config) {
-        let mut users = BTreeSet::from_iter(team.members.iter().map(String::as_str).chain([""]));
+        let mut users: BTreeSet<_> = team
+            .members
+            .iter()
+            .map(String::as_str)
+            .chain([""])
+            .collect();
         if users.remove(EVERYBODY) {
             users.extend(wildcard_users);
         }

@@ -2,7 +2,8 @@
 
 /// Formats like `1-02:03:04`, `2:03:04` or `3:04`.
 pub(super) fn short_duration(seconds: u64) -> String {
-    let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
+    let hours = seconds / 3_600;
+    let minutes = seconds / 60 % 60;
     match hours {
         0 => format!("{minutes}:{:02}", seconds % 60),
         1..24 => format!("{hours}:{minutes:02}:{:02}", seconds % 60),
@@ -39,7 +40,8 @@ pub(super) fn cpu_time(ms: u64) -> String {
 
 /// Formats a size in the largest unit that gives a whole or half number, or in MiB if `keeps_mib` is set.
 pub(crate) fn format_size(bytes: u64, keeps_mib: bool) -> String {
-    let (mut mib, mut units) = (bytes >> 20, "MGTP");
+    let mut mib = bytes >> 20;
+    let mut units = "MGTP";
     while !keeps_mib && mib >= 1_024 && mib % 512 == 0 && units.len() > 1 {
         units = &units[1..];
         if mib % 1_024 != 0 {

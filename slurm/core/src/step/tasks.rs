@@ -53,10 +53,8 @@ pub struct StepPlacement<'a> {
 /// Returns the environment variables that all tasks share.
 pub fn step_env(parts: &[StepPart], placement: &StepPlacement<'_>) -> EnvMap {
     let slots = || parts.iter().flat_map(|part| &part.slots);
-    let (tasks, nodes) = (
-        slots().map(|slot| slot.tasks).sum::<u32>().to_string(),
-        placement.hosts.len().to_string(),
-    );
+    let tasks = slots().map(|slot| slot.tasks).sum::<u32>().to_string();
+    let nodes = placement.hosts.len().to_string();
     let by_node = run_length_encode(slots().map(|slot| slot.tasks));
     let mut env = EnvMap::new();
     let mut set = |names: &str, value: &str| {
@@ -72,7 +70,13 @@ pub fn step_env(parts: &[StepPart], placement: &StepPlacement<'_>) -> EnvMap {
     );
     set(
         "SLURM_STEP_NODELIST",
-        &hostlist::fold_in_order(&Vec::from_iter(placement.hosts.iter().map(String::as_str))),
+        &hostlist::fold_in_order(
+            &placement
+                .hosts
+                .iter()
+                .map(String::as_str)
+                .collect::<Vec<_>>(),
+        ),
     );
     // A step within this one would lack the list of an arbitrary distribution.
     let options = parts
@@ -109,22 +113,21 @@ pub fn build_tasks(
     parts: &[StepPart],
     placement: &StepPlacement<'_>,
 ) -> Result<Vec<StepTask>, SlurmError> {
-    let (mut tasks, mut first_node) = (Vec::new(), 0);
+    let mut tasks = Vec::new();
+    let mut first_node = 0;
     let slots = Vec::from_iter(super::slots_on(parts, placement.workers));
     for part in parts {
         let mut ranks = vec![Vec::new(); part.slots.len()];
         for (rank, slot) in (tasks.len()..).zip(&part.task_slots) {
             ranks[*slot].push(rank.to_string());
         }
-        let ranks = Vec::from_iter(ranks.iter().map(|on_node| on_node.join(",")));
+        let ranks: Vec<_> = ranks.iter().map(|on_node| on_node.join(",")).collect();
         let mut next = vec![0; part.slots.len()];
         for &index in &part.task_slots {
-            let (rank, node, slot, local_id) = (
-                saturating_u32(tasks.len()),
-                first_node + index,
-                slots[first_node + index],
-                next[index],
-            );
+            let rank = saturating_u32(tasks.len());
+            let node = first_node + index;
+            let slot = slots[first_node + index];
+            let local_id = next[index];
             next[index] += 1;
             let name = &placement.names[node];
             let mut env = vec![
@@ -146,7 +149,8 @@ pub fn build_tasks(
                 ..placement.placeholders
             };
             let stream = |pattern| stream_target(pattern, values, placement.directory);
-            let (output, error) = (part.options.get("output"), part.options.get("error"));
+            let output = part.options.get("output");
+            let error = part.options.get("error");
             tasks.push(StepTask {
                 node,
                 command: part.command.clone(),
@@ -274,7 +278,9 @@ pub(super) fn gpu_binding(
         Ok::<_, SlurmError>(values[local_id as usize % values.len()])
     };
     let per_task = |count: u32| {
-        Vec::from_iter((0..count.min(gpus)).map(|gpu| (local_id.wrapping_mul(count) + gpu) % gpus))
+        (0..count.min(gpus))
+            .map(|gpu| (local_id.wrapping_mul(count) + gpu) % gpus)
+            .collect::<Vec<_>>()
     };
     let shared = |tasks: u32| Vec::from_iter((local_id / tasks).checked_rem(gpus));
     Ok(

@@ -38,7 +38,8 @@ fn import_files(files: &[(&str, &[u8])], losses: &str) -> Result<ImportedSite, S
 
 /// `conf` continues the line of partition `b`, and `dump` follows the account `lab`.
 fn import_site(conf: &str, dump: &str, losses: &str) -> Result<ImportedSite, String> {
-    let (conf, full_dump) = (format!("{NODES}{conf}"), format!("{DUMP}{dump}"));
+    let conf = format!("{NODES}{conf}");
+    let full_dump = format!("{DUMP}{dump}");
     let files = [
         ("slurm.conf", conf.as_bytes()),
         ("dump", full_dump.as_bytes()),
@@ -49,24 +50,26 @@ fn import_site(conf: &str, dump: &str, losses: &str) -> Result<ImportedSite, Str
 fn closed_entities(config: &SiteConfig) -> String {
     let is_zero = |amounts: &ResourceAmounts| amounts.get("submitted") == Some(&0);
     let members = config.teams.values().flat_map(|team| &team.overrides);
-    let entities = (config
+    let entities = config
         .queues
         .iter()
-        .map(|(name, queue)| (name, queue.limits.state == QueueState::Closed)))
-    .chain(
-        config
-            .teams
-            .iter()
-            .map(|(name, team)| (name, is_zero(&team.limits.total))),
-    )
-    .chain(
-        config
-            .qos
-            .iter()
-            .map(|(name, qos)| (name, is_zero(&qos.limits.total))),
-    )
-    .chain(members.map(|(name, member)| (name, is_zero(&member.limits.per_user))));
-    Vec::from_iter(entities.filter_map(|(name, is_closed)| is_closed.then_some(name.as_str())))
+        .map(|(name, queue)| (name, queue.limits.state == QueueState::Closed))
+        .chain(
+            config
+                .teams
+                .iter()
+                .map(|(name, team)| (name, is_zero(&team.limits.total))),
+        )
+        .chain(
+            config
+                .qos
+                .iter()
+                .map(|(name, qos)| (name, is_zero(&qos.limits.total))),
+        )
+        .chain(members.map(|(name, member)| (name, is_zero(&member.limits.per_user))));
+    entities
+        .filter_map(|(name, is_closed)| is_closed.then_some(name.as_str()))
+        .collect::<Vec<_>>()
         .join(" ")
 }
 
@@ -75,7 +78,7 @@ fn files_are_found_and_parsed_as_in_slurm() {
     let conf = "\u{feff}ClusterName=Lab Licenses=matlab:4 # paid\r\ninclude %c/nodes.conf\r\nDefCpuPerGPU = 010\r\nNodeSet=fast Feature=ib\r\n\
         PartitionName=DEFAULT MaxTime=1-0 DefaultTime=2-0\r\npartitionname=gpu Nodes=fast \\ \r\n Default=YES Priority=3 Hidden=yes\r\n\
         Epilog=\"/etc/e\\#1\"\r\nAccountingStoragePass=secret\r\nPartitionName=all Nodes=ALL Default=1 State=drain \\";
-    let utf16 = Vec::from_iter(conf.encode_utf16().flat_map(u16::to_le_bytes));
+    let utf16: Vec<_> = conf.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for conf in [conf.as_bytes(), &utf16] {
         let files = [
             ("slurm.conf", conf),
@@ -230,7 +233,8 @@ fn associations_become_teams_and_overrides() {
     )
     .unwrap()
     .config;
-    let (team, ada) = (&config.teams["x"], &config.teams["x"].overrides["ada"]);
+    let team = &config.teams["x"];
+    let ada = &config.teams["x"].overrides["ada"];
     assert_eq!(
         (
             &*team.parent,

@@ -35,7 +35,8 @@ fn on_two_nodes(line: &str) -> JobSpec {
     let mut spec = parse_spec(&format!("-N2 {line}")).unwrap();
     let group = &mut spec.groups[0];
     let share = group.layout.as_ref().unwrap().node_share(2);
-    (group.min_workers, group.max_workers) = (2, 2);
+    group.min_workers = 2;
+    group.max_workers = 2;
     group.resources.milligpu = share.gpus * MILLI;
     group.resources.millicpu = share.cpus * MILLI;
     spec
@@ -142,10 +143,8 @@ fn sacct_warns_where_slurm_selects_other_jobs() {
         let ids = options.get("jobs").unwrap_or_default();
         let selection = JobSelection::from_options(&options, ids, &context()).unwrap();
         let found = sacct::select_rows(job_rows(&jobs, false), &selection, &options, &context());
-        let (found, (_, until_ms)) = (
-            found.unwrap(),
-            sacct::time_window(&selection, &options, &context()).unwrap(),
-        );
+        let found = found.unwrap();
+        let (_, until_ms) = sacct::time_window(&selection, &options, &context()).unwrap();
         let warning = sacct::window_warning(&found, &selection, &options, until_ms);
         assert_eq!((found.len(), warning.is_some()), (count, warns), "{line}");
     }
@@ -175,7 +174,8 @@ fn signal_waits_for_the_first_step_of_a_new_job() {
 
 #[test]
 fn last_element_has_the_id_of_its_array() {
-    let (mut array, mut last) = (pending("-a 3"), running(NOW_MS));
+    let mut array = pending("-a 3");
+    let mut last = running(NOW_MS);
     array.array = Some(ArrayView::default());
     last.id = JobId(8);
     last.element = Some(ArrayElement {

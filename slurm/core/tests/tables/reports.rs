@@ -76,7 +76,7 @@ fn usage_adds_up_along_the_tree() {
 #[test]
 fn sreport_defaults_to_yesterday_in_cpu_minutes() {
     let text = sreport("user top").unwrap();
-    let lines = Vec::from_iter(text.lines());
+    let lines: Vec<_> = text.lines().collect();
     assert_eq!(
         lines[1],
         "Top 10 Users 2027-01-14T00:00:00 - 2027-01-14T23:59:59 (86400 secs)"
@@ -100,7 +100,8 @@ fn sreport_defaults_to_yesterday_in_cpu_minutes() {
 
 #[test]
 fn fair_share_is_the_rank_in_the_tree() {
-    let (mut config, mut views) = (SiteConfig::default(), Vec::new());
+    let mut config = SiteConfig::default();
+    let mut views = Vec::new();
     for (name, parent, weight, average_milligpu) in [
         ("ads", "", 1, 30),
         ("lab", "", 4, 100),
@@ -108,7 +109,9 @@ fn fair_share_is_the_rank_in_the_tree() {
         ("vision", "lab", 2, 50),
     ] {
         let team = config.teams.entry(name.into()).or_default();
-        (team.parent, team.weight, team.members) = (parent.into(), weight, vec!["ada".into()]);
+        team.parent = parent.into();
+        team.weight = weight;
+        team.members = vec!["ada".into()];
         views.push(TeamView {
             name: name.into(),
             average_milligpu,
@@ -214,7 +217,8 @@ fn sshare_without_teams_shows_queues_and_no_memberships() {
         name: name.into(),
         ..QueueView::default()
     });
-    (queues[0].limits.fair_share, queues[0].served_per_mille) = (true, 1_000);
+    queues[0].limits.fair_share = true;
+    queues[0].served_per_mille = 1_000;
     queues[0].averages = [("ada".into(), 100), ("bob".into(), 300)].into();
     for (line, expected) in [
         (
@@ -228,7 +232,8 @@ fn sshare_without_teams_shows_queues_and_no_memberships() {
         let text = sshare::render_queues(&queues, &options, &context()).unwrap();
         assert_eq!(text.replace('\n', ";"), expected);
     }
-    (queues[0].averages, queues[1].served_per_mille) = ([("ada".into(), 0)].into(), 1_000);
+    queues[0].averages = [("ada".into(), 0)].into();
+    queues[1].served_per_mille = 1_000;
     let (options, _) = SSHARE.parse(&super::words("-nP -o effectv")).unwrap();
     let text = sshare::render_queues(&queues, &options, &context()).unwrap();
     assert_eq!(text, "0.000000\n".repeat(3));

@@ -161,10 +161,8 @@ fn ecc_totals(gpu: &SmiEntry) -> [(&'static str, Option<f64>); 4] {
     };
     let volatile = "ecc_errors/volatile|ECC Errors/Volatile";
     let aggregate = "ecc_errors/aggregate|ECC Errors/Aggregate";
-    let (corrected, uncorrected) = (
-        ("_correctable", "single_bit"),
-        ("_uncorrectable", "double_bit"),
-    );
+    let corrected = ("_correctable", "single_bit");
+    let uncorrected = ("_uncorrectable", "double_bit");
     [
         ("ecc_corrected_volatile", total(volatile, corrected)),
         ("ecc_uncorrected_volatile", total(volatile, uncorrected)),

@@ -74,7 +74,8 @@ pub(super) fn parse_scenario(text: &str) -> Result<NvmlScenario, String> {
 }
 
 fn parse_gpu(entry: &Value) -> FakeGpu {
-    let (identity, reading) = (&entry["identity"], &entry["reading"]);
+    let identity = &entry["identity"];
+    let reading = &entry["reading"];
     let number = |pointer| match entry.pointer(pointer)? {
         Value::Bool(is_set) => Some(f64::from(*is_set)),
         value => value.as_f64(),

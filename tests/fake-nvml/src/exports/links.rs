@@ -132,7 +132,8 @@ pub unsafe extern "C" fn nvmlDeviceGetP2PStatus(
         })
     };
     let result = playback::begin_call(call).and_then(|_| {
-        let ((_, a), (b, second)) = (links(first)?, links(second)?);
+        let (_, a) = links(first)?;
+        let (b, second) = links(second)?;
         let is_connected = match (a, second) {
             (Some(a), Some(second)) => a.switch && second.switch || a.peers.contains(&b),
             _ => false,

@@ -204,7 +204,8 @@ async fn kill_leader(
     timeline.log(&format!("kill -9 of master {leader}, the leader"));
     let write = spec::shell("write", "true");
     let kill = recovery::kill_leader(cluster, leader, &write).await?;
-    let (leaderless, writes) = (kill.next_write, kill.jobs);
+    let leaderless = kill.next_write;
+    let writes = kill.jobs;
     timeline.log(&format!(
         "the next write is accepted after {:.2} s; {} writes around it, all by clients that never stopped",
         leaderless.as_secs_f64(),

@@ -269,10 +269,8 @@ async fn pending_batch_scripts_survive_key_rotation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoints_are_inherited_only_from_an_ended_job_of_the_same_user() {
     let cluster = small_cluster().await;
-    let (client, mut spec) = (
-        cluster.client().unwrap(),
-        berth_tests::spec::shell("first", "sleep 600"),
-    );
+    let client = cluster.client().unwrap();
+    let mut spec = berth_tests::spec::shell("first", "sleep 600");
     spec.user = "ada".into();
     let first = client.submit(&spec).await.unwrap();
     spec.checkpoint.get_or_insert_default().from_jobs = vec![first];
@@ -285,10 +283,8 @@ async fn checkpoints_are_inherited_only_from_an_ended_job_of_the_same_user() {
 
 #[test]
 fn metrics_token_is_written_to_given_tls_dir() {
-    let (binaries, dir) = (
-        berth_tests::binaries::TestBinaries::find().unwrap(),
-        tempfile::tempdir().unwrap(),
-    );
+    let binaries = berth_tests::binaries::TestBinaries::find().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut berth = std::process::Command::new(binaries.berth);
     berth
         .args(["token", "metrics", "prometheus", "--tls-dir"])

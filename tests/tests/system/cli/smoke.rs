@@ -115,7 +115,8 @@ async fn waiting_forwards_output_and_exit_code() {
     );
     let key = berth_tests::client::new_key();
     let args = ["submit", &file, "--key", &key, "--parsable"];
-    let (first, second) = (run_ok(&cluster, &args).await, run_ok(&cluster, &args).await);
+    let first = run_ok(&cluster, &args).await;
+    let second = run_ok(&cluster, &args).await;
     assert_eq!(first, second, "the same key makes one job");
     let yaml = job_file(
         cluster.dir(),

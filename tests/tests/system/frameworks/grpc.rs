@@ -29,10 +29,8 @@ async fn torchrun_workflow_survives_scaling_and_node_loss() {
         .await
         .unwrap();
     let client = cluster.client().unwrap();
-    let (repo, dir) = (
-        Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
-        cluster.dir().join("grpc"),
-    );
+    let repo = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let dir = cluster.dir().join("grpc");
     std::fs::create_dir(&dir).unwrap();
     for file in ["client.py", "prepare.py", "train.py", "evaluate.py"] {
         std::fs::copy(repo.join("examples/grpc").join(file), dir.join(file)).unwrap();

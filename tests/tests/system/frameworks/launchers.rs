@@ -37,10 +37,10 @@ async fn early_rank_exit_ends_pmix_job() {
             "import os; from mpi4py.MPI import COMM_WORLD as world; world.rank == 3 and {exit_call}"
         );
         let job = "run --launcher pmix -n 2 -g 2 --set restart.max_restarts=0 --set";
-        let args = Vec::from_iter(
-            job.split(' ')
-                .chain([&*venv_setting, "python", "-c", &program]),
-        );
+        let args: Vec<_> = job
+            .split(' ')
+            .chain([&*venv_setting, "python", "-c", &program])
+            .collect();
         let result = cluster.berth(&args).await.unwrap();
         assert_eq!(result.code, Some(code), "{exit_call}: {result:?}");
     }

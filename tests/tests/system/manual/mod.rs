@@ -142,7 +142,8 @@ fn configuration_snippets_are_valid() {
 
 fn assert_accepts(check: &mut Command, page: &ManualPage, block: &FencedBlock) {
     let output = check.output().unwrap();
-    let (path, stderr) = (page.path.display(), String::from_utf8_lossy(&output.stderr));
+    let path = page.path.display();
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{path}:{}: {stderr}", block.line);
 }
 

@@ -46,7 +46,8 @@ impl ManualPage {
         let text = std::fs::read_to_string(repo_root().join(&path))
             .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let mut page = Self::default();
-        let (mut comment, mut content) = (String::new(), String::new());
+        let mut comment = String::new();
+        let mut content = String::new();
         for (event, range) in Parser::new_ext(&text, Options::ENABLE_TABLES).into_offset_iter() {
             match event {
                 Event::Html(html) => {

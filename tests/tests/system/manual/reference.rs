@@ -55,11 +55,10 @@ fn job_file_page_matches_keys() {
         .iter()
         .chain(&keys::SERVICE)
         .map(|key| key.name);
-    let grouped = Vec::from_iter(
-        grouped
-            .chain(FILE_KEYS.split(' '))
-            .chain(START_KEYS.split(' ')),
-    );
+    let grouped: Vec<_> = grouped
+        .chain(FILE_KEYS.split(' '))
+        .chain(START_KEYS.split(' '))
+        .collect();
     let general = keys::JOB.iter().filter(|key| !grouped.contains(&key.name));
     let mut tables = vec![
         ("job", key_table(general)),

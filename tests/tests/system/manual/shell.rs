@@ -27,7 +27,8 @@ impl BashSession {
         let home = scratch.path().join("home");
         std::fs::create_dir(&home).unwrap();
         let berth = TestBinaries::find().unwrap().berth;
-        let (bin_dir, system_path) = (berth.parent().unwrap(), std::env::var("PATH").unwrap());
+        let bin_dir = berth.parent().unwrap();
+        let system_path = std::env::var("PATH").unwrap();
         let bash = Command::new("bash")
             .env_clear()
             .env("PATH", format!("{}:{system_path}", bin_dir.display()))

@@ -34,7 +34,8 @@ pub(super) fn replay(block: &str, shell: &mut BashSession) -> Result<(), String>
             } else {
                 "failed"
             };
-            let (printed, documented) = (&result.output, expected.join("\n"));
+            let printed = &result.output;
+            let documented = expected.join("\n");
             Err(format!(
                 "`{command}` {outcome}, and printed:\n{printed}\nThe page shows:\n{documented}"
             ))

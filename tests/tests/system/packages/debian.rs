@@ -108,7 +108,8 @@ fn free_port() -> String {
 #[test]
 fn agent_package_installs_and_starts() {
     let dir = tempfile::tempdir().unwrap();
-    let (root, data) = (dir.path().join("root"), dir.path().join("data"));
+    let root = dir.path().join("root");
+    let data = dir.path().join("data");
     std::fs::create_dir(&root).unwrap();
     let deb = build_package("berth-agent", dir.path());
     assert_eq!(control_field(&deb, "Package"), "berth-agent");
@@ -193,7 +194,8 @@ fn agent_unit_waits_for_dependencies_and_does_not_disturb_tasks() {
 #[test]
 fn master_package_installs_and_starts() {
     let dir = tempfile::tempdir().unwrap();
-    let (root, data) = (dir.path().join("root"), dir.path().join("data"));
+    let root = dir.path().join("root");
+    let data = dir.path().join("data");
     std::fs::create_dir(&root).unwrap();
     let deb = build_package("berth-scheduler", dir.path());
     assert_eq!(

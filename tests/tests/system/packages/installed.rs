@@ -39,7 +39,8 @@ impl Drop for InstalledCluster {
 
 /// Starts a cluster with the binaries in `bin`, and runs a job on it.
 fn assert_job_runs(bin: &Path, dir: &Path) {
-    let (bin, dir) = (bin.to_owned(), dir.to_owned());
+    let bin = bin.to_owned();
+    let dir = dir.to_owned();
     let cluster = InstalledCluster { bin, dir };
     let cluster_dir = cluster.dir.join("cluster");
     run_ok(
@@ -65,7 +66,8 @@ fn debian_packages() {
 #[test]
 fn a_python_wheel() {
     let dir = tempfile::tempdir().unwrap();
-    let (binaries, wheels) = (dir.path().join("programs"), dir.path().join("wheels"));
+    let binaries = dir.path().join("programs");
+    let wheels = dir.path().join("wheels");
     std::fs::create_dir(&binaries).unwrap();
     for name in BINARIES {
         // Stripped binaries are quicker to pack.
@@ -119,7 +121,8 @@ mod from_git {
             "--exclude-standard",
         ]));
         for file in String::from_utf8(files.stdout).unwrap().lines() {
-            let (from, to) = (repo_root().join(file), source.join(file));
+            let from = repo_root().join(file);
+            let to = source.join(file);
             if from.is_file() {
                 std::fs::create_dir_all(to.parent().unwrap()).unwrap();
                 std::fs::copy(from, to).unwrap();

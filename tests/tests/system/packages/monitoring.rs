@@ -92,10 +92,8 @@ struct PrometheusServer {
 
 impl PrometheusServer {
     fn start(dir: &Path, config: &str, ports: &mut PortAllocator) -> Self {
-        let (file, address) = (
-            dir.join("prometheus.yml"),
-            loopback(ports.allocate().unwrap()),
-        );
+        let file = dir.join("prometheus.yml");
+        let address = loopback(ports.allocate().unwrap());
         std::fs::write(&file, config).unwrap();
         let mut command = prometheus_tool("prometheus");
         command.arg(format!("--config.file={}", file.display()));

@@ -165,11 +165,15 @@ fn config_error(binary: &Path, file: &Path) -> String {
 }
 
 fn write_configs(cluster: &TwoHostCluster, tls: bool) -> (PathBuf, PathBuf) {
-    let (master, agent) = (cluster.path("master.toml"), cluster.path("agent.toml"));
+    let master = cluster.path("master.toml");
+    let agent = cluster.path("agent.toml");
     let address = cluster.master_address();
-    let tls_line = |dir: PathBuf| match tls {
-        true => format!("tls_dir = '{}'\n", dir.display()),
-        false => String::new(),
+    let tls_line = |dir: PathBuf| {
+        if tls {
+            format!("tls_dir = '{}'\n", dir.display())
+        } else {
+            String::new()
+        }
     };
     let text = format!(
         "id = 1\ndata_dir = '{}'\nlisten = '{address}'\n{}[[masters]]\nid = 1\naddress = '{address}'\n",

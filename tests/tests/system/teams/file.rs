@@ -9,7 +9,8 @@ use proptest::prelude::*;
 
 /// Every field is listed, so that a new one does not compile until it is tested.
 fn sample_queue(name: &str, [a, b, c]: [u64; 3], job_limit: ResourceAmounts) -> QueueConfig {
-    let (names, flag) = (|| vec![name.to_owned()], c % 2 == 0);
+    let names = || vec![name.to_owned()];
+    let flag = c % 2 == 0;
     QueueConfig {
         quota: QueueQuota {
             quota_milligpu: a.min(b),
@@ -53,7 +54,8 @@ fn sample_queue(name: &str, [a, b, c]: [u64; 3], job_limit: ResourceAmounts) -> 
 }
 
 fn sample_config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteConfig {
-    let (names, model) = (|| vec![name.to_owned()], format!("gpus:{name}"));
+    let names = || vec![name.to_owned()];
+    let model = format!("gpus:{name}");
     let limits = UsageLimits {
         total: [("cpus".into(), a), ("submitted".into(), b)].into(),
         per_user: [("gpus".into(), c)].into(),

@@ -23,7 +23,8 @@ impl TestSite {
             ..ClusterOptions::default()
         };
         let mut site = Self(TestCluster::prepare(options).await.unwrap());
-        let (dir, master) = (site.0.dir().display(), &site.0.master(1).unwrap().config);
+        let dir = site.0.dir().display();
+        let master = &site.0.master(1).unwrap().config;
         if let Some(timeout) = hook_timeout {
             configure(
                 master,
@@ -75,9 +76,10 @@ impl TestSite {
             .unwrap();
         let [out, err] =
             [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-        match output.status.success() {
-            true => Ok(out.trim().to_owned()),
-            false => Err(format!("{}\n{out}{err}", output.status)),
+        if output.status.success() {
+            Ok(out.trim().to_owned())
+        } else {
+            Err(format!("{}\n{out}{err}", output.status))
         }
     }
 
@@ -138,11 +140,10 @@ async fn job_requeued_by_admin_keeps_owner_and_team() {
         let site = TestSite::start(has_tls, None).await;
         site.run_ok("berth team set audio --members bob; berth team set vision --members bob")
             .await;
-        let as_bob = match has_tls {
-            true => {
-                "token=$(berth token create --role submitter --name bob -o name); export BERTH_TLS_DIR=bob; berth join --token $token --tls-dir bob;"
-            }
-            false => "USER=bob",
+        let as_bob = if has_tls {
+            "token=$(berth token create --role submitter --name bob -o name); export BERTH_TLS_DIR=bob; berth join --token $token --tls-dir bob;"
+        } else {
+            "USER=bob"
         };
         site.run_ok(&format!(
             "({as_bob} berth submit job.toml --team vision); berth cancel 1; berth requeue --hold 1"

@@ -24,12 +24,11 @@ pub(crate) async fn warn_about_accounts(client: &Client, owner: &str, accounts: 
 }
 
 fn check_accounts(config: &SiteConfig, owner: &str, accounts: &[String]) {
-    let unknown = Vec::from_iter(
-        accounts
-            .iter()
-            .filter(|name| !config.teams.contains_key(*name))
-            .cloned(),
-    );
+    let unknown: Vec<_> = accounts
+        .iter()
+        .filter(|name| !config.teams.contains_key(*name))
+        .cloned()
+        .collect();
     match (unknown.is_empty(), config.teams.is_empty()) {
         (true, _) => {}
         (_, true) => warn(&format!(
@@ -61,8 +60,10 @@ pub(super) async fn about_change(client: &Client, before: &SiteConfig, after: &S
         ),
         _ => {}
     }
-    let (mut amounts, mut limits, mut users, mut nodes) =
-        (Vec::new(), Vec::new(), Vec::new(), BTreeSet::new());
+    let mut amounts = Vec::new();
+    let mut limits = Vec::new();
+    let mut users = Vec::new();
+    let mut nodes = BTreeSet::new();
     for (name, queue) in changed_entries(&before.queues, &after.queues) {
         check_accounts(after, &format!("queue `{name}`"), &queue.limits.accounts);
         amounts.push(&queue.limits.job_limit);
@@ -113,12 +114,11 @@ async fn check_hardware(client: &Client, models: BTreeSet<&str>, mut nodes: BTre
     let Ok(cluster_nodes) = client.nodes().await else {
         return;
     };
-    let available = BTreeSet::from_iter(
-        cluster_nodes
-            .iter()
-            .flat_map(|node| &node.spec.gpus)
-            .map(|gpu| gpu.model.clone()),
-    );
+    let available: BTreeSet<_> = cluster_nodes
+        .iter()
+        .flat_map(|node| &node.spec.gpus)
+        .map(|gpu| gpu.model.clone())
+        .collect();
     let available = Vec::from_iter(available);
     for name in models
         .iter()

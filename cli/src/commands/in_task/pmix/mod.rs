@@ -25,7 +25,8 @@ use workers::WorkerLinks;
 
 /// Runs until the ranks of this worker have ended, or one of them has failed.
 pub(crate) fn run(args: &PmixArgs) -> CliResult {
-    let (worker, dir): (u32, String) = (required_env("RANK")?, required_env("BERTH_TASK_DIR")?);
+    let worker: u32 = required_env("RANK")?;
+    let dir: String = required_env("BERTH_TASK_DIR")?;
     let job = format!("berth.{}", required_env::<u64>("BERTH_JOB_ID")?);
     let start_error = |reason: String| {
         let hint =
@@ -43,8 +44,9 @@ pub(crate) fn run(args: &PmixArgs) -> CliResult {
     let workers = rendezvous(worker)?;
     let counts = workers.all_gather(args.processes.to_be_bytes().into());
     let ranks = rank_ranges(&counts.map_err(peer_lost_error)?);
-    let (local_ranks, size) = (ranks[worker as usize].clone(), world_size(&ranks));
-    let rank_lists = Vec::from_iter(ranks.iter().cloned().map(Vec::from_iter));
+    let local_ranks = ranks[worker as usize].clone();
+    let size = world_size(&ranks);
+    let rank_lists: Vec<_> = ranks.iter().cloned().map(Vec::from_iter).collect();
     server
         .register_job(args.processes, &job_attributes(&job, &dir, &rank_lists))
         .map_err(start_error)?;
@@ -73,9 +75,10 @@ pub(crate) fn run(args: &PmixArgs) -> CliResult {
 }
 
 fn rendezvous(worker: u32) -> Result<WorkerLinks, CliError> {
-    let (host, port): (String, u16) = (required_env("MASTER_ADDR")?, required_env("MASTER_PORT")?);
-    let (count, key): (u32, String) =
-        (required_env("WORLD_SIZE")?, required_env("BERTH_PMIX_KEY")?);
+    let host: String = required_env("MASTER_ADDR")?;
+    let port: u16 = required_env("MASTER_PORT")?;
+    let count: u32 = required_env("WORLD_SIZE")?;
+    let key: String = required_env("BERTH_PMIX_KEY")?;
     let workers = match worker {
         0 => TcpListener::bind((&*host, port))
             .and_then(|listener| WorkerLinks::accept(listener, count, &key)),
@@ -113,10 +116,8 @@ fn world_size(ranks: &[Range<u32>]) -> u32 {
 
 /// Returns the rank variables that PyTorch reads, and those that `mpirun` would set.
 fn rank_env(rank: u32, local_ranks: &Range<u32>, size: u32) -> [(&'static str, u32); 8] {
-    let (local, local_size) = (
-        rank - local_ranks.start,
-        local_ranks.end - local_ranks.start,
-    );
+    let local = rank - local_ranks.start;
+    let local_size = local_ranks.end - local_ranks.start;
     [
         ("RANK", rank),
         ("WORLD_SIZE", size),
@@ -144,7 +145,8 @@ fn spawn_rank(command: &mut Command, rank: u32, events: Sender<PmixEvent>) -> st
 
 /// Handles PMIx events until all ranks have exited or one fails. The agent then stops any that remain.
 fn serve(event_rx: &Receiver<PmixEvent>, workers: &WorkerLinks, mut running: usize) -> CliResult {
-    let (mut connected, mut was_used) = (BTreeSet::new(), false);
+    let mut connected = BTreeSet::new();
+    let mut was_used = false;
     while running > 0
         && let Ok(event) = event_rx.recv()
     {

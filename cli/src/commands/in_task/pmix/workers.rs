@@ -62,15 +62,17 @@ impl WorkerLinks {
 }
 
 fn read_handshake(mut stream: &TcpStream, key: &str) -> io::Result<u32> {
-    let (mut presented_key, mut index) = (vec![0; key.len()], [0; 4]);
+    let mut presented_key = vec![0; key.len()];
+    let mut index = [0; 4];
     stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     stream.read_exact(&mut presented_key)?;
     stream.read_exact(&mut index)?;
     stream.set_read_timeout(None)?;
     stream.set_nodelay(true)?;
-    match presented_key == key.as_bytes() {
-        true => Ok(u32::from_be_bytes(index)),
-        false => Err(io::ErrorKind::PermissionDenied.into()),
+    if presented_key == key.as_bytes() {
+        Ok(u32::from_be_bytes(index))
+    } else {
+        Err(io::ErrorKind::PermissionDenied.into())
     }
 }
 
@@ -80,12 +82,14 @@ fn send(mut stream: &TcpStream, data: &[u8]) -> io::Result<()> {
 }
 
 fn receive(mut stream: &TcpStream) -> io::Result<Vec<u8>> {
-    let (mut length, mut data) = ([0; 8], Vec::new());
+    let mut length = [0; 8];
+    let mut data = Vec::new();
     stream.read_exact(&mut length)?;
     let length = u64::from_be_bytes(length);
-    match stream.take(length).read_to_end(&mut data)? as u64 == length {
-        true => Ok(data),
-        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    if stream.take(length).read_to_end(&mut data)? as u64 == length {
+        Ok(data)
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
     }
 }
 

@@ -412,7 +412,8 @@ impl NodeModel {
                 assert!(others.is_empty(), "{key:?} starts beside {others:?}");
                 assert!(self.started.insert(key), "{key:?} starts twice");
                 self.next_pid += 1;
-                let (pid, ignores_term) = (self.next_pid, self.next_pid.is_multiple_of(3));
+                let pid = self.next_pid;
+                let ignores_term = self.next_pid.is_multiple_of(3);
                 self.processes
                     .insert(key, (meta, ModelProcess::Running { pid, ignores_term }));
                 AgentInput::Spawned { key, pid, at_ms }
@@ -458,9 +459,10 @@ impl NodeModel {
 
     fn prepared(&mut self, succeeds: bool) {
         if let Some(key) = self.preparing.pop_front() {
-            let result = match succeeds {
-                true => Ok(PreparedTask::default()),
-                false => Err(PrepareError::PortInUse { port: 1 }),
+            let result = if succeeds {
+                Ok(PreparedTask::default())
+            } else {
+                Err(PrepareError::PortInUse { port: 1 })
             };
             self.step(AgentInput::Prepared { key, result });
         }

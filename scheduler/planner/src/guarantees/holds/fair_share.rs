@@ -53,7 +53,8 @@ pub(super) enum ShareDeficit<'a> {
 impl<'a> SchedulingRound<'a> {
     /// Records a job that was just examined if it is the first of its team queue to be left waiting for capacity.
     pub(crate) fn record_if_skipped(&mut self, job: &'a Job) {
-        let (state, skipped) = (&self.view.state, &self.queues.skipped);
+        let state = &self.view.state;
+        let skipped = &self.queues.skipped;
         if state.teams.tree.ids.is_empty()
             || skipped.len() >= MAX_FAIR_SHARE_HOLDS
             || !job.is_pending()
@@ -86,7 +87,9 @@ impl<'a> SchedulingRound<'a> {
         projected: &TeamAccounts<'_>,
         models: &UsableModels<'_>,
     ) -> bool {
-        let (state, team, other_team) = (&self.view.state, job.spec.team(), waiting.spec.team());
+        let state = &self.view.state;
+        let team = job.spec.team();
+        let other_team = waiting.spec.team();
         let milligpu = job.spec.min_milligpu();
         let Some(teams) = self
             .queues
@@ -102,10 +105,8 @@ impl<'a> SchedulingRound<'a> {
         {
             return false;
         }
-        let (ahead, behind) = (
-            teams.usage_against(team, other_team, models),
-            projected.usage_against(other_team, team, models),
-        );
+        let ahead = teams.usage_against(team, other_team, models);
+        let behind = projected.usage_against(other_team, team, models);
         behind.is_lower_than(ahead)
             && !self.has_quota_against(job, waiting, |model| models.names.contains(&model))
     }
@@ -117,7 +118,9 @@ impl<'a> SchedulingRound<'a> {
         other: &Job,
         is_usable: impl Fn(&str) -> bool,
     ) -> bool {
-        let (state, queues, milligpu) = (&self.view.state, &self.queues, job.spec.min_milligpu());
+        let state = &self.view.state;
+        let queues = &self.queues;
+        let milligpu = job.spec.min_milligpu();
         let covers = |teams: &TeamAccounts<'_>| {
             diverging_ancestors(state, job.spec.team(), other.spec.team())
                 .any(|team| teams.quota_covers(team, milligpu, &is_usable))
@@ -159,11 +162,10 @@ impl<'a> SchedulingRound<'a> {
             .filter(|hold| {
                 matches!(hold.deficit, Some(ShareDeficit::User(_))) && !hold.placements.is_empty()
             });
-        let classes = BTreeSet::from_iter(
-            user_holds
-                .clone()
-                .flat_map(|hold| self.shapes.get(hold.shape).classes()),
-        );
+        let classes: BTreeSet<_> = user_holds
+            .clone()
+            .flat_map(|hold| self.shapes.get(hold.shape).classes())
+            .collect();
         let taken = milligpu_of(tasks.iter().filter(|task| {
             self.capacity
                 .class_of(task.node)
@@ -275,8 +277,12 @@ impl<'a> SchedulingRound<'a> {
                 continue;
             }
             let team_queue = state.team_queue_of(&first.spec);
-            let mut cursor =
-                (self.holds.fair_share.cursors.remove(&team_queue)).unwrap_or_else(|| {
+            let mut cursor = self
+                .holds
+                .fair_share
+                .cursors
+                .remove(&team_queue)
+                .unwrap_or_else(|| {
                     // The team's holds go to those of its users who are within their share.
                     let overload = self.overload(team_queue);
                     let groups = self.request_groups_of(team_queue).filter(|(key, _)| {
@@ -296,7 +302,8 @@ impl<'a> SchedulingRound<'a> {
     /// leaves idle.
     fn is_team_behind(&mut self, job: &'a Job) -> bool {
         let shape = self.shape_of(job);
-        let (team, models) = (job.spec.team(), self.usable_models(shape));
+        let team = job.spec.team();
+        let models = self.usable_models(shape);
         self.queues.teams.as_ref().is_some_and(|teams| {
             let mut pending = self.index.pending(&self.view.state).team_queues();
             pending.any(|((_, other), _)| {
@@ -339,9 +346,10 @@ impl<'a> SchedulingRound<'a> {
         ) {
             teams.allocate(
                 &waiting.spec,
-                match hold.placements.is_empty() {
-                    true => self.min_allocation(waiting, shape),
-                    false => ResourceTotals::placed(state, &waiting.spec, &hold.placements),
+                if hold.placements.is_empty() {
+                    self.min_allocation(waiting, shape)
+                } else {
+                    ResourceTotals::placed(state, &waiting.spec, &hold.placements)
                 },
             );
             self.holds.all.push(hold);
@@ -373,9 +381,10 @@ impl<'a> SchedulingRound<'a> {
             ShareDeficit::Team(_) => TEAM_CUTOFF_DELAYS,
             ShareDeficit::User(_) => USER_CUTOFF_DELAYS,
         };
-        let phase = match self.has_waited_delays(waiting, delays) {
-            true => BackfillPhase::Strict,
-            false => self.backfill_phase(waiting),
+        let phase = if self.has_waited_delays(waiting, delays) {
+            BackfillPhase::Strict
+        } else {
+            self.backfill_phase(waiting)
         };
         let mut hold = CapacityHold {
             job: waiting,

@@ -82,7 +82,8 @@ fn throttle_text(telemetry: &GpuTelemetry, job: &Job, slow: &DetectedSlowdown) -
 
 pub(super) fn hang_text(detector: &HangDetector, silent_ms: u64) -> String {
     let seconds = |ms: u64| ms as f64 / 1000.0;
-    let (silent, typical) = (seconds(silent_ms), seconds(detector.step_ms()));
+    let silent = seconds(silent_ms);
+    let typical = seconds(detector.step_ms());
     let step = detector.step();
     format!("no step for {silent:.1} s after step {step}, where one takes {typical:.1} s")
 }

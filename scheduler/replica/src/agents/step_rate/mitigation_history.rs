@@ -55,9 +55,10 @@ impl MitigationHistory {
             self.latest = None;
             return None;
         }
-        let is_in_force = match latest.is_move {
-            true => monitor.epoch > latest.epoch && monitor.hang_detector.step() > 0,
-            false => monitor.pending_split.is_none(),
+        let is_in_force = if latest.is_move {
+            monitor.epoch > latest.epoch && monitor.hang_detector.step() > 0
+        } else {
+            monitor.pending_split.is_none()
         };
         if !is_in_force {
             return None;
@@ -67,7 +68,8 @@ impl MitigationHistory {
         if last.0 < from.0.saturating_add(MEASURED_STEPS) {
             return None;
         }
-        let (after_ms, before_ms) = (mean_step_ms(from, last)?, latest.before_ms);
+        let after_ms = mean_step_ms(from, last)?;
+        let before_ms = latest.before_ms;
         self.latest = None;
         let text = format!(
             "needs {after_ms:.0} ms for a step since the mitigation, {before_ms:.0} ms before"

@@ -14,7 +14,7 @@ pub(super) fn name_of(job: &Job) -> JobName {
 
 /// The allocations of up to [`MAX_PAST_ATTEMPTS`] past attempts and of the current one, oldest first.
 pub(super) fn allocations(job: &Job) -> impl Iterator<Item = AttemptAllocation> {
-    let past = (job.past.iter().take(MAX_PAST_ATTEMPTS)).map(|past| {
+    let past = job.past.iter().take(MAX_PAST_ATTEMPTS).map(|past| {
         (
             past.epoch,
             past.started_ms,
@@ -22,7 +22,9 @@ pub(super) fn allocations(job: &Job) -> impl Iterator<Item = AttemptAllocation> 
             past.gpus.clone(),
         )
     });
-    let current = (job.attempt.iter())
+    let current = job
+        .attempt
+        .iter()
         .map(|attempt| (attempt.epoch, attempt.started_ms, None, attempt.gpus()));
     past.chain(current)
         .map(|(epoch, started_ms, ended_ms, gpus)| AttemptAllocation {

@@ -24,10 +24,14 @@ pub(super) fn node_tiles(
     readings: &[GpuDigest],
     names: &mut BTreeMap<JobId, JobName>,
 ) -> NodeTiles {
-    let mut gpus = Vec::from_iter(node.gpus.iter().map(|gpu| GpuTile {
-        milligpu: gpu.milligpu.min(MILLI),
-        ..GpuTile::default()
-    }));
+    let mut gpus: Vec<_> = node
+        .gpus
+        .iter()
+        .map(|gpu| GpuTile {
+            milligpu: gpu.milligpu.min(MILLI),
+            ..GpuTile::default()
+        })
+        .collect();
     for job in node.jobs.keys().filter_map(|id| state.job(*id)) {
         let copies = state.speculations_of(job.id).map(|(_, copy)| &copy.task);
         let tasks = state.tasks_on(job, node.id);
@@ -42,7 +46,8 @@ pub(super) fn node_tiles(
         }
     }
     for digest in readings {
-        (gpus.get_mut(usize::from(digest.gpu)).into_iter())
+        gpus.get_mut(usize::from(digest.gpu))
+            .into_iter()
             .for_each(|tile| apply_reading(tile, digest));
     }
     let health = berth_state::health::views(state, node.id, state.time_ms);
@@ -63,7 +68,11 @@ pub(super) fn node_tiles(
     NodeTiles {
         id: node.id,
         name: node.spec.name.clone(),
-        model: (node.spec.gpus.first()).map_or_else(String::new, |gpu| gpu.model.clone()),
+        model: node
+            .spec
+            .gpus
+            .first()
+            .map_or_else(String::new, |gpu| gpu.model.clone()),
         simulated: node.spec.simulated_gpus,
         state: label.to_owned(),
         reason: berth_state::query::node_reason(state, node, true),

@@ -94,7 +94,8 @@ impl Transition<'_> {
             !job.is_some_and(|job| job.checkpoints.iter().any(|c| c.key(key.job) == *key))
         };
         let state = &*self.state;
-        let gone: Vec<CheckpointKey> = (state.copies_of(job))
+        let gone: Vec<CheckpointKey> = state
+            .copies_of(job)
             .map(|(key, _)| *key)
             .filter(|key| is_gone(state, key))
             .collect();

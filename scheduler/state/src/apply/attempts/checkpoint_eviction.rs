@@ -40,7 +40,8 @@ impl Transition<'_> {
             &format!("is asked for a checkpoint: {reason}"),
         );
         if let Some(status) = self.checkpoint_status_mut(id) {
-            (status.stops_for, status.is_requested) = (Some(reason), true);
+            status.stops_for = Some(reason);
+            status.is_requested = true;
         }
         let attempt = self.state.job(id).and_then(|job| job.attempt.as_ref());
         let tasks = attempt.into_iter().flat_map(|attempt| attempt.workers());
@@ -87,7 +88,8 @@ impl Transition<'_> {
         }
         let is_watched = job.spec.checkpoint.watch.is_some();
         if let Some(status) = self.checkpoint_status_mut(id) {
-            (status.is_requested, status.own_schedule) = (false, true);
+            status.is_requested = false;
+            status.own_schedule = true;
             // A program that reads the task socket already expects to be stopped. After a late checkpoint it may wait
             // for that, or exit 0.
             status.stops_for.take_if(|_| is_watched);
@@ -149,6 +151,8 @@ impl Transition<'_> {
 impl CheckpointStatus {
     /// Clears the per-attempt fields when the attempt stops or ends.
     pub(super) fn reset_request(&mut self) {
-        (self.saved_ms, self.stops_for, self.is_requested) = (None, None, false);
+        self.saved_ms = None;
+        self.stops_for = None;
+        self.is_requested = false;
     }
 }

@@ -116,11 +116,13 @@ fn charge_usage(state: &mut State, id: JobId, attempt: &Attempt) {
         .get(&id)
         .filter(|_| state.cluster_version >= LEDGER_COUNTS_SINCE);
     let min_gpu_ms = account.map_or(0, |account| account.released / u64::from(MILLI));
-    let (now_ms, has_guarantees) = (state.time_ms, state.has_guarantees());
+    let now_ms = state.time_ms;
+    let has_guarantees = state.has_guarantees();
     let Some(job) = state.job_mut(id) else {
         return;
     };
-    let (before, mut gpu_ms) = (job.attained_gpu_ms, attained_gpu_ms(attempt));
+    let before = job.attained_gpu_ms;
+    let mut gpu_ms = attained_gpu_ms(attempt);
     job.attained_gpu_ms = before.saturating_add(gpu_ms).max(min_gpu_ms);
     if has_guarantees {
         gpu_ms = job.attained_gpu_ms - before;
@@ -151,9 +153,10 @@ fn clear_attempt_status(job: &mut Job, now: u64) {
 /// Counts an end that a node caused. Returns the pause before the next attempt, and the number of faults if they are too many.
 fn count_node_fault(job: &mut Job, end: &AttemptEnd) -> (u64, Option<u32>) {
     let lost = !matches!(end, AttemptEnd::NotStarted { .. });
-    let pause_ms = match lost {
-        true => 0,
-        false => exponential_ms(START_FAULT_PAUSE_MS, job.start_faults),
+    let pause_ms = if lost {
+        0
+    } else {
+        exponential_ms(START_FAULT_PAUSE_MS, job.start_faults)
     };
     job.start_faults = job.start_faults.saturating_add(u32::from(!lost));
     // The job's checkpoints may be only temporarily unreachable, so keep retrying.
@@ -208,9 +211,10 @@ impl Transition<'_> {
         // once.
         let was_signalled =
             heeds_signals && end == AttemptEnd::Completed && ended_after_signal(job, &attempt);
-        let end = match was_signalled && resumes_after_limit(job) {
-            true => AttemptEnd::TimedOut,
-            false => end,
+        let end = if was_signalled && resumes_after_limit(job) {
+            AttemptEnd::TimedOut
+        } else {
+            end
         };
         let has_served = job
             .replica
@@ -492,8 +496,10 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
         AttemptEnd::Completed | AttemptEnd::Cancelled => false,
         AttemptEnd::Failed { code, .. } => {
             let requeue = requests_requeue(job, *code);
-            let has_shared =
-                (job.attempt.as_ref()).is_some_and(|attempt| attempt.shared_with.is_some());
+            let has_shared = job
+                .attempt
+                .as_ref()
+                .is_some_and(|attempt| attempt.shared_with.is_some());
             requeue || has_shared || job.restarts < job.spec.restart.max_restarts
         }
         AttemptEnd::Hung { .. } => job.restarts < job.spec.restart.max_restarts,
@@ -583,7 +589,9 @@ pub(super) fn push_past_attempt(
         usage: attempt.usage.clone(),
         shared_with: attempt.shared_with,
         gpus,
-        workers: (attempt.generation.as_ref())
+        workers: attempt
+            .generation
+            .as_ref()
             .map_or(0, |generation| generation.members.len() as u32),
     });
 }

@@ -45,9 +45,10 @@ impl Transition<'_> {
         }
         self.add_awaited_node(id, node, operator_only);
         let name = self.node_name(node);
-        let until = match operator_only {
-            true => "is back or an operator fences it",
-            false => "is back or its lease has run out",
+        let until = if operator_only {
+            "is back or an operator fences it"
+        } else {
+            "is back or its lease has run out"
         };
         let epoch = self.state.job(id).map_or(0, |job| job.epoch.0);
         let text = format!("waits until node {name} {until}: attempt {epoch} may still run there");
@@ -168,9 +169,10 @@ impl Transition<'_> {
         node.fenced = true;
         let waiting: Vec<JobId> = node.jobs.keys().copied().collect();
         if is_newly_fenced || by_operator {
-            let text = match by_operator {
-                true => "was fenced by an operator: nothing runs there",
-                false => "is fenced: its leases have run out",
+            let text = if by_operator {
+                "was fenced by an operator: nothing runs there"
+            } else {
+                "is fenced: its leases have run out"
             };
             self.node_event("node.fenced", id, text);
         }

@@ -20,7 +20,8 @@ impl Transition<'_> {
         };
         let settled = change(Arc::make_mut(account), now);
         if let Some(job) = self.state.jobs.get(&id) {
-            let (queue, user) = (&job.spec.queue, &job.spec.user);
+            let queue = &job.spec.queue;
+            let user = &job.spec.user;
             self.state.hours.record(now, queue, user, &settled);
         }
     }
@@ -35,7 +36,8 @@ impl Transition<'_> {
         else {
             return;
         };
-        let (milligpu, step) = (attempt.allocated_milligpu(), attempt.resumed_step);
+        let milligpu = attempt.allocated_milligpu();
+        let step = attempt.resumed_step;
         if self.state.keeps_ledger() {
             self.state.accounts.entry(id).or_default();
             self.update_account(id, |account, now| account.begin(now, milligpu, step));
@@ -63,6 +65,6 @@ impl Transition<'_> {
         self.update_account(id, |account, _| account.close());
         let account = self.state.accounts.remove(&id).unwrap_or_default();
         self.state.hours.finished.add(&account.ledger);
-        (self.state.keeps_ledger()).then_some(account.ledger)
+        self.state.keeps_ledger().then_some(account.ledger)
     }
 }

@@ -91,8 +91,8 @@ impl Transition<'_> {
             )),
         );
         self.job_event(crate::JobEvent::Started.name(), start.job, &text);
-        if let Some(old_size) =
-            old_size.filter(|_| self.state.cluster_version >= QUEUE_LIMITS_SINCE)
+        if let Some(old_size) = old_size
+            && self.state.cluster_version >= QUEUE_LIMITS_SINCE
         {
             let sizes = resized_text(old_size, start.placements.len());
             self.job_event("job.resized", start.job, &format!("is resized: {sizes}"));
@@ -119,11 +119,14 @@ impl Transition<'_> {
     /// Describes where an attempt resumes. The wording is weaker for watched checkpoints, which the program may or may
     /// not read.
     pub(super) fn resume_text(&self, job: JobId, step: u64) -> String {
-        let is_watched =
-            (self.state.job(job)).is_some_and(|job| job.spec.checkpoint.watch.is_some());
-        match is_watched && self.state.cluster_version >= QUEUE_LIMITS_SINCE {
-            true => format!("with the checkpoint of step {step}"),
-            false => format!("from step {step}"),
+        let is_watched = self
+            .state
+            .job(job)
+            .is_some_and(|job| job.spec.checkpoint.watch.is_some());
+        if is_watched && self.state.cluster_version >= QUEUE_LIMITS_SINCE {
+            format!("with the checkpoint of step {step}")
+        } else {
+            format!("from step {step}")
         }
     }
 
@@ -188,16 +191,18 @@ impl Transition<'_> {
 
     pub(in crate::apply) fn evict(&mut self, eviction: &Eviction) {
         let reason = crate::apply::transition::truncate_reason(&eviction.reason);
-        match eviction.at_checkpoint && self.state.has_guarantees() {
-            true => self.evict_at_checkpoint(eviction.job, reason),
-            false => self.evict_now(eviction.job, reason),
+        if eviction.at_checkpoint && self.state.has_guarantees() {
+            self.evict_at_checkpoint(eviction.job, reason)
+        } else {
+            self.evict_now(eviction.job, reason)
         }
     }
 
     pub(super) fn evict_now(&mut self, job: JobId, reason: String) {
-        let text = match reason.starts_with("preempted ") {
-            true => format!("is {reason}"),
-            false => format!("is evicted: {reason}"),
+        let text = if reason.starts_with("preempted ") {
+            format!("is {reason}")
+        } else {
+            format!("is evicted: {reason}")
         };
         self.job_event("job.evicted", job, &text);
         self.stop_attempt(job, AttemptEnd::Evicted { reason });
@@ -326,7 +331,9 @@ fn reset_for_start(job: &mut Job, epoch: Epoch, now: u64) {
             .saturating_add(now.saturating_sub(fifo_start_ms));
     }
     if let Some(replica) = &mut job.replica {
-        (replica.was_ready, replica.unready, replica.is_outdated) = (false, None, false);
+        replica.was_ready = false;
+        replica.unready = None;
+        replica.is_outdated = false;
         replica.models.clear();
     }
 }

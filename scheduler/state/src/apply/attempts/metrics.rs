@@ -34,7 +34,10 @@ impl Transition<'_> {
         let busy_ms = usage.busy_ms.saturating_add(usage.shared_busy_ms);
         let read_ms = usage.read_ms.saturating_add(usage.shared_read_ms);
         let percent = busy_ms.saturating_mul(100).checked_div(read_ms);
-        let job = (self.state.job(id)).filter(|_| self.state.cluster_version >= METRICS_SINCE);
+        let job = self
+            .state
+            .job(id)
+            .filter(|_| self.state.cluster_version >= METRICS_SINCE);
         let second = job.map(|job| self.now().saturating_sub(job.submitted_ms) / 1_000);
         if let Some((second, percent)) = second.zip(percent)
             && let Some(metrics) = self.metrics_mut(id)

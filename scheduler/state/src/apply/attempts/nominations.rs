@@ -41,7 +41,11 @@ impl Transition<'_> {
         let nomination = Arc::new(NominatedPlacement {
             job: start.job,
             placements: start.placements[kept..].to_vec(),
-            waits_for: (evictions.iter().filter(vacates).map(|e| (e.job, e.epoch))).collect(),
+            waits_for: evictions
+                .iter()
+                .filter(vacates)
+                .map(|e| (e.job, e.epoch))
+                .collect(),
             since_ms: self.now(),
             reason: truncate_reason(&start.reason),
             joins: kept > 0,

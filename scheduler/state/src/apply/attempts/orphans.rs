@@ -44,7 +44,8 @@ impl Transition<'_> {
 
     /// Ensures that the task's job has an orphan record for this epoch; `None` if it cannot have one.
     fn adopt_orphan(&mut self, task: &TaskDescription) -> Option<()> {
-        let (id, now) = (task.key.job, self.now());
+        let id = task.key.job;
+        let now = self.now();
         let started_ms = Some(task.since_ms)
             .filter(|ms| *ms > 0)
             .unwrap_or(now)
@@ -126,14 +127,13 @@ impl Transition<'_> {
     }
 
     fn add_orphan_task(&mut self, node: NodeId, described: &TaskDescription) -> Option<()> {
-        let (key, node_spec) = (
-            described.key,
-            Arc::clone(&self.state.nodes.get(&node)?.spec),
-        );
+        let key = described.key;
+        let node_spec = Arc::clone(&self.state.nodes.get(&node)?.spec);
         // A GPU that the node lacks now may return while the task still uses it.
-        let gpu_count = match self.state.cluster_version >= RELEASE_0_5 {
-            true => MAX_GPUS,
-            false => node_spec.gpus.len(),
+        let gpu_count = if self.state.cluster_version >= RELEASE_0_5 {
+            MAX_GPUS
+        } else {
+            node_spec.gpus.len()
         };
         let gpus = (0u16..)
             .take(gpu_count)
@@ -222,19 +222,22 @@ impl Transition<'_> {
 
     /// Does nothing unless the task is an orphan's, and live on this node.
     pub(super) fn record_orphan_exit(&mut self, node: NodeId, key: TaskKey, exit: &TaskExit) {
-        let (rank, code, reason) = (key.rank, exit.code, &exit.reason);
+        let rank = key.rank;
+        let code = exit.code;
+        let reason = &exit.reason;
         if self
             .state
             .orphan_task(node, key)
             .is_some_and(OrphanTask::is_live)
         {
-            let failure = match exit.node_fault {
-                true => Some(AttemptEnd::NodeLost { node }),
-                false => (code != 0).then(|| AttemptEnd::Failed {
+            let failure = if exit.node_fault {
+                Some(AttemptEnd::NodeLost { node })
+            } else {
+                (code != 0).then(|| AttemptEnd::Failed {
                     rank,
                     code,
                     reason: truncate_reason(reason),
-                }),
+                })
             };
             self.end_orphan_task(key, code, failure);
             self.advance_orphan(key.job);
@@ -272,7 +275,8 @@ impl Transition<'_> {
 
     pub(in crate::apply) fn stop_orphan(&mut self, id: JobId, end: AttemptEnd) {
         if let Some(orphan) = self.orphan_mut(id).filter(|orphan| !orphan.stops) {
-            (orphan.stops, orphan.end) = (true, Some(end));
+            orphan.stops = true;
+            orphan.end = Some(end);
             self.advance_orphan(id);
         }
     }
@@ -282,7 +286,8 @@ impl Transition<'_> {
             .orphan_mut(id)
             .filter(|orphan| orphan.end != Some(AttemptEnd::Cancelled))
         {
-            (orphan.stops, orphan.end) = (true, Some(AttemptEnd::Cancelled));
+            orphan.stops = true;
+            orphan.end = Some(AttemptEnd::Cancelled);
             self.job_event(
                 "job.cancelling",
                 id,
@@ -320,7 +325,8 @@ impl Transition<'_> {
         if !live.all(|task| orphan.end == Some(AttemptEnd::Cancelled) && is_lost(task)) {
             return None;
         }
-        let (attempt, now) = (self.state.orphan_attempt(self.state.job(id)?)?, self.now());
+        let attempt = self.state.orphan_attempt(self.state.job(id)?)?;
+        let now = self.now();
         let end = orphan.end.clone().unwrap_or(AttemptEnd::Completed);
         self.drop_orphan(id);
         let job = self.state.job_mut(id)?;
@@ -342,7 +348,15 @@ impl Transition<'_> {
 
     /// Removes a job's orphan, if it has one, and releases its resources.
     pub(super) fn drop_orphan(&mut self, job: JobId) -> Option<()> {
-        let ranks = Vec::from_iter(self.state.restored.orphans.get(&job)?.tasks.keys().copied());
+        let ranks: Vec<_> = self
+            .state
+            .restored
+            .orphans
+            .get(&job)?
+            .tasks
+            .keys()
+            .copied()
+            .collect();
         let epoch = self.state.job(job)?.epoch;
         for rank in ranks {
             self.end_orphan_task(TaskKey { job, epoch, rank }, -1, None);

@@ -66,7 +66,8 @@ impl Transition<'_> {
 
     /// The node and the pod of a task that holds its placement.
     fn live_pod(&self, key: TaskKey) -> Option<(NodeId, &PodRef)> {
-        let (job, rank) = (self.state.job(key.job)?, key.rank.0 as usize);
+        let job = self.state.job(key.job)?;
+        let rank = key.rank.0 as usize;
         let task = job
             .attempt
             .as_ref()
@@ -123,7 +124,8 @@ impl Transition<'_> {
         let Some(job) = self.pod_job(stop.job).filter(|job| job.epoch == stop.epoch) else {
             return;
         };
-        let (id, reason) = (job.id, truncate_reason(&stop.reason));
+        let id = job.id;
+        let reason = truncate_reason(&stop.reason);
         match (
             stop.kind,
             job.attempt.as_ref().map(|attempt| &attempt.phase),
@@ -177,7 +179,8 @@ impl Transition<'_> {
     }
 
     fn record_pod(&mut self, update: &PodUpdate) {
-        let (key, at_ms) = (update.key, update.at_ms.unwrap_or(self.now()));
+        let key = update.key;
+        let at_ms = update.at_ms.unwrap_or(self.now());
         let Some((node, _)) = self
             .live_pod(key)
             .filter(|(_, pod)| update.uid.is_empty() || pod.uid == update.uid)

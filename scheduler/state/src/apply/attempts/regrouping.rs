@@ -26,10 +26,11 @@ use crate::{Job, ResourceClaim, TaskCounts, milligpu_of};
 
 impl Transition<'_> {
     pub(in crate::apply) fn regroup(&mut self, order: &RegroupCommand) -> Result<(), Rejection> {
-        let (id, epoch) = (order.job, order.epoch);
+        let id = order.job;
+        let epoch = order.epoch;
         let stale = Rejection::StaleEpoch { job: id, epoch };
         let job = self.require_job(id)?;
-        let is_current = (job.attempt.as_ref()).is_some_and(|attempt| {
+        let is_current = job.attempt.as_ref().is_some_and(|attempt| {
             attempt.epoch == epoch && attempt.phase == AttemptPhase::Running
         });
         let current = job.generation();
@@ -81,7 +82,7 @@ impl Transition<'_> {
         if let Some(generation) = &mut attempt.generation {
             change(generation);
             generation.since_ms = now;
-            let live = (attempt.tasks.iter()).filter(|task| !is_ended(task));
+            let live = attempt.tasks.iter().filter(|task| !is_ended(task));
             self.touched_nodes
                 .extend(live.map(|task| task.placement.node));
         }
@@ -181,10 +182,8 @@ impl Transition<'_> {
             return;
         };
         let per_worker = job.sole_gang().map_or(0, |group| group.resources.milligpu);
-        let (from_ms, milligpu) = (
-            current.joining_ms,
-            u64::from(per_worker) * current.joining.len() as u64,
-        );
+        let from_ms = current.joining_ms;
+        let milligpu = u64::from(per_worker) * current.joining.len() as u64;
         self.update_account(id, |account, now| account.on_joined(now, from_ms, milligpu));
         self.update_generation(id, |generation| {
             generation.newcomers = u32::try_from(generation.joining.len()).unwrap_or(u32::MAX);
@@ -204,7 +203,8 @@ impl Transition<'_> {
             if generation.loss.take().is_none() {
                 generation.pause_ms = Some(pause_ms);
             }
-            (generation.is_forming, generation.newcomers) = (false, 0);
+            generation.is_forming = false;
+            generation.newcomers = 0;
             generation.leaving.clear();
             if is_final {
                 generation.is_final = true;
@@ -377,11 +377,9 @@ impl Transition<'_> {
                 generation
                     .members
                     .truncate(generation.members.len() - generation.newcomers as usize);
-                (
-                    generation.newcomers,
-                    generation.is_forming,
-                    generation.is_final,
-                ) = (0, false, true);
+                generation.newcomers = 0;
+                generation.is_forming = false;
+                generation.is_final = true;
                 generation.leaving.clear();
             }
         });
@@ -399,10 +397,8 @@ impl Transition<'_> {
         if !is_running(job) {
             return;
         }
-        let (epoch, has_vacated) = (
-            job.epoch,
-            !job.has_departing_tasks() && !job.is_checkpoint_requested(),
-        );
+        let epoch = job.epoch;
+        let has_vacated = !job.has_departing_tasks() && !job.is_checkpoint_requested();
         let are_enough = job.can_train_with(current.members.len());
         if current.loss.is_some() && !current.is_forming && are_enough {
             self.update_generation(id, begin_forming);
@@ -441,7 +437,9 @@ fn is_job_failure(job: &Job, end: &AttemptEnd) -> bool {
 }
 
 fn is_running(job: &Job) -> bool {
-    (job.attempt.as_ref()).is_some_and(|attempt| attempt.phase == AttemptPhase::Running)
+    job.attempt
+        .as_ref()
+        .is_some_and(|attempt| attempt.phase == AttemptPhase::Running)
 }
 
 fn is_ended(task: &TaskRecord) -> bool {

@@ -11,7 +11,9 @@ impl Transition<'_> {
         key: TaskKey,
         readiness: &ProbeStatus,
     ) -> Result<(), Rejection> {
-        let (id, epoch, rank) = (key.job, key.epoch, key.rank);
+        let id = key.job;
+        let epoch = key.epoch;
+        let rank = key.rank;
         let job = self.require_job(id)?;
         let attempt = job
             .attempt
@@ -25,7 +27,8 @@ impl Transition<'_> {
         let Some((task, group)) = live else {
             return Ok(());
         };
-        let (index, name) = (task.placement.group, group.name.clone());
+        let index = task.placement.group;
+        let name = group.name.clone();
         let unready = match readiness {
             ProbeStatus::Dead(cause) => {
                 let reason = truncate_reason(&format!("group {name}: {cause}"));

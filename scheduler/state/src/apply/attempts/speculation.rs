@@ -33,7 +33,9 @@ impl Transition<'_> {
         &mut self,
         order: &SpeculationCommand,
     ) -> Result<(), Rejection> {
-        let (job, epoch, reason) = (order.job, order.epoch, &order.reason);
+        let job = order.job;
+        let epoch = order.epoch;
+        let reason = &order.reason;
         let record = self.require_job(job)?;
         let attempt = record.attempt.as_ref().filter(|a| a.epoch == epoch);
         let attempt = attempt.ok_or(Rejection::StaleEpoch { job, epoch })?;
@@ -54,7 +56,8 @@ impl Transition<'_> {
             SpeculationChange::Stop(rank) => {
                 let copy = self.state.speculation(job, *rank);
                 if !copy.is_some_and(|copy| copy.is_live() && copy.role == CopyRole::Race) {
-                    let (rank, cause) = (*rank, "it has no copy that could be stopped");
+                    let rank = *rank;
+                    let cause = "it has no copy that could be stopped";
                     return Err(Rejection::NoSpeculation {
                         job,
                         rank,
@@ -104,11 +107,14 @@ impl Transition<'_> {
             ports,
             nodes_before,
         };
-        (self.state.speculations).insert((job, placement.rank), Arc::new(copy));
+        self.state
+            .speculations
+            .insert((job, placement.rank), Arc::new(copy));
         self.state.adjust_queue_usage(job, placement.milligpu(), 0);
         self.update_account(job, |account, now| account.join(now, placement.milligpu()));
         self.touched_nodes.insert(placement.node);
-        let (rank, name) = (placement.rank, self.node_name(placement.node));
+        let rank = placement.rank;
+        let name = self.node_name(placement.node);
         let reason = truncate_reason(reason);
         if stake == CopyRole::Alone {
             if let Some(job) = self.state.job_mut(job) {
@@ -237,7 +243,8 @@ impl Transition<'_> {
         let Some(copy) = self.state.speculation(job, rank) else {
             return false;
         };
-        let (has_won, since_ms) = (copy.has_won(), copy.since_ms);
+        let has_won = copy.has_won();
+        let since_ms = copy.since_ms;
         if !has_won && !copy.is_needed() {
             return false;
         }
@@ -261,12 +268,20 @@ impl Transition<'_> {
 
     /// Handles an original task that has exited 0.
     pub(in crate::apply) fn on_original_completed(&mut self, job: JobId, rank: Rank) {
-        if (self.state.speculation(job, rank)).is_some_and(SpeculativeCopy::has_won) {
+        if self
+            .state
+            .speculation(job, rank)
+            .is_some_and(SpeculativeCopy::has_won)
+        {
             // The copy had already won, and the original exited cleanly when it was stopped.
             self.defer_to_speculation(job, rank);
             return;
         }
-        if (self.state.speculation(job, rank)).is_some_and(SpeculativeCopy::is_needed) {
+        if self
+            .state
+            .speculation(job, rank)
+            .is_some_and(SpeculativeCopy::is_needed)
+        {
             self.cancel_speculation(job, rank, "the original was first");
         }
     }
@@ -290,7 +305,11 @@ impl Transition<'_> {
         is_affected: impl Fn(&TaskPlacement) -> bool,
     ) {
         for rank in self.live_speculations(job, is_affected) {
-            if (self.state.speculation(job, rank)).is_some_and(SpeculativeCopy::is_needed) {
+            if self
+                .state
+                .speculation(job, rank)
+                .is_some_and(SpeculativeCopy::is_needed)
+            {
                 self.cancel_speculation(job, rank, reason);
             }
         }
@@ -303,9 +322,11 @@ impl Transition<'_> {
             return;
         };
         let stake = std::mem::replace(&mut copy.role, CopyRole::None);
-        let (node, elapsed) = (copy.task.placement.node, now.saturating_sub(copy.since_ms));
+        let node = copy.task.placement.node;
+        let elapsed = now.saturating_sub(copy.since_ms);
         self.touched_nodes.insert(node);
-        let (name, elapsed) = (self.node_name(node), seconds_text(elapsed));
+        let name = self.node_name(node);
+        let elapsed = seconds_text(elapsed);
         let text = format!("stops the copy of task {rank} on node {name} after {elapsed}: {cause}");
         self.job_event("job.copy_over", job, &text);
         if stake == CopyRole::Alone {
@@ -326,7 +347,10 @@ impl Transition<'_> {
     }
 
     fn speculation_mut(&mut self, job: JobId, rank: Rank) -> Option<&mut SpeculativeCopy> {
-        (self.state.speculations.get_mut(&(job, rank))).map(Arc::make_mut)
+        self.state
+            .speculations
+            .get_mut(&(job, rank))
+            .map(Arc::make_mut)
     }
 
     /// Accounts for the wasted work of whichever of original and copy lost.

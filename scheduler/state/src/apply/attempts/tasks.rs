@@ -182,7 +182,9 @@ impl Transition<'_> {
         };
         let claim = ResourceClaim::new(job, &task.placement);
         self.touched_nodes.insert(claim.node);
-        let (id, node, milligpu) = (job.id, claim.node, task.placement.milligpu());
+        let id = job.id;
+        let node = claim.node;
+        let milligpu = task.placement.milligpu();
         let has_more_tasks = job.fencing.is_some() && state.tasks_on(job, node).next().is_some();
         if let Some(node) = state.nodes.get_mut(&node) {
             Arc::make_mut(node).free_task(id, claim);
@@ -340,7 +342,11 @@ impl Transition<'_> {
         let text = format!("runs: every task of attempt {epoch} has started");
         self.job_event("job.running", job, &text);
         if had_faults {
-            let attempt = (self.state.jobs.get(&job)).and_then(|job| job.attempt.as_ref());
+            let attempt = self
+                .state
+                .jobs
+                .get(&job)
+                .and_then(|job| job.attempt.as_ref());
             let tasks = attempt.into_iter().flat_map(|attempt| &attempt.tasks);
             let nodes: Vec<NodeId> = tasks.map(|task| task.placement.node).collect();
             self.exonerate_job(job, &nodes, true);

@@ -80,7 +80,9 @@ impl Transition<'_> {
         };
         if let Some(attempt) = &mut job.attempt {
             attempt.usage.get_or_insert_default().add(usage);
-            (self.state.hours).record_usage(now, &job.spec.queue, &job.spec.user, usage);
+            self.state
+                .hours
+                .record_usage(now, &job.spec.queue, &job.spec.user, usage);
         }
     }
 
@@ -104,10 +106,14 @@ impl Transition<'_> {
         let Some(job) = self.state.job(id).filter(|job| job.replica.is_none()) else {
             return;
         };
-        let (queue, limit_ms) = (self.state.limits_for(&job.spec))
+        let (queue, limit_ms) = self
+            .state
+            .limits_for(&job.spec)
             .map_or(("", 0), |(name, limits)| (name, limits.idle_limit_ms));
-        let is_running =
-            (job.attempt.as_ref()).is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
+        let is_running = job
+            .attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
         let is_idle =
             is_running && job.fencing.is_none() && limit_ms > 0 && idle_ms >= limit_ms / 2;
         let warned_at_ms = job.idle_warned_ms.filter(|warned_ms| *warned_ms <= idle_ms);
@@ -124,7 +130,8 @@ impl Transition<'_> {
             job.idle_warned_ms = (is_idle && !must_evict).then(|| warned_at_ms.unwrap_or(idle_ms));
             if must_evict {
                 // Without a hold, the job would only restart and idle again.
-                let (cause, text) = (HoldCause::Idle, reason.clone());
+                let cause = HoldCause::Idle;
+                let text = reason.clone();
                 job.set_hold(JobHold { cause, text });
             }
         }

@@ -156,7 +156,8 @@ impl Transition<'_> {
     fn prune_certificates(&mut self) {
         let now = self.now();
         let keeps_nodes = self.state.cluster_version >= crate::command::REQUESTS_SINCE;
-        let (records, nodes) = (&mut self.state.certificates, &self.state.node_ids);
+        let records = &mut self.state.certificates;
+        let nodes = &self.state.node_ids;
         let full = records.newest.len() >= MAX_CERTIFICATES
             || records.tokens.len() >= MAX_TOKENS
             || records.revoked.len() >= MAX_REVOCATIONS;

@@ -25,8 +25,10 @@ impl Transition<'_> {
         config: &SiteConfig,
         revision: Option<u64>,
     ) -> Result<(), Rejection> {
-        let (before, mut config) = (query::site_config(self.state), config.clone());
-        (config.queues)
+        let before = query::site_config(self.state);
+        let mut config = config.clone();
+        config
+            .queues
             .retain(|name, queue| name != DEFAULT_QUEUE || *queue != QueueConfig::default());
         // A repeated call succeeds again.
         if config == before {
@@ -50,10 +52,8 @@ impl Transition<'_> {
             config.qos.len()
         );
         self.state.update_charges();
-        let (unchanged, old_tree) = (
-            unchanged_teams(self.state, &before, &config),
-            Arc::clone(&self.state.teams.tree),
-        );
+        let unchanged = unchanged_teams(self.state, &before, &config);
+        let old_tree = Arc::clone(&self.state.teams.tree);
         self.state
             .teams
             .discharge_except(&unchanged, self.state.time_ms);
@@ -91,15 +91,17 @@ impl Transition<'_> {
             (0..spec.groups.len()).any(|group| differs(spec.name_and_queue(group).1))
         });
         queues.entry(DEFAULT_QUEUE.to_owned()).or_default();
-        let (old, now_ms) = (std::mem::take(&mut self.state.queues), self.now());
+        let old = std::mem::take(&mut self.state.queues);
+        let now_ms = self.now();
         for (name, QueueConfig { quota, mut limits }) in queues {
-            (limits.fair_share_off, limits.fair_share) = (!limits.fair_share, false);
+            limits.fair_share_off = !limits.fair_share;
+            limits.fair_share = false;
             let existing = old
                 .get(name.as_str())
                 .cloned()
                 .unwrap_or_else(|| Queue::new(now_ms));
             let limits = unless_default(limits);
-            (self.state.queues).insert(
+            self.state.queues.insert(
                 name.into(),
                 Queue {
                     quota,
@@ -181,7 +183,8 @@ fn unchanged_teams(state: &State, before: &SiteConfig, config: &SiteConfig) -> B
 
 /// Reports the teams and QOS that `config` would delete while they have unfinished jobs.
 fn deletion_errors(state: &State, config: &SiteConfig) -> Vec<ValidationError> {
-    let (tree, before) = (&state.teams.tree, &state.teams.config);
+    let tree = &state.teams.tree;
+    let before = &state.teams.config;
     let teams = tree
         .ids
         .iter()
@@ -191,7 +194,8 @@ fn deletion_errors(state: &State, config: &SiteConfig) -> Vec<ValidationError> {
         .qos
         .keys()
         .filter(|name| *name != DEFAULT_QOS && !config.qos.contains_key(*name));
-    let (mut qos, mut errors) = (BTreeSet::from_iter(qos.map(String::as_str)), Vec::new());
+    let mut qos = BTreeSet::from_iter(qos.map(String::as_str));
+    let mut errors = Vec::new();
     for job in state.jobs.values() {
         if teams.is_empty() && qos.is_empty() {
             break;
@@ -242,7 +246,8 @@ impl State {
 
     /// A new budget counts what was used earlier in its period. Any other keeps its count, even if teams below it have moved or gone.
     fn begin_budgets(&mut self, before: &SiteConfig) {
-        let (teams, now_ms) = (&mut self.teams, self.time_ms);
+        let teams = &mut self.teams;
+        let now_ms = self.time_ms;
         let mut new: BTreeMap<CalendarPeriod, BTreeMap<TeamId, u64>> = BTreeMap::new();
         for (name, id) in &teams.tree.ids {
             let period = |config: &SiteConfig| Some(config.teams.get(name)?.budget?.period);

@@ -44,18 +44,18 @@ fn with_failed_elements(job: &Job, text: &str) -> Option<String> {
         if values.len() > MAX_VALUES_BYTES {
             values.replace_range(values.floor_char_boundary(MAX_VALUES_BYTES).., "…");
         }
-        match values.is_empty() {
-            true => format!("{}_{index}", job.id),
-            false => format!("{}_{index} ({values})", job.id),
+        if values.is_empty() {
+            format!("{}_{index}", job.id)
+        } else {
+            format!("{}_{index} ({values})", job.id)
         }
     };
-    let listed = Vec::from_iter(
-        progress
-            .failed
-            .iter()
-            .take(MAX_LISTED_ELEMENTS)
-            .map(element),
-    );
+    let listed: Vec<_> = progress
+        .failed
+        .iter()
+        .take(MAX_LISTED_ELEMENTS)
+        .map(element)
+        .collect();
     let more = match (progress.failures() as usize).saturating_sub(listed.len()) {
         0 => String::new(),
         more => format!(" and {more} more"),
@@ -110,7 +110,10 @@ impl Transition<'_> {
                         truncate_reason(reason)
                     );
                     self.notify_owner(*job, &[NotifyTrigger::Wait], "job.waiting", &text);
-                    (self.state.job_mut(*job).into_iter()).for_each(|job| job.wait_sent = true);
+                    self.state
+                        .job_mut(*job)
+                        .into_iter()
+                        .for_each(|job| job.wait_sent = true);
                 }
             }
             NotificationChange::Settle { id, error } => self.record_delivery(*id, error),
@@ -229,7 +232,8 @@ impl Transition<'_> {
         let with_addresses = Some(settings).filter(|settings| !settings.to.is_empty());
         if let Some(settings) = with_addresses.or_else(|| state.outbox.settings_of(&job.spec.user))
         {
-            let (settings, user) = (Arc::clone(settings), job.spec.user.clone());
+            let settings = Arc::clone(settings);
+            let user = job.spec.user.clone();
             let text = format!("job {} `{}` {text}", job.label(), job.spec.name);
             self.enqueue_notification(&user, &settings.to, (kind, Some(id)), &text);
         }
@@ -265,8 +269,14 @@ impl Transition<'_> {
         let is_warned = job.idle_warned_ms.is_some();
         let is_long =
             settings.is_some_and(|settings| is_warned || idle_ms >= settings.idle_ms.max(1));
-        let (parent, epoch) = (job.parent().unwrap_or(id), job.epoch);
-        if is_long && (self.state.job(parent)).is_some_and(|job| job.idle_sent < epoch) {
+        let parent = job.parent().unwrap_or(id);
+        let epoch = job.epoch;
+        if is_long
+            && self
+                .state
+                .job(parent)
+                .is_some_and(|job| job.idle_sent < epoch)
+        {
             let warning = if is_warned {
                 "; its queue will evict it"
             } else {
@@ -277,7 +287,10 @@ impl Transition<'_> {
                 approx_duration(idle_ms)
             );
             self.notify_owner(id, &[NotifyTrigger::Idle], "job.idle", &text);
-            (self.state.job_mut(parent).into_iter()).for_each(|job| job.idle_sent = epoch);
+            self.state
+                .job_mut(parent)
+                .into_iter()
+                .for_each(|job| job.idle_sent = epoch);
         }
     }
 

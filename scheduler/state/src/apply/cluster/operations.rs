@@ -29,12 +29,12 @@ impl Transition<'_> {
         let by_job = &mut self.state.operations.splits;
         let previous = by_job.remove(&job).and_then(|mut splits| splits.pop());
         by_job.insert(job, previous.into_iter().chain([split.clone()]).collect());
-        for ended in Vec::from_iter(
-            by_job
-                .keys()
-                .copied()
-                .filter(|job| !self.state.active.contains(job)),
-        ) {
+        for ended in by_job
+            .keys()
+            .copied()
+            .filter(|job| !self.state.active.contains(job))
+            .collect::<Vec<_>>()
+        {
             by_job.remove(&ended);
         }
     }

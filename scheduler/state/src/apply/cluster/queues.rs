@@ -32,7 +32,9 @@ impl Transition<'_> {
             .cloned()
             .unwrap_or_default();
         let mut limits = before.clone().with_change(change);
-        if let Some(is_fair) = change.fair_share.filter(|_| self.state.has_guarantees()) {
+        if let Some(is_fair) = change.fair_share
+            && self.state.has_guarantees()
+        {
             limits.fair_share_off = !is_fair;
         }
         let errors = [quota.validate(name), limits.validate()].concat();
@@ -162,7 +164,9 @@ impl Transition<'_> {
             let queue = state.queues.get(state.queue_of(spec)?)?;
             Some(queue.allocated_milligpu() > queue.quota.limit_milligpu)
         };
-        let blocked: Vec<_> = (state.nominations.keys())
+        let blocked: Vec<_> = state
+            .nominations
+            .keys()
             .filter(|job| is_full(job) == Some(true))
             .copied()
             .collect();
@@ -200,7 +204,9 @@ fn limits_text(limits: &QueueLimits) -> String {
     let users = Some(limits.users.len()).filter(|users| *users > 0);
     let parts = [
         time.map(|ms| format!("; jobs run for at most {}", exact_duration(ms))),
-        (limits.max_priority).map(|max| format!("; priorities go up to {max}")),
+        limits
+            .max_priority
+            .map(|max| format!("; priorities go up to {max}")),
         users.map(|users| format!("; it is open to {users} of the users")),
         (limits.idle_limit_ms > 0).then(|| {
             format!(

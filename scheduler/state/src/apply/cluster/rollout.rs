@@ -186,9 +186,10 @@ fn load_artifact(
         return Err(Rejection::BadPolicy(errors));
     }
     if let Some(existing) = rollout.artifact(&artifact.version) {
-        return match **existing == *artifact {
-            true => Ok(false),
-            false => Err(Rejection::ArtifactExists(artifact.version.clone())),
+        return if **existing == *artifact {
+            Ok(false)
+        } else {
+            Err(Rejection::ArtifactExists(artifact.version.clone()))
         };
     }
     if rollout.artifacts.len() >= MAX_ARTIFACTS {

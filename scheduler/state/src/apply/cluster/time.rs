@@ -33,7 +33,9 @@ impl Transition<'_> {
 
 /// Formats a duration, such as `24 h 3 min`.
 pub(in crate::apply) fn duration_text(ms: u64) -> String {
-    let (hours, minutes, seconds) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60);
+    let hours = ms / 3_600_000;
+    let minutes = ms / 60_000 % 60;
+    let seconds = ms / 1_000 % 60;
     match (hours, minutes) {
         (0, 0) if seconds == 0 => format!("{ms} ms"),
         (0, 0) => format!("{seconds} s"),

@@ -184,7 +184,7 @@ impl Transition<'_> {
         let spec = element_spec(&array.spec);
         let (_, waits_for) =
             self.materialise_element(&array, &spec, &mut progress, (position, index));
-        let mut skipped = Vec::from_iter(progress.skipped.iter().chain([position]));
+        let mut skipped: Vec<_> = progress.skipped.iter().chain([position]).collect();
         skipped.sort_unstable();
         progress.skipped = IndexRanges::from_sorted(skipped);
         if let Some(array) = self.state.job_mut(array.id) {
@@ -244,7 +244,8 @@ impl Transition<'_> {
         let Some(progress) = progress.filter(|progress| progress.is_finished()) else {
             return;
         };
-        let (outcome, mut summary) = (progress.outcome(), progress.summary());
+        let outcome = progress.outcome();
+        let mut summary = progress.summary();
         if (1..=progress.failures()).contains(&max_failures) {
             summary += &format!("; `max_failures` is {max_failures}");
         }
@@ -270,7 +271,7 @@ impl Transition<'_> {
                 .range(array.element_at(0)..=array.last_element())
         };
         let has_failed = |job: &Job| {
-            (job.past.last()).is_some_and(
+            job.past.last().is_some_and(
                 |past| matches!(past.end, AttemptEnd::Failed { code, .. } if code != EXIT_REQUEUE),
             )
         };
@@ -290,7 +291,8 @@ impl Transition<'_> {
         for element in unstarted {
             self.drop_nomination(element);
             self.state.remove_pending(element);
-            let (job, when) = (*first, DependencyKind::Any);
+            let job = *first;
+            let when = DependencyKind::Any;
             self.state
                 .set_waits_for(element, vec![JobDependency { job, when }]);
         }
@@ -398,7 +400,10 @@ impl Transition<'_> {
             .collect();
         let mut waiting = Vec::new();
         for element in live {
-            let is_unstarted = (self.state.jobs.get(&element))
+            let is_unstarted = self
+                .state
+                .jobs
+                .get(&element)
                 .is_some_and(|job| job.epoch.0 == 0 && job.attempt.is_none());
             let skipped = array.array.as_ref().map(|progress| &progress.skipped);
             let was_on_demand =
@@ -452,9 +457,12 @@ impl Transition<'_> {
         } else {
             progress.skipped = IndexRanges::from_sorted(skipped);
         }
-        let (first, last) = (new.first().copied(), new.last().copied());
+        let first = new.first().copied();
+        let last = new.last().copied();
         let runs = IndexRanges::from_sorted(new);
-        let ids: Vec<(JobId, JobId)> = (runs.ranges().iter())
+        let ids: Vec<(JobId, JobId)> = runs
+            .ranges()
+            .iter()
             .map(|run| (array.element_at(run.first), array.element_at(run.last)))
             .collect();
         debug_assert!(first <= last, "they ascend");

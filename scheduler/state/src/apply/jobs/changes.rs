@@ -28,7 +28,8 @@ impl Transition<'_> {
     }
 
     fn change_existing_job(&mut self, order: &JobCommand) -> Result<(), Rejection> {
-        let (job, user) = (order.job, order.user.as_str());
+        let job = order.job;
+        let user = order.user.as_str();
         let is_step_change = matches!(
             order.change,
             JobChange::Step(_)
@@ -91,9 +92,10 @@ impl Transition<'_> {
 
     /// Rejects changes to an orphan, of which too little is known.
     pub(super) fn reject_if_orphan(&self, id: JobId) -> Result<(), Rejection> {
-        match self.state.restored.orphans.contains_key(&id) {
-            true => Err(Rejection::Orphaned(id)),
-            false => Ok(()),
+        if self.state.restored.orphans.contains_key(&id) {
+            Err(Rejection::Orphaned(id))
+        } else {
+            Ok(())
         }
     }
 
@@ -135,7 +137,12 @@ impl Transition<'_> {
     /// Requeues an array's running elements, except orphans.
     fn requeue_array(&mut self, id: JobId, hold: bool, user: &str) -> Result<(), Rejection> {
         let array = self.require_job(id)?;
-        let running = Vec::from_iter(self.state.active.range(id..=array.last_element()).copied());
+        let running: Vec<_> = self
+            .state
+            .active
+            .range(id..=array.last_element())
+            .copied()
+            .collect();
         if array.spec.runs_once() && !running.is_empty() {
             return Err(Rejection::RunsOnce(id));
         }

@@ -121,13 +121,19 @@ impl Transition<'_> {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
-        let is_given_up = (job.hold.as_ref()).is_some_and(|hold| hold.cause == HoldCause::Unmet);
+        let is_given_up = job
+            .hold
+            .as_ref()
+            .is_some_and(|hold| hold.cause == HoldCause::Unmet);
         if job.attempt.is_some() || job.fencing.is_some() || is_given_up {
             return;
         }
         let changed = changed.filter(|_| job.waits_for.len() > FULL_SCAN_LIMIT);
-        let (one_of, delay_ms) = (job.spec.starts.one_of, job.spec.starts.delay_ms);
-        let (mut remaining, mut met, mut unmet) = (Vec::new(), Vec::new(), None);
+        let one_of = job.spec.starts.one_of;
+        let delay_ms = job.spec.starts.delay_ms;
+        let mut remaining = Vec::new();
+        let mut met = Vec::new();
+        let mut unmet = None;
         for dependency in job.waits_for.clone() {
             if changed.is_some_and(|changed| !changed.contains(&dependency.job)) {
                 remaining.push(dependency);
@@ -144,7 +150,9 @@ impl Transition<'_> {
         }
         if one_of && !met.is_empty() {
             remaining.clear();
-        } else if let Some(reason) = unmet.filter(|_| remaining.is_empty()) {
+        } else if let Some(reason) = unmet
+            && remaining.is_empty()
+        {
             return self.on_unsatisfiable(id, &reason);
         }
         if delay_ms > 0 {
@@ -222,7 +230,7 @@ impl Transition<'_> {
         loop {
             if !self.dependents_due.is_empty() && self.state.keeps_requests() {
                 // Visit each dependent once, or a barrier between two stages of n jobs would take n³ lookups.
-                let changed = BTreeSet::from_iter(self.dependents_due.drain(..));
+                let changed: BTreeSet<_> = self.dependents_due.drain(..).collect();
                 let dependents = changed
                     .iter()
                     .filter_map(|id| self.state.dependents.get(id));

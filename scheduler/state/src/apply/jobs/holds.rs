@@ -78,15 +78,14 @@ impl Transition<'_> {
         let is_holdable = |element: &Job| {
             element.attempt.is_none() && element.fencing.is_none() && element.hold.is_none()
         };
-        let (elements, text) = (
-            self.elements_where(job, is_holdable),
-            format!("held{}", by_user(user)),
-        );
+        let elements = self.elements_where(job, is_holdable);
+        let text = format!("held{}", by_user(user));
         if job.hold.is_none() {
             self.hold_and_notify(id, HoldCause::User, &text);
         }
         for element in elements {
-            let (cause, text) = (HoldCause::User, truncate_reason(&text));
+            let cause = HoldCause::User;
+            let text = truncate_reason(&text);
             self.place_hold(element, JobHold { cause, text });
         }
         Ok(())
@@ -140,7 +139,8 @@ impl Transition<'_> {
             return;
         };
         let cause = job.hold.take().map(|hold| hold.cause);
-        (job.short_runs, job.requeues) = (0, 0);
+        job.short_runs = 0;
+        job.requeues = 0;
         if cause.is_some() {
             self.record_unblocked(id);
         }

@@ -44,9 +44,10 @@ impl Transition<'_> {
         if created_ms < from_ms {
             return Err(Rejection::KeyExpired(from_ms - created_ms));
         }
-        let ahead_ms = match self.expires_keys_by_use() {
-            true => MAX_AHEAD_MS,
-            false => KEY_WINDOW_MS,
+        let ahead_ms = if self.expires_keys_by_use() {
+            MAX_AHEAD_MS
+        } else {
+            KEY_WINDOW_MS
         };
         if created_ms > self.now().saturating_add(ahead_ms) {
             return Err(Rejection::KeyFromFuture(created_ms - self.now()));

@@ -33,9 +33,10 @@ impl Transition<'_> {
                     .iter()
                     .filter(|source| source.len() <= MAX_SOURCE_BYTES);
                 let kept = Arc::new(kept.take(MAX_STORED_DATASETS).cloned().collect());
-                match sources.is_empty() {
-                    true => self.state.datasets.remove(&node),
-                    false => self.state.datasets.insert(node, kept),
+                if sources.is_empty() {
+                    self.state.datasets.remove(&node)
+                } else {
+                    self.state.datasets.insert(node, kept)
                 };
             }
         }

@@ -18,13 +18,13 @@ impl Transition<'_> {
         if !self.state.keeps_requests() {
             return Vec::new();
         }
-        let ids = Vec::from_iter(
-            self.state
-                .jobs
-                .values()
-                .filter(|job| is_affected(&job.spec))
-                .map(|job| job.id),
-        );
+        let ids: Vec<_> = self
+            .state
+            .jobs
+            .values()
+            .filter(|job| is_affected(&job.spec))
+            .map(|job| job.id)
+            .collect();
         ids.iter().for_each(|id| self.record_request(*id));
         ids
     }
@@ -83,7 +83,10 @@ impl Transition<'_> {
         let groups = self.state.request_groups.iter().filter(|(request, _)| {
             request.has_layout() && can_ever_fit(self.state, request.spec()).is_err()
         });
-        let mut ids = Vec::from_iter(groups.flat_map(|(_, group)| group).map(|key| key.job));
+        let mut ids: Vec<_> = groups
+            .flat_map(|(_, group)| group)
+            .map(|key| key.job)
+            .collect();
         // The order of request groups may differ between binaries.
         ids.sort_unstable();
         for id in ids {

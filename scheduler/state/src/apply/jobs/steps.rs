@@ -67,9 +67,10 @@ impl Transition<'_> {
         }
         let started_ms = self.now();
         // Older masters would drop these fields.
-        let (time_limit_ms, mem_bytes) = match self.state.keeps_requests() {
-            true => (step.time_limit_ms, step.mem_bytes),
-            false => (0, 0),
+        let (time_limit_ms, mem_bytes) = if self.state.keeps_requests() {
+            (step.time_limit_ms, step.mem_bytes)
+        } else {
+            (0, 0)
         };
         if let Some(batch) = self.batch_mut(id) {
             let number = batch.next_step;
@@ -84,7 +85,8 @@ impl Transition<'_> {
                 mem_bytes,
                 ..step.clone()
             });
-            let (name, tasks) = (truncate_reason(&step.name), step.tasks);
+            let name = truncate_reason(&step.name);
+            let tasks = step.tasks;
             let plural = if tasks == 1 { "" } else { "s" };
             self.step_event(
                 id,

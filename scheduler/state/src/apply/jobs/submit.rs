@@ -16,9 +16,10 @@ const RUNNING_HEADROOM: usize = 200_000;
 
 impl Transition<'_> {
     pub(in crate::apply) fn max_unfinished(&self) -> usize {
-        match self.state.keeps_requests() {
-            true => MAX_UNFINISHED + RUNNING_HEADROOM,
-            false => MAX_UNFINISHED,
+        if self.state.keeps_requests() {
+            MAX_UNFINISHED + RUNNING_HEADROOM
+        } else {
+            MAX_UNFINISHED
         }
     }
 

@@ -109,7 +109,9 @@ impl Transition<'_> {
             }
         }
         let limits = self.state.limits_for(&spec);
-        if let Some((name, limits)) = limits.filter(|_| spec.priority > job.spec.priority) {
+        if let Some((name, limits)) = limits
+            && spec.priority > job.spec.priority
+        {
             errors.extend(limits.priority_error(name, &spec));
         }
         errors.extend(self.privilege_error(job, &spec, update));
@@ -122,7 +124,9 @@ impl Transition<'_> {
                 "submit it again under the new one",
             ));
         }
-        if let Some(limit_ms) = update.time_limit_ms.filter(|_| !update.by_admin) {
+        if let Some(limit_ms) = update.time_limit_ms
+            && !update.by_admin
+        {
             errors
                 .extend(limits.and_then(|(name, limits)| limits.time_limit_error(name, limit_ms)));
             // Wrapping makes 0, which means unlimited, compare as the longest.
@@ -153,15 +157,21 @@ impl Transition<'_> {
     ) -> Option<ValidationError> {
         let state = &*self.state;
         (state.keeps_requests() && !update.by_admin).then_some(())?;
-        let moved = (update.revision.as_ref()).and_then(|revision| revision.admitted.as_ref());
+        let moved = update
+            .revision
+            .as_ref()
+            .and_then(|revision| revision.admitted.as_ref());
         // Wrapping makes 0, which means unlimited, compare as the longest.
-        let is_extended = (update.time_limit_ms)
+        let is_extended = update
+            .time_limit_ms
             .is_some_and(|ms| ms.wrapping_sub(1) > job.spec.time_limit_ms.wrapping_sub(1));
         let is_raised = spec.priority > job.spec.priority;
-        (priority_error(state, spec).filter(|_| is_raised)).or_else(|| match moved {
-            Some(moved) => state.move_error(job, moved),
-            None => time_limit_error(state, spec).filter(|_| is_extended),
-        })
+        priority_error(state, spec)
+            .filter(|_| is_raised)
+            .or_else(|| match moved {
+                Some(moved) => state.move_error(job, moved),
+                None => time_limit_error(state, spec).filter(|_| is_extended),
+            })
     }
 
     fn set_time_limit(&mut self, id: JobId, ids: &[JobId], limit_ms: u64, user: &str) {
@@ -169,7 +179,12 @@ impl Transition<'_> {
             time_limit_ms: Some(limit_ms),
             ..JobUpdate::default()
         };
-        for job in Vec::from_iter(ids.iter().filter_map(|job| self.state.job(*job)).cloned()) {
+        for job in ids
+            .iter()
+            .filter_map(|job| self.state.job(*job))
+            .cloned()
+            .collect::<Vec<_>>()
+        {
             let is_limited = match job.kind() {
                 JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => true,
                 // Replicas end with their service.
@@ -263,7 +278,7 @@ impl Transition<'_> {
 
     /// True if one of the new dependencies waits for `job`, directly or transitively.
     fn creates_cycle(&self, job: &Job, after: &DependencyUpdate) -> bool {
-        let mut stack = Vec::from_iter(after.jobs.iter().map(|dep| dep.job));
+        let mut stack: Vec<_> = after.jobs.iter().map(|dep| dep.job).collect();
         let mut seen = BTreeSet::new();
         while let Some(id) = stack.pop() {
             if (job.id..=job.last_element()).contains(&id) {

@@ -26,8 +26,10 @@ impl Transition<'_> {
         }
         let first = JobId(self.state.next_job.max(1));
         let ids = workflow.ids(&graph, first);
-        let linked =
-            (graph.order.iter()).map(|index| self.link_workflow_job(order, &graph, &ids, *index));
+        let linked = graph
+            .order
+            .iter()
+            .map(|index| self.link_workflow_job(order, &graph, &ids, *index));
         let specs: Vec<Arc<JobSpec>> = linked.collect::<Result<_, _>>()?;
         self.check_submit_limits(&specs)?;
         self.remember_key(order.key, order.hash, first);
@@ -79,9 +81,10 @@ impl Transition<'_> {
         }
         spec.starts.workflow = workflow.id(order.key);
         let errors = spec.validate_for_version(self.state.cluster_version);
-        match errors.is_empty() {
-            true => Ok(Arc::new(spec)),
-            false => Err(reject(errors)),
+        if errors.is_empty() {
+            Ok(Arc::new(spec))
+        } else {
+            Err(reject(errors))
         }
     }
 }

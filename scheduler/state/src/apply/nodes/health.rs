@@ -348,7 +348,9 @@ impl Transition<'_> {
     fn quarantine_if_to_blame(&mut self, node: NodeId) {
         let now = self.now();
         let usable = self.health_mut(node, None).stage.is_usable();
-        if let Some(jobs) = failures::failures_blamed_on(self.state, node).filter(|_| usable) {
+        if let Some(jobs) = failures::failures_blamed_on(self.state, node)
+            && usable
+        {
             if self.state.cluster_version < failures::FAILURES_KEPT_SINCE {
                 let health = self.state.health.get_or_default(node);
                 Arc::make_mut(health).failures.clear();

@@ -15,10 +15,8 @@ impl Transition<'_> {
             return;
         };
         let before = std::mem::replace(&mut node.kubelet, kubelet.cloned().map(Arc::new));
-        let (before, is_in_pod) = (
-            before.as_deref(),
-            node.spec.admission.users == [PODS_ONLY_USER],
-        );
+        let before = before.as_deref();
+        let is_in_pod = node.spec.admission.users == [PODS_ONLY_USER];
         self.fit_to_kubelet(id);
         self.state.refresh_health(id);
         self.drop_excluded_nominations(id);
@@ -91,12 +89,14 @@ impl Transition<'_> {
         else {
             return;
         };
-        let (before, agent_spec) = (Arc::clone(&node.spec), Arc::clone(node.registered_spec()));
+        let before = Arc::clone(&node.spec);
+        let agent_spec = Arc::clone(node.registered_spec());
         let mut spec = NodeSpec::clone(&agent_spec);
         if let Some(status) = &node.kubelet {
-            spec.millicpu =
-                (spec.millicpu).min(status.millicpu.max(node.used_millicpu.min(before.millicpu)));
-            spec.mem_bytes = (spec.mem_bytes).min(
+            spec.millicpu = spec
+                .millicpu
+                .min(status.millicpu.max(node.used_millicpu.min(before.millicpu)));
+            spec.mem_bytes = spec.mem_bytes.min(
                 status
                     .mem_bytes
                     .max(node.used_mem_bytes.min(before.mem_bytes)),

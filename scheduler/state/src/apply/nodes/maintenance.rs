@@ -33,7 +33,8 @@ impl Transition<'_> {
         order: NodeCommand,
     ) -> Result<(), Rejection> {
         let node = self.state.nodes.get(&id).ok_or(Rejection::NoSuchNode(id))?;
-        let (is_ready, incarnation) = (node.is_idle() && !node.lost, node.incarnation);
+        let is_ready = node.is_idle() && !node.lost;
+        let incarnation = node.incarnation;
         let reboot = self.state.reboots.get(&id).copied();
         let is_below_limit = |current: &NodeReboot, counts| {
             reboot::count_nodes(self.state, counts) < current.at_once as usize
@@ -115,7 +116,10 @@ impl Transition<'_> {
 
     fn vacate_node(&mut self, id: NodeId) {
         let node = self.state.nodes.get(&id);
-        let jobs = Vec::from_iter(node.into_iter().flat_map(|n| self.state.jobs_to_vacate(n)));
+        let jobs: Vec<_> = node
+            .into_iter()
+            .flat_map(|n| self.state.jobs_to_vacate(n))
+            .collect();
         let reason = format!("node {} is shutting down", self.node_name(id));
         for job in jobs {
             self.cancel_speculations_if(job, "its node is shutting down", |p| p.node == id);

@@ -71,9 +71,11 @@ impl Transition<'_> {
         let Some(existing) = self.state.nodes.get(&id) else {
             return;
         };
-        let (was_lost, restarted) = (existing.lost, existing.incarnation != incarnation);
+        let was_lost = existing.lost;
+        let restarted = existing.incarnation != incarnation;
         let changed = existing.registered_spec() != spec;
-        let (lost_ms, was_fenced) = (existing.since_ms, existing.fenced);
+        let lost_ms = existing.since_ms;
+        let was_fenced = existing.fenced;
         if !was_lost && !restarted && !changed {
             return;
         }
@@ -102,14 +104,15 @@ impl Transition<'_> {
         }
         for job in jobs {
             // Pods survive a restart of the keeper.
-            match restarted
+            if restarted
                 && self
                     .state
                     .job(job)
                     .is_none_or(|job| job.kind().is_run_by_agents())
             {
-                true => self.lose_tasks(job, id),
-                false => self.on_node_back(job, id),
+                self.lose_tasks(job, id)
+            } else {
+                self.on_node_back(job, id)
             }
         }
         if changed {
@@ -140,7 +143,9 @@ impl Transition<'_> {
             let mut new_gpus = (0u16..).zip(&spec.gpus);
             let moved =
                 new_gpus.find(|(_, info)| tracks_uuids && !uuid.is_empty() && info.uuid == *uuid);
-            (is_same_device(&old, spec, gpu).then_some(gpu)).or(moved.map(|(index, _)| index))
+            is_same_device(&old, spec, gpu)
+                .then_some(gpu)
+                .or(moved.map(|(index, _)| index))
         });
         let Some(node) = self.state.node_mut(id) else {
             return;
@@ -151,7 +156,8 @@ impl Transition<'_> {
             self.resources_text(spec)
         );
         self.node_event("node.changed", id, &text);
-        let (mut millicpu, mut mem_bytes) = (0u64, 0u64);
+        let mut millicpu = 0u64;
+        let mut mem_bytes = 0u64;
         let shrinks = spec.millicpu < old.millicpu || spec.mem_bytes < old.mem_bytes;
         for job in jobs {
             let is_affected = |placement: &TaskPlacement| {
@@ -257,9 +263,10 @@ impl Transition<'_> {
         match drain {
             Some(drain) => {
                 self.drop_nominations_on(id);
-                let effect = match drain.evict {
-                    true => "and its jobs are moved away",
-                    false => "and its jobs may finish",
+                let effect = if drain.evict {
+                    "and its jobs are moved away"
+                } else {
+                    "and its jobs may finish"
                 };
                 let text = format!("takes no new work {effect}: {}", drain.reason);
                 self.node_event("node.drain", id, &text);

@@ -80,8 +80,10 @@ impl<'a> BundleCapacity<'a> {
         milligpu: u64,
         is_nominated: bool,
     ) -> Result<(), PlanError> {
-        let Some((name, queue)) =
-            (self.state.queue_of(&job.spec)).and_then(|name| self.state.queues.get_key_value(name))
+        let Some((name, queue)) = self
+            .state
+            .queue_of(&job.spec)
+            .and_then(|name| self.state.queues.get_key_value(name))
         else {
             return Ok(());
         };
@@ -92,9 +94,10 @@ impl<'a> BundleCapacity<'a> {
         };
         let used = queue.used_milligpu.saturating_add(reserved);
         let delta = self.queues.entry(name).or_default();
-        match delta.take(milligpu, used, queue.quota.limit_milligpu) {
-            true => Ok(()),
-            false => Err(PlanError::QueueLimit(Arc::clone(name))),
+        if delta.take(milligpu, used, queue.quota.limit_milligpu) {
+            Ok(())
+        } else {
+            Err(PlanError::QueueLimit(Arc::clone(name)))
         }
     }
 
@@ -104,10 +107,8 @@ impl<'a> BundleCapacity<'a> {
         job: &Job,
         placements: &[TaskPlacement],
     ) -> Result<(), PlanError> {
-        if let Some((code, ..)) = self
-            .state
-            .suspension_reason(&job.spec)
-            .filter(|_| job.attempt.is_none())
+        if let Some((code, ..)) = self.state.suspension_reason(&job.spec)
+            && job.attempt.is_none()
         {
             return Err(PlanError::TeamLimit(job.id, code));
         }
@@ -201,11 +202,13 @@ impl<'a> BundleCapacity<'a> {
             || is_mismatch
             || node.spec.admission.rejection_reason(&group.needs).is_some()
         {
-            let (job, node) = (job.id, node.id);
+            let job = job.id;
+            let node = node.id;
             return Err(PlanError::WrongNode { job, node });
         }
         if !shares_match(&group.resources, placement) {
-            let (job, rank) = (job.id, placement.rank);
+            let job = job.id;
+            let rank = placement.rank;
             return Err(PlanError::WrongShares { job, rank });
         }
         for share in &placement.gpus {
@@ -218,7 +221,8 @@ impl<'a> BundleCapacity<'a> {
                 });
             }
             if node.is_blocked(share.gpu) {
-                let (node, gpu) = (node.id, share.gpu);
+                let node = node.id;
+                let gpu = share.gpu;
                 return Err(PlanError::Quarantined { node, gpu });
             }
         }
@@ -253,13 +257,17 @@ impl<'a> BundleCapacity<'a> {
                 return Err(PlanError::GpuBusy { node, gpu });
             }
         }
-        let (reserved_millicpu, reserved_mem_bytes) = match is_nominated {
-            true => (node.reserved_millicpu, node.reserved_mem_bytes),
-            false => (0, 0),
+        let (reserved_millicpu, reserved_mem_bytes) = if is_nominated {
+            (node.reserved_millicpu, node.reserved_mem_bytes)
+        } else {
+            (0, 0)
         };
         let used = u64::from(node.used_millicpu.saturating_sub(reserved_millicpu));
         let capacity = u64::from(node.spec.millicpu);
-        if !(deltas.millicpu).take(u64::from(claim.millicpu), used, capacity) {
+        if !deltas
+            .millicpu
+            .take(u64::from(claim.millicpu), used, capacity)
+        {
             return Err(PlanError::CpuShort(node.id));
         }
         let used = node.used_mem_bytes.saturating_sub(reserved_mem_bytes);
@@ -322,7 +330,8 @@ impl<'a> BundleCapacity<'a> {
             let domain = |node: &'a Node| layer.and_then(|layer| node.spec.domain_path(layer));
             let is_near = domain(first).is_some() && domain(first) == domain(node);
             if first.id != node.id && !is_near {
-                let (job, node) = (start.job, node.id);
+                let job = start.job;
+                let node = node.id;
                 return Err(PlanError::WrongNode { job, node });
             }
         }
@@ -410,7 +419,8 @@ pub(super) fn check_spread(spec: &JobSpec, start: &JobStart) -> Result<(), PlanE
         let Some(per_node @ 1..) = group.map(|group| group.resources.per_node) else {
             continue;
         };
-        let (job, node) = (start.job, placement.node);
+        let job = start.job;
+        let node = placement.node;
         let count = counts.entry((placement.group, node)).or_default();
         *count += 1;
         if *count > per_node {

@@ -38,7 +38,8 @@ fn settings_hash(spec: &JobSpec) -> Option<u128> {
 fn replica_template(service: &JobSpec) -> JobSpec {
     let mut spec = Arc::unwrap_or_clone(replica_spec(&service.as_submitted()));
     spec.queue.clone_from(&service.queue);
-    (spec.priority, spec.notify) = (0, None);
+    spec.priority = 0;
+    spec.notify = None;
     let mut authorization = Arc::unwrap_or_clone(spec.authorization.unwrap_or_default());
     authorization.is_unprivileged = false;
     spec.authorization = Some(Arc::new(authorization));
@@ -165,7 +166,8 @@ impl Transition<'_> {
         let ready = Vec::from_iter(ready.map(|job| job.id));
         for id in &ready {
             if let Some(status) = self.state.job_mut(*id).and_then(|job| job.replica.as_mut()) {
-                (status.service, status.is_outdated) = (old.id, true);
+                status.service = old.id;
+                status.is_outdated = true;
             }
         }
         if let Some(service) = self.service_mut(failed.id) {

@@ -35,9 +35,10 @@ impl UncoveredLoad {
 
     /// Returns how many replicas cover the remaining load, for a version that needs `total` for the whole load.
     pub(super) fn replicas_needed(&self, total: usize) -> usize {
-        match self.rounds_down {
-            true => ((self.share + ROUNDING_MARGIN) * total as u64 / FULL_LOAD) as usize,
-            false => (self.share * total as u64).div_ceil(FULL_LOAD) as usize,
+        if self.rounds_down {
+            ((self.share + ROUNDING_MARGIN) * total as u64 / FULL_LOAD) as usize
+        } else {
+            (self.share * total as u64).div_ceil(FULL_LOAD) as usize
         }
     }
 }

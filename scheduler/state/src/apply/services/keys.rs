@@ -75,7 +75,8 @@ impl Transition<'_> {
         validate_name("name", &key.name, &mut errors);
         validate_scope(&key.services, &mut errors);
         let key_id = (key.user.clone(), key.name.clone());
-        let (stored, hash) = (self.state.api_keys.get(&key_id), &key.sha256);
+        let stored = self.state.api_keys.get(&key_id);
+        let hash = &key.sha256;
         let is_hash =
             hash.len() == 64 && hash.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'));
         let is_full = self.state.api_keys_of(&key.user).count() >= MAX_KEYS_PER_USER
@@ -120,16 +121,17 @@ impl Transition<'_> {
             return Err(Rejection::BadApiKey(error));
         }
         let created_ms = self.now();
-        match hash.is_empty() {
-            true => self.state.api_keys.remove(&key_id),
-            false => self.state.api_keys.insert(
+        if hash.is_empty() {
+            self.state.api_keys.remove(&key_id)
+        } else {
+            self.state.api_keys.insert(
                 key_id,
                 Arc::new(AccessKey {
                     created_ms,
                     used_ms: None,
                     ..key.clone()
                 }),
-            ),
+            )
         };
         Ok(())
     }

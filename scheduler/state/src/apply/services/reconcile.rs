@@ -83,15 +83,19 @@ fn replicas_for_load(
     (scaled, load): &(Arc<Job>, ServiceStatus),
     newest_desired: u32,
 ) -> BTreeMap<JobId, usize> {
-    BTreeMap::from_iter(versions.iter().map(|(version, status)| {
-        let total = match state.cluster_version >= RELEASE_0_5 {
-            true => equivalent_count(&scaled.spec, load.desired, &version.spec)
-                .min(load.desired)
-                .max(status.desired),
-            false => newest_desired,
-        };
-        (version.id, total as usize)
-    }))
+    versions
+        .iter()
+        .map(|(version, status)| {
+            let total = if state.cluster_version >= RELEASE_0_5 {
+                equivalent_count(&scaled.spec, load.desired, &version.spec)
+                    .min(load.desired)
+                    .max(status.desired)
+            } else {
+                newest_desired
+            };
+            (version.id, total as usize)
+        })
+        .collect()
 }
 
 impl Transition<'_> {
@@ -133,11 +137,10 @@ impl Transition<'_> {
             .rev()
             .filter(|(old, _)| fallback.is_none_or(|(job, _)| job.id != old.id));
         let mut spare = self.superseded_replicas(superseded, job.id);
-        let (new, desired) = (
-            ReplicaSet::new(self.state, service),
-            service.desired as usize,
-        );
-        let (new_ready, surge) = (count_ready(&new.staying), desired.div_ceil(SURGE_DIVISOR));
+        let new = ReplicaSet::new(self.state, service);
+        let desired = service.desired as usize;
+        let new_ready = count_ready(&new.staying);
+        let surge = desired.div_ceil(SURGE_DIVISOR);
         let target = match (service.can_take_over(), fallback) {
             (true, _) => (new_ready + surge)
                 .max(desired.saturating_sub(count_ready(&spare)))
@@ -156,7 +159,8 @@ impl Transition<'_> {
         uncovered.cover(covered + usize::from(frees_gpus), desired);
         self.scale_to(job.id, &new.staying, target);
         if let Some((old, status)) = fallback {
-            let (replicas, total) = (ReplicaSet::new(self.state, status), totals[&old.id]);
+            let replicas = ReplicaSet::new(self.state, status);
+            let total = totals[&old.id];
             self.scale_to(old.id, &replicas.staying, uncovered.replicas_needed(total));
             uncovered.cover(count_ready(&replicas.staying), total);
             spare.extend(replicas.leaving);
@@ -244,7 +248,9 @@ impl Transition<'_> {
             .iter()
             .rev()
             .find(|(_, status)| status.can_take_over());
-        if let Some((previous, _)) = previous.filter(|_| job.id == id) {
+        if let Some((previous, _)) = previous
+            && job.id == id
+        {
             self.fail_version(id, service.desired, Some(previous.id), reason.to_owned());
         }
     }

@@ -26,7 +26,8 @@ pub(in crate::apply) fn next_backoff_ms(job: &mut Job) -> u64 {
     } else {
         job.short_runs
     };
-    (job.short_runs, job.restarts) = (failures.saturating_add(1), job.restarts.saturating_add(1));
+    job.short_runs = failures.saturating_add(1);
+    job.restarts = job.restarts.saturating_add(1);
     let factor = failures
         .checked_sub(1)
         .map_or(0, |doublings| 1 << doublings.min(20));
@@ -190,7 +191,8 @@ impl Transition<'_> {
                     .map_or(took_ms, |ms| ms - ms / 4 + took_ms / 4),
             );
         }
-        (service.failures, service.failure) = (0, String::new());
+        service.failures = 0;
+        service.failure = String::new();
         if !was_proven {
             self.begin_serving(id);
         }
@@ -211,9 +213,10 @@ impl Transition<'_> {
             return;
         }
         let is_per_replica = self.state.cluster_version >= REQUESTS_SINCE;
-        let max_models = match is_per_replica {
-            true => MAX_MODELS,
-            false => MAX_MODELS_BEFORE_17,
+        let max_models = if is_per_replica {
+            MAX_MODELS
+        } else {
+            MAX_MODELS_BEFORE_17
         };
         let valid = models.iter().filter(|model| model.len() <= MAX_MODEL_BYTES);
         let valid = Vec::from_iter(valid.take(max_models).cloned());
@@ -260,7 +263,9 @@ impl Transition<'_> {
     }
 
     fn count_failures(&mut self, service: JobId, replica: JobId, failures: u32, reason: &str) {
-        if let Some(service) = self.service_mut(service).filter(|_| failures > 0) {
+        if let Some(service) = self.service_mut(service)
+            && failures > 0
+        {
             service.failures = service.failures.saturating_add(failures);
             service.failure = truncate_reason(&format!("replica {replica}: {reason}"));
             service.last_replica = Some(replica);

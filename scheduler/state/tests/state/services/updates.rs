@@ -13,10 +13,8 @@ use crate::script::LifecycleScript;
 /// Returns the spec of a service with `cpus` CPUs per replica.
 fn chat_spec(replicas: &str, cpus: u32, files_digest: u64) -> JobSpec {
     let mut spec = make::job("chat", 1);
-    (
-        spec.groups[0].resources.milligpu,
-        spec.groups[0].resources.millicpu,
-    ) = (0, 1_000 * cpus);
+    spec.groups[0].resources.milligpu = 0;
+    spec.groups[0].resources.millicpu = 1_000 * cpus;
     spec.service = Some(super::service_spec(replicas, false));
     service_mut(&mut spec).files_digest = Some(files_digest);
     spec
@@ -97,7 +95,8 @@ fn cluster_version_17_keeps_old_update_behaviour() {
 
 #[test]
 fn in_place_update_stops_large_replica_for_small_ones() {
-    let (mut script, mut small) = (start_service(chat_spec("1", 4, 1)), chat_spec("4", 1, 1));
+    let mut script = start_service(chat_spec("1", 4, 1));
+    let mut small = chat_spec("4", 1, 1);
     service_mut(&mut small).in_place = true;
     submit(&mut script, small);
     assert!(routed_replicas(&script.state).is_empty());
@@ -162,10 +161,8 @@ fn replicas_survive_only_service_level_edits() {
         ("3", |spec| spec.groups[0].command.push("-v".into()), (0, 3)),
     ];
     for (row, (replicas, edit, expected)) in edits.into_iter().enumerate() {
-        let (mut script, mut spec) = (
-            start_service(chat_spec("2", 1, 1)),
-            chat_spec(replicas, 1, 1),
-        );
+        let mut script = start_service(chat_spec("2", 1, 1));
+        let mut spec = chat_spec(replicas, 1, 1);
         edit(&mut spec);
         let update = submit(&mut script, spec.clone());
         assert_eq!(
@@ -226,7 +223,12 @@ fn service_gets_queue_max_time_limit_not_default() {
             },
         );
         submit(&mut script, make::job("train", 1));
-        let limits = Vec::from_iter(script.state.jobs.values().map(|job| job.spec.time_limit_ms));
+        let limits: Vec<_> = script
+            .state
+            .jobs
+            .values()
+            .map(|job| job.spec.time_limit_ms)
+            .collect();
         assert_eq!(limits, [expected_ms, 0, 60_000]);
     }
 }

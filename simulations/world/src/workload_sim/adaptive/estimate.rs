@@ -107,7 +107,8 @@ fn true_goodput(
 ) -> Option<f64> {
     let application = &job.application;
     let profile = &application.profiles[application.profile_index(configuration.gpu_model)?];
-    let (nodes, workers) = (configuration.nodes.max(1), configuration.workers);
+    let nodes = configuration.nodes.max(1);
+    let workers = configuration.workers;
     let placement = spread_evenly(nodes, workers);
     let curve = profile.curve(&placement)?;
     let goodput = |batch: LocalBatch| {

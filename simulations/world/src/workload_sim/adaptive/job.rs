@@ -289,7 +289,8 @@ impl JobBehaviour for AdaptiveJob {
     fn on_handover(&mut self, handover: crate::workload_sim::AttemptHandover, now_ms: u64) {
         if self.loading_ms > 0 {
             let change = handover.cost(self.loading_ms, self.spec.application.state_bytes, now_ms);
-            (self.loading_ms, self.change) = (change.cost_ms, Some(change));
+            self.loading_ms = change.cost_ms;
+            self.change = Some(change);
         }
     }
 
@@ -330,7 +331,8 @@ impl JobBehaviour for AdaptiveJob {
         if reason == SimStopReason::NodeLost {
             self.current = None;
             self.progress = self.spec.application.epoch_start(self.epoch);
-            let (productive, rework) = (TimeClass::Productive, TimeClass::Rework);
+            let productive = TimeClass::Productive;
+            let rework = TimeClass::Rework;
             self.spent.move_time(productive, rework, self.epoch_ms);
         }
         self.at_ms = now_ms;
@@ -348,7 +350,8 @@ impl JobBehaviour for AdaptiveJob {
         }
         let spec = &self.spec;
         let speed = self.speed.get_or_insert_with(|| {
-            let (by_model, pooled) = (&self.by_model, &self.pooled);
+            let by_model = &self.by_model;
+            let pooled = &self.pooled;
             Arc::new(AdaptiveSpeedEstimate::new(
                 spec, by_model, pooled, self.noise, self.epoch,
             ))

@@ -59,7 +59,8 @@ impl StepTimeCurve {
 
     /// The smallest and largest micro-batch on the curve. `None` if it is empty.
     pub fn batch_range(&self) -> Option<(u32, u32)> {
-        let (first, last) = (self.points.first()?, self.points.last()?);
+        let first = self.points.first()?;
+        let last = self.points.last()?;
         Some((first.0 as u32, last.0 as u32))
     }
 
@@ -104,9 +105,10 @@ impl ThroughputProfile {
     pub fn folded(&self, placement: &[u32]) -> Vec<u8> {
         let gpus: u32 = placement.iter().sum();
         let nodes = placement.iter().filter(|&&gpus| gpus > 0).count() as u32;
-        let per_node = match nodes > self.max_nodes && self.max_nodes > 0 {
-            true => gpus.div_ceil(self.max_nodes),
-            false => 0,
+        let per_node = if nodes > self.max_nodes && self.max_nodes > 0 {
+            gpus.div_ceil(self.max_nodes)
+        } else {
+            0
         };
         let clamp = |gpus: u32| u8::try_from(gpus).unwrap_or(u8::MAX);
         if per_node == 0 {

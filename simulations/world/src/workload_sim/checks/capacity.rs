@@ -39,7 +39,9 @@ pub(super) fn check(state: &State) -> InvariantResult {
             return Err(format!("ROOM: tasks sit on node {id}, which there is not"));
         };
         let spec = &node.spec;
-        if let Some((gpu, milli)) = (totals.gpus.iter())
+        if let Some((gpu, milli)) = totals
+            .gpus
+            .iter()
             .find(|&(gpu, milli)| *milli > u64::from(MILLI) || usize::from(*gpu) >= spec.gpus.len())
         {
             return Err(format!(
@@ -47,7 +49,8 @@ pub(super) fn check(state: &State) -> InvariantResult {
             ));
         }
         if totals.millicpu > u64::from(spec.millicpu) || totals.mem_bytes > spec.mem_bytes {
-            let (cpu, mem) = (totals.millicpu, totals.mem_bytes);
+            let cpu = totals.millicpu;
+            let mem = totals.mem_bytes;
             return Err(format!(
                 "ROOM: {cpu} milli-CPUs and {mem} bytes of node {id} are given"
             ));

@@ -25,7 +25,8 @@ impl JobCensus {
 
     pub(super) fn check(&self, engine: &EngineSnapshot<'_>) -> InvariantResult {
         let unfinished = engine.state.jobs.len();
-        let (arrived, ended) = (engine.arrived, self.ended.len());
+        let arrived = engine.arrived;
+        let ended = self.ended.len();
         if unfinished + ended != arrived {
             return Err(format!(
                 "CENSUS: {arrived} jobs arrived, {unfinished} are unfinished, {ended} are over"

@@ -66,7 +66,8 @@ pub(super) fn add_running_job(state: &mut State, id: u64, tasks: &[(u32, &[(u16,
                 rank: Rank(rank),
                 group: 0,
                 node: NodeId(*node),
-                gpus: (gpus.iter())
+                gpus: gpus
+                    .iter()
                     .map(|&(gpu, milligpu)| GpuShare { gpu, milligpu })
                     .collect(),
                 slice_milligpu: 0,

@@ -14,12 +14,17 @@ pub(super) fn check(state: &State, running: usize) -> InvariantResult {
         };
         placed += 1;
         for (index, group) in job.spec.groups.iter().enumerate() {
-            let tasks =
-                || (attempt.tasks.iter()).filter(|t| usize::from(t.placement.group) == index);
+            let tasks = || {
+                attempt
+                    .tasks
+                    .iter()
+                    .filter(|t| usize::from(t.placement.group) == index)
+            };
             let workers = tasks().count() as u64;
             let bounds = u64::from(group.min_workers)..=u64::from(group.max_workers);
             if !bounds.contains(&workers) {
-                let (name, min) = (&group.name, group.min_workers);
+                let name = &group.name;
+                let min = group.min_workers;
                 return Err(format!(
                     "GANG: job {id} has {workers} workers in group `{name}`, which takes at least {min}"
                 ));

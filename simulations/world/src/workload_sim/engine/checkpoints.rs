@@ -26,7 +26,8 @@ impl SimEngine<'_> {
         else {
             return true;
         };
-        let (index, entry) = (job_index(id), &self.jobs[job_index(id)]);
+        let index = job_index(id);
+        let entry = &self.jobs[job_index(id)];
         if !self
             .estimates
             .get(&id)
@@ -71,9 +72,8 @@ impl SimEngine<'_> {
             .behaviour
             .as_ref()
             .filter(|behaviour| behaviour.due_ms().is_some());
-        if let Some(report) = finite
-            .and_then(|behaviour| behaviour.progress_report(now_ms))
-            .filter(|_| entry.attempt.is_some())
+        if let Some(report) = finite.and_then(|behaviour| behaviour.progress_report(now_ms))
+            && entry.attempt.is_some()
         {
             self.events.schedule_at(
                 report.next_ms.max(now_ms + 1),

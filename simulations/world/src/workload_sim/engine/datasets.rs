@@ -22,13 +22,15 @@ impl SimEngine<'_> {
         let Some(datasets) = self.settings.datasets else {
             return Ok(0);
         };
-        let (mut all_ready_ms, mut commands) = (now_ms, Vec::new());
+        let mut all_ready_ms = now_ms;
+        let mut commands = Vec::new();
         for node in allocation
             .nodes
             .iter()
             .filter_map(|allocated| self.log.state.nodes.get(&allocated.node))
         {
-            let (cache, mut ready_ms) = (self.dataset_caches.entry(node.id).or_default(), now_ms);
+            let cache = self.dataset_caches.entry(node.id).or_default();
+            let mut ready_ms = now_ms;
             for source in spec.dataset_sources() {
                 let cached = cache.iter().position(|(stored, _)| stored == source);
                 self.outcome.fetches += u64::from(cached.is_none());

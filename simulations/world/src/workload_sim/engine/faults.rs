@@ -134,7 +134,8 @@ impl SimEngine<'_> {
         let mut site = crate::workload_sim::site::for_replay(site, &self.settings.trace);
         for (name, existing) in berth_state::query::site_config(&self.log.state).queues {
             let queue = site.queues.entry(name).or_insert_with(|| existing.clone());
-            (queue.quota, queue.limits.share_gpus) = (existing.quota, existing.limits.share_gpus);
+            queue.quota = existing.quota;
+            queue.limits.share_gpus = existing.limits.share_gpus;
         }
         self.log
             .commit(now_ms, vec![Command::ApplyConfig(site.into(), None)])
@@ -174,7 +175,9 @@ impl SimEngine<'_> {
             .queue_settings
             .iter()
             .map(|(name, change)| (name, change.clone()));
-        let commands: Vec<Command> = (rules.chain(extra).chain(sharing))
+        let commands: Vec<Command> = rules
+            .chain(extra)
+            .chain(sharing)
             .map(|(name, change)| Command::SetQueue {
                 name: name.clone(),
                 change,
@@ -272,7 +275,7 @@ impl SimEngine<'_> {
             self.events.schedule_at(now_ms.saturating_add(in_ms), fails);
         }
         if incarnation == 1 {
-            let gpus = (cluster.node(index)).map_or(0, |node| node.gpus.len());
+            let gpus = cluster.node(index).map_or(0, |node| node.gpus.len());
             for gpu in 0..u16::try_from(gpus).unwrap_or(u16::MAX) {
                 self.schedule_slowdown(index, gpu, now_ms);
                 self.schedule_gpu_failure(index, gpu, now_ms);
@@ -477,7 +480,9 @@ impl SimEngine<'_> {
                 continue;
             };
             let neighbour = self::job_family(&neighbour.spec);
-            factor *= (faults.interference).speed_factor(gpu_model, family, neighbour);
+            factor *= faults
+                .interference
+                .speed_factor(gpu_model, family, neighbour);
         }
         factor
     }

@@ -109,12 +109,13 @@ impl SimEngine<'_> {
             | TelemetryMode::WithoutForecasts
             | TelemetryMode::WithForecasts => HealthRules::default(),
         };
-        let findings = Vec::from_iter(findings.into_iter().filter_map(
-            |HealthFinding { gpu, evidence }| {
+        let findings: Vec<_> = findings
+            .into_iter()
+            .filter_map(|HealthFinding { gpu, evidence }| {
                 let evidence = rules.classify(evidence)?;
                 Some(HealthFinding { gpu, evidence })
-            },
-        ));
+            })
+            .collect();
         let applied = self
             .log
             .commit(now_ms, vec![Command::RecordHealth { node, findings }])?;

@@ -243,7 +243,8 @@ impl SimEngine<'_> {
         let due = trace.jobs[from..]
             .iter()
             .take_while(|job| job.submit_ms <= now_ms);
-        let commands: Vec<Command> = (due.zip(from..))
+        let commands: Vec<Command> = due
+            .zip(from..)
             .map(|(job, index)| {
                 let spec = crate::workload_sim::site::as_replayed(&job.spec, self.has_site());
                 direct_log::submit_command(index as u64, spec, now_ms)
@@ -386,7 +387,8 @@ pub(super) fn running_report(now_ms: u64) -> TaskInventory {
 }
 
 fn requested_milligpu(groups: &[berth_types::GroupSpec]) -> u64 {
-    (groups.iter())
+    groups
+        .iter()
         .map(|group| u64::from(group.min_workers) * u64::from(group.resources.milligpu))
         .sum()
 }

@@ -122,19 +122,19 @@ impl NodeDirectory {
                 Some((model, speed)) => (model, *speed),
                 None => (&self.no_model, 1.0),
             };
-            let slot = (nodes
+            let slot = nodes
                 .iter()
-                .rposition(|n| n.node == task.node && n.gpu_model == *model))
-            .unwrap_or_else(|| {
-                nodes.push(AllocatedNode {
-                    node: task.node,
-                    gpu_model: Arc::clone(model),
-                    speed,
-                    workers: 0,
-                    gpus: 0,
+                .rposition(|n| n.node == task.node && n.gpu_model == *model)
+                .unwrap_or_else(|| {
+                    nodes.push(AllocatedNode {
+                        node: task.node,
+                        gpu_model: Arc::clone(model),
+                        speed,
+                        workers: 0,
+                        gpus: 0,
+                    });
+                    nodes.len() - 1
                 });
-                nodes.len() - 1
-            });
             nodes[slot].workers += 1;
             for share in &task.gpus {
                 milligpu += u64::from(share.milligpu);
@@ -157,7 +157,7 @@ impl NodeDirectory {
 
     /// Name and speed of a GPU's model.
     pub(super) fn model(&self, node: NodeId, gpu: u16) -> Option<&(Arc<str>, f64)> {
-        (self.models.get(self.index(node))?).get(usize::from(gpu))
+        self.models.get(self.index(node))?.get(usize::from(gpu))
     }
 }
 
@@ -202,7 +202,8 @@ impl OccupancyMeter {
             self.nodes.resize(index + 1, (0, 0, 0));
         }
         let used: u64 = node.gpus.iter().map(|gpu| u64::from(gpu.milligpu)).sum();
-        let (mut free, mut stranded) = (0, 0);
+        let mut free = 0;
+        let mut stranded = 0;
         if node.is_schedulable() {
             // Avoid a heap allocation for nodes with up to 16 GPUs.
             let mut inline = [0; 16];

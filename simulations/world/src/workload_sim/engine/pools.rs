@@ -256,7 +256,11 @@ impl SimEngine<'_> {
         keep: &BTreeSet<NodeId>,
         now_ms: u64,
     ) -> Result<bool, WorkloadSimError> {
-        let protected: BTreeSet<NodeId> = (self.log.state.nominations.values())
+        let protected: BTreeSet<NodeId> = self
+            .log
+            .state
+            .nominations
+            .values()
             .flat_map(|nomination| nomination.placements.iter().map(|p| p.node))
             .chain(keep.iter().copied())
             .collect();
@@ -265,7 +269,8 @@ impl SimEngine<'_> {
             let record = id.and_then(|id| self.log.state.nodes.get(&id));
             record.is_some_and(|record| record.jobs.is_empty())
         };
-        let (members, power_of) = (&self.pools.states[pool].members, &self.pools.power);
+        let members = &self.pools.states[pool].members;
+        let power_of = &self.pools.power;
         let in_state = |power: PowerState| {
             let members = members.iter().rev().copied();
             members.filter(move |&node| power_of[node] == power)
@@ -279,7 +284,9 @@ impl SimEngine<'_> {
             let was_on = self.pools.power[node] == PowerState::On;
             self.pools.set_power(node, PowerState::Off);
             self.pools.bump_version(node);
-            if let Some(node) = self.nodes.id(node).filter(|_| was_on) {
+            if let Some(node) = self.nodes.id(node)
+                && was_on
+            {
                 let commands = vec![
                     Command::MarkNodeLost {
                         node,

@@ -23,7 +23,9 @@ impl SimEngine<'_> {
 
     /// Commits the progress and checkpoints that jobs have reported since the last round.
     pub(super) fn record_progress(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
-        let (mut progress, mut commands, mut checkpointed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut progress = Vec::new();
+        let mut commands = Vec::new();
+        let mut checkpointed = Vec::new();
         for (&index, next_ms) in self
             .next_report_ms
             .iter_mut()

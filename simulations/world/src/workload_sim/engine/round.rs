@@ -35,7 +35,8 @@ impl SimEngine<'_> {
             self.report_due_usage(now_ms)?;
             self.record_progress(now_ms)?;
             let mut plan = self.plan(now_ms, use_policy.then_some(&mut *policy))?;
-            let (evictions, truncated) = (plan.stats.evictions, plan.stats.truncated);
+            let evictions = plan.stats.evictions;
+            let truncated = plan.stats.truncated;
             self.wake_ms = plan.wake_ms;
             let targets = std::mem::take(&mut plan.pools);
             let keep = std::mem::take(&mut plan.keep_nodes);
@@ -179,7 +180,9 @@ impl SimEngine<'_> {
         if plan.bundles.is_empty() && plan.rejects.is_empty() {
             return Ok(false);
         }
-        let mut commands: Vec<Command> = (plan.rejects.into_iter())
+        let mut commands: Vec<Command> = plan
+            .rejects
+            .into_iter()
             .map(|(job, reason)| Command::RejectJob { job, reason })
             .collect();
         let rejects = commands.len();

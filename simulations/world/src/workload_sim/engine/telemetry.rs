@@ -106,10 +106,9 @@ impl SimEngine<'_> {
         let state = &self.log.state;
         for digest in digests {
             let jobs = context.jobs.get(&digest.gpu).into_iter().flatten();
-            let needs =
-                Vec::from_iter(jobs.filter_map(|job| {
-                    Some(self.settings.gpu_needs.for_job(&state.job(*job)?.spec))
-                }));
+            let needs: Vec<_> = jobs
+                .filter_map(|job| Some(self.settings.gpu_needs.for_job(&state.job(*job)?.spec)))
+                .collect();
             let sum = |part: fn(&GpuNeed) -> f64| needs.iter().map(part).sum::<f64>().min(1.0);
             let gpu = state
                 .nodes

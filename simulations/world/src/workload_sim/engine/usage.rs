@@ -80,12 +80,12 @@ impl SimEngine<'_> {
                     + (gauge.reported_ms - gauge.changed_ms)
                         .clamp(MIN_REPORT_INTERVAL_MS, MAX_REPORT_INTERVAL_MS)
         };
-        let due = Vec::from_iter(
-            self.gauges
-                .iter()
-                .filter(|(_, gauge)| is_due(gauge))
-                .map(|(index, _)| *index),
-        );
+        let due: Vec<_> = self
+            .gauges
+            .iter()
+            .filter(|(_, gauge)| is_due(gauge))
+            .map(|(index, _)| *index)
+            .collect();
         for index in &due {
             self.next_report_ms
                 .entry(*index)
@@ -125,7 +125,7 @@ impl SimEngine<'_> {
             };
             Some((job.id, job.epoch, UsageReport { usage, idle_ms: 0 }))
         };
-        let reports = Vec::from_iter(jobs.iter().filter_map(report));
+        let reports: Vec<_> = jobs.iter().filter_map(report).collect();
         if !reports.is_empty() {
             self.log
                 .commit(now_ms, vec![Command::RecordUsage(reports)])?;
@@ -139,10 +139,8 @@ impl UsageGauge {
     fn usage(&self, read_ms: u64, reference_bytes: u64, total_bytes: u64) -> MeasuredUsage {
         let busy = (self.need.utilisation + self.colocated.map_or(0.0, |other| other.utilisation))
             .min(1.0);
-        let (busy_ms, bytes) = (
-            (read_ms as f64 * busy) as u64,
-            (reference_bytes as f64 * self.need.memory) as u64,
-        );
+        let busy_ms = (read_ms as f64 * busy) as u64;
+        let bytes = (reference_bytes as f64 * self.need.memory) as u64;
         let memory = MeasuredUsage {
             gpu_mem_read_ms: read_ms,
             gpu_mem_mib_ms: (bytes >> 20) * read_ms,

@@ -65,7 +65,8 @@ impl<'a> SimEngine<'a> {
             .iter()
             .filter_map(|name| state.node_named(name));
         let drained: BTreeSet<NodeId> = drained.map(|node| node.id).collect();
-        let commands: Vec<Command> = (drained.iter())
+        let commands: Vec<Command> = drained
+            .iter()
             .map(|&node| Command::SetDrain {
                 node,
                 drain: Some(NodeDrain {

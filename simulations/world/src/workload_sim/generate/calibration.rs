@@ -199,13 +199,13 @@ fn fit_sizes(stats: &PublishedStats, max_milligpu: u32) -> Vec<(u32, f64)> {
         } else {
             0.0
         };
-        let shares = sizes
-            .iter()
-            .zip(weights)
-            .map(|(size, weight)| match *size == median {
-                true => MEDIAN_SIZE_SHARE,
-                false => weight * scale,
-            });
+        let shares = sizes.iter().zip(weights).map(|(size, weight)| {
+            if *size == median {
+                MEDIAN_SIZE_SHARE
+            } else {
+                weight * scale
+            }
+        });
         shares.collect::<Vec<f64>>()
     };
     let mean = |ratio: f64| {
@@ -227,7 +227,8 @@ fn fit_sizes(stats: &PublishedStats, max_milligpu: u32) -> Vec<(u32, f64)> {
 
 /// Finds the point where `is_low` changes from true to false.
 fn bisect(low: f64, high: f64, is_low: impl Fn(f64) -> bool) -> f64 {
-    let (mut low, mut high) = (low, high);
+    let mut low = low;
+    let mut high = high;
     for _ in 0..BISECTION_STEPS {
         let middle = 0.5 * (low + high);
         if is_low(middle) {

@@ -94,7 +94,9 @@ impl TelemetryModel for BurstyDegradation {
             gpu.update_defects(&mut self.rng, truth, now_ms);
             let (gauges, xid) = gpu.advance(&mut self.rng, now_ms, truth);
             readings.xids.extend(xid.map(|xid| (index, xid)));
-            let digest = (gpu.counters).digest(index, now_ms, truth.job.is_some(), gauges);
+            let digest = gpu
+                .counters
+                .digest(index, now_ms, truth.job.is_some(), gauges);
             readings.digests.push(digest);
         }
         readings
@@ -107,7 +109,9 @@ impl BurstyGpu {
             self.fails_ms = truth.fails_ms;
             self.counters = ErrorCounters::default();
             self.defects.clear();
-            if let Some(fails_ms) = truth.fails_ms.filter(|_| !rng.chance(SUDDEN_PER_MILLE)) {
+            if let Some(fails_ms) = truth.fails_ms
+                && !rng.chance(SUDDEN_PER_MILLE)
+            {
                 let lead_h = MIN_LEAD_H * exp(uniform(rng) * ln(MAX_LEAD_H / MIN_LEAD_H));
                 let since_ms = fails_ms.saturating_sub((lead_h * HOUR_MS) as u64);
                 self.add_defects(rng, (since_ms, fails_ms));
@@ -154,12 +158,11 @@ impl BurstyGpu {
         let hours = READ_INTERVAL_MS as f64 / HOUR_MS;
         let severity = self.draw_severity(rng, now_ms);
         let has = |defect: GpuDefect| self.defects.contains(&defect);
-        let (memory, link) = (has(GpuDefect::Memory), has(GpuDefect::Link));
-        let (bus, heat, firmware) = (
-            has(GpuDefect::Bus),
-            has(GpuDefect::Heat),
-            has(GpuDefect::Firmware),
-        );
+        let memory = has(GpuDefect::Memory);
+        let link = has(GpuDefect::Link);
+        let bus = has(GpuDefect::Bus);
+        let heat = has(GpuDefect::Heat);
+        let firmware = has(GpuDefect::Firmware);
         let severity_if = |present: bool| if present { severity } else { 0.0 };
         let dither = uniform(rng);
         let round = |mean: f64| (mean + dither) as u64;

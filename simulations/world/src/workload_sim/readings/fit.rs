@@ -125,7 +125,8 @@ fn gradient_and_hessian(
     rows: &[RegressionRow],
     params: &[f64; PARAMS],
 ) -> ([f64; PARAMS], [[f64; PARAMS]; PARAMS]) {
-    let (mut gradient, mut hessian) = ([0.0; PARAMS], [[0.0; PARAMS]; PARAMS]);
+    let mut gradient = [0.0; PARAMS];
+    let mut hessian = [[0.0; PARAMS]; PARAMS];
     for row in rows {
         let input = |i: usize| if i == BIAS { 1.0 } else { row.severities[i] };
         let logit: f64 = (0..PARAMS).map(|i| params[i] * input(i)).sum();
@@ -155,11 +156,14 @@ fn fit_threshold(weights: &ForecastWeights, on_progress: &mut dyn FnMut(u64)) ->
         let peak = highest.entry(key).or_insert(score);
         *peak = peak.max(score);
     });
-    let mut ranked: Vec<(f64, bool)> = (highest.into_iter())
+    let mut ranked: Vec<(f64, bool)> = highest
+        .into_iter()
         .map(|((_, fails, _), score)| (score, fails))
         .collect();
     ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let (mut true_alarms, mut false_alarms, mut threshold) = (0.0, 0.0, f64::MAX);
+    let mut true_alarms = 0.0;
+    let mut false_alarms = 0.0;
+    let mut threshold = f64::MAX;
     for (score, fails) in ranked {
         if fails {
             true_alarms += FIELD_FAILURE_RATE / SIM_FAILURE_RATE;

@@ -94,7 +94,9 @@ impl TelemetryModel for GradualDegradation {
                 let count = poisson(rng, 0.05 * severity(defect));
                 readings.xids.extend((0..count).map(|_| (index, xid)));
             }
-            let digest = (gpu.counters).digest(index, now_ms, truth.job.is_some(), gauges);
+            let digest = gpu
+                .counters
+                .digest(index, now_ms, truth.job.is_some(), gauges);
             readings.digests.push(digest);
         }
         readings

@@ -58,7 +58,8 @@ impl TaskConnection {
     /// Simulates the caller's death. Its guard process takes over and cancels the task.
     pub(super) fn abandon(&mut self, now_ms: u64) {
         self.disconnect(now_ms);
-        (self.link, self.is_guard) = (HostLink::default(), true);
+        self.link = HostLink::default();
+        self.is_guard = true;
         self.request(LinkRequest::Cancel);
     }
 
@@ -166,7 +167,9 @@ impl TaskConnection {
     pub(super) fn advance_task(&mut self, now_ms: u64, has_leader: bool, rng: &mut SimRng) {
         let Some(host) = &self.host else { return };
         let is_due = host.due_ms().is_some_and(|due_ms| due_ms <= now_ms);
-        if let Some(started_ms) = self.started_ms.filter(|_| self.trace.code.is_none()) {
+        if let Some(started_ms) = self.started_ms
+            && self.trace.code.is_none()
+        {
             self.trace.is_out_of_time = self.limit_ms > 0 && now_ms >= started_ms + self.limit_ms;
             let can_exit = self.has_all_input
                 && self.trace.read.len() == INPUT_BYTES

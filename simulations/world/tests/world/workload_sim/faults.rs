@@ -161,7 +161,9 @@ fn colocated_jobs_slow_each_other_while_they_overlap() {
     let mut uneven = half;
     uneven.by_pair.insert(pair, 0.25);
     let interference = &mut config.faults.interference;
-    (interference.by_gpu).insert("h100".to_owned(), uneven.clone());
+    interference
+        .by_gpu
+        .insert("h100".to_owned(), uneven.clone());
     let elsewhere = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(elsewhere, together, "these are no h100");
     let interference = &mut config.faults.interference;

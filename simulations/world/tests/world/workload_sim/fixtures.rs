@@ -98,7 +98,9 @@ pub(crate) fn run_sim(
 
 /// First start and end of each job.
 pub(crate) fn times(outcome: &SimOutcome) -> Vec<(Option<u64>, Option<u64>)> {
-    (outcome.jobs.iter())
+    outcome
+        .jobs
+        .iter()
         .map(|job| (job.first_start_ms, job.end_ms))
         .collect()
 }

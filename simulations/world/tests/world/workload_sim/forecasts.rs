@@ -49,10 +49,8 @@ mod full_size {
 
     #[test]
     fn acting_on_forecasts_reduces_rework() {
-        let (enforced, ignored) = (
-            run(TelemetryMode::Enforced),
-            run(TelemetryMode::WithoutForecasts),
-        );
+        let enforced = run(TelemetryMode::Enforced);
+        let ignored = run(TelemetryMode::WithoutForecasts);
         assert_eq!(ignored.warnings.raised, []);
         assert_eq!(enforced.unfinished, 0);
         let score = enforced.warnings.score_failures(32, enforced.end_ms);

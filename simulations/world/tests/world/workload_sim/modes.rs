@@ -36,7 +36,8 @@ fn workload(count: u64, pause_ms: u64, stretch: u64, salt: u64) -> SimSettings {
 fn shrink_gangs(config: &mut SimSettings) {
     for job in &mut Arc::make_mut(&mut config.trace).jobs {
         *job = with_spec(job.clone(), |spec| {
-            (spec.groups[0].min_workers, spec.groups[0].max_workers) = (1, 1);
+            spec.groups[0].min_workers = 1;
+            spec.groups[0].max_workers = 1;
         });
     }
 }
@@ -45,7 +46,10 @@ fn shrink_gangs(config: &mut SimSettings) {
 /// arrivals for 20 ms after a round in which nothing fitted, and tick every 50 ms.
 fn has_unambiguous_order(outcome: &SimOutcome) -> bool {
     let arrivals = outcome.jobs.iter().map(|job| (job.submit_ms, true));
-    let ends = (outcome.jobs.iter()).filter_map(|job| Some((job.end_ms?, false)));
+    let ends = outcome
+        .jobs
+        .iter()
+        .filter_map(|job| Some((job.end_ms?, false)));
     let events: BTreeMap<u64, bool> = arrivals.chain(ends).collect();
     let times: Vec<(u64, bool)> = events.into_iter().collect();
     let are_apart = |pair: &[(u64, bool)]| !pair[1].1 || pair[1].0 > pair[0].0 + 20 + 50;
@@ -72,7 +76,10 @@ fn fast_and_full_mode_agree_without_latency() {
         let (config, fast) = runs
             .find(|(_, fast)| has_unambiguous_order(fast) && (fast.evictions > 0) == evicts)
             .expect("one of them has no two things at once");
-        let waited = (fast.jobs.iter()).filter(|job| job.first_start_ms > Some(job.submit_ms));
+        let waited = fast
+            .jobs
+            .iter()
+            .filter(|job| job.first_start_ms > Some(job.submit_ms));
         assert!(waited.count() > 10, "{name}: nobody waits");
         let full = run_full_mode(&config, 1, &MaxLatencies::default(), &policy).unwrap();
         for (job, (submit_ms, start_ms, end_ms)) in fast.jobs.iter().zip(&full.jobs) {
@@ -129,7 +136,8 @@ mod full_size {
             prepare_ms: 10,
             stop_ms: 20,
         };
-        let (mut fast_s, mut full_s) = (0.0, 0.0);
+        let mut fast_s = 0.0;
+        let mut full_s = 0.0;
         for salt in 0..4 {
             // Jobs last minutes, like the shortest real ones.
             let mut config = workload(60, 40_009, 20, salt);

@@ -53,7 +53,9 @@ fn job_outcomes_match_the_trace() {
         }),
     ];
     let outcome = run_sim(&sim_config(cluster(&[4]), jobs), &mut StrictFifo).unwrap();
-    let ends: Vec<_> = (outcome.jobs.iter())
+    let ends: Vec<_> = outcome
+        .jobs
+        .iter()
         .map(|job| (job.outcome, job.end_ms))
         .collect();
     assert_eq!(
@@ -103,7 +105,9 @@ fn start_now_job_is_rejected_when_full_and_every_arrival_is_sampled() {
     let start_now = |spec: &mut berth_types::JobSpec| spec.start_now = true;
     let jobs = (0..4).map(|n| with_spec(job(&n.to_string(), n, 800, u64::MAX), start_now));
     let outcome = run_sim(&sim_config(cluster(&[2]), jobs.collect()), &mut StrictFifo).unwrap();
-    let samples: Vec<_> = (outcome.packing.iter())
+    let samples: Vec<_> = outcome
+        .packing
+        .iter()
         .map(|sample| (sample.arrived_milligpu, sample.allocated_milligpu))
         .collect();
     assert_eq!(

@@ -192,7 +192,8 @@ fn same_seed_gives_same_run_under_faults() {
     for seed in 0..8 {
         let config = draw_config(seed);
         let run = || run_sim(&config, &mut RandomPolicy { rounds_left: 300 }).unwrap();
-        let (first, second) = (run(), run());
+        let first = run();
+        let second = run();
         assert_eq!(first, second, "seed {seed}");
         assert_eq!(format!("{first:?}"), format!("{second:?}"), "seed {seed}");
     }
@@ -203,12 +204,16 @@ mod full_size {
 
     #[test]
     fn invariants_hold_under_a_random_policy() {
-        let (mut evictions, mut lost, mut idle) = (0, 0, 0);
+        let mut evictions = 0;
+        let mut lost = 0;
+        let mut idle = 0;
         for seed in 0..150 {
             let config = draw_config(seed);
             let outcome = run_sim(&config, &mut RandomPolicy { rounds_left: 300 })
                 .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-            let allocated: u64 = (outcome.timeline.iter())
+            let allocated: u64 = outcome
+                .timeline
+                .iter()
                 .map(|span| u64::from(span.milligpu) * (span.end_ms - span.start_ms))
                 .sum();
             assert_eq!(allocated, outcome.ledger().total(), "seed {seed}");

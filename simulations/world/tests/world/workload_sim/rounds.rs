@@ -98,7 +98,10 @@ impl Policy for PeriodicPolicy {
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         self.called_ms.push(view.now_ms);
-        let records = (view.estimates.values()).filter_map(|estimate| estimate.history.as_ref());
+        let records = view
+            .estimates
+            .values()
+            .filter_map(|estimate| estimate.history.as_ref());
         self.progress.extend(records.map(|record| record.progress));
         Proposal {
             wake_ms: Some(view.now_ms + 20_000),
@@ -136,7 +139,8 @@ impl JobModel for ReportingJob {
 
 impl JobBehaviour for ReportingJob {
     fn on_start(&mut self, _allocation: &SimAllocation, now_ms: u64) {
-        (self.started_ms, self.now_ms) = (now_ms, now_ms);
+        self.started_ms = now_ms;
+        self.now_ms = now_ms;
     }
 
     fn due_ms(&self) -> Option<u64> {
@@ -145,7 +149,8 @@ impl JobBehaviour for ReportingJob {
 
     fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
         self.now_ms = now_ms;
-        let (at_ms, end) = (self.started_ms + TRAINING_MS, RecordedEnd::Completed);
+        let at_ms = self.started_ms + TRAINING_MS;
+        let end = RecordedEnd::Completed;
         (at_ms <= now_ms).then_some(SimJobExit { at_ms, end })
     }
 
