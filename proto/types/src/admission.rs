@@ -57,8 +57,9 @@ pub const PODS_ONLY_USER: &str = "(pods)";
 impl NodeAdmission {
     /// True if both nodes accept the same jobs, ignoring pod selectors.
     pub fn admits_same_jobs(&self, other: &Self) -> bool {
-        (&self.users, self.abilities, self.only_pods)
-            == (&other.users, other.abilities, other.only_pods)
+        self.users == other.users
+            && self.abilities == other.abilities
+            && self.only_pods == other.only_pods
     }
 
     /// Returns why the node rejects a job with these needs, or `None` if it accepts the job.
@@ -68,11 +69,10 @@ impl NodeAdmission {
         if needs.outside_queue {
             Some("the requested nodes have left the job's queue or reservation")
         } else if needs.pod_selector != 0 {
-            let is_excluded = self
-                .pod_selectors
-                .binary_search(&needs.pod_selector)
-                .is_err();
-            is_excluded.then_some("ruled out for its pods, as `kubectl describe pod` tells")
+            match self.pod_selectors.binary_search(&needs.pod_selector) {
+                Ok(_) => None,
+                Err(_) => Some("ruled out for its pods, as `kubectl describe pod` tells"),
+            }
         } else if self.users == [PODS_ONLY_USER] {
             Some("it takes only pods, since its agent runs in a pod")
         } else if self.only_pods {

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::validation::ErrorList;
 use crate::{JobId, ValidationError};
 
 /// How many elements of an array are ready to start at a time. This is more than one round starts.
@@ -42,19 +43,6 @@ pub struct ArrayIdentity {
     pub max_index: u32,
 }
 
-impl ArraySpec {
-    /// The identity that tasks see: the original array's for a rerun, otherwise that of array `id`.
-    pub fn identity(&self, id: JobId) -> ArrayIdentity {
-        let ranges = self.indices.ranges();
-        self.part_of.unwrap_or_else(|| ArrayIdentity {
-            id,
-            count: self.len(),
-            min_index: ranges.first().map_or(0, |range| range.first),
-            max_index: ranges.last().map_or(0, |range| range.last),
-        })
-    }
-}
-
 /// Parameters that vary together. With several axes there is an element for each combination, the last axis varying
 /// fastest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +70,7 @@ pub struct IndexRange {
 /// Identifies one element of an array.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ArrayElement {
-    pub array: crate::JobId,
+    pub array: JobId,
     pub index: u32,
 }
 
@@ -94,26 +82,37 @@ impl fmt::Display for ArrayElement {
 
 impl IndexRange {
     fn count(self) -> u64 {
-        u64::from((self.last.saturating_sub(self.first)) / self.step.max(1)) + 1
+        u64::from(self.last.saturating_sub(self.first) / self.step.max(1)) + 1
     }
 
     fn position(self, index: u32) -> Option<u32> {
         let step = self.step.max(1);
-        let inside = (self.first..=self.last).contains(&index);
-        (inside && (index - self.first).is_multiple_of(step)).then(|| (index - self.first) / step)
+        let offset = index.checked_sub(self.first)?;
+        (index <= self.last && offset.is_multiple_of(step)).then_some(offset / step)
     }
 }
 
 impl IndexRanges {
     /// The indices `0..count`.
     pub fn below(count: u32) -> Self {
-        let last = count.checked_sub(1);
-        let range = last.map(|last| IndexRange {
-            first: 0,
-            last,
+        match count.checked_sub(1) {
+            Some(last) => Self(vec![IndexRange {
+                first: 0,
+                last,
+                step: 1,
+            }]),
+            None => Self::default(),
+        }
+    }
+
+    /// `numbers` must be ascending.
+    pub fn from_sorted(numbers: impl IntoIterator<Item = u32>) -> Self {
+        let singleton = |index| IndexRange {
+            first: index,
+            last: index,
             step: 1,
-        });
-        Self(range.into_iter().collect())
+        };
+        Self(numbers.into_iter().map(singleton).collect()).coalesced()
     }
 
     /// Wraps ranges without validating them.
@@ -170,36 +169,57 @@ impl IndexRanges {
         let ascends = |pair: &[IndexRange]| pair[0].last < pair[1].first;
         self.0.iter().all(is_well_formed) && self.0.windows(2).all(ascends)
     }
+
+    /// Merges adjacent ranges.
+    fn coalesced(self) -> Self {
+        let mut ranges: Vec<IndexRange> = Vec::new();
+        for range in self.0 {
+            let is_contiguous = range.step == 1 || range.first == range.last;
+            if is_contiguous
+                && let Some(previous) = ranges.last_mut()
+                && previous.step == 1
+                && previous.last.checked_add(1) == Some(range.first)
+            {
+                previous.last = range.last;
+            } else {
+                ranges.push(range);
+            }
+        }
+        Self(ranges)
+    }
+}
+
+fn parse_index(text: &str) -> Result<u32, String> {
+    let text = text.trim();
+    text.parse()
+        .map_err(|_| format!("`{}` is no number from 0 on", text.escape_debug()))
+}
+
+/// Parses `first[-last][:step]`.
+fn parse_range(text: &str) -> Result<IndexRange, String> {
+    let (bounds, step) = match text.split_once(':') {
+        Some((bounds, step)) => (bounds, parse_index(step)?),
+        None => (text, 1),
+    };
+    if step == 0 {
+        return Err("a step of 0".to_owned());
+    }
+    let (first, end) = bounds.split_once('-').unwrap_or((bounds, bounds));
+    let first = parse_index(first)?;
+    let end = parse_index(end)?;
+    if end < first {
+        return Err(format!("`{}` goes down", bounds.trim().escape_debug()));
+    }
+    // Round the end down to the last index that a step reaches.
+    let last = first + (end - first) / step * step;
+    Ok(IndexRange { first, last, step })
 }
 
 impl FromStr for IndexRanges {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parse_index = |text: &str| {
-            let text = text.trim();
-            let parsed = text.parse::<u32>();
-            parsed.map_err(|_| format!("`{}` is no number from 0 on", text.escape_debug()))
-        };
-        let mut ranges = Vec::new();
-        for part in text.split(',') {
-            let (range, step) = match part.split_once(':') {
-                Some((range, step)) => (range, parse_index(step)?),
-                None => (part, 1),
-            };
-            if step == 0 {
-                return Err("a step of 0".to_owned());
-            }
-            let (first, last) = match range.split_once('-') {
-                Some((first, last)) => (parse_index(first)?, parse_index(last)?),
-                None => (parse_index(range)?, parse_index(range)?),
-            };
-            if last < first {
-                return Err(format!("`{}` goes down", range.trim().escape_debug()));
-            }
-            let last = first + (last - first) / step * step;
-            ranges.push(IndexRange { first, last, step });
-        }
+        let mut ranges: Vec<_> = text.split(',').map(parse_range).collect::<Result<_, _>>()?;
         ranges.sort_unstable();
         let indices = Self(ranges);
         let count = indices.len();
@@ -217,36 +237,6 @@ impl FromStr for IndexRanges {
     }
 }
 
-impl IndexRanges {
-    /// `numbers` must be ascending.
-    pub fn from_sorted(numbers: impl IntoIterator<Item = u32>) -> Self {
-        let singleton = |index| IndexRange {
-            first: index,
-            last: index,
-            step: 1,
-        };
-        Self(numbers.into_iter().map(singleton).collect()).coalesced()
-    }
-
-    /// Merges adjacent ranges.
-    fn coalesced(self) -> Self {
-        let mut ranges: Vec<IndexRange> = Vec::new();
-        for range in self.0 {
-            match ranges.last_mut() {
-                Some(last)
-                    if last.step == 1
-                        && (range.step == 1 || range.first == range.last)
-                        && last.last.checked_add(1) == Some(range.first) =>
-                {
-                    last.last = range.last;
-                }
-                _ => ranges.push(range),
-            }
-        }
-        Self(ranges)
-    }
-}
-
 impl fmt::Display for IndexRanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, range) in self.0.iter().enumerate() {
@@ -256,9 +246,9 @@ impl fmt::Display for IndexRanges {
             write!(f, "{}", range.first)?;
             if range.last > range.first {
                 write!(f, "-{}", range.last)?;
-            }
-            if range.step > 1 && range.last > range.first {
-                write!(f, ":{}", range.step)?;
+                if range.step > 1 {
+                    write!(f, ":{}", range.step)?;
+                }
             }
         }
         Ok(())
@@ -266,6 +256,17 @@ impl fmt::Display for IndexRanges {
 }
 
 impl ArraySpec {
+    /// The identity that tasks see: the original array's for a rerun, otherwise that of array `id`.
+    pub fn identity(&self, id: JobId) -> ArrayIdentity {
+        let ranges = self.indices.ranges();
+        self.part_of.unwrap_or_else(|| ArrayIdentity {
+            id,
+            count: self.len(),
+            min_index: ranges.first().map_or(0, |range| range.first),
+            max_index: ranges.last().map_or(0, |range| range.last),
+        })
+    }
+
     /// The number of elements.
     pub fn len(&self) -> u32 {
         u32::try_from(self.indices.len()).unwrap_or(u32::MAX)
@@ -283,15 +284,17 @@ impl ArraySpec {
 
     /// Names and values of an element's parameters.
     pub fn parameters(&self, index: u32) -> Vec<(&str, &str)> {
+        // The index is a mixed-radix number with one digit per axis.
         let mut remaining = u64::from(index);
         let mut parameters = Vec::new();
         for axis in self.axes.iter().rev() {
             let count = (axis.rows.len() as u64).max(1);
-            let row = axis.rows.get((remaining % count) as usize);
+            if let Some(row) = axis.rows.get((remaining % count) as usize) {
+                for (name, value) in axis.names.iter().zip(row) {
+                    parameters.push((name.as_str(), value.as_str()));
+                }
+            }
             remaining /= count;
-            let values = row.into_iter().flatten().map(String::as_str);
-            let named = axis.names.iter().map(String::as_str).zip(values);
-            parameters.extend(named);
         }
         parameters
     }
@@ -317,27 +320,27 @@ impl ArraySpec {
             let hint = format!(
                 "ascending ranges such as `0-99` or `1,3,7`, with 1 to {MAX_ELEMENTS} elements in at most {MAX_RANGES} ranges"
             );
-            errors.push(ValidationError::new("array", problem, hint));
+            errors.reject("array", problem, hint);
         }
         for axis in &self.axes {
             let is_name = |name: &String| !name.is_empty() && !name.contains(['=', '\0']);
             if !axis.names.iter().all(is_name) || axis.names.is_empty() {
                 let hint = "use letters, digits and `_`";
-                errors.push(ValidationError::new("parameters", "an invalid name", hint));
+                errors.reject("parameters", "an invalid name", hint);
             }
             if axis.rows.is_empty() || axis.rows.iter().any(|r| r.len() != axis.names.len()) {
                 let problem = format!("no value for {}", axis.names.join(", "));
                 let hint = "give each parameter at least one value";
-                errors.push(ValidationError::new("parameters", problem, hint));
+                errors.reject("parameters", problem, hint);
             }
         }
         if let Some(combinations) = self.combinations()
-            && let Some(last) = self.indices.ranges().last()
-            && u64::from(last.last) >= combinations
+            && let Some(range) = self.indices.ranges().last()
+            && u64::from(range.last) >= combinations
         {
-            let problem = format!("element {} has no parameters", last.last);
+            let problem = format!("element {} has no parameters", range.last);
             let hint = format!("there are {combinations} combinations, numbered from 0");
-            errors.push(ValidationError::new("array", problem, hint));
+            errors.reject("array", problem, hint);
         }
     }
 }

@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, FinalOutcome, GpuShare, JobId, MeasuredUsage, NodeId, Rank};
+use crate::{Epoch, FinalOutcome, Generation, GpuShare, JobId, MeasuredUsage, NodeId, Rank};
 
 /// A task's node and GPUs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,6 +102,8 @@ pub enum AttemptEnd {
 
 /// Exit code of a hung job; the same as that of `timeout(1)`.
 pub const EXIT_HUNG: i32 = 124;
+/// Exit code of a task that never ran or was lost.
+pub const EXIT_UNKNOWN: i32 = -1;
 
 /// One incarnation of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,7 +131,7 @@ pub struct Attempt {
     pub shared_with: Option<JobId>,
     /// The current set of workers; `None` until the tasks report that they can regroup.
     #[serde(default)]
-    pub generation: Option<Box<crate::Generation>>,
+    pub generation: Option<Box<Generation>>,
 }
 
 /// A compact record of a finished attempt.
@@ -162,15 +164,22 @@ pub struct PastAttempt {
 impl Attempt {
     /// The GPUs of all tasks, as node and GPU index.
     pub fn gpus(&self) -> Vec<(NodeId, u16)> {
-        let placements = self.tasks.iter().map(|task| &task.placement);
-        placements
-            .flat_map(|placement| {
-                placement
-                    .gpus
-                    .iter()
-                    .map(|share| (placement.node, share.gpu))
-            })
-            .collect()
+        let mut gpus = Vec::new();
+        for TaskRecord { placement, .. } in &self.tasks {
+            for share in &placement.gpus {
+                gpus.push((placement.node, share.gpu));
+            }
+        }
+        gpus
+    }
+
+    /// Thousandths of GPUs allocated to tasks that have not ended.
+    pub fn allocated_milligpu(&self) -> u64 {
+        self.tasks
+            .iter()
+            .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
+            .map(|task| task.placement.milligpu())
+            .sum()
     }
 }
 
@@ -192,17 +201,6 @@ impl TaskPlacement {
     }
 }
 
-impl Attempt {
-    /// Thousandths of GPUs allocated to tasks that have not ended.
-    pub fn allocated_milligpu(&self) -> u64 {
-        let live = self
-            .tasks
-            .iter()
-            .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-        live.map(|task| task.placement.milligpu()).sum()
-    }
-}
-
 impl AttemptEnd {
     /// The job's outcome if this end is final.
     pub fn outcome(&self) -> FinalOutcome {
@@ -210,11 +208,11 @@ impl AttemptEnd {
             AttemptEnd::Completed => FinalOutcome::Completed,
             AttemptEnd::Failed { code, .. } => FinalOutcome::Failed { code: *code },
             AttemptEnd::NodeLost { .. } => FinalOutcome::NodeLost,
-            AttemptEnd::NotStarted { .. } => FinalOutcome::Failed { code: -1 },
-            AttemptEnd::Evicted { .. } => FinalOutcome::Cancelled,
-            AttemptEnd::Cancelled => FinalOutcome::Cancelled,
+            AttemptEnd::NotStarted { .. } | AttemptEnd::GpuFault { .. } => {
+                FinalOutcome::Failed { code: EXIT_UNKNOWN }
+            }
+            AttemptEnd::Evicted { .. } | AttemptEnd::Cancelled => FinalOutcome::Cancelled,
             AttemptEnd::TimedOut => FinalOutcome::TimedOut,
-            AttemptEnd::GpuFault { .. } => FinalOutcome::Failed { code: -1 },
             AttemptEnd::Hung { .. } => FinalOutcome::Failed { code: EXIT_HUNG },
         }
     }

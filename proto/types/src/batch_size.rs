@@ -19,8 +19,8 @@ pub struct BatchSizeReport {
     /// The largest micro-batch that fits into a GPU's memory.
     #[serde(rename = "local_most")]
     pub max_local: u32,
-    /// Gradient noise scale, in samples: up to about this batch, a larger one stays sample-efficient. Source: McCandlish et
-    /// al., "An Empirical Model of Large-Batch Training", 2018, section 2.2.
+    /// Gradient noise scale, in samples: up to about this batch, a larger one stays sample-efficient.
+    /// Source: McCandlish et al., "An Empirical Model of Large-Batch Training", 2018, section 2.2.
     pub noise_scale: u64,
 }
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ValidationError;
+use crate::validation::ErrorList;
 
 /// Variables that patterns may not use, since every task would get rank 0's files instead of its own.
 const PER_TASK_VARIABLES: [&str; 7] = [
@@ -18,8 +19,10 @@ const PATTERN_HINT: &str =
     "name the checkpoints themselves, such as \"output/checkpoint-*\" or \"last.ckpt\"";
 const MARKER_HINT: &str = "name the file that is written last, such as \"done\" in the checkpoint's directory or \"{name}.done\" beside it";
 
-/// A problem, and a hint for fixing it.
-type PatternError = (String, String);
+struct PatternError {
+    problem: String,
+    hint: &'static str,
+}
 
 /// Describes which files are checkpoints, and when they are complete.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,19 +35,22 @@ pub struct CheckpointWatch {
 
 impl CheckpointWatch {
     pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
-        if let Err((problem, hint)) = check_pattern(&self.pattern) {
-            errors.push(ValidationError::new("checkpoint.watch", problem, hint));
+        if let Err(PatternError { problem, hint }) = check_pattern(&self.pattern) {
+            errors.reject("checkpoint.watch", problem, hint);
         }
         if !self.complete.is_empty()
-            && let Err((problem, hint)) = check_marker(&self.complete)
+            && let Err(PatternError { problem, hint }) = check_marker(&self.complete)
         {
-            errors.push(ValidationError::new("checkpoint.complete", problem, hint));
+            errors.reject("checkpoint.complete", problem, hint);
         }
     }
 }
 
-fn reject(problem: &str, hint: &str) -> Result<(), PatternError> {
-    Err((problem.to_owned(), hint.to_owned()))
+fn reject(problem: &str, hint: &'static str) -> Result<(), PatternError> {
+    Err(PatternError {
+        problem: problem.to_owned(),
+        hint,
+    })
 }
 
 fn check_pattern(text: &str) -> Result<(), PatternError> {
@@ -52,21 +58,8 @@ fn check_pattern(text: &str) -> Result<(), PatternError> {
     if text.contains("://") {
         return reject("is a URL", "give a path on the nodes");
     }
-    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    for rest in text.split('$').skip(1) {
-        let braced = rest.strip_prefix('{');
-        let name = braced
-            .unwrap_or(rest)
-            .split(|c| !is_name_char(c))
-            .next()
-            .unwrap_or_default();
-        if braced.is_some_and(|rest| !rest[name.len()..].starts_with('}')) {
-            return reject("has more than a name in `${…}`", "write $NAME or ${NAME}");
-        } else if PER_TASK_VARIABLES.contains(&name) {
-            let hint = "only rank 0 registers checkpoints: match a directory that holds the files of all ranks";
-            return reject(&format!("has ${name}, which differs between tasks"), hint);
-        }
-    }
+    check_variables(text)?;
+
     let last = text.trim_end_matches('/').rsplit('/').next();
     if matches!(last, Some("" | "." | ".." | "~")) {
         return reject(&format!("`{text}` names no checkpoint"), PATTERN_HINT);
@@ -79,6 +72,23 @@ fn check_pattern(text: &str) -> Result<(), PatternError> {
     Ok(())
 }
 
+/// Checks each `$NAME` and `${NAME}` in a pattern.
+fn check_variables(text: &str) -> Result<(), PatternError> {
+    for reference in text.split('$').skip(1) {
+        let body = reference.strip_prefix('{').unwrap_or(reference);
+        let name_end = body.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let (name, rest) = body.split_at(name_end.unwrap_or(body.len()));
+        if reference.starts_with('{') && !rest.starts_with('}') {
+            return reject("has more than a name in `${…}`", "write $NAME or ${NAME}");
+        }
+        if PER_TASK_VARIABLES.contains(&name) {
+            let hint = "only rank 0 registers checkpoints: match a directory that holds the files of all ranks";
+            return reject(&format!("has ${name}, which differs between tasks"), hint);
+        }
+    }
+    Ok(())
+}
+
 fn check_marker(text: &str) -> Result<(), PatternError> {
     check_wildcards(text, MARKER_HINT)?;
     if text.split('/').any(|part| matches!(part, "" | "." | "..")) {
@@ -87,7 +97,7 @@ fn check_marker(text: &str) -> Result<(), PatternError> {
     Ok(())
 }
 
-fn check_wildcards(text: &str, hint: &str) -> Result<(), PatternError> {
+fn check_wildcards(text: &str, hint: &'static str) -> Result<(), PatternError> {
     if text.trim().is_empty() {
         return reject("empty", hint);
     }
@@ -98,7 +108,9 @@ fn check_wildcards(text: &str, hint: &str) -> Result<(), PatternError> {
         let hint = "write one `*` for each level, such as \"logs/*/checkpoints/*.ckpt\"";
         return reject("has `**`", hint);
     }
-    if text.rfind('[') > text.rfind(']') {
+    if let Some((_, class)) = text.rsplit_once('[')
+        && !class.contains(']')
+    {
         return reject("has `[` without `]`", "close it, as in \"step-[0-9]*\"");
     }
     Ok(())

@@ -15,10 +15,10 @@ pub enum GradientCompression {
 
 impl GradientCompression {
     /// All methods with their names.
-    pub const ALL: [(&'static str, GradientCompression); 3] = [
-        ("fp16", GradientCompression::Fp16),
-        ("bf16", GradientCompression::Bf16),
-        ("powersgd", GradientCompression::PowerSgd),
+    pub const ALL: [(&'static str, Self); 3] = [
+        (Self::Fp16.name(), Self::Fp16),
+        (Self::Bf16.name(), Self::Bf16),
+        (Self::PowerSgd.name(), Self::PowerSgd),
     ];
 
     pub fn from_name(name: &str) -> Option<Self> {
@@ -28,8 +28,11 @@ impl GradientCompression {
     }
 
     /// The name used in job files.
-    pub fn name(self) -> &'static str {
-        let entry = Self::ALL.into_iter().find(|(_, method)| *method == self);
-        entry.map_or("", |(name, _)| name)
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Fp16 => "fp16",
+            Self::Bf16 => "bf16",
+            Self::PowerSgd => "powersgd",
+        }
     }
 }

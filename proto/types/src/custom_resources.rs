@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::ValidationError;
+use crate::validation::ErrorList;
 
 /// The name of scratch space, in bytes.
 pub const SCRATCH: &str = "scratch";
@@ -26,12 +27,8 @@ pub static NO_COUNTS: ResourceCounts = ResourceCounts(BTreeMap::new());
 
 impl FromIterator<(String, u64)> for ResourceCounts {
     fn from_iter<I: IntoIterator<Item = (String, u64)>>(amounts: I) -> Self {
-        Self(
-            amounts
-                .into_iter()
-                .filter(|(_, amount)| *amount > 0)
-                .collect(),
-        )
+        let nonzero = amounts.into_iter().filter(|(_, amount)| *amount > 0);
+        Self(nonzero.collect())
     }
 }
 
@@ -51,7 +48,10 @@ impl ResourceCounts {
 
     /// Adds `other` multiplied by `times`.
     pub fn add(&mut self, other: &Self, times: u32) {
-        for (name, amount) in other.0.iter().filter(|_| times > 0) {
+        if times == 0 {
+            return;
+        }
+        for (name, amount) in &other.0 {
             let total = self.0.entry(name.clone()).or_default();
             *total = total.saturating_add(amount.saturating_mul(times.into()));
         }
@@ -90,12 +90,9 @@ impl ResourceCounts {
         offers: impl Iterator<Item = &'o Self> + Clone,
     ) -> Option<(&str, u64)> {
         self.0.iter().find_map(|(name, amount)| {
-            let max = offers
-                .clone()
-                .map(|offer| offer.get(name))
-                .max()
-                .unwrap_or(0);
-            (max < *amount).then_some((name.as_str(), max))
+            let offered = offers.clone().map(|offer| offer.get(name));
+            let largest = offered.max().unwrap_or(0);
+            (largest < *amount).then_some((name.as_str(), largest))
         })
     }
 
@@ -109,25 +106,20 @@ impl ResourceCounts {
     pub(crate) fn errors(&self, field: &str, errors: &mut Vec<ValidationError>) {
         if self.0.len() > MAX_NAMES {
             let problem = format!("{} resources", self.0.len());
-            return errors.push(ValidationError::new(
-                field,
-                problem,
-                format!("at most {MAX_NAMES}"),
-            ));
+            let hint = format!("at most {MAX_NAMES}");
+            errors.reject(field, problem, hint);
+            return;
         }
         for (name, amount) in &self.0 {
             let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
             if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.chars().all(is_allowed) {
                 let problem = format!("`{}` is no name of a resource", name.escape_debug());
                 let hint = format!("up to {MAX_NAME_BYTES} letters, digits, `-`, `_`, `.` and `/`");
-                errors.push(ValidationError::new(field, problem, hint));
+                errors.reject(field, problem, hint);
             } else if *amount > MAX_AMOUNT {
+                let problem = format_amount(name, *amount);
                 let hint = format!("at most {}", format_amount(name, MAX_AMOUNT));
-                errors.push(ValidationError::new(
-                    field,
-                    format_amount(name, *amount),
-                    hint,
-                ));
+                errors.reject(field, problem, hint);
             }
         }
     }
@@ -135,6 +127,7 @@ impl ResourceCounts {
 
 /// Formats an amount, such as `100 GiB of scratch` or `2 fpga`.
 pub fn format_amount(name: &str, amount: u64) -> String {
+    // In `unit`s, to three decimal places.
     let rounded = |unit: u64| (amount as f64 / unit as f64 * 1e3).round() / 1e3;
     match name {
         SCRATCH => format!("{} GiB of {name}", rounded(1 << 30)),

@@ -1,5 +1,7 @@
 //! The error that a refused call or command returns.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::ValidationError;
@@ -35,30 +37,24 @@ impl ApiError {
     }
 
     /// An `InvalidArgument` error that lists all validation errors of a request.
-    pub fn validation(reason: &str, validation: Vec<ValidationError>) -> Self {
-        let message = validation
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join("; ");
-        let fields = validation
-            .into_iter()
-            .map(|f| (f.field, f.problem, f.hint))
-            .collect();
-        let hint = "correct the fields named and submit again".to_owned();
+    pub fn validation(reason: &str, errors: Vec<ValidationError>) -> Self {
+        let messages: Vec<_> = errors.iter().map(ToString::to_string).collect();
         Self {
             kind: ErrorKind::InvalidArgument,
             reason: reason.to_owned(),
-            message,
-            hint,
-            fields,
+            message: messages.join("; "),
+            hint: "correct the fields named and submit again".to_owned(),
+            fields: errors
+                .into_iter()
+                .map(|error| (error.field, error.problem, error.hint))
+                .collect(),
         }
     }
 }
 
-impl std::fmt::Display for ApiError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", self.message)
+impl fmt::Display for ApiError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
     }
 }
 

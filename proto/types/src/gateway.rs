@@ -1,8 +1,10 @@
 //! Data that gateways exchange with the masters: routes to services, request counts and API keys.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, JobId};
+use crate::{Epoch, JobId, JobSpec};
 
 pub const MAX_KEYS_PER_USER: usize = 100;
 /// Maximum number of services in one key's scope.
@@ -20,7 +22,7 @@ pub struct ServiceName {
 }
 
 impl ServiceName {
-    pub fn from_spec(spec: &crate::JobSpec) -> Self {
+    pub fn from_spec(spec: &JobSpec) -> Self {
         Self {
             user: spec.user.clone(),
             name: spec.name.clone(),
@@ -28,8 +30,8 @@ impl ServiceName {
     }
 }
 
-impl std::fmt::Display for ServiceName {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for ServiceName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.user, self.name)
     }
 }

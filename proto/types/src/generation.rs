@@ -66,35 +66,38 @@ impl Generation {
 impl Attempt {
     /// The members and joining tasks, ordered by their rank in the program.
     pub fn workers(&self) -> impl Iterator<Item = &TaskRecord> + Clone {
-        let generation = self.generation.as_deref();
-        let static_tasks = generation.map_or(self.tasks.as_slice(), |_| &[]);
-        let ranks = generation
-            .into_iter()
-            .flat_map(|generation| generation.members.iter().chain(&generation.joining));
-        static_tasks
-            .iter()
-            .chain(ranks.filter_map(|rank| self.tasks.get(rank.0 as usize)))
+        // Without a generation, every task is a worker.
+        let (fixed, members, joining): (&[TaskRecord], &[Rank], &[Rank]) = match &self.generation {
+            Some(generation) => (&[], &generation.members, &generation.joining),
+            None => (&self.tasks, &[], &[]),
+        };
+        let ranks = members.iter().chain(joining);
+        let elastic = ranks.filter_map(|rank| self.tasks.get(rank.0 as usize));
+        fixed.iter().chain(elastic)
     }
 
     /// The number of workers, including those that are joining.
     pub fn size(&self) -> usize {
-        let size = |generation: &Generation| generation.members.len() + generation.joining.len();
-        self.generation.as_deref().map_or(self.tasks.len(), size)
+        match &self.generation {
+            Some(generation) => generation.members.len() + generation.joining.len(),
+            None => self.tasks.len(),
+        }
     }
 
     /// The generation's number and member count; 1 and the task count if the attempt does not regroup.
     pub fn generation_and_size(&self) -> (u32, usize) {
-        let summary = |generation: &Generation| (generation.number, generation.members.len());
-        self.generation
-            .as_deref()
-            .map_or((1, self.tasks.len()), summary)
+        match &self.generation {
+            Some(generation) => (generation.number, generation.members.len()),
+            None => (1, self.tasks.len()),
+        }
     }
 
     /// A task's rank in the program; `None` if the task is not a member.
     pub fn member_rank(&self, task: Rank) -> Option<usize> {
+        let index = task.0 as usize;
         match &self.generation {
             Some(generation) => generation.members.iter().position(|member| *member == task),
-            None => Some(task.0 as usize).filter(|index| *index < self.tasks.len()),
+            None => (index < self.tasks.len()).then_some(index),
         }
     }
 }
@@ -144,9 +147,8 @@ pub struct BorrowedGpus {
 impl BorrowedGpus {
     /// Total milli-GPU-milliseconds borrowed up to `now_ms`.
     pub fn total_until(&self, now_ms: u64) -> u64 {
-        let current = self
-            .milligpu
-            .saturating_mul(now_ms.saturating_sub(self.since_ms));
+        let elapsed_ms = now_ms.saturating_sub(self.since_ms);
+        let current = self.milligpu.saturating_mul(elapsed_ms);
         self.before.saturating_add(current)
     }
 }

@@ -4,9 +4,13 @@
 const BRANDS: [&str; 6] = ["nvidia", "tesla", "geforce", "quadro", "graphics", "device"];
 /// Prefixes of words that follow the model: its socket or memory type.
 const VARIANT_PREFIXES: [&str; 5] = ["sxm", "pcie", "hbm", "nvl", "oam"];
+const WORD_SEPARATORS: [char; 3] = [' ', '-', '_'];
+/// Joins a model and a MIG profile.
+const MIG_SEPARATOR: &str = "-mig-";
+const MIN_MIG_MODEL_LEN: usize = 11;
 
 fn words(name: &str) -> impl Iterator<Item = &str> {
-    name.split([' ', '-', '_']).filter(|word| !word.is_empty())
+    name.split(WORD_SEPARATORS).filter(|word| !word.is_empty())
 }
 
 /// Shortens a driver's model name: `NVIDIA A100-SXM4-80GB` becomes `a100`. Brand, socket and memory are dropped; jobs
@@ -29,9 +33,6 @@ pub fn short_name(name: &str) -> String {
     }
 }
 
-/// Joins a model and a MIG profile.
-const MIG_SEPARATOR: &str = "-mig-";
-
 /// The model of a MIG instance: `h100-mig-1g.10gb`.
 pub fn mig_model(parent: &str, profile: &str) -> String {
     format!("{}{MIG_SEPARATOR}{profile}", short_name(parent))
@@ -40,21 +41,26 @@ pub fn mig_model(parent: &str, profile: &str) -> String {
 /// Splits a MIG instance's model into GPU and profile.
 pub fn split_mig_model(model: &str) -> Option<(&str, &str)> {
     // The planner calls this for every GPU, and most names are too short to need the search.
-    (model.len() > 10)
-        .then(|| model.split_once(MIG_SEPARATOR))
-        .flatten()
+    if model.len() < MIN_MIG_MODEL_LEN {
+        return None;
+    }
+    model.split_once(MIG_SEPARATOR)
 }
 
-/// True if a name means this model of a MIG instance: `1g.10gb`, Kubernetes' `mig-1g.10gb`, or Slurm's `nvidia_h100_80gb_hbm3_1g.10gb`.
+/// True if a name means this model of a MIG instance: `1g.10gb`, Kubernetes' `mig-1g.10gb`, or Slurm's
+/// `nvidia_h100_80gb_hbm3_1g.10gb`.
 pub fn matches_mig_model(name: &str, model: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    split_mig_model(model).is_some_and(|(gpu, profile)| {
-        let separators = [' ', '-', '_'];
-        let before = name.strip_suffix(profile);
-        let before = before.filter(|rest| rest.is_empty() || rest.ends_with(separators));
-        let gpu_name = before.map(|rest| rest.trim_end_matches(separators).trim_end_matches("mig"));
-        gpu_name.is_some_and(|gpu_name| gpu_name.is_empty() || is_same(gpu_name, gpu))
-    })
+    if let Some((gpu, profile)) = split_mig_model(model)
+        && let Some(prefix) = name.strip_suffix(profile)
+        && (prefix.is_empty() || prefix.ends_with(WORD_SEPARATORS))
+    {
+        let gpu_name = prefix
+            .trim_end_matches(WORD_SEPARATORS)
+            .trim_end_matches("mig");
+        return gpu_name.is_empty() || is_same(gpu_name, gpu);
+    }
+    false
 }
 
 /// True if both are names of one model: `nvidia_a100-sxm4-40gb` and `a100`, `RTX A6000` and `a6000`.
@@ -64,8 +70,8 @@ pub fn is_same(a: &str, b: &str) -> bool {
             .filter(|word| gigabytes(word).is_none())
             .collect();
         let short = short_name(&parts.join(" "));
-        let series = ["rtx", "gtx"].iter().find_map(|s| short.strip_prefix(s));
-        series.unwrap_or(&short).to_owned()
+        let without_series = short.strip_prefix("rtx").or(short.strip_prefix("gtx"));
+        without_series.unwrap_or(&short).to_owned()
     };
     a.eq_ignore_ascii_case(b) || normalise(a) == normalise(b)
 }
@@ -79,8 +85,10 @@ pub fn has_brand(name: &str) -> bool {
 /// The memory size in a name: `A100-SXM4-80GB` has 80 GB.
 pub fn memory_bytes(name: &str) -> Option<u64> {
     // The size in a Grace Hopper name is the CPU's memory.
-    let is_superchip = short_name(name).starts_with("gh");
-    let size_gb = words(name).find_map(gigabytes).filter(|_| !is_superchip)?;
+    if short_name(name).starts_with("gh") {
+        return None;
+    }
+    let size_gb = words(name).find_map(gigabytes)?;
     Some(u64::from(size_gb) * 1_000_000_000)
 }
 

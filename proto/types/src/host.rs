@@ -93,21 +93,16 @@ impl fmt::Display for TaskIsolation {
         if !self.enforced.is_empty() {
             write!(f, " with limits of {}", self.enforced.join(", "))?;
         }
-        match self.note.as_str() {
-            "" => Ok(()),
-            note => write!(f, " ({note})"),
+        if !self.note.is_empty() {
+            write!(f, " ({})", self.note)?;
         }
+        Ok(())
     }
 }
 
 /// Truncates `text` to at most `max_bytes`, at a character boundary.
 pub fn truncate_utf8(text: &mut String, max_bytes: usize) {
-    if text.len() > max_bytes {
-        let cut = (0..=max_bytes)
-            .rev()
-            .find(|index| text.is_char_boundary(*index));
-        text.truncate(cut.unwrap_or(0));
-    }
+    text.truncate(text.floor_char_boundary(max_bytes));
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 /// Longest name of a host in the DNS.
 const MAX_HOST_BYTES: usize = 255;
+/// The width of numbers without leading zeros.
+const UNPADDED: usize = 0;
 
 /// Consecutive numbers, zero-padded to `width` digits.
 struct NumberRun {
@@ -26,17 +28,14 @@ pub fn sort_key(name: &str) -> (&str, u64) {
 
 /// Formats names for display: sorts and deduplicates them, and folds those that differ only in a trailing number.
 pub fn fold<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
-    // Numbers by prefix and width (0 if not zero-padded). Names without a number go straight into `parts`.
+    // Numbers by prefix and width. Names without a number go straight into `parts`.
     let mut families: BTreeMap<(&str, usize), Vec<u64>> = BTreeMap::new();
     let mut parts: Vec<String> = Vec::new();
     for name in names {
         match split_number(name) {
             Some((prefix, number, digits)) => {
-                let width = if name[prefix.len()..].starts_with('0') {
-                    digits
-                } else {
-                    0
-                };
+                let is_padded = name[prefix.len()..].starts_with('0');
+                let width = if is_padded { digits } else { UNPADDED };
                 families.entry((prefix, width)).or_default().push(number);
             }
             None => parts.push(name.to_owned()),
@@ -46,10 +45,8 @@ pub fn fold<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     for ((prefix, width), mut numbers) in families {
         numbers.sort_unstable();
         numbers.dedup();
-        parts.push(format_family(
-            prefix,
-            numbers.into_iter().map(|number| (number, width)),
-        ));
+        let with_widths = numbers.into_iter().map(|number| (number, width));
+        parts.push(format_family(prefix, with_widths));
     }
     parts.sort();
     parts.dedup();
@@ -59,8 +56,8 @@ pub fn fold<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 /// Formats names without reordering them, since programs treat the first as rank 0. Only neighbours are folded, as in
 /// `gpu[01-03,07],login`.
 pub fn fold_in_order(names: &[&str]) -> String {
-    let prefix = |name| split_number(name).map(|(prefix, ..)| prefix);
-    let families = names.chunk_by(|a, b| prefix(a).is_some() && prefix(a) == prefix(b));
+    let prefix_of = |name| split_number(name).map(|(prefix, ..)| prefix);
+    let families = names.chunk_by(|a, b| prefix_of(a).is_some() && prefix_of(a) == prefix_of(b));
     let write = |family: &[&str]| match split_number(family[0]) {
         Some((prefix, ..)) => {
             let numbers = family.iter().filter_map(|name| split_number(name));
@@ -110,18 +107,18 @@ fn format_family(prefix: &str, numbers: impl Iterator<Item = (u64, usize)>) -> S
 
 /// `gpu09` and `gpu10` are one family: a number that fills a padded family's width joins it.
 fn merge_widths(families: &mut BTreeMap<(&str, usize), Vec<u64>>) {
-    let padded: Vec<(&str, usize)> = families.keys().filter(|k| k.1 > 0).copied().collect();
-    for key in padded {
-        let Some(unpadded) = families.get_mut(&(key.0, 0)) else {
+    let mut padded: Vec<(&str, usize)> = families.keys().copied().collect();
+    padded.retain(|(_, width)| *width != UNPADDED);
+    for (prefix, width) in padded {
+        let Some(unpadded) = families.get_mut(&(prefix, UNPADDED)) else {
             continue;
         };
-        let fills = |n: &u64| n.to_string().len() == key.1;
-        let joined: Vec<u64> = unpadded.iter().copied().filter(fills).collect();
-        unpadded.retain(|n| !fills(n));
+        let fills_width = |number: &mut u64| number.to_string().len() == width;
+        let joined: Vec<u64> = unpadded.extract_if(.., fills_width).collect();
         if unpadded.is_empty() {
-            families.remove(&(key.0, 0));
+            families.remove(&(prefix, UNPADDED));
         }
-        families.entry(key).or_default().extend(joined);
+        families.entry((prefix, width)).or_default().extend(joined);
     }
 }
 
@@ -176,20 +173,16 @@ fn expand(pattern: &str, max_names: usize) -> Result<Option<Vec<String>>, Hostli
         let (fixed, runs, after) = match rest.split_once('[') {
             Some((fixed, open)) => {
                 let (inside, after) = open.split_once(']').ok_or(HostlistError::Brackets)?;
-                (
-                    fixed,
-                    inside
-                        .split(',')
-                        .map(parse_run)
-                        .collect::<Result<Vec<_>, _>>()?,
-                    after,
-                )
+                let runs: Result<Vec<_>, _> = inside.split(',').map(parse_run).collect();
+                (fixed, runs?, after)
             }
             None => (rest, Vec::new(), ""),
         };
         if fixed.contains(']') {
             return Err(HostlistError::Brackets);
         }
+
+        // Check the limits before anything is expanded.
         let widest = runs.iter().map(|run| run.width).max().unwrap_or(0);
         if names[0].len() + fixed.len() + widest > MAX_HOST_BYTES {
             return Err(HostlistError::TooLong);
@@ -201,7 +194,10 @@ fn expand(pattern: &str, max_names: usize) -> Result<Option<Vec<String>>, Hostli
         if count.max(1).saturating_mul(names.len() as u128) > max_names as u128 {
             return Ok(None);
         }
-        names.iter_mut().for_each(|name| name.push_str(fixed));
+
+        for name in &mut names {
+            name.push_str(fixed);
+        }
         if !runs.is_empty() {
             let numbers: Vec<_> = runs.iter().flat_map(NumberRun::numbers).collect();
             let with_numbers =
@@ -229,7 +225,11 @@ fn split_outside_brackets(
 ) -> impl Iterator<Item = &str> {
     let mut is_inside = false;
     list.split(move |c| {
-        is_inside = c == '[' || is_inside && c != ']';
+        match c {
+            '[' => is_inside = true,
+            ']' => is_inside = false,
+            _ => {}
+        }
         !is_inside && is_separator(c)
     })
 }

@@ -5,6 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::job_rules::RELEASE_0_3;
+
 /// Longest name in a certificate, in bytes: the upper bound of a common name (RFC 5280, appendix A.1).
 pub const MAX_IDENTITY_NAME: usize = 64;
 
@@ -65,9 +67,7 @@ impl AccessRole {
     /// The first cluster version that supports this role.
     pub const fn min_cluster_version(self) -> u32 {
         match self {
-            AccessRole::Gateway | AccessRole::Page | AccessRole::Bridge => {
-                crate::job_rules::RELEASE_0_3
-            }
+            Self::Gateway | Self::Page | Self::Bridge => RELEASE_0_3,
             _ => 1,
         }
     }
@@ -83,13 +83,10 @@ impl FromStr for AccessRole {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = AccessRole::ALL
-            .into_iter()
-            .find(|role| role.as_str() == text);
+        let found = Self::ALL.into_iter().find(|role| role.as_str() == text);
         found.ok_or_else(|| {
-            format!(
-                "`{text}` is no role; one of admin, submitter, viewer, node, master, gateway, page, bridge"
-            )
+            let names = Self::ALL.map(Self::as_str).join(", ");
+            format!("`{text}` is no role; one of {names}")
         })
     }
 }
@@ -183,10 +180,7 @@ mod tests {
             (AccessRole::Submitter, "ada@example.org"),
             (AccessRole::Master, "12"),
         ] {
-            assert_eq!(
-                CertIdentity::new(role, name).map(|i| i.name),
-                Ok(name.into())
-            );
+            assert_eq!(CertIdentity::new(role, name).unwrap().name, name);
         }
         let long = "n".repeat(MAX_IDENTITY_NAME + 1);
         for (role, name) in [

@@ -1,9 +1,12 @@
 //! Container images and their bind mounts.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::ValidationError;
 use crate::job_inputs::is_sha256;
+use crate::validation::ErrorList;
 
 /// The default registry.
 pub const DOCKER_HUB: &str = "docker.io";
@@ -67,24 +70,24 @@ impl<'a> ImageSource<'a> {
 impl ImageReference {
     fn parse(text: &str) -> Option<Self> {
         let is_valid_part = |word: &str, extra_chars: &str| {
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || extra_chars.contains(c);
             word.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
-                && word
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
+                && word.chars().all(is_allowed)
         };
-        let (name, digest) = text
-            .split_once('@')
-            .map_or((text, None), |(name, digest)| (name, Some(digest)));
-        let (registry, name) = match name.split_once('/') {
+        let (name, digest) = match text.split_once('@') {
+            Some((name, digest)) => (name, Some(digest)),
+            None => (text, None),
+        };
+        // As in Docker, the first component is a registry only if it looks like a host.
+        let (registry, path) = match name.split_once('/') {
             Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => (host, rest),
             _ => (DOCKER_HUB, name),
         };
-        let (repository, tag) = name.split_once(':').unwrap_or((name, "latest"));
+        let (repository, tag) = path.split_once(':').unwrap_or((path, "latest"));
+
         let is_valid = is_valid_part(registry, ".-:")
-            && repository
-                .split('/')
-                .chain([tag])
-                .all(|part| is_valid_part(part, "._-"))
+            && repository.split('/').all(|part| is_valid_part(part, "._-"))
+            && is_valid_part(tag, "._-")
             && digest.is_none_or(|digest| digest.strip_prefix("sha256:").is_some_and(is_sha256));
         is_valid.then(|| Self {
             registry: registry.to_owned(),
@@ -98,8 +101,8 @@ impl ImageReference {
     }
 }
 
-impl std::fmt::Display for ImageReference {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for ImageReference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let separator = if self.version.contains(':') { '@' } else { ':' };
         write!(
             f,
@@ -109,8 +112,8 @@ impl std::fmt::Display for ImageReference {
     }
 }
 
-impl std::fmt::Display for BindMount {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for BindMount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mode = if self.read_only { "ro" } else { "rw" };
         write!(f, "{}:{}:{mode}", self.source, self.target)
     }
@@ -121,22 +124,16 @@ impl ContainerImage {
         if ImageSource::parse(&self.source).is_none() {
             let problem = format!("`{}` names no image", self.source.escape_debug());
             let hint = "docker://REPOSITORY:TAG, the path of an image file or directory, or sha256: and 64 hexadecimal digits";
-            errors.push(ValidationError::new("image", problem, hint));
+            errors.reject("image", problem, hint);
         }
-        let paths = self
-            .mounts
-            .iter()
-            .flat_map(|mount| [&mount.source, &mount.target]);
-        // Container runtimes use these characters as separators in mount options.
-        let is_bad =
-            |path: &&String| !path.starts_with('/') || path.contains([':', ',', '\0', '\n']);
-        for path in paths.filter(is_bad) {
-            let problem = format!("`{}` cannot be mounted", path.escape_debug());
-            errors.push(ValidationError::new(
-                "mounts",
-                problem,
-                "an absolute path without `:` and `,`",
-            ));
+        for mount in &self.mounts {
+            for path in [&mount.source, &mount.target] {
+                // Container runtimes use these characters as separators in mount options.
+                if !path.starts_with('/') || path.contains([':', ',', '\0', '\n']) {
+                    let problem = format!("`{}` cannot be mounted", path.escape_debug());
+                    errors.reject("mounts", problem, "an absolute path without `:` and `,`");
+                }
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{CheckpointRecord, Epoch, JobId, JobView, NodeId};
+use crate::{CheckpointRecord, Epoch, JobId, JobSpec, JobView, NodeId};
 
 /// Maximum number of jobs that one submission inherits from; their records must fit into a log entry.
 pub const MAX_SOURCES: usize = 1_500;
@@ -37,42 +37,41 @@ impl InheritedCheckpoint {
         let mut inherited: Vec<Self> = Vec::new();
         for record in &job.checkpoints {
             // Without epochs, only steps give the order, and an older attempt may have reached a later step.
-            if inherited
-                .last()
-                .is_some_and(|newer| newer.record.step <= record.step)
-            {
-                continue;
+            let newer = inherited.last();
+            if newer.is_none_or(|newer| record.step < newer.record.step) {
+                inherited.push(Self::from_record(job, record));
             }
-            let attempt = job.past.iter().find(|past| past.epoch == record.epoch);
-            let location = job
-                .checkpoint_locations
-                .iter()
-                .find(|location| (location.epoch, location.step) == (record.epoch, record.step));
-            // Records of older releases have no locations. Rank 0 nearly always writes the checkpoint.
-            let first_node = attempt.and_then(|past| past.nodes.first().copied());
-            let node = location
-                .and_then(|location| location.written_on)
-                .or(first_node);
-            inherited.push(Self {
-                job: job.id,
-                index: job.element.map(|element| element.index),
-                record: CheckpointRecord {
-                    epoch: Epoch(0),
-                    ..record.clone()
-                },
-                node: node.filter(|_| job.spec.checkpoint.dir.is_empty()),
-                workers: attempt.map_or_else(
-                    || {
-                        job.spec
-                            .inherited_checkpoints()
-                            .first()
-                            .map_or(0, |first| first.workers)
-                    },
-                    |past| u32::try_from(past.size()).unwrap_or(0),
-                ),
-            });
         }
         inherited
+    }
+
+    fn from_record(job: &JobView, record: &CheckpointRecord) -> Self {
+        let attempt = job.past.iter().find(|past| past.epoch == record.epoch);
+        let node = if job.spec.checkpoint.dir.is_empty() {
+            job.checkpoint_locations
+                .iter()
+                .find(|location| location.epoch == record.epoch && location.step == record.step)
+                .and_then(|location| location.written_on)
+                // Records of older releases have no locations. Rank 0 nearly always writes the checkpoint.
+                .or_else(|| attempt?.nodes.first().copied())
+        } else {
+            None
+        };
+        let workers = match (attempt, job.spec.inherited_checkpoints().first()) {
+            (Some(attempt), _) => u32::try_from(attempt.size()).unwrap_or(0),
+            (None, Some(inherited)) => inherited.workers,
+            (None, None) => 0,
+        };
+        Self {
+            job: job.id,
+            index: job.element.map(|element| element.index),
+            record: CheckpointRecord {
+                epoch: Epoch(0),
+                ..record.clone()
+            },
+            node,
+            workers,
+        }
     }
 }
 
@@ -92,7 +91,7 @@ impl CheckpointInheritance {
     }
 }
 
-impl crate::JobSpec {
+impl JobSpec {
     pub fn inherited_checkpoints(&self) -> &[InheritedCheckpoint] {
         self.checkpoint
             .inherits

@@ -7,9 +7,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::inheritance::CheckpointInheritance;
+use crate::notifications::NotifySettings;
+use crate::pods::JobPods;
 use crate::{
-    AdmissionNeeds, ArraySpec, CheckpointWatch, JobEnvironment, LauncherSpec, StartRules,
-    SubmitContext, TaskRules, TextMap, TopologyScope, WorkerResources,
+    AdmissionNeeds, ArraySpec, BatchSpec, CheckpointWatch, DEFAULT_QUEUE, GradientCompression,
+    JobAccounting, JobAuthorization, JobEnvironment, LauncherSpec, OriginalRequest, RoleSpec,
+    ServiceSpec, SlurmLayout, StartRules, SubmitContext, TaskRules, TextMap, TopologyScope,
+    WorkerResources,
 };
 pub(crate) use validation::validate_env;
 pub use validation::validate_name;
@@ -51,7 +56,8 @@ pub enum LostNodePolicy {
 pub struct GroupSpec {
     /// Name, unique in the job.
     pub name: String,
-    /// Program and arguments, as the user wrote them; each worker runs it. Empty for workers that only serve under a launcher.
+    /// Program and arguments, as the user wrote them; each worker runs it. Empty for workers that only serve under a
+    /// launcher.
     pub command: Vec<String>,
     pub min_workers: u32,
     /// A value above `min_workers` makes the group elastic.
@@ -75,13 +81,13 @@ pub struct GroupSpec {
     pub needs: AdmissionNeeds,
     /// A Slurm-style request, from which the leader derives the workers and their resources.
     #[serde(default)]
-    pub layout: Option<Arc<crate::SlurmLayout>>,
+    pub layout: Option<Arc<SlurmLayout>>,
     /// The only numbers of workers that the program supports, ascending; any if empty.
     #[serde(default)]
     pub sizes: Vec<u32>,
     /// The group's own launcher, environment, world and checks.
     #[serde(default)]
-    pub role: Option<Arc<crate::RoleSpec>>,
+    pub role: Option<Arc<RoleSpec>>,
 }
 
 impl Default for GroupSpec {
@@ -176,7 +182,7 @@ pub struct CheckpointSpec {
     pub resume: Vec<String>,
     /// Checkpoints of finished jobs to resume from.
     #[serde(default)]
-    pub inherits: Option<Arc<crate::inheritance::CheckpointInheritance>>,
+    pub inherits: Option<Arc<CheckpointInheritance>>,
 }
 
 impl Default for CheckpointSpec {
@@ -253,35 +259,35 @@ pub struct JobSpec {
     pub share_gpus: Option<bool>,
     /// Set for a service and for its replicas.
     #[serde(default)]
-    pub service: Option<Arc<crate::ServiceSpec>>,
+    pub service: Option<Arc<ServiceSpec>>,
     /// Notification settings. If `None`, the owner's subscription applies.
     #[serde(default)]
-    pub notify: Option<Arc<crate::notifications::NotifySettings>>,
+    pub notify: Option<Arc<NotifySettings>>,
     /// Whether Berth may resize the job on its own, for example by lending it idle GPUs. If `None`, only a job that can
     /// regroup is resized.
     #[serde(default)]
     pub borrow: Option<bool>,
     #[serde(default)]
-    pub gradient_compression: Option<crate::GradientCompression>,
+    pub gradient_compression: Option<GradientCompression>,
     /// Set for Slurm-style jobs.
     #[serde(default)]
-    pub batch: Option<Arc<crate::BatchSpec>>,
+    pub batch: Option<Arc<BatchSpec>>,
     /// Account, QOS, reservation and related attributes.
     #[serde(default, rename = "booking")]
-    pub accounting: Option<Arc<crate::JobAccounting>>,
+    pub accounting: Option<Arc<JobAccounting>>,
     /// Set if the tasks are Kubernetes pods.
     #[serde(default)]
-    pub pods: Option<Arc<crate::pods::JobPods>>,
+    pub pods: Option<Arc<JobPods>>,
     /// If `false`, Berth never preempts the job as an optimisation. A higher priority, a quota or a drain still can.
     #[serde(default)]
     pub preemptible: Option<bool>,
     /// The submitted values of the fields that masters have resolved from a queue's nodes or defaults. Never set by
     /// clients.
     #[serde(default)]
-    pub requested: Option<Arc<crate::OriginalRequest>>,
+    pub requested: Option<Arc<OriginalRequest>>,
     /// Facts about the submitter that masters have verified.
     #[serde(default, rename = "clearance")]
-    pub authorization: Option<Arc<crate::JobAuthorization>>,
+    pub authorization: Option<Arc<JobAuthorization>>,
 }
 
 impl Default for JobSpec {
@@ -289,7 +295,7 @@ impl Default for JobSpec {
         Self {
             name: String::new(),
             user: String::new(),
-            queue: crate::DEFAULT_QUEUE.into(),
+            queue: DEFAULT_QUEUE.into(),
             priority: 0,
             groups: Vec::new(),
             env: BTreeMap::new(),
@@ -402,59 +408,57 @@ impl JobSpec {
     pub fn min_workers(&self) -> u32 {
         self.groups
             .iter()
-            .fold(0, |n, g| g.min_workers.saturating_add(n))
+            .map(|group| group.min_workers)
+            .fold(0, u32::saturating_add)
     }
 
     /// Thousandths of GPUs at the job's minimum size.
     pub fn min_milligpu(&self) -> u64 {
-        let groups = self.groups.iter();
-        groups
-            .map(|g| u64::from(g.min_workers) * g.resources.charged_milligpu())
+        self.groups
+            .iter()
+            .map(|group| u64::from(group.min_workers) * group.resources.charged_milligpu())
             .fold(0, u64::saturating_add)
     }
 
     /// Bytes of free text, which is what makes a spec large.
     pub fn text_bytes(&self) -> usize {
-        let map_bytes =
-            |m: &BTreeMap<String, String>| m.iter().map(|(k, v)| k.len() + v.len()).sum::<usize>();
-        let groups: usize = self
-            .groups
-            .iter()
-            .map(|g| {
-                let types: usize = g.resources.gpu_types.iter().map(String::len).sum();
-                let nodes = g.nodes.iter().chain(&g.exclude_nodes);
-                let nodes: usize = nodes.map(String::len).sum();
-                let command = g.command.iter().map(String::len).sum::<usize>();
-                let role = g.role.as_deref().map_or(0, crate::RoleSpec::text_bytes);
-                command + map_bytes(&g.node_labels) + types + nodes + role
-            })
-            .sum();
-        groups
+        let origin = self.origin.as_deref();
+        self.groups.iter().map(GroupSpec::text_bytes).sum::<usize>()
             + map_bytes(&self.env)
-            + self
-                .labels
-                .iter()
-                .map(|(k, v)| k.len() + v.len())
-                .sum::<usize>()
+            + map_bytes(&self.labels)
             + self.work_dir.len()
-            + self.checkpoint.dir.len()
-            + self
-                .checkpoint
-                .resume
-                .iter()
-                .map(|word| word.len() + 1)
-                .sum::<usize>()
+            + self.checkpoint.text_bytes()
             + self.starts.workflow.len()
             + self.setup.as_deref().map_or(0, JobEnvironment::text_bytes)
             + self.array.as_deref().map_or(0, ArraySpec::text_bytes)
-            + self
-                .origin
-                .as_ref()
-                .map_or(0, |origin| origin.directory.len())
-            + self
-                .checkpoint
-                .watch
-                .as_ref()
-                .map_or(0, |w| w.pattern.len() + w.complete.len())
+            + origin.map_or(0, |origin| origin.directory.len())
     }
+}
+
+impl GroupSpec {
+    fn text_bytes(&self) -> usize {
+        let list_bytes = |list: &[String]| list.iter().map(String::len).sum::<usize>();
+        list_bytes(&self.command)
+            + list_bytes(&self.resources.gpu_types)
+            + list_bytes(&self.nodes)
+            + list_bytes(&self.exclude_nodes)
+            + map_bytes(&self.node_labels)
+            + self.role.as_deref().map_or(0, RoleSpec::text_bytes)
+    }
+}
+
+impl CheckpointSpec {
+    fn text_bytes(&self) -> usize {
+        let watch = self.watch.as_deref();
+        self.dir.len()
+            + self.resume.iter().map(|word| word.len() + 1).sum::<usize>()
+            + watch.map_or(0, |watch| watch.pattern.len() + watch.complete.len())
+    }
+}
+
+/// The total length of a map's keys and values.
+pub(crate) fn map_bytes<'a>(map: impl IntoIterator<Item = (&'a String, &'a String)>) -> usize {
+    map.into_iter()
+        .map(|(key, value)| key.len() + value.len())
+        .sum()
 }

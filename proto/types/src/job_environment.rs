@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::job_inputs::{MAX_SOURCE_BYTES, is_sha256};
 use crate::output_pattern::OutputPlaceholders;
-use crate::secret::variable_name_error;
-use crate::{AgentCapabilities, ContainerImage, JobSpec, UnixAccount, ValidationError};
+use crate::secret::validate_variable_name;
+use crate::validation::ErrorList;
+use crate::{AgentCapabilities, ContainerImage, GroupSpec, JobSpec, UnixAccount, ValidationError};
 
 /// The cluster version that introduced `JobEnvironment`.
 pub const SETUP_SINCE: u32 = 7;
@@ -58,6 +59,7 @@ impl JobEnvironment {
     }
 
     pub fn required_capabilities(&self) -> AgentCapabilities {
+        // Every setting other than the account needs the `files` capability.
         let only_account = Self {
             account: self.account.clone(),
             ..Self::default()
@@ -78,7 +80,9 @@ impl JobEnvironment {
         let mut texts = vec![&self.output, &self.error];
         texts.extend(self.download.iter().chain(self.secret_names()));
         texts.extend(self.datasets.keys().chain(self.datasets.values()));
-        texts.extend(self.upload.iter().map(|upload| &upload.directory));
+        if let Some(upload) = &self.upload {
+            texts.push(&upload.directory);
+        }
         if let Some(image) = &self.image {
             texts.push(&image.source);
             texts.extend(image.mounts.iter().flat_map(|m| [&m.source, &m.target]));
@@ -92,48 +96,44 @@ impl JobEnvironment {
         has_placeholders: bool,
         errors: &mut Vec<ValidationError>,
     ) {
+        let mounts = self.image.as_ref().map_or(0, |image| image.mounts.len());
         for (field, count) in [
             ("download", self.download.len()),
             ("datasets", self.datasets.len()),
             ("secrets", self.secret_names().count()),
-            (
-                "mounts",
-                self.image.as_ref().map_or(0, |image| image.mounts.len()),
-            ),
+            ("mounts", mounts),
         ] {
             if count > MAX_SETUP_ITEMS {
                 let hint = format!("at most {MAX_SETUP_ITEMS}");
-                return errors.push(ValidationError::new(field, format!("{count} items"), hint));
+                errors.reject(field, format!("{count} items"), hint);
+                return;
             }
         }
         self.validate_files(spec, errors);
         self.validate_secrets(spec, errors);
         for (name, source) in &self.datasets {
-            errors.extend(variable_name_error("datasets", name));
+            validate_variable_name("datasets", name, errors);
             let is_url =
                 source.starts_with(|c: char| c.is_ascii_alphabetic()) && source.contains("://");
             let is_templated = has_placeholders && source.starts_with(['{', '$']);
-            if !(source.starts_with('/') || is_url || is_templated)
+            let has_known_form = source.starts_with('/') || is_url || is_templated;
+            if !has_known_form
                 || source.len() > MAX_SOURCE_BYTES
                 || source.contains(char::is_control)
             {
                 let problem = format!("`{}` is no source", source.escape_debug());
                 let hint = format!("an absolute path or a URL of at most {MAX_SOURCE_BYTES} bytes");
-                errors.push(ValidationError::new(
-                    format!("datasets.{name}"),
-                    problem,
-                    hint,
-                ));
+                errors.reject(format!("datasets.{name}"), problem, hint);
             }
         }
         if let Some(image) = &self.image {
             image.errors(errors);
             if spec.start_now {
-                errors.push(ValidationError::new(
+                errors.reject(
                     "start_now",
                     "a job with an image waits for its import",
                     "drop one of them",
-                ));
+                );
             }
         }
     }
@@ -144,21 +144,18 @@ impl JobEnvironment {
             ("secret_files", &self.secret_files),
         ] {
             for name in names {
-                errors.extend(variable_name_error(field, name));
-                if spec.env.contains_key(name)
-                    || spec
-                        .groups
-                        .iter()
-                        .flat_map(crate::GroupSpec::env)
-                        .any(|(key, _)| key == name)
-                    || self.secret_names().filter(|other| *other == name).count() > 1
-                {
+                validate_variable_name(field, name, errors);
+                let mut group_env = spec.groups.iter().flat_map(GroupSpec::env);
+                let is_in_env =
+                    spec.env.contains_key(name) || group_env.any(|(key, _)| key == name);
+                let is_repeated = self.secret_names().filter(|other| *other == name).count() > 1;
+                if is_in_env || is_repeated {
                     let problem = format!("the variable `{}` is set twice", name.escape_debug());
-                    errors.push(ValidationError::new(
+                    errors.reject(
                         field,
                         problem,
                         "name it once in `env`, `secrets` and `secret_files`",
-                    ));
+                    );
                 }
             }
         }
@@ -169,48 +166,37 @@ impl JobEnvironment {
             if let Err(unknown) = OutputPlaceholders::default().fill(pattern) {
                 let problem = format!("`{}` is no placeholder", unknown.escape_debug());
                 let hint = "%j job, %x name, %u user, %A array, %a index, %t rank, %N node, %n its number, %r restarts, %% for %";
-                errors.push(ValidationError::new(field, problem, hint));
+                errors.reject(field, problem, hint);
             } else if pattern.ends_with('/') || pattern.contains('\0') {
-                errors.push(ValidationError::new(
-                    field,
-                    "names no file",
-                    "such as \"logs/%x-%j.txt\"",
-                ));
+                errors.reject(field, "names no file", "such as \"logs/%x-%j.txt\"");
             }
         }
         for pattern in &self.download {
-            if pattern.is_empty()
-                || pattern.starts_with('/')
-                || pattern.split('/').any(|part| part == "..")
-            {
+            let leaves_directory =
+                pattern.starts_with('/') || pattern.split('/').any(|part| part == "..");
+            if pattern.is_empty() || leaves_directory {
                 let problem = format!(
                     "`{}` is not below the working directory",
                     pattern.escape_debug()
                 );
-                errors.push(ValidationError::new(
-                    "download",
-                    problem,
-                    "such as \"out/**\"",
-                ));
+                errors.reject("download", problem, "such as \"out/**\"");
             }
         }
         let Some(upload) = &self.upload else { return };
         if !spec.work_dir.is_empty() {
-            errors.push(ValidationError::new(
+            errors.reject(
                 "work_dir",
                 "tasks start in the directory of `upload`",
                 "drop one of them",
-            ));
+            );
         }
-        if [&upload.index, &upload.sha256]
-            .iter()
-            .any(|hash| !hash.is_empty() && !is_sha256(hash))
-        {
-            errors.push(ValidationError::new(
+        let is_malformed = |hash: &str| !hash.is_empty() && !is_sha256(hash);
+        if is_malformed(&upload.index) || is_malformed(&upload.sha256) {
+            errors.reject(
                 "upload",
                 "a hash is no SHA-256",
                 "64 hexadecimal digits in lower case",
-            ));
+            );
         }
     }
 }

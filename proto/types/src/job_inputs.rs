@@ -1,5 +1,7 @@
 //! Job inputs that nodes cache: uploads, images and datasets.
 
+use std::fmt::Write;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{JobId, UnixAccount};
@@ -48,9 +50,10 @@ pub fn is_sha256(text: &str) -> bool {
 
 /// Encodes bytes as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::new(), |mut text, byte| {
+    let mut text = String::new();
+    for byte in bytes {
+        // Writing to a `String` cannot fail.
         let _ = write!(text, "{byte:02x}");
-        text
-    })
+    }
+    text
 }

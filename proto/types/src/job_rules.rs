@@ -3,9 +3,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::job::STEP_PLACEHOLDER;
+use crate::job_environment::SETUP_SINCE;
+use crate::pods::JobPods;
+use crate::validation::ErrorList;
 use crate::{
-    Epoch, GroupSpec, IndexRanges, JobAmendment, JobId, JobSpec, PendingJobUpdate, SignalTarget,
-    StepExit, StepRecord, ValidationError,
+    Epoch, GroupSpec, IndexRanges, JobAmendment, JobId, JobSpec, JobUpdate, PendingJobUpdate,
+    SignalTarget, StepExit, StepRecord, ValidationError,
 };
 
 /// Maximum number of dependencies per job.
@@ -13,10 +17,12 @@ pub const MAX_DEPENDENCIES: usize = 1_024;
 
 /// The cluster version that introduced start rules, task rules, placement rules and arrays.
 const RULES_SINCE: u32 = 6;
-/// The cluster version of release 0.3.0, which gates all that is new since 0.2.0: job templates, workflows, queue limits,
-/// usage, services, metrics, notifications, resizing, batch jobs, revisions and pods. Versions 8 to 14 are [`crate::unreleased`].
+/// The cluster version of release 0.3.0, which gates all that is new since 0.2.0: job templates, workflows, queue
+/// limits, usage, services, metrics, notifications, resizing, batch jobs, revisions and pods. Versions 8 to 14 are
+/// [`crate::unreleased`].
 pub const RELEASE_0_3: u32 = 15;
-/// The cluster version that brought the scheduling guarantees, changes that wait for a checkpoint, and one record for all steps.
+/// The cluster version that brought the scheduling guarantees, changes that wait for a checkpoint, and one record for
+/// all steps.
 pub const GUARANTEES_SINCE: u32 = 16;
 /// The cluster version from which masters keep a job's original request, and resolve its queues when they plan. It also
 /// introduced atomic updates, roles with their own launcher and world, hardware warnings, node reboot and removal,
@@ -26,21 +32,35 @@ pub const REQUESTS_SINCE: u32 = 17;
 pub const RELEASE_0_5: u32 = 18;
 
 impl JobSpec {
+    /// True if the spec uses a setting of [`REQUESTS_SINCE`].
+    fn needs_requests(&self) -> bool {
+        let service = self.service.as_deref();
+        let batch = self.batch.as_deref();
+        let has_counted_resources = |group: &GroupSpec| !group.resources.counted.is_empty();
+        self.has_roles()
+            || self.restart.change_gpu_type
+            || self.authorization.is_some()
+            || self.pods.as_deref().is_some_and(JobPods::needs_workloads)
+            || self.groups.iter().any(has_counted_resources)
+            || service.is_some_and(|service| service.max_concurrency.is_some())
+            || batch.is_some_and(|batch| batch.deadline_ms > 0 || !batch.input.is_empty())
+    }
+
+    /// True if the spec uses a setting of [`GUARANTEES_SINCE`].
     fn needs_guarantees(&self) -> bool {
+        let mentions_step = |word: &String| word.contains(STEP_PLACEHOLDER);
         self.preemptible.is_some()
             || self.groups.iter().any(|group| !group.sizes.is_empty())
             || self.checkpoint.inherits.is_some()
-            || self
-                .checkpoint
-                .resume
-                .iter()
-                .any(|word| word.contains(crate::job::STEP_PLACEHOLDER))
+            || self.checkpoint.resume.iter().any(mentions_step)
     }
 
     /// True if the spec uses a setting of [`RELEASE_0_3`] other than origin and dashboard, which older masters accept
     /// in another form.
     pub fn needs_release_0_3(&self) -> bool {
         let is_templated = |path: &str| !path.is_empty() && !path.starts_with('/');
+        let has_layout = |group: &GroupSpec| group.layout.is_some() || group.resources.per_node > 0;
+        let array = self.array.as_deref();
         self.pods.is_some()
             || self.starts.one_of
             || self.starts.delay_ms > 0
@@ -58,14 +78,8 @@ impl JobSpec {
             || !self.checkpoint.resume.is_empty()
             || is_templated(&self.work_dir)
             || is_templated(&self.checkpoint.dir)
-            || self
-                .groups
-                .iter()
-                .any(|group| group.layout.is_some() || group.resources.per_node > 0)
-            || self
-                .array
-                .as_ref()
-                .is_some_and(|array| array.max_failures > 0 || array.part_of.is_some())
+            || self.groups.iter().any(has_layout)
+            || array.is_some_and(|array| array.max_failures > 0 || array.part_of.is_some())
             || self
                 .dataset_sources()
                 .any(|source| source.starts_with(['{', '$']))
@@ -87,47 +101,19 @@ impl JobSpec {
     /// The first cluster version that supports everything in this spec. Older masters would ignore the newer settings.
     pub fn min_cluster_version(&self) -> u32 {
         if self.has_slices() {
-            return RELEASE_0_5;
-        }
-        let is_limited = self
-            .service
-            .as_ref()
-            .is_some_and(|spec| spec.max_concurrency.is_some());
-        if self.has_roles()
-            || self.restart.change_gpu_type
-            || is_limited
-            || self
-                .pods
-                .as_ref()
-                .is_some_and(|pods| pods.needs_workloads())
-            || self.authorization.is_some()
-        {
-            return REQUESTS_SINCE;
-        }
-        if self
-            .groups
-            .iter()
-            .any(|group| !group.resources.counted.is_empty())
-        {
-            return REQUESTS_SINCE;
-        }
-        if self
-            .batch
-            .as_ref()
-            .is_some_and(|batch| batch.deadline_ms > 0 || !batch.input.is_empty())
-        {
-            return REQUESTS_SINCE;
-        }
-        if self.needs_guarantees() {
-            return GUARANTEES_SINCE;
-        }
-        if self.needs_release_0_3() || self.origin.is_some() || self.dashboard.is_some() {
-            return RELEASE_0_3;
-        }
-        match (&self.setup, self.has_rules()) {
-            (Some(_), _) => crate::job_environment::SETUP_SINCE,
-            (None, true) => RULES_SINCE,
-            (None, false) => 1,
+            RELEASE_0_5
+        } else if self.needs_requests() {
+            REQUESTS_SINCE
+        } else if self.needs_guarantees() {
+            GUARANTEES_SINCE
+        } else if self.needs_release_0_3() || self.origin.is_some() || self.dashboard.is_some() {
+            RELEASE_0_3
+        } else if self.setup.is_some() {
+            SETUP_SINCE
+        } else if self.has_rules() {
+            RULES_SINCE
+        } else {
+            1
         }
     }
 }
@@ -190,7 +176,7 @@ pub enum UnmetDependencyAction {
 }
 
 impl DependencyKind {
-    /// All kinds with their names.
+    /// All kinds with their names, in declaration order.
     pub const ALL: [(&'static str, DependencyKind); 5] = [
         ("ok", DependencyKind::Ok),
         ("any", DependencyKind::Any),
@@ -201,8 +187,8 @@ impl DependencyKind {
 
     /// The name used in job files.
     pub fn name(self) -> &'static str {
-        let entry = Self::ALL.into_iter().find(|(_, when)| *when == self);
-        entry.map_or("", |(name, _)| name)
+        let (name, _) = Self::ALL[self as usize];
+        name
     }
 }
 
@@ -243,7 +229,7 @@ pub enum JobChange {
     /// Changes a pending job's dependencies, queue or similar settings.
     Revise(Box<PendingJobUpdate>),
     /// Several settings at once. `Limit`, `TimeLimit`, `Amend` and `Revise` are updates with one part.
-    Update(Box<crate::JobUpdate>),
+    Update(Box<JobUpdate>),
     /// A change whose caller the masters have verified to be an admin.
     ByAdmin(AdminChange),
 }
@@ -342,7 +328,7 @@ pub enum TopologyScope {
 }
 
 impl TopologyScope {
-    /// All scopes with their names.
+    /// All scopes with their names, in declaration order.
     pub const ALL: [(&'static str, TopologyScope); 5] = [
         ("node", TopologyScope::Node),
         ("nvlink", TopologyScope::Nvlink),
@@ -353,8 +339,8 @@ impl TopologyScope {
 
     /// The name used in job files.
     pub fn name(self) -> &'static str {
-        let entry = Self::ALL.into_iter().find(|(_, within)| *within == self);
-        entry.map_or("", |(name, _)| name)
+        let (name, _) = Self::ALL[self as usize];
+        name
     }
 }
 
@@ -362,29 +348,16 @@ impl StartRules {
     pub(crate) fn errors(&self, has_array: bool, errors: &mut Vec<ValidationError>) {
         if self.after.len() > MAX_DEPENDENCIES {
             let problem = format!("{} jobs", self.after.len());
-            errors.push(ValidationError::new(
-                "after",
-                problem,
-                format!("at most {MAX_DEPENDENCIES}"),
-            ));
+            errors.reject("after", problem, format!("at most {MAX_DEPENDENCIES}"));
         }
-        if !has_array && self.after.iter().any(|d| d.when == DependencyKind::Each) {
+        let has_each = self.after.iter().any(|d| d.when == DependencyKind::Each);
+        if has_each && !has_array {
             let problem = "`each` is for the elements of an array, and this job is none";
-            errors.push(ValidationError::new(
-                "after",
-                problem,
-                "use `ok`, or add `array`",
-            ));
+            errors.reject("after", problem, "use `ok`, or add `array`");
         }
-        if self.one_of
-            && (self.one_at_a_time || self.after.iter().any(|d| d.when == DependencyKind::Each))
-        {
+        if self.one_of && (self.one_at_a_time || has_each) {
             let problem = "goes with neither `each` nor `one_at_a_time`";
-            errors.push(ValidationError::new(
-                "after_one_of",
-                problem,
-                "drop one of them",
-            ));
+            errors.reject("after_one_of", problem, "drop one of them");
         }
     }
 }

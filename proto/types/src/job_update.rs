@@ -25,20 +25,20 @@ impl JobUpdate {
     /// Builds an update, omitting parts that change nothing.
     pub fn new(amendment: JobAmendment, revision: PendingJobUpdate) -> Self {
         Self {
-            amendment: Some(amendment).filter(|amendment| *amendment != JobAmendment::default()),
-            revision: Some(revision).filter(|revision| *revision != PendingJobUpdate::default()),
+            amendment: (amendment != JobAmendment::default()).then_some(amendment),
+            revision: (revision != PendingJobUpdate::default()).then_some(revision),
             ..Self::default()
         }
     }
 
     /// Applies the update to `spec`, without resolving its queues.
     pub fn apply(&self, spec: &mut JobSpec) {
-        self.amendment
-            .iter()
-            .for_each(|amendment| amendment.apply(spec));
-        self.revision
-            .iter()
-            .for_each(|revision| revision.apply(spec));
+        if let Some(amendment) = &self.amendment {
+            amendment.apply(spec);
+        }
+        if let Some(revision) = &self.revision {
+            revision.apply(spec);
+        }
         if let Some(limit_ms) = self.time_limit_ms {
             spec.time_limit_ms = limit_ms;
             if let Some(requested) = &mut spec.requested {
@@ -48,7 +48,8 @@ impl JobUpdate {
     }
 }
 
-/// A time limit as users give it, in milliseconds. Clients work out the total, so that a repeated call adds nothing twice.
+/// A time limit as users give it, in milliseconds. Clients work out the total, so that a repeated call adds nothing
+/// twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewTimeLimit {
     /// Replaces the limit; 0 means unlimited.
@@ -64,6 +65,7 @@ impl NewTimeLimit {
             Self::Total(ms) => Some(ms),
             _ if current_ms == 0 => None,
             Self::Increase(ms) => Some(current_ms.saturating_add(ms)),
+            // Stop at 1, since 0 would lift the limit.
             Self::Decrease(ms) => Some(current_ms.saturating_sub(ms).max(1)),
         }
     }
@@ -79,7 +81,8 @@ impl JobChange {
             Self::Revise(revision) => update.revision = Some(PendingJobUpdate::clone(revision)),
             Self::Limit(limit) => update.array_limit = Some(*limit),
             Self::TimeLimit { limit_ms, by_admin } => {
-                (update.time_limit_ms, update.by_admin) = (Some(*limit_ms), *by_admin)
+                update.time_limit_ms = Some(*limit_ms);
+                update.by_admin = *by_admin;
             }
             _ => return None,
         }
@@ -135,48 +138,48 @@ impl PendingJobUpdate {
             spec.starts.one_of = after.one_of;
             spec.starts.delay_ms = after.delay_ms;
         }
-        spec.starts.begin_ms = self.begin_ms.unwrap_or(spec.starts.begin_ms);
+        if let Some(begin_ms) = self.begin_ms {
+            spec.starts.begin_ms = begin_ms;
+        }
         if let Some(groups) = &self.unix_groups {
-            Arc::make_mut(spec.authorization.get_or_insert_default())
-                .groups
-                .clone_from(groups);
+            let authorization = Arc::make_mut(spec.authorization.get_or_insert_default());
+            authorization.groups.clone_from(groups);
         }
         if let Some(account) = &self.account {
-            Arc::make_mut(spec.accounting.get_or_insert_default())
-                .account
-                .clone_from(account);
+            spec.accounting_mut().account.clone_from(account);
         }
         if let Some(qos) = &self.qos {
-            Arc::make_mut(spec.accounting.get_or_insert_default())
-                .qos
-                .clone_from(qos);
+            spec.accounting_mut().qos.clone_from(qos);
         }
         if let Some(queue) = &self.queue {
-            spec.queue.clone_from(queue);
-            spec.components_mut()
-                .iter_mut()
-                .for_each(|component| component.queue.clear());
-            if let Some(requested) = spec.requested.as_mut().map(Arc::make_mut) {
-                requested.queue.clone_from(queue);
-                requested
-                    .groups
-                    .iter_mut()
-                    .for_each(|group| group.queue.clear());
-                if spec.has_several_queues() || !self.other_queues.is_empty() {
-                    Arc::make_mut(spec.accounting.get_or_insert_default())
-                        .other_queues
-                        .clone_from(&self.other_queues);
-                }
-            }
+            move_to_queue(spec, queue, &self.other_queues);
         }
         if let Some(nodes) = &self.exclude_nodes {
-            spec.groups
-                .iter_mut()
-                .for_each(|group| group.exclude_nodes.clone_from(nodes));
+            for group in &mut spec.groups {
+                group.exclude_nodes.clone_from(nodes);
+            }
         }
         if let Some(admitted) = &self.admitted {
             copy_admitted_fields(spec, admitted);
         }
+    }
+}
+
+/// Moves the whole job, including components that had queues of their own.
+fn move_to_queue(spec: &mut JobSpec, queue: &str, other_queues: &[String]) {
+    spec.queue = queue.to_owned();
+    for component in spec.components_mut() {
+        component.queue.clear();
+    }
+    let Some(requested) = spec.requested.as_mut().map(Arc::make_mut) else {
+        return;
+    };
+    requested.queue = queue.to_owned();
+    for group in &mut requested.groups {
+        group.queue.clear();
+    }
+    if spec.has_several_queues() || !other_queues.is_empty() {
+        spec.accounting_mut().other_queues = other_queues.to_vec();
     }
 }
 

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::metric_series::MetricValue;
 use crate::{
-    ArrayElement, Attempt, CheckpointLocations, CheckpointRecord, FinalOutcome, JobDependency,
-    JobId, JobSpec, JobState, NodeId, PastAttempt,
+    ArrayElement, Attempt, CheckpointLocations, CheckpointRecord, FinalOutcome, IndexRanges,
+    JobDependency, JobId, JobSpec, JobState, NodeId, PastAttempt, ServiceView, StepRecord,
 };
 
 /// Maximum number of jobs or events in one page of a response.
@@ -64,7 +65,8 @@ impl JobFilter {
     }
 }
 
-/// The usual table columns of a pending job with one group and one queue, outside any array or service. All users may see them.
+/// The usual table columns of a pending job with one group and one queue, outside any array or service. All users may
+/// see them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobBrief {
     pub id: u64,
@@ -171,13 +173,13 @@ pub struct JobView {
     pub parameters: BTreeMap<String, String>,
     /// Replica status, if the job is a service.
     #[serde(default)]
-    pub service: Option<Box<crate::ServiceView>>,
+    pub service: Option<Box<ServiceView>>,
     /// The parent service, if the job is a replica.
     #[serde(default)]
     pub replica_of: Option<JobId>,
     /// The newest value of each reported metric.
     #[serde(default, rename = "figures")]
-    pub metrics: BTreeMap<String, crate::metric_series::MetricValue>,
+    pub metrics: BTreeMap<String, MetricValue>,
     /// The policy's estimate of the start time.
     #[serde(default)]
     pub expected: Option<ExpectedStart>,
@@ -186,7 +188,7 @@ pub struct JobView {
     pub borrowed_milligpu: u64,
     /// The most recent steps, oldest first.
     #[serde(default)]
-    pub steps: Vec<crate::StepRecord>,
+    pub steps: Vec<StepRecord>,
     /// The user who cancelled the job. Recorded only for batch jobs.
     #[serde(default)]
     pub cancelled_by: String,
@@ -201,6 +203,7 @@ pub struct JobView {
 impl JobView {
     /// A pending job with all other fields empty.
     pub fn new(id: JobId, spec: Arc<JobSpec>) -> Self {
+        // `..Self::default()` would allocate a spec only to drop it.
         Self {
             id,
             spec,
@@ -253,7 +256,7 @@ pub struct ArrayView {
     pub jobs: u32,
     /// Positions of cancelled elements that have not become jobs.
     #[serde(default)]
-    pub skipped: crate::IndexRanges,
+    pub skipped: IndexRanges,
 }
 
 /// An estimated start time, with the error that such estimates have had on this cluster.

@@ -4,10 +4,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::job::validate_name;
-use crate::{JobSpec, ValidationError};
+use crate::validation::ErrorList;
+use crate::{GroupSpec, JobSpec, ValidationError};
 
 /// Maximum total size of a launcher's scripts.
 pub const MAX_TEMPLATE_BYTES: usize = 24 * 1024;
+const HEAD_GROUP: &str = "head";
 
 /// A launcher's template at the time of submission. Its scripts are for bash; an empty script is skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,22 +62,14 @@ impl LauncherSpec {
         if bytes > MAX_TEMPLATE_BYTES {
             let problem = format!("its texts take {bytes} bytes");
             let hint = format!("at most {MAX_TEMPLATE_BYTES}; put long scripts into files");
-            errors.push(ValidationError::new("launcher", problem, hint));
+            errors.reject("launcher", problem, hint);
         }
         if texts().any(|text| text.contains('\0')) {
-            errors.push(ValidationError::new(
-                "launcher",
-                "contains a NUL byte",
-                "remove it",
-            ));
+            errors.reject("launcher", "contains a NUL byte", "remove it");
         }
         if !self.has_head() && (!self.each.is_empty() || !self.ready.is_empty()) {
             let problem = "`each` and `ready` belong to `first`, which is not there";
-            errors.push(ValidationError::new(
-                "launcher",
-                problem,
-                "add `first`, or drop them",
-            ));
+            errors.reject("launcher", problem, "add `first`, or drop them");
         }
     }
 
@@ -85,16 +79,18 @@ impl LauncherSpec {
         if !self.has_head() {
             return;
         }
-        if let Some(head) = spec.groups.first().filter(|head| head.max_workers > 1) {
+        if let Some(head) = spec.groups.first()
+            && head.max_workers > 1
+        {
             let problem = format!("{} to {} workers", head.min_workers, head.max_workers);
             let hint = "the first group has one worker, on which the command runs";
-            errors.push(ValidationError::new("groups[0].workers", problem, hint));
+            errors.reject("groups[0].workers", problem, hint);
         }
         for (index, group) in spec.groups.iter().enumerate().skip(1) {
             if !group.command.is_empty() && !group.has_own_world() {
                 let field = format!("groups[{index}].command");
                 let hint = "drop it: the launcher says what the other groups run";
-                errors.push(ValidationError::new(field, "given beside `launcher`", hint));
+                errors.reject(field, "given beside `launcher`", hint);
             }
         }
     }
@@ -114,24 +110,13 @@ impl JobSpec {
         if let [head] = self.groups.as_mut_slice()
             && (1..=head.max_workers).contains(&head.min_workers)
         {
-            let mut others = head.clone();
-            "head".clone_into(&mut head.name);
+            let whole = head.clone();
+            head.name = HEAD_GROUP.to_owned();
             head.min_workers = 1;
             head.max_workers = 1;
             head.sizes.clear();
-            if others.max_workers > 1 {
-                if others.name == head.name {
-                    "worker".clone_into(&mut others.name);
-                }
-                others.min_workers = (others.min_workers - 1).max(1);
-                others.max_workers -= 1;
-                others.sizes.retain(|size| *size > 1);
-                others.sizes.iter_mut().for_each(|size| *size -= 1);
-                others.min_workers = others
-                    .min_workers
-                    .max(others.sizes.first().copied().unwrap_or(0));
-                others.command.clear();
-                self.groups.push(others);
+            if whole.max_workers > 1 {
+                self.groups.push(without_head(whole));
             }
         }
         if let Some(head) = self.groups.first_mut() {
@@ -140,4 +125,20 @@ impl JobSpec {
             self.ends_with.get_or_insert_with(|| head.name.clone());
         }
     }
+}
+
+/// The workers that remain of a group once its first has become the head.
+fn without_head(mut group: GroupSpec) -> GroupSpec {
+    if group.name == HEAD_GROUP {
+        group.name = "worker".to_owned();
+    }
+    group.sizes.retain(|size| *size > 1);
+    for size in &mut group.sizes {
+        *size -= 1;
+    }
+    let smallest = group.sizes.first().copied().unwrap_or(1);
+    group.min_workers = (group.min_workers - 1).max(smallest);
+    group.max_workers -= 1;
+    group.command.clear();
+    group
 }

@@ -3,9 +3,12 @@
 //! The leader turns a layout into one worker per node, which holds all of the job's resources there. Steps then start
 //! the tasks.
 
+use std::ops::RangeInclusive;
+
 use serde::{Deserialize, Serialize};
 
 use crate::job::{MAX_ITEMS, MAX_WORKERS};
+use crate::validation::ErrorList;
 use crate::{NodeAttributes, ValidationError, gpu_model};
 
 pub const MAX_LAYOUT_TASKS: u32 = 1 << 20;
@@ -58,18 +61,17 @@ impl SlurmLayout {
     /// The total number of tasks on `nodes` nodes, if the layout specifies or implies one.
     pub fn tasks_on(&self, nodes: u32) -> Option<u32> {
         let gpus = self.gpus.max(self.gpus_per_node.saturating_mul(nodes));
-        [
+        let by_precedence = [
             self.tasks,
             self.tasks_per_gpu.saturating_mul(gpus),
             self.tasks_per_node.saturating_mul(nodes),
             gpus.checked_div(self.gpus_per_task).unwrap_or(0),
-        ]
-        .into_iter()
-        .find(|tasks| *tasks > 0)
+        ];
+        by_precedence.into_iter().find(|tasks| *tasks > 0)
     }
 
     /// The acceptable numbers of nodes.
-    pub fn node_counts(&self) -> std::ops::RangeInclusive<u32> {
+    pub fn node_counts(&self) -> RangeInclusive<u32> {
         let by_tasks = match self.tasks_per_node {
             0 => 1,
             per_node => self.tasks.div_ceil(per_node),
@@ -79,6 +81,7 @@ impl SlurmLayout {
             per_node => self.gpus.div_ceil(per_node),
         };
         let min = self.nodes.max(by_tasks).max(by_gpus).max(1);
+        // Without a node count, the job may spread to one task, or else one GPU, per node.
         let max = match (self.nodes, self.tasks) {
             (0, 0) => self.gpus,
             (0, tasks) => tasks,
@@ -152,16 +155,13 @@ impl SlurmLayout {
 
     pub(crate) fn errors(&self, path: &str, errors: &mut Vec<ValidationError>) {
         let mut reject = |key: &str, problem: String, hint: &str| {
-            errors.push(ValidationError::new(
-                format!("{path}.layout.{key}"),
-                problem,
-                hint,
-            ));
+            errors.reject(format!("{path}.layout.{key}"), problem, hint);
         };
         let min_nodes = *self.node_counts().start();
         if min_nodes > MAX_WORKERS {
             let hint = format!("at most {MAX_WORKERS}");
-            return reject("nodes", format!("{min_nodes} nodes"), &hint);
+            reject("nodes", format!("{min_nodes} nodes"), &hint);
+            return;
         }
         if self.max_nodes > 0 && self.max_nodes < self.nodes {
             let problem = format!("{} is less than {}", self.max_nodes, self.nodes);
@@ -199,7 +199,10 @@ impl SlurmLayout {
 
 /// Distributes tasks evenly over nodes; the first nodes get the remainder.
 pub fn spread(tasks: u32, nodes: u32) -> impl Iterator<Item = u32> {
-    (0..nodes).map(move |node| tasks / nodes + u32::from(node < tasks % nodes))
+    (0..nodes).map(move |node| {
+        let extra = if node < tasks % nodes { 1 } else { 0 };
+        tasks / nodes + extra
+    })
 }
 
 /// True if `any_of` is empty, or the node has all features of one alternative.
@@ -221,6 +224,7 @@ mod tests {
     #[test]
     fn layouts_resolve_to_node_counts_and_shares() {
         type Change = fn(&mut SlurmLayout);
+        // Columns: the layout; its node counts; (CPUs, GPUs, memory) per node at the smallest count.
         let rows: [(Change, _, _); 8] = [
             (|_| {}, 1..=1, (1, 0, 0)),
             (|l| (l.tasks, l.cpus_per_task) = (3, 2), 1..=3, (6, 0, 0)),

@@ -6,7 +6,8 @@ use std::ops::{Index, IndexMut};
 
 use serde::{Deserialize, Serialize};
 
-use crate::JobId;
+use crate::gateway::KeyUsage;
+use crate::{JobId, MeasuredUsage};
 
 /// How GPU time was spent. Append-only: the state and the history store one amount per class, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,7 +91,7 @@ pub struct GoodputReport {
     pub others: GoodputLedger,
     /// Requests to services by API key, busiest first.
     #[serde(default)]
-    pub keys: Vec<crate::gateway::KeyUsage>,
+    pub keys: Vec<KeyUsage>,
 }
 
 /// The GPU time of one user in one queue.
@@ -102,7 +103,7 @@ pub struct GoodputRow {
     pub classes: GoodputLedger,
     /// Measured resource usage in the same period.
     #[serde(default)]
-    pub usage: crate::MeasuredUsage,
+    pub usage: MeasuredUsage,
 }
 
 impl GoodputLedger {

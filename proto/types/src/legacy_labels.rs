@@ -3,20 +3,23 @@
 //! Binaries of that release still send and expect those labels. So incoming labels are converted to fields, and
 //! outgoing specs carry both forms. New settings are plain fields.
 
+use std::ops::RangeInclusive;
+
 use crate::units::exact_duration;
+use crate::validation::ErrorList;
 use crate::{JobSpec, LostNodePolicy, ValidationError};
 
 /// Labels with this prefix are reserved for the scheduler.
 const RESERVED_PREFIX: &str = "berth.";
 /// The label that older binaries use instead of [`JobSpec::dashboard`].
 pub const DASHBOARD_LABEL: &str = "dashboard";
+const HOUR_MS: u64 = 3_600_000;
 
 struct LegacySetting {
     label: &'static str,
     /// The key in the job file.
     key: &'static str,
-    /// Smallest and largest value.
-    range: (u64, u64),
+    range: RangeInclusive<u64>,
     get: fn(&JobSpec) -> Option<u64>,
     set: fn(&mut JobSpec, u64),
 }
@@ -25,42 +28,42 @@ const SETTINGS: &[LegacySetting] = &[
     LegacySetting {
         label: "berth.checkpoint-copies",
         key: "checkpoint.copies",
-        range: (0, 3),
+        range: 0..=3,
         get: |spec| spec.checkpoint.copies.map(u64::from),
         set: |spec, value| spec.checkpoint.copies = u32::try_from(value).ok(),
     },
     LegacySetting {
         label: "berth.checkpoint-every-ms",
         key: "checkpoint.every",
-        range: (1_000, 30 * 24 * 3_600_000),
+        range: 1_000..=30 * 24 * HOUR_MS,
         get: |spec| spec.checkpoint.every_ms,
         set: |spec, value| spec.checkpoint.every_ms = Some(value),
     },
     LegacySetting {
         label: "berth.checkpoint-grace-ms",
         key: "checkpoint.grace",
-        range: (0, 3_600_000),
+        range: 0..=HOUR_MS,
         get: |spec| spec.checkpoint.grace_ms,
         set: |spec, value| spec.checkpoint.grace_ms = Some(value),
     },
     LegacySetting {
         label: "berth.cure-slow",
         key: "restart.cure_slow",
-        range: (0, 1),
+        range: 0..=1,
         get: |spec| spec.restart.cure_slow.map(u64::from),
         set: |spec, value| spec.restart.cure_slow = Some(value != 0),
     },
     LegacySetting {
         label: "berth.hang-timeout-ms",
         key: "restart.hang_timeout",
-        range: (1_000, 7 * 24 * 3_600_000),
+        range: 1_000..=7 * 24 * HOUR_MS,
         get: |spec| spec.restart.hang_timeout_ms,
         set: |spec, value| spec.restart.hang_timeout_ms = Some(value),
     },
     LegacySetting {
         label: "berth.speculation",
         key: "speculation",
-        range: (0, 1),
+        range: 0..=1,
         get: |spec| spec.speculation.map(u64::from),
         set: |spec, value| spec.speculation = Some(value != 0),
     },
@@ -73,40 +76,37 @@ impl JobSpec {
         if self.dashboard.is_some() {
             self.labels.remove(DASHBOARD_LABEL);
         }
-        if !self
-            .labels
-            .keys()
-            .any(|label| label.starts_with(RESERVED_PREFIX))
-        {
+        let is_reserved = |label: &String| label.starts_with(RESERVED_PREFIX);
+        if !self.labels.keys().any(is_reserved) {
             return;
         }
         for setting in SETTINGS {
-            let value = self.labels.get(setting.label);
-            let value = value.and_then(|text| text.parse::<u64>().ok());
-            let (min, max) = setting.range;
-            let Some(value) = value.filter(|value| (min..=max).contains(value)) else {
-                continue;
-            };
-            self.labels.remove(setting.label);
-            if (setting.get)(self).is_none() {
-                (setting.set)(self, value);
+            if let Some(text) = self.labels.get(setting.label)
+                && let Ok(value) = text.parse::<u64>()
+                && setting.range.contains(&value)
+            {
+                self.labels.remove(setting.label);
+                if (setting.get)(self).is_none() {
+                    (setting.set)(self, value);
+                }
             }
         }
     }
 
     /// The job's labels, plus the settings that 0.1.0 expects as labels.
     pub fn labels_with_legacy(&self) -> impl Iterator<Item = (String, String)> + '_ {
-        let labels = self.labels.iter();
-        let labels = labels.map(|(label, text)| (label.clone(), text.clone()));
+        let labels = self
+            .labels
+            .iter()
+            .map(|(label, text)| (label.clone(), text.clone()));
         let dashboard = self
             .dashboard
             .map(|port| (DASHBOARD_LABEL.to_owned(), port.to_string()));
-        labels
-            .chain(dashboard)
-            .chain(SETTINGS.iter().filter_map(|setting| {
-                let value = (setting.get)(self)?;
-                Some((setting.label.to_owned(), value.to_string()))
-            }))
+        let settings = SETTINGS.iter().filter_map(|setting| {
+            let value = (setting.get)(self)?;
+            Some((setting.label.to_owned(), value.to_string()))
+        });
+        labels.chain(dashboard).chain(settings)
     }
 
     /// The dashboard's port, from the field or the legacy label.
@@ -123,35 +123,34 @@ impl JobSpec {
         let mut spec = self.clone();
         spec.labels = self.labels_with_legacy().collect();
         spec.speculation = None;
-        let checkpoint = &mut spec.checkpoint;
-        checkpoint.every_ms = None;
-        checkpoint.grace_ms = None;
-        checkpoint.copies = None;
+        spec.checkpoint.every_ms = None;
+        spec.checkpoint.grace_ms = None;
+        spec.checkpoint.copies = None;
         spec.restart.hang_timeout_ms = None;
         spec.restart.cure_slow = None;
         Some(spec)
     }
 
     pub(crate) fn validate_legacy_settings(&self, errors: &mut Vec<ValidationError>) {
-        let reserved = self
-            .labels
-            .iter()
-            .filter(|(l, _)| l.starts_with(RESERVED_PREFIX));
-        for (label, text) in reserved {
+        for (label, text) in &self.labels {
+            if !label.starts_with(RESERVED_PREFIX) {
+                continue;
+            }
+            // Migration has removed the valid settings, so any that remain are errors.
             match SETTINGS.iter().find(|setting| setting.label == label) {
                 Some(setting) => errors.push(setting.range_error(&text.escape_debug().to_string())),
                 None => {
                     let problem = format!("`{}` is no setting", label.escape_debug());
                     let hint =
                         format!("labels of your own must not begin with `{RESERVED_PREFIX}`");
-                    errors.push(ValidationError::new("labels", problem, hint));
+                    errors.reject("labels", problem, hint);
                 }
             }
         }
         for setting in SETTINGS {
-            let (min, max) = setting.range;
-            let value = (setting.get)(self);
-            if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
+            if let Some(value) = (setting.get)(self)
+                && !setting.range.contains(&value)
+            {
                 errors.push(setting.range_error(&value.to_string()));
             }
         }
@@ -164,31 +163,28 @@ impl JobSpec {
         if self.groups.iter().all(|group| group.gang) {
             let problem = "the ranks of a gang work together, so one cannot run twice";
             let hint = "add `gang = false` if the tasks are independent, or drop `speculation`";
-            errors.push(ValidationError::new("speculation", problem, hint));
+            errors.reject("speculation", problem, hint);
         }
         if self.restart.on_lost_node != LostNodePolicy::Restart {
             let problem = "`restart.on_lost_node` guarantees that no task ever runs twice";
             let hint = "drop `restart.on_lost_node` or `speculation`";
-            errors.push(ValidationError::new("speculation", problem, hint));
+            errors.reject("speculation", problem, hint);
         }
     }
 }
 
 impl LegacySetting {
     fn range_error(&self, value: &str) -> ValidationError {
-        let (min, max) = self.range;
-        let ms = value.parse::<u64>().ok();
-        match ms.filter(|_| self.label.ends_with("-ms")) {
-            Some(ms) => {
-                let problem = format!("{} is not possible", exact_duration(ms));
-                let [min, max] = [min, max].map(exact_duration);
-                ValidationError::new(self.key, problem, format!("from {min} to {max}"))
-            }
-            None => {
-                let hint = format!("a whole number from {min} to {max}");
-                ValidationError::new(self.key, format!("`{value}` is not possible"), hint)
-            }
+        let (min, max) = self.range.clone().into_inner();
+        if self.label.ends_with("-ms")
+            && let Ok(ms) = value.parse::<u64>()
+        {
+            let problem = format!("{} is not possible", exact_duration(ms));
+            let hint = format!("from {} to {}", exact_duration(min), exact_duration(max));
+            return ValidationError::new(self.key, problem, hint);
         }
+        let hint = format!("a whole number from {min} to {max}");
+        ValidationError::new(self.key, format!("`{value}` is not possible"), hint)
     }
 }
 
@@ -220,7 +216,7 @@ mod tests {
         assert_eq!(spec.labels.len(), 1);
         assert!(invalid_fields(&spec).is_empty());
         assert_eq!(spec.to_legacy_labels(), Some(sent.clone()));
-        assert_eq!(spec.labels_with_legacy().collect::<Vec<_>>().len(), 4);
+        assert_eq!(spec.labels_with_legacy().count(), 4);
         // A current client sends both forms, and the field wins.
         spec.labels = sent.labels;
         spec.checkpoint.copies = Some(1);

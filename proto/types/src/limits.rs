@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::job::validate_name;
 use crate::units::pluralise;
+use crate::validation::ErrorList;
 use crate::{CalendarPeriod, MILLI, ValidationError, gpu_model};
 
 /// Maximum number of entries in one [`ResourceAmounts`].
@@ -70,13 +72,14 @@ impl<'a> TrackedResource<'a> {
     }
 }
 
-/// True if the model in a limit means the one that a node reports. Variants such as `h100-sxm` and `h100-pcie` stay apart.
+/// True if the model in a limit means the one that a node reports. Variants such as `h100-sxm` and `h100-pcie` stay
+/// apart.
 pub fn matches_model(name: &str, model: &str) -> bool {
     let is_generic =
         || gpu_model::has_brand(name) || gpu_model::short_name(name).eq_ignore_ascii_case(name);
     name.eq_ignore_ascii_case(model)
         || gpu_model::matches_mig_model(name, model)
-        || is_generic() && gpu_model::is_same(name, model)
+        || (is_generic() && gpu_model::is_same(name, model))
 }
 
 /// Limits on the resources allocated to the jobs of a team or QOS.
@@ -103,15 +106,19 @@ pub struct GpuBudget {
 
 impl UsageLimits {
     pub(crate) fn errors(&self, path: &str, errors: &mut Vec<ValidationError>) {
-        validate_amounts(&format!("{path}.limit"), &self.total, |_| true, errors);
-        validate_amounts(
-            &format!("{path}.user_limit"),
-            &self.per_user,
-            |_| true,
-            errors,
-        );
+        validate_limit(&format!("{path}.limit"), &self.total, errors);
+        validate_limit(&format!("{path}.user_limit"), &self.per_user, errors);
         validate_job_limit(&format!("{path}.job_limit"), &self.per_job, errors);
     }
+}
+
+/// Validates a limit that may name any resource.
+pub(crate) fn validate_limit(
+    field: &str,
+    amounts: &ResourceAmounts,
+    errors: &mut Vec<ValidationError>,
+) {
+    validate_amounts(field, amounts, |_| true, errors);
 }
 
 pub(crate) fn validate_job_limit(
@@ -125,6 +132,7 @@ pub(crate) fn validate_job_limit(
     validate_amounts(field, amounts, applies, errors);
 }
 
+/// Checks that `amounts` names only resources for which `applies` holds.
 pub(crate) fn validate_amounts(
     field: &str,
     amounts: &ResourceAmounts,
@@ -133,29 +141,18 @@ pub(crate) fn validate_amounts(
 ) {
     if amounts.len() > MAX_RESOURCES {
         let problem = format!("{} resources", amounts.len());
-        return errors.push(ValidationError::new(
-            field,
-            problem,
-            format!("at most {MAX_RESOURCES}"),
-        ));
+        errors.reject(field, problem, format!("at most {MAX_RESOURCES}"));
+        return;
     }
-    let is_valid = |name: &&str| TrackedResource::parse(name).is_some_and(applies);
+    let is_valid = |name: &str| TrackedResource::parse(name).is_some_and(applies);
     for name in amounts.keys() {
-        crate::job::validate_name(field, name, errors);
-        if !is_valid(&name.as_str()) {
-            let valid: Vec<_> = TrackedResource::NAMES
-                .split(", ")
-                .filter(is_valid)
-                .collect();
-            let problem = format!(
-                "`{:.64}` cannot be set here",
-                name.escape_debug().to_string()
-            );
-            errors.push(ValidationError::new(
-                field,
-                problem,
-                format!("use {}", valid.join(", ")),
-            ));
+        validate_name(field, name, errors);
+        if !is_valid(name) {
+            let known = TrackedResource::NAMES.split(", ");
+            let valid: Vec<_> = known.filter(|name| is_valid(name)).collect();
+            let escaped = name.escape_debug().to_string();
+            let problem = format!("`{escaped:.64}` cannot be set here");
+            errors.reject(field, problem, format!("use {}", valid.join(", ")));
         }
     }
 }

@@ -49,22 +49,26 @@ impl MetricSeries {
 
     /// Appends a point. A repeated step discards all points from that step on, since the job has resumed from a
     /// checkpoint.
-    pub fn push(&mut self, point: MetricPoint) {
-        self.points
-            .truncate(self.points.partition_point(|(step, _)| *step < point.0));
-        let bucket = |point: &MetricPoint| point.0.checked_shr(self.bucket_shift).unwrap_or(0);
-        match &self.points[..] {
-            [] => self.bucket_shift = 0,
-            [.., before, last] if bucket(before) == bucket(last) => drop(self.points.pop()),
-            _ => {}
+    pub fn push(&mut self, (step, value): MetricPoint) {
+        let earlier = self.points.partition_point(|(stored, _)| *stored < step);
+        self.points.truncate(earlier);
+        if self.points.is_empty() {
+            self.bucket_shift = 0;
+        }
+
+        let bucket = |step: u64, shift: u32| step.checked_shr(shift).unwrap_or(0);
+        // A last point that is not the first of its bucket was kept only for being the newest.
+        if let [.., (previous, _), (last, _)] = self.points[..]
+            && bucket(previous, self.bucket_shift) == bucket(last, self.bucket_shift)
+        {
+            self.points.pop();
         }
         while self.points.len() >= MAX_POINTS {
             self.bucket_shift += 1;
             let shift = self.bucket_shift;
-            self.points
-                .dedup_by_key(|(step, _)| step.checked_shr(shift).unwrap_or(0));
+            self.points.dedup_by_key(|(step, _)| bucket(*step, shift));
         }
-        self.points.push(point);
+        self.points.push((step, value));
     }
 }
 
@@ -82,7 +86,7 @@ pub struct JobMetricSeries {
 fn accepts_metric<T>(metrics: &BTreeMap<String, T>, name: &str) -> bool {
     let is_valid_name =
         (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
-    metrics.contains_key(name) || is_valid_name && metrics.len() < MAX_METRICS
+    metrics.contains_key(name) || (is_valid_name && metrics.len() < MAX_METRICS)
 }
 
 impl JobMetricSeries {
@@ -91,16 +95,21 @@ impl JobMetricSeries {
         for (name, points) in update {
             if !points.is_empty() && accepts_metric(&self.series, name) {
                 let series = self.series.entry(name.clone()).or_default();
-                points.iter().for_each(|point| series.push(*point));
+                for point in points {
+                    series.push(*point);
+                }
             }
         }
     }
 
     /// The newest value of each metric.
     pub fn newest(&self) -> BTreeMap<String, MetricValue> {
-        let entries = self.series.iter();
-        entries
-            .filter_map(|(name, series)| Some((name.clone(), series.points.last()?.1)))
+        self.series
+            .iter()
+            .filter_map(|(name, series)| {
+                let (_, value) = series.points.last()?;
+                Some((name.clone(), *value))
+            })
             .collect()
     }
 }
@@ -129,28 +138,20 @@ impl MetricBuffer {
     /// Records points of one metric, unless a lower rank reports it.
     pub fn record(&mut self, rank: u32, name: &str, points: &[MetricPoint]) {
         if !self.0.contains_key(name) && accepts_metric(&self.0, name) {
-            let rank = u32::MAX;
             let empty = BufferedSeries {
                 rank,
                 ..BufferedSeries::default()
             };
             self.0.insert(name.to_owned(), empty);
         }
-        let Some(buffered) = self
-            .0
-            .get_mut(name)
-            .filter(|buffered| rank <= buffered.rank)
-        else {
-            return;
-        };
-        buffered.rank = rank;
-        for point in points {
-            buffered.series.push(*point);
-            buffered.first_unsent = Some(
-                buffered
-                    .first_unsent
-                    .map_or(point.0, |from| from.min(point.0)),
-            );
+        if let Some(buffered) = self.0.get_mut(name)
+            && rank <= buffered.rank
+        {
+            buffered.rank = rank;
+            for &(step, value) in points {
+                buffered.series.push((step, value));
+                buffered.first_unsent = Some(buffered.first_unsent.unwrap_or(step).min(step));
+            }
         }
     }
 
@@ -159,16 +160,18 @@ impl MetricBuffer {
         let mut by_rank = BTreeMap::<u32, PointsByMetric>::new();
         for (name, buffered) in &mut self.0 {
             let stored = buffered.series.points();
-            let from = buffered.first_unsent.take();
-            let sent = stored.partition_point(|(step, _)| from.is_none_or(|from| *step < from));
+            let sent = match buffered.first_unsent.take() {
+                Some(first_unsent) => stored.partition_point(|(step, _)| *step < first_unsent),
+                None => stored.len(),
+            };
             let new = &stored[sent.min(stored.len().saturating_sub(min_points))..];
             if !new.is_empty() {
                 let points = by_rank.entry(buffered.rank).or_default();
                 points.insert(name.clone(), new.to_vec());
             }
         }
-        let entries = by_rank.into_iter();
-        entries
+        by_rank
+            .into_iter()
             .map(|(rank, points)| MetricReport { rank, points })
             .collect()
     }
@@ -191,10 +194,10 @@ mod tests {
 
     fn retained_steps(steps: impl IntoIterator<Item = u64>) -> Vec<u64> {
         let mut series = MetricSeries::default();
-        points(steps)
-            .into_iter()
-            .for_each(|point| series.push(point));
-        series.points().iter().map(|point| point.0).collect()
+        for point in points(steps) {
+            series.push(point);
+        }
+        series.points().iter().map(|(step, _)| *step).collect()
     }
 
     #[test]
@@ -217,20 +220,18 @@ mod tests {
         buffer.record(3, "last stage", &points(1..3));
         buffer.record(0, "line\nbreak", &points(1..3));
         let mut metrics = JobMetricSeries::default();
-        buffer
-            .take_reports(0)
-            .iter()
-            .for_each(|report| metrics.add(&report.points));
+        for report in buffer.take_reports(0) {
+            metrics.add(&report.points);
+        }
         let newest: Vec<_> = metrics
             .newest()
             .into_values()
             .map(MetricValue::value)
             .collect();
         assert_eq!(newest, [2.0, 1.0]);
-        assert_eq!(
-            (buffer.take_reports(0).len(), buffer.take_reports(1).len()),
-            (0, 2)
-        );
+        assert!(buffer.take_reports(0).is_empty());
+        assert_eq!(buffer.take_reports(1).len(), 2);
+
         metrics.add(&(0..99).map(|i| (i.to_string(), points([1]))).collect());
         assert_eq!(metrics.series.len(), MAX_METRICS);
     }

@@ -6,8 +6,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::admission::MAX_NODE_USERS;
-use crate::job::validate_name;
-use crate::{GpuDigest, HealthView, JobId, NodeAdmission, NodeId, TaskIsolation, ValidationError};
+use crate::job::{map_bytes, validate_name};
+use crate::validation::ErrorList;
+use crate::{
+    GpuDigest, HealthView, JobId, NodeAdmission, NodeId, ResourceCounts, TaskIsolation,
+    ValidationError,
+};
 
 /// Maximum number of GPUs per node.
 pub const MAX_GPUS: usize = 256;
@@ -68,7 +72,7 @@ pub struct NodeSpec {
     pub admission: NodeAdmission,
     /// Scratch space, bandwidth and custom resources.
     #[serde(default)]
-    pub counted: crate::ResourceCounts,
+    pub counted: ResourceCounts,
 }
 
 /// A layer of the network topology. The nodes below one switch of a layer form a domain. Traffic between domains shares
@@ -147,73 +151,57 @@ impl NodeSpec {
         validate_name("name", &self.name, &mut errors);
         if self.address.is_empty() {
             let hint = "give the host name or IP address of this machine";
-            errors.push(ValidationError::new("address", "empty", hint));
+            errors.reject("address", "empty", hint);
         }
-        let mut check_limit = |field: &str, value: u64, max: u64| {
-            if value > max {
-                errors.push(ValidationError::new(
-                    field,
-                    format!("{value}"),
-                    format!("at most {max}"),
-                ));
-            }
-        };
-        check_limit("gpus", self.gpus.len() as u64, MAX_GPUS as u64);
-        check_limit(
-            "users",
-            self.admission.users.len() as u64,
-            MAX_NODE_USERS as u64,
-        );
-        check_limit(
-            "millicpu",
-            u64::from(self.millicpu),
-            u64::from(MAX_MILLICPU),
-        );
-        check_limit("mem_bytes", self.mem_bytes, MAX_MEM_BYTES);
-        check_limit(
-            "labels",
-            self.text_bytes() as u64,
-            MAX_NODE_TEXT_BYTES as u64,
-        );
+        self.validate_limits(&mut errors);
         self.counted.errors("resources", &mut errors);
         for user in &self.admission.users {
             validate_name("users", user, &mut errors);
         }
-        let last_port = u32::from(self.port_first) + u32::from(self.port_count);
-        if self.port_count > 0 && (self.port_first == 0 || last_port > 1 << 16) {
+        let ports_overflow = self
+            .port_first
+            .checked_add(self.port_count.saturating_sub(1))
+            .is_none();
+        if self.port_count > 0 && (self.port_first == 0 || ports_overflow) {
             let problem = format!("{} ports from {}", self.port_count, self.port_first);
-            errors.push(ValidationError::new(
-                "port_first",
-                problem,
-                "ports are 1 to 65535",
-            ));
+            errors.reject("port_first", problem, "ports are 1 to 65535");
         }
         for (i, gpu) in self.gpus.iter().enumerate() {
             let is_duplicate = self.gpus[..i].iter().any(|g| g.uuid == gpu.uuid);
             if is_duplicate && !gpu.uuid.is_empty() {
                 let problem = format!("`{}` is there twice", gpu.uuid);
                 let hint = "each GPU has its own uuid";
-                errors.push(ValidationError::new(
-                    format!("gpus[{i}].uuid"),
-                    problem,
-                    hint,
-                ));
+                errors.reject(format!("gpus[{i}].uuid"), problem, hint);
             }
         }
         errors
     }
 
+    fn validate_limits(&self, errors: &mut Vec<ValidationError>) {
+        let users = self.admission.users.len();
+        let text_bytes = self.text_bytes();
+        for (field, value, max) in [
+            ("gpus", self.gpus.len() as u64, MAX_GPUS as u64),
+            ("users", users as u64, MAX_NODE_USERS as u64),
+            ("millicpu", self.millicpu.into(), MAX_MILLICPU.into()),
+            ("mem_bytes", self.mem_bytes, MAX_MEM_BYTES),
+            ("labels", text_bytes as u64, MAX_NODE_TEXT_BYTES as u64),
+        ] {
+            if value > max {
+                errors.reject(field, value.to_string(), format!("at most {max}"));
+            }
+        }
+    }
+
     /// Bytes of free text, which dominate the spec's size.
     pub fn text_bytes(&self) -> usize {
-        let labels: usize = self.labels.iter().map(|(k, v)| k.len() + v.len()).sum();
         let gpus: usize = self.gpus.iter().map(|g| g.uuid.len() + g.model.len()).sum();
-        let texts = [
-            &self.address,
-            &self.rack,
-            &self.agent_version,
-            &self.metrics,
-        ];
-        labels + gpus + texts.iter().map(|text| text.len()).sum::<usize>()
+        map_bytes(&self.labels)
+            + gpus
+            + self.address.len()
+            + self.rack.len()
+            + self.agent_version.len()
+            + self.metrics.len()
     }
 }
 
@@ -281,5 +269,5 @@ pub struct NodeView {
     pub reboot: String,
     /// Counted resources in use.
     #[serde(default)]
-    pub used_counted: crate::ResourceCounts,
+    pub used_counted: ResourceCounts,
 }

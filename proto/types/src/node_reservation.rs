@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::job::{MAX_ITEMS, validate_name};
+use crate::validation::ErrorList;
 use crate::{JobSpec, JobView, NodeState, NodeView, ValidationError};
 
 /// Reserves nodes for a period. A job that could still be running at its start is not placed on them, unless it
@@ -35,20 +36,11 @@ impl NodeReservation {
         let mut errors = Vec::new();
         validate_name("name", &self.name, &mut errors);
         if self.until_ms <= self.from_ms {
-            errors.push(ValidationError::new(
-                "end",
-                "is not after the start",
-                "give a later one",
-            ));
+            errors.reject("end", "is not after the start", "give a later one");
         }
-        if (1..MIN_REPEAT_MS.max(self.until_ms.saturating_sub(self.from_ms)))
-            .contains(&self.repeat_ms)
-        {
-            errors.push(ValidationError::new(
-                "repeat",
-                "too short",
-                "at least its duration, and an hour",
-            ));
+        let duration_ms = self.until_ms.saturating_sub(self.from_ms);
+        if self.repeat_ms > 0 && self.repeat_ms < duration_ms.max(MIN_REPEAT_MS) {
+            errors.reject("repeat", "too short", "at least its duration, and an hour");
         }
         for (field, names) in [
             ("nodes", &self.nodes),
@@ -57,36 +49,32 @@ impl NodeReservation {
         ] {
             if names.len() > MAX_ITEMS {
                 let problem = format!("{} names", names.len());
-                errors.push(ValidationError::new(
-                    field,
-                    problem,
-                    format!("at most {MAX_ITEMS}"),
-                ));
+                errors.reject(field, problem, format!("at most {MAX_ITEMS}"));
                 continue;
             }
-            names
-                .iter()
-                .for_each(|name| validate_name(field, name, &mut errors));
+            for name in names {
+                validate_name(field, name, &mut errors);
+            }
         }
         errors
     }
 
     /// The next occurrence; `None` unless the reservation repeats and has ended.
     pub fn next_occurrence(&self, now_ms: u64) -> Option<Self> {
-        let periods = now_ms
-            .checked_sub(self.until_ms)?
-            .checked_div(self.repeat_ms)?;
-        let shift =
-            |ms: u64| ms.saturating_add(self.repeat_ms.saturating_mul(periods.saturating_add(1)));
+        if self.repeat_ms == 0 || now_ms < self.until_ms {
+            return None;
+        }
+        let missed = (now_ms - self.until_ms) / self.repeat_ms;
+        let shift_ms = self.repeat_ms.saturating_mul(missed.saturating_add(1));
         Some(Self {
-            from_ms: shift(self.from_ms),
-            until_ms: shift(self.until_ms),
+            from_ms: self.from_ms.saturating_add(shift_ms),
+            until_ms: self.until_ms.saturating_add(shift_ms),
             ..self.clone()
         })
     }
 
-    /// When a running job reaches its time limit (`u64::MAX` without one), if that is after the start of this reservation.
-    /// Replicas leave in time, and jobs that name the reservation belong there.
+    /// When a running job reaches its time limit (`u64::MAX` without one), if that is after the start of this
+    /// reservation. Replicas leave in time, and jobs that name the reservation belong there.
     pub fn overlap_until_ms(&self, job: &JobView) -> Option<u64> {
         let started_ms = job.attempt.as_ref()?.started_ms;
         let end_ms = match job.spec.time_limit_ms {
@@ -98,6 +86,12 @@ impl NodeReservation {
             .accounting_field(|accounting| &accounting.reservation);
         let belongs = !named.is_empty() && named == self.name;
         (end_ms > self.from_ms && !belongs && job.replica_of.is_none()).then_some(end_ms)
+    }
+
+    /// True if the two periods may overlap. A repeating reservation counts as endless.
+    fn may_overlap(&self, other: &Self) -> bool {
+        let lasts_into = |a: &Self, b: &Self| a.repeat_ms > 0 || b.from_ms < a.until_ms;
+        lasts_into(self, other) && lasts_into(other, self)
     }
 
     /// Narrows the reservation to `count` nodes that are in service and not needed by an overlapping reservation.
@@ -112,13 +106,8 @@ impl NodeReservation {
         jobs: &[JobView],
         others: &[Self],
     ) -> Result<(), ValidationError> {
-        let lasts_into =
-            |this: &Self, other: &Self| this.repeat_ms > 0 || other.from_ms < this.until_ms;
         let overlapping = others.iter().filter(|other| {
-            other.name != self.name
-                && lasts_into(self, other)
-                && lasts_into(other, self)
-                && !other.maintenance
+            other.name != self.name && !other.maintenance && self.may_overlap(other)
         });
         let mut free: Vec<_> = nodes
             .iter()
@@ -130,18 +119,17 @@ impl NodeReservation {
             })
             .collect();
         if !(1..=free.len()).contains(&count) {
+            let problem = format!("{count} cannot be reserved");
             let hint = format!("at least 1; {} are in service and not reserved", free.len());
-            return Err(ValidationError::new(
-                "node count",
-                format!("{count} cannot be reserved"),
-                hint,
-            ));
+            return Err(ValidationError::new("node count", problem, hint));
         }
+
         let ends: BTreeMap<_, _> = jobs
             .iter()
             .filter_map(|job| Some((job.id, self.overlap_until_ms(job)?)))
             .collect();
         free.sort_by_cached_key(|node| {
+            // `None`, for a node that is free by the start, sorts first.
             let busy_until_ms = node.jobs.iter().filter_map(|job| ends.get(job)).max();
             (busy_until_ms, node.tasks, &node.spec.name)
         });

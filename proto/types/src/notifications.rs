@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::validation::ErrorList;
 use crate::{JobId, ValidationError};
 
 /// Maximum number of addresses in one `NotifySettings`.
@@ -53,7 +54,7 @@ impl NotifyTrigger {
 
     /// True for triggers that concern operators rather than a job.
     pub fn is_cluster_wide(self) -> bool {
-        self >= Self::Nodes
+        matches!(self, Self::Nodes | Self::Policy)
     }
 }
 
@@ -113,42 +114,23 @@ impl NotifySettings {
     /// Validates the settings as a job's if `for_job`, and otherwise as a user's.
     pub fn validate(&self, for_job: bool) -> Vec<ValidationError> {
         let mut errors = Vec::new();
-        for (index, _) in self
-            .to
-            .iter()
-            .enumerate()
-            .filter(|(_, to)| !is_valid_address(to))
-        {
-            let hint = "give https://HOST/PATH without a password or spaces, or a mail address";
-            errors.push(ValidationError::new(
-                format!("to[{index}]"),
-                "this is no address",
-                hint,
-            ));
+        for (index, address) in self.to.iter().enumerate() {
+            if !is_valid_address(address) {
+                let hint = "give https://HOST/PATH without a password or spaces, or a mail address";
+                errors.reject(format!("to[{index}]"), "this is no address", hint);
+            }
         }
-        if self.to.len() > MAX_ADDRESSES || self.to.is_empty() && !for_job {
+        if self.to.len() > MAX_ADDRESSES || (self.to.is_empty() && !for_job) {
             let problem = format!("{} addresses", self.to.len());
-            errors.push(ValidationError::new(
-                "to",
-                problem,
-                format!("give 1 to {MAX_ADDRESSES}"),
-            ));
+            errors.reject("to", problem, format!("give 1 to {MAX_ADDRESSES}"));
         }
         if self.on.len() > NotifyTrigger::ALL.len() {
-            errors.push(ValidationError::new(
-                "on",
-                "has something twice",
-                "name each once",
-            ));
+            errors.reject("on", "has something twice", "name each once");
         }
-        if let Some(trigger) = self
-            .on
-            .iter()
-            .find(|trigger| for_job && trigger.is_cluster_wide())
-        {
+        if for_job && let Some(trigger) = self.on.iter().find(|trigger| trigger.is_cluster_wide()) {
             let problem = format!("`{}` concerns no job", trigger.name());
             let hint = "an admin asks for it with `berth notify set`";
-            errors.push(ValidationError::new("on", problem, hint));
+            errors.reject("on", problem, hint);
         }
         errors
     }

@@ -3,9 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ValidationError;
+use crate::validation::ErrorList;
 
 /// The umask of tasks that run under a user's account, if the job specifies none.
 pub const DEFAULT_UMASK: u32 = 0o022;
+const MAX_UMASK: u32 = 0o777;
 pub const STEP_ID_LENGTH: usize = 9;
 
 /// The submitter's directory, umask, standard input and terminal.
@@ -38,43 +40,35 @@ pub fn is_step_id(id: &str) -> bool {
     id.len() == STEP_ID_LENGTH && id.chars().all(is_allowed)
 }
 
+fn validate_step_id(field: &str, id: &str, errors: &mut Vec<ValidationError>) {
+    if !is_step_id(id) {
+        let hint = format!("{STEP_ID_LENGTH} random letters and digits, in lower case");
+        errors.reject(field, "is no id of a step", hint);
+    }
+}
+
 impl SubmitContext {
     pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
         let directory = &self.directory;
         if !directory.is_empty() && (!directory.starts_with('/') || directory.contains('\0')) {
             let problem = format!("`{}` is no absolute path", directory.escape_debug());
-            errors.push(ValidationError::new(
-                "origin.directory",
-                problem,
-                "start with `/`",
-            ));
+            errors.reject("origin.directory", problem, "start with `/`");
         }
-        if let Some(umask) = self.umask.filter(|umask| *umask > 0o777) {
+        if let Some(umask) = self.umask
+            && umask > MAX_UMASK
+        {
             let problem = format!("{umask} is {umask:o} in octal, which is no umask");
-            errors.push(ValidationError::new(
-                "origin.umask",
-                problem,
-                "at most 777 in octal",
-            ));
+            errors.reject("origin.umask", problem, "at most 777 in octal");
         }
-        let terminal = self.terminal.as_ref().map(|terminal| &terminal.step);
-        let steps = [
-            ("origin.input", self.input.as_ref()),
-            ("origin.terminal.step", terminal),
-        ];
-        for (field, id) in steps {
-            if id.is_some_and(|id| !is_step_id(id)) {
-                let hint = format!("{STEP_ID_LENGTH} random letters and digits, in lower case");
-                errors.push(ValidationError::new(field, "is no id of a step", hint));
-            }
+        if let Some(step) = &self.input {
+            validate_step_id("origin.input", step, errors);
+        }
+        if let Some(terminal) = &self.terminal {
+            validate_step_id("origin.terminal.step", &terminal.step, errors);
         }
         if self.input.is_some() && self.terminal.is_some() {
             let problem = "a task at a terminal reads its input from there";
-            errors.push(ValidationError::new(
-                "origin.input",
-                problem,
-                "drop one of them",
-            ));
+            errors.reject("origin.input", problem, "drop one of them");
         }
     }
 }

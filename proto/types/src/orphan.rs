@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::TaskKey;
+use crate::{JobSpec, TaskKey};
 
 /// An agent's description of a task that the masters have no record of.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub struct TaskDescription {
     pub ports: Vec<u16>,
 }
 
-impl crate::JobSpec {
+impl JobSpec {
     /// True for the placeholder spec of a job that the backup lacked. Every other job has a command or a launcher.
     pub fn is_orphan_stub(&self) -> bool {
         self.launcher.is_none()

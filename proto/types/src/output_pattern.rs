@@ -44,13 +44,13 @@ impl OutputPlaceholders<'_> {
         let mut rest = pattern;
         while let Some((before, after)) = rest.split_once('%') {
             path.push_str(before);
-            let mut tail = after
-                .trim_start_matches(|c: char| c.is_ascii_digit())
-                .chars();
-            let digits = &after[..after.len() - tail.as_str().len()];
+            // A placeholder is `%`, an optional width, and one character.
+            let digit_count = after.bytes().take_while(u8::is_ascii_digit).count();
+            let digits = &after[..digit_count];
+            let mut tail = after[digit_count..].chars();
             let width = digits.parse().unwrap_or(0).min(MAX_WIDTH);
             let padded = |number: u64| format!("{number:0width$}");
-            path.push_str(&match tail.next() {
+            let value = match tail.next() {
                 Some('%') => "%".to_owned(),
                 Some('J') if let Some(step) = self.step => format!("{}.{step}", padded(self.job)),
                 Some('j' | 'J') => padded(self.job),
@@ -65,8 +65,10 @@ impl OutputPlaceholders<'_> {
                 Some('x') => self.name.to_owned(),
                 Some('u') => self.user.to_owned(),
                 Some('N') => self.node.to_owned(),
-                other => return Err(format!("%{digits}{}", String::from_iter(other))),
-            });
+                Some(unknown) => return Err(format!("%{digits}{unknown}")),
+                None => return Err(format!("%{digits}")),
+            };
+            path.push_str(&value);
             rest = tail.as_str();
         }
         Ok(path + rest)

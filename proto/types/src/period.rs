@@ -9,6 +9,10 @@ const DAY_MS: u64 = 86_400_000;
 const EPOCH_DAYS: u64 = 719_468;
 const DAYS_PER_400_YEARS: u64 = 146_097;
 const MONTHS_PER_400_YEARS: u64 = 4_800;
+/// 1 March of the year 0 was a Wednesday.
+const DAYS_SINCE_MONDAY: u64 = 2;
+/// Months are counted from March, but quarters and years start in January.
+const MONTHS_SINCE_JANUARY: u64 = 2;
 
 /// A recurring calendar period. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -28,11 +32,25 @@ pub enum CalendarPeriod {
 /// The first day of a month. Both count from March of the year 0, so that leap days come last.
 fn first_day(month: u64) -> u64 {
     let year = month / 12;
-    365 * year + year / 4 - year / 100 + year / 400 + (153 * (month % 12) + 2) / 5
+    let leap_days = year / 4 - year / 100 + year / 400;
+    // From March on, month lengths repeat every five months, which have 153 days.
+    let day_of_year = (153 * (month % 12) + 2) / 5;
+    365 * year + leap_days + day_of_year
+}
+
+/// The days of the period of `count` months that contains `day`.
+fn months_around(day: u64, count: u64) -> Range<u64> {
+    // Overestimate the month from the mean month length, then step back.
+    let mut month = day * MONTHS_PER_400_YEARS / DAYS_PER_400_YEARS + 1;
+    while first_day(month) > day {
+        month -= 1;
+    }
+    let first = month - (month + MONTHS_SINCE_JANUARY) % count;
+    first_day(first)..first_day(first + count)
 }
 
 impl CalendarPeriod {
-    /// All periods with their names.
+    /// All periods with their names, in declaration order.
     pub const ALL: [(&'static str, Self); 6] = [
         ("total", Self::Total),
         ("day", Self::Day),
@@ -44,28 +62,26 @@ impl CalendarPeriod {
 
     /// The name used in configuration files.
     pub fn name(self) -> &'static str {
-        Self::ALL[self as usize].0
+        let (name, _) = Self::ALL[self as usize];
+        name
     }
 
     /// The time range of the period that contains `at_ms`.
     pub fn containing(self, at_ms: u64) -> Range<u64> {
         let day = at_ms / DAY_MS + EPOCH_DAYS;
-        let months = |count: u64| {
-            let latest = day * MONTHS_PER_400_YEARS / DAYS_PER_400_YEARS + 1;
-            let month = (0..=latest).rfind(|month| first_day(*month) <= day);
-            let first = (month.unwrap_or(latest) + 2) / count * count - 2;
-            [first, first + count].map(first_day)
-        };
         let days = match self {
             Self::Total => return 0..u64::MAX,
-            Self::Day => [day, day + 1],
-            Self::Week => [0, 7].map(|offset| day - (day + 2) % 7 + offset),
-            Self::Month => months(1),
-            Self::Quarter => months(3),
-            Self::Year => months(12),
+            Self::Day => day..day + 1,
+            Self::Week => {
+                let monday = day - (day + DAYS_SINCE_MONDAY) % 7;
+                monday..monday + 7
+            }
+            Self::Month => months_around(day, 1),
+            Self::Quarter => months_around(day, 3),
+            Self::Year => months_around(day, 12),
         };
-        let [start, end] = days.map(|day| day.saturating_sub(EPOCH_DAYS).saturating_mul(DAY_MS));
-        start..end
+        let to_unix_ms = |day: u64| day.saturating_sub(EPOCH_DAYS).saturating_mul(DAY_MS);
+        to_unix_ms(days.start)..to_unix_ms(days.end)
     }
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::job::validate_name;
 use crate::job_rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use crate::node::MAX_GPUS;
+use crate::validation::ErrorList;
 use crate::{
     Epoch, JobId, JobSpec, LostNodePolicy, MILLI, RestartSpec, TaskKey, TopologyLayer,
     ValidationError,
@@ -67,7 +68,8 @@ pub enum OwnerResult {
 }
 
 impl OwnerResult {
-    /// True if this report replaces the recorded result. A bridge that lags or has restarted may know less than the log.
+    /// True if this report replaces the recorded result. A bridge that lags or has restarted may know less than the
+    /// log.
     pub fn replaces(self, recorded: Option<Self>) -> bool {
         match recorded {
             Some(Self::Succeeded | Self::Failed) => false,
@@ -157,7 +159,8 @@ pub struct PodReport {
     pub owner_results: BTreeMap<JobId, OwnerResult>,
 }
 
-/// A task gets another pod, and keeps its placement. It does not run until that pod does; with the same UID, it waits for a replacement.
+/// A task gets another pod, and keeps its placement. It does not run until that pod does; with the same UID, it waits
+/// for a replacement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodTakeover {
     pub key: TaskKey,
@@ -354,13 +357,9 @@ impl PodReport {
     /// The first cluster version that supports everything in this report.
     pub fn min_cluster_version(&self) -> u32 {
         let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
-        if !self.owner_results.is_empty()
-            || self
-                .stops
-                .iter()
-                .any(|stop| stop.kind == PodStopKind::Resume)
-            || kubelets.any(|kubelet| kubelet.foreign != ForeignUsage::default())
-        {
+        let has_foreign_usage = kubelets.any(|kubelet| kubelet.foreign != ForeignUsage::default());
+        let resumes = |stop: &PodStop| stop.kind == PodStopKind::Resume;
+        if !self.owner_results.is_empty() || self.stops.iter().any(resumes) || has_foreign_usage {
             RELEASE_0_5
         } else if self.needs_workloads() {
             REQUESTS_SINCE
@@ -372,29 +371,26 @@ impl PodReport {
     /// True if the report uses a feature that needs [`PodSync::knows_workloads`].
     fn needs_workloads(&self) -> bool {
         let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
+        let has_newer_status = kubelets.any(|kubelet| {
+            kubelet.is_cordoned || !kubelet.rejection.is_empty() || !kubelet.topology.is_empty()
+        });
+        let has_newer_update = self.tasks.iter().any(|PodUpdate { uid, step, .. }| {
+            !uid.is_empty() || matches!(step, PodTransition::Dismissed | PodTransition::Aborted)
+        });
         !self.takeovers.is_empty()
             || !self.protected.is_empty()
-            || self.tasks.iter().any(|update| {
-                !update.uid.is_empty()
-                    || matches!(
-                        update.step,
-                        PodTransition::Dismissed | PodTransition::Aborted
-                    )
-            })
-            || kubelets.any(|kubelet| {
-                kubelet.is_cordoned || !kubelet.rejection.is_empty() || !kubelet.topology.is_empty()
-            })
+            || has_newer_update
+            || has_newer_status
     }
 }
 
 impl JobPods {
     pub(crate) fn needs_workloads(&self) -> bool {
+        let has_workload_fields =
+            |pod: &PodRef| !pod.role.is_empty() || pod.is_vacant || pod.is_late;
         !self.workload.is_empty()
             || self.is_protected
-            || self
-                .members
-                .iter()
-                .any(|pod| !pod.role.is_empty() || pod.is_vacant || pod.is_late)
+            || self.members.iter().any(has_workload_fields)
     }
 
     /// The user who owns the job. No certificate can have such a name.
@@ -423,19 +419,17 @@ impl JobPods {
 
     pub(crate) fn errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
         validate_name("pods.cluster", &self.cluster, errors);
-        let mut reject = |problem: String, hint: String| {
-            errors.push(ValidationError::new("pods", problem, hint))
-        };
         let count = self.members.len();
         if count > MAX_PODS {
-            return reject(format!("{count} in one job"), format!("at most {MAX_PODS}"));
+            let hint = format!("at most {MAX_PODS}");
+            errors.reject("pods", format!("{count} in one job"), hint);
+            return;
         }
         if self.workload.len() > MAX_TEXT_BYTES {
-            reject(
-                "the name of their workload is too long".into(),
-                format!("at most {MAX_TEXT_BYTES} bytes"),
-            );
+            let hint = format!("at most {MAX_TEXT_BYTES} bytes");
+            errors.reject("pods", "the name of their workload is too long", hint);
         }
+
         let valid = self.members.iter().filter(|pod| pod.is_valid());
         let distinct = BTreeSet::from_iter(valid.map(|pod| &pod.uid)).len();
         let is_rigid = spec.groups.iter().all(|group| {
@@ -447,8 +441,10 @@ impl JobPods {
         });
         if distinct != count || count != spec.min_workers() as usize || !is_rigid {
             let hint = "gangs of one size with whole GPUs, and for each worker a pod of its own with name, uid and selector";
-            reject("they are not the job's workers".into(), hint.into());
+            errors.reject("pods", "they are not the job's workers", hint);
         }
+
+        // Only these fields may differ from the spec that `into_job` builds.
         let allowed = JobSpec {
             name: spec.name.clone(),
             queue: spec.queue.clone(),
@@ -463,11 +459,8 @@ impl JobPods {
             ..self.clone().into_job()
         };
         if *spec != allowed {
-            let hint = "leave the job to `berth-kube`";
-            reject(
-                "their job has a user or settings that pods cannot have".into(),
-                hint.into(),
-            );
+            let problem = "their job has a user or settings that pods cannot have";
+            errors.reject("pods", problem, "leave the job to `berth-kube`");
         }
     }
 }
@@ -479,37 +472,32 @@ impl KubeletStatus {
         validate_name("kubelet.cluster", &self.cluster, &mut errors);
         if self.selectors.len() > MAX_SELECTORS || !self.selectors.is_sorted() {
             let hint = format!("at most {MAX_SELECTORS}, ascending");
-            errors.push(ValidationError::new(
-                "kubelet.selectors",
-                "too many, or out of order",
-                hint,
-            ));
+            errors.reject("kubelet.selectors", "too many, or out of order", hint);
         }
         if self.rejection.len() > MAX_TEXT_BYTES {
-            errors.push(ValidationError::new(
+            errors.reject(
                 "kubelet.rejection",
                 "too long",
                 format!("at most {MAX_TEXT_BYTES} bytes"),
-            ));
+            );
         }
-        if self.topology.iter().any(|(name, domain)| {
-            TopologyLayer::ALL.iter().all(|layer| layer.name() != name)
-                || domain.len() > MAX_NAME_BYTES
-        }) {
+        let is_layer = |name: &str| TopologyLayer::ALL.iter().any(|layer| layer.name() == name);
+        let mut domains = self.topology.iter();
+        if !domains.all(|(layer, domain)| is_layer(layer) && domain.len() <= MAX_NAME_BYTES) {
             let hint =
                 format!("nvlink, rack, pod or spine, with at most {MAX_NAME_BYTES} bytes each");
-            errors.push(ValidationError::new(
+            errors.reject(
                 "kubelet.topology",
                 "an unknown layer, or too long a domain",
                 hint,
-            ));
+            );
         }
         if self.taken_gpus.len().max(self.foreign.gpus.len()) > MAX_GPUS {
-            errors.push(ValidationError::new(
+            errors.reject(
                 "kubelet.taken_gpus",
                 "too many",
                 format!("at most {MAX_GPUS}"),
-            ));
+            );
         }
         errors
     }

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::validate_name;
+use crate::job::{MAX_ITEMS, map_bytes, validate_name};
+use crate::job_rules::{GUARANTEES_SINCE, RELEASE_0_3};
+use crate::limits::validate_job_limit;
 use crate::units::exact_duration;
-use crate::{JobSpec, ResourceAmounts, ValidationError};
+use crate::validation::ErrorList;
+use crate::{JobSpec, ResourceAmounts, ValidationError, slurm_env};
 
 /// The queue of jobs that specify none, or one that is not configured.
 pub const DEFAULT_QUEUE: &str = "default";
@@ -19,6 +22,10 @@ pub const MAX_QUEUE_USERS: usize = 1_000;
 pub const MAX_QUEUE_NODES: usize = 128;
 /// The default of [`QueueLimits::max_delay_ms`].
 pub const DEFAULT_MAX_DELAY_MS: u64 = 2 * 3_600_000;
+/// The cluster version that introduced quotas.
+const QUOTAS_SINCE: u32 = 3;
+/// Maximum number of allowed names that a hint lists.
+const MAX_HINT_NAMES: usize = 8;
 
 /// A queue's share of the cluster. Amounts are thousandths of GPUs of any model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,29 +107,27 @@ impl From<QueueQuota> for QueueChange {
 impl QueueChange {
     /// The first cluster version that supports everything in this change.
     pub fn min_cluster_version(&self) -> u32 {
-        let fields_of_0_3 = [
-            self.time_limit_ms.is_some(),
-            self.max_priority.is_some(),
-            self.users.is_some(),
-            self.idle_limit_ms.is_some(),
-            self.share_gpus.is_some(),
-            self.nodes.is_some(),
-            self.node_labels.is_some(),
-            self.is_default.is_some(),
-            self.default_time_ms.is_some(),
-            self.mem_per_cpu_bytes.is_some(),
-            self.accounts.is_some(),
-            self.qos.is_some(),
-            self.user_limit_milligpu.is_some(),
-            self.user_limit_jobs.is_some(),
-            self.fair_share.is_some(),
-        ];
-        if self.min_run_ms.or(self.max_delay_ms).is_some() {
-            crate::job_rules::GUARANTEES_SINCE
-        } else if fields_of_0_3.contains(&true) {
-            crate::job_rules::RELEASE_0_3
+        let needs_release_0_3 = self.time_limit_ms.is_some()
+            || self.max_priority.is_some()
+            || self.users.is_some()
+            || self.idle_limit_ms.is_some()
+            || self.share_gpus.is_some()
+            || self.nodes.is_some()
+            || self.node_labels.is_some()
+            || self.is_default.is_some()
+            || self.default_time_ms.is_some()
+            || self.mem_per_cpu_bytes.is_some()
+            || self.accounts.is_some()
+            || self.qos.is_some()
+            || self.user_limit_milligpu.is_some()
+            || self.user_limit_jobs.is_some()
+            || self.fair_share.is_some();
+        if self.min_run_ms.is_some() || self.max_delay_ms.is_some() {
+            GUARANTEES_SINCE
+        } else if needs_release_0_3 {
+            RELEASE_0_3
         } else {
-            3
+            QUOTAS_SINCE
         }
     }
 }
@@ -139,7 +144,7 @@ pub enum GpuSharing {
 }
 
 impl GpuSharing {
-    /// All modes with their names.
+    /// All modes with their names, in declaration order.
     pub const ALL: [(&'static str, GpuSharing); 3] = [
         ("off", GpuSharing::Off),
         ("user", GpuSharing::User),
@@ -148,7 +153,8 @@ impl GpuSharing {
 
     /// The name used on the command line.
     pub fn name(self) -> &'static str {
-        Self::ALL[self as usize].0
+        let (name, _) = Self::ALL[self as usize];
+        name
     }
 }
 
@@ -236,7 +242,8 @@ pub struct QueueLimits {
     /// Only admins set a priority above 0.
     #[serde(default)]
     pub admins_raise: bool,
-    /// Only time limits let a job backfill ahead of other users' jobs. If unset, that holds on clusters that began before 0.5.0.
+    /// Only time limits let a job backfill ahead of other users' jobs. If unset, that holds on clusters that began
+    /// before 0.5.0.
     #[serde(default)]
     pub strict_backfill: Option<bool>,
     /// The user with the lowest usage always goes first. If unset, that holds on clusters that began before 0.5.0.
@@ -260,7 +267,7 @@ pub enum QueueState {
 }
 
 impl QueueState {
-    /// All states with their names.
+    /// All states with their names, in declaration order.
     pub const ALL: [(&'static str, Self); 4] = [
         ("open", Self::Open),
         ("paused", Self::Paused),
@@ -270,14 +277,15 @@ impl QueueState {
 
     /// The name used on the command line.
     pub fn name(self) -> &'static str {
-        Self::ALL[self as usize].0
+        let (name, _) = Self::ALL[self as usize];
+        name
     }
 }
 
 impl QueueLimits {
     /// True if a setting is used that masters before 0.5.0 would ignore.
     pub fn needs_release_0_5(&self) -> bool {
-        self.strict_backfill.or(self.strict_fair_share).is_some()
+        self.strict_backfill.is_some() || self.strict_fair_share.is_some()
     }
 
     pub fn with_change(self, change: &QueueChange) -> Self {
@@ -320,32 +328,21 @@ impl QueueLimits {
         ] {
             if names.len() > max {
                 let problem = format!("{} names", names.len());
-                return vec![ValidationError::new(
-                    field,
-                    problem,
-                    format!("at most {max}"),
-                )];
+                let hint = format!("at most {max}");
+                return vec![ValidationError::new(field, problem, hint)];
             }
-            names
-                .iter()
-                .for_each(|name| validate_name(field, name, &mut errors));
+            for name in names {
+                validate_name(field, name, &mut errors);
+            }
         }
-        crate::limits::validate_job_limit("job_limit", &self.job_limit, &mut errors);
-        let labels = self
-            .node_labels
-            .iter()
-            .map(|(name, value)| name.len() + value.len());
-        if labels.sum::<usize>() > crate::job::MAX_ITEMS {
-            let hint = format!("at most {} bytes", crate::job::MAX_ITEMS);
-            errors.push(ValidationError::new("node_labels", "too long", hint));
+        validate_job_limit("job_limit", &self.job_limit, &mut errors);
+        if map_bytes(&self.node_labels) > MAX_ITEMS {
+            let hint = format!("at most {MAX_ITEMS} bytes");
+            errors.reject("node_labels", "too long", hint);
         }
         if self.time_limit_ms > 0 && self.default_time_ms > self.time_limit_ms {
             let hint = "lower it, or raise the time limit";
-            errors.push(ValidationError::new(
-                "default_time",
-                "longer than the time limit",
-                hint,
-            ));
+            errors.reject("default_time", "longer than the time limit", hint);
         }
         errors
     }
@@ -363,46 +360,38 @@ impl QueueLimits {
                 DEFAULT_QUEUE => "there is no default queue".to_owned(),
                 _ => format!("`{name}` is {}", self.state.name()),
             };
-            errors.push(ValidationError::new(
-                "queue",
-                problem,
-                "name an open one of `berth queues`",
-            ));
+            errors.reject("queue", problem, "name an open one of `berth queues`");
         }
-        let is_listed = self.users.contains(&spec.user)
-            || spec
-                .unix_groups()
-                .iter()
-                .any(|group| self.groups.contains(group));
-        if !is_listed && self.users.len() + self.groups.len() > 0 {
+        if !self.is_open_to(spec) {
             let problem = format!("`{name}` is not open to {}", spec.user);
             let hint = "`berth queues` lists the queues and their users";
-            errors.push(ValidationError::new("queue", problem, hint));
+            errors.reject("queue", problem, hint);
         }
-        errors.extend(self.priority_error(name, spec));
-        let account = crate::slurm_env::account(spec);
-        for (field, [allowed, denied], value, ancestors) in [
-            (
-                "account",
-                [&self.accounts, &self.denied_accounts],
-                account,
-                teams,
-            ),
-            ("qos", [&self.qos, &self.denied_qos], spec.qos(), &[]),
-        ] {
-            let applies = |name: &String| name == value || ancestors.contains(&name.as_str());
-            let hint = if denied.iter().any(applies) {
-                "name another one, or another queue".to_owned()
-            } else if allowed.is_empty() || allowed.iter().any(applies) {
-                continue;
-            } else {
-                format!("it takes {}", allowed[..allowed.len().min(8)].join(", "))
-            };
-            let problem = format!("queue `{name}` does not take `{}`", value.escape_debug());
-            errors.push(ValidationError::new(field, problem, hint));
+        if let Some(error) = self.priority_error(name, spec) {
+            errors.push(error);
         }
-        errors.extend(self.time_limit_error(name, spec.time_limit_ms));
+
+        let problem =
+            |value: &str| format!("queue `{name}` does not take `{}`", value.escape_debug());
+        let account = slurm_env::account(spec);
+        if let Some(hint) = denial_hint(&self.accounts, &self.denied_accounts, account, teams) {
+            errors.reject("account", problem(account), hint);
+        }
+        if let Some(hint) = denial_hint(&self.qos, &self.denied_qos, spec.qos(), &[]) {
+            errors.reject("qos", problem(spec.qos()), hint);
+        }
+        if let Some(error) = self.time_limit_error(name, spec.time_limit_ms) {
+            errors.push(error);
+        }
         errors
+    }
+
+    fn is_open_to(&self, spec: &JobSpec) -> bool {
+        let is_open_to_all = self.users.is_empty() && self.groups.is_empty();
+        let is_listed = |group: &String| self.groups.contains(group);
+        is_open_to_all
+            || self.users.contains(&spec.user)
+            || spec.unix_groups().iter().any(is_listed)
     }
 
     /// Checks a job's priority against the maximum of queue `name`.
@@ -410,24 +399,40 @@ impl QueueLimits {
         let priority = spec.base_priority();
         let max = self.max_priority.filter(|max| priority > *max)?;
         let problem = format!("{priority} is more than queue `{name}` allows");
-        Some(ValidationError::new(
-            "priority",
-            problem,
-            format!("at most {max}"),
-        ))
+        let hint = format!("at most {max}");
+        Some(ValidationError::new("priority", problem, hint))
     }
 
     /// Checks a time limit, where 0 means unlimited, against the maximum of queue `name`.
     pub fn time_limit_error(&self, name: &str, limit_ms: u64) -> Option<ValidationError> {
         let max_ms = self.time_limit_ms;
-        (max_ms > 0 && !(1..=max_ms).contains(&limit_ms)).then(|| {
-            let problem = format!("longer than queue `{name}` allows");
-            let max = exact_duration(max_ms);
-            let hint = format!(
-                "at most {max}; `restart.after_time_limit` lets a job go on from its checkpoint"
-            );
-            ValidationError::new("time_limit", problem, hint)
-        })
+        if max_ms == 0 || (1..=max_ms).contains(&limit_ms) {
+            return None;
+        }
+        let problem = format!("longer than queue `{name}` allows");
+        let max = exact_duration(max_ms);
+        let hint = format!(
+            "at most {max}; `restart.after_time_limit` lets a job go on from its checkpoint"
+        );
+        Some(ValidationError::new("time_limit", problem, hint))
+    }
+}
+
+/// Checks a name and its ancestors against access lists. Returns a hint for the user if they are refused.
+fn denial_hint(
+    allowed: &[String],
+    denied: &[String],
+    name: &str,
+    ancestors: &[&str],
+) -> Option<String> {
+    let applies = |entry: &String| entry == name || ancestors.contains(&entry.as_str());
+    if denied.iter().any(applies) {
+        Some("name another one, or another queue".to_owned())
+    } else if allowed.is_empty() || allowed.iter().any(applies) {
+        None
+    } else {
+        let shown = &allowed[..allowed.len().min(MAX_HINT_NAMES)];
+        Some(format!("it takes {}", shown.join(", ")))
     }
 }
 
@@ -446,16 +451,12 @@ impl QueueQuota {
         validate_name("name", name, &mut errors);
         if !(1..=MAX_WEIGHT).contains(&self.weight) {
             let hint = format!("from 1 to {MAX_WEIGHT}; queues of equal weight get equal parts");
-            errors.push(ValidationError::new(
-                "weight",
-                self.weight.to_string(),
-                hint,
-            ));
+            errors.reject("weight", self.weight.to_string(), hint);
         }
         if self.quota_milligpu > self.limit_milligpu {
             let problem = "more than the queue's limit";
             let hint = "lower the quota or raise the limit";
-            errors.push(ValidationError::new("quota", problem, hint));
+            errors.reject("quota", problem, hint);
         }
         errors
     }

@@ -1,11 +1,12 @@
 //! The submitted values of the spec fields that masters resolve from a queue or reservation.
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{GroupSpec, JobSpec, TimeLimitSignal};
+use crate::{JobSpec, TimeLimitSignal};
 
 /// The submitted value of each field that masters resolve. All other fields of a [`JobSpec`] are the user's own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,9 +29,9 @@ pub struct OriginalRequest {
 pub struct RequestedGroup {
     /// The queue of a script's component; the job's if empty.
     pub queue: String,
-    /// [`GroupSpec::nodes`].
+    /// [`GroupSpec::nodes`](crate::GroupSpec::nodes).
     pub nodes: Vec<String>,
-    /// [`GroupSpec::node_labels`].
+    /// [`GroupSpec::node_labels`](crate::GroupSpec::node_labels).
     pub node_labels: BTreeMap<String, String>,
     /// The layout requests no memory.
     pub default_memory: bool,
@@ -42,32 +43,22 @@ pub struct RequestedGroup {
 impl OriginalRequest {
     /// Captures the values of a spec that is not resolved yet.
     pub fn from_spec(spec: &JobSpec) -> Self {
-        let group = |(index, group): (usize, &GroupSpec)| {
-            let component = spec
-                .batch
-                .as_ref()
-                .and_then(|batch| batch.components.get(index));
+        let groups = spec.groups.iter().enumerate().map(|(index, group)| {
+            let queue = spec.component(index).map(|names| names.queue.clone());
+            let layout = group.layout.as_deref();
             RequestedGroup {
-                queue: component
-                    .map(|component| component.queue.clone())
-                    .unwrap_or_default(),
+                queue: queue.unwrap_or_default(),
                 nodes: group.nodes.clone(),
                 node_labels: group.node_labels.clone(),
-                default_memory: group
-                    .layout
-                    .as_ref()
-                    .is_some_and(|layout| !layout.specifies_memory()),
-                default_cpus: group
-                    .layout
-                    .as_ref()
-                    .is_some_and(|layout| !layout.specifies_cpus()),
+                default_memory: layout.is_some_and(|layout| !layout.specifies_memory()),
+                default_cpus: layout.is_some_and(|layout| !layout.specifies_cpus()),
             }
-        };
+        });
         Self {
             queue: spec.queue.clone(),
             default_time: spec.time_limit_ms == 0,
             signal: spec.tasks.signal,
-            groups: spec.groups.iter().enumerate().map(group).collect(),
+            groups: groups.collect(),
             qos_priority: 0,
         }
     }
@@ -86,43 +77,47 @@ impl JobSpec {
         if requested.default_time {
             spec.time_limit_ms = 0;
         }
-        for (group, requested) in spec.groups.iter_mut().zip(&requested.groups) {
-            group.nodes.clone_from(&requested.nodes);
-            group.node_labels.clone_from(&requested.node_labels);
+        for (group, original) in spec.groups.iter_mut().zip(&requested.groups) {
+            group.nodes.clone_from(&original.nodes);
+            group.node_labels.clone_from(&original.node_labels);
             group.needs.outside_queue = false;
-            if let Some(layout) = group.layout.as_mut()
-                && requested.default_memory
-            {
+            let Some(layout) = &mut group.layout else {
+                continue;
+            };
+            if original.default_memory {
                 let layout = Arc::make_mut(layout);
                 layout.mem_per_cpu_bytes = 0;
                 layout.mem_per_gpu_bytes = 0;
             }
-            if let Some(layout) = group.layout.as_mut()
-                && requested.default_cpus
-            {
+            if original.default_cpus {
                 Arc::make_mut(layout).cpus_per_gpu = 0;
             }
         }
-        for (component, requested) in spec.components_mut().iter_mut().zip(&requested.groups) {
-            component.queue.clone_from(&requested.queue);
+        for (component, original) in spec.components_mut().iter_mut().zip(&requested.groups) {
+            component.queue.clone_from(&original.queue);
         }
         spec
     }
 
     /// The queues in which the job may start, in its owner's order.
     pub fn queues(&self) -> impl Iterator<Item = &str> {
-        let others = self
-            .accounting
-            .as_ref()
-            .map_or(&[][..], |booking| &booking.other_queues);
-        let requested = self.requested.as_ref().filter(|_| !others.is_empty());
-        let first = requested.map_or(&self.queue, |requested| &requested.queue);
-        [first].into_iter().chain(others).map(String::as_str)
+        // With several queues, `queue` is whichever the masters have chosen.
+        let first = match &self.requested {
+            Some(requested) if self.has_several_queues() => &requested.queue,
+            _ => &self.queue,
+        };
+        iter::once(first)
+            .chain(self.other_queues())
+            .map(String::as_str)
     }
 
     pub fn has_several_queues(&self) -> bool {
+        !self.other_queues().is_empty()
+    }
+
+    fn other_queues(&self) -> &[String] {
         self.accounting
             .as_ref()
-            .is_some_and(|booking| !booking.other_queues.is_empty())
+            .map_or(&[], |accounting| &accounting.other_queues)
     }
 }

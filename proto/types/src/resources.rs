@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ResourceCounts;
+
 /// Thousandths in one whole GPU or CPU.
 pub const MILLI: u32 = 1000;
 
@@ -30,7 +32,7 @@ pub struct WorkerResources {
     pub per_node: u32,
     /// Scratch space, bandwidth and custom resources per worker.
     #[serde(default)]
-    pub counted: crate::ResourceCounts,
+    pub counted: ResourceCounts,
     /// The charge against limits, quotas and budgets for a pod's MIG instances, time-sliced replicas and VFIO devices.
     /// Kubernetes allocates those, so they use none of the GPUs that the masters place.
     #[serde(default)]
@@ -53,10 +55,11 @@ impl WorkerResources {
 
     /// Thousandths of CPUs that one worker may use on a node of the given size.
     pub fn usable_millicpu(&self, node_millicpu: u32, node_gpus: usize) -> u32 {
+        if !self.cpus_by_gpus || node_gpus == 0 {
+            return self.millicpu;
+        }
         let node_milligpu = (node_gpus as u64).saturating_mul(MILLI.into());
-        let share =
-            (u64::from(node_millicpu) * u64::from(self.milligpu)).checked_div(node_milligpu);
-        let share = share.filter(|_| self.cpus_by_gpus).unwrap_or(0);
+        let share = u64::from(node_millicpu) * u64::from(self.milligpu) / node_milligpu;
         let share = u32::try_from(share).unwrap_or(node_millicpu);
         // Programs count threads in whole CPUs.
         self.millicpu.max(share - share % MILLI)

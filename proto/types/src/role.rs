@@ -1,11 +1,12 @@
 //! Roles: groups that differ in more than their command, such as trainers beside a generation server.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::{MAX_GROUPS, validate_env};
+use crate::job::{MAX_GROUPS, map_bytes, validate_env};
+use crate::validation::ErrorList;
 use crate::{GroupSpec, JobSpec, LauncherSpec, ServiceProbe, ServiceSpec, ValidationError};
 
 /// Prefix of the environment variables that hold a role's address.
@@ -33,13 +34,10 @@ pub struct RoleSpec {
 
 impl RoleSpec {
     pub(crate) fn text_bytes(&self) -> usize {
-        let env = self.env.iter().flat_map(|(name, value)| [name, value]);
-        let checks = self
-            .ready
-            .iter()
-            .chain(&self.live)
-            .map(|check| check.to_string().len());
-        env.chain(&self.after).map(String::len).chain(checks).sum()
+        let checks = self.ready.iter().chain(&self.live);
+        map_bytes(&self.env)
+            + self.after.iter().map(String::len).sum::<usize>()
+            + checks.map(|check| check.to_string().len()).sum::<usize>()
     }
 }
 
@@ -87,11 +85,15 @@ impl GroupSpec {
     /// The number of ports leased to each worker. In order, they are: a serving port, unless the first requested port
     /// can be used for that; the requested ports; and a rendezvous port.
     pub fn leased_ports(&self) -> u32 {
-        let serves =
-            self.ready().is_some() && (self.resources.ports == 0 || self.launcher().is_some());
-        self.resources
-            .ports
-            .saturating_add(u32::from(serves) + u32::from(self.leases_rendezvous()))
+        let mut ports = self.resources.ports;
+        let can_serve_on_first = ports > 0 && self.launcher().is_none();
+        if self.ready().is_some() && !can_serve_on_first {
+            ports = ports.saturating_add(1);
+        }
+        if self.leases_rendezvous() {
+            ports = ports.saturating_add(1);
+        }
+        ports
     }
 
     /// True if the last port of each worker is for a rendezvous. The attempt's own port may be on another role's node.
@@ -135,6 +137,9 @@ impl JobSpec {
     /// True if a group is in the world whose steps and watched checkpoints count as the job's: that of `ends_with`, or
     /// else that of the largest group that is not a server.
     pub fn is_in_main_world(&self, group: &GroupSpec) -> bool {
+        if !self.has_roles() {
+            return true;
+        }
         let precedence = |group: &&GroupSpec| {
             let milligpu = u64::from(group.min_workers) * u64::from(group.resources.milligpu);
             let is_named = self.ends_with.as_ref() == Some(&group.name);
@@ -146,15 +151,12 @@ impl JobSpec {
                 !self.is_awaited(group),
             )
         };
-        !self.has_roles()
-            || self
-                .groups
-                .iter()
-                .rev()
-                .max_by_key(precedence)
-                .is_some_and(|main| {
-                    main.name == group.name || !(main.has_own_world() || group.has_own_world())
-                })
+        // Reversed, so that the first group wins a tie.
+        let main = self.groups.iter().rev().max_by_key(precedence);
+        main.is_some_and(|main| {
+            let share_job_world = !main.has_own_world() && !group.has_own_world();
+            main.name == group.name || share_job_world
+        })
     }
 
     /// Makes all groups roles if one is, and gives awaited groups their own worlds. Idempotent.
@@ -175,38 +177,29 @@ impl JobSpec {
         if !self.has_roles() || self.groups.len() > MAX_GROUPS {
             return;
         }
-        let mut reject_if = |is_invalid: bool, field: &str, problem: &str, hint: &str| {
-            errors.extend(is_invalid.then(|| ValidationError::new(field, problem, hint)));
-        };
-        let hint = "submit an ordinary job, or start each role as a step";
-        reject_if(
-            self.tasks.allocation,
-            "groups",
-            "a script or allocation runs one command, and has no roles",
-            hint,
-        );
-        reject_if(
-            self.pods.is_some(),
-            "groups",
-            "pods have no roles",
-            "use `dependsOn` of a JobSet",
-        );
-        let problem = "other roles would not know the address of a copy";
-        reject_if(
-            self.speculation == Some(true),
-            "speculation",
-            problem,
-            "drop it",
-        );
+        if self.tasks.allocation {
+            let problem = "a script or allocation runs one command, and has no roles";
+            let hint = "submit an ordinary job, or start each role as a step";
+            errors.reject("groups", problem, hint);
+        }
+        if self.pods.is_some() {
+            errors.reject(
+                "groups",
+                "pods have no roles",
+                "use `dependsOn` of a JobSet",
+            );
+        }
+        if self.speculation == Some(true) {
+            let problem = "other roles would not know the address of a copy";
+            errors.reject("speculation", problem, "drop it");
+        }
         let is_unused = self.groups.iter().all(GroupSpec::has_own_world)
-            || self.has_head() && self.groups[0].has_own_world();
-        let problem = "does not start groups that have their own world";
-        reject_if(
-            self.launcher.is_some() && is_unused,
-            "launcher",
-            problem,
-            "move it into the group that it starts",
-        );
+            || (self.has_head() && self.groups[0].has_own_world());
+        if self.launcher.is_some() && is_unused {
+            let problem = "does not start groups that have their own world";
+            errors.reject("launcher", problem, "move it into the group that it starts");
+        }
+
         for (index, group) in self.groups.iter().enumerate() {
             let mut group_errors: Vec<ValidationError> = Vec::new();
             let variable = group.variable_name("HOST");
@@ -215,21 +208,19 @@ impl JobSpec {
                 .any(|other| other.name != group.name && other.variable_name("HOST") == variable)
             {
                 let problem = format!("another group's address is in {variable}, too");
-                group_errors.push(ValidationError::new(
+                group_errors.reject(
                     "name",
                     problem,
                     "choose names that differ in ASCII letters or digits",
-                ));
+                );
             }
             if let Some(role) = &group.role {
                 self.validate_role(group, role, &mut group_errors);
-                group_errors.extend(self.start_order_error(group));
+                self.validate_start_order(group, &mut group_errors);
             }
-            errors.extend(
-                group_errors
-                    .into_iter()
-                    .map(|error| error.nested_in(&format!("groups[{index}]"))),
-            );
+            for error in group_errors {
+                errors.push(error.nested_in(&format!("groups[{index}]")));
+            }
         }
     }
 
@@ -238,110 +229,85 @@ impl JobSpec {
         if let Some(launcher) = &role.launcher {
             launcher.validate_text(errors);
         }
-        for (field, check) in [("ready", &role.ready), ("live", &role.live)] {
-            let error = check.as_ref().and_then(ServiceProbe::validation_error);
-            errors.extend(error.map(|(problem, hint)| ValidationError::new(field, problem, hint)));
+        if let Some(ready) = &role.ready {
+            ready.errors("ready", errors);
         }
-        let mut reject_if = |is_invalid: bool, field: &str, problem: &str, hint: &str| {
-            errors.extend(is_invalid.then(|| ValidationError::new(field, problem, hint)));
-        };
+        if let Some(live) = &role.live {
+            live.errors("live", errors);
+        }
+        if role.launcher.is_some() && !group.has_own_world() {
+            let hint = "drop `world`, or give the launcher to the whole job";
+            errors.reject("world", "a group's launcher starts its own world", hint);
+        }
+        if role.launcher.is_some() && !group.gang {
+            errors.reject(
+                "gang",
+                "a group's launcher starts a gang",
+                "drop `gang` or `launcher`",
+            );
+        }
+
         let is_checked = role.ready.is_some();
         let is_awaited = self.is_awaited(group);
-        let hint = "drop `world`, or give the launcher to the whole job";
-        reject_if(
-            role.launcher.is_some() && !group.has_own_world(),
-            "world",
-            "a group's launcher starts its own world",
-            hint,
-        );
-        reject_if(
-            role.launcher.is_some() && !group.gang,
-            "gang",
-            "a group's launcher starts a gang",
-            "drop `gang` or `launcher`",
-        );
-        reject_if(
-            role.live.is_some() && !is_checked,
-            "live",
-            "given without `ready`",
-            "add `ready`",
-        );
-        reject_if(
-            role.start_timeout_ms == Some(0),
-            "start_timeout",
-            "no time at all",
-            "such as \"30m\"",
-        );
-        let hint = "add `ready`, or name this group in another's `after`";
-        reject_if(
-            role.start_timeout_ms.is_some() && !is_checked && !is_awaited,
-            "start_timeout",
-            "nothing waits for this group",
-            hint,
-        );
+        if role.live.is_some() && !is_checked {
+            errors.reject("live", "given without `ready`", "add `ready`");
+        }
+        if role.start_timeout_ms == Some(0) {
+            errors.reject("start_timeout", "no time at all", "such as \"30m\"");
+        }
+        if role.start_timeout_ms.is_some() && !is_checked && !is_awaited {
+            let hint = "add `ready`, or name this group in another's `after`";
+            errors.reject("start_timeout", "nothing waits for this group", hint);
+        }
         let never_completes =
             group.command.is_empty() || self.ends_with.as_ref() == Some(&group.name);
-        let problem = "missing, so groups that start after this one would never run";
-        reject_if(
-            is_awaited && !is_checked && never_completes,
-            "ready",
-            problem,
-            "add a check, such as \"port\"",
-        );
-        let hint = "set `ready` at the top level, which checks the first group";
-        reject_if(
-            self.service.is_some() && is_checked,
-            "ready",
-            "a replica has one readiness check",
-            hint,
-        );
-        let problem = "the groups of a replica start together";
-        reject_if(
-            self.service.is_some() && !role.after.is_empty(),
-            "after",
-            problem,
-            "let the program retry its connections",
-        );
+        if is_awaited && !is_checked && never_completes {
+            let problem = "missing, so groups that start after this one would never run";
+            errors.reject("ready", problem, "add a check, such as \"port\"");
+        }
+
+        if self.service.is_some() && is_checked {
+            let hint = "set `ready` at the top level, which checks the first group";
+            errors.reject("ready", "a replica has one readiness check", hint);
+        }
+        if self.service.is_some() && !role.after.is_empty() {
+            let problem = "the groups of a replica start together";
+            errors.reject("after", problem, "let the program retry its connections");
+        }
     }
 
-    fn start_order_error(&self, group: &GroupSpec) -> Option<ValidationError> {
-        let find_group = |name: &String| self.groups.iter().find(|other| other.name == *name);
-        if group.after().len() > MAX_GROUPS {
-            return Some(ValidationError::new(
-                "after",
-                format!("{} groups", group.after().len()),
-                "name each group once",
-            ));
-        }
-        if let Some(name) = group.after().iter().find(|name| find_group(name).is_none()) {
-            let names: Vec<&str> = self
-                .groups
-                .iter()
-                .map(|other| other.name.as_str())
-                .collect();
+    fn validate_start_order(&self, group: &GroupSpec, errors: &mut Vec<ValidationError>) {
+        let after = group.after();
+        if after.len() > MAX_GROUPS {
+            let problem = format!("{} groups", after.len());
+            errors.reject("after", problem, "name each group once");
+        } else if let Some(name) = after.iter().find(|name| self.group_named(name).is_none()) {
             let problem = format!("no group is named `{}`", name.escape_debug());
             let hint = format!(
                 "the job has {}; to wait for another job, set `after` at the top level",
-                names.join(", ")
+                self.group_list()
             );
-            return Some(ValidationError::new("after", problem, hint));
-        }
-        let mut stack = vec![group];
-        let mut seen = std::collections::BTreeSet::new();
-        while let Some(next) = stack.pop() {
-            stack.extend(
-                next.after()
-                    .iter()
-                    .filter_map(find_group)
-                    .filter(|earlier| seen.insert(&earlier.name)),
-            );
-        }
-        seen.contains(&group.name).then(|| {
-            ValidationError::new(
+            errors.reject("after", problem, hint);
+        } else if self.waits_for_itself(group) {
+            errors.reject(
                 "after",
                 "the group would wait for itself",
                 "break the cycle",
-            )
-        })
+            );
+        }
+    }
+
+    fn waits_for_itself(&self, group: &GroupSpec) -> bool {
+        let mut stack = vec![group];
+        let mut awaited = BTreeSet::new();
+        while let Some(next) = stack.pop() {
+            for name in next.after() {
+                let is_new = awaited.insert(name);
+                if is_new && let Some(earlier) = self.group_named(name) {
+                    stack.push(earlier);
+                }
+            }
+        }
+        awaited.contains(&group.name)
     }
 }

@@ -6,12 +6,18 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::job::validate_name;
-use crate::{JobId, ValidationError};
+use crate::job_rules::RELEASE_0_3;
+use crate::validation::ErrorList;
+use crate::{JobId, PlacementReport, ValidationError, WeekReplay};
 
 /// The version name of the artifact built into the binary.
 pub const SHIPPED_ARTIFACT: &str = "shipped";
 /// Artifacts are replicated through the log, whose entries are limited to a megabyte.
 pub const MAX_ARTIFACT_BYTES: usize = 256 << 10;
+/// The cluster version that introduced the rollout.
+const ROLLOUT_SINCE: u32 = 3;
+/// 2^64 divided by the golden ratio, for Fibonacci hashing.
+const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// How much control the learned policy has, relative to the configured policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +49,7 @@ impl CanaryScope {
             CanaryScope::Queue(name) => *name == queue,
             // The hash spreads consecutive ids. Covered jobs stay covered when the percentage grows.
             CanaryScope::Percent(percent) => {
-                let hash = job.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+                let hash = job.0.wrapping_mul(HASH_MULTIPLIER) >> 32;
                 hash % 100 < u64::from(*percent)
             }
         }
@@ -74,7 +80,7 @@ impl PolicyMode {
             }
             PolicyMode::Canary(CanaryScope::Percent(percent)) if !(1..=99).contains(percent) => {
                 let hint = "from 1 to 99; `live` covers all jobs and `shadow` none";
-                errors.push(ValidationError::new("percent", percent.to_string(), hint));
+                errors.reject("percent", percent.to_string(), hint);
             }
             _ => {}
         }
@@ -149,8 +155,8 @@ impl PolicyChange {
     /// The first cluster version that supports this change.
     pub fn min_cluster_version(&self) -> u32 {
         match self {
-            PolicyChange::Try(_) | PolicyChange::Drop(_) => crate::job_rules::RELEASE_0_3,
-            _ => 3,
+            PolicyChange::Try(_) | PolicyChange::Drop(_) => RELEASE_0_3,
+            _ => ROLLOUT_SINCE,
         }
     }
 }
@@ -166,7 +172,7 @@ pub struct TrainingResult {
     pub summary: String,
     /// Present only if training ran on a backup.
     #[serde(default)]
-    pub replay: Option<crate::WeekReplay>,
+    pub replay: Option<WeekReplay>,
 }
 
 impl TrainingResult {
@@ -180,17 +186,14 @@ impl TrainingResult {
     /// The rollout changes that follow from this result, given the candidate's file.
     pub fn changes(&self, file: Vec<u8>) -> Vec<PolicyChange> {
         let version = self.version.clone();
-        if self.wins {
-            vec![
-                PolicyChange::Load(PolicyArtifact {
-                    file,
-                    ..PolicyArtifact::default()
-                }),
-                PolicyChange::Try(version),
-            ]
-        } else {
-            vec![PolicyChange::Drop(version)]
+        if !self.wins {
+            return vec![PolicyChange::Drop(version)];
         }
+        let artifact = PolicyArtifact {
+            file,
+            ..PolicyArtifact::default()
+        };
+        vec![PolicyChange::Load(artifact), PolicyChange::Try(version)]
     }
 }
 
@@ -229,10 +232,10 @@ pub struct PolicyView {
     #[serde(default)]
     pub learned: BTreeMap<String, u64>,
     #[serde(default)]
-    pub placement: crate::PlacementReport,
+    pub placement: PlacementReport,
     /// The replay from the last training run.
     #[serde(default)]
-    pub replay: Option<crate::WeekReplay>,
+    pub replay: Option<WeekReplay>,
 }
 
 /// Statistics on the learned policy's decisions since its last change, or since the leader was elected.

@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ValidationError;
+use crate::job::MAX_NAME_LEN;
+use crate::{JobId, ValidationError};
 
 /// Large enough for a cloud provider's key file, which has a few kilobytes.
 pub const MAX_SECRET_BYTES: usize = 16 << 10;
@@ -33,7 +34,7 @@ pub struct SealedSecret {
 /// The script and environment of a batch job, as masters keep them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedScript {
-    pub job: crate::JobId,
+    pub job: JobId,
     /// The job's owner, to whom the encryption is bound.
     pub user: String,
     /// Encrypted, if the cluster has a key.
@@ -62,19 +63,24 @@ pub struct TaskSecret {
 
 /// Validates a name that becomes part of an environment variable's name.
 pub fn variable_name_error(field: &str, name: &str) -> Option<ValidationError> {
-    let is_valid = (1..=crate::job::MAX_NAME_LEN).contains(&name.len())
+    let is_valid = (1..=MAX_NAME_LEN).contains(&name.len())
         && !name.starts_with(|c: char| c.is_ascii_digit())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    if is_valid {
+        return None;
+    }
     // If the user wrote `NAME=value`, keep the value out of the error message.
-    let shown = name
-        .split_once('=')
-        .map_or(name.to_owned(), |(name, _)| format!("{name}=…"));
-    (!is_valid).then(|| {
-        let problem = format!("`{}` is no name of a variable", shown.escape_debug());
-        ValidationError::new(
-            field,
-            problem,
-            "up to 128 letters, digits and `_`, and no digit first",
-        )
-    })
+    let shown = match name.split_once('=') {
+        Some((variable, _)) => format!("{variable}=…"),
+        None => name.to_owned(),
+    };
+    let problem = format!("`{}` is no name of a variable", shown.escape_debug());
+    let hint = format!("up to {MAX_NAME_LEN} letters, digits and `_`, and no digit first");
+    Some(ValidationError::new(field, problem, hint))
+}
+
+pub(crate) fn validate_variable_name(field: &str, name: &str, errors: &mut Vec<ValidationError>) {
+    if let Some(error) = variable_name_error(field, name) {
+        errors.push(error);
+    }
 }

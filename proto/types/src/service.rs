@@ -1,12 +1,17 @@
 //! Services: jobs that answer requests, in as many replicas as their load needs.
 //!
-//! A service is a job without an attempt of its own, and each replica is a job. A later service of the same user and name takes over.
+//! A service is a job without an attempt of its own, and each replica is a job. A later service of the same user and
+//! name takes over.
+
+use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::job::{MAX_GRACE_MS, MAX_NAME_LEN};
 use crate::units::exact_duration;
-use crate::{JobId, JobSpec, TaskKey, ValidationError};
+use crate::validation::ErrorList;
+use crate::{GroupSpec, JobId, JobSpec, TaskKey, ValidationError};
 
 pub const MAX_REPLICAS: u32 = 1_000;
 pub const MAX_MODELS: usize = 1_024;
@@ -53,7 +58,8 @@ pub struct ServiceSpec {
     /// Maximum in-flight requests per replica. If `None`, gateways measure a limit.
     #[serde(default)]
     pub max_concurrency: Option<u32>,
-    /// Identifies the code and weights that replicas load, including the upload. Only versions with equal digests share replicas.
+    /// Identifies the code and weights that replicas load, including the upload. Only versions with equal digests share
+    /// replicas.
     #[serde(default)]
     pub files_digest: Option<u64>,
 }
@@ -130,7 +136,13 @@ impl ReplicaState {
 
     /// The name used in text and JSON output.
     pub fn name(self) -> &'static str {
-        ["waiting", "starting", "ready", "not-ready", "stopping"][self as usize]
+        match self {
+            Self::Waiting => "waiting",
+            Self::Starting => "starting",
+            Self::Ready => "ready",
+            Self::NotReady => "not-ready",
+            Self::Stopping => "stopping",
+        }
     }
 }
 
@@ -192,8 +204,8 @@ impl ServiceView {
     }
 }
 
-impl std::fmt::Display for ServiceProbe {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for ServiceProbe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ServiceProbe::Port => f.write_str("its port is open"),
             ServiceProbe::Http(path) => write!(f, "GET {path}"),
@@ -204,29 +216,34 @@ impl std::fmt::Display for ServiceProbe {
 }
 
 impl ServiceProbe {
-    pub(crate) fn validation_error(&self) -> Option<(&'static str, String)> {
+    pub(crate) fn errors(&self, field: &str, errors: &mut Vec<ValidationError>) {
+        if self.to_string().len() > MAX_PROBE_BYTES {
+            errors.reject(
+                field,
+                "too long",
+                format!("at most {MAX_PROBE_BYTES} bytes"),
+            );
+            return;
+        }
         let is_printable = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
-        let (problem, hint) = match self {
-            _ if self.to_string().len() > MAX_PROBE_BYTES => {
-                return Some(("too long", format!("at most {MAX_PROBE_BYTES} bytes")));
+        match self {
+            Self::Http(path) if !path.starts_with('/') || !is_printable(path) => {
+                let hint =
+                    "such as \"/health\", without spaces; a program is written { command = \"…\" }";
+                errors.reject(field, "no path", hint);
             }
-            ServiceProbe::Http(path) if !path.starts_with('/') || !is_printable(path) => (
-                "no path",
-                "such as \"/health\", without spaces; a program is written { command = \"…\" }",
-            ),
-            ServiceProbe::Grpc(service) if !is_printable(service) => (
-                "no name of a gRPC service",
-                "leave it empty for the whole server",
-            ),
-            ServiceProbe::Command(words)
-                if words.first().is_none_or(String::is_empty)
-                    || words.iter().any(|word| word.contains('\0')) =>
-            {
-                ("no program", "give a command")
+            Self::Grpc(service) if !is_printable(service) => {
+                let hint = "leave it empty for the whole server";
+                errors.reject(field, "no name of a gRPC service", hint);
             }
-            _ => return None,
-        };
-        Some((problem, hint.to_owned()))
+            Self::Command(words) => {
+                let lacks_program = words.first().is_none_or(String::is_empty);
+                if lacks_program || words.iter().any(|word| word.contains('\0')) {
+                    errors.reject(field, "no program", "give a command");
+                }
+            }
+            _ => {}
+        }
     }
 }
 
@@ -242,7 +259,7 @@ impl ServiceSpec {
 
     /// The latency target, such as `99% within 2s`.
     pub fn target_text(&self) -> String {
-        let percent = f64::from(self.share_ppm) / 10_000.0;
+        let percent = f64::from(self.share_ppm) / f64::from(MILLION / 100);
         format!("{percent}% within {}", exact_duration(self.within_ms))
     }
 
@@ -252,66 +269,69 @@ impl ServiceSpec {
     }
 
     pub(crate) fn errors(&self, job: &JobSpec, errors: &mut Vec<ValidationError>) {
-        let mut reject_if = |is_invalid: bool, field: &str, problem: &str, hint: &str| {
-            errors.extend(is_invalid.then(|| ValidationError::new(field, problem, hint)));
-        };
-        let is_invalid = self.min_replicas > self.max_replicas || self.max_replicas > MAX_REPLICAS;
-        let hint = format!("a number or a range such as \"0-8\", up to {MAX_REPLICAS}");
-        reject_if(is_invalid, "replicas", &self.replicas_text(), &hint);
-        let is_invalid = !(MILLION / 2..MILLION).contains(&self.share_ppm) || self.within_ms == 0;
-        let hint = "from 50% to less than 100%, within some time, such as \"99% within 2s\"";
-        reject_if(is_invalid, "target", &self.target_text(), hint);
-        reject_if(
-            self.start_timeout_ms == 0,
-            "start_timeout",
-            "no time at all",
-            "as long as a start may take, such as \"30m\"",
-        );
-        let hint = "at least 1; leave it out to have it measured";
-        let is_invalid = self.max_concurrency == Some(0);
-        reject_if(is_invalid, "max_concurrency", "no request at all", hint);
-        let hint = format!("at most {}", exact_duration(MAX_GRACE_MS));
-        reject_if(self.drain_ms > MAX_GRACE_MS, "drain", "too long", &hint);
-        for (field, check) in [("ready", Some(&self.ready)), ("live", self.live.as_ref())] {
-            if let Some((problem, hint)) = check.and_then(ServiceProbe::validation_error) {
-                reject_if(true, field, problem, &hint);
-            }
+        if self.min_replicas > self.max_replicas || self.max_replicas > MAX_REPLICAS {
+            let hint = format!("a number or a range such as \"0-8\", up to {MAX_REPLICAS}");
+            errors.reject("replicas", self.replicas_text(), hint);
         }
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        let is_invalid = job.name.len() <= MAX_NAME_LEN && !job.name.chars().all(is_allowed);
-        reject_if(
-            is_invalid,
+        if !(MILLION / 2..MILLION).contains(&self.share_ppm) || self.within_ms == 0 {
+            let hint = "from 50% to less than 100%, within some time, such as \"99% within 2s\"";
+            errors.reject("target", self.target_text(), hint);
+        }
+        if self.start_timeout_ms == 0 {
+            errors.reject(
+                "start_timeout",
+                "no time at all",
+                "as long as a start may take, such as \"30m\"",
+            );
+        }
+        if self.max_concurrency == Some(0) {
+            let hint = "at least 1; leave it out to have it measured";
+            errors.reject("max_concurrency", "no request at all", hint);
+        }
+        if self.drain_ms > MAX_GRACE_MS {
+            let hint = format!("at most {}", exact_duration(MAX_GRACE_MS));
+            errors.reject("drain", "too long", hint);
+        }
+        self.ready.errors("ready", errors);
+        if let Some(live) = &self.live {
+            live.errors("live", errors);
+        }
+        validate_service_job(job, errors);
+    }
+}
+
+/// Rejects the job settings that a service cannot have.
+fn validate_service_job(job: &JobSpec, errors: &mut Vec<ValidationError>) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if job.name.len() <= MAX_NAME_LEN && !job.name.chars().all(is_allowed) {
+        errors.reject(
             "name",
             "a service's name is part of its address",
             "use letters, digits, `-`, `_` and `.`",
         );
-        let has_input = job
-            .origin
-            .as_ref()
-            .is_some_and(|origin| origin.input.is_some() || origin.terminal.is_some());
-        for (is_given, field) in [
-            (job.array.is_some(), "array"),
-            (job.start_now, "start_now"),
-            (job.starts.one_at_a_time, "one_at_a_time"),
-            (job.tasks.allocation, "allocation"),
-            (job.tasks.signal.is_some(), "signal"),
-            (job.speculation == Some(true), "speculation"),
-            (has_input, "input"),
-        ] {
-            reject_if(is_given, field, "not for a service", "drop it");
+    }
+    let has_input = job
+        .origin
+        .as_ref()
+        .is_some_and(|origin| origin.input.is_some() || origin.terminal.is_some());
+    for (is_given, field) in [
+        (job.array.is_some(), "array"),
+        (job.start_now, "start_now"),
+        (job.starts.one_at_a_time, "one_at_a_time"),
+        (job.tasks.allocation, "allocation"),
+        (job.tasks.signal.is_some(), "signal"),
+        (job.speculation == Some(true), "speculation"),
+        (has_input, "input"),
+    ] {
+        if is_given {
+            errors.reject(field, "not for a service", "drop it");
         }
-        let is_elastic = job
-            .groups
-            .iter()
-            .any(|group| group.min_workers != group.max_workers);
+    }
+    let is_elastic = |group: &GroupSpec| group.min_workers != group.max_workers;
+    if job.groups.iter().any(is_elastic) {
         let hint =
             "give `workers` for the size of one replica, and `replicas` for how many there are";
-        reject_if(
-            is_elastic,
-            "max_workers",
-            "a replica has a fixed size",
-            hint,
-        );
+        errors.reject("max_workers", "a replica has a fixed size", hint);
     }
 }
 
@@ -320,7 +340,7 @@ impl JobSpec {
     pub fn without_files_digest(&self) -> Option<Self> {
         self.service.as_ref()?.files_digest?;
         let mut spec = self.clone();
-        std::sync::Arc::make_mut(spec.service.as_mut()?).files_digest = None;
+        Arc::make_mut(spec.service.as_mut()?).files_digest = None;
         Some(spec)
     }
 }

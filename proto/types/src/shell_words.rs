@@ -14,6 +14,7 @@ pub fn split(text: &str) -> Vec<(usize, &str)> {
             '\\' if rest.starts_with("\\\n") => 2,
             '#' => rest.find('\n').unwrap_or(rest.len()),
             _ => {
+                // An operator is a word of one byte.
                 let word = &rest[..word_len(rest).max(1)];
                 if word.contains("<<") {
                     break;
@@ -26,14 +27,18 @@ pub fn split(text: &str) -> Vec<(usize, &str)> {
     words
 }
 
+/// The length of the word at the start of `text`; 0 if an operator comes first.
 fn word_len(text: &str) -> usize {
+    // The characters that close the open quotes and substitutions, innermost last.
     let mut closers = Vec::new();
     let mut chars = text.char_indices();
     while let Some((offset, c)) = chars.next() {
         match (closers.last().copied(), c) {
             (Some(closer), _) if c == closer => _ = closers.pop(),
+            // Nothing is special within single quotes.
             (Some('\''), _) => {}
             (_, '\\') => _ = chars.next(),
+            // `$(…)`, `$((…))` and `${…}`.
             (_, '(') if text[..offset].ends_with(['$', '(']) => closers.push(')'),
             (_, '{') if text[..offset].ends_with('$') => closers.push('}'),
             (Some('"'), '\'') => {}

@@ -1,14 +1,16 @@
 //! A site's whole configuration: queues, teams and QOS.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::{iter, slice};
 
 use serde::{Deserialize, Serialize};
 
 use crate::job::validate_name;
-use crate::limits::validate_amounts;
+use crate::limits::{validate_amounts, validate_limit};
 use crate::queue::MAX_WEIGHT;
 use crate::slurm_env::DEFAULT_QOS;
 use crate::team::EVERYBODY;
+use crate::validation::ErrorList;
 use crate::{Qos, QueueLimits, QueueQuota, Team, TrackedResource, ValidationError};
 
 pub const MAX_TEAMS: usize = 20_000;
@@ -58,23 +60,18 @@ impl Default for QueueConfig {
     }
 }
 
-fn unknown_name_error(field: String, kind: &str, name: &str) -> ValidationError {
-    let problem = format!(
-        "there is no {kind} `{:.64}`",
-        name.escape_debug().to_string()
-    );
-    ValidationError::new(
-        field,
-        problem,
-        format!("correct the name, or add that {kind}"),
-    )
+fn unknown_name_error(field: &str, kind: &str, name: &str) -> ValidationError {
+    let escaped = name.escape_debug().to_string();
+    let problem = format!("there is no {kind} `{escaped:.64}`");
+    let hint = format!("correct the name, or add that {kind}");
+    ValidationError::new(field, problem, hint)
 }
 
 impl SiteConfig {
     /// A team and its ancestors, with their names. Bounded even if parents form a cycle.
     pub fn lineage(&self, name: &str) -> impl Iterator<Item = (&String, &Team)> + use<'_> {
         let parent = |(_, team): &(&String, &Team)| self.teams.get_key_value(&team.parent);
-        std::iter::successors(self.teams.get_key_value(name), parent).take(MAX_TEAM_DEPTH + 1)
+        iter::successors(self.teams.get_key_value(name), parent).take(MAX_TEAM_DEPTH + 1)
     }
 
     /// Removes duplicates from all lists. This is separate from [`validate`](Self::validate), whose result for existing
@@ -86,22 +83,20 @@ impl SiteConfig {
         let mut total = 0;
         let mut dedup = |table: &str, name: &str, key: &str, list: &mut Vec<String>| {
             let mut seen = BTreeSet::new();
-            let distinct = list.iter().filter(|name| seen.insert(*name));
-            let distinct = Vec::from_iter(distinct.take(MAX_LIST_NAMES + 1).cloned());
+            let first_occurrences = list.iter().filter(|entry| seen.insert(*entry));
+            let distinct = Vec::from_iter(first_occurrences.take(MAX_LIST_NAMES + 1).cloned());
             total += distinct.len();
             if distinct.len() > MAX_LIST_NAMES || total > MAX_NAMES {
                 let hint = format!(
                     "at most {MAX_LIST_NAMES} in a list and {MAX_NAMES} in all; `groups` admits whole Unix groups"
                 );
-                return Err(ValidationError::new(
-                    format!("{table}.{name:.256}.{key}"),
-                    "too many names",
-                    hint,
-                ));
+                let field = format!("{table}.{name:.256}.{key}");
+                return Err(ValidationError::new(field, "too many names", hint));
             }
             *list = distinct;
             Ok(())
         };
+
         for (name, QueueConfig { limits, .. }) in &mut self.queues {
             dedup("queues", name, "nodes", &mut limits.nodes)?;
             dedup("queues", name, "users", &mut limits.users)?;
@@ -141,12 +136,8 @@ impl SiteConfig {
             ("qos", self.qos.len(), MAX_QOS),
         ] {
             if count > max {
-                let hint = format!("at most {max}");
-                return vec![ValidationError::new(
-                    field,
-                    format!("{count} entries"),
-                    hint,
-                )];
+                errors.reject(field, format!("{count} entries"), format!("at most {max}"));
+                return errors;
             }
         }
         self.validate_queues(&mut errors);
@@ -167,45 +158,39 @@ impl SiteConfig {
         names: &[String],
         errors: &mut Vec<ValidationError>,
     ) {
-        let is_unknown = |name: &&String| {
-            !name.is_empty() && *name != DEFAULT_QOS && !self.qos.contains_key(*name)
-        };
-        let names = names.iter().filter(is_unknown);
-        errors.extend(names.map(|name| unknown_name_error(field.to_owned(), "QOS", name)));
+        for name in names {
+            if !name.is_empty() && name != DEFAULT_QOS && !self.qos.contains_key(name) {
+                errors.push(unknown_name_error(field, "QOS", name));
+            }
+        }
     }
 
     /// Checks that the teams and QOS that a queue refers to exist. A misspelt name there would lift a restriction.
     pub fn validate_references(&self, limits: &QueueLimits) -> Vec<ValidationError> {
         let mut errors = Vec::new();
-        let limits_qos = std::slice::from_ref(&limits.limits_qos);
+        let limits_qos = slice::from_ref(&limits.limits_qos);
         self.validate_qos_names("limits_qos", limits_qos, &mut errors);
         self.validate_qos_names("denied_qos", &limits.denied_qos, &mut errors);
-        let denied = limits
-            .denied_accounts
-            .iter()
-            .filter(|name| !self.teams.contains_key(*name));
-        errors.extend(
-            denied.map(|name| unknown_name_error("denied_accounts".to_owned(), "team", name)),
-        );
+        for name in &limits.denied_accounts {
+            if !self.teams.contains_key(name) {
+                errors.push(unknown_name_error("denied_accounts", "team", name));
+            }
+        }
         errors
     }
 
     fn validate_queues(&self, errors: &mut Vec<ValidationError>) {
         let mut default = None;
         for (name, QueueConfig { quota, limits }) in &self.queues {
-            let mut queue_errors = [
-                quota.validate(name),
-                limits.validate(),
-                self.validate_references(limits),
-            ]
-            .concat();
-            if let Some(first) = limits.is_default.then(|| default.replace(name)).flatten() {
-                let problem = format!("`{first}` is the default, too");
-                queue_errors.push(ValidationError::new(
-                    "default",
-                    problem,
-                    "set it for one queue",
-                ));
+            let mut queue_errors = quota.validate(name);
+            queue_errors.extend(limits.validate());
+            queue_errors.extend(self.validate_references(limits));
+            if limits.is_default {
+                if let Some(other) = default {
+                    let problem = format!("`{other}` is the default, too");
+                    queue_errors.reject("default", problem, "set it for one queue");
+                }
+                default = Some(name);
             }
             let path = format!("queues.{name}");
             errors.extend(queue_errors.into_iter().map(|error| error.nested_in(&path)));
@@ -216,40 +201,30 @@ impl SiteConfig {
         validate_name("teams", name, errors);
         let path = format!("teams.{name}");
         if !team.parent.is_empty() && !self.teams.contains_key(&team.parent) {
-            errors.push(unknown_name_error(
-                format!("{path}.parent"),
-                "team",
-                &team.parent,
-            ));
+            let field = format!("{path}.parent");
+            errors.push(unknown_name_error(&field, "team", &team.parent));
         } else if self.lineage(name).count() > MAX_TEAM_DEPTH {
             let problem = format!("the parents form a cycle, or more than {MAX_TEAM_DEPTH} levels");
             let hint = "a team at the top has no parent";
-            errors.push(ValidationError::new(
-                format!("{path}.parent"),
-                problem,
-                hint,
-            ));
+            errors.reject(format!("{path}.parent"), problem, hint);
         }
         for (key, names) in [("members", &team.members), ("groups", &team.groups)] {
             let field = format!("{path}.{key}");
-            names
-                .iter()
-                .for_each(|name| validate_name(&field, name, errors));
+            for entry in names {
+                validate_name(&field, entry, errors);
+            }
         }
         validate_shares(&path, team, errors);
         team.limits.errors(&path, errors);
         self.validate_qos_choice(&path, &team.qos, &team.default_qos, errors);
+
         for (user, member) in &team.overrides {
             validate_name(&format!("{path}.overrides"), user, errors);
             let path = format!("{path}.overrides.{user}");
             member.limits.errors(&path, errors);
             if !member.limits.total.is_empty() {
                 let problem = "is for teams and QOS";
-                errors.push(ValidationError::new(
-                    format!("{path}.limit"),
-                    problem,
-                    "use `user_limit`",
-                ));
+                errors.reject(format!("{path}.limit"), problem, "use `user_limit`");
             }
             self.validate_qos_choice(&path, &member.qos, &member.default_qos, errors);
         }
@@ -264,46 +239,29 @@ impl SiteConfig {
     ) {
         self.validate_qos_names(&format!("{path}.qos"), allowed, errors);
         let field = format!("{path}.default_qos");
-        self.validate_qos_names(&field, std::slice::from_ref(default), errors);
+        self.validate_qos_names(&field, slice::from_ref(default), errors);
         if !default.is_empty() && !allowed.is_empty() && !allowed.contains(default) {
-            errors.push(ValidationError::new(
-                field,
-                "is not in `qos`",
-                "add it there",
-            ));
+            errors.reject(field, "is not in `qos`", "add it there");
         }
     }
 
     fn validate_qos(&self, name: &str, qos: &Qos, errors: &mut Vec<ValidationError>) {
         validate_name("qos", name, errors);
         let path = format!("qos.{name}");
-        if qos.priority.unsigned_abs() > MAX_QOS_PRIORITY.unsigned_abs() {
+        if !(-MAX_QOS_PRIORITY..=MAX_QOS_PRIORITY).contains(&qos.priority) {
             let hint = format!("from -{MAX_QOS_PRIORITY} to {MAX_QOS_PRIORITY}");
-            errors.push(ValidationError::new(
-                format!("{path}.priority"),
-                "out of range",
-                hint,
-            ));
+            errors.reject(format!("{path}.priority"), "out of range", hint);
         }
         qos.limits.errors(&path, errors);
-        validate_amounts(
-            &format!("{path}.team_limit"),
-            &qos.per_team,
-            |_| true,
-            errors,
-        );
+        validate_limit(&format!("{path}.team_limit"), &qos.per_team, errors);
         let field = format!("{path}.users");
-        qos.users
-            .iter()
-            .for_each(|name| validate_name(&field, name, errors));
+        for user in &qos.users {
+            validate_name(&field, user, errors);
+        }
         let field = format!("{path}.preempted_by");
         self.validate_qos_names(&field, &qos.preempted_by, errors);
         if !qos.preempted_by.is_empty() && qos.preemptible != Some(true) {
-            errors.push(ValidationError::new(
-                field,
-                "has no effect",
-                "set `preemptible = true`",
-            ));
+            errors.reject(field, "has no effect", "set `preemptible = true`");
         }
     }
 
@@ -315,20 +273,17 @@ impl SiteConfig {
             .collect();
         for (user, name) in &self.default_teams {
             validate_name("default_teams", user, errors);
+            let field = || format!("default_teams.{user}");
+            let Some(team) = self.teams.get(name) else {
+                errors.push(unknown_name_error(&field(), "team", name));
+                continue;
+            };
             let is_member = |member: &str| members.contains(&(name, member));
-            match self.teams.get(name) {
-                None => errors.push(unknown_name_error(
-                    format!("default_teams.{user}"),
-                    "team",
-                    name,
-                )),
-                Some(team)
-                    if is_member(user) || is_member(EVERYBODY) || !team.groups.is_empty() => {}
-                Some(_) => errors.push(ValidationError::new(
-                    format!("default_teams.{user}"),
-                    format!("{user} is no member of `{name}`"),
-                    "add the member, or name another team",
-                )),
+            // The configuration does not say who is in a Unix group.
+            let may_belong = is_member(user) || is_member(EVERYBODY) || !team.groups.is_empty();
+            if !may_belong {
+                let problem = format!("{user} is no member of `{name}`");
+                errors.reject(field(), problem, "add the member, or name another team");
             }
         }
     }
@@ -336,39 +291,25 @@ impl SiteConfig {
 
 /// Validates a team's quota and weights.
 fn validate_shares(path: &str, team: &Team, errors: &mut Vec<ValidationError>) {
-    let mut weights = team
-        .model_weights
-        .values()
-        .copied()
-        .chain([team.weight.into()]);
+    let weight_field = format!("{path}.weight");
+    let model_weights = team.model_weights.values().copied();
+    let mut weights = model_weights.chain([team.weight.into()]);
     if let Some(weight) = weights.find(|weight| !(1..=u64::from(MAX_WEIGHT)).contains(weight)) {
         let hint = format!("from 1 to {MAX_WEIGHT}");
-        errors.push(ValidationError::new(
-            format!("{path}.weight"),
-            weight.to_string(),
-            hint,
-        ));
+        errors.reject(&weight_field, weight.to_string(), hint);
     }
     let is_model = |resource: TrackedResource<'_>| matches!(resource, TrackedResource::Model(_));
+    validate_amounts(&weight_field, &team.model_weights, is_model, errors);
+
     let is_gpus = |resource: TrackedResource<'_>| {
         matches!(resource, TrackedResource::Gpus | TrackedResource::Model(_))
     };
-    validate_amounts(
-        &format!("{path}.weight"),
-        &team.model_weights,
-        is_model,
-        errors,
-    );
     validate_amounts(&format!("{path}.quota"), &team.quota, is_gpus, errors);
-    let exceeds_limit = |(name, quota)| {
-        team.limits
-            .total
-            .get(name)
-            .is_some_and(|limit| quota > limit)
-    };
+    let limits = &team.limits.total;
+    let exceeds_limit = |(name, quota)| limits.get(name).is_some_and(|limit| quota > limit);
     if team.quota.iter().any(exceeds_limit) {
         let problem = "more than the team's limit";
         let hint = "lower the quota or raise the limit";
-        errors.push(ValidationError::new(format!("{path}.quota"), problem, hint));
+        errors.reject(format!("{path}.quota"), problem, hint);
     }
 }

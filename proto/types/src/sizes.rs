@@ -1,5 +1,8 @@
 //! The numbers of workers that a group can run with.
 
+use std::fmt::Display;
+
+use crate::validation::ErrorList;
 use crate::{GroupSpec, ValidationError};
 
 /// Maximum length of `GroupSpec::sizes`.
@@ -18,66 +21,40 @@ impl GroupSpec {
         below.copied().unwrap_or(workers)
     }
 
-    pub(crate) fn validate_sizes(
-        &self,
-        path: impl std::fmt::Display,
-        errors: &mut Vec<ValidationError>,
-    ) {
+    pub(crate) fn validate_sizes(&self, path: impl Display, errors: &mut Vec<ValidationError>) {
         if self.min_workers == 0 {
-            errors.push(ValidationError::new(
-                format!("{path}.min_workers"),
-                "0 workers",
-                "at least 1",
-            ));
+            errors.reject(format!("{path}.min_workers"), "0 workers", "at least 1");
         }
         if self.max_workers < self.min_workers {
             let problem = format!(
                 "{} is less than min_workers {}",
                 self.max_workers, self.min_workers
             );
-            errors.push(ValidationError::new(
+            errors.reject(
                 format!("{path}.max_workers"),
                 problem,
                 "raise it or lower min_workers",
-            ));
+            );
         }
         if !self.sizes.is_empty() {
-            errors.extend(self.size_list_error(&path.to_string()));
+            self.validate_size_list(&format!("{path}.sizes"), errors);
         }
     }
 
-    fn size_list_error(&self, path: &str) -> Option<ValidationError> {
-        let field = format!("{path}.sizes");
+    /// Reports only the first problem of `sizes`.
+    fn validate_size_list(&self, field: &str, errors: &mut Vec<ValidationError>) {
+        let bounds = [self.min_workers, self.max_workers];
         if self.sizes.len() > MAX_SIZES {
             let problem = format!("{} sizes", self.sizes.len());
-            return Some(ValidationError::new(
-                field,
-                problem,
-                format!("at most {MAX_SIZES}"),
-            ));
-        }
-        if self.sizes.contains(&0) || !self.sizes.is_sorted_by(|a, b| a < b) {
+            errors.reject(field, problem, format!("at most {MAX_SIZES}"));
+        } else if self.sizes.contains(&0) || !self.sizes.is_sorted_by(|a, b| a < b) {
             let hint = "list numbers of workers from 1 up, in ascending order";
-            return Some(ValidationError::new(
-                field,
-                format!("{:?}", self.sizes),
-                hint,
-            ));
+            errors.reject(field, format!("{:?}", self.sizes), hint);
+        } else if self.layout.is_some() {
+            errors.reject(field, "given beside `layout`", "drop one of them");
+        } else if let Some(unlisted) = bounds.iter().find(|size| !self.sizes.contains(size)) {
+            let problem = format!("{:?} does not list {unlisted} workers", self.sizes);
+            errors.reject(field, problem, "ask for listed sizes, or add this one");
         }
-        if self.layout.is_some() {
-            return Some(ValidationError::new(
-                field,
-                "given beside `layout`",
-                "drop one of them",
-            ));
-        }
-        let mut bounds = [self.min_workers, self.max_workers].into_iter();
-        let unlisted = bounds.find(|size| !self.sizes.contains(size))?;
-        let problem = format!("{:?} does not list {unlisted} workers", self.sizes);
-        Some(ValidationError::new(
-            field,
-            problem,
-            "ask for listed sizes, or add this one",
-        ))
     }
 }

@@ -10,6 +10,7 @@ use crate::{GroupSpec, JobId, JobSpec, MILLI, NodeShare, SlurmLayout, hostlist};
 pub const CLUSTER_NAME: &str = "berth";
 /// The QOS of jobs that specify none.
 pub const DEFAULT_QOS: &str = "normal";
+const MIB: u64 = 1 << 20;
 
 /// The nodes allocated to one group: a component of a heterogeneous Slurm job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,25 +34,20 @@ impl AllocationComponent {
     pub fn for_job(
         spec: &JobSpec,
         sizes: &[u32],
-        hosts: impl Iterator<Item = String>,
+        mut hosts: impl Iterator<Item = String>,
     ) -> Vec<Self> {
-        let mut hosts = hosts;
-        let mut next_rank = 0;
-        let component = |(index, (group, size)): (usize, (&GroupSpec, &u32))| {
-            next_rank += size;
-            let hosts = hosts.by_ref().take(*size as usize).collect();
-            Self {
+        let mut components = Vec::with_capacity(sizes.len());
+        let mut first_rank = 0;
+        for (index, (group, &size)) in spec.groups.iter().zip(sizes).enumerate() {
+            let group_hosts = hosts.by_ref().take(size as usize).collect();
+            components.push(Self {
                 index,
                 uneven_gpus: spec.uneven_gpus(group),
-                ..Self::for_group(group, next_rank - size, hosts)
-            }
-        };
-        spec.groups
-            .iter()
-            .zip(sizes)
-            .enumerate()
-            .map(component)
-            .collect()
+                ..Self::for_group(group, first_rank, group_hosts)
+            });
+            first_rank += size;
+        }
+        components
     }
 
     /// A group without a layout has a task for each worker.
@@ -87,41 +83,29 @@ impl AllocationComponent {
         }
     }
 
+    /// The component's variables, without those that would be empty or 0.
     fn variables(&self, id: JobId, spec: &JobSpec) -> Vec<(&'static str, String)> {
         let layout = &self.layout;
-        let qos =
-            Some(spec.accounting_field(|accounting| &accounting.qos)).filter(|qos| !qos.is_empty());
+        let (job_name, queue) = spec.name_and_queue(self.index);
+        let reservation = spec.accounting_field(|accounting| &accounting.reservation);
+        let cpus_per_node = run_length_encode(self.hosts.iter().map(|_| self.share.cpus));
+        let tasks_per_node = run_length_encode(self.tasks_per_node().into_iter());
         let mut vars = vec![
             ("SLURM_JOB_ID", id.to_string()),
-            (
-                "SLURM_JOB_NAME",
-                spec.name_and_queue(self.index).0.to_owned(),
-            ),
-            (
-                "SLURM_JOB_PARTITION",
-                spec.name_and_queue(self.index).1.to_owned(),
-            ),
+            ("SLURM_JOB_NAME", job_name.to_owned()),
+            ("SLURM_JOB_PARTITION", queue.to_owned()),
             ("SLURM_JOB_ACCOUNT", account(spec).to_owned()),
-            ("SLURM_JOB_QOS", qos.unwrap_or(DEFAULT_QOS).to_owned()),
-            (
-                "SLURM_JOB_RESERVATION",
-                spec.accounting_field(|accounting| &accounting.reservation)
-                    .to_owned(),
-            ),
+            ("SLURM_JOB_QOS", spec.qos().to_owned()),
+            ("SLURM_JOB_RESERVATION", reservation.to_owned()),
             ("SLURM_JOB_NODELIST", self.host_list()),
             ("SLURM_JOB_NUM_NODES", self.node_count().to_string()),
-            (
-                "SLURM_JOB_CPUS_PER_NODE",
-                run_length_encode(self.hosts.iter().map(|_| self.share.cpus)),
-            ),
-            (
-                "SLURM_TASKS_PER_NODE",
-                run_length_encode(self.tasks_per_node().into_iter()),
-            ),
+            ("SLURM_JOB_CPUS_PER_NODE", cpus_per_node),
+            ("SLURM_TASKS_PER_NODE", tasks_per_node),
         ];
         vars.retain(|(_, value)| !value.is_empty());
-        let tasks = layout.tasks_on(self.node_count()).unwrap_or(0).into();
-        let numbers = [
+
+        let tasks = u64::from(layout.tasks_on(self.node_count()).unwrap_or(0));
+        for (name, number) in [
             ("SLURM_NTASKS", tasks),
             ("SLURM_NPROCS", tasks),
             ("SLURM_NTASKS_PER_NODE", layout.tasks_per_node.into()),
@@ -131,19 +115,19 @@ impl AllocationComponent {
             ("SLURM_GPUS", layout.gpus.into()),
             ("SLURM_GPUS_PER_NODE", layout.gpus_per_node.into()),
             ("SLURM_GPUS_PER_TASK", layout.gpus_per_task.into()),
-            ("SLURM_MEM_PER_NODE", layout.mem_per_node_bytes >> 20),
-            ("SLURM_MEM_PER_CPU", layout.mem_per_cpu_bytes >> 20),
-            ("SLURM_MEM_PER_GPU", layout.mem_per_gpu_bytes >> 20),
+            ("SLURM_MEM_PER_NODE", layout.mem_per_node_bytes / MIB),
+            ("SLURM_MEM_PER_CPU", layout.mem_per_cpu_bytes / MIB),
+            ("SLURM_MEM_PER_GPU", layout.mem_per_gpu_bytes / MIB),
             ("SLURM_OVERCOMMIT", layout.overcommit.into()),
-        ];
-        let specified = numbers.into_iter().filter(|(_, number)| *number > 0);
-        vars.extend(specified.map(|(name, number): (_, u64)| (name, number.to_string())));
-        vars.extend(layout.all_memory.then(|| {
-            (
-                "SLURM_MEM_PER_NODE",
-                (self.share.mem_bytes >> 20).to_string(),
-            )
-        }));
+        ] {
+            if number > 0 {
+                vars.push((name, number.to_string()));
+            }
+        }
+        if layout.all_memory {
+            let mem_mib = self.share.mem_bytes / MIB;
+            vars.push(("SLURM_MEM_PER_NODE", mem_mib.to_string()));
+        }
         vars
     }
 }
@@ -160,9 +144,8 @@ pub fn has_unresolvable_names<'a>(
             .flat_map(str::split_whitespace)
             .any(|word| word == name)
     };
-    nodes.any(|(name, address)| {
-        (address.starts_with("127.") || address == "::1") && !is_listed(name)
-    })
+    let is_loopback = |address: &str| address.starts_with("127.") || address == "::1";
+    nodes.any(|(name, address)| is_loopback(address) && !is_listed(name))
 }
 
 /// The job's Slurm account, which defaults to the user's name.
@@ -190,6 +173,7 @@ pub fn variables(
             }
         }
     }
+
     let mut set = |name: &str, value: &str| _ = vars.insert(name.to_owned(), value.to_owned());
     if let Some(first) = components.first() {
         set("SLURM_NODELIST", &first.host_list());
@@ -200,10 +184,8 @@ pub fn variables(
     }
     set("SLURM_JOBID", &id.to_string());
     set("SLURM_CLUSTER_NAME", CLUSTER_NAME);
-    if let Some(origin) = spec
-        .origin
-        .as_ref()
-        .filter(|origin| !origin.directory.is_empty())
+    if let Some(origin) = &spec.origin
+        && !origin.directory.is_empty()
     {
         set("SLURM_SUBMIT_DIR", &origin.directory);
     }
@@ -240,12 +222,14 @@ pub fn narrow_to_components(
         .iter()
         .filter_map(|index| components.get(*index))
         .collect();
-    let ([primary, _, ..], Some(first)) = (components, used.first()) else {
+    if components.len() < 2 {
         return;
-    };
-    for (name, _) in primary.variables(id, spec) {
+    }
+    let Some(first) = used.first() else { return };
+    for (name, _) in components[0].variables(id, spec) {
         env.remove(name);
     }
+
     let hosts: Vec<_> = used
         .iter()
         .flat_map(|component| &component.hosts)

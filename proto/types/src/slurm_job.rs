@@ -4,11 +4,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::validate_name;
+use crate::job::{MAX_GROUPS, validate_name};
+use crate::output_pattern::OutputPlaceholders;
+use crate::validation::ErrorList;
 use crate::{Epoch, GroupSpec, HostUsage, JobId, JobSpec, SecretValue, ValidationError};
 
 /// Maximum size of a script plus its environment: half of a log entry, minus the rest of the job.
 pub const MAX_PAYLOAD_BYTES: usize = 448 << 10;
+/// Room for the nonce and the tag that encryption adds to a payload.
+const ENCRYPTION_OVERHEAD_BYTES: usize = 64;
 /// The secret name under which a script payload is encrypted and sent to a task. Users cannot create a secret with this
 /// name.
 pub const PAYLOAD_SECRET: &str = "batch/parcel";
@@ -163,11 +167,10 @@ impl StepExit {
             code: total.code.max(exit.code),
             signal: total.signal.max(exit.signal),
             timed_out: total.timed_out || exit.timed_out,
-            usage: total
-                .usage
-                .into_iter()
-                .chain(exit.usage)
-                .reduce(HostUsage::merged),
+            usage: match (total.usage, exit.usage) {
+                (Some(sum), Some(usage)) => Some(sum.merged(usage)),
+                (sum, usage) => sum.or(usage),
+            },
         })
     }
 
@@ -187,10 +190,10 @@ impl StepExit {
 
     /// A phrase such as `exited with 3`.
     pub fn describe(self) -> String {
-        match (self.timed_out, self.signal) {
-            (true, _) => "reached its time limit".to_owned(),
-            (false, 0) => format!("exited with {}", self.code),
-            (false, signal) => format!("ended by signal {signal}"),
+        match self.signal {
+            _ if self.timed_out => "reached its time limit".to_owned(),
+            0 => format!("exited with {}", self.code),
+            signal => format!("ended by signal {signal}"),
         }
     }
 
@@ -256,13 +259,12 @@ impl JobAmendment {
     pub fn apply(&self, spec: &mut JobSpec) {
         if let Some(name) = &self.name {
             spec.name.clone_from(name);
-            spec.components_mut()
-                .iter_mut()
-                .for_each(|component| component.name.clear());
+            for component in spec.components_mut() {
+                component.name.clear();
+            }
         }
         if let Some(comment) = &self.comment {
-            let accounting = Arc::make_mut(spec.accounting.get_or_insert_default());
-            accounting.comment.clone_from(comment);
+            spec.accounting_mut().comment.clone_from(comment);
         }
         if let Some(priority) = self.priority {
             spec.priority = priority.saturating_add(spec.qos_priority());
@@ -270,63 +272,62 @@ impl JobAmendment {
     }
 }
 
-fn text_error(field: &str, text: &str) -> Option<ValidationError> {
-    (text.len() > MAX_COMMENT_BYTES || text.contains('\0')).then(|| {
+fn is_valid_text(text: &str) -> bool {
+    text.len() <= MAX_COMMENT_BYTES && !text.contains('\0')
+}
+
+fn validate_text(field: &str, text: &str, errors: &mut Vec<ValidationError>) {
+    if !is_valid_text(text) {
         let hint = format!("at most {MAX_COMMENT_BYTES} bytes, and no NUL");
-        ValidationError::new(field, "is too long, or no text", hint)
-    })
+        errors.reject(field, "is too long, or no text", hint);
+    }
 }
 
 impl BatchSpec {
     pub(crate) fn errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
         if !spec.tasks.allocation || spec.launcher.is_some() || spec.service.is_some() {
             let problem = "a script has an allocation, and neither a launcher nor replicas";
-            errors.push(ValidationError::new(
-                "script",
-                problem,
-                "use `command` for those",
-            ));
+            errors.reject("script", problem, "use `command` for those");
         }
-        // Encryption adds a nonce and a tag.
-        if self.payload.0.len() > MAX_PAYLOAD_BYTES + 64 {
-            let problem = format!("it takes {} bytes with its variables", self.payload.0.len());
+        let SecretValue(payload) = &self.payload;
+        if payload.len() > MAX_PAYLOAD_BYTES + ENCRYPTION_OVERHEAD_BYTES {
+            let problem = format!("it takes {} bytes with its variables", payload.len());
             let hint = format!("at most {MAX_PAYLOAD_BYTES}; export fewer, or put data into files");
-            errors.push(ValidationError::new("script", problem, hint));
+            errors.reject("script", problem, hint);
         }
-        errors.extend(text_error("submit_host", &self.submit_host));
-        errors.extend(text_error("submit_line", &self.submit_line));
-        errors.extend(text_error("export", &self.export));
-        errors.extend(text_error("input", &self.input));
-        if let Err(placeholder) =
-            crate::output_pattern::OutputPlaceholders::default().fill(&self.input)
-        {
-            errors.push(ValidationError::new(
+        validate_text("submit_host", &self.submit_host, errors);
+        validate_text("submit_line", &self.submit_line, errors);
+        validate_text("export", &self.export, errors);
+        validate_text("input", &self.input, errors);
+        if let Err(placeholder) = OutputPlaceholders::default().fill(&self.input) {
+            errors.reject(
                 "input",
                 format!("has {placeholder}"),
                 "write `%%` for a percent sign",
-            ));
+            );
         }
+
         if self.options.len() > MAX_RECORDED_OPTIONS {
-            errors.push(ValidationError::new(
+            errors.reject(
                 "options",
                 "too many",
                 format!("at most {MAX_RECORDED_OPTIONS}"),
-            ));
+            );
         }
         let mut texts = self
             .options
             .iter()
             .flat_map(|option| [&option.name, &option.value]);
-        errors.extend(texts.find_map(|text| text_error("options", text)));
-        if ![0, spec.groups.len()].contains(&self.components.len()) {
-            return errors.push(ValidationError::new(
-                "components",
-                "not one for each group",
-                "or give none",
-            ));
+        if let Some(first_invalid) = texts.find(|text| !is_valid_text(text)) {
+            validate_text("options", first_invalid, errors);
+        }
+
+        if !self.components.is_empty() && self.components.len() != spec.groups.len() {
+            errors.reject("components", "not one for each group", "or give none");
+            return;
         }
         for component in &self.components {
-            errors.extend(text_error("components.name", &component.name));
+            validate_text("components.name", &component.name, errors);
             if !component.queue.is_empty() {
                 validate_name("components.queue", &component.queue, errors);
             }
@@ -336,18 +337,15 @@ impl BatchSpec {
 
 impl JobAccounting {
     pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
-        for (field, text) in [
-            ("account", &self.account),
-            ("qos", &self.qos),
-            ("comment", &self.comment),
-            ("wckey", &self.wckey),
-            ("reservation", &self.reservation),
-        ] {
-            errors.extend(text_error(field, text));
-        }
-        if self.other_queues.len() > crate::job::MAX_GROUPS {
-            let hint = format!("at most {}", crate::job::MAX_GROUPS);
-            return errors.push(ValidationError::new("queue", "too many queues", hint));
+        validate_text("account", &self.account, errors);
+        validate_text("qos", &self.qos, errors);
+        validate_text("comment", &self.comment, errors);
+        validate_text("wckey", &self.wckey, errors);
+        validate_text("reservation", &self.reservation, errors);
+        if self.other_queues.len() > MAX_GROUPS {
+            let hint = format!("at most {MAX_GROUPS}");
+            errors.reject("queue", "too many queues", hint);
+            return;
         }
         for queue in &self.other_queues {
             validate_name("queue", queue, errors);
@@ -366,11 +364,11 @@ impl JobSpec {
     ///
     /// Plans place equal workers. The surplus is left free when the attempt starts.
     pub fn uneven_gpus(&self, group: &GroupSpec) -> Option<Vec<u32>> {
-        self.batch.as_ref().filter(|batch| batch.exact_gpus)?;
-        let layout = group
-            .layout
-            .as_ref()
-            .filter(|layout| !layout.whole_nodes && !layout.is_per_node())?;
+        let batch = self.batch.as_ref()?;
+        let layout = group.layout.as_ref()?;
+        if !batch.exact_gpus || layout.whole_nodes || layout.is_per_node() {
+            return None;
+        }
         let gpus = layout.gpus_by_node(group.min_workers);
         let max = group.resources.devices();
         (gpus.first() == Some(&max) && gpus.last() != Some(&max)).then_some(gpus)
@@ -394,11 +392,8 @@ impl JobSpec {
 
     /// True if the job is never restarted: requeueing is off, or no caller would be attached to a second attempt.
     pub fn runs_once(&self) -> bool {
-        self.restart.requeue == Some(false)
-            || self
-                .batch
-                .as_ref()
-                .is_some_and(|batch| batch.held_for != AllocationKind::Script)
+        let has_caller = self.batch.is_some() && !self.is_held_for(AllocationKind::Script);
+        self.restart.requeue == Some(false) || has_caller
     }
 
     /// The selected accounting attribute; empty if it is not set.
@@ -408,36 +403,39 @@ impl JobSpec {
             .map_or("", |accounting| field(accounting))
     }
 
+    pub(crate) fn accounting_mut(&mut self) -> &mut JobAccounting {
+        Arc::make_mut(self.accounting.get_or_insert_default())
+    }
+
+    pub(crate) fn component(&self, group: usize) -> Option<&ComponentNames> {
+        self.batch.as_ref()?.components.get(group)
+    }
+
     /// A group's name and queue, which default to the job's.
     pub fn name_and_queue(&self, group: usize) -> (&str, &str) {
-        let component = self
-            .batch
-            .as_ref()
-            .and_then(|batch| batch.components.get(group));
-        let name = component
-            .map(|names| &names.name)
-            .filter(|name| !name.is_empty());
-        let queue = component
-            .map(|names| &names.queue)
-            .filter(|queue| !queue.is_empty());
-        (name.unwrap_or(&self.name), queue.unwrap_or(&self.queue))
+        let Some(ComponentNames { name, queue }) = self.component(group) else {
+            return (&self.name, &self.queue);
+        };
+        let name = if name.is_empty() { &self.name } else { name };
+        let queue = if queue.is_empty() { &self.queue } else { queue };
+        (name, queue)
     }
 
     /// The components of a heterogeneous script; none for any other job.
     pub fn components_mut(&mut self) -> &mut [ComponentNames] {
-        let batch = self
-            .batch
-            .as_mut()
-            .filter(|batch| !batch.components.is_empty());
-        batch.map_or(&mut [], |batch| &mut Arc::make_mut(batch).components)
+        match self.batch.as_mut() {
+            Some(batch) if !batch.components.is_empty() => &mut Arc::make_mut(batch).components,
+            _ => &mut [],
+        }
     }
 
     /// A copy of the spec without the script payload; `None` if there is no payload.
     pub fn without_payload(&self) -> Option<JobSpec> {
-        let batch = self
-            .batch
-            .as_deref()
-            .filter(|batch| !batch.payload.0.is_empty())?;
+        let batch = self.batch.as_deref()?;
+        if batch.payload.0.is_empty() {
+            return None;
+        }
+        // Cloned field by field, so that the payload is not copied.
         let batch = BatchSpec {
             payload: SecretValue::default(),
             export: batch.export.clone(),

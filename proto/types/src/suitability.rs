@@ -5,9 +5,10 @@
 //! affect log replay.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroU32;
 
 use crate::custom_resources::NO_COUNTS;
+use crate::gpu_model::split_mig_model;
+use crate::layout::has_features;
 use crate::{
     AdmissionNeeds, GroupSpec, JobSpec, MILLI, NodeAdmission, NodeSpec, ResourceCounts,
     TopologyLayer, TopologyScope,
@@ -71,28 +72,23 @@ impl<'a> WorkerConstraints<'a> {
         if node.name().is_some_and(|name| !self.accepts_name(name)) {
             return Some(NodeMismatch::Name);
         }
-        if let Some(reason) = node
-            .admission()
-            .and_then(|admission| admission.rejection_reason(self.needs))
+        if let Some(admission) = node.admission()
+            && let Some(reason) = admission.rejection_reason(self.needs)
         {
             return Some(NodeMismatch::Admission(reason));
         }
-        let mut labels = self.labels.iter();
-        if let Some((name, value)) = labels.find(|(k, v)| node.labels().get(*k) != Some(*v)) {
-            return Some(NodeMismatch::Label(name, value));
+        for (name, value) in self.labels {
+            if node.labels().get(name) != Some(value) {
+                return Some(NodeMismatch::Label(name, value));
+            }
         }
-        if !crate::layout::has_features(node, self.features) {
-            return Some(NodeMismatch::Admission(
-                "the node lacks the features that the job names",
-            ));
+        if !has_features(node, self.features) {
+            let reason = "the node lacks the features that the job names";
+            return Some(NodeMismatch::Admission(reason));
         }
-        if let Some((required, offered)) = self.whole_millicpu.zip(node.millicpu())
-            && (required != offered
-                || (self.gpus > 0 && node.gpus().map(|gpus| gpus.2).sum::<u32>() > self.gpus))
-        {
-            return Some(NodeMismatch::Admission(
-                "the job takes whole nodes of another size",
-            ));
+        if !self.accepts_size(node) {
+            let reason = "the job takes whole nodes of another size";
+            return Some(NodeMismatch::Admission(reason));
         }
         if self.gpus == 0 {
             return None;
@@ -117,9 +113,18 @@ impl<'a> WorkerConstraints<'a> {
 
     /// Counts the node's GPUs that have an acceptable model and memory size.
     pub fn acceptable_gpus(&self, node: &impl NodeAttributes) -> u32 {
-        let gpus = node.gpus();
-        let gpus = gpus.filter(|(model, mem_bytes, _)| self.accepts_gpu(model, *mem_bytes));
-        gpus.fold(0, |sum, (.., count)| sum.saturating_add(count))
+        node.gpus()
+            .filter(|(model, mem_bytes, _)| self.accepts_gpu(model, *mem_bytes))
+            .fold(0, |sum, (.., count)| sum.saturating_add(count))
+    }
+
+    /// A whole-node job needs exactly the node's CPUs, and all of its GPUs if it uses any.
+    fn accepts_size(&self, node: &impl NodeAttributes) -> bool {
+        let (Some(required), Some(offered)) = (self.whole_millicpu, node.millicpu()) else {
+            return true;
+        };
+        let node_gpus = || node.gpus().map(|(.., count)| count).sum::<u32>();
+        required == offered && (self.gpus == 0 || node_gpus() <= self.gpus)
     }
 
     fn accepts_name(&self, node: &str) -> bool {
@@ -132,7 +137,7 @@ impl<'a> WorkerConstraints<'a> {
 /// True if a list of acceptable models names this one. An empty list takes every whole GPU, and no MIG instance.
 pub fn accepts_model(gpu_types: &[String], model: &str) -> bool {
     match gpu_types {
-        [] => crate::gpu_model::split_mig_model(model).is_none(),
+        [] => split_mig_model(model).is_none(),
         named => named.iter().any(|t| t.eq_ignore_ascii_case(model)),
     }
 }
@@ -141,11 +146,10 @@ impl GroupSpec {
     /// The requirements of each worker for its node.
     pub fn constraints(&self) -> WorkerConstraints<'_> {
         let layout = self.layout.as_deref();
+        let takes_whole_nodes = layout.is_some_and(|layout| layout.whole_nodes);
         WorkerConstraints {
             features: layout.map_or(&[], |layout| &layout.features),
-            whole_millicpu: layout
-                .filter(|layout| layout.whole_nodes)
-                .map(|_| self.resources.millicpu),
+            whole_millicpu: takes_whole_nodes.then_some(self.resources.millicpu),
             labels: &self.node_labels,
             nodes: &self.nodes,
             exclude_nodes: &self.exclude_nodes,
@@ -176,10 +180,11 @@ impl GroupSpec {
         let constraints = self.constraints();
         let resources = &self.resources;
         if !constraints.accepts_host(node)
-            || constraints.whole_millicpu.is_some() && !constraints.accepts_node(node)
+            || (constraints.whole_millicpu.is_some() && !constraints.accepts_node(node))
         {
             return 0;
         }
+
         let gpus = || u64::from(constraints.acceptable_gpus(node));
         let by_gpus = match resources.milligpu {
             0 => u64::MAX,
@@ -187,13 +192,16 @@ impl GroupSpec {
             _ => gpus() / u64::from(resources.devices()),
         };
         let fit_count = |offered: u64, needed: u64| offered.checked_div(needed).unwrap_or(u64::MAX);
-        by_gpus
+        let mut workers = by_gpus
             .min(fit_count(millicpu.into(), resources.millicpu.into()))
-            .min(fit_count(mem_bytes, resources.mem_bytes))
-            .min(node.counted().map_or(u64::MAX, |offered| {
-                resources.counted.fit_count(offered, &NO_COUNTS)
-            }))
-            .min(NonZeroU32::new(resources.per_node).map_or(u64::MAX, |max| max.get().into()))
+            .min(fit_count(mem_bytes, resources.mem_bytes));
+        if let Some(offered) = node.counted() {
+            workers = workers.min(resources.counted.fit_count(offered, &NO_COUNTS));
+        }
+        if resources.per_node > 0 {
+            workers = workers.min(resources.per_node.into());
+        }
+        workers
     }
 }
 
@@ -283,6 +291,7 @@ mod tests {
     fn each_constraint_reports_its_mismatch() {
         type Change = fn(&mut GroupSpec);
         let no_images = "no container runtime is installed (Apptainer, podman or enroot)";
+        // Columns: a change to a group with two GPUs per worker, and the expected mismatch.
         let rows: [(Change, _); 9] = [
             (|_| {}, None),
             (|g| g.nodes = vec!["n2".into(), "n1".into()], None),
@@ -315,28 +324,22 @@ mod tests {
             change(&mut group);
             let node = node("n1", "");
             assert_eq!(group.constraints().mismatch(&node), expected, "{group:?}");
-            assert_eq!(
-                group.max_workers_on(&node, 0, 0),
-                u64::from(expected.is_none())
-            );
+            let workers = if expected.is_none() { 1 } else { 0 };
+            assert_eq!(group.max_workers_on(&node, 0, 0), workers);
         }
     }
 
     #[test]
     fn node_without_domain_matches_only_itself() {
-        let [a, b, c, d, e] = [("a", "r1"), ("b", "r1"), ("c", "r2"), ("d", ""), ("e", "")]
-            .map(|(name, rack)| node(name, rack));
-        assert!(
-            TopologyScope::Rack.is_same_domain(&a, &b)
-                && TopologyScope::Rack.is_same_domain(&d, &d)
-        );
-        assert!(
-            !TopologyScope::Rack.is_same_domain(&a, &c)
-                && !TopologyScope::Rack.is_same_domain(&d, &e)
-        );
-        assert!(
-            !TopologyScope::Node.is_same_domain(&a, &b)
-                && !TopologyScope::Pod.is_same_domain(&a, &b)
-        );
+        let racked = node("a", "r1");
+        let neighbour = node("b", "r1");
+        assert!(TopologyScope::Rack.is_same_domain(&racked, &neighbour));
+        assert!(!TopologyScope::Rack.is_same_domain(&racked, &node("c", "r2")));
+        assert!(!TopologyScope::Node.is_same_domain(&racked, &neighbour));
+        assert!(!TopologyScope::Pod.is_same_domain(&racked, &neighbour));
+
+        let rackless = node("d", "");
+        assert!(TopologyScope::Rack.is_same_domain(&rackless, &rackless));
+        assert!(!TopologyScope::Rack.is_same_domain(&rackless, &node("e", "")));
     }
 }

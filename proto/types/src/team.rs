@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::slurm_env::DEFAULT_QOS;
 use crate::{GpuBudget, JobSpec, ResourceAmounts, UsageLimits};
 
 /// The member name that matches every user.
@@ -78,7 +79,8 @@ pub struct Qos {
     pub per_team: ResourceAmounts,
     /// Users who may use this QOS; all if empty.
     pub users: Vec<String>,
-    /// True: jobs of a higher QOS priority or queue tier preempt its jobs, and no quota protects them. False: nothing preempts them.
+    /// True: jobs of a higher QOS priority or queue tier preempt its jobs, and no quota protects them. False: nothing
+    /// preempts them.
     pub preemptible: Option<bool>,
     /// The QOS whose jobs may preempt this one's; all if empty.
     pub preempted_by: Vec<String>,
@@ -129,7 +131,7 @@ impl JobSpec {
     /// The name of the job's QOS.
     pub fn qos(&self) -> &str {
         match self.accounting_field(|accounting| &accounting.qos) {
-            "" => crate::slurm_env::DEFAULT_QOS,
+            "" => DEFAULT_QOS,
             name => name,
         }
     }

@@ -2,7 +2,8 @@
 //! memory.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::ops::Index;
+use std::{fmt, iter, mem, slice, vec};
 
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -15,8 +16,7 @@ const MAX_PREALLOCATED: usize = 16;
 pub struct TextMap(Vec<(String, String)>);
 
 type Entry<'a> = (&'a String, &'a String);
-type Iter<'a> =
-    std::iter::Map<std::slice::Iter<'a, (String, String)>, fn(&'a (String, String)) -> Entry<'a>>;
+type Iter<'a> = iter::Map<slice::Iter<'a, (String, String)>, fn(&'a (String, String)) -> Entry<'a>>;
 
 impl TextMap {
     fn find(&self, key: &str) -> Result<usize, usize> {
@@ -25,7 +25,8 @@ impl TextMap {
     }
 
     pub fn get(&self, key: &str) -> Option<&String> {
-        Some(&self.0[self.find(key).ok()?].1)
+        let (_, value) = &self.0[self.find(key).ok()?];
+        Some(value)
     }
 
     pub fn contains_key(&self, key: &str) -> bool {
@@ -35,7 +36,10 @@ impl TextMap {
     /// Inserts a value, and returns the one that it replaces. For many entries, collecting is faster.
     pub fn insert(&mut self, key: String, value: String) -> Option<String> {
         match self.find(&key) {
-            Ok(index) => Some(std::mem::replace(&mut self.0[index].1, value)),
+            Ok(index) => {
+                let (_, stored) = &mut self.0[index];
+                Some(mem::replace(stored, value))
+            }
             Err(index) => {
                 self.0.insert(index, (key, value));
                 None
@@ -44,7 +48,8 @@ impl TextMap {
     }
 
     pub fn remove(&mut self, key: &str) -> Option<String> {
-        Some(self.0.remove(self.find(key).ok()?).1)
+        let (_, value) = self.0.remove(self.find(key).ok()?);
+        Some(value)
     }
 
     /// Iterates in ascending order of keys.
@@ -77,9 +82,10 @@ impl TextMap {
 impl FromIterator<(String, String)> for TextMap {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(entries: I) -> Self {
         let mut entries: Vec<(String, String)> = entries.into_iter().collect();
+        // The sort is stable and `dedup_by` keeps the first of each run, so reversing keeps the last.
         entries.reverse();
-        entries.sort_by(|a, b| a.0.cmp(&b.0));
-        entries.dedup_by(|a, b| a.0 == b.0);
+        entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+        entries.dedup_by(|(a, _), (b, _)| a == b);
         entries.shrink_to_fit();
         Self(entries)
     }
@@ -87,7 +93,7 @@ impl FromIterator<(String, String)> for TextMap {
 
 impl Extend<(String, String)> for TextMap {
     fn extend<I: IntoIterator<Item = (String, String)>>(&mut self, entries: I) {
-        *self = std::mem::take(self).into_iter().chain(entries).collect();
+        *self = mem::take(self).into_iter().chain(entries).collect();
     }
 }
 
@@ -105,7 +111,7 @@ impl From<BTreeMap<String, String>> for TextMap {
 
 impl IntoIterator for TextMap {
     type Item = (String, String);
-    type IntoIter = std::vec::IntoIter<(String, String)>;
+    type IntoIter = vec::IntoIter<(String, String)>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.0.into_iter()
@@ -121,11 +127,11 @@ impl<'a> IntoIterator for &'a TextMap {
     }
 }
 
-impl std::ops::Index<&str> for TextMap {
+impl Index<&str> for TextMap {
     type Output = String;
 
     fn index(&self, key: &str) -> &String {
-        self.get(key).expect("only names that it has are indexed")
+        self.get(key).expect("no entry found for key")
     }
 }
 
@@ -187,7 +193,8 @@ mod tests {
         assert_eq!(TextMap::from(entries.clone()), map);
         let unsorted = MapDeserializer::<_, Error>::new(entries.into_iter());
         assert_eq!(TextMap::deserialize(unsorted), Ok(map.clone()));
-        assert_eq!((map.remove("b"), map.remove("b")), (tree.remove("b"), None));
+        assert_eq!(map.remove("b"), tree.remove("b"));
+        assert_eq!(map.remove("b"), None);
         assert_eq!(format!("{map:?}"), format!("{tree:?}"));
     }
 }

@@ -1,13 +1,12 @@
 //! Parsing and formatting of sizes, counts and durations.
 
+const MAX_FRACTION_DIGITS: u32 = 9;
+
 /// Parses a size such as `80GiB`, `80G`, `512 MiB` or a plain number.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
-    let digits = text.len()
-        - text
-            .trim_start_matches(|c: char| c.is_ascii_digit() || c == '.')
-            .len();
-    let (number, unit) = text.split_at(digits);
+    let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.');
+    let (number, unit) = text.split_at(unit_start.unwrap_or(text.len()));
     let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 1,
         "k" | "kib" => 1 << 10,
@@ -20,18 +19,15 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
         "tb" => 1_000_000_000_000,
         _ => return None,
     };
-    match number.split_once('.') {
-        None => number.parse::<u64>().ok()?.checked_mul(factor),
-        Some((whole, fraction)) => {
-            let whole = whole.parse::<u64>().ok()?.checked_mul(factor)?;
-            let digits = u32::try_from(fraction.len())
-                .ok()
-                .filter(|n| (1..=9).contains(n))?;
-            let part = u128::from(fraction.parse::<u64>().ok()?) * u128::from(factor);
-            let part = u64::try_from(part / 10u128.pow(digits)).ok()?;
-            whole.checked_add(part)
-        }
+
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let digits = u32::try_from(fraction.len()).ok()?;
+    if digits > MAX_FRACTION_DIGITS {
+        return None;
     }
+    let whole_bytes = whole.parse::<u64>().ok()?.checked_mul(factor)?;
+    let fraction_bytes = fraction.parse::<u128>().ok()? * u128::from(factor) / 10u128.pow(digits);
+    whole_bytes.checked_add(u64::try_from(fraction_bytes).ok()?)
 }
 
 /// Formats a number with its noun: `1 GPU`, `0.5 GPUs`.
@@ -41,7 +37,7 @@ pub fn pluralise(number: impl ToString, noun: &str) -> String {
     format!("{number} {noun}{plural}")
 }
 
-/// Formats a duration roughly, in a suitable unit: `5 min`.
+/// Formats a duration roughly, in the largest unit that fits at least twice: `5 min`.
 pub fn approx_duration(ms: u64) -> String {
     match ms / 1000 {
         0..=1 => "a second".to_owned(),

@@ -32,6 +32,28 @@ impl ValidationError {
     }
 }
 
+/// Lets validators collect their errors in a `Vec`.
+pub(crate) trait ErrorList {
+    /// Records that `field` is invalid.
+    fn reject(
+        &mut self,
+        field: impl Into<String>,
+        problem: impl Into<String>,
+        hint: impl Into<String>,
+    );
+}
+
+impl ErrorList for Vec<ValidationError> {
+    fn reject(
+        &mut self,
+        field: impl Into<String>,
+        problem: impl Into<String>,
+        hint: impl Into<String>,
+    ) {
+        self.push(ValidationError::new(field, problem, hint));
+    }
+}
+
 impl fmt::Display for ValidationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.field, self.problem)?;

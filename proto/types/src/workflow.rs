@@ -7,7 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::job::validate_name;
-use crate::job_rules::MAX_DEPENDENCIES;
+use crate::job_rules::{MAX_DEPENDENCIES, RELEASE_0_3};
+use crate::validation::ErrorList;
 use crate::{DependencyKind, JobId, JobSpec, ValidationError};
 
 /// Maximum number of jobs per workflow; an array counts as one.
@@ -39,10 +40,14 @@ pub struct WorkflowJob {
 /// A dependency whose job is not yet resolved to an id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedDependency {
-    /// The key or name of a job of the same workflow; otherwise an id, an element such as `7_3`, or the name of one of the user's jobs.
+    /// The key or name of a job of the same workflow; otherwise an id, an element such as `7_3`, or the name of one of
+    /// the user's jobs.
     pub name: String,
     pub when: DependencyKind,
 }
+
+/// Several jobs have the name that a dependency refers to.
+struct AmbiguousName;
 
 /// Looks up a workflow's jobs by key or name.
 struct JobNameIndex<'a> {
@@ -61,9 +66,8 @@ impl<'a> JobNameIndex<'a> {
         Self { keys, names }
     }
 
-    /// Resolves a name for the job at index `dependent`; `Err` if it is ambiguous. A job's own name refers to an
-    /// earlier job of that name.
-    fn find(&self, name: &str, dependent: usize) -> Result<Option<usize>, ()> {
+    /// Resolves a name for the job at index `dependent`. A job's own name refers to an earlier job of that name.
+    fn find(&self, name: &str, dependent: usize) -> Result<Option<usize>, AmbiguousName> {
         if let Some(index) = self.keys.get(name) {
             return Ok(Some(*index));
         }
@@ -71,7 +75,7 @@ impl<'a> JobNameIndex<'a> {
         let mut others = named.filter(|index| **index != dependent);
         match (others.next(), others.next()) {
             (only, None) => Ok(only.copied()),
-            _ => Err(()),
+            _ => Err(AmbiguousName),
         }
     }
 }
@@ -90,7 +94,7 @@ impl WorkflowSpec {
     /// The first cluster version that supports everything in this workflow.
     pub fn min_cluster_version(&self) -> u32 {
         let versions = self.jobs.iter().map(|job| job.spec.min_cluster_version());
-        versions.fold(crate::job_rules::RELEASE_0_3, u32::max)
+        versions.fold(RELEASE_0_3, u32::max)
     }
 
     /// The jobs' [`StartRules::workflow`](crate::StartRules::workflow) for a submission with this idempotency key.
@@ -104,9 +108,9 @@ impl WorkflowSpec {
 
     /// Prefixes an error's field with the key of the job at `index`.
     pub fn qualify_error(&self, index: usize, error: ValidationError) -> ValidationError {
-        match self.jobs.get(index).filter(|job| !job.key.is_empty()) {
-            Some(job) => error.nested_in(&format!("jobs.{}", job.key)),
-            None => error,
+        match self.jobs.get(index) {
+            Some(job) if !job.key.is_empty() => error.nested_in(&format!("jobs.{}", job.key)),
+            _ => error,
         }
     }
 
@@ -123,9 +127,11 @@ impl WorkflowSpec {
             validate_name("name", &self.name, &mut errors);
         }
         let names = JobNameIndex::new(self);
-        let edges =
-            (0..self.jobs.len()).map(|index| self.resolve_dependencies(index, &names, &mut errors));
-        let edges: Vec<_> = edges.collect();
+        let mut edges = Vec::with_capacity(self.jobs.len());
+        for index in 0..self.jobs.len() {
+            self.validate_key(index, &names, &mut errors);
+            edges.push(self.resolve_dependencies(index, &names, &mut errors));
+        }
         if !errors.is_empty() {
             return Err(errors);
         }
@@ -137,6 +143,23 @@ impl WorkflowSpec {
         }
     }
 
+    fn validate_key(
+        &self,
+        index: usize,
+        names: &JobNameIndex<'_>,
+        errors: &mut Vec<ValidationError>,
+    ) {
+        let key = self.jobs[index].key.as_str();
+        let field = format!("jobs[{index}].key");
+        let hint = "give each job a key of its own";
+        if names.keys.get(key) != Some(&index) {
+            let problem = format!("another job has the key `{}`, too", key.escape_debug());
+            errors.reject(field, problem, hint);
+        } else if key.is_empty() && self.jobs.len() > 1 {
+            errors.reject(field, "empty", hint);
+        }
+    }
+
     fn resolve_dependencies(
         &self,
         index: usize,
@@ -144,46 +167,32 @@ impl WorkflowSpec {
         errors: &mut Vec<ValidationError>,
     ) -> Vec<Option<usize>> {
         let job = &self.jobs[index];
-        let key = format!("jobs[{index}].key");
-        if names.keys.get(job.key.as_str()) != Some(&index) {
-            let problem = format!("another job has the key `{}`, too", job.key.escape_debug());
-            errors.push(ValidationError::new(
-                key,
-                problem,
-                "give each job a key of its own",
-            ));
-        } else if job.key.is_empty() && self.jobs.len() > 1 {
-            errors.push(ValidationError::new(
-                key,
-                "empty",
-                "give each job a key of its own",
-            ));
-        }
-        let mut reject = |problem: String, hint: String| {
+        let mut reject = |problem: &str, hint: &str| {
             errors.push(self.qualify_error(index, ValidationError::new("after", problem, hint)));
         };
         let count = job.after.len() + job.spec.starts.after.len();
         if count > MAX_DEPENDENCIES {
-            reject(
-                format!("{count} jobs"),
-                format!("at most {MAX_DEPENDENCIES}"),
-            );
+            let hint = format!("at most {MAX_DEPENDENCIES}");
+            reject(&format!("{count} jobs"), &hint);
             return Vec::new();
         }
         let mut edges = Vec::with_capacity(job.after.len());
         for NamedDependency { name, when } in &job.after {
             if *when == DependencyKind::Each && job.spec.array.is_none() {
                 let problem = "`each` is for the elements of an array, and this job is none";
-                reject(problem.into(), "use `ok`, or add `array`".into());
+                reject(problem, "use `ok`, or add `array`");
             }
             if name.is_empty() {
-                reject("an empty name".into(), "name a job, or drop it".into());
+                reject("an empty name", "name a job, or drop it");
             }
-            edges.push(names.find(name, index).unwrap_or_else(|()| {
-                let problem = format!("several jobs are called `{}`", name.escape_debug());
-                reject(problem, "give the key of one".into());
-                None
-            }));
+            match names.find(name, index) {
+                Ok(edge) => edges.push(edge),
+                Err(AmbiguousName) => {
+                    let problem = format!("several jobs are called `{}`", name.escape_debug());
+                    reject(&problem, "give the key of one");
+                    edges.push(None);
+                }
+            }
         }
         edges
     }
@@ -192,6 +201,7 @@ impl WorkflowSpec {
     fn cycle_error(&self, edges: &[Vec<Option<usize>>], order: &[usize]) -> ValidationError {
         let sorted: BTreeSet<usize> = order.iter().copied().collect();
         let is_unsorted = |index: &usize| !sorted.contains(index);
+        // Every unsorted job depends on another, so following such dependencies must lead into a cycle.
         let mut path = Vec::new();
         let mut seen = BTreeMap::new();
         let mut next = (0..self.jobs.len()).find(is_unsorted);
@@ -203,11 +213,9 @@ impl WorkflowSpec {
             path.push(self.jobs[index].key.as_str());
             next = edges[index].iter().flatten().copied().find(is_unsorted);
         }
-        let ellipsis = if path.len() > MAX_LISTED_KEYS {
-            ", …"
-        } else {
-            ""
-        };
+
+        let is_truncated = path.len() > MAX_LISTED_KEYS;
+        let ellipsis = if is_truncated { ", …" } else { "" };
         path.truncate(MAX_LISTED_KEYS);
         let problem = match path.as_slice() {
             [only] => format!("{only} waits for itself"),

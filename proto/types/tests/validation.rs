@@ -1,8 +1,8 @@
 //! Tests that validation of job and node specs reports the right fields.
 
-use std::collections::BTreeMap;
-
-use berth_types::job::{MAX_GRACE_MS, MAX_GROUPS, MAX_ITEMS, MAX_TEXT_BYTES, MAX_WORKERS};
+use berth_types::job::{
+    MAX_GRACE_MS, MAX_GROUPS, MAX_ITEMS, MAX_NAME_LEN, MAX_TEXT_BYTES, MAX_WORKERS,
+};
 use berth_types::node::{MAX_GPUS, MAX_MILLICPU};
 use berth_types::{GpuInfo, GroupSpec, JobSpec, LostNodePolicy, NodeSpec, WorkerResources};
 use proptest::prelude::*;
@@ -18,7 +18,6 @@ fn group(name: &str) -> GroupSpec {
             milligpu: 1000,
             ..WorkerResources::default()
         },
-        node_labels: BTreeMap::new(),
         ..GroupSpec::default()
     }
 }
@@ -36,43 +35,38 @@ fn job() -> JobSpec {
 fn invalid_fields(change: impl FnOnce(&mut JobSpec)) -> Vec<String> {
     let mut spec = job();
     change(&mut spec);
-    let mut fields: Vec<String> = spec.validate().into_iter().map(|f| f.field).collect();
+    let mut fields = Vec::from_iter(spec.validate().into_iter().map(|error| error.field));
     fields.dedup();
     fields
 }
 
-/// A change that breaks one field, and the field's name.
-type Case = (&'static str, fn(&mut JobSpec));
+#[track_caller]
+fn assert_valid(change: impl FnOnce(&mut JobSpec)) {
+    assert_eq!(invalid_fields(change), Vec::<String>::new());
+}
+
+/// A field's name, and a change that makes only this field invalid.
+type Case<Spec> = (&'static str, fn(&mut Spec));
 
 #[test]
 fn valid_job_has_no_errors() {
     assert_eq!(job().validate(), []);
-    assert_eq!(
-        invalid_fields(|s| s.groups[0].resources.milligpu = 500),
-        [""; 0]
-    );
-    assert_eq!(
-        invalid_fields(|s| s.groups[0].resources.milligpu = 3000),
-        [""; 0]
-    );
-    assert_eq!(
-        invalid_fields(|s| s.groups[0].max_workers = MAX_WORKERS),
-        [""; 0]
-    );
-    let speculative = invalid_fields(|s| {
+    assert_valid(|s| s.groups[0].resources.milligpu = 500);
+    assert_valid(|s| s.groups[0].resources.milligpu = 3000);
+    assert_valid(|s| s.groups[0].max_workers = MAX_WORKERS);
+    assert_valid(|s| {
         s.groups[0].gang = false;
         s.speculation = Some(true);
     });
-    assert_eq!(speculative, [""; 0]);
 }
 
 #[test]
 fn each_error_names_its_field() {
-    let cases: &[Case] = &[
+    let cases: &[Case<JobSpec>] = &[
         ("name", |s| s.name.clear()),
         ("name", |s| s.name = "a/b".into()),
         ("name", |s| s.name = "..".into()),
-        ("name", |s| s.name = "x".repeat(129)),
+        ("name", |s| s.name = "x".repeat(MAX_NAME_LEN + 1)),
         ("user", |s| s.user = "a\nb".into()),
         ("queue", |s| s.queue.clear()),
         ("groups", |s| s.groups.clear()),
@@ -150,12 +144,9 @@ fn node() -> NodeSpec {
     }
 }
 
-/// A change that breaks one field of a node, and the field's name.
-type NodeCase = (&'static str, fn(&mut NodeSpec));
-
 #[test]
 fn invalid_node_spec_is_rejected() {
-    let cases: &[NodeCase] = &[
+    let cases: &[Case<NodeSpec>] = &[
         ("name", |s| s.name.clear()),
         ("address", |s| s.address.clear()),
         ("gpus", |s| {
@@ -176,7 +167,7 @@ fn invalid_node_spec_is_rejected() {
     for (field, change) in cases {
         let mut spec = node();
         change(&mut spec);
-        let fields: Vec<String> = spec.validate().into_iter().map(|f| f.field).collect();
+        let fields = Vec::from_iter(spec.validate().into_iter().map(|error| error.field));
         assert_eq!(fields, [*field]);
     }
 }
@@ -184,17 +175,23 @@ fn invalid_node_spec_is_rejected() {
 proptest! {
     /// Validation never panics on arbitrary numbers, and accepted values are bounded.
     #[test]
-    fn valid_numbers_are_bounded(min in any::<u32>(), max in any::<u32>(), milligpu in any::<u32>(), n in 0usize..40) {
+    fn valid_numbers_are_bounded(
+        min in any::<u32>(),
+        max in any::<u32>(),
+        milligpu in any::<u32>(),
+        group_count in 0u32..40,
+    ) {
         let mut spec = job();
-        spec.groups = (0..n).map(|i| GroupSpec { min_workers: min, max_workers: max, ..group(&format!("g{i}")) }).collect();
+        spec.groups = (0..group_count).map(|i| group(&format!("g{i}"))).collect();
         for group in &mut spec.groups {
+            group.min_workers = min;
+            group.max_workers = max;
             group.resources.milligpu = milligpu;
         }
-        let is_valid = spec.validate().is_empty();
-        prop_assert!(spec.min_workers() >= min.min(n as u32));
-        if is_valid {
-            prop_assert!(n > 0 && min > 0 && min <= max);
-            prop_assert!(u64::from(max) * n as u64 <= u64::from(MAX_WORKERS));
+        prop_assert!(spec.min_workers() >= min.min(group_count));
+        if spec.validate().is_empty() {
+            prop_assert!(group_count > 0 && min > 0 && min <= max);
+            prop_assert!(u64::from(max) * u64::from(group_count) <= u64::from(MAX_WORKERS));
             prop_assert!(milligpu <= 1000 || milligpu % 1000 == 0);
         }
     }
@@ -205,7 +202,7 @@ proptest! {
         let mut spec = job();
         spec.name.clone_from(&name);
         if spec.validate().is_empty() {
-            prop_assert!(!name.is_empty() && name.len() <= 128);
+            prop_assert!(!name.is_empty() && name.len() <= MAX_NAME_LEN);
             prop_assert!(!name.contains(|c: char| c.is_control() || c == '/'));
         }
     }

@@ -43,9 +43,7 @@ pub struct AbsenceHistogram {
 
 impl AbsenceHistogram {
     fn total(&self) -> u32 {
-        self.back
-            .iter()
-            .fold(self.gone, |sum, n| sum.saturating_add(*n))
+        self.back.into_iter().fold(self.gone, u32::saturating_add)
     }
 
     fn record_gone(&mut self) {
@@ -114,21 +112,26 @@ pub struct LostNodeWait {
 impl LostNodeWait {
     /// Explains to users why the job waits for `nodes`, and until when.
     pub fn describe(&self, nodes: &str, now_ms: u64) -> String {
-        let Some(left_ms @ 1..) = self.until_ms.checked_sub(now_ms) else {
+        if self.until_ms <= now_ms {
             return format!(
                 "{nodes} is lost: waits for its return, since there is no room elsewhere"
             );
-        };
-        let left = left_ms.div_ceil(1_000);
+        }
+        let left_s = (self.until_ms - now_ms).div_ceil(1_000);
         let lost = approx_duration(self.loss_ms);
-        let second = self.until_ms / 1000 % 86_400;
-        let h = second / 3_600;
-        let min = second / 60 % 60;
-        let s = second % 60;
+        let until = time_of_day(self.until_ms);
         format!(
-            "{nodes} is lost: waits for its return until {h:02}:{min:02}:{s:02} UTC ({left} s more), since a new start would lose {lost}"
+            "{nodes} is lost: waits for its return until {until} UTC ({left_s} s more), since a new start would lose {lost}"
         )
     }
+}
+
+/// Formats a Unix time as `HH:MM:SS`.
+fn time_of_day(ms: u64) -> String {
+    let seconds = ms / 1_000;
+    let minutes = seconds / 60;
+    let hours = minutes / 60;
+    format!("{:02}:{:02}:{:02}", hours % 24, minutes % 60, seconds % 60)
 }
 
 impl NodeAbsences {
@@ -145,10 +148,8 @@ impl NodeAbsences {
     /// Records that a node has returned with all its tasks.
     pub(crate) fn record_return(&mut self, node: NodeId, away_ms: u64, was_gone: bool) {
         self.cluster.record_return(away_ms, was_gone);
-        self.nodes
-            .entry(node)
-            .or_default()
-            .record_return(away_ms, was_gone);
+        let history = self.nodes.entry(node).or_default();
+        history.record_return(away_ms, was_gone);
     }
 
     /// How long a job should wait for a node that was just lost, if a restart costs `loss_ms`. 0 means restarting at
@@ -157,8 +158,11 @@ impl NodeAbsences {
         let history = self.nodes.get(&node).copied().unwrap_or_default();
         let (back, gone) = history.blended_with(&self.cluster);
         let total = back.iter().sum::<u64>().saturating_add(gone);
-        // The best wait so far, and its weighted cost over all outcomes.
-        let mut best = (0, loss_ms.saturating_mul(total));
+
+        // Try each bucket's end as the wait. A node that returns by then costs its absence, and any other costs the
+        // whole wait plus the restart. Costs are weighted over all outcomes.
+        let mut best_wait_ms = 0;
+        let mut best_cost = loss_ms.saturating_mul(total);
         let mut return_cost = 0u64;
         let mut remaining = total;
         for (end_ms, weight) in BUCKETS_MS.iter().zip(back) {
@@ -166,14 +170,15 @@ impl NodeAbsences {
             remaining = remaining.saturating_sub(weight);
             let restart_cost = remaining.saturating_mul(loss_ms.saturating_add(*end_ms));
             let cost = return_cost.saturating_add(restart_cost);
-            if cost < best.1 {
-                best = (*end_ms, cost);
+            if cost < best_cost {
+                best_wait_ms = *end_ms;
+                best_cost = cost;
             }
         }
         if has_checkpoint {
-            best.0
+            best_wait_ms
         } else {
-            best.0.max(NO_CHECKPOINT_WAIT_MS)
+            best_wait_ms.max(NO_CHECKPOINT_WAIT_MS)
         }
     }
 }
@@ -183,22 +188,22 @@ impl State {
     pub fn restart_cost_ms(&self, job: &Job, now_ms: u64) -> Option<u64> {
         let attempt = job.attempt.as_ref()?;
         let checkpoint = reachable_checkpoints(self, job).next();
-        let since_ms = |ms: u64| now_ms.saturating_sub(ms);
         if checkpoint == job.checkpoints.first() {
-            let account = self.accounts.get(&job.id);
-            let cost_ms = account.map(|account| account.restart_cost_ms(now_ms));
-            return Some(cost_ms.unwrap_or_else(|| since_ms(attempt.started_ms)));
+            return Some(match self.accounts.get(&job.id) {
+                Some(account) => account.restart_cost_ms(now_ms),
+                None => now_ms.saturating_sub(attempt.started_ms),
+            });
         }
         // Checkpoints that exist only on lost nodes are unusable, so their work must be redone too.
-        let rework_ms =
-            checkpoint
-                .zip(job.progress.as_deref())
-                .and_then(|(checkpoint, progress)| {
-                    let steps = progress.step.saturating_sub(checkpoint.step);
-                    Some(steps.saturating_mul(progress.step_us?) / 1_000)
-                });
+        if let Some(checkpoint) = checkpoint
+            && let Some(progress) = &job.progress
+            && let Some(step_us) = progress.step_us
+        {
+            let steps = progress.step.saturating_sub(checkpoint.step);
+            return Some(steps.saturating_mul(step_us) / 1_000);
+        }
         let first_ms = job.first_started_ms.unwrap_or(attempt.started_ms);
-        Some(rework_ms.unwrap_or_else(|| since_ms(first_ms)))
+        Some(now_ms.saturating_sub(first_ms))
     }
 }
 
@@ -217,16 +222,10 @@ mod tests {
         let absences = NodeAbsences::default();
         let waits = [5, 60, 90, 120, 300, 600, 1_000, 3_600, 864_000].map(|s| wait_s(&absences, s));
         assert_eq!(waits, [0, 0, 0, 10, 20, 40, 80, 160, 160]);
-        assert_eq!(
-            absences.optimal_wait_ms(NODE, 0, false),
-            10_000,
-            "from the beginning"
-        );
-        assert_eq!(
-            absences.optimal_wait_ms(NODE, u64::MAX, true),
-            0,
-            "no overflow"
-        );
+        let without_checkpoint = absences.optimal_wait_ms(NODE, 0, false);
+        assert_eq!(without_checkpoint, 10_000);
+        let at_max_cost = absences.optimal_wait_ms(NODE, u64::MAX, true);
+        assert_eq!(at_max_cost, 0, "costs saturate instead of overflowing");
     }
 
     #[test]
@@ -237,19 +236,18 @@ mod tests {
             flaps.record_return(NODE, 3_000, false);
             dies.record_gone(NODE);
         }
-        assert_eq!(wait_s(&flaps, 30), 10, "it always comes back");
-        assert_eq!(wait_s(&dies, 600), 0, "it never does");
+        assert_eq!(wait_s(&flaps, 30), 10, "a flapping node is worth a wait");
+        assert_eq!(wait_s(&dies, 600), 0, "a dying node is worth no wait");
+
         let mut slow = NodeAbsences::default();
         for _ in 0..30 {
             slow.record_gone(NODE);
             slow.record_return(NODE, 600_000, true);
         }
-        assert_eq!(wait_s(&slow, 3_600), 640, "it takes its time");
-        let other = NodeId(2);
-        assert!(
-            flaps.optimal_wait_ms(other, 50_000, true) > 0,
-            "so do its neighbours"
-        );
+        assert_eq!(wait_s(&slow, 3_600), 640, "the wait covers a slow return");
+
+        let other_wait_ms = flaps.optimal_wait_ms(NodeId(2), 50_000, true);
+        assert!(other_wait_ms > 0, "other nodes use the cluster's history");
     }
 
     #[test]

@@ -17,13 +17,15 @@
 //!     `-- restart, requeue, evicted, node lost, not started
 //! ```
 //!
-//! In addition, an attempt with tasks on a lost node may be waiting for that node (shown as `Fencing`); see `attempts::fencing`.
+//! In addition, an attempt with tasks on a lost node may be waiting for that node (shown as `Fencing`); see
+//! `attempts::fencing`.
 //!
-//! One file per family of commands, in `jobs`, `attempts`, `services`, `nodes` and `cluster`; all of them are methods of `Transition`.
-//! `plan` checks what a leader planned. `attempts::completion` alone decides what follows the end of an attempt.
+//! One file per family of commands, in `jobs`, `attempts`, `services`, `nodes` and `cluster`; all of them are methods
+//! of `Transition`. `plan` checks what a leader planned. `attempts::completion` alone decides what follows the end of
+//! an attempt.
 //!
-//! The rules here, those of [`JobSpec::validate_for_version`](berth_types::JobSpec::validate_for_version) included, are part of the log's
-//! meaning: masters of different versions must apply it identically, so a changed rule is enabled by
+//! The rules here, those of [`JobSpec::validate_for_version`](berth_types::JobSpec::validate_for_version) included, are
+//! part of the log's meaning: masters of different versions must apply it identically, so a changed rule is enabled by
 //! [`Command::SetClusterVersion`], never by the binary.
 
 mod attempts;
@@ -126,27 +128,31 @@ impl From<Result<(), Rejection>> for CommandResult {
 pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> ApplyOutput {
     state.time_ms = state.time_ms.max(entry.stamp_ms);
     let mut transition = Transition::new(state);
-    let results = entry
-        .commands
-        .iter()
-        .map(|command| {
-            let result = transition.dispatch(command);
-            if let Command::SetDrain { .. }
-            | Command::MarkNodeLost { .. }
-            | Command::OrderNode(..)
-            | Command::RegisterNode { .. } = command
-            {
-                transition.mark_all_services_due();
-            }
-            transition.propagate_changes();
-            transition.state.update_charges();
-            result
-        })
-        .collect();
+    let mut results = Vec::with_capacity(entry.commands.len());
+    for command in &entry.commands {
+        results.push(transition.dispatch(command));
+        if affects_node_availability(command) {
+            transition.mark_all_services_due();
+        }
+        transition.propagate_changes();
+        transition.state.update_charges();
+    }
     transition.into_applied(results)
 }
 
+fn affects_node_availability(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::SetDrain { .. }
+            | Command::MarkNodeLost { .. }
+            | Command::OrderNode(..)
+            | Command::RegisterNode { .. }
+    )
+}
+
 impl Transition<'_> {
+    /// Routes a command to its handler. Each `dispatch_*` method is passed only its own family of commands, so its
+    /// fallback arm is never reached.
     fn dispatch(&mut self, command: &Command) -> CommandResult {
         match command {
             Command::Bootstrap { .. } | Command::SetMaster { .. } => self.dispatch_masters(command),

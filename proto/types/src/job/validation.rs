@@ -7,10 +7,16 @@ use super::{
     GroupSpec, JobSpec, MAX_GRACE_MS, MAX_GROUPS, MAX_ITEMS, MAX_NAME_LEN, MAX_TEXT_BYTES,
     MAX_WORKERS,
 };
+use crate::job_rules::RELEASE_0_3;
 use crate::resources::MAX_PORTS;
+use crate::slurm_job::MAX_COMMENT_BYTES;
 use crate::units::exact_duration;
 use crate::unreleased::TEMPLATES_SINCE;
+use crate::validation::ErrorList;
 use crate::{MILLI, ValidationError};
+
+/// The highest signal number on Linux.
+const MAX_SIGNAL: u8 = 64;
 
 impl JobSpec {
     /// Returns all validation errors. Does not check whether the job fits any node.
@@ -25,10 +31,10 @@ impl JobSpec {
         match &self.batch {
             // Slurm scripts name their jobs after models and directories, so `/` is allowed.
             Some(batch) => {
-                let max_len = if version < crate::job_rules::RELEASE_0_3 {
+                let max_len = if version < RELEASE_0_3 {
                     MAX_NAME_LEN
                 } else {
-                    crate::slurm_job::MAX_COMMENT_BYTES
+                    MAX_COMMENT_BYTES
                 };
                 validate_name_up_to("name", &self.name.replace('/', "_"), max_len, &mut errors);
                 batch.errors(self, &mut errors);
@@ -41,14 +47,15 @@ impl JobSpec {
         if let Some(pods) = &self.pods {
             pods.errors(self, &mut errors);
         } else if self.has_slices() {
-            errors.push(ValidationError::new(
+            errors.reject(
                 "slice_milligpu",
                 "only pods have GPU slices",
                 "request a share of a GPU with `milligpu`",
-            ));
+            );
         }
         validate_name("queue", &self.queue, &mut errors);
         validate_name("user", &self.user, &mut errors);
+
         let has_templates = version >= TEMPLATES_SINCE;
         self.validate_groups(has_templates && self.has_head(), &mut errors);
         self.validate_text(has_templates, &mut errors);
@@ -57,27 +64,27 @@ impl JobSpec {
         }
         self.validate_legacy_settings(&mut errors);
         self.validate_lifecycle(&mut errors);
+        self.validate_time_limit(&mut errors);
         self.validate_roles(&mut errors);
         if let Some(service) = &self.service {
             service.errors(self, &mut errors);
         }
-        let notify_errors = self.notify.iter().flat_map(|notify| notify.validate(true));
-        errors.extend(notify_errors.map(|error| error.nested_in("notify")));
+        if let Some(notify) = &self.notify {
+            let for_job = true;
+            for error in notify.validate(for_job) {
+                errors.push(error.nested_in("notify"));
+            }
+        }
         if let Some(setup) = &self.setup {
             setup.errors(self, has_templates, &mut errors);
         }
         if self.checkpoint.keep == 0 {
-            let hint = "keep at least 1";
-            errors.push(ValidationError::new(
-                "checkpoint.keep",
-                "0 checkpoints",
-                hint,
-            ));
+            errors.reject("checkpoint.keep", "0 checkpoints", "keep at least 1");
         }
         if self.grace_ms > MAX_GRACE_MS {
             let problem = format!("{} is too long", exact_duration(self.grace_ms));
             let hint = format!("at most {}", exact_duration(MAX_GRACE_MS));
-            errors.push(ValidationError::new("grace", problem, hint));
+            errors.reject("grace", problem, hint);
         }
         errors
     }
@@ -93,15 +100,17 @@ impl JobSpec {
         if let Some(watch) = &self.checkpoint.watch {
             watch.errors(errors);
             // Tasks need the value `auto` to load the Python hook that checkpoints on request.
-            if let Some(other) = self.env.get("BERTH_PROGRESS").filter(|v| *v != "auto") {
+            if let Some(other) = self.env.get("BERTH_PROGRESS")
+                && other != "auto"
+            {
                 let problem = format!("given beside env.BERTH_PROGRESS = {other:?}");
                 let hint = "drop that variable, or set it to \"auto\"";
-                errors.push(ValidationError::new("checkpoint.watch", problem, hint));
+                errors.reject("checkpoint.watch", problem, hint);
             }
         }
         if self.dashboard == Some(0) {
             let hint = "a port, or 1 for the first of the worker's own ports";
-            errors.push(ValidationError::new("dashboard", "0 is no port", hint));
+            errors.reject("dashboard", "0 is no port", hint);
         }
     }
 
@@ -110,89 +119,76 @@ impl JobSpec {
         if let Some(array) = &self.array {
             array.errors(errors);
             if self.start_now {
-                let hint = "drop one of them";
-                errors.push(ValidationError::new(
-                    "start_now",
-                    "array elements start as resources become free",
-                    hint,
-                ));
+                let problem = "array elements start as resources become free";
+                errors.reject("start_now", problem, "drop one of them");
             }
         }
         self.starts.errors(self.array.is_some(), errors);
-        let is_group = |name: &String| self.groups.iter().any(|group| group.name == *name);
-        if let Some(name) = self.ends_with.as_ref().filter(|name| !is_group(name)) {
+        if let Some(name) = &self.ends_with
+            && self.group_named(name).is_none()
+        {
             let problem = format!("no group is named `{}`", name.escape_debug());
-            let names: Vec<&str> = self
-                .groups
-                .iter()
-                .map(|group| group.name.as_str())
-                .collect();
-            let hint = format!("the job has {}", names.join(", "));
-            errors.push(ValidationError::new("ends_with", problem, hint));
+            let hint = format!("the job has {}", self.group_list());
+            errors.reject("ends_with", problem, hint);
         }
         if self.tasks.allocation {
-            let several =
-                (self.groups.len() > 1 && self.batch.is_none()) || self.ends_with.is_some();
-            if several || self.groups.iter().any(|group| !group.gang) {
+            let has_extra_groups = self.groups.len() > 1 && self.batch.is_none();
+            let is_gang = self.groups.iter().all(|group| group.gang);
+            if has_extra_groups || self.ends_with.is_some() || !is_gang {
                 let problem = "an allocation has one group of workers, which start together";
                 let hint = "drop `groups`, `ends_with` and `gang`, or `allocation`";
-                errors.push(ValidationError::new("allocation", problem, hint));
+                errors.reject("allocation", problem, hint);
             }
         }
+    }
+
+    /// Validates the settings that depend on the time limit.
+    fn validate_time_limit(&self, errors: &mut Vec<ValidationError>) {
         if let Some(signal) = self.tasks.signal {
             if self.batch.is_some() {
                 // Accepted as in Slurm; the leader adjusts the signal to the job's eventual time limit.
             } else if self.time_limit_ms == 0 {
-                let hint = "add time_limit";
-                errors.push(ValidationError::new(
-                    "signal",
-                    "there is no time limit",
-                    hint,
-                ));
+                errors.reject("signal", "there is no time limit", "add time_limit");
             } else if signal.before_ms >= self.time_limit_ms {
                 let problem = format!(
                     "{} before a limit of {}",
                     exact_duration(signal.before_ms),
                     exact_duration(self.time_limit_ms)
                 );
-                errors.push(ValidationError::new(
-                    "signal",
-                    problem,
-                    "less time before the limit",
-                ));
+                errors.reject("signal", problem, "less time before the limit");
             }
-            if !(1..=64).contains(&signal.signal) {
+            if !(1..=MAX_SIGNAL).contains(&signal.signal) {
                 let problem = format!("signal {} does not exist", signal.signal);
-                errors.push(ValidationError::new(
-                    "signal",
-                    problem,
-                    "a name such as USR1",
-                ));
+                errors.reject("signal", problem, "a name such as USR1");
             }
         }
         if self.restart.after_time_limit == Some(true) && self.time_limit_ms == 0 {
-            let hint = "add time_limit";
             let field = "restart.after_time_limit";
-            errors.push(ValidationError::new(field, "there is no time limit", hint));
+            errors.reject(field, "there is no time limit", "add time_limit");
         }
     }
 
-    fn validate_groups(&self, command_optional: bool, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn group_named(&self, name: &str) -> Option<&GroupSpec> {
+        self.groups.iter().find(|group| group.name == name)
+    }
+
+    /// The groups' names, separated by commas.
+    pub(crate) fn group_list(&self) -> String {
+        Vec::from_iter(self.groups.iter().map(|group| group.name.as_str())).join(", ")
+    }
+
+    fn validate_groups(&self, job_has_head: bool, errors: &mut Vec<ValidationError>) {
         if self.groups.is_empty() {
             let hint = "add [[groups]] with a command";
-            errors.push(ValidationError::new("groups", "no group of workers", hint));
+            errors.reject("groups", "no group of workers", hint);
         }
         if self.groups.len() > MAX_GROUPS {
             let problem = format!("{} groups", self.groups.len());
-            errors.push(ValidationError::new(
-                "groups",
-                problem,
-                format!("at most {MAX_GROUPS}"),
-            ));
+            errors.reject("groups", problem, format!("at most {MAX_GROUPS}"));
             return;
         }
         for (i, group) in self.groups.iter().enumerate() {
-            let command_optional = group.has_head() || command_optional && !group.has_own_world();
+            let command_optional = group.has_head() || (job_has_head && !group.has_own_world());
             group.errors(format_args!("groups[{i}]"), command_optional, errors);
             if self.groups[..i].iter().any(|g| g.name == group.name) {
                 let problem = format!(
@@ -200,24 +196,13 @@ impl JobSpec {
                     group.name.escape_debug()
                 );
                 let field = format!("groups[{i}].name");
-                errors.push(ValidationError::new(
-                    field,
-                    problem,
-                    "give each group a name of its own",
-                ));
+                errors.reject(field, problem, "give each group a name of its own");
             }
         }
-        let max_workers = self
-            .groups
-            .iter()
-            .fold(0u64, |n, g| n + u64::from(g.max_workers));
+        let max_workers: u64 = self.groups.iter().map(|g| u64::from(g.max_workers)).sum();
         if max_workers > u64::from(MAX_WORKERS) {
             let problem = format!("{max_workers} workers in all");
-            errors.push(ValidationError::new(
-                "groups",
-                problem,
-                format!("at most {MAX_WORKERS}"),
-            ));
+            errors.reject("groups", problem, format!("at most {MAX_WORKERS}"));
         }
     }
 
@@ -225,7 +210,7 @@ impl JobSpec {
         if self.text_bytes() > MAX_TEXT_BYTES {
             let problem = format!("commands, env and labels take {} bytes", self.text_bytes());
             let hint = format!("at most {MAX_TEXT_BYTES}; put large data into files");
-            errors.push(ValidationError::new("env", problem, hint));
+            errors.reject("env", problem, hint);
         }
         validate_env(&self.env, errors);
         let directories = [
@@ -237,14 +222,10 @@ impl JobSpec {
             let is_templated = has_placeholders && directory.starts_with(['{', '$']);
             if !directory.is_empty() && !directory.starts_with('/') && !is_templated {
                 let problem = format!("`{}` is not absolute", directory.escape_debug());
-                errors.push(ValidationError::new(field, problem, "start with `/`"));
+                errors.reject(field, problem, "start with `/`");
             }
             if directory.contains('\0') {
-                errors.push(ValidationError::new(
-                    field,
-                    "contains a NUL byte",
-                    "remove it",
-                ));
+                errors.reject(field, "contains a NUL byte", "remove it");
             }
         }
     }
@@ -263,23 +244,20 @@ impl GroupSpec {
             MAX_NAME_LEN,
             errors,
         );
-        if self
-            .command
-            .first()
-            .map_or(!command_optional, String::is_empty)
-        {
-            errors.push(ValidationError::new(
+        let program = self.command.first();
+        if program.is_some_and(String::is_empty) || (program.is_none() && !command_optional) {
+            errors.reject(
                 format!("{path}.command"),
                 "no program",
                 "give a list such as [\"python3\", \"train.py\"]",
-            ));
+            );
         }
         if self.command.iter().any(|c| c.contains('\0')) {
-            errors.push(ValidationError::new(
+            errors.reject(
                 format!("{path}.command"),
                 "contains a NUL byte",
                 "remove it",
-            ));
+            );
         }
         let items = [
             ("command", self.command.len()),
@@ -291,21 +269,13 @@ impl GroupSpec {
             if count > MAX_ITEMS {
                 let problem = format!("{count} items");
                 let hint = format!("at most {MAX_ITEMS}");
-                errors.push(ValidationError::new(
-                    format!("{path}.{field}"),
-                    problem,
-                    hint,
-                ));
+                errors.reject(format!("{path}.{field}"), problem, hint);
             }
         }
         if self.resources.ports > MAX_PORTS {
             let problem = format!("{} ports", self.resources.ports);
             let hint = format!("at most {MAX_PORTS}");
-            errors.push(ValidationError::new(
-                format!("{path}.resources.ports"),
-                problem,
-                hint,
-            ));
+            errors.reject(format!("{path}.resources.ports"), problem, hint);
         }
         if !self.resources.counted.is_empty() {
             let field = format!("{path}.resources.custom_resources");
@@ -322,25 +292,22 @@ impl GroupSpec {
         let milligpu = self.resources.milligpu;
         if milligpu > MILLI && !milligpu.is_multiple_of(MILLI) {
             let problem = format!("{} GPUs", f64::from(milligpu) / f64::from(MILLI));
-            errors.push(ValidationError::new(
+            errors.reject(
                 format!("{path}.resources.gpus"),
                 problem,
                 "a whole number, or a fraction below 1",
-            ));
+            );
         }
-        if milligpu == 0
-            && self
-                .layout
-                .as_ref()
-                .is_none_or(|layout| layout.node_share(1).gpus == 0)
-            && (!self.resources.gpu_types.is_empty() || self.resources.gpu_mem_bytes > 0)
-        {
+        let layout = self.layout.as_deref();
+        let has_gpus = milligpu > 0 || layout.is_some_and(|layout| layout.node_share(1).gpus > 0);
+        let has_gpu_kind = !self.resources.gpu_types.is_empty() || self.resources.gpu_mem_bytes > 0;
+        if has_gpu_kind && !has_gpus {
             let hint = "add gpus = 1, or drop gpu_types and gpu_memory";
-            errors.push(ValidationError::new(
+            errors.reject(
                 format!("{path}.resources.gpus"),
                 "the kind of GPU is given, but no number of GPUs",
                 hint,
-            ));
+            );
         }
     }
 }
@@ -350,15 +317,11 @@ pub(crate) fn validate_env(env: &BTreeMap<String, String>, errors: &mut Vec<Vali
         if key.is_empty() || key.contains(['=', '\0']) {
             let problem = format!("`{}` is no variable name", key.escape_debug());
             let hint = "use letters, digits and `_`";
-            errors.push(ValidationError::new("env", problem, hint));
+            errors.reject("env", problem, hint);
         }
     }
     if env.values().any(|v| v.contains('\0')) {
-        errors.push(ValidationError::new(
-            "env",
-            "a value contains a NUL byte",
-            "remove it",
-        ));
+        errors.reject("env", "a value contains a NUL byte", "remove it");
     }
 }
 
@@ -374,17 +337,13 @@ fn validate_name_up_to(
     errors: &mut Vec<ValidationError>,
 ) {
     if name.is_empty() {
-        errors.push(ValidationError::new(
-            field.to_string(),
-            "empty",
-            "give a name",
-        ));
+        errors.reject(field.to_string(), "empty", "give a name");
     } else if name.len() > max_len {
-        errors.push(ValidationError::new(
+        errors.reject(
             field.to_string(),
             format!("{} bytes long", name.len()),
             format!("at most {max_len}"),
-        ));
+        );
     } else if name == "." || name == ".." || name.chars().any(|c| c.is_control() || c == '/') {
         let problem = if name.contains('/') {
             format!("`{}` contains `/`", name.escape_debug())
@@ -392,6 +351,6 @@ fn validate_name_up_to(
             format!("`{}` is no name", name.escape_debug())
         };
         let hint = "use letters, digits, `-`, `_` and `.`";
-        errors.push(ValidationError::new(field.to_string(), problem, hint));
+        errors.reject(field.to_string(), problem, hint);
     }
 }

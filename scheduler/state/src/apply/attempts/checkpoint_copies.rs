@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use berth_types::{CheckpointKey, JobId, NodeId};
 
-use crate::State;
 use crate::apply::{Rejection, transition::Transition};
 use crate::command::CheckpointCopyUpdate;
 
@@ -53,27 +52,29 @@ impl Transition<'_> {
         if !record.checkpoints.iter().any(|c| c.key(job) == checkpoint) {
             return Err(Rejection::NoSuchCheckpoint { job, epoch, step });
         }
-        let mut copies = self
-            .state
-            .checkpoint_copies
-            .get(&checkpoint)
-            .cloned()
-            .unwrap_or_default();
+        let stored = self.state.checkpoint_copies.get(&checkpoint);
+        let mut copies = stored.cloned().unwrap_or_default();
         let mut is_new = false;
         match update {
             CheckpointCopyUpdate::Written(_) => {
                 copies.origin = Some(node);
                 copies.nodes.remove(&node);
             }
-            CheckpointCopyUpdate::Copied(_) if copies.origin == Some(node) => {}
-            CheckpointCopyUpdate::Copied(_) if copies.nodes.len() >= MAX_CHECKPOINT_HOLDERS => {}
-            CheckpointCopyUpdate::Copied(_) => is_new = copies.nodes.insert(node),
+            CheckpointCopyUpdate::Copied(_) => {
+                let has_room = copies.nodes.len() < MAX_CHECKPOINT_HOLDERS;
+                if has_room && copies.origin != Some(node) {
+                    is_new = copies.nodes.insert(node);
+                }
+            }
             CheckpointCopyUpdate::Lost(_) => {
-                copies.origin = copies.origin.filter(|origin| *origin != node);
+                if copies.origin == Some(node) {
+                    copies.origin = None;
+                }
                 copies.nodes.remove(&node);
             }
             CheckpointCopyUpdate::Served(_) => {}
         }
+
         if copies.holders().next().is_some() {
             self.state.checkpoint_copies.insert(checkpoint, copies);
         } else {
@@ -88,17 +89,13 @@ impl Transition<'_> {
     }
 
     /// Drops the locations of checkpoints that the job no longer has.
-    pub(in crate::apply) fn prune_checkpoint_copies(&mut self, job: JobId) {
-        let is_gone = |state: &State, key: &CheckpointKey| {
-            let job = state.jobs.get(&key.job);
-            !job.is_some_and(|job| job.checkpoints.iter().any(|c| c.key(key.job) == *key))
+    pub(in crate::apply) fn prune_checkpoint_copies(&mut self, id: JobId) {
+        let job = self.state.job(id);
+        let is_gone = |key: &CheckpointKey| {
+            job.is_none_or(|job| job.checkpoints.iter().all(|kept| kept.key(id) != *key))
         };
-        let state = &*self.state;
-        let gone: Vec<CheckpointKey> = state
-            .copies_of(job)
-            .map(|(key, _)| *key)
-            .filter(|key| is_gone(state, key))
-            .collect();
+        let keys = self.state.copies_of(id).map(|(key, _)| *key);
+        let gone: Vec<_> = keys.filter(is_gone).collect();
         for key in gone {
             self.state.checkpoint_copies.remove(&key);
         }

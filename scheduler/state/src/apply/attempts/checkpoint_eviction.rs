@@ -16,37 +16,31 @@ use crate::apply::{Rejection, transition::Transition};
 
 impl Transition<'_> {
     pub(super) fn checkpoint_status_mut(&mut self, id: JobId) -> Option<&mut CheckpointStatus> {
-        self.state.has_guarantees().then_some(())?;
-        Some(
-            self.state
-                .job_mut(id)?
-                .checkpointing
-                .get_or_insert_default(),
-        )
+        if !self.state.has_guarantees() {
+            return None;
+        }
+        let job = self.state.job_mut(id)?;
+        Some(job.checkpointing.get_or_insert_default())
     }
 
     pub(super) fn evict_at_checkpoint(&mut self, id: JobId, reason: String) {
         // Plan validation has ensured that such a job has just written a checkpoint.
-        if self
-            .state
-            .job(id)
-            .is_some_and(|job| job.ignores_checkpoint_requests())
+        if let Some(job) = self.state.job(id)
+            && job.ignores_checkpoint_requests()
         {
-            return self.stop_at_checkpoint(id, reason);
+            self.stop_at_checkpoint(id, reason);
+            return;
         }
-        self.job_event(
-            "job.save_requested",
-            id,
-            &format!("is asked for a checkpoint: {reason}"),
-        );
+        let text = format!("is asked for a checkpoint: {reason}");
+        self.job_event("job.save_requested", id, &text);
         if let Some(status) = self.checkpoint_status_mut(id) {
             status.stops_for = Some(reason);
             status.is_requested = true;
         }
-        let attempt = self.state.job(id).and_then(|job| job.attempt.as_ref());
-        let tasks = attempt.into_iter().flat_map(|attempt| attempt.workers());
-        self.touched_nodes
-            .extend(tasks.map(|task| task.placement.node));
+        if let Some(attempt) = self.state.job(id).and_then(|job| job.attempt.as_ref()) {
+            let nodes = attempt.workers().map(|task| task.placement.node);
+            self.touched_nodes.extend(nodes);
+        }
     }
 
     /// Handles a completed checkpoint of the newest attempt, stopping it if an eviction is waiting.
@@ -56,9 +50,12 @@ impl Transition<'_> {
             .state
             .job(id)
             .is_some_and(|job| job.attempt.is_some() && !self.state.has_result(job));
-        let Some(status) = self.checkpoint_status_mut(id).filter(|_| is_running) else {
+        let Some(status) = self.checkpoint_status_mut(id) else {
             return;
         };
+        if !is_running {
+            return;
+        }
         status.saved_ms = Some(now_ms);
         // This checkpoint began before the job received the request, so stopping now would lose the steps since.
         if trains_on && status.is_requested {
@@ -92,9 +89,11 @@ impl Transition<'_> {
             status.own_schedule = true;
             // A program that reads the task socket already expects to be stopped. After a late checkpoint it may wait
             // for that, or exit 0.
-            status.stops_for.take_if(|_| is_watched);
+            if is_watched {
+                status.stops_for = None;
+            }
         }
-        self.drop_nominations_if(|reservation| reservation.waits_for.contains(&(id, epoch)));
+        self.drop_nominations_if(|nomination| nomination.waits_for.contains(&(id, epoch)));
         let text = "has not saved on request and runs on; Berth moves or resizes it only right after its own checkpoints";
         self.job_event("job.save_missed", id, text);
         Ok(())
@@ -103,10 +102,11 @@ impl Transition<'_> {
     /// Records the first attempt in which a task started from a standby fails. That task's exit need not be the first
     /// one reported.
     pub(super) fn record_warm_failure(&mut self, id: JobId, exit: &TaskExit) {
-        let is_warm = exit.reason.contains(TaskExit::WARM_START)
-            && !exit.node_fault
-            && exit.code != EXIT_REQUEUE;
-        let Some(job) = self.state.job(id).filter(|_| is_warm) else {
+        let was_warm = exit.reason.contains(TaskExit::WARM_START);
+        if !was_warm || exit.node_fault || exit.code == EXIT_REQUEUE {
+            return;
+        }
+        let Some(job) = self.state.job(id) else {
             return;
         };
         let counts = match job.attempt.as_ref().map(|attempt| &attempt.phase) {
@@ -129,22 +129,20 @@ impl Transition<'_> {
     /// Turns a failure during a checkpoint request into an eviction, since the request may have caused it. The job is
     /// not charged, and not asked again.
     pub(super) fn excuse_checkpoint_failure(&mut self, id: JobId, end: AttemptEnd) -> AttemptEnd {
-        match end {
-            AttemptEnd::Failed { rank, code, .. }
-                if self
-                    .state
-                    .job(id)
-                    .is_some_and(|job| job.is_checkpoint_requested()) =>
-            {
-                if let Some(status) = self.checkpoint_status_mut(id) {
-                    status.own_schedule |= code != EXIT_REQUEUE;
-                }
-                let reason =
-                    format!("task {rank} exited {code} while it was asked for a checkpoint");
-                AttemptEnd::Evicted { reason }
-            }
-            end => end,
+        let AttemptEnd::Failed { rank, code, .. } = end else {
+            return end;
+        };
+        let job = self.state.job(id);
+        if !job.is_some_and(|job| job.is_checkpoint_requested()) {
+            return end;
         }
+        if let Some(status) = self.checkpoint_status_mut(id)
+            && code != EXIT_REQUEUE
+        {
+            status.own_schedule = true;
+        }
+        let reason = format!("task {rank} exited {code} while it was asked for a checkpoint");
+        AttemptEnd::Evicted { reason }
     }
 }
 

@@ -7,8 +7,9 @@
 use berth_types::{AttemptEnd, CheckpointRecord, Epoch, JobId, JobProgress};
 
 use super::completion::EXIT_REQUEUE;
-use crate::apply::transition::truncate_reason;
-use crate::apply::{CommandResult, Rejection, transition::Transition};
+use crate::Job;
+use crate::apply::transition::{Transition, truncate_reason};
+use crate::apply::{CommandResult, Rejection};
 
 /// Caps the checkpoints in a job's record, regardless of `checkpoint.keep`.
 const MAX_CHECKPOINTS: usize = 16;
@@ -20,6 +21,8 @@ const MAX_HASH_BYTES: usize = 128;
 const DISCARD_BAD_SINCE: u32 = 6;
 /// An attempt that fails within this time has probably not got past loading its checkpoint.
 const EARLY_FAILURE_MS: u64 = 60_000;
+/// A checkpoint of normal size is discarded after this many consecutive failed starts from it.
+const MAX_FAILED_STARTS: usize = 2;
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_checkpoint(
@@ -39,25 +42,14 @@ impl Transition<'_> {
         if stored.checkpoints.contains(record) {
             return Ok(());
         }
-        let keep = usize::try_from(stored.spec.checkpoint.keep).unwrap_or(MAX_CHECKPOINTS);
-        let keep = keep.clamp(1, MAX_CHECKPOINTS);
-        if let Some(job) = self.state.job_mut(job) {
-            let sort_key = |c: &CheckpointRecord| (c.epoch, c.step);
-            let registered = &mut job.checkpoints;
-            registered.retain(|c| sort_key(c) != sort_key(record));
-            let index = registered.partition_point(|c| sort_key(c) > sort_key(record));
-            registered.insert(index, record.clone());
-            registered.truncate(keep);
-            registered.shrink_to_fit();
+
+        let progress = stored.progress.as_deref().copied();
+        if let Some(stored) = self.state.job_mut(job) {
+            insert_checkpoint(stored, record);
         }
         self.prune_checkpoint_copies(job);
         let text = format!("saved a checkpoint at step {}", record.step);
         self.job_event("job.checkpoint", job, &text);
-        let progress = self
-            .state
-            .jobs
-            .get(&job)
-            .and_then(|job| job.progress.as_deref().copied());
         self.update_account(job, |account, now| {
             account.on_checkpoint(now, record, progress.as_ref())
         });
@@ -68,30 +60,23 @@ impl Transition<'_> {
     }
 
     /// Registers the checkpoints that a new job was submitted with. An array only passes them on.
-    pub(in crate::apply) fn inherit_checkpoints(&mut self, job: &mut crate::Job) {
-        let inherited = job
-            .spec
-            .inherited_checkpoints()
-            .iter()
-            .filter(|_| job.spec.array.is_none());
-        for checkpoint in inherited.take(MAX_CHECKPOINTS) {
-            let is_older = job
-                .checkpoints
-                .last()
-                .is_none_or(|newer| newer.step > checkpoint.record.step);
-            if checkpoint.record.epoch.0 != 0 || !is_older {
+    pub(in crate::apply) fn inherit_checkpoints(&mut self, job: &mut Job) {
+        if job.spec.array.is_some() {
+            return;
+        }
+        let inherited = job.spec.inherited_checkpoints();
+        for checkpoint in inherited.iter().take(MAX_CHECKPOINTS) {
+            let record = &checkpoint.record;
+            let newer = job.checkpoints.last();
+            if record.epoch != Epoch(0) || newer.is_some_and(|newer| newer.step <= record.step) {
                 continue;
             }
-            job.checkpoints.push(checkpoint.record.clone());
-            if checkpoint
-                .node
-                .is_some_and(|node| self.state.nodes.contains_key(&node))
+            job.checkpoints.push(record.clone());
+            if let Some(node) = checkpoint.node
+                && self.state.nodes.contains_key(&node)
             {
-                self.state
-                    .checkpoint_copies
-                    .entry(checkpoint.record.key(job.id))
-                    .or_default()
-                    .origin = checkpoint.node;
+                let key = record.key(job.id);
+                self.state.checkpoint_copies.entry(key).or_default().origin = Some(node);
             }
         }
     }
@@ -110,10 +95,10 @@ impl Transition<'_> {
         };
         let fallback = stored.checkpoints.get(index + 1).map(|c| c.step);
         let mut falls_back = false;
-        if let Some(job) = self.state.job_mut(job) {
-            job.checkpoints.remove(index);
+        if let Some(stored) = self.state.job_mut(job) {
+            stored.checkpoints.remove(index);
             // The agent falls back to the next older one by itself; the record follows it.
-            if let Some(attempt) = &mut job.attempt
+            if let Some(attempt) = &mut stored.attempt
                 && attempt.epoch > epoch
                 && attempt.resumed_step == Some(step)
             {
@@ -125,6 +110,7 @@ impl Transition<'_> {
         if falls_back {
             self.update_account(job, |account, _| account.on_fallback(fallback.unwrap_or(0)));
         }
+
         let fallback_text = match fallback {
             Some(step) => format!("step {step} is the newest before it"),
             None => "none is before it".to_owned(),
@@ -143,14 +129,7 @@ impl Transition<'_> {
         if self.require_job(id)?.epoch != epoch {
             return Err(Rejection::StaleEpoch { job: id, epoch });
         }
-        let resumed_step = self
-            .state
-            .job_mut(id)
-            .and_then(|job| match &mut job.attempt {
-                Some(attempt) => attempt.resumed_step.take(),
-                None => job.past.last_mut()?.resumed_step.take(),
-            });
-        if let Some(step) = resumed_step {
+        if let Some(step) = self.state.job_mut(id).and_then(take_resumed_step) {
             self.update_account(id, |account, _| account.on_fallback(0));
             if let Some(status) = self.checkpoint_status_mut(id) {
                 status.resumes_badly = true;
@@ -166,63 +145,26 @@ impl Transition<'_> {
     }
 
     /// Discards the checkpoint from which an attempt has just failed early, since intact files may still have useless
-    /// contents. A checkpoint that is much smaller than its predecessor is discarded at once, and any other after a
-    /// second failed start.
+    /// contents.
     pub(in crate::apply) fn discard_bad_checkpoint(&mut self, id: JobId, end: &AttemptEnd) {
         let failed = matches!(end, AttemptEnd::Failed { code, .. } if *code != EXIT_REQUEUE);
-        let Some(job) = self
-            .state
-            .jobs
-            .get(&id)
-            .filter(|job| failed && !job.has_failed_warm())
-        else {
-            return;
-        };
-        let Some((past, step)) = job.past.last().and_then(|p| Some((p, p.resumed_step?))) else {
-            return;
-        };
-        let ran_ms = past.ended_ms.saturating_sub(past.started_ms);
-        let has_checkpointed = job
-            .checkpoints
-            .first()
-            .is_some_and(|c| c.epoch == past.epoch);
-        let has_progressed = job
-            .progress
-            .as_ref()
-            .is_some_and(|progress| progress.step > step);
-        let is_enabled = self.state.cluster_version >= DISCARD_BAD_SINCE;
-        if !is_enabled || has_checkpointed || has_progressed || ran_ms >= EARLY_FAILURE_MS {
-            return;
+        if failed
+            && self.state.cluster_version >= DISCARD_BAD_SINCE
+            && let Some(job) = self.state.job(id)
+            && !job.has_failed_warm()
+            && let Some(&CheckpointRecord { epoch, step, .. }) = useless_checkpoint(job)
+        {
+            // Cannot fail, since the checkpoint was found above.
+            let _ = self.reject_checkpoint(id, epoch, step, "starts from it fail at once");
         }
-        let position = job.checkpoints.iter().position(|c| c.step == step);
-        let Some((record, older)) = position
-            .and_then(|index| Some((job.checkpoints.get(index)?, job.checkpoints.get(index + 1))))
-        else {
-            return;
-        };
-        let failed_starts = job.past.iter().rev();
-        let failed_starts = failed_starts.take_while(|past| {
-            past.resumed_step == Some(step) && matches!(past.end, AttemptEnd::Failed { .. })
-        });
-        let is_small = record.bytes == 0 || older.is_some_and(|b| record.bytes < b.bytes / 2);
-        // A job's only checkpoint holds all its work, so it is kept unless it is empty.
-        let is_useless =
-            record.bytes == 0 || older.is_some() && (is_small || failed_starts.count() >= 2);
-        if !is_useless {
-            return;
-        }
-        let epoch = record.epoch;
-        let reason = "starts from it fail at once";
-        // Cannot fail, since the checkpoint was found above.
-        let _ = self.reject_checkpoint(id, epoch, step, reason);
     }
 
     /// Records progress reports, ignoring repeated ones and those of superseded attempts.
     pub(in crate::apply) fn record_progress(
         &mut self,
-        progress: &[(JobId, Epoch, JobProgress)],
+        reports: &[(JobId, Epoch, JobProgress)],
     ) -> CommandResult {
-        for (job, epoch, progress) in progress {
+        for (job, epoch, progress) in reports {
             let Some(stored) = self.state.jobs.get(job) else {
                 continue;
             };
@@ -230,8 +172,8 @@ impl Transition<'_> {
             if !is_current || stored.progress.as_deref() == Some(progress) {
                 continue;
             }
-            if let Some(job) = self.state.job_mut(*job) {
-                job.progress = Some(Box::new(*progress));
+            if let Some(stored) = self.state.job_mut(*job) {
+                stored.progress = Some(Box::new(*progress));
             }
             let account = self.state.accounts.get(job);
             if account.is_some_and(|account| account.shows_first_step(progress)) {
@@ -242,8 +184,55 @@ impl Transition<'_> {
     }
 }
 
+/// Inserts or replaces a checkpoint, newest first, and drops those beyond `checkpoint.keep`.
+fn insert_checkpoint(job: &mut Job, record: &CheckpointRecord) {
+    let keep = usize::try_from(job.spec.checkpoint.keep).unwrap_or(MAX_CHECKPOINTS);
+    let sort_key = |checkpoint: &CheckpointRecord| (checkpoint.epoch, checkpoint.step);
+    let registered = &mut job.checkpoints;
+    registered.retain(|other| sort_key(other) != sort_key(record));
+    let index = registered.partition_point(|other| sort_key(other) > sort_key(record));
+    registered.insert(index, record.clone());
+    registered.truncate(keep.clamp(1, MAX_CHECKPOINTS));
+    registered.shrink_to_fit();
+}
+
+/// Clears and returns the step that the newest attempt resumed from, even if it has ended.
+fn take_resumed_step(job: &mut Job) -> Option<u64> {
+    match &mut job.attempt {
+        Some(attempt) => attempt.resumed_step.take(),
+        None => job.past.last_mut()?.resumed_step.take(),
+    }
+}
+
+/// The checkpoint to blame for the failure of the job's last attempt. One that is much smaller than its predecessor is
+/// blamed at once, and any other after repeated failed starts.
+fn useless_checkpoint(job: &Job) -> Option<&CheckpointRecord> {
+    let last = job.past.last()?;
+    let step = last.resumed_step?;
+    let ran_ms = last.ended_ms.saturating_sub(last.started_ms);
+    let has_checkpointed = job.checkpoints.first()?.epoch == last.epoch;
+    let progress = job.progress.as_deref();
+    let has_progressed = progress.is_some_and(|progress| progress.step > step);
+    if has_checkpointed || has_progressed || ran_ms >= EARLY_FAILURE_MS {
+        return None;
+    }
+
+    let mut candidates = job.checkpoints.iter();
+    let record = candidates.find(|record| record.step == step)?;
+    if record.bytes == 0 {
+        return Some(record);
+    }
+    // A job's only checkpoint holds all its work, so it is kept unless it is empty.
+    let older = candidates.next()?;
+    let failed_starts = job.past.iter().rev().take_while(|past| {
+        past.resumed_step == Some(step) && matches!(past.end, AttemptEnd::Failed { .. })
+    });
+    let is_small = record.bytes < older.bytes / 2;
+    (is_small || failed_starts.count() >= MAX_FAILED_STARTS).then_some(record)
+}
+
 fn checkpoint_error(record: &CheckpointRecord) -> Option<&'static str> {
-    if record.epoch.0 == 0 {
+    if record.epoch == Epoch(0) {
         Some("it has no epoch")
     } else if record.path.is_empty() || record.path.len() > MAX_PATH_BYTES {
         Some("its directory's name is empty or too long")

@@ -1,35 +1,38 @@
 //! Completes an attempt, and decides whether its job finishes, restarts or is held.
 //!
-//! | the attempt ended | the job |
-//! | --- | --- |
-//! | completed, cancelled, timed out | is finished |
-//! | failed with [`EXIT_REQUEUE`] | is queued again after its back-off, not charged, at most [`MAX_REQUEUES`] times |
-//! | failed after it has shared its GPUs | is queued again at once, not charged, and shares no more |
-//! | failed or hung after a restart that Berth chose, before its next checkpoint | is queued again at once, not charged, and is left alone from then on |
-//! | failed or hung after a start from a standby | is queued again at once, not charged, and starts cold from then on |
-//! | failed otherwise, or hung | restarts, the first time at once, then after a doubling back-off, charged to `max_restarts`, or has failed |
-//! | a node could not start it | is queued again after a short growing pause, not charged, at most [`MAX_START_FAULTS`] times in a row unless it has checkpoints |
-//! | a node was lost, or a GPU failed | is queued again at once, not charged, all together at most [`MAX_NODE_FAULTS`] times |
-//! | evicted | is queued again at once, not charged |
+//! - Completed, cancelled or timed out: the job is finished.
+//! - Failed with [`EXIT_REQUEUE`]: requeued after its back-off, at most [`MAX_REQUEUES`] times.
+//! - Failed after sharing its GPUs: requeued at once, and shares no more.
+//! - Failed or hung after a restart that Berth chose, before its next checkpoint: requeued at once, and left alone.
+//! - Failed or hung after a start from a standby: requeued at once, and starts cold from then on.
+//! - Failed or hung otherwise: restarts, the first time at once and then after a doubling back-off. Only this case is
+//!   charged to `max_restarts`, beyond which the job has failed.
+//! - A node could not start it: requeued after a short growing pause, at most [`MAX_START_FAULTS`] times in a row
+//!   unless it has checkpoints.
+//! - A node was lost, or a GPU failed: requeued at once, all together at most [`MAX_NODE_FAULTS`] times.
+//! - Evicted: requeued at once.
 //!
-//! A job that [runs once](JobSpec::runs_once) is finished in the last two cases. A Slurm script cannot request a requeue by exit code unless it allows restarts.
+//! A job that [runs once](JobSpec::runs_once) is finished in the last two cases. A Slurm script cannot request a
+//! requeue by exit code unless it allows restarts.
 //!
 //! An attempt with tasks on a lost node is over only when the job's `on_lost_node` allows it; see `fencing`.
 
-use crate::JobKind;
 use std::sync::Arc;
 
-use berth_types::unreleased::QUEUE_LIMITS_SINCE;
+use berth_types::attempt::EXIT_UNKNOWN;
+use berth_types::unreleased::{METRICS_SINCE, QUEUE_LIMITS_SINCE};
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, FinalOutcome, JobId, JobSpec, MILLI, NodeId, PastAttempt,
-    Rank, TaskPhase,
+    Attempt, AttemptEnd, AttemptPhase, CheckpointLocations, FinalOutcome, JobId, JobSpec, MILLI,
+    NodeId, PastAttempt, Rank, TaskPhase,
 };
 
 use super::tasks::end_of_group;
 use crate::apply::services;
 use crate::apply::transition::Transition;
+use crate::command::SETUP_SINCE;
 use crate::{
-    FinishedJob, HoldCause, Job, MAX_PAST_ATTEMPTS, State, TaskCounts, outcome_class, ports_of,
+    FinishedJob, HoldCause, Job, JobKind, MAX_PAST_ATTEMPTS, State, TaskCounts, outcome_class,
+    ports_of,
 };
 
 /// Exit code by which a task asks for its job to be queued again (`EX_TEMPFAIL`).
@@ -40,6 +43,11 @@ pub const MAX_REQUEUES: u32 = 1_000;
 pub const MAX_START_FAULTS: u32 = 20;
 /// Total node faults after which the job fails, since it may be causing them.
 pub const MAX_NODE_FAULTS: u32 = 100;
+
+/// A task that signal n has ended exits with this code plus n.
+const SIGNAL_EXIT_BASE: i32 = 128;
+/// The highest signal number on Linux.
+const MAX_SIGNAL: i32 = 64;
 
 /// The initial back-off after a node has failed to start an attempt.
 const START_FAULT_PAUSE_MS: u64 = 500;
@@ -104,19 +112,22 @@ fn release_ports(state: &mut State, spec: &JobSpec, attempt: &Attempt) {
     }
     for (node, ports) in ports_of(spec, attempt) {
         if let Some(node) = state.nodes.get_mut(&node).map(Arc::make_mut) {
-            ports.iter().for_each(|port| _ = node.ports.remove(port));
+            for port in ports {
+                node.ports.remove(port);
+            }
         }
     }
 }
 
 /// Adds an ended attempt's GPU time to the usage of its job and user.
 fn charge_usage(state: &mut State, id: JobId, attempt: &Attempt) {
-    let account = state
-        .accounts
-        .get(&id)
-        .filter(|_| state.cluster_version >= LEDGER_COUNTS_SINCE);
-    let min_gpu_ms = account.map_or(0, |account| account.released / u64::from(MILLI));
-    let now_ms = state.time_ms;
+    let min_gpu_ms = match state.accounts.get(&id) {
+        Some(account) if state.cluster_version >= LEDGER_COUNTS_SINCE => {
+            account.released / u64::from(MILLI)
+        }
+        _ => 0,
+    };
+    let ran_ms = state.time_ms.saturating_sub(attempt.started_ms);
     let has_guarantees = state.has_guarantees();
     let Some(job) = state.job_mut(id) else {
         return;
@@ -126,14 +137,11 @@ fn charge_usage(state: &mut State, id: JobId, attempt: &Attempt) {
     job.attained_gpu_ms = before.saturating_add(gpu_ms).max(min_gpu_ms);
     if has_guarantees {
         gpu_ms = job.attained_gpu_ms - before;
-        job.delay.ran_ms = job
-            .delay
-            .ran_ms
-            .saturating_add(now_ms.saturating_sub(attempt.started_ms));
+        job.delay.ran_ms = job.delay.ran_ms.saturating_add(ran_ms);
     }
     let spec = Arc::clone(&job.spec);
     state.charge_user(&spec, gpu_ms);
-    state.record_overrun(&spec, now_ms.saturating_sub(attempt.started_ms));
+    state.record_overrun(&spec, ran_ms);
 }
 
 /// Clears what a job records only about its current attempt.
@@ -142,34 +150,53 @@ fn clear_attempt_status(job: &mut Job, now: u64) {
     job.lost.clear();
     job.readiness.clear();
     job.idle_warned_ms = None;
-    job.checkpointing
-        .iter_mut()
-        .for_each(|status| status.reset_request());
+    if let Some(status) = &mut job.checkpointing {
+        status.reset_request();
+    }
     if let Some(batch) = &mut job.batch {
         batch.end_steps(now);
     }
 }
 
-/// Counts an end that a node caused. Returns the pause before the next attempt, and the number of faults if they are too many.
-fn count_node_fault(job: &mut Job, end: &AttemptEnd) -> (u64, Option<u32>) {
-    let lost = !matches!(end, AttemptEnd::NotStarted { .. });
-    let pause_ms = if lost {
-        0
-    } else {
-        exponential_ms(START_FAULT_PAUSE_MS, job.start_faults)
-    };
-    job.start_faults = job.start_faults.saturating_add(u32::from(!lost));
-    // The job's checkpoints may be only temporarily unreachable, so keep retrying.
-    if !lost && !job.checkpoints.is_empty() {
-        return (pause_ms, None);
+enum NodeFaultVerdict {
+    Retry { pause_ms: u64 },
+    GiveUp { times: u32 },
+}
+
+/// Counts an end that a node caused, and decides whether the job gets another attempt.
+fn count_node_fault(job: &mut Job, end: &AttemptEnd) -> NodeFaultVerdict {
+    let mut pause_ms = 0;
+    if matches!(end, AttemptEnd::NotStarted { .. }) {
+        pause_ms = exponential_ms(START_FAULT_PAUSE_MS, job.start_faults);
+        job.start_faults = job.start_faults.saturating_add(1);
+        // The job's checkpoints may be only temporarily unreachable, so keep retrying.
+        if !job.checkpoints.is_empty() {
+            return NodeFaultVerdict::Retry { pause_ms };
+        }
     }
     job.node_faults = job.node_faults.saturating_add(1);
-    let excess = match (job.start_faults, job.node_faults) {
-        (in_a_row, _) if in_a_row >= MAX_START_FAULTS => Some(in_a_row),
-        (_, total) if total > MAX_NODE_FAULTS => Some(total),
-        _ => None,
-    };
-    (pause_ms, excess)
+    match (job.start_faults, job.node_faults) {
+        (times, _) if times >= MAX_START_FAULTS => NodeFaultVerdict::GiveUp { times },
+        (_, times) if times > MAX_NODE_FAULTS => NodeFaultVerdict::GiveUp { times },
+        _ => NodeFaultVerdict::Retry { pause_ms },
+    }
+}
+
+/// Takes a job's current attempt out of the state, with its ports and speculative copies.
+fn take_attempt(state: &mut State, id: JobId) -> Option<Attempt> {
+    let job = state.job_mut(id)?;
+    let attempt = job.attempt.take()?;
+    let spec = Arc::clone(&job.spec);
+    job.task_counts = TaskCounts::default();
+    state.active.remove(&id);
+    state.update_borrowed(id);
+    release_ports(state, &spec, &attempt);
+    let attempt = state.with_winning_copies(id, *attempt);
+    let copies: Vec<Rank> = state.speculations_of(id).map(|(rank, _)| rank).collect();
+    for rank in copies {
+        state.speculations.remove(&(id, rank));
+    }
+    Some(attempt)
 }
 
 impl Transition<'_> {
@@ -177,51 +204,40 @@ impl Transition<'_> {
     pub(in crate::apply) fn complete_attempt(&mut self, id: JobId) {
         let now = self.now();
         let state = &mut *self.state;
-        let record = state.job(id);
-        let end = record.and_then(|job| natural_end(state, job));
-        let Some(job) = state.job_mut(id) else {
+        let own_end = state.job(id).and_then(|job| natural_end(state, job));
+        let Some(attempt) = take_attempt(state, id) else {
             return;
         };
-        let Some(attempt) = job.attempt.take() else {
-            return;
+        let gpus = if state.cluster_version >= METRICS_SINCE {
+            attempt.gpus()
+        } else {
+            Vec::new()
         };
-        let job_spec = Arc::clone(&job.spec);
-        job.task_counts = TaskCounts::default();
-        state.active.remove(&id);
-        state.update_borrowed(id);
-        release_ports(state, &job_spec, &attempt);
-        let attempt = state.with_winning_copies(id, *attempt);
-        let copies: Vec<Rank> = state.speculations_of(id).map(|(rank, _)| rank).collect();
-        for rank in copies {
-            state.speculations.remove(&(id, rank));
-        }
-
-        let keeps_gpus = state.cluster_version >= berth_types::unreleased::METRICS_SINCE;
         let heeds_signals = state.cluster_version >= QUEUE_LIMITS_SINCE;
         charge_usage(state, id, &attempt);
         let Some(job) = state.job_mut(id) else {
             return;
         };
         clear_attempt_status(job, now);
-        let end = match &attempt.phase {
+
+        let mut end = match &attempt.phase {
             AttemptPhase::Stopping(end) => end.clone(),
-            AttemptPhase::Starting | AttemptPhase::Running => end.unwrap_or(AttemptEnd::Completed),
+            AttemptPhase::Starting | AttemptPhase::Running => {
+                own_end.unwrap_or(AttemptEnd::Completed)
+            }
         };
         // Most signal handlers write a checkpoint and exit 0. If the program was in fact done, its next attempt ends at
         // once.
         let was_signalled =
             heeds_signals && end == AttemptEnd::Completed && ended_after_signal(job, &attempt);
-        let end = if was_signalled && resumes_after_limit(job) {
-            AttemptEnd::TimedOut
-        } else {
-            end
-        };
+        if was_signalled && resumes_after_limit(job) {
+            end = AttemptEnd::TimedOut;
+        }
         let has_served = job
             .replica
             .as_ref()
             .is_some_and(|replica| replica.was_ready);
-        let epoch = attempt.epoch;
-        push_past_attempt(job, &attempt, end.clone(), (now, keeps_gpus));
+        push_past_attempt(job, &attempt, end.clone(), now, gpus);
 
         self.update_parent_array(id, |progress| {
             progress.placed = progress.placed.saturating_sub(1);
@@ -230,7 +246,7 @@ impl Transition<'_> {
             has_served || matches!(end, AttemptEnd::Completed | AttemptEnd::Cancelled);
         self.update_account(id, |account, _| account.end(is_productive));
         self.retain_ended_usage(id, attempt.usage.as_deref());
-        self.on_vacated(id, epoch);
+        self.on_vacated(id, attempt.epoch);
         if end == AttemptEnd::Completed {
             let nodes: Vec<NodeId> = attempt.tasks.iter().map(|t| t.placement.node).collect();
             self.clear_node_failures(&nodes);
@@ -269,9 +285,13 @@ impl Transition<'_> {
             not_before_ms: now.saturating_add(pause_ms),
             reason,
         };
+        if is_replica_failure(job, end) {
+            return Some(retry(services::next_backoff_ms(job), reason));
+        }
+        if has_used_only_run(job, end) {
+            return Some(NextAction::Finish(end.outcome(), reason));
+        }
         Some(match end {
-            _ if is_replica_failure(job, end) => retry(services::next_backoff_ms(job), reason),
-            _ if has_used_only_run(job, end) => NextAction::Finish(end.outcome(), reason),
             AttemptEnd::TimedOut if resumes_after_limit(job) => {
                 retry(0, format!("{reason}; it goes on"))
             }
@@ -280,16 +300,18 @@ impl Transition<'_> {
             }
             AttemptEnd::Failed { code, .. } if requests_requeue(job, *code) => {
                 job.requeues += 1;
-                match detects_loops.then(|| count_short_runs(job)) {
-                    None => retry(restart.backoff_ms, reason),
-                    Some(times) if times >= MAX_SHORT_RUNS => NextAction::Hold(format!(
+                let times = if detects_loops {
+                    count_short_runs(job)
+                } else {
+                    0
+                };
+                if times >= MAX_SHORT_RUNS {
+                    return Some(NextAction::Hold(format!(
                         "{reason}; it did so {times} times in a row within its first seconds"
-                    )),
-                    Some(times) => retry(
-                        exponential_ms(restart.backoff_ms, times.saturating_sub(1)),
-                        reason,
-                    ),
+                    )));
                 }
+                let pause_ms = exponential_ms(restart.backoff_ms, times.saturating_sub(1));
+                retry(pause_ms, reason)
             }
             _ if let Some(suffix) = uncharged_reason(job, end) => retry(0, reason + &suffix),
             AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
@@ -310,8 +332,8 @@ impl Transition<'_> {
             AttemptEnd::NotStarted { .. }
             | AttemptEnd::NodeLost { .. }
             | AttemptEnd::GpuFault { .. } => match count_node_fault(job, end) {
-                (pause_ms, None) => retry(pause_ms, reason),
-                (_, Some(times)) => {
+                NodeFaultVerdict::Retry { pause_ms } => retry(pause_ms, reason),
+                NodeFaultVerdict::GiveUp { times } => {
                     let reason = format!("{reason}; nodes failed it {times} times");
                     NextAction::Finish(end.outcome(), reason)
                 }
@@ -354,15 +376,16 @@ impl Transition<'_> {
         let text = format!("{verb}: {reason}");
         self.job_event(kind, id, &text);
         self.notify_finished(id, outcome, &text);
+
         self.state.remove_pending(id);
         let ledger = self.close_account(id);
         self.state.next_specs.remove(&id);
         let element = self.state.job(id).and_then(|job| job.element);
-        let element = element.filter(|_| self.state.cluster_version >= QUEUE_LIMITS_SINCE);
+        let records_failures = self.state.cluster_version >= QUEUE_LIMITS_SINCE;
         self.update_parent_array(id, |progress| {
             progress.live = progress.live.saturating_sub(1);
             progress.count_ended(outcome, 1);
-            if let Some(element) = element {
+            if records_failures && let Some(element) = element {
                 progress.record_failure(element.index, outcome);
             }
         });
@@ -373,11 +396,13 @@ impl Transition<'_> {
         };
         self.state.record_outcome(id, id, outcome);
         self.dependents_due.push(id);
+
+        // The history keeps only the node on which each checkpoint was written.
         let mut locations = self.state.checkpoint_locations(id);
         locations.retain(|location| self.state.has_guarantees() && location.written_on.is_some());
-        locations
-            .iter_mut()
-            .for_each(|location| location.copied_to.clear());
+        for location in &mut locations {
+            location.copied_to.clear();
+        }
         self.prune_checkpoint_copies(id);
         self.state.finished = self.state.finished.saturating_add(1);
         if let Some(count) = self.state.finished_by_class.get_mut(outcome_class(outcome)) {
@@ -386,9 +411,8 @@ impl Transition<'_> {
         let node_names = self.collect_node_names(&job, &locations);
         let mut job = Arc::unwrap_or_clone(job);
         if let Some(batch) = &mut job.batch {
-            self.state
-                .script_chunks
-                .release(batch.payload.take().as_deref());
+            let payload = batch.payload.take();
+            self.state.script_chunks.release(payload.as_deref());
             batch.signals = Vec::new();
         }
         self.finished.push(FinishedJob {
@@ -406,52 +430,46 @@ impl Transition<'_> {
     fn collect_node_names(
         &self,
         job: &Job,
-        locations: &[berth_types::CheckpointLocations],
+        locations: &[CheckpointLocations],
     ) -> Vec<(NodeId, String)> {
         let mut nodes: Vec<NodeId> = job.past.iter().flat_map(|p| p.nodes.clone()).collect();
         nodes.extend(locations.iter().filter_map(|location| location.written_on));
         nodes.sort_unstable();
         nodes.dedup();
-        let named = nodes.into_iter().map(|n| (n, self.node_name(n)));
-        named.collect()
+        Vec::from_iter(nodes.into_iter().map(|node| (node, self.node_name(node))))
     }
 
     /// Describes why an attempt ended.
     pub(super) fn end_reason(&self, id: JobId, end: &AttemptEnd) -> String {
-        let pods = self.state.job(id).filter(|job| job.kind() == JobKind::Pods);
-        let is_workload =
-            |job: &Arc<Job>| job.spec.pods.iter().any(|pods| !pods.workload.is_empty());
+        let job = self.state.job(id);
+        if let Some(job) = job
+            && job.kind() == JobKind::Pods
+            && let Some(reason) = pods_end_reason(job, end)
+        {
+            return reason.to_owned();
+        }
         match end {
-            _ if let Some(reason) = pods.and_then(|job| job.owner_reason(end)) => reason.to_owned(),
-            AttemptEnd::Cancelled if pods.is_some() => "pods were deleted".to_owned(),
-            AttemptEnd::Completed if pods.is_some_and(is_workload) => {
-                "its pods exited 0 or were no longer needed".to_owned()
-            }
-            AttemptEnd::Completed if pods.is_some_and(|job| job.spec.groups.len() > 1) => {
-                "a group of its pods exited 0, and none failed".to_owned()
-            }
-            AttemptEnd::Completed => {
-                let job = self.state.jobs.get(&id);
-                match job.and_then(|job| job.spec.ends_with.as_ref()) {
-                    Some(group) => format!("group {group} has ended"),
-                    None if job.is_some_and(|job| job.ends_early()) => {
-                        "every task but its servers exited 0".to_owned()
-                    }
-                    None => "every task exited 0".to_owned(),
+            AttemptEnd::Completed => match job.and_then(|job| job.spec.ends_with.as_ref()) {
+                Some(group) => format!("group {group} has ended"),
+                None if job.is_some_and(|job| job.ends_early()) => {
+                    "every task but its servers exited 0".to_owned()
                 }
-            }
+                None => "every task exited 0".to_owned(),
+            },
             AttemptEnd::Failed { rank, code, reason } => {
                 let on = self.node_suffix(id, *rank);
                 let detail = reason_suffix(reason);
-                // Linux has 64 signals. Older masters write the reason as if it had more.
-                let is_older = self.state.cluster_version < crate::command::SETUP_SINCE;
-                match code {
-                    -1 => format!("task {rank} could not start{on}{detail}"),
-                    &EXIT_REQUEUE => format!("task {rank} asked to be queued again{on}{detail}"),
-                    code if *code > 128 && (*code <= 192 || is_older) => {
-                        format!("task {rank} was ended by signal {}{on}{detail}", code - 128)
+                let signal = code.saturating_sub(SIGNAL_EXIT_BASE);
+                // Older masters write the reason as if there were no highest signal.
+                let is_older = self.state.cluster_version < SETUP_SINCE;
+                let is_signal = signal > 0 && (signal <= MAX_SIGNAL || is_older);
+                match *code {
+                    EXIT_UNKNOWN => format!("task {rank} could not start{on}{detail}"),
+                    EXIT_REQUEUE => format!("task {rank} asked to be queued again{on}{detail}"),
+                    _ if is_signal => {
+                        format!("task {rank} was ended by signal {signal}{on}{detail}")
                     }
-                    code => format!("task {rank} exited {code}{on}{detail}"),
+                    _ => format!("task {rank} exited {code}{on}{detail}"),
                 }
             }
             AttemptEnd::NodeLost { node } => format!("node {} was lost", self.node_name(*node)),
@@ -461,11 +479,9 @@ impl Transition<'_> {
             AttemptEnd::Evicted { reason } => format!("evicted{}", reason_suffix(reason)),
             AttemptEnd::Cancelled => "cancelled".to_owned(),
             AttemptEnd::GpuFault { node, gpu, reason } => {
-                format!(
-                    "GPU {gpu} of node {} is out of service{}",
-                    self.node_name(*node),
-                    reason_suffix(reason)
-                )
+                let name = self.node_name(*node);
+                let detail = reason_suffix(reason);
+                format!("GPU {gpu} of node {name} is out of service{detail}")
             }
             AttemptEnd::TimedOut => "its time limit was reached".to_owned(),
             AttemptEnd::Hung { reason } => format!("it hung{}", reason_suffix(reason)),
@@ -473,12 +489,27 @@ impl Transition<'_> {
     }
 
     fn node_suffix(&self, id: JobId, rank: Rank) -> String {
-        let past = self.state.jobs.get(&id).and_then(|j| j.past.last());
-        let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
-        match past.and_then(|p| p.nodes.get(index)) {
+        let past = self.state.job(id).and_then(|job| job.past.last());
+        match past.and_then(|past| past.nodes.get(rank.0 as usize)) {
             Some(node) => format!(" on node {}", self.node_name(*node)),
             None => String::new(),
         }
+    }
+}
+
+/// Describes the ends that mean something else for a job of pods.
+fn pods_end_reason(job: &Job, end: &AttemptEnd) -> Option<&'static str> {
+    if let Some(reason) = job.owner_reason(end) {
+        return Some(reason);
+    }
+    let is_workload = job.spec.pods.iter().any(|pods| !pods.workload.is_empty());
+    match end {
+        AttemptEnd::Cancelled => Some("pods were deleted"),
+        AttemptEnd::Completed if is_workload => Some("its pods exited 0 or were no longer needed"),
+        AttemptEnd::Completed if job.spec.groups.len() > 1 => {
+            Some("a group of its pods exited 0, and none failed")
+        }
+        _ => None,
     }
 }
 
@@ -544,10 +575,8 @@ fn ended_after_signal(job: &Job, attempt: &Attempt) -> bool {
 /// True if the job restarts after its time limit. That needs a checkpoint from this attempt, or it would only repeat
 /// the same work.
 fn resumes_after_limit(job: &Job) -> bool {
-    let has_checkpointed = job
-        .checkpoints
-        .first()
-        .is_some_and(|c| c.epoch == job.epoch);
+    let newest = job.checkpoints.first();
+    let has_checkpointed = newest.is_some_and(|checkpoint| checkpoint.epoch == job.epoch);
     job.spec.restart.after_time_limit == Some(true) && has_checkpointed
 }
 
@@ -567,13 +596,9 @@ pub(super) fn push_past_attempt(
     job: &mut Job,
     attempt: &Attempt,
     end: AttemptEnd,
-    (now_ms, keeps_gpus): (u64, bool),
+    now_ms: u64,
+    gpus: Vec<(NodeId, u16)>,
 ) {
-    let gpus = if keeps_gpus {
-        attempt.gpus()
-    } else {
-        Vec::new()
-    };
     if job.past.len() >= MAX_PAST_ATTEMPTS {
         let surplus = job.past.len() + 1 - MAX_PAST_ATTEMPTS;
         job.past.drain(..surplus);
@@ -601,17 +626,19 @@ fn attained_gpu_ms(attempt: &Attempt) -> u64 {
     if attempt.generation.is_some() {
         return 0;
     }
-    attempt.tasks.iter().fold(0u64, |sum, task| {
-        let TaskPhase::Ended { at_ms, .. } = task.phase else {
-            return sum;
-        };
-        let held_ms = at_ms.saturating_sub(attempt.started_ms);
-        let milligpu = task.placement.milligpu();
-        sum.saturating_add(held_ms.saturating_mul(milligpu) / 1000)
-    })
+    let mut gpu_ms = 0u64;
+    for task in &attempt.tasks {
+        if let TaskPhase::Ended { at_ms, .. } = task.phase {
+            let held_ms = at_ms.saturating_sub(attempt.started_ms);
+            let milligpu_ms = held_ms.saturating_mul(task.placement.milligpu());
+            gpu_ms = gpu_ms.saturating_add(milligpu_ms / u64::from(MILLI));
+        }
+    }
+    gpu_ms
 }
 
 /// If Berth may have caused the failure, returns the explanation for not charging it.
+/// A job that failed to resume is also marked as resuming badly.
 fn uncharged_reason(job: &mut Job, end: &AttemptEnd) -> Option<String> {
     match end {
         AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } if job.has_failed_warm() => Some(

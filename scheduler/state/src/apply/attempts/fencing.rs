@@ -12,6 +12,7 @@
 //! A task failure during the wait is attributed to the lost node, and not charged to the job: peers see their
 //! connections break, and the node itself stops `fence` tasks when its lease ends.
 
+use berth_types::attempt::EXIT_UNKNOWN;
 use berth_types::{
     AttemptEnd, AttemptPhase, JobId, LostNodePolicy, NodeId, Rank, TaskPhase, TimeClass,
 };
@@ -31,41 +32,39 @@ impl Transition<'_> {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
-        let operator_only = match job.spec.restart.on_lost_node {
-            LostNodePolicy::Restart => match cost_based_wait(self.state, job, node) {
-                Some(wait) => return self.begin_cost_based_wait(id, node, wait),
-                None => return self.lose_tasks(id, node),
-            },
-            LostNodePolicy::Fence => false,
-            LostNodePolicy::Wait => true,
-        };
+        let policy = job.spec.restart.on_lost_node;
+        if policy == LostNodePolicy::Restart {
+            match cost_based_wait(self.state, job, node) {
+                Some(wait) => self.begin_cost_based_wait(id, node, wait),
+                None => self.lose_tasks(id, node),
+            }
+            return;
+        }
         // A pod runs on without the agent, so its GPUs are not free.
         if !will_run_again(job) && job.kind().is_run_by_agents() {
-            return self.lose_tasks(id, node);
+            self.lose_tasks(id, node);
+            return;
         }
-        self.add_awaited_node(id, node, operator_only);
+
+        let epoch = job.epoch;
+        self.add_awaited_node(id, node);
         let name = self.node_name(node);
-        let until = if operator_only {
+        let until = if policy == LostNodePolicy::Wait {
             "is back or an operator fences it"
         } else {
             "is back or its lease has run out"
         };
-        let epoch = self.state.job(id).map_or(0, |job| job.epoch.0);
         let text = format!("waits until node {name} {until}: attempt {epoch} may still run there");
         self.job_event("job.fencing", id, &text);
     }
 
     /// Starts or extends a `restart` job's wait for a lost node.
-    fn begin_cost_based_wait(&mut self, id: JobId, node: NodeId, wait: LostNodeWait) {
-        self.add_awaited_node(id, node, false);
-        let previous = self.state.absences.waits.get(&id).copied();
-        let wait = LostNodeWait {
-            since_ms: previous.map_or(wait.since_ms, |previous| previous.since_ms),
-            until_ms: previous
-                .map_or(0, |previous| previous.until_ms)
-                .max(wait.until_ms),
-            ..wait
-        };
+    fn begin_cost_based_wait(&mut self, id: JobId, node: NodeId, mut wait: LostNodeWait) {
+        self.add_awaited_node(id, node);
+        if let Some(previous) = self.state.absences.waits.get(&id) {
+            wait.since_ms = previous.since_ms;
+            wait.until_ms = wait.until_ms.max(previous.until_ms);
+        }
         self.state.absences.waits.insert(id, wait);
         let name = self.node_name(node);
         let for_ms = wait.until_ms.saturating_sub(self.now());
@@ -79,9 +78,9 @@ impl Transition<'_> {
 
     /// Abandons the lost tasks of a `restart` job if its wait has expired or `force` is set. Returns true if it did.
     pub(in crate::apply) fn end_cost_based_wait(&mut self, id: JobId, force: bool) -> bool {
-        let now = self.now();
         let wait = self.state.absences.waits.get(&id);
-        if wait.is_none_or(|wait| wait.until_ms > now && !force) {
+        let is_over = wait.is_some_and(|wait| force || wait.until_ms <= self.now());
+        if !is_over {
             return false;
         }
         for node in lost_nodes(self.state.jobs.get(&id).map(AsRef::as_ref)) {
@@ -91,14 +90,15 @@ impl Transition<'_> {
     }
 
     /// Makes the attempt wait for a lost node, keeping its tasks there.
-    fn add_awaited_node(&mut self, id: JobId, node: NodeId, operator_only: bool) {
+    fn add_awaited_node(&mut self, id: JobId, node: NodeId) {
         let Some(epoch) = self.state.job(id).map(|job| job.epoch) else {
             return;
         };
-        self.drop_nominations_if(|r| r.waits_for.contains(&(id, epoch)));
+        self.drop_nominations_if(|nomination| nomination.waits_for.contains(&(id, epoch)));
         let Some(job) = self.state.job_mut(id) else {
             return;
         };
+        let operator_only = job.spec.restart.on_lost_node == LostNodePolicy::Wait;
         let fencing = job.fencing.get_or_insert_with(|| FencingWait {
             nodes: Default::default(),
             operator_only,
@@ -110,8 +110,10 @@ impl Transition<'_> {
     /// duplicate.
     pub(in crate::apply) fn lose_tasks(&mut self, id: JobId, node: NodeId) {
         let now = self.now();
-        let lost = self.state.nodes.get(&node).filter(|node| node.lost);
-        if let Some(lost_ms) = lost.map(|node| node.since_ms) {
+        if let Some(record) = self.state.nodes.get(&node)
+            && record.lost
+        {
+            let lost_ms = record.since_ms;
             // The gang has been idle since the node was lost.
             self.update_account(id, |account, now| {
                 account.reclassify(now, lost_ms, TimeClass::Idle)
@@ -122,7 +124,7 @@ impl Transition<'_> {
             if !self.is_live(id, rank) {
                 continue;
             }
-            self.end_task(id, rank, -1, now);
+            self.end_task(id, rank, EXIT_UNKNOWN, now);
             if !self.defer_to_speculation(id, rank) {
                 self.fail_attempt(id, rank, AttemptEnd::NodeLost { node });
             }
@@ -136,7 +138,7 @@ impl Transition<'_> {
         let now = self.now();
         for node in lost_nodes(self.state.jobs.get(&id).map(AsRef::as_ref)) {
             for rank in self.live_ranks_on(id, node) {
-                self.end_task(id, rank, -1, now);
+                self.end_task(id, rank, EXIT_UNKNOWN, now);
             }
         }
     }
@@ -150,9 +152,8 @@ impl Transition<'_> {
     }
 
     fn is_live(&self, id: JobId, rank: Rank) -> bool {
-        let attempt = self.state.jobs.get(&id).and_then(|j| j.attempt.as_ref());
-        let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
-        let task = attempt.and_then(|attempt| attempt.tasks.get(index));
+        let attempt = self.state.job(id).and_then(|job| job.attempt.as_ref());
+        let task = attempt.and_then(|attempt| attempt.tasks.get(rank.0 as usize));
         task.is_some_and(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
     }
 
@@ -179,11 +180,13 @@ impl Transition<'_> {
         if is_newly_fenced {
             self.record_node_gone(id);
         }
+
         self.fence_orphans(id, by_operator);
         for job in waiting {
-            let fencing = self.state.jobs.get(&job).and_then(|j| j.fencing.as_ref());
-            let by_cost = self.state.absences.waits.contains_key(&job);
-            if by_operator || fencing.is_some_and(|f| !f.operator_only && !by_cost) {
+            let fencing = self.state.job(job).and_then(|job| job.fencing.as_ref());
+            let waits_by_cost = self.state.absences.waits.contains_key(&job);
+            let waits_for_lease = !waits_by_cost && fencing.is_some_and(|wait| !wait.operator_only);
+            if by_operator || waits_for_lease {
                 self.lose_tasks(job, id);
             }
         }
@@ -192,11 +195,12 @@ impl Transition<'_> {
 
     /// Lets the attempt continue after a node has returned with its tasks.
     pub(in crate::apply) fn on_node_back(&mut self, id: JobId, node: NodeId) {
-        if !self.remove_awaited_node(id, node) {
+        let was_last = self.remove_awaited_node(id, node);
+        if !was_last {
             return;
         }
-        let attempt = self.state.jobs.get(&id).and_then(|j| j.attempt.as_ref());
-        if attempt.is_none_or(|a| matches!(a.phase, AttemptPhase::Stopping(_))) {
+        let attempt = self.state.job(id).and_then(|job| job.attempt.as_ref());
+        if attempt.is_none_or(|attempt| matches!(attempt.phase, AttemptPhase::Stopping(_))) {
             return;
         }
         let name = self.node_name(node);
@@ -206,24 +210,19 @@ impl Transition<'_> {
 
     /// Stops waiting for a node. Returns true if it was the last awaited one.
     pub(in crate::apply) fn remove_awaited_node(&mut self, id: JobId, node: NodeId) -> bool {
-        let awaited = self.state.jobs.get(&id).and_then(|j| j.fencing.as_ref());
-        if !awaited.is_some_and(|f| f.nodes.contains(&node)) {
-            return false;
-        }
-        let Some(job) = self.state.job_mut(id) else {
-            return false;
-        };
-        if let Some(fencing) = &mut job.fencing {
+        let awaited = self.state.job(id).and_then(|job| job.fencing.as_ref());
+        if awaited.is_some_and(|wait| wait.nodes.contains(&node))
+            && let Some(job) = self.state.job_mut(id)
+            && let Some(fencing) = &mut job.fencing
+        {
             fencing.nodes.remove(&node);
             if fencing.nodes.is_empty() {
                 job.fencing = None;
+                self.state.absences.waits.remove(&id);
+                return true;
             }
         }
-        let was_last = job.fencing.is_none();
-        if was_last {
-            self.state.absences.waits.remove(&id);
-        }
-        was_last
+        false
     }
 }
 
@@ -261,6 +260,6 @@ fn duration_text(ms: u64) -> String {
 
 /// The lost nodes that a job waits for.
 pub(in crate::apply) fn lost_nodes(job: Option<&Job>) -> Vec<NodeId> {
-    let fencing = job.and_then(|j| j.fencing.as_ref());
-    fencing.map_or(Vec::new(), |f| f.nodes.iter().copied().collect())
+    let fencing = job.and_then(|job| job.fencing.as_ref());
+    fencing.map_or(Vec::new(), |wait| wait.nodes.iter().copied().collect())
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::{AttemptPhase, GoodputLedger, JobId};
+use berth_types::{AttemptPhase, GoodputLedger, JobId, JobSpec};
 
 use crate::apply::transition::Transition;
 use crate::ledger::{JobAccount, SettledTime};
@@ -20,25 +20,19 @@ impl Transition<'_> {
         };
         let settled = change(Arc::make_mut(account), now);
         if let Some(job) = self.state.jobs.get(&id) {
-            let queue = &job.spec.queue;
-            let user = &job.spec.user;
+            let JobSpec { queue, user, .. } = &*job.spec;
             self.state.hours.record(now, queue, user, &settled);
         }
     }
 
     /// Starts accounting for an attempt that was just placed.
     pub(in crate::apply) fn open_account(&mut self, id: JobId) {
-        let Some(attempt) = self
-            .state
-            .jobs
-            .get(&id)
-            .and_then(|job| job.attempt.as_ref())
-        else {
-            return;
-        };
-        let milligpu = attempt.allocated_milligpu();
-        let step = attempt.resumed_step;
-        if self.state.keeps_ledger() {
+        if self.state.keeps_ledger()
+            && let Some(job) = self.state.job(id)
+            && let Some(attempt) = &job.attempt
+        {
+            let milligpu = attempt.allocated_milligpu();
+            let step = attempt.resumed_step;
             self.state.accounts.entry(id).or_default();
             self.update_account(id, |account, now| account.begin(now, milligpu, step));
         }
@@ -49,11 +43,7 @@ impl Transition<'_> {
         let active: Vec<JobId> = self.state.active.iter().copied().collect();
         for id in active {
             self.open_account(id);
-            let attempt = self
-                .state
-                .jobs
-                .get(&id)
-                .and_then(|job| job.attempt.as_ref());
+            let attempt = self.state.job(id).and_then(|job| job.attempt.as_ref());
             if attempt.is_some_and(|attempt| attempt.phase != AttemptPhase::Starting) {
                 self.update_account(id, JobAccount::on_running);
             }

@@ -4,15 +4,17 @@ use std::sync::Arc;
 
 use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, Epoch, FinalOutcome, JobId, NodeId, TaskPhase, TaskRecord,
+    Attempt, AttemptEnd, AttemptPhase, Epoch, FinalOutcome, JobId, NodeId, PastAttempt, TaskPhase,
+    TaskRecord,
 };
 
 use super::completion::may_run_again;
+use crate::apply::Rejection;
 use crate::apply::scale::resized_text;
-use crate::apply::{Rejection, transition::Transition};
+use crate::apply::transition::{Transition, truncate_reason};
 use crate::checkpoint::copies::reachable_checkpoints;
 use crate::command::{Eviction, JobStart};
-use crate::{Job, ResourceClaim, TaskCounts, milligpu_of};
+use crate::{Job, JobEvent, ResourceClaim, TaskCounts, milligpu_of};
 
 impl Transition<'_> {
     /// Begins an attempt on the placements of an already validated start.
@@ -20,18 +22,18 @@ impl Transition<'_> {
         let now = self.now();
         self.state.remove_pending(start.job);
         let state = &mut *self.state;
-        let job = state.jobs.get(&start.job);
-        let resumed = job.and_then(|job| reachable_checkpoints(state, job).next());
-        let resumed_step = resumed.map(|c| c.step);
+        let resumed_step = state
+            .job(start.job)
+            .and_then(|job| reachable_checkpoints(state, job).next())
+            .map(|checkpoint| checkpoint.step);
         let Some(job) = state.jobs.get_mut(&start.job).map(Arc::make_mut) else {
             return;
         };
         state.active.insert(job.id);
         reset_for_start(job, start.epoch, now);
-        let old_size = job.past.last().map(berth_types::PastAttempt::size);
-        let is_one_gang = matches!(job.spec.groups.as_slice(), [group] if group.gang);
-        let old_size =
-            old_size.filter(|old_size| is_one_gang && *old_size != start.placements.len());
+        let old_size = previous_gang_size(job);
+
+        // Claim the nodes' resources.
         for placement in &start.placements {
             let claim = ResourceClaim::new(job, placement);
             if let Some(node) = state.nodes.get_mut(&claim.node).map(Arc::make_mut) {
@@ -39,6 +41,8 @@ impl Transition<'_> {
                 self.touched_nodes.insert(claim.node);
             }
         }
+
+        // Lease the rendezvous port, then each task's own ports.
         let first_node = start.placements.first().map(|p| p.node);
         if let Some(node) = first_node.and_then(|id| state.nodes.get_mut(&id))
             && start.master_port != 0
@@ -49,8 +53,10 @@ impl Transition<'_> {
         for task in &attempt.tasks {
             let group = job.spec.groups.get(usize::from(task.placement.group));
             let port_count = group.map_or(0, |group| group.leased_ports() as usize);
-            let node = state.nodes.get_mut(&task.placement.node);
-            let Some(node) = node.filter(|_| port_count > 0).map(Arc::make_mut) else {
+            if port_count == 0 {
+                continue;
+            }
+            let Some(node) = state.nodes.get_mut(&task.placement.node).map(Arc::make_mut) else {
                 continue;
             };
             // Prefer the ports that follow the gang's rendezvous port, since some programs rely on that.
@@ -63,6 +69,7 @@ impl Transition<'_> {
         }
         job.attempt = Some(Box::new(attempt));
         job.task_counts = TaskCounts::from_job(job);
+
         state.adjust_queue_usage(start.job, milligpu_of(&start.placements), 0);
         self.emit_start_events(start, resumed_step, old_size);
         self.record_gpu_sharing(start);
@@ -74,24 +81,20 @@ impl Transition<'_> {
         self.on_element_started(start.job);
     }
 
-    /// `old_size` is the size of the previous attempt, if it differs.
     fn emit_start_events(
         &mut self,
         start: &JobStart,
         resumed_step: Option<u64>,
         old_size: Option<usize>,
     ) {
-        let text = format!(
-            "starts as attempt {} on {}{}",
-            start.epoch,
-            self.placement_text(start),
-            resumed_step.map_or(String::new(), |step| format!(
-                " {}",
-                self.resume_text(start.job, step)
-            )),
-        );
-        self.job_event(crate::JobEvent::Started.name(), start.job, &text);
+        let placement = self.placement_text(start);
+        let mut text = format!("starts as attempt {} on {placement}", start.epoch);
+        if let Some(step) = resumed_step {
+            text = format!("{text} {}", self.resume_text(start.job, step));
+        }
+        self.job_event(JobEvent::Started.name(), start.job, &text);
         if let Some(old_size) = old_size
+            && old_size != start.placements.len()
             && self.state.cluster_version >= QUEUE_LIMITS_SINCE
         {
             let sizes = resized_text(old_size, start.placements.len());
@@ -100,29 +103,26 @@ impl Transition<'_> {
     }
 
     fn record_gpu_sharing(&mut self, start: &JobStart) {
-        let host = start.shared_with.and_then(|host| self.state.job_mut(host));
-        if let Some(attempt) = host.and_then(|host| host.attempt.as_mut()) {
+        let Some(host) = start.shared_with else {
+            return;
+        };
+        if let Some(host_job) = self.state.job_mut(host)
+            && let Some(attempt) = &mut host_job.attempt
+        {
             attempt.shared_with = Some(start.job);
         }
-        if let Some(host) = start.shared_with {
-            self.state.update_borrowed(host);
-            for (job, other) in [(start.job, host), (host, start.job)] {
-                self.job_event(
-                    "job.shares",
-                    job,
-                    &format!("shares its GPUs with job {other}"),
-                );
-            }
+        self.state.update_borrowed(host);
+        for (job, other) in [(start.job, host), (host, start.job)] {
+            let text = format!("shares its GPUs with job {other}");
+            self.job_event("job.shares", job, &text);
         }
     }
 
     /// Describes where an attempt resumes. The wording is weaker for watched checkpoints, which the program may or may
     /// not read.
-    pub(super) fn resume_text(&self, job: JobId, step: u64) -> String {
-        let is_watched = self
-            .state
-            .job(job)
-            .is_some_and(|job| job.spec.checkpoint.watch.is_some());
+    pub(super) fn resume_text(&self, id: JobId, step: u64) -> String {
+        let job = self.state.job(id);
+        let is_watched = job.is_some_and(|job| job.spec.checkpoint.watch.is_some());
         if is_watched && self.state.cluster_version >= QUEUE_LIMITS_SINCE {
             format!("with the checkpoint of step {step}")
         } else {
@@ -145,52 +145,50 @@ impl Transition<'_> {
 
     /// Stops all remaining tasks; the attempt ends with `end` once they are gone. Callers must then call
     /// `advance_attempt`, since tasks on lost nodes count as gone at once if the job will not run again.
-    pub(in crate::apply) fn stop_attempt(&mut self, job: JobId, end: AttemptEnd) {
-        let record = self.state.job(job);
-        let has_result = record.is_some_and(|job| self.state.has_result(job));
-        if !(has_result && is_external_stop(&end)) {
-            self.stop_tasks(job, end);
+    pub(in crate::apply) fn stop_attempt(&mut self, id: JobId, end: AttemptEnd) {
+        let job = self.state.job(id);
+        let has_result = job.is_some_and(|job| self.state.has_result(job));
+        // An external stop does not override a result that the attempt already has.
+        if has_result && is_external_stop(&end) {
+            return;
         }
+        self.stop_tasks(id, end);
     }
 
     /// Like [`stop_attempt`](Self::stop_attempt), for an end that a task caused. Such an end counts even if it was the
     /// last task.
-    pub(super) fn stop_tasks(&mut self, job: JobId, end: AttemptEnd) {
-        let Some(attempt) = self.state.job_mut(job).and_then(|job| job.attempt.as_mut()) else {
+    pub(super) fn stop_tasks(&mut self, id: JobId, end: AttemptEnd) {
+        let Some(job) = self.state.job_mut(id) else {
+            return;
+        };
+        let Some(attempt) = &mut job.attempt else {
             return;
         };
         attempt.phase = AttemptPhase::Stopping(end);
-        let live = attempt
-            .tasks
-            .iter()
-            .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-        self.touched_nodes.extend(live.map(|t| t.placement.node));
-        if let Some(status) = self
-            .state
-            .job_mut(job)
-            .and_then(|job| job.checkpointing.as_mut())
-        {
+        for task in &attempt.tasks {
+            if !matches!(task.phase, TaskPhase::Ended { .. }) {
+                self.touched_nodes.insert(task.placement.node);
+            }
+        }
+        if let Some(status) = &mut job.checkpointing {
             status.reset_request();
         }
-        self.drop_join_nomination(job);
-        self.stop_speculations(job);
-        self.mark_service_due(job);
-        let abandons_lost = match self.state.jobs.get(&job) {
-            Some(job) => {
-                let by_cost = self.state.absences.waits.contains_key(&job.id);
-                job.fencing.is_some()
-                    && job.kind().is_run_by_agents()
-                    && (by_cost || !will_run_again(job))
-            }
-            None => false,
-        };
-        if abandons_lost {
-            self.give_up_lost_tasks(job);
+        self.drop_join_nomination(id);
+        self.stop_speculations(id);
+        self.mark_service_due(id);
+
+        let waits_by_cost = self.state.absences.waits.contains_key(&id);
+        if let Some(job) = self.state.job(id)
+            && job.fencing.is_some()
+            && job.kind().is_run_by_agents()
+            && (waits_by_cost || !will_run_again(job))
+        {
+            self.give_up_lost_tasks(id);
         }
     }
 
     pub(in crate::apply) fn evict(&mut self, eviction: &Eviction) {
-        let reason = crate::apply::transition::truncate_reason(&eviction.reason);
+        let reason = truncate_reason(&eviction.reason);
         if eviction.at_checkpoint && self.state.has_guarantees() {
             self.evict_at_checkpoint(eviction.job, reason)
         } else {
@@ -222,47 +220,39 @@ impl Transition<'_> {
             && let Some(batch) = self.batch_mut(job)
             && batch.cancelled_by.is_empty()
         {
-            batch.cancelled_by = crate::apply::transition::truncate_reason(user);
+            batch.cancelled_by = truncate_reason(user);
         }
+
         let record = self.require_job(job)?;
+        let reason = || format!("cancelled{}", by_user(user));
         if record.is_orphaned() {
             self.cancel_orphan(job, user);
-            return Ok(());
-        }
-        if record.array.is_some() {
+        } else if record.array.is_some() {
             self.cancel_array(job, user);
-            return Ok(());
-        }
-        if record.service.is_some() {
-            self.job_event(
-                "job.cancelling",
-                job,
-                &format!("is being cancelled{}", by_user(user)),
-            );
-            self.stop_service(
-                job,
-                FinalOutcome::Cancelled,
-                format!("cancelled{}", by_user(user)),
-            );
-            return Ok(());
-        }
-        let Some(attempt) = &record.attempt else {
-            let suffix = by_user(user);
-            self.finish_job(job, FinalOutcome::Cancelled, format!("cancelled{suffix}"));
-            return Ok(());
-        };
-        match attempt.phase {
-            AttemptPhase::Stopping(AttemptEnd::Cancelled) => {}
-            AttemptPhase::Stopping(AttemptEnd::TimedOut) if record.replica.is_none() => {}
-            AttemptPhase::Starting | AttemptPhase::Running | AttemptPhase::Stopping(_) => {
-                let text = format!("is being cancelled{}", by_user(user));
-                self.job_event("job.cancelling", job, &text);
+        } else if record.service.is_some() {
+            self.emit_cancelling_event(job, user);
+            self.stop_service(job, FinalOutcome::Cancelled, reason());
+        } else if let Some(attempt) = &record.attempt {
+            let is_already_ending = match attempt.phase {
+                AttemptPhase::Stopping(AttemptEnd::Cancelled) => true,
+                AttemptPhase::Stopping(AttemptEnd::TimedOut) => record.replica.is_none(),
+                AttemptPhase::Starting | AttemptPhase::Running | AttemptPhase::Stopping(_) => false,
+            };
+            if !is_already_ending {
+                self.emit_cancelling_event(job, user);
                 self.drop_nomination(job);
                 self.stop_attempt(job, AttemptEnd::Cancelled);
                 self.advance_attempt(job);
             }
+        } else {
+            self.finish_job(job, FinalOutcome::Cancelled, reason());
         }
         Ok(())
+    }
+
+    pub(super) fn emit_cancelling_event(&mut self, job: JobId, user: &str) {
+        let text = format!("is being cancelled{}", by_user(user));
+        self.job_event("job.cancelling", job, &text);
     }
 
     /// Handles the leader's timer for a time limit, a deadline or a wait for a lost node. Expiry is checked again
@@ -276,15 +266,17 @@ impl Transition<'_> {
         if record.misses_deadline_at_ms().is_some() {
             return self.miss_deadline(job);
         }
-        let stale = Rejection::StaleEpoch { job, epoch };
-        let attempt = record.attempt.as_ref().filter(|a| a.epoch == epoch);
-        let attempt = attempt.ok_or(stale)?;
+        let attempt = match &record.attempt {
+            Some(attempt) if attempt.epoch == epoch => attempt,
+            _ => return Err(Rejection::StaleEpoch { job, epoch }),
+        };
         if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
             return Ok(());
         }
         let is_expired = record.deadline_ms().is_some_and(|ms| self.now() >= ms);
         // The limit applies to working time, so a job that was waiting for a node does not time out.
-        if self.end_cost_based_wait(job, is_expired) {
+        let has_ended_wait = self.end_cost_based_wait(job, is_expired);
+        if has_ended_wait {
             return Ok(());
         }
         if !is_expired {
@@ -314,7 +306,15 @@ pub(in crate::apply) fn by_user(user: &str) -> String {
     if user.is_empty() {
         return String::new();
     }
-    format!(" by {}", crate::apply::transition::truncate_reason(user))
+    format!(" by {}", truncate_reason(user))
+}
+
+/// The size of the previous attempt, if the job is a single gang.
+fn previous_gang_size(job: &Job) -> Option<usize> {
+    match job.spec.groups.as_slice() {
+        [group] if group.gang => job.past.last().map(PastAttempt::size),
+        _ => None,
+    }
 }
 
 /// Ends a job's wait, and clears what its previous attempt left.
@@ -325,10 +325,8 @@ fn reset_for_start(job: &mut Job, epoch: Epoch, now: u64) {
     job.uncounted_ms = 0;
     job.delay.window = None;
     if let Some(fifo_start_ms) = job.delay.fifo_start_ms.take() {
-        job.delay.waited_ms = job
-            .delay
-            .waited_ms
-            .saturating_add(now.saturating_sub(fifo_start_ms));
+        let delay_ms = now.saturating_sub(fifo_start_ms);
+        job.delay.waited_ms = job.delay.waited_ms.saturating_add(delay_ms);
     }
     if let Some(replica) = &mut job.replica {
         replica.was_ready = false;
@@ -350,7 +348,7 @@ fn new_attempt(start: &JobStart, now_ms: u64, resumed_step: Option<u64>) -> Atte
         master_port: start.master_port,
         started_ms: now_ms,
         resumed_step,
-        placed_because: crate::apply::transition::truncate_reason(&start.reason),
+        placed_because: truncate_reason(&start.reason),
         ports: Vec::new(),
         usage: None,
         shared_with: start.shared_with,

@@ -33,19 +33,17 @@ impl Transition<'_> {
     pub(in crate::apply) fn record_gpu_utilisation(&mut self, id: JobId, usage: &MeasuredUsage) {
         let busy_ms = usage.busy_ms.saturating_add(usage.shared_busy_ms);
         let read_ms = usage.read_ms.saturating_add(usage.shared_read_ms);
-        let percent = busy_ms.saturating_mul(100).checked_div(read_ms);
-        let job = self
-            .state
-            .job(id)
-            .filter(|_| self.state.cluster_version >= METRICS_SINCE);
-        let second = job.map(|job| self.now().saturating_sub(job.submitted_ms) / 1_000);
-        if let Some((second, percent)) = second.zip(percent)
-            && let Some(metrics) = self.metrics_mut(id)
-        {
-            let percent = u8::try_from(percent.min(100)).unwrap_or(100);
-            metrics
-                .gpu_utilisation
-                .push((second, MetricValue::new(percent.into())));
+        if read_ms == 0 || self.state.cluster_version < METRICS_SINCE {
+            return;
+        }
+        let Some(job) = self.state.job(id) else {
+            return;
+        };
+        let second = self.now().saturating_sub(job.submitted_ms) / 1_000;
+        let percent = (busy_ms.saturating_mul(100) / read_ms).min(100) as u8;
+        if let Some(metrics) = self.metrics_mut(id) {
+            let point = (second, MetricValue::new(percent.into()));
+            metrics.gpu_utilisation.push(point);
         }
     }
 }

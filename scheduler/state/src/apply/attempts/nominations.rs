@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use berth_types::{Epoch, JobId, NodeId};
 
+use crate::apply::plan::check_shape;
 use crate::apply::transition::{Transition, truncate_reason};
 use crate::command::{Eviction, JobStart};
 use crate::{JobKind, NominatedPlacement, ResourceClaim, State, milligpu_of};
@@ -19,16 +20,15 @@ impl State {
     /// True if the nominated job may start on any free resources instead, because it waits for pods, whose termination
     /// is up to their kubelets.
     pub fn may_bypass(&self, nomination: &NominatedPlacement) -> bool {
-        let mut victims = nomination
-            .waits_for
-            .iter()
-            .filter_map(|(id, _)| self.job(*id));
-        self.keeps_requests() && victims.any(|victim| victim.kind() == JobKind::Pods)
+        let is_pods = |id| self.job(id).is_some_and(|job| job.kind() == JobKind::Pods);
+        self.keeps_requests() && nomination.waits_for.iter().any(|(id, _)| is_pods(*id))
     }
 }
 
 impl Transition<'_> {
+    /// Reserves the placements of `start` until the evicted attempts have vacated them.
     pub(in crate::apply) fn nominate(&mut self, start: &JobStart, evictions: &[Eviction]) {
+        // A job that evicts itself may keep its first placements, which need no reservation.
         let self_eviction = evictions.iter().find(|eviction| eviction.job == start.job);
         let kept = self_eviction.map_or(0, |eviction| eviction.keeps.len());
         if kept == start.placements.len() {
@@ -44,12 +44,13 @@ impl Transition<'_> {
             waits_for: evictions
                 .iter()
                 .filter(vacates)
-                .map(|e| (e.job, e.epoch))
+                .map(|eviction| (eviction.job, eviction.epoch))
                 .collect(),
             since_ms: self.now(),
             reason: truncate_reason(&start.reason),
             joins: kept > 0,
         });
+
         let state = &mut *self.state;
         let Some(job) = state.jobs.get(&start.job) else {
             return;
@@ -63,8 +64,10 @@ impl Transition<'_> {
         state.teams.mark_dirty(start.job);
         state.adjust_queue_nominated(start.job, milligpu_of(&nomination.placements), 0);
         state.nominations.insert(start.job, nomination);
+
         if kept > 0 {
-            return self.join_nominated(start.job);
+            self.join_nominated(start.job);
+            return;
         }
         let text = format!(
             "has resources reserved until {} evicted attempts are gone",
@@ -74,15 +77,14 @@ impl Transition<'_> {
     }
 
     /// Releases a job's nominated placement, if it has one.
-    pub(in crate::apply) fn drop_nomination(&mut self, job: JobId) {
+    pub(in crate::apply) fn drop_nomination(&mut self, id: JobId) {
         let state = &mut *self.state;
-        let Some(nomination) = state.nominations.remove(&job) else {
+        let Some(nomination) = state.nominations.remove(&id) else {
             return;
         };
-        let Some(job) = state.jobs.get(&job) else {
+        let Some(job) = state.jobs.get(&id) else {
             return;
         };
-        let id = job.id;
         for placement in &nomination.placements {
             let claim = ResourceClaim::new(job, placement);
             if let Some(node) = state.nodes.get_mut(&claim.node) {
@@ -96,14 +98,11 @@ impl Transition<'_> {
     /// Drops a nomination whose size the job no longer requests. A job starts only on its nominated placement, so it
     /// would otherwise wait for ever.
     pub(in crate::apply) fn drop_outdated_nomination(&mut self, id: JobId) {
-        let state = &*self.state;
-        let nomination = state
-            .nominations
-            .get(&id)
-            .filter(|nomination| !nomination.joins && state.has_guarantees());
-        if let Some((nomination, job)) = nomination.zip(state.job(id))
-            && crate::apply::plan::check_shape(id, state.next_spec(job), &nomination.placements)
-                .is_err()
+        if self.state.has_guarantees()
+            && let Some(nomination) = self.state.nominations.get(&id)
+            && !nomination.joins
+            && let Some(job) = self.state.job(id)
+            && check_shape(id, self.state.next_spec(job), &nomination.placements).is_err()
         {
             self.drop_nomination(id);
         }
@@ -111,38 +110,33 @@ impl Transition<'_> {
 
     /// Drops all nominations that use a node, so that their jobs are planned again.
     pub(in crate::apply) fn drop_nominations_on(&mut self, node: NodeId) {
-        self.drop_nominations_if(|n| n.placements.iter().any(|p| p.node == node));
+        self.drop_nominations_if(|nomination| nomination.placements.iter().any(|p| p.node == node));
     }
 
     pub(in crate::apply) fn drop_nominations_if(
         &mut self,
         predicate: impl Fn(&NominatedPlacement) -> bool,
     ) {
-        let jobs: Vec<JobId> = self
-            .state
-            .nominations
-            .values()
-            .filter(|n| predicate(n))
-            .map(|n| n.job)
-            .collect();
-        for job in jobs {
+        for job in self.nominated_jobs(predicate) {
             self.drop_nomination(job);
         }
     }
 
-    /// Unblocks the nominations that waited for an attempt, or for the tasks that it has removed.
-    pub(in crate::apply) fn on_vacated(&mut self, job: JobId, epoch: Epoch) {
-        let waits = |n: &NominatedPlacement| n.waits_for.contains(&(job, epoch));
-        let jobs: Vec<JobId> = self
-            .state
+    fn nominated_jobs(&self, predicate: impl Fn(&NominatedPlacement) -> bool) -> Vec<JobId> {
+        self.state
             .nominations
             .values()
-            .filter(|n| waits(n))
-            .map(|n| n.job)
-            .collect();
-        for preemptor in jobs {
+            .filter(|nomination| predicate(nomination))
+            .map(|nomination| nomination.job)
+            .collect()
+    }
+
+    /// Unblocks the nominations that waited for an attempt, or for the tasks that it has removed.
+    pub(in crate::apply) fn on_vacated(&mut self, job: JobId, epoch: Epoch) {
+        let victim = (job, epoch);
+        for preemptor in self.nominated_jobs(|nomination| nomination.waits_for.contains(&victim)) {
             if let Some(nomination) = self.state.nominations.get_mut(&preemptor) {
-                Arc::make_mut(nomination).waits_for.remove(&(job, epoch));
+                Arc::make_mut(nomination).waits_for.remove(&victim);
             }
             self.join_nominated(preemptor);
         }

@@ -3,14 +3,16 @@
 //! An orphan keeps running with its resources. Its job is held meanwhile, so that it does not start twice. If the
 //! backup lacks the job, a stub with its name and owner is created, and finishes with the attempt.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use berth_types::attempt::EXIT_UNKNOWN;
 use berth_types::job::{MAX_NAME_LEN, MAX_WORKERS};
 use berth_types::node::MAX_GPUS;
 use berth_types::orphan::TaskDescription;
 use berth_types::{
-    AttemptEnd, GpuShare, GroupSpec, JobId, JobSpec, MILLI, NodeId, TaskExit, TaskKey, TaskPhase,
-    TaskPlacement, TaskRecord, WorkerResources,
+    AttemptEnd, GpuShare, GroupSpec, JobId, JobSpec, JobState, MILLI, NodeId, Rank, TaskExit,
+    TaskKey, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
 };
 
 use super::completion::push_past_attempt;
@@ -32,10 +34,11 @@ impl Transition<'_> {
         }
         for task in tasks {
             let TaskKey { job, epoch, rank } = task.key;
-            if rank.0 < MAX_WORKERS
-                && self.state.may_be_orphan(job, epoch)
-                && self.adopt_orphan(task).is_some()
-            {
+            if rank.0 >= MAX_WORKERS || !self.state.may_be_orphan(job, epoch) {
+                continue;
+            }
+            let is_adopted = self.adopt_orphan(task).is_some();
+            if is_adopted {
                 self.add_orphan_task(node, task);
             }
         }
@@ -46,42 +49,36 @@ impl Transition<'_> {
     fn adopt_orphan(&mut self, task: &TaskDescription) -> Option<()> {
         let id = task.key.job;
         let now = self.now();
-        let started_ms = Some(task.since_ms)
-            .filter(|ms| *ms > 0)
-            .unwrap_or(now)
-            .min(now);
+        let started_ms = match task.since_ms {
+            0 => now,
+            since_ms => since_ms.min(now),
+        };
         if self.state.is_uncreated_element(id) {
             self.force_materialise(id).ok()?;
         } else if !self.state.was_issued(id) && self.state.jobs.len() < self.max_unfinished() {
             self.state.claim_id(id);
-            self.state.jobs.insert(
-                id,
-                Arc::new(Job::new(id, Arc::new(stub_spec(task)), started_ms)),
-            );
+            let stub = Job::new(id, Arc::new(stub_spec(task)), started_ms);
+            self.state.jobs.insert(id, Arc::new(stub));
         }
         if self.state.job(id)?.epoch == task.key.epoch {
             return Some(());
         }
+
         // A node may report a later attempt after the job was cancelled.
-        let previous_end = self
-            .state
-            .restored
-            .orphans
-            .get(&id)
-            .and_then(|orphan| orphan.end.clone());
-        let cancellation = previous_end.filter(|end| {
-            *end == AttemptEnd::Cancelled && self.state.cluster_version >= RELEASE_0_5
-        });
+        let previous = self.state.restored.orphans.get(&id);
+        let stays_cancelled = self.state.cluster_version >= RELEASE_0_5
+            && previous.is_some_and(|orphan| orphan.end == Some(AttemptEnd::Cancelled));
         self.drop_orphan(id);
         self.give_up_attempt(id, format!("attempt {} has replaced it", task.key.epoch));
-        self.state.job(id).filter(|job| job.attempt.is_none())?;
-        self.place_hold(
-            id,
-            JobHold {
-                cause: HoldCause::Orphaned,
-                text: ORPHANED_REASON.to_owned(),
-            },
-        );
+        if self.state.job(id)?.attempt.is_some() {
+            return None;
+        }
+
+        let hold = JobHold {
+            cause: HoldCause::Orphaned,
+            text: ORPHANED_REASON.to_owned(),
+        };
+        self.place_hold(id, hold);
         self.state.set_waits_for(id, Vec::new());
         let job = self.state.job_mut(id)?;
         job.epoch = task.key.epoch;
@@ -89,11 +86,15 @@ impl Transition<'_> {
         if task.allocation {
             job.skip_step_numbers();
         }
-        // An orphaned replica is stopped: it has no attempt record, so no gateway could reach it.
-        let eviction = job.replica.is_some().then(|| AttemptEnd::Evicted {
-            reason: "the cluster was restored".to_owned(),
-        });
-        let end = cancellation.or(eviction);
+        let end = if stays_cancelled {
+            Some(AttemptEnd::Cancelled)
+        } else if job.replica.is_some() {
+            // An orphaned replica is stopped: it has no attempt record, so no gateway could reach it.
+            let reason = "the cluster was restored".to_owned();
+            Some(AttemptEnd::Evicted { reason })
+        } else {
+            None
+        };
         let orphan = OrphanAttempt {
             started_ms,
             stops: end.is_some(),
@@ -113,22 +114,20 @@ impl Transition<'_> {
             return;
         };
         let copies = self.state.speculations_of(id).map(|(_, copy)| &copy.task);
-        let nodes = std::collections::BTreeSet::from_iter(
-            attempt
-                .tasks
-                .iter()
-                .chain(copies)
-                .map(|task| task.placement.node),
-        );
+        let tasks = attempt.tasks.iter().chain(copies);
+        let nodes: BTreeSet<_> = tasks.map(|task| task.placement.node).collect();
         self.stop_attempt(id, AttemptEnd::Evicted { reason });
         for node in nodes {
             self.lose_tasks(id, node);
         }
     }
 
-    fn add_orphan_task(&mut self, node: NodeId, described: &TaskDescription) -> Option<()> {
+    fn add_orphan_task(&mut self, node: NodeId, described: &TaskDescription) {
         let key = described.key;
-        let node_spec = Arc::clone(&self.state.nodes.get(&node)?.spec);
+        let Some(record) = self.state.nodes.get(&node) else {
+            return;
+        };
+        let node_spec = Arc::clone(&record.spec);
         // A GPU that the node lacks now may return while the task still uses it.
         let gpu_count = if self.state.cluster_version >= RELEASE_0_5 {
             MAX_GPUS
@@ -137,16 +136,19 @@ impl Transition<'_> {
         };
         let gpus = (0u16..)
             .take(gpu_count)
-            .filter(|gpu| described.gpus.contains(gpu));
-        let gpus = gpus
+            .filter(|gpu| described.gpus.contains(gpu))
             .map(|gpu| GpuShare {
                 gpu,
                 milligpu: MILLI,
             })
             .collect();
-        let orphan = self
-            .orphan_mut(key.job)
-            .filter(|orphan| !orphan.tasks.contains_key(&key.rank))?;
+
+        let Some(orphan) = self.orphan_mut(key.job) else {
+            return;
+        };
+        if orphan.tasks.contains_key(&key.rank) {
+            return;
+        }
         let task = OrphanTask {
             record: TaskRecord {
                 placement: TaskPlacement {
@@ -170,43 +172,33 @@ impl Transition<'_> {
         self.stop_conflicting_starts(node, described);
         self.state.reserve_for_orphan(key, &task);
         self.touched_nodes.insert(node);
-        let job = self
-            .state
-            .job_mut(key.job)
-            .filter(|job| job.spec.is_orphan_stub())?;
-        let group = Arc::make_mut(&mut job.spec).groups.first_mut()?;
-        group.max_workers = group.max_workers.max(key.rank.0 + 1);
-        group.min_workers = group.max_workers;
-        Some(())
+
+        // A stub learns its size from the ranks that nodes report.
+        if let Some(job) = self.state.job_mut(key.job)
+            && job.spec.is_orphan_stub()
+            && let Some(group) = Arc::make_mut(&mut job.spec).groups.first_mut()
+        {
+            group.max_workers = group.max_workers.max(key.rank.0 + 1);
+            group.min_workers = group.max_workers;
+        }
     }
 
     /// Requeues attempts from the backup that were about to start on an orphan's GPUs or ports.
     fn stop_conflicting_starts(&mut self, node: NodeId, orphan: &TaskDescription) {
+        let Some(record) = self.state.nodes.get(&node) else {
+            return;
+        };
         let has_port_conflict = |job: &Job| {
-            self.state.nodes.get(&node).is_some_and(|node| {
-                orphan
-                    .ports
-                    .iter()
-                    .any(|port| node.ports.get(port) == Some(&job.id))
-            })
+            let is_leased = |port: &u16| record.ports.get(port) == Some(&job.id);
+            orphan.ports.iter().any(is_leased)
         };
         let has_gpu_conflict = |task: &TaskRecord| {
-            task.phase == TaskPhase::Assigned
-                && task
-                    .placement
-                    .gpus
-                    .iter()
-                    .any(|share| orphan.gpus.contains(&share.gpu))
+            let is_taken = |share: &GpuShare| orphan.gpus.contains(&share.gpu);
+            task.phase == TaskPhase::Assigned && task.placement.gpus.iter().any(is_taken)
         };
-        let ids = self
-            .state
-            .nodes
-            .get(&node)
-            .into_iter()
-            .flat_map(|node| node.jobs.keys());
-        let jobs = ids.filter_map(|id| self.state.job(*id));
+        let jobs = record.jobs.keys().filter_map(|id| self.state.job(*id));
         let conflicting = jobs.filter(|job| {
-            job.state() == berth_types::JobState::Starting
+            job.state() == JobState::Starting
                 && (has_port_conflict(job) || self.state.tasks_on(job, node).any(has_gpu_conflict))
         });
         for id in Vec::from_iter(conflicting.map(|job| job.id)) {
@@ -222,59 +214,59 @@ impl Transition<'_> {
 
     /// Does nothing unless the task is an orphan's, and live on this node.
     pub(super) fn record_orphan_exit(&mut self, node: NodeId, key: TaskKey, exit: &TaskExit) {
-        let rank = key.rank;
-        let code = exit.code;
-        let reason = &exit.reason;
-        if self
-            .state
-            .orphan_task(node, key)
-            .is_some_and(OrphanTask::is_live)
-        {
-            let failure = if exit.node_fault {
-                Some(AttemptEnd::NodeLost { node })
-            } else {
-                (code != 0).then(|| AttemptEnd::Failed {
-                    rank,
-                    code,
-                    reason: truncate_reason(reason),
-                })
-            };
-            self.end_orphan_task(key, code, failure);
-            self.advance_orphan(key.job);
+        let task = self.state.orphan_task(node, key);
+        if !task.is_some_and(OrphanTask::is_live) {
+            return;
+        }
+        let failure = if exit.node_fault {
+            Some(AttemptEnd::NodeLost { node })
+        } else if exit.code != 0 {
+            Some(AttemptEnd::Failed {
+                rank: key.rank,
+                code: exit.code,
+                reason: truncate_reason(&exit.reason),
+            })
+        } else {
+            None
+        };
+        self.end_orphan_task(key, exit.code, failure);
+        self.advance_orphan(key.job);
+    }
+
+    fn end_orphan_task(&mut self, key: TaskKey, code: i32, failure: Option<AttemptEnd>) {
+        let at_ms = self.now();
+        let Some(orphan) = self.orphan_mut(key.job) else {
+            return;
+        };
+        let task = match orphan.tasks.get_mut(&key.rank) {
+            Some(task) if task.is_live() => task,
+            _ => return,
+        };
+        task.record.phase = TaskPhase::Ended { code, at_ms };
+        let task = task.clone();
+
+        let fails_gang = failure.is_some() && !task.independent;
+        let ends_allocation = orphan.allocation && key.rank == Rank(0);
+        orphan.stops |= fails_gang || ends_allocation;
+        if orphan.end.is_none() {
+            orphan.end = failure;
+        }
+        if orphan.stops {
+            orphan.end.get_or_insert(AttemptEnd::Completed);
+        }
+
+        if let Some(node) = self.state.node_mut(task.node()) {
+            node.unreserve(task.claim());
+            node.orphans.remove(&key);
+            node.orphan_ports.retain(|(_, holder)| *holder != key);
+            self.touched_nodes.insert(task.node());
         }
     }
 
-    fn end_orphan_task(
-        &mut self,
-        key: TaskKey,
-        code: i32,
-        failure: Option<AttemptEnd>,
-    ) -> Option<()> {
-        let at_ms = self.now();
-        let orphan = self.orphan_mut(key.job)?;
-        let task = orphan
-            .tasks
-            .get_mut(&key.rank)
-            .filter(|task| task.is_live())?;
-        task.record.phase = TaskPhase::Ended { code, at_ms };
-        let task = task.clone();
-        orphan.stops |=
-            failure.is_some() && !task.independent || orphan.allocation && key.rank.0 == 0;
-        orphan.end = orphan
-            .end
-            .take()
-            .or(failure)
-            .or(orphan.stops.then_some(AttemptEnd::Completed));
-        let node = self.state.node_mut(task.node())?;
-        node.unreserve(task.claim());
-        node.orphans.remove(&key);
-        node.orphan_ports.retain(|(_, holder)| *holder != key);
-        self.touched_nodes.insert(task.node());
-        Some(())
-    }
-
     pub(in crate::apply) fn stop_orphan(&mut self, id: JobId, end: AttemptEnd) {
-        if let Some(orphan) = self.orphan_mut(id).filter(|orphan| !orphan.stops) {
+        if let Some(orphan) = self.orphan_mut(id)
+            && !orphan.stops
+        {
             orphan.stops = true;
             orphan.end = Some(end);
             self.advance_orphan(id);
@@ -282,17 +274,12 @@ impl Transition<'_> {
     }
 
     pub(in crate::apply) fn cancel_orphan(&mut self, id: JobId, user: &str) {
-        if let Some(orphan) = self
-            .orphan_mut(id)
-            .filter(|orphan| orphan.end != Some(AttemptEnd::Cancelled))
+        if let Some(orphan) = self.orphan_mut(id)
+            && orphan.end != Some(AttemptEnd::Cancelled)
         {
             orphan.stops = true;
             orphan.end = Some(AttemptEnd::Cancelled);
-            self.job_event(
-                "job.cancelling",
-                id,
-                &format!("is being cancelled{}", super::lifecycle::by_user(user)),
-            );
+            self.emit_cancelling_event(id, user);
             self.advance_orphan(id);
         }
     }
@@ -302,13 +289,14 @@ impl Transition<'_> {
         let keys = self.state.nodes.get(&node).map(|node| node.orphans.clone());
         for key in keys.unwrap_or_default() {
             if by_operator {
-                self.end_orphan_task(key, -1, Some(AttemptEnd::NodeLost { node }));
+                self.end_orphan_task(key, EXIT_UNKNOWN, Some(AttemptEnd::NodeLost { node }));
             }
             self.advance_orphan(key.job);
         }
     }
 
     /// Once an orphan's tasks are gone, finishes or requeues its job as after any attempt.
+    /// Returns `None` if the orphan is not over.
     fn advance_orphan(&mut self, id: JobId) -> Option<()> {
         let orphan = Arc::clone(self.state.restored.orphans.get(&id)?);
         let mut live = orphan.tasks.values().filter(|task| task.is_live());
@@ -316,56 +304,53 @@ impl Transition<'_> {
             self.touched_nodes
                 .extend(live.clone().map(OrphanTask::node));
         }
-        let is_lost = |task: &OrphanTask| {
-            self.state
-                .nodes
-                .get(&task.node())
-                .is_none_or(|node| node.lost)
+        // Only a cancellation gives up on tasks whose node is lost.
+        let is_abandoned = |task: &OrphanTask| {
+            let node = self.state.nodes.get(&task.node());
+            orphan.end == Some(AttemptEnd::Cancelled) && node.is_none_or(|node| node.lost)
         };
-        if !live.all(|task| orphan.end == Some(AttemptEnd::Cancelled) && is_lost(task)) {
+        if !live.all(is_abandoned) {
             return None;
         }
+
         let attempt = self.state.orphan_attempt(self.state.job(id)?)?;
         let now = self.now();
         let end = orphan.end.clone().unwrap_or(AttemptEnd::Completed);
         self.drop_orphan(id);
         let job = self.state.job_mut(id)?;
         job.hold = None;
-        push_past_attempt(job, &attempt, end.clone(), (now, true));
+        push_past_attempt(job, &attempt, end.clone(), now, attempt.gpus());
         if end == AttemptEnd::Completed && !orphan.allocation {
-            self.finish_job(
-                id,
-                end.outcome(),
-                "every task that was found after the restore exited 0".to_owned(),
-            );
+            let reason = "every task that was found after the restore exited 0".to_owned();
+            self.finish_job(id, end.outcome(), reason);
         } else if job.spec.is_orphan_stub() {
             self.finish_job(id, end.outcome(), self.end_reason(id, &end));
         } else {
-            self.requeue_or_finish(id, &end, false);
+            let was_signalled = false;
+            self.requeue_or_finish(id, &end, was_signalled);
         }
         Some(())
     }
 
     /// Removes a job's orphan, if it has one, and releases its resources.
-    pub(super) fn drop_orphan(&mut self, job: JobId) -> Option<()> {
-        let ranks: Vec<_> = self
-            .state
-            .restored
-            .orphans
-            .get(&job)?
-            .tasks
-            .keys()
-            .copied()
-            .collect();
-        let epoch = self.state.job(job)?.epoch;
+    pub(super) fn drop_orphan(&mut self, job: JobId) {
+        let Some(orphan) = self.state.restored.orphans.get(&job) else {
+            return;
+        };
+        let Some(epoch) = self.state.job(job).map(|record| record.epoch) else {
+            return;
+        };
+        let ranks: Vec<_> = orphan.tasks.keys().copied().collect();
         for rank in ranks {
-            self.end_orphan_task(TaskKey { job, epoch, rank }, -1, None);
+            self.end_orphan_task(TaskKey { job, epoch, rank }, EXIT_UNKNOWN, None);
         }
         let now = self.now();
-        if let Some(batch) = &mut self.state.job_mut(job)?.batch {
+        if let Some(record) = self.state.job_mut(job)
+            && let Some(batch) = &mut record.batch
+        {
             batch.end_steps(now);
         }
-        self.state.restored.orphans.remove(&job).map(drop)
+        self.state.restored.orphans.remove(&job);
     }
 }
 

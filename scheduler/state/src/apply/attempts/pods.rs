@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::attempt::EXIT_UNKNOWN;
 use berth_types::job_rules::RELEASE_0_5;
 use berth_types::pods::{
     JobPods, PodRef, PodReport, PodStop, PodStopKind, PodTakeover, PodTransition, PodUpdate,
 };
 use berth_types::{
     AttemptEnd, AttemptPhase, FinalOutcome, JobId, NodeId, TaskExit, TaskInventory, TaskKey,
-    TaskPhase, TaskPlacement,
+    TaskPhase, TaskPlacement, TaskRecord,
 };
 
 use crate::apply::Rejection;
@@ -18,13 +19,13 @@ use crate::{Job, JobKind, State};
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_pods(&mut self, report: &PodReport) -> Result<(), Rejection> {
-        let kubelets = report.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
-        if let Some(errors) = kubelets
-            .map(|kubelet| kubelet.validate())
-            .find(|errors| !errors.is_empty())
-        {
-            return Err(Rejection::BadNode(errors));
+        for kubelet in report.kubelets.iter().flat_map(|(_, kubelet)| kubelet) {
+            let errors = kubelet.validate();
+            if !errors.is_empty() {
+                return Err(Rejection::BadNode(errors));
+            }
         }
+
         for (name, kubelet) in &report.kubelets {
             if let Some(id) = self.state.node_ids.get(name).copied() {
                 self.set_kubelet(id, kubelet.as_ref());
@@ -33,17 +34,15 @@ impl Transition<'_> {
         for stop in &report.stops {
             self.stop_pods(stop);
         }
-        report
-            .takeovers
-            .iter()
-            .for_each(|takeover| self.take_over_task(takeover));
+        for takeover in &report.takeovers {
+            self.take_over_task(takeover);
+        }
         for (job, is_protected) in &report.protected {
             self.amend_pods(*job, |pods| pods.is_protected = *is_protected);
         }
         for (id, result) in &report.owner_results {
-            if self
-                .pod_job(*id)
-                .is_some_and(|job| result.replaces(job.owner_result()))
+            if let Some(job) = self.pod_job(*id)
+                && result.replaces(job.owner_result())
             {
                 self.amend_pods(*id, |pods| pods.owner_result = Some(*result));
                 self.advance_attempt(*id);
@@ -68,40 +67,43 @@ impl Transition<'_> {
     fn live_pod(&self, key: TaskKey) -> Option<(NodeId, &PodRef)> {
         let job = self.state.job(key.job)?;
         let rank = key.rank.0 as usize;
-        let task = job
-            .attempt
-            .as_ref()
-            .filter(|attempt| attempt.epoch == key.epoch)?
-            .tasks
-            .get(rank)?;
+        let attempt = job.attempt.as_ref()?;
+        let task = attempt.tasks.get(rank)?;
         let pod = job.spec.pods.as_ref()?.members.get(rank)?;
-        (!matches!(task.phase, TaskPhase::Ended { .. })).then_some((task.placement.node, pod))
+        let is_live = attempt.epoch == key.epoch && !matches!(task.phase, TaskPhase::Ended { .. });
+        is_live.then_some((task.placement.node, pod))
     }
 
     fn amend_pods(&mut self, id: JobId, change: impl Fn(&mut JobPods)) {
         if self.pod_job(id).is_some() {
             self.amend_spec(id, |spec| {
-                spec.pods.iter_mut().map(Arc::make_mut).for_each(&change)
+                if let Some(pods) = &mut spec.pods {
+                    change(Arc::make_mut(pods));
+                }
             });
         }
     }
 
     fn take_over_task(&mut self, PodTakeover { key, before, pod }: &PodTakeover) {
         let is_same_pod = pod.uid == *before;
-        let is_free = pod.is_valid() && (is_same_pod || !self.state.pods.contains_key(&pod.uid));
-        let Some((node, old)) = self
-            .live_pod(*key)
-            .filter(|(_, old)| is_free && old.uid == *before)
-        else {
+        let is_free = is_same_pod || !self.state.pods.contains_key(&pod.uid);
+        let Some((node, old)) = self.live_pod(*key) else {
             return;
         };
-        let text = match (pod.is_vacant, old.is_vacant) {
-            _ if is_same_pod => format!("has lost pod {}, and keeps its placement", old.name),
-            (true, _) => format!("lets pod {} go without starting it", old.name),
-            (false, true) => format!("gives pod {} the placement that was kept", pod.name),
-            (false, false) => format!("gives pod {} the placement of pod {}", pod.name, old.name),
+        if !pod.is_valid() || !is_free || old.uid != *before {
+            return;
+        }
+
+        let action = if is_same_pod {
+            format!("has lost pod {}, and keeps its placement", old.name)
+        } else if pod.is_vacant {
+            format!("lets pod {} go without starting it", old.name)
+        } else if old.is_vacant {
+            format!("gives pod {} the placement that was kept", pod.name)
+        } else {
+            format!("gives pod {} the placement of pod {}", pod.name, old.name)
         };
-        let pod = PodRef {
+        let member = PodRef {
             selector: old.selector,
             role: old.role.clone(),
             is_late: true,
@@ -111,13 +113,10 @@ impl Transition<'_> {
         self.state.pods.remove(before);
         self.state.pods.insert(pod.uid.clone(), key.job);
         self.amend_pods(key.job, |pods| {
-            pods.members[key.rank.0 as usize].clone_from(&pod)
+            pods.members[key.rank.0 as usize].clone_from(&member);
         });
-        self.job_event(
-            "job.replaced",
-            key.job,
-            &format!("{text} on node {}", self.node_name(node)),
-        );
+        let text = format!("{action} on node {}", self.node_name(node));
+        self.job_event("job.replaced", key.job, &text);
     }
 
     fn stop_pods(&mut self, stop: &PodStop) {
@@ -126,10 +125,8 @@ impl Transition<'_> {
         };
         let id = job.id;
         let reason = truncate_reason(&stop.reason);
-        match (
-            stop.kind,
-            job.attempt.as_ref().map(|attempt| &attempt.phase),
-        ) {
+        let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
+        match (stop.kind, phase) {
             (PodStopKind::Withdraw, None) => self.finish_job(id, FinalOutcome::Cancelled, reason),
             (PodStopKind::Retry, Some(AttemptPhase::Starting)) if awaits_first_pod(job) => {
                 self.stop_attempt(id, AttemptEnd::NotStarted { reason });
@@ -146,13 +143,12 @@ impl Transition<'_> {
     /// Lets the victims resume when their preemptor starts without waiting for them. Only a bridge knows which
     /// evictions have not begun.
     pub(in crate::apply) fn release_victims(&mut self, preemptor: JobId) {
-        let nomination = self.state.nominations.get(&preemptor).cloned();
-        let nomination = nomination.filter(|_| self.state.cluster_version >= RELEASE_0_5);
-        for (victim, _) in nomination
-            .iter()
-            .flat_map(|nomination| &nomination.waits_for)
+        if self.state.cluster_version >= RELEASE_0_5
+            && let Some(nomination) = self.state.nominations.get(&preemptor).cloned()
         {
-            self.amend_pods(*victim, |pods| pods.may_resume = true);
+            for (victim, _) in &nomination.waits_for {
+                self.amend_pods(*victim, |pods| pods.may_resume = true);
+            }
         }
     }
 
@@ -181,12 +177,12 @@ impl Transition<'_> {
     fn record_pod(&mut self, update: &PodUpdate) {
         let key = update.key;
         let at_ms = update.at_ms.unwrap_or(self.now());
-        let Some((node, _)) = self
-            .live_pod(key)
-            .filter(|(_, pod)| update.uid.is_empty() || pod.uid == update.uid)
-        else {
+        let Some((node, pod)) = self.live_pod(key) else {
             return;
         };
+        if !update.uid.is_empty() && pod.uid != update.uid {
+            return;
+        }
         let has_owner_result = self.pod_job(key.job).and_then(Job::owner_result).is_some();
         match update.step {
             PodTransition::Runs => {
@@ -203,16 +199,15 @@ impl Transition<'_> {
                 self.record_task(node, key, &TaskInventory::Ended(exit));
                 self.clear_deletion_failure(key.job);
             }
-            PodTransition::Dismissed => self.end_task(key.job, key.rank, -1, at_ms),
-            PodTransition::Left | PodTransition::Aborted if has_owner_result => {
-                self.end_task(key.job, key.rank, -1, at_ms)
-            }
+            PodTransition::Dismissed => self.end_task(key.job, key.rank, EXIT_UNKNOWN, at_ms),
             // A deletion is not a failure of the program or the node.
             PodTransition::Left | PodTransition::Aborted => {
-                self.end_task(key.job, key.rank, -1, at_ms);
-                if update.step == PodTransition::Aborted
-                    || !self.pod_job(key.job).is_some_and(has_completed_role)
-                {
+                self.end_task(key.job, key.rank, EXIT_UNKNOWN, at_ms);
+                let is_clean_up = || {
+                    update.step == PodTransition::Left
+                        && self.pod_job(key.job).is_some_and(has_completed_role)
+                };
+                if !has_owner_result && !is_clean_up() {
                     self.fail_attempt(key.job, key.rank, AttemptEnd::Cancelled);
                 }
             }
@@ -236,46 +231,47 @@ impl Transition<'_> {
 
 /// True if no job waits for an evicted job's resources, and its nodes and GPUs are still in service.
 fn can_resume(state: &State, job: &Job) -> bool {
-    let Some((attempt, pods)) = job.attempt.as_ref().zip(job.spec.pods.as_ref()) else {
+    let (Some(attempt), Some(pods)) = (&job.attempt, &job.spec.pods) else {
+        return false;
+    };
+    let AttemptPhase::Stopping(AttemptEnd::Evicted { .. }) = attempt.phase else {
         return false;
     };
     let is_in_service = |placement: &TaskPlacement| {
         state.nodes.get(&placement.node).is_some_and(|node| {
-            node.is_schedulable()
-                && !placement
-                    .gpus
-                    .iter()
-                    .any(|share| node.is_blocked(share.gpu))
+            let mut shares = placement.gpus.iter();
+            node.is_schedulable() && !shares.any(|share| node.is_blocked(share.gpu))
         })
+    };
+    let can_continue = |task: &TaskRecord| match task.phase {
+        TaskPhase::Ended { code, .. } => code == 0,
+        _ => is_in_service(&task.placement),
     };
     let mut nominations = state.nominations.values();
     pods.may_resume
-        && matches!(
-            attempt.phase,
-            AttemptPhase::Stopping(AttemptEnd::Evicted { .. })
-        )
-        && attempt.tasks.iter().all(|task| match task.phase {
-            TaskPhase::Ended { code, .. } => code == 0,
-            _ => is_in_service(&task.placement),
-        })
+        && attempt.tasks.iter().all(can_continue)
         && !nominations.any(|other| other.waits_for.contains(&(job.id, job.epoch)))
 }
 
-/// True while a pod that the job was submitted with has yet to start. Only a lagging bridge asks for a retry after that.
-fn awaits_first_pod(job: &Job) -> bool {
+fn tasks_with_pods(job: &Job) -> impl Iterator<Item = (&TaskRecord, &PodRef)> {
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
-    let mut members = tasks.zip(job.spec.pods.iter().flat_map(|pods| &pods.members));
-    members.any(|(task, pod)| task.phase == TaskPhase::Assigned && !pod.is_late && !pod.is_vacant)
+    tasks.zip(job.spec.pods.iter().flat_map(|pods| &pods.members))
+}
+
+/// True while a pod that the job was submitted with has yet to start. Only a lagging bridge asks for a retry after
+/// that.
+fn awaits_first_pod(job: &Job) -> bool {
+    tasks_with_pods(job)
+        .any(|(task, pod)| task.phase == TaskPhase::Assigned && !pod.is_late && !pod.is_vacant)
 }
 
 /// True if all pods of one role in a group have exited 0.
 fn has_completed_role(job: &Job) -> bool {
-    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
-    let mut are_done = BTreeMap::new();
-    for (task, pod) in tasks.zip(job.spec.pods.iter().flat_map(|pods| &pods.members)) {
-        *are_done
-            .entry((task.placement.group, &pod.role))
-            .or_insert(true) &= matches!(task.phase, TaskPhase::Ended { code: 0, .. });
+    let mut done_by_role = BTreeMap::new();
+    for (task, pod) in tasks_with_pods(job) {
+        let role = (task.placement.group, &pod.role);
+        let has_succeeded = matches!(task.phase, TaskPhase::Ended { code: 0, .. });
+        *done_by_role.entry(role).or_insert(true) &= has_succeeded;
     }
-    are_done.into_values().any(|is_done| is_done)
+    done_by_role.into_values().any(|is_done| is_done)
 }
