@@ -42,6 +42,7 @@ pub fn by_rank(view: &ClusterSnapshot, ranked: &[JobId], reason: &str) -> Propos
             .map(|(job, _)| *job)
             .collect(),
     };
+
     let is_waiting = |job: &Job| job.is_pending() && !view.state.nominations.contains_key(&job.id);
     let mut bundles = Vec::new();
     let mut rest = Vec::new();
@@ -49,10 +50,12 @@ pub fn by_rank(view: &ClusterSnapshot, ranked: &[JobId], reason: &str) -> Propos
         if !is_waiting(job) {
             continue;
         }
-        let startable = job.not_before_ms <= view.now_ms && bundles.len() < MAX_PLACED;
-        match (is_admitted && startable).then(|| round.try_start(job, reason)) {
-            Some(Some(bundle)) => bundles.push(bundle),
-            _ => rest.push(ProposedBundle::start(job.id)),
+        let may_start =
+            is_admitted && job.not_before_ms <= view.now_ms && bundles.len() < MAX_PLACED;
+        if may_start && let Some(bundle) = round.try_start(job, reason) {
+            bundles.push(bundle);
+        } else {
+            rest.push(ProposedBundle::start(job.id));
         }
     }
     bundles.extend(rest);
@@ -71,16 +74,19 @@ fn admit(view: &ClusterSnapshot, jobs: &[&Job]) -> Vec<bool> {
     let mut free: u64 = nodes
         .map(|node| node.spec.gpus.len() as u64 * u64::from(MILLI))
         .sum();
-    let admitted = jobs.iter().map(|job| {
+    let mut admitted = Vec::with_capacity(jobs.len());
+    for job in jobs {
         let needed = match job.attempt {
             Some(_) => duration::allocated_milligpu(job),
             None => duration::requested_milligpu(job),
         };
         let fits = needed <= free;
-        free -= if fits { needed } else { 0 };
-        fits
-    });
-    admitted.collect()
+        if fits {
+            free -= needed;
+        }
+        admitted.push(fits);
+    }
+    admitted
 }
 
 struct RankPreemptionRound<'v> {
@@ -102,13 +108,9 @@ impl<'v> RankPreemptionRound<'v> {
             return None;
         }
         let found = self.scratch.fit_largest(shape).or_else(|| {
-            let allowed = self
-                .victims
-                .iter()
-                .copied()
-                .filter(|victim| self.preemptions.cause(victim, job).is_some());
-            self.scratch
-                .plan_preemption(shape, &Vec::from_iter(allowed))
+            let mut allowed = self.victims.clone();
+            allowed.retain(|victim| self.preemptions.cause(victim, job).is_some());
+            self.scratch.plan_preemption(shape, &allowed)
         });
         let found = found.filter(|plan| !self.preemptions.is_futile(job, &plan.evicted));
         let Some(plan) = found else {
@@ -116,8 +118,7 @@ impl<'v> RankPreemptionRound<'v> {
             return None;
         };
         self.scratch.apply(shape, &plan);
-        let is_evicted = |victim: &Job| plan.evicted.iter().any(|job| job.id == victim.id);
-        self.victims.retain(|victim| !is_evicted(victim));
+        self.victims.retain(|victim| !plan.evicts(victim));
         Some(preemption_bundle(job.id, plan, reason))
     }
 }

@@ -57,15 +57,10 @@ fn by_loss(victim: &PricedVictim<'_>) -> (u64, u64) {
 }
 
 fn by_loss_per_gpu(victim: &PricedVictim<'_>) -> (u64, u64) {
-    let milligpu = victim
-        .job
-        .attempt
-        .as_ref()
-        .map_or(0, |a| a.allocated_milligpu());
-    (
-        victim.lost_gpu_ms.saturating_mul(1_000) / milligpu.max(1),
-        victim.job.id.0,
-    )
+    let attempt = victim.job.attempt.as_ref();
+    let milligpu = attempt.map_or(0, |attempt| attempt.allocated_milligpu());
+    let loss_per_gpu = victim.lost_gpu_ms.saturating_mul(u64::from(MILLI)) / milligpu.max(1);
+    (loss_per_gpu, victim.job.id.0)
 }
 
 fn by_node(victim: &PricedVictim<'_>) -> (u64, u64) {
@@ -73,9 +68,10 @@ fn by_node(victim: &PricedVictim<'_>) -> (u64, u64) {
 }
 
 fn by_priority_alone(victim: &PricedVictim<'_>) -> (u64, u64) {
-    let priority = i64::from(victim.job.spec.priority) - i64::from(i32::MIN);
+    // Shift the priority into the unsigned range, keeping its order.
+    let priority = victim.job.spec.priority.abs_diff(i32::MIN);
     let started_ms = victim.job.attempt.as_ref().map_or(0, |a| a.started_ms);
-    (priority.unsigned_abs(), u64::MAX - started_ms)
+    (u64::from(priority), u64::MAX - started_ms)
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -116,6 +112,7 @@ pub fn propose(
         },
         failed: BTreeMap::new(),
     };
+
     let lowest = round
         .victims
         .iter()
@@ -167,11 +164,10 @@ impl<'v> PriorityRound<'v> {
     fn propose_start(&mut self, job: &'v Job) -> (ProposedBundle, bool) {
         let shape = self.scratch.intern_shape(job);
         let key = self.scratch.prepare_search(self.view, job, shape);
-        let tried = (job.spec.priority, self.victims.len());
-        let failure = self.failed.get(&key);
-        if failure.is_some_and(|(priority, victim_count)| {
-            tried.0 <= *priority && tried.1 == *victim_count
-        }) {
+        if let Some(&(priority, victim_count)) = self.failed.get(&key)
+            && job.spec.priority <= priority
+            && self.victims.len() == victim_count
+        {
             return (ProposedBundle::start(job.id), false);
         }
         let found = self
@@ -180,7 +176,8 @@ impl<'v> PriorityRound<'v> {
             .or_else(|| self.cheapest_plan(job));
         let found = found.filter(|plan| !self.preemptions.is_futile(job, &plan.evicted));
         let Some(plan) = found else {
-            self.failed.insert(key, tried);
+            self.failed
+                .insert(key, (job.spec.priority, self.victims.len()));
             return (ProposedBundle::start(job.id), false);
         };
         if !self.is_worth_evicting(job, &plan) {
@@ -188,8 +185,7 @@ impl<'v> PriorityRound<'v> {
             return (ProposedBundle::start(job.id), false);
         }
         self.scratch.apply(shape, &plan);
-        let is_evicted = |id| plan.evicted.iter().any(|job| job.id == id);
-        self.victims.retain(|victim| !is_evicted(victim.job.id));
+        self.victims.retain(|victim| !plan.evicts(victim.job));
         let evicts = !plan.evicted.is_empty();
         (preemption_bundle(job.id, plan, ""), evicts)
     }
@@ -204,13 +200,12 @@ impl<'v> PriorityRound<'v> {
         if plan.evicted.is_empty() || waited_ms >= self.patience_ms {
             return true;
         }
-        let is_evicted =
-            |victim: &&PricedVictim<'_>| plan.evicted.iter().any(|j| j.id == victim.job.id);
-        let evicted = self.victims.iter().filter(is_evicted);
-        let (lost_gpu_ms, highest) = evicted.fold((0_u64, i32::MIN), |(lost, highest), victim| {
-            let priority = victim.job.spec.priority.max(highest);
-            (lost.saturating_add(victim.lost_gpu_ms), priority)
-        });
+        let mut lost_gpu_ms = 0_u64;
+        let mut highest = i32::MIN;
+        for victim in self.victims.iter().filter(|victim| plan.evicts(victim.job)) {
+            lost_gpu_ms = lost_gpu_ms.saturating_add(victim.lost_gpu_ms);
+            highest = highest.max(victim.job.spec.priority);
+        }
         let priority_gap = u64::from(job.spec.priority.abs_diff(highest));
         let waited_gpu_ms =
             waited_ms.saturating_mul(duration::requested_milligpu(job)) / u64::from(MILLI);
@@ -227,21 +222,20 @@ impl<'v> PriorityRound<'v> {
         let mut victims: Vec<PricedVictim<'v>> =
             self.victims.iter().filter(is_outranked).copied().collect();
         let level = |victim: &PricedVictim<'_>| {
-            (
-                victim.job.spec.priority,
-                victim.job.spec.has_disruption_budget(),
-            )
+            let spec = &victim.job.spec;
+            (spec.priority, spec.has_disruption_budget())
         };
         victims.sort_by_key(level);
         let levels = victims.chunk_by(|a, b| level(a) == level(b));
-        let ends: Vec<usize> = levels
-            .scan(0, |end, level| {
-                *end += level.len();
-                Some(*end)
-            })
-            .collect();
-        ends.into_iter()
-            .find_map(|end| self.cheapest_among(job, &mut victims[..end]))
+        let level_sizes: Vec<usize> = levels.map(|level| level.len()).collect();
+        let mut end = 0;
+        for size in level_sizes {
+            end += size;
+            if let Some(plan) = self.cheapest_among(job, &mut victims[..end]) {
+                return Some(plan);
+            }
+        }
+        None
     }
 
     fn cheapest_among(
@@ -269,6 +263,7 @@ impl<'v> PriorityRound<'v> {
     }
 }
 
+/// Sets each victim's `node_gpu_ms`.
 fn sum_by_node(victims: &mut [PricedVictim<'_>]) {
     let nodes = |job: &Job| -> BTreeSet<NodeId> {
         let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());

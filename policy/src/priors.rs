@@ -17,8 +17,6 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use berth_planner::Job;
-use berth_planner::LearnedState;
 use berth_planner::estimate::{
     JobEstimate, JobSpeed, ResizeCost, TrainingHistory, WorkerConfiguration,
 };
@@ -26,6 +24,7 @@ use berth_planner::goodput::{
     GpuSpeedModel, GradientNoise, SpeedModel, StepObservation, fit_throughput,
 };
 use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry};
+use berth_planner::{Job, JobEvent, LearnedState};
 use berth_types::{JobId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +35,8 @@ const STATE_SUBJECT: &str = "speeds";
 
 /// Beyond this many families, the least recently seen half is dropped.
 const MAX_FAMILIES: usize = 4_096;
+/// Limit on the newest events that are searched for completions.
+const MAX_SEARCHED_EVENTS: usize = 4_096;
 /// Limit on a family's configurations per GPU model.
 const MAX_OBSERVATIONS: usize = 256;
 /// Weight of a new sample in the moving average of the calibration.
@@ -156,6 +157,17 @@ impl TrackedJob {
             last_change: estimate.last_resize,
         }
     }
+
+    /// Returns the start cost of the attempt that began at `started_ms`, once: the time until its first record, less
+    /// the time that its progress took.
+    fn take_start_cost_s(&mut self, started_ms: Option<u64>) -> Option<f64> {
+        let (pending_ms, initial_work) = self.pending_start.take()?;
+        if started_ms != Some(pending_ms) {
+            return None;
+        }
+        let since_s = self.record.at_ms.saturating_sub(pending_ms) as f64 / 1000.0;
+        Some(since_s - (self.record.progress - initial_work) / self.rate)
+    }
 }
 
 /// GPU model, nodes, GPUs.
@@ -183,14 +195,10 @@ pub struct WorkForecast {
 /// Returns `None` unless the job runs on GPUs of a single model.
 fn current_configuration(job: &Job, view: &ClusterSnapshot) -> Option<ConfigurationKey> {
     let attempt = job.attempt.as_ref()?;
-    let nodes: BTreeMap<NodeId, u32> =
-        attempt
-            .tasks
-            .iter()
-            .fold(BTreeMap::new(), |mut nodes, task| {
-                *nodes.entry(task.placement.node).or_default() += task.placement.gpus.len() as u32;
-                nodes
-            });
+    let mut nodes: BTreeMap<NodeId, u32> = BTreeMap::new();
+    for task in &attempt.tasks {
+        *nodes.entry(task.placement.node).or_default() += task.placement.gpus.len() as u32;
+    }
     let model = |node: &NodeId| Some(&view.state.nodes.get(node)?.spec.gpus.first()?.model);
     let first = model(nodes.keys().next()?)?;
     let is_uniform = nodes.keys().all(|node| model(node) == Some(first));
@@ -208,29 +216,10 @@ pub fn family_of(job: &Job) -> String {
 impl FamilyPriors {
     /// Learns from the jobs that have progressed or completed since the previous snapshot.
     pub fn observe(&mut self, view: &ClusterSnapshot) {
-        let ended: Vec<JobId> = self
-            .tracked
-            .keys()
-            .copied()
-            .filter(|id| !view.state.jobs.contains_key(id))
-            .collect();
-        let finished: BTreeMap<JobId, u64> = view
-            .state
-            .events
-            .iter()
-            .rev()
-            .take(if ended.is_empty() { 0 } else { 4096 })
-            .filter(|event| berth_planner::JobEvent::Completed.matches(event))
-            .filter_map(|event| Some((event.job?, event.at_ms)))
-            .collect();
-        for id in ended {
-            if let (Some(tracked), Some(&at_ms)) = (self.tracked.remove(&id), finished.get(&id)) {
-                self.record_completion(&tracked, at_ms);
-            }
-        }
+        self.observe_ended_jobs(view);
         for (id, estimate) in view.estimates.iter() {
             if let Some(job) = view.state.jobs.get(id) {
-                self.observe_job(*id, job, estimate, view);
+                self.observe_job(job, estimate, view);
             }
         }
         if self.families.len() > MAX_FAMILIES {
@@ -242,6 +231,27 @@ impl FamilyPriors {
         }
     }
 
+    /// Stops tracking the jobs that have ended, and learns from those that completed.
+    fn observe_ended_jobs(&mut self, view: &ClusterSnapshot) {
+        let ended: Vec<(JobId, TrackedJob)> = self
+            .tracked
+            .extract_if(.., |id, _| !view.state.jobs.contains_key(id))
+            .collect();
+        if ended.is_empty() {
+            return;
+        }
+        let newest = view.state.events.iter().rev().take(MAX_SEARCHED_EVENTS);
+        let completed: BTreeMap<JobId, u64> = newest
+            .filter(|event| JobEvent::Completed.matches(event))
+            .filter_map(|event| Some((event.job?, event.at_ms)))
+            .collect();
+        for (id, tracked) in ended {
+            if let Some(&at_ms) = completed.get(&id) {
+                self.record_completion(&tracked, at_ms);
+            }
+        }
+    }
+
     fn record_completion(&mut self, tracked: &TrackedJob, at_ms: u64) {
         let since_s = at_ms.saturating_sub(tracked.record.at_ms) as f64 / 1000.0;
         let total = tracked.record.progress + tracked.rate * since_s;
@@ -250,6 +260,7 @@ impl FamilyPriors {
         }
         let family = self.families.entry(tracked.family.clone()).or_default();
         self.dirty.insert(tracked.family.clone());
+        // Welford's online update of the mean and variance.
         let (count, mean, squares) = &mut family.total;
         *count += 1;
         let delta = total.ln() - *mean;
@@ -257,18 +268,12 @@ impl FamilyPriors {
         *squares += delta * (total.ln() - *mean);
     }
 
-    fn observe_job(
-        &mut self,
-        id: JobId,
-        job: &Job,
-        estimate: &JobEstimate,
-        view: &ClusterSnapshot,
-    ) {
+    fn observe_job(&mut self, job: &Job, estimate: &JobEstimate, view: &ClusterSnapshot) {
         let Some(record) = &estimate.history else {
             return;
         };
         self.clock += 1;
-        let previous = self.tracked.get(&id);
+        let previous = self.tracked.get(&job.id);
         if previous.is_some_and(|previous| Arc::ptr_eq(&previous.record, record)) {
             return;
         }
@@ -277,32 +282,35 @@ impl FamilyPriors {
             .unwrap_or_else(|| TrackedJob::new(job, estimate, record));
         let family = self.families.entry(tracked.family.clone()).or_default();
         family.last_seen = self.clock;
-        family.learn_change(&mut tracked.last_change, estimate.last_resize);
-        let started_ms = job.attempt.as_ref().map(|attempt| attempt.started_ms);
-        if estimate.is_starting {
-            tracked.pending_start = started_ms.map(|started_ms| (started_ms, record.progress));
+        if let Some(change) = estimate.last_resize
+            && tracked.last_change != Some(change)
+        {
+            tracked.last_change = Some(change);
+            family.learn_change(change);
         }
-        let running = current_configuration(job, view).filter(|_| !estimate.is_starting);
+
+        let started_ms = job.attempt.as_ref().map(|attempt| attempt.started_ms);
+        let running = if estimate.is_starting {
+            tracked.pending_start = started_ms.map(|started_ms| (started_ms, record.progress));
+            None
+        } else {
+            current_configuration(job, view)
+        };
         let elapsed_ms = record.at_ms.saturating_sub(tracked.record.at_ms);
         let gained = record.progress - tracked.record.progress;
         if elapsed_ms > 0 && gained > 0.0 {
             tracked.rate = gained / (elapsed_ms as f64 / 1000.0);
-            if running == tracked.running && running.is_some() {
-                family.calibrate(tracked.rate, &running, record.noise);
-                let start = tracked
-                    .pending_start
-                    .take()
-                    .filter(|(ms, _)| started_ms == Some(*ms));
-                if let Some((started_ms, initial_work)) = start {
-                    // The start cost is the time until the first record, less the time that its progress took.
-                    let since_s = tracked.record.at_ms.saturating_sub(started_ms) as f64 / 1000.0;
-                    family.learn_start(
-                        since_s - (tracked.record.progress - initial_work) / tracked.rate,
-                    );
+            if running == tracked.running
+                && let Some(configuration) = &running
+            {
+                family.calibrate(tracked.rate, configuration, record.noise);
+                if let Some(start_s) = tracked.take_start_cost_s(started_ms) {
+                    family.learn_start(start_s);
                 }
             }
         }
         tracked.running = running;
+
         family.longest = family.longest.max(record.progress);
         let mut has_changed = record.max_batch > family.max_batch;
         family.max_batch = family.max_batch.max(record.max_batch);
@@ -321,7 +329,7 @@ impl FamilyPriors {
             self.dirty.insert(tracked.family.clone());
         }
         tracked.record = Arc::clone(record);
-        self.tracked.insert(id, tracked);
+        self.tracked.insert(job.id, tracked);
     }
 
     /// Predicts from ground truth if there is any, then from the job's own observations, then from its family.
@@ -367,28 +375,23 @@ impl FamilyPriors {
     /// Appends the families that have changed to `updates`.
     pub(crate) fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) {
         // Families are far larger than other entries, so the batch is smaller.
-        let names = std::iter::from_fn(|| self.dirty.pop_first())
-            .take(learned_state::MAX_EXPORT_BATCH / 16);
-        updates.extend(names.filter_map(|name| {
-            Some(learned_state::encode_entry(
-                STATE_SUBJECT,
-                &name,
-                self.families.get(&name)?,
-            ))
-        }));
+        for _ in 0..learned_state::MAX_EXPORT_BATCH / 16 {
+            let Some(name) = self.dirty.pop_first() else {
+                break;
+            };
+            if let Some(family) = self.families.get(&name) {
+                updates.push(learned_state::encode_entry(STATE_SUBJECT, &name, family));
+            }
+        }
     }
 
     pub(crate) fn restore_state(&mut self, state: &LearnedState) {
-        for (name, family) in learned_state::decode_entries::<FamilyPrior>(state, STATE_SUBJECT) {
+        for (name, mut family) in learned_state::decode_entries::<FamilyPrior>(state, STATE_SUBJECT)
+        {
             self.version += 1;
             self.clock = self.clock.max(family.last_seen);
-            self.families.insert(
-                name.to_owned(),
-                FamilyPrior {
-                    version: self.version,
-                    ..family
-                },
-            );
+            family.version = self.version;
+            self.families.insert(name.to_owned(), family);
         }
     }
 
@@ -415,7 +418,17 @@ impl WorkForecast {
 }
 
 fn direction_index(direction: Ordering) -> usize {
-    (direction as i8 + 1) as usize
+    match direction {
+        Ordering::Less => 0,
+        Ordering::Equal => 1,
+        Ordering::Greater => 2,
+    }
+}
+
+/// Moves an exponential moving average towards `sample`. The first sample initialises it.
+fn update_average(average: &mut Option<f64>, sample: f64, weight: f64) {
+    let average = average.get_or_insert(sample);
+    *average += weight * (sample - *average);
 }
 
 impl FamilyPrior {
@@ -426,9 +439,8 @@ impl FamilyPrior {
             .iter()
             .position(|m| m.model.gpu_model == model.gpu_model);
         let index = existing.unwrap_or_else(|| {
-            let fitted = None;
             let model = GpuSpeedModel {
-                fitted,
+                fitted: None,
                 ..model.clone()
             };
             self.models.push(GpuObservations {
@@ -464,26 +476,19 @@ impl FamilyPrior {
     }
 
     /// Compares a measured progress `rate` with the modelled goodput of the configuration `key`.
-    fn calibrate(
-        &mut self,
-        rate: f64,
-        key: &Option<ConfigurationKey>,
-        noise: Option<GradientNoise>,
-    ) {
-        let Some((gpu_model, nodes, workers)) = key else {
-            return;
-        };
+    fn calibrate(&mut self, rate: f64, key: &ConfigurationKey, noise: Option<GradientNoise>) {
+        let (gpu_model, nodes, workers) = key;
         let configuration = WorkerConfiguration {
             gpu_model,
             nodes: *nodes,
             workers: *workers,
         };
-        let speed = noise.and_then(|noise| self.speed(noise));
-        let goodput = speed.and_then(|speed| speed.goodput(&configuration));
-        if let Some(goodput) = goodput.filter(|goodput| *goodput > 0.0) {
-            let ratio = rate / goodput;
-            let average = self.calibration.get_or_insert(ratio);
-            *average += CALIBRATION_WEIGHT * (ratio - *average);
+        if let Some(noise) = noise
+            && let Some(speed) = self.speed(noise)
+            && let Some(goodput) = speed.goodput(&configuration)
+            && goodput > 0.0
+        {
+            update_average(&mut self.calibration, rate / goodput, CALIBRATION_WEIGHT);
         }
     }
 
@@ -495,36 +500,32 @@ impl FamilyPrior {
         noise: Option<GradientNoise>,
     ) {
         if let Some(noise) = noise
-            && curve.last().is_none_or(|last| last.1 != noise)
+            && curve.last().is_none_or(|&(_, last)| last != noise)
             && curve.len() < MAX_NOISE_POINTS
         {
             curve.push((done, noise));
         }
-        let reach = |noise: &[(f64, GradientNoise)]| noise.last().map_or(-1.0, |last| last.0);
+        let reach = |points: &[(f64, GradientNoise)]| points.last().map_or(-1.0, |&(done, _)| done);
         if reach(curve) > reach(&self.noise) {
             self.noise.clone_from(curve);
         }
     }
 
-    /// Learns the cost of a job's `newest` change, unless it equals the `last` one learned from.
-    fn learn_change(&mut self, last: &mut Option<ResizeCost>, newest: Option<ResizeCost>) {
-        if let Some(change) = newest.filter(|change| last.replace(*change) != Some(*change)) {
-            let seconds = (change.cost_ms as f64 / 1000.0).min(MAX_START_S);
-            let average = self.change_s[direction_index(change.direction)].get_or_insert(seconds);
-            *average += START_COST_WEIGHT * (seconds - *average);
-        }
+    fn learn_change(&mut self, change: ResizeCost) {
+        let seconds = (change.cost_ms as f64 / 1000.0).min(MAX_START_S);
+        let average = &mut self.change_s[direction_index(change.direction)];
+        update_average(average, seconds, START_COST_WEIGHT);
     }
 
     fn learn_start(&mut self, start_s: f64) {
         let start_s = start_s.clamp(0.0, MAX_START_S);
-        let average = self.start_s.get_or_insert(start_s);
-        *average += START_COST_WEIGHT * (start_s - *average);
+        update_average(&mut self.start_s, start_s, START_COST_WEIGHT);
     }
 
     fn noise_at(&self, done: f64) -> Option<GradientNoise> {
-        let after = self.noise.partition_point(|point| point.0 <= done);
-        let index = after.saturating_sub(1);
-        self.noise.get(index).map(|point| point.1)
+        let after = self.noise.partition_point(|&(at, _)| at <= done);
+        let &(_, noise) = self.noise.get(after.saturating_sub(1))?;
+        Some(noise)
     }
 
     /// Returns the family's speed model at `noise`, or `None` if no job has been observed running.

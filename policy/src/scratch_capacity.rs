@@ -1,10 +1,9 @@
 //! Tries placements and preemptions on a scratch copy of the free capacity, so that no job is evicted for a start that
 //! does not fit. The planner verifies the result again.
 
-use berth_planner::Job;
 use berth_planner::policy::ClusterSnapshot;
 use berth_planner::{
-    BackfillMask, CandidateSearch, ClusterCapacity, GpuModel, GpuSupply, JobPlacement,
+    BackfillMask, CandidateSearch, ClusterCapacity, GpuModel, GpuSupply, Job, JobPlacement,
     PlacementCandidates, ShapeId, ShapeTable, SuspectHardware, place, place_largest,
 };
 use berth_types::{NodeId, TaskPhase, TaskPlacement};
@@ -32,6 +31,12 @@ pub(crate) struct ScratchCapacity<'v> {
 pub(crate) struct PreemptionPlan<'v> {
     pub(crate) evicted: Vec<&'v Job>,
     pub(crate) placed: JobPlacement,
+}
+
+impl PreemptionPlan<'_> {
+    pub(crate) fn evicts(&self, job: &Job) -> bool {
+        self.evicted.iter().any(|victim| victim.id == job.id)
+    }
 }
 
 /// Equal for jobs that have the same request, are excluded from the same nodes and, priority aside, may preempt the
@@ -76,31 +81,24 @@ impl<'v> ScratchCapacity<'v> {
         job: &'v Job,
         shape: ShapeId,
     ) -> PreemptorKey<'v> {
-        self.exclude_reserved(
-            view,
-            berth_planner::excluding_reservations(&view.state, &job.spec, view.now_ms),
-        );
-        let may_preempt = berth_planner::may_preempt(job);
+        let spec = &job.spec;
+        let excluded = berth_planner::excluding_reservations(&view.state, spec, view.now_ms);
+        self.exclude_reserved(view, excluded);
+        let account = spec.accounting_field(|accounting| &accounting.account);
+        let reservation = spec.accounting_field(|accounting| &accounting.reservation);
         (
             shape,
-            [
-                &job.spec.queue,
-                job.spec.accounting_field(|accounting| &accounting.account),
-                job.spec.qos(),
-            ],
-            &job.spec.user,
-            may_preempt,
-            (
-                self.excluded_reservations,
-                job.spec
-                    .accounting_field(|accounting| &accounting.reservation),
-            ),
+            [&spec.queue, account, spec.qos()],
+            &spec.user,
+            berth_planner::may_preempt(job),
+            (excluded, reservation),
         )
     }
 
     /// Excludes the nodes of `reservations` from searches.
     pub(crate) fn exclude_reserved(&mut self, view: &ClusterSnapshot, reservations: u64) {
-        if std::mem::replace(&mut self.excluded_reservations, reservations) != reservations {
+        if self.excluded_reservations != reservations {
+            self.excluded_reservations = reservations;
             self.capacity.exclude_reserved(&view.state, reservations);
         }
     }
@@ -185,22 +183,22 @@ impl<'v> ScratchCapacity<'v> {
 
     /// Places a request in the free capacity, at its minimum size.
     pub(crate) fn fit_smallest(&mut self, shape: ShapeId) -> Option<PreemptionPlan<'v>> {
+        let shape = self.shapes.get(shape);
+        let sizes = shape.min_sizes();
+        let checks = &mut self.node_checks;
         Some(PreemptionPlan {
             evicted: Vec::new(),
-            placed: self.place(shape)?,
+            placed: place(&self.capacity, shape, &sizes, BackfillMask::ALL, checks)?,
         })
     }
 
     /// Places a request on the GPUs of the running job `host`.
     pub(crate) fn fit_beside(&mut self, shape: ShapeId, host: &Job) -> Option<PreemptionPlan<'v>> {
         let tasks = berth_planner::live_placements(host);
+        let shape = self.shapes.get(shape);
         Some(PreemptionPlan {
             evicted: Vec::new(),
-            placed: berth_planner::place_beside(
-                &mut self.capacity,
-                self.shapes.get(shape),
-                &tasks,
-            )?,
+            placed: berth_planner::place_beside(&mut self.capacity, shape, &tasks)?,
         })
     }
 
@@ -232,38 +230,37 @@ impl<'v> ScratchCapacity<'v> {
             victims.len().min(MAX_VICTIMS),
             |capacity, index, is_released| {
                 self.trial_moves += 1;
-                set_released(capacity, victims[index], is_released);
+                if is_released {
+                    release_tasks(capacity, victims[index]);
+                } else {
+                    restore_tasks(capacity, victims[index]);
+                }
             },
             |capacity| {
-                place(
-                    capacity,
-                    shape,
-                    &shape.min_sizes(),
-                    BackfillMask::ALL,
-                    checks,
-                )
+                let sizes = shape.min_sizes();
+                place(capacity, shape, &sizes, BackfillMask::ALL, checks)
             },
         )?;
         let groups = shape.groups;
         self.capacity
             .allocate(groups, &placed.tasks, BackfillMask::ALL);
+
         // Reprieve the victims that turn out not to be needed, the last one first.
         let mut evicted = Vec::new();
         for victim in victims[..count].iter().rev() {
-            set_released(&mut self.capacity, victim, false);
-
-            // GPUs that two jobs share are overcommitted anyway.
-            if !live_placements(victim)
-                .all(|task| self.capacity.is_within_capacity(&victim.spec.groups, task))
-                && !self.capacity.is_within_capacity(groups, &placed.tasks)
-            {
+            restore_tasks(&mut self.capacity, victim);
+            let victim_fits = live_placements(victim)
+                .all(|task| self.capacity.is_within_capacity(&victim.spec.groups, task));
+            // GPUs that two jobs share are overcommitted anyway, so the new placement is checked too.
+            if !victim_fits && !self.capacity.is_within_capacity(groups, &placed.tasks) {
                 self.release(victim);
                 evicted.push(*victim);
             }
         }
-        evicted
-            .iter()
-            .for_each(|victim| set_released(&mut self.capacity, victim, false));
+
+        for victim in &evicted {
+            restore_tasks(&mut self.capacity, victim);
+        }
         self.capacity.release(groups, &placed.tasks);
         Some(PreemptionPlan { evicted, placed })
     }
@@ -280,25 +277,19 @@ impl<'v> ScratchCapacity<'v> {
 
     /// Counts the resources of `victim` as free.
     pub(crate) fn release(&mut self, victim: &Job) {
-        set_released(&mut self.capacity, victim, true);
-    }
-
-    fn place(&mut self, shape: ShapeId) -> Option<JobPlacement> {
-        let shape = self.shapes.get(shape);
-        let sizes = shape.min_sizes();
-        let checks = &mut self.node_checks;
-        place(&self.capacity, shape, &sizes, BackfillMask::ALL, checks)
+        release_tasks(&mut self.capacity, victim);
     }
 }
 
-/// Releases a victim's resources, or allocates them again.
-fn set_released(capacity: &mut ClusterCapacity, victim: &Job, is_released: bool) {
+fn release_tasks(capacity: &mut ClusterCapacity, victim: &Job) {
     for task in live_placements(victim) {
-        if is_released {
-            capacity.release(&victim.spec.groups, task)
-        } else {
-            capacity.allocate(&victim.spec.groups, task, BackfillMask::ALL)
-        }
+        capacity.release(&victim.spec.groups, task);
+    }
+}
+
+fn restore_tasks(capacity: &mut ClusterCapacity, victim: &Job) {
+    for task in live_placements(victim) {
+        capacity.allocate(&victim.spec.groups, task, BackfillMask::ALL);
     }
 }
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use berth_planner::State;
+use berth_types::MILLI;
 
 use super::node::PackingNode;
 use super::request::PackingRequest;
@@ -52,26 +53,23 @@ impl PackingCluster {
             self.scale = self.compute_scale();
             return true;
         }
+
         let mut specs_changed = false;
         for (index, node) in state.nodes.values().enumerate() {
-            if !Arc::ptr_eq(&self.nodes[index].record, node) {
-                let previous = Arc::clone(&self.nodes[index].record);
-                self.reload(index, state, node);
-                let same_status = previous.is_schedulable() == node.is_schedulable();
-                specs_changed |= !same_status || !Arc::ptr_eq(&previous.spec, &node.spec);
+            let previous = &self.nodes[index].record;
+            if Arc::ptr_eq(previous, node) {
+                continue;
             }
+            let same_status = previous.is_schedulable() == node.is_schedulable();
+            specs_changed |= !same_status || !Arc::ptr_eq(&previous.spec, &node.spec);
+            self.nodes[index] = PackingNode::new(node, state, &mut self.models);
+            self.bump_version(index);
         }
-        let scale = if specs_changed {
-            self.compute_scale()
-        } else {
-            self.scale
-        };
-        std::mem::replace(&mut self.scale, scale) != scale
-    }
-
-    fn reload(&mut self, index: usize, state: &State, node: &Arc<berth_planner::Node>) {
-        self.nodes[index] = PackingNode::new(node, state, &mut self.models);
-        self.bump_version(index);
+        let previous_scale = self.scale;
+        if specs_changed {
+            self.scale = self.compute_scale();
+        }
+        self.scale != previous_scale
     }
 
     fn bump_version(&mut self, index: usize) {
@@ -92,7 +90,7 @@ impl PackingCluster {
         let gpus = u32::try_from(gpus).unwrap_or(u32::MAX);
         NodeScale {
             millicpu: millicpu.max(1),
-            milligpu: gpus.saturating_mul(berth_types::MILLI).max(1),
+            milligpu: gpus.saturating_mul(MILLI).max(1),
         }
     }
 

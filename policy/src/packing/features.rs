@@ -107,6 +107,7 @@ impl NodeFeatureExtractor {
             .fragmentation
             .of_node(std::slice::from_ref(group), millicpu, gpus) as f64;
         let fragmented = fragmented / (self.fragmentation.weight() as f64 * f64::from(MILLI));
+
         let mut free = 0.0;
         let mut whole = 0.0;
         let mut large_parts = 0.0;
@@ -122,11 +123,13 @@ impl NodeFeatureExtractor {
                 leftover += model.leftover[milli as usize];
             }
         }
+
         let count = group.gpus.len() as f32;
         let cpus = millicpu as f32 / unit;
         let [modest, median, greedy] = model.cpus_per_gpu.map(|per_gpu| cpus / per_gpu);
         let all_whole = whole == count;
-        let flag = |value: bool| f32::from(u8::from(value));
+        let flag = |is_set: bool| -> f32 { if is_set { 1.0 } else { 0.0 } };
+        // In the order of `FEATURES`.
         [
             fragmented as f32,
             free,
@@ -183,23 +186,26 @@ fn expected_leftover(workload: &TypicalWorkload, model: &str) -> Vec<f32> {
 
 /// Returns the CPUs requested per GPU at [`CPU_QUANTILES`]: at least 0.1, and 1 if no worker requests the model.
 fn cpus_per_gpu(workload: &TypicalWorkload, model: &str) -> [f32; CPU_QUANTILES.len()] {
-    let requests = workload.tasks().iter();
-    let requests = requests.filter(|(task, _)| task.milligpu() > 0 && task.accepts_model(model));
-    let mut requests: Vec<(f64, f64)> = requests
+    let mut requests: Vec<(f64, f64)> = workload
+        .tasks()
+        .iter()
+        .filter(|(task, _)| task.milligpu() > 0 && task.accepts_model(model))
         .map(|(task, count)| {
             let gpus = task.milligpu() as f64;
             (f64::from(task.millicpu) / gpus, gpus * *count as f64)
         })
         .collect();
-    requests.sort_by(|a, b| a.0.total_cmp(&b.0));
+    requests.sort_by(|(a, _), (b, _)| a.total_cmp(b));
     let total: f64 = requests.iter().map(|(_, gpus)| gpus).sum();
     CPU_QUANTILES.map(|quantile| {
         let mut cumulative = 0.0;
-        let found = requests.iter().find(|(_, gpus)| {
+        for &(cpus, gpus) in &requests {
             cumulative += gpus;
-            cumulative >= quantile * total
-        });
-        found.map_or(1.0, |(cpus, _)| cpus.max(0.1) as f32)
+            if cumulative >= quantile * total {
+                return cpus.max(0.1) as f32;
+            }
+        }
+        1.0
     })
 }
 
@@ -209,39 +215,26 @@ fn excess_demand_by_model(
     models: &[String],
     gpu_counts: &[usize],
 ) -> Vec<f32> {
-    let mut per_gpu = vec![0.0; models.len()];
+    let mut per_gpu = vec![0.0_f64; models.len()];
     let mut total = 0.0;
     for (task, count) in workload.tasks() {
-        let accepted = models.iter().map(|model| task.accepts_model(model));
-        let accepted: Vec<bool> = accepted.collect();
-        let counts = gpu_counts.iter().zip(&accepted);
-        let gpus: usize = counts
-            .filter(|(_, accepted)| **accepted)
-            .map(|(count, _)| count)
-            .sum();
+        let accepted: Vec<usize> = (0..models.len())
+            .filter(|&model| task.accepts_model(&models[model]))
+            .collect();
+        let gpus: usize = accepted.iter().map(|&model| gpu_counts[model]).sum();
         if gpus == 0 {
             continue;
         }
         let demand = task.milligpu() as f64 * *count as f64;
         total += demand;
-        for (per_gpu, _) in per_gpu
-            .iter_mut()
-            .zip(&accepted)
-            .filter(|(_, accepted)| **accepted)
-        {
-            *per_gpu += demand / gpus as f64;
+        for model in accepted {
+            per_gpu[model] += demand / gpus as f64;
         }
     }
     let mean = total / gpu_counts.iter().sum::<usize>().max(1) as f64;
-    let ratio = |per_gpu: f64| {
-        if mean > 0.0 {
-            per_gpu / mean - 1.0
-        } else {
-            0.0
-        }
-    };
-    per_gpu
-        .into_iter()
-        .map(|per_gpu| ratio(per_gpu) as f32)
-        .collect()
+    if mean == 0.0 {
+        return vec![0.0; models.len()];
+    }
+    let excess = |demand: f64| (demand / mean - 1.0) as f32;
+    per_gpu.into_iter().map(excess).collect()
 }

@@ -1,8 +1,8 @@
 //! Fragmentation: the free GPU capacity that the next worker could not use.
 //!
-//! Weng et al. (USENIX ATC 2023, section 3.2): for a node, `F = sum over typical workers m of p_m * f_m`, where `f_m` is
-//! all that is free on the node's GPUs if `m` cannot run there (too little CPU, too little GPU, a model that it does not
-//! accept, or it asks for no GPU), else what is free on GPUs that have less left than `m` takes of each.
+//! Weng et al. (USENIX ATC 2023, section 3.2): for a node, `F = sum over typical workers m of p_m * f_m`. If `m` cannot
+//! run there (too little CPU or GPU, a model that it does not accept, or it asks for no GPU), `f_m` is all that is free
+//! on the node's GPUs. Otherwise, it is what is free on GPUs that have less left than `m` takes of each.
 //!
 //! Here `F` is kept as an integer, multiplied by the workload's weight, so that equal nodes have equal values. A node
 //! with GPUs of several models counts as one node per model, each with all of the node's free CPUs.
@@ -60,8 +60,8 @@ impl FragmentationModel {
             .sum()
     }
 
-    fn of_group(&self, of_group: &GpuGroup, millicpu: u32, gpus: &[u32]) -> u64 {
-        let free = || of_group.gpus.iter().map(|&gpu| gpus[usize::from(gpu)]);
+    fn of_group(&self, group: &GpuGroup, millicpu: u32, gpus: &[u32]) -> u64 {
+        let free = || group.gpus.iter().map(|&gpu| gpus[usize::from(gpu)]);
         let total: u64 = free().map(u64::from).sum();
         if total == 0 {
             return 0;
@@ -70,15 +70,18 @@ impl FragmentationModel {
         let mut milligpu_each = 0;
         let mut stranded = 0;
         let mut fitting = u32::MAX;
-        for demand in self.by_model.get(of_group.model).into_iter().flatten() {
+        for demand in self.by_model.get(group.model).into_iter().flatten() {
+            // Demands are sorted by `milligpu_each`, so the GPUs are counted once for each distinct value.
             if demand.milligpu_each != milligpu_each {
                 milligpu_each = demand.milligpu_each;
                 stranded = 0;
                 fitting = 0;
-                for free in free() {
-                    let fits = free >= milligpu_each;
-                    stranded += if fits { 0 } else { u64::from(free) };
-                    fitting += u32::from(fits);
+                for milligpu in free() {
+                    if milligpu >= milligpu_each {
+                        fitting += 1;
+                    } else {
+                        stranded += u64::from(milligpu);
+                    }
                 }
             }
             if fitting >= demand.gpus {
@@ -93,7 +96,7 @@ impl GpuDemand {
     /// Returns the weight of the workers that request at most `millicpu`.
     fn weight_within(&self, millicpu: u32) -> u64 {
         let within = self.cpus.partition_point(|(cpu, _)| *cpu <= millicpu);
-        within.checked_sub(1).map_or(0, |last| self.cpus[last].1)
+        self.cpus[..within].last().map_or(0, |&(_, weight)| weight)
     }
 }
 
@@ -128,8 +131,15 @@ pub struct FragmentationMeter {
     workload: TypicalWorkload,
     cluster: PackingCluster,
     model: FragmentationModel,
-    /// Per node: version, `F`, and free milli-GPUs.
-    cache: Vec<(u64, u64, u64)>,
+    cache: Vec<NodeMeasurement>,
+}
+
+/// Valid for one version of a node. The amounts are 0 if the node is not schedulable.
+#[derive(Clone, Copy, Debug, Default)]
+struct NodeMeasurement {
+    version: u64,
+    fragmentation: u64,
+    free_milligpu: u64,
 }
 
 /// A cluster's free GPU capacity, and the part of it that is fragmented.
@@ -166,24 +176,25 @@ impl FragmentationMeter {
             self.model = FragmentationModel::new(&self.workload, self.cluster.models());
             self.cache.clear();
         }
-        self.cache.resize(self.cluster.nodes().len(), (0, 0, 0));
+        self.cache
+            .resize_with(self.cluster.nodes().len(), NodeMeasurement::default);
+
         let nodes = self.cluster.nodes().iter().zip(self.cluster.versions());
         let mut sum = 0u128;
         let mut free_milligpu = 0;
         for (cached, (node, &version)) in self.cache.iter_mut().zip(nodes) {
-            if cached.0 != version {
-                let is_schedulable = node.is_schedulable();
-                let fragments =
-                    self.model
-                        .of_node(&node.gpu_groups, node.free_millicpu, &node.free_per_gpu);
-                *cached = if is_schedulable {
-                    (version, fragments, node.free_milligpu())
-                } else {
-                    (version, 0, 0)
+            if cached.version != version {
+                *cached = NodeMeasurement {
+                    version,
+                    ..NodeMeasurement::default()
                 };
+                if node.is_schedulable() {
+                    cached.fragmentation = node_fragmentation(&self.model, node);
+                    cached.free_milligpu = node.free_milligpu();
+                }
             }
-            sum += u128::from(cached.1);
-            free_milligpu += cached.2;
+            sum += u128::from(cached.fragmentation);
+            free_milligpu += cached.free_milligpu;
         }
         Fragmentation {
             fragmented_milligpu: sum as f64 / self.model.weight() as f64,

@@ -55,7 +55,7 @@ struct WeightsFile {
 impl PackingWeights {
     /// Returns the weights that are built into the binary.
     pub fn shipped() -> Self {
-        Self::from_json(SHIPPED_WEIGHTS).expect("a test reads them")
+        Self::from_json(SHIPPED_WEIGHTS).expect("the shipped weights are valid")
     }
 
     /// Parses a weights file, which must have exactly one finite weight per feature.
@@ -145,7 +145,8 @@ impl PackingRule for LearnedPacking {
     }
 
     fn score(&self, node: &PackingNode, request: &PackingRequest, _scale: NodeScale) -> i32 {
-        self.best_gpus(node, request).0
+        let (score, _) = self.best_gpus(node, request);
+        score
     }
 
     fn pick_gpus(
@@ -154,7 +155,8 @@ impl PackingRule for LearnedPacking {
         request: &PackingRequest,
         _rng: &mut ChaCha8Rng,
     ) -> Vec<u16> {
-        self.best_gpus(node, request).1
+        let (_, gpus) = self.best_gpus(node, request);
+        gpus
     }
 }
 
@@ -165,15 +167,14 @@ mod tests {
     #[test]
     fn weights_round_trip_and_invalid_files_are_rejected() {
         let shipped = PackingWeights::shipped();
-        let file = shipped.to_json("again".into(), "better".into());
-        assert_eq!(
-            PackingWeights::from_json(file.as_bytes()).expect("as written"),
-            shipped
-        );
+        let file = shipped.to_json("recipe".into(), "results".into());
+        assert_eq!(PackingWeights::from_json(file.as_bytes()).unwrap(), shipped);
+
         let renamed = file.replace("leftover", "remains");
-        let error = PackingWeights::from_json(renamed.as_bytes()).expect_err("another name");
+        let error = PackingWeights::from_json(renamed.as_bytes()).unwrap_err();
         assert!(error.to_string().contains("remains"), "{error}");
         assert!(PackingWeights::from_json(&file.as_bytes()[1..]).is_err());
-        assert!(PackingWeights::from_json(file.replace("-", "-1e99").as_bytes()).is_err());
+        let infinite = file.replace('-', "-1e99");
+        assert!(PackingWeights::from_json(infinite.as_bytes()).is_err());
     }
 }

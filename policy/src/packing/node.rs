@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::{Node, State};
-use berth_types::ResourceCounts;
-use berth_types::{MILLI, NodeId};
+use berth_types::{MILLI, NodeId, ResourceCounts};
 
 use super::request::{PackingRequest, WorkerKind};
 
@@ -41,7 +40,7 @@ impl PackingNode {
     /// Reads a node, appending any new GPU model names to `models`.
     pub(super) fn new(node: &Arc<Node>, state: &State, models: &mut Vec<String>) -> Self {
         let spec = &node.spec;
-        let gpus = spec.gpus.iter().enumerate().map(|(index, _)| {
+        let gpus = (0..spec.gpus.len()).map(|index| {
             let used = node
                 .gpus
                 .get(index)
@@ -96,14 +95,12 @@ impl PackingNode {
     }
 
     pub fn fits(&self, request: &PackingRequest) -> bool {
+        let spec = &*self.record.spec;
         self.is_schedulable
             && self.free_millicpu >= request.millicpu
             && self.free_mem_bytes >= request.mem_bytes
-            && request
-                .counted
-                .fit_count(&self.record.spec.counted, &self.used_counted)
-                > 0
-            && request.constraints().accepts_host(&*self.record.spec)
+            && request.counted.fit_count(&spec.counted, &self.used_counted) > 0
+            && request.constraints().accepts_host(spec)
             && (request.gpus == 0 || self.eligible_gpus(request).count() >= request.gpus as usize)
     }
 
@@ -134,6 +131,7 @@ impl PackingNode {
                 .into_iter()
                 .collect();
         }
+
         let mut links: BTreeMap<u16, Vec<u16>> = BTreeMap::new();
         for gpu in self.eligible_gpus(request) {
             let link = self.record.spec.gpus[usize::from(gpu)].nvlink_group;
@@ -165,6 +163,7 @@ impl PackingNode {
             }
             return (score(&free), gpus);
         }
+
         let mut best: Option<(i32, u16)> = None;
         let mut tried: Vec<(u32, usize)> = Vec::new();
         for gpu in self.eligible_gpus(request) {
@@ -175,10 +174,10 @@ impl PackingNode {
             }
             tried.push(key);
             free[index] -= request.milligpu_each;
-            let score = score(&free);
+            let gpu_score = score(&free);
             free[index] += request.milligpu_each;
-            if best.is_none_or(|(top, _)| score > top) {
-                best = Some((score, gpu));
+            if best.is_none_or(|(top, _)| gpu_score > top) {
+                best = Some((gpu_score, gpu));
             }
         }
         best.map_or((0, Vec::new()), |(score, gpu)| (score, vec![gpu]))
@@ -228,9 +227,8 @@ fn count_workers(node: &Node, state: &State) -> BTreeMap<WorkerKind, u32> {
         };
         let groups = &job.spec.groups;
         let mut add = |group: usize, count: u32| {
-            if let Some(kind) = groups
-                .get(group)
-                .and_then(|group| PackingRequest::for_worker(group).kind())
+            if let Some(group) = groups.get(group)
+                && let Some(kind) = PackingRequest::for_worker(group).kind()
             {
                 *counts.entry(kind).or_insert(0) += count;
             }

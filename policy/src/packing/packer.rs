@@ -141,11 +141,13 @@ impl NodeFilter {
             self.within
                 .is_some_and(|within| within.is_same_domain(anchor, &node.record.spec))
         };
-        (!self.needs_port || node.has_port())
-            && self
-                .anchor
-                .as_ref()
-                .map_or_else(|| !self.failed_anchors.iter().any(is_near), is_near)
+        if self.needs_port && !node.has_port() {
+            return false;
+        }
+        match &self.anchor {
+            Some(anchor) => is_near(anchor),
+            None => !self.failed_anchors.iter().any(is_near),
+        }
     }
 }
 
@@ -211,14 +213,14 @@ impl<R: PackingRule> BinPacker<R> {
         if let Some(&row) = self.row_by_request.get(request) {
             return row;
         }
+        let row = self.rows.len();
         self.rows.push(ScoreRow {
             request: request.clone(),
             scores: Vec::new(),
             min_unplaceable: None,
         });
-        self.row_by_request
-            .insert(request.clone(), self.rows.len() - 1);
-        self.rows.len() - 1
+        self.row_by_request.insert(request.clone(), row);
+        row
     }
 
     /// Places a job at `sizes`, or without them at the largest size that fits.
@@ -241,6 +243,7 @@ impl<R: PackingRule> BinPacker<R> {
             if let Some(packed) = self.place_groups(job, sizes, &mut filter, rng) {
                 return Some(packed);
             }
+            // Try another domain. Without an anchor, no domain was chosen, so a retry would fail too.
             let anchor = filter.anchor.take()?;
             filter.failed_anchors.push(anchor);
         }
@@ -282,12 +285,10 @@ impl<R: PackingRule> BinPacker<R> {
     /// True if an equal request has already failed in this round with no more workers. Nothing is freed within a round.
     fn is_unplaceable(&self, job: &Job) -> bool {
         job.spec.groups.iter().any(|group| {
-            let row = self
-                .row_by_request
+            self.row_by_request
                 .get(&PackingRequest::for_worker(group))
-                .map(|&row| &self.rows[row]);
-            let min_unplaceable = row.and_then(|row| row.min_unplaceable);
-            min_unplaceable.is_some_and(|min_unplaceable| group.min_workers >= min_unplaceable)
+                .and_then(|&row| self.rows[row].min_unplaceable)
+                .is_some_and(|workers| group.min_workers >= workers)
         })
     }
 
@@ -302,14 +303,11 @@ impl<R: PackingRule> BinPacker<R> {
         rng: &mut ChaCha8Rng,
     ) -> u32 {
         let mut size = 0;
-        let largest = self.cluster.scale().milligpu / MILLI;
-        let mut batch = if request.is_fraction() {
+        let node_gpus = self.cluster.scale().milligpu / MILLI;
+        let mut batch = if request.is_fraction() || request.gpus == 0 {
             1
         } else {
-            largest
-                .checked_div(request.gpus)
-                .unwrap_or(1)
-                .clamp(1, MAX_BATCH)
+            (node_gpus / request.gpus).clamp(1, MAX_BATCH)
         };
         while size < max_workers {
             batch = batch.min(max_workers - size);
@@ -322,14 +320,16 @@ impl<R: PackingRule> BinPacker<R> {
                 batch -= 1;
                 continue;
             };
+
             let chosen = &self.cluster.nodes()[node];
             if filter.within.is_some() && filter.anchor.is_none() {
                 filter.anchor = Some(Arc::clone(&chosen.record.spec));
             }
             let gpus = self.rule.pick_gpus(chosen, &combined, rng);
             packed.score = self.rows[row].scores[node].score;
-            let mut shares = gpus.chunks((request.gpus as usize).max(1));
+            let mut gpus_by_worker = gpus.chunks((request.gpus as usize).max(1));
             for _ in 0..batch {
+                let worker_gpus = gpus_by_worker.next().unwrap_or_default();
                 let share = |&gpu: &u16| GpuShare {
                     gpu,
                     milligpu: request.milligpu_each,
@@ -338,12 +338,7 @@ impl<R: PackingRule> BinPacker<R> {
                     rank: Rank(u32::try_from(packed.tasks.len()).unwrap_or(u32::MAX)),
                     group: u16::try_from(group).unwrap_or(u16::MAX),
                     node: chosen.id,
-                    gpus: shares
-                        .next()
-                        .unwrap_or_default()
-                        .iter()
-                        .map(share)
-                        .collect(),
+                    gpus: worker_gpus.iter().map(share).collect(),
                     slice_milligpu: 0,
                 });
             }
@@ -362,8 +357,7 @@ impl<R: PackingRule> BinPacker<R> {
         let mut repacked: Vec<Option<PackedJob>> = jobs.iter().map(|_| None).collect();
         for index in largest_first(jobs) {
             let (job, packed) = &jobs[index];
-            let sizes = packed.sizes.clone();
-            repacked[index] = self.place_job(job, Some(&sizes), rng);
+            repacked[index] = self.place_job(job, Some(&packed.sizes), rng);
             if repacked[index].is_none() {
                 return;
             }
@@ -393,34 +387,27 @@ impl<R: PackingRule> BinPacker<R> {
             score: 0,
         };
         row.scores.resize(nodes.len(), stale);
-        for (index, (cached, &version)) in row
-            .scores
-            .iter_mut()
-            .zip(self.cluster.versions())
-            .enumerate()
-        {
+        let versions = self.cluster.versions();
+        for ((cached, node), &version) in row.scores.iter_mut().zip(nodes).zip(versions) {
             if cached.version == version {
                 continue;
             }
-            let node = &nodes[index];
-            let fits = node.fits(&row.request);
-            let score = if fits {
+            let score = if node.fits(&row.request) {
                 self.rule.score(node, &row.request, self.cluster.scale())
             } else {
                 DOES_NOT_FIT
             };
             *cached = CachedScore { version, score };
         }
+
         if allows_all {
             return self.rule.pick_node(&row.scores, rng);
         }
         let mut allowed = row.scores.clone();
-        for (cached, _) in allowed
-            .iter_mut()
-            .zip(nodes)
-            .filter(|(_, node)| !filter.allows(node))
-        {
-            cached.score = DOES_NOT_FIT;
+        for (cached, node) in allowed.iter_mut().zip(nodes) {
+            if !filter.allows(node) {
+                cached.score = DOES_NOT_FIT;
+            }
         }
         self.rule.pick_node(&allowed, rng)
     }
@@ -434,27 +421,34 @@ impl<R: PackingRule> Policy for BinPacker<R> {
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         self.refresh(view);
         let mut admitted: Vec<(&Job, PackedJob)> = Vec::new();
-        let mut tried = 0;
-        let mut last = None;
+        let mut failed_searches = 0;
+        let mut last_decided = None;
         let mut is_complete = true;
         let mut cursor = PendingCursor::new(view.state.request_groups.iter(), None);
         while let Some((key, group)) = cursor.pop() {
             let is_over_budget =
-                tried >= MAX_FAILED_SEARCHES || self.rows.len() >= MAX_REQUESTS_PER_ROUND;
+                failed_searches >= MAX_FAILED_SEARCHES || self.rows.len() >= MAX_REQUESTS_PER_ROUND;
             if admitted.len() >= MAX_PLACED || is_over_budget {
                 is_complete = false;
                 break;
             }
             let job = view.state.jobs.get(&key.job);
-            let job = job.filter(|job| is_startable(job, view));
-            let packed = job.and_then(|job| Some((job, self.place_job(job, None, rng)?)));
-            if let Some((job, packed)) = packed {
+            let Some(job) = job.filter(|job| is_startable(job, view)) else {
+                cursor.advance(group);
+                continue;
+            };
+            if let Some(packed) = self.place_job(job, None, rng) {
                 admitted.push((job, packed));
-                last = Some(key);
-            } else if let Some(job) = job {
+                last_decided = Some(key);
+            } else {
                 let has_domain = job.spec.within().is_some();
-                tried += usize::from(job.spec.groups.len() > 1 || has_domain);
-                last = last.max(is_now_or_never(job).then_some(key));
+                if job.spec.groups.len() > 1 || has_domain {
+                    failed_searches += 1;
+                }
+                if is_now_or_never(job) {
+                    last_decided = Some(key);
+                }
+                // Not advancing the cursor skips the remaining jobs with this request, which would fail too.
                 if cursor.request_key(group).is_plain() && (has_domain || self.is_unplaceable(job))
                 {
                     continue;
@@ -465,6 +459,7 @@ impl<R: PackingRule> Policy for BinPacker<R> {
         if self.rule.repacks() && admitted.len() > 1 {
             self.repack(&mut admitted, rng);
         }
+
         let mut admitted = admitted.into_iter().peekable();
         let bundle = |job: &Arc<Job>| match admitted.next_if(|(next, _)| next.id == job.id) {
             Some((_, packed)) => start_at(job.id, packed, self.rule.name()),
@@ -473,7 +468,7 @@ impl<R: PackingRule> Policy for BinPacker<R> {
         };
         // Jobs after the last placed or rejected one need no bundle, since the planner takes them in queue order.
         let pending = view.state.pending.iter();
-        let pending = pending.take_while(|key| Some(**key) <= last);
+        let pending = pending.take_while(|key| last_decided.is_some_and(|last| **key <= last));
         Proposal {
             bundles: pending
                 .filter_map(|key| view.state.jobs.get(&key.job))
@@ -494,7 +489,10 @@ fn is_startable(job: &Job, view: &ClusterSnapshot) -> bool {
 /// Returns the indices of `jobs` by descending demand.
 fn largest_first(jobs: &[(&Job, PackedJob)]) -> Vec<usize> {
     let mut order: Vec<usize> = (0..jobs.len()).collect();
-    order.sort_by_cached_key(|&index| Reverse(demand(jobs[index].0, &jobs[index].1.sizes)));
+    order.sort_by_cached_key(|&index| {
+        let (job, packed) = &jobs[index];
+        Reverse(demand(job, &packed.sizes))
+    });
     order
 }
 

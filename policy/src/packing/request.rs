@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::ResourceCounts;
-use berth_types::{AdmissionNeeds, GroupSpec, MILLI, WorkerConstraints};
+use berth_types::{AdmissionNeeds, GroupSpec, MILLI, ResourceCounts, WorkerConstraints};
 
 /// A worker's number of whole GPUs, or 0 for a fractional GPU.
 pub type WorkerKind = u32;

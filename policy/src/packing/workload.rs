@@ -67,13 +67,16 @@ impl TypicalWorkload {
         let mut tasks: Vec<(TypicalTask, u64)> = counts.into_iter().collect();
         // Ties go to the larger request, as in the authors' simulator.
         tasks.sort_by(|(a, a_count), (b, b_count)| b_count.cmp(a_count).then_with(|| b.cmp(a)));
-        let mut weight = 0;
-        let popular = tasks.iter().take_while(|(_, count)| {
-            let needs_more = weight * 100 < total * POPULAR_PERCENT;
-            weight += if needs_more { count } else { &0 };
-            needs_more
-        });
-        let popular = popular.count();
+
+        let mut weight = 0_u64;
+        let mut popular = 0;
+        for (_, count) in &tasks {
+            if weight * 100 >= total * POPULAR_PERCENT {
+                break;
+            }
+            weight += *count;
+            popular += 1;
+        }
         tasks.truncate(popular);
         Self { tasks, weight }
     }
@@ -146,7 +149,6 @@ mod tests {
                 milligpu,
                 ..WorkerResources::default()
             },
-            node_labels: BTreeMap::new(),
             ..GroupSpec::default()
         };
         let spec = JobSpec {
@@ -156,6 +158,7 @@ mod tests {
         vec![spec; count]
     }
 
+    /// Returns each request's thousandths per GPU, GPU count and weight.
     fn gpu_requests(workload: &TypicalWorkload) -> Vec<(u32, u32, u64)> {
         workload
             .tasks()
@@ -181,6 +184,7 @@ mod tests {
         specs.extend(jobs(3, 4_000, 1_000));
         let workload = TypicalWorkload::from_specs(specs.iter());
         assert_eq!(workload.tasks().len(), 2);
-        assert_eq!(workload.tasks()[1].0.millicpu, 4_000);
+        let (second, _) = &workload.tasks()[1];
+        assert_eq!(second.millicpu, 4_000);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_baselines::by_name;
+use berth_planner::estimate::JobEstimate;
 use berth_planner::policy::{ClusterSnapshot, NodePool, POOL_LABEL, Policy};
 use berth_planner::{Plan, PlanLimits, decide};
 use berth_state::State;
@@ -41,7 +41,7 @@ fn pool(nodes: u32) -> NodePool {
 
 impl AutoscaleFixture {
     fn new(nodes: u32) -> Self {
-        let policy = by_name("autoscale:scan=10,idle=30+fifo").expect("it is listed");
+        let policy = crate::policy("autoscale:scan=10,idle=30+fifo");
         let mut cluster = TestCluster::new();
         cluster.state = State::new();
         cluster.now_ms = 0;
@@ -56,7 +56,7 @@ impl AutoscaleFixture {
     fn submit(&mut self, workers: u32) {
         let mut spec = lab::job(workers, 0);
         spec.groups[0].resources.millicpu = 1_000;
-        self.cluster.submit(spec).expect("it is valid");
+        self.cluster.submit(spec).expect("the job is valid");
     }
 
     fn plan_at(&mut self, now_s: u64) -> Plan {
@@ -77,17 +77,15 @@ fn pool_is_sized_at_scans_and_idle_node_removal_is_retried() {
     let mut fixture = AutoscaleFixture::new(2);
     let first = fixture.plan_at(100);
     assert_eq!((pool_size(&first), first.keep_nodes.len()), (Some(2), 2));
-    assert_eq!(first.wake_ms, Some(130_000), "both idle since then");
+    assert_eq!(first.wake_ms, Some(130_000), "the idle timeout");
     let between = fixture.plan_at(105);
-    assert_eq!(pool_size(&between), None, "nobody has looked");
+    assert_eq!(pool_size(&between), None, "no scan is due");
     assert_eq!(pool_size(&fixture.plan_at(125)), Some(2));
     // The idle timeout expires between scans, so the policy must still wake for the next scan.
     assert_eq!(fixture.plan_at(131).wake_ms, Some(135_000));
     let expired = fixture.plan_at(135);
-    assert_eq!(
-        (pool_size(&expired), expired.keep_nodes.len()),
-        (Some(0), 0)
-    );
+    assert_eq!(pool_size(&expired), Some(0));
+    assert!(expired.keep_nodes.is_empty());
     assert_eq!(expired.wake_ms, Some(145_000));
 }
 
@@ -107,7 +105,7 @@ fn consolidation_wakes_at_the_break_even_time() {
     let mut round = |cluster: &mut TestCluster| {
         let mut view = cluster.view();
         for job in cluster.state.jobs.keys() {
-            let estimate = berth_planner::estimate::JobEstimate {
+            let estimate = JobEstimate {
                 restart_ms: 5_000,
                 ..Default::default()
             };
@@ -127,15 +125,17 @@ fn consolidation_wakes_at_the_break_even_time() {
     let jobs = [(); 3].map(|()| cluster.submit(lab::job(1, 1_000)).unwrap());
     round(&mut cluster);
     cluster.now_ms += 5_000;
-    jobs.iter().for_each(|job| cluster.report_running(*job));
-    let full = cluster
-        .state
-        .nodes
-        .values()
-        .find(|node| node.jobs.len() == 2);
+    for job in jobs {
+        cluster.report_running(job);
+    }
+
+    // Leave one job on each node, so that both would fit on one.
+    let nodes = &cluster.state.nodes;
+    let full = nodes.values().find(|node| node.jobs.len() == 2);
     let ended = *full.unwrap().jobs.keys().next().unwrap();
     cluster.report_exit(ended, 0);
     assert_eq!(round(&mut cluster).wake_ms, None, "no job has a checkpoint");
+
     cluster.now_ms += 1_000;
     cluster.report_checkpoint(jobs.into_iter().find(|job| *job != ended).unwrap());
     let early = round(&mut cluster);

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_baselines::by_name;
 use berth_planner::estimate::{JobEstimate, JobEstimates, JobSpeed, WorkerConfiguration};
 use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal, RemainingJobs};
 use berth_planner::{Plan, PlanLimits, decide, plan};
@@ -36,6 +35,7 @@ const POLICIES: [&str; 9] = [
     "flow",
 ];
 const MODELS: [&str; 2] = ["a100", "v100"];
+const SIGTERM_EXIT_CODE: i32 = 143;
 
 /// A job's speed by GPU model, with diminishing returns for more workers.
 #[derive(Debug)]
@@ -88,6 +88,7 @@ impl RandomCluster {
 
     fn random_node(&mut self, number: u32) -> Command {
         let name = format!("n{number}");
+        // One node in four has the second model.
         let model = MODELS[self.random_below(4) as usize / 3];
         let gpu = |index: u32| GpuInfo {
             uuid: format!("{name}/{index}"),
@@ -131,8 +132,9 @@ impl RandomCluster {
             }],
             ..lab::job(workers, 0)
         };
-        let number = u128::from(self.state.next_job) << 32 | u128::from(self.rng.next_u32());
+        let number = (u128::from(self.state.next_job) << 32) | u128::from(self.rng.next_u32());
         Command::SubmitJob {
+            // A UUIDv7: timestamp, version, variant and unique bits.
             key: (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | number,
             hash: 0,
             spec: Arc::new(spec),
@@ -174,14 +176,10 @@ impl RandomCluster {
         }
     }
 
-    /// Starts the jobs with nominated placements and, if `include_queue`, all others that fit, in queue order.
-    fn start_jobs(&mut self, include_queue: bool) {
+    /// Starts the jobs with nominated placements, and those of the `remaining` jobs that fit.
+    fn start_jobs(&mut self, remaining: RemainingJobs) {
         let proposal = Proposal {
-            remaining: if include_queue {
-                RemainingJobs::InQueueOrder
-            } else {
-                RemainingJobs::Skip
-            },
+            remaining,
             backfill: BackfillMode::Greedy,
             ..Proposal::default()
         };
@@ -207,8 +205,8 @@ impl RandomCluster {
 
     /// Reports the same status for every task of a job.
     fn report_tasks(&mut self, job: JobId, status: &TaskInventory) {
-        let record = Arc::clone(self.state.job(job).expect("it is there"));
-        let attempt = record.attempt.as_ref().expect("it is placed");
+        let record = Arc::clone(&self.state.jobs[&job]);
+        let attempt = record.attempt.as_ref().expect("the job is placed");
         let tasks = attempt.tasks.iter().map(|task| {
             let key = TaskKey {
                 job,
@@ -220,8 +218,7 @@ impl RandomCluster {
                 tasks: vec![(key, status.clone())],
             }
         });
-        let tasks = tasks.collect();
-        self.commit(tasks);
+        self.commit(tasks.collect());
     }
 
     /// Gives every job a random measured speed on each GPU model.
@@ -242,8 +239,8 @@ impl RandomCluster {
     /// evictions.
     fn round(&mut self, policy: &mut dyn Policy) -> usize {
         self.submit(6);
-        self.start_jobs(true);
-        self.now_ms += 1_000 * u64::from(1 + self.rng.next_u32() % 100);
+        self.start_jobs(RemainingJobs::InQueueOrder);
+        self.now_ms += 1_000 * u64::from(1 + self.random_below(100));
         let running: Vec<JobId> = self.state.active.iter().copied().collect();
         for job in running {
             // End some jobs, to fragment the free capacity.
@@ -254,6 +251,7 @@ impl RandomCluster {
                 self.report_tasks(job, &TaskInventory::Running { since_ms });
             }
         }
+
         self.submit(3);
         self.add_estimates();
         let plan = decide(policy, &self.view(), &self.limits);
@@ -265,16 +263,17 @@ impl RandomCluster {
             .map(|e| e.job)
             .collect();
         for job in &evicted {
-            self.end_job(*job, 143);
+            self.end_job(*job, SIGTERM_EXIT_CODE);
         }
-        self.start_jobs(false);
+
+        self.start_jobs(RemainingJobs::Skip);
         for start in evicting().flat_map(|bundle| &bundle.starts) {
-            let job = self.state.job(start.job).expect("it is unfinished");
+            let job = &self.state.jobs[&start.job];
             let placed = job.attempt.as_ref().map(|attempt| attempt.tasks.len());
             assert_eq!(
                 placed,
                 Some(start.placements.len()),
-                "for {} went {evicted:?}",
+                "{evicted:?} were evicted for job {}",
                 job.id
             );
         }
@@ -291,30 +290,27 @@ fn assert_no_futile_evictions(shard: u64) {
         {
             break;
         }
-        let seed = shard << 32 | u64::from(number);
+        let seed = (shard << 32) | u64::from(number);
         let name = POLICIES[number as usize % POLICIES.len()];
-        let mut policy = by_name(name).expect("it is listed");
+        let mut policy = crate::policy(name);
         *evictions.entry(name).or_default() += RandomCluster::new(seed).round(policy.as_mut());
     }
-    for (name, evictions) in evictions {
-        assert!(
-            evictions > MIN_EVICTIONS,
-            "only {evictions} evictions by {name}: the test tests little"
-        );
+    for (name, count) in evictions {
+        assert!(count > MIN_EVICTIONS, "only {count} evictions by {name}");
     }
 }
 
 /// Defines one test per shard, so that they run in parallel.
-macro_rules! tenths {
-    ($($name:ident: $tenth:literal,)*) => {
+macro_rules! shard_tests {
+    ($($name:ident: $shard:literal,)*) => {
         $(#[test]
         fn $name() {
-            assert_no_futile_evictions($tenth);
+            assert_no_futile_evictions($shard);
         })*
     };
 }
 
-tenths! {
+shard_tests! {
     clusters_0: 0, clusters_1: 1, clusters_2: 2, clusters_3: 3, clusters_4: 4,
     clusters_5: 5, clusters_6: 6, clusters_7: 7, clusters_8: 8, clusters_9: 9,
 }

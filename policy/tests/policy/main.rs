@@ -13,9 +13,9 @@ mod rounds;
 mod lab;
 #[path = "../../../scheduler/planner/tests/planner/script.rs"]
 mod script;
-#[path = "../../../scheduler/planner/tests/planner/scripts.rs"]
+// Reads golden files and `UPDATE_GOLDEN`, which this crate's lints otherwise forbid.
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-// reads golden files and UPDATE_GOLDEN
+#[path = "../../../scheduler/planner/tests/planner/scripts.rs"]
 mod scripts;
 
 use berth_planner::policy::Policy;

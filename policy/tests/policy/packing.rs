@@ -2,15 +2,14 @@
 //! decision.
 
 use berth_baselines::{BestFit, DotProduct, Fgd, GpuClustering, GpuPacking, RandomFit};
-use berth_planner::ClusterSnapshot;
 use berth_planner::policy::{Policy, PolicyAction, Proposal};
-use berth_planner::{Plan, PlanLimits, plan};
+use berth_planner::{ClusterSnapshot, Plan, PlanLimits, plan};
 use berth_policy::packing::{
     BinPacker, FragmentationMeter, LearnedPacking, PackingRule, PackingWeights, TypicalWorkload,
     WorkloadSource,
 };
 use berth_state::{Command, State};
-use berth_types::{JobId, JobSpec, MILLI, NodeSpec};
+use berth_types::{JobId, JobSpec, MILLI, NodeDrain, NodeSpec};
 use proptest::prelude::*;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
@@ -62,12 +61,16 @@ impl PackingFixture {
         plan
     }
 
+    fn run_round(&mut self, policy: &mut dyn Policy) -> Plan {
+        let proposal = self.propose(policy);
+        self.apply_proposal(&proposal)
+    }
+
     /// Submits a job and lets `policy` place it. Returns each worker's node index.
     fn place(&mut self, policy: &mut dyn Policy, spec: JobSpec) -> Vec<u32> {
-        let job = self.submit(spec).expect("it fits");
-        let proposal = self.propose(policy);
-        let plan = self.apply_proposal(&proposal);
-        assert_eq!(plan.stats.replaced, 0, "the slots hold");
+        let job = self.submit(spec).expect("the job is valid");
+        let plan = self.run_round(policy);
+        assert_eq!(plan.stats.replaced, 0, "the planner replaced a placement");
         let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
         let tasks = starts
             .filter(|start| start.job == job)
@@ -97,6 +100,7 @@ fn packer(rule: impl PackingRule + 'static) -> Box<dyn Policy> {
     Box::new(BinPacker::new(rule))
 }
 
+/// `jobs` holds `(job count, milli-GPUs, CPUs)` for each request.
 fn workload(jobs: &[(usize, u32, u32)]) -> TypicalWorkload {
     let specs: Vec<JobSpec> = jobs
         .iter()
@@ -131,7 +135,7 @@ fn gpu_packing_takes_gpus_in_use_then_nodes_in_use_then_small_nodes() {
     assert_eq!(place(job(400, 1)), [1], "the smaller free node");
     assert_eq!(place(job(1_000, 1)), [1], "the node in use");
     assert_eq!(place(job(600, 1)), [1], "the GPU in use");
-    assert_eq!(place(job(500, 1)), [0], "what is left");
+    assert_eq!(place(job(500, 1)), [0], "the only node with capacity");
 }
 
 #[test]
@@ -144,11 +148,8 @@ fn gpu_clustering_keeps_sizes_apart() {
     assert_eq!(place(job(500, 1)), [0]);
     assert_eq!(place(job(1_000, 1)), [2]);
     assert_eq!(place(job(2_000, 1)), [1]);
-    assert_eq!(
-        place(job(2_000, 1)),
-        [0],
-        "its own is full: the fullest other"
-    );
+    // The node for this size is full, so the fullest other node is used.
+    assert_eq!(place(job(2_000, 1)), [0]);
 }
 
 #[test]
@@ -184,7 +185,7 @@ fn learned_packing_keeps_workers_without_gpus_off_nodes_that_have_some() {
     let typical = WorkloadSource::fixed(workload(&[(50, 1_000, 8)]));
     let mut policy = packer(LearnedPacking::new(PackingWeights::shipped(), typical));
     assert_eq!(fixture.place(&mut *policy, job(0, 60)), [1]);
-    assert_ne!(fixture.place(&mut *policy, job(0, 8)), [1], "it is full");
+    assert_ne!(fixture.place(&mut *policy, job(0, 8)), [1], "n1 is full");
 }
 
 #[test]
@@ -193,14 +194,14 @@ fn random_is_uniform_over_feasible_nodes_and_deterministic() {
     for round in 0..400 {
         let mut fixture = PackingFixture::new(&[(2, 64), (2, 64), (2, 64), (1, 64)]);
         fixture.round = round;
-        fixture.submit(job(2_000, 1)).expect("it fits");
+        fixture.submit(job(2_000, 1)).unwrap();
         let proposal = fixture.propose(&mut *packer(RandomFit));
         assert_eq!(proposal, fixture.propose(&mut *packer(RandomFit)));
         let plan = fixture.apply_proposal(&proposal);
         let start = &plan.bundles[0].starts[0];
         counts[start.placements[0].node.0 as usize - 1] += 1;
     }
-    assert_eq!(counts[3], 0, "too small");
+    assert_eq!(counts[3], 0, "the last node is too small");
     // Three equal shares of 400 draws; 9 standard deviations of 9.4.
     assert!(
         counts[..3].iter().all(|&n| (50..220).contains(&n)),
@@ -216,27 +217,20 @@ fn gang_is_placed_compactly_and_atomically() {
         fixture.place(&mut *policy, gang(6, 1_000, 1)),
         [1, 1, 1, 1, 0, 0]
     );
-    let job = fixture
-        .submit(gang(5, 1_000, 1))
-        .expect("it fits when idle");
-    let proposal = fixture.propose(&mut *policy);
-    let plan = fixture.apply_proposal(&proposal);
+    let job = fixture.submit(gang(5, 1_000, 1)).unwrap();
+    let plan = fixture.run_round(&mut *policy);
     assert!(plan.bundles.is_empty(), "four of five are not enough");
     assert!(plan.wait_reasons.contains_key(&job));
     // The failed placement holds nothing, so four workers still fit.
-    let next = fixture.submit(gang(4, 1_000, 1)).expect("it fits");
+    let next = fixture.submit(gang(4, 1_000, 1)).unwrap();
     let proposal = fixture.propose(&mut *policy);
     let slot_count = proposal
         .bundles
         .iter()
         .find_map(|bundle| match &bundle.actions[..] {
-            [
-                PolicyAction::Start {
-                    job,
-                    slots: Some(slots),
-                    ..
-                },
-            ] if *job == next => Some(slots.len()),
+            [PolicyAction::Start { job, slots, .. }] if *job == next => {
+                slots.as_ref().map(Vec::len)
+            }
             _ => None,
         });
     assert_eq!(slot_count, Some(4));
@@ -256,19 +250,12 @@ fn start_now_job_is_rejected_without_capacity() {
     let mut fixture = PackingFixture::new(&[(1, 64)]);
     let mut policy = packer(BestFit);
     fixture.place(&mut *policy, job(600, 1));
-    let late = fixture.submit(JobSpec {
-        start_now: true,
-        ..job(500, 1)
-    });
-    let proposal = fixture.propose(&mut *policy);
-    let plan = fixture.apply_proposal(&proposal);
-    assert_eq!(
-        plan.rejects,
-        [(
-            late.expect("it is accepted"),
-            "no node has room for it now".to_owned()
-        )]
-    );
+    let mut spec = job(500, 1);
+    spec.start_now = true;
+    let late = fixture.submit(spec).unwrap();
+    let plan = fixture.run_round(&mut *policy);
+    let reason = "no node has room for it now".to_owned();
+    assert_eq!(plan.rejects, [(late, reason)]);
 }
 
 #[test]
@@ -276,30 +263,39 @@ fn whole_gpus_come_from_one_nvlink_group_if_that_holds_them() {
     let mut fixture = PackingFixture::new(&[(8, 64)]);
     let mut policy = packer(BestFit);
     fixture.place(&mut *policy, job(1_000, 1));
-    let id = fixture.submit(job(4_000, 1)).expect("it fits");
-    let proposal = fixture.propose(&mut *policy);
-    fixture.apply_proposal(&proposal);
-    let record = fixture.cluster.state.job(id).expect("it runs");
-    let task = &record.attempt.as_ref().expect("it is placed").tasks[0];
+    let id = fixture.submit(job(4_000, 1)).unwrap();
+    fixture.run_round(&mut *policy);
+    let record = &fixture.cluster.state.jobs[&id];
+    let task = &record.attempt.as_ref().expect("the job is placed").tasks[0];
     let gpus: Vec<u16> = task.placement.gpus.iter().map(|share| share.gpu).collect();
     assert_eq!(gpus, [4, 5, 6, 7]);
 }
 
 #[derive(Clone, Debug)]
 enum ClusterOp {
-    Submit(u32, usize, u32, bool),
-    End(u8),
+    Submit {
+        workers: u32,
+        size: usize,
+        cpus: u32,
+        start_now: bool,
+    },
+    End {
+        nth: u8,
+    },
     Round,
-    Drain(u8, bool),
+    Drain {
+        nth: u8,
+        drain: bool,
+    },
 }
 
 fn arb_op() -> impl Strategy<Value = ClusterOp> {
     prop_oneof![
         4 => (1u32..4, 0usize..7, 0u32..9, any::<bool>())
-            .prop_map(|(workers, size, cpus, now)| ClusterOp::Submit(workers, size, cpus, now)),
-        2 => any::<u8>().prop_map(ClusterOp::End),
+            .prop_map(|(workers, size, cpus, start_now)| ClusterOp::Submit { workers, size, cpus, start_now }),
+        2 => any::<u8>().prop_map(|nth| ClusterOp::End { nth }),
         4 => Just(ClusterOp::Round),
-        1 => (any::<u8>(), any::<bool>()).prop_map(|(node, drain)| ClusterOp::Drain(node, drain)),
+        1 => (any::<u8>(), any::<bool>()).prop_map(|(nth, drain)| ClusterOp::Drain { nth, drain }),
     ]
 }
 
@@ -364,7 +360,7 @@ proptest! {
         let mut meter = FragmentationMeter::new(mix.clone());
         for op in ops {
             match op {
-                ClusterOp::Submit(workers, size, cpus, start_now) => {
+                ClusterOp::Submit { workers, size, cpus, start_now } => {
                     let milligpu = [0, 300, 500, 1_000, 1_000, 2_000, 4_000][size];
                     let mut spec = gang(workers, milligpu, cpus);
                     spec.start_now = start_now;
@@ -373,15 +369,15 @@ proptest! {
                     }
                     fixture.submit(spec);
                 }
-                ClusterOp::End(nth) => {
+                ClusterOp::End { nth } => {
                     let active: Vec<JobId> = fixture.cluster.state.active.iter().copied().collect();
                     if let Some(job) = active.get(usize::from(nth) % active.len().max(1)) {
                         fixture.cluster.report_exit(*job, 0);
                     }
                 }
-                ClusterOp::Drain(nth, drain) => {
+                ClusterOp::Drain { nth, drain } => {
                     let nodes: Vec<_> = fixture.cluster.state.nodes.keys().copied().collect();
-                    let drain = drain.then(|| berth_types::NodeDrain {
+                    let drain = drain.then(|| NodeDrain {
                         reason: String::new(),
                         evict: false,
                     });
@@ -397,7 +393,7 @@ proptest! {
                         matches!(&bundle.actions[..], [PolicyAction::Start { slots: Some(_), .. }])
                     });
                     if plan.reservation.is_none() {
-                        prop_assert!(plan.stats.starts >= placed.count(), "its slots hold");
+                        prop_assert!(plan.stats.starts >= placed.count(), "a placed job did not start");
                     }
                 }
             }

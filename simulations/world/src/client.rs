@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use berth_api::Request;
 use berth_types::{
-    Epoch, FinalOutcome, JobId, JobSpec, JobState, MasterId, MasterInfo, QueueChange,
+    Epoch, FinalOutcome, JobId, JobSpec, JobState, MasterId, MasterInfo, QueueChange, SiteConfig,
 };
 
 /// Why a call is made, which determines how its response is checked.
@@ -90,7 +90,7 @@ pub(crate) enum AdminOperation {
         change: Option<Box<QueueChange>>,
     },
     /// Replace queues, teams and QOS.
-    ApplyConfig(std::sync::Arc<berth_types::SiteConfig>),
+    ApplyConfig(Arc<SiteConfig>),
     /// Ask why a job is pending. The response must give a reason.
     Why { job: JobId },
 }

@@ -16,8 +16,9 @@ impl Default for StableHasher {
 }
 
 impl StableHasher {
-    pub fn add_word(&mut self, add_word: u64) {
-        self.0 = (self.0 ^ add_word).wrapping_mul(PRIME);
+    pub fn add_word(&mut self, word: u64) {
+        self.0 = (self.0 ^ word).wrapping_mul(PRIME);
+        // Multiplication carries only upwards, so fold the high bits back into the low ones.
         self.0 ^= self.0 >> 29;
     }
 
@@ -45,12 +46,12 @@ impl Hasher for StableHasher {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        let mut chunks = bytes.chunks_exact(8);
-        for chunk in &mut chunks {
-            self.add_word(u64::from_le_bytes(chunk.try_into().expect("chunks of 8")));
+        let (words, tail) = bytes.as_chunks::<8>();
+        for word in words {
+            self.add_word(u64::from_le_bytes(*word));
         }
+        // The last word has the tail's length in its top byte, so that trailing zeros change the hash.
         let mut rest = [0u8; 8];
-        let tail = chunks.remainder();
         rest[..tail.len()].copy_from_slice(tail);
         self.add_word(u64::from_le_bytes(rest) ^ ((tail.len() as u64) << 56));
     }
@@ -82,18 +83,10 @@ mod tests {
 
     #[test]
     fn hash_distinguishes_content_length_and_order() {
-        assert_eq!(
-            StableHasher::hash_bytes(b"berth"),
-            StableHasher::hash_bytes(b"berth")
-        );
-        assert_ne!(
-            StableHasher::hash_bytes(b"berth"),
-            StableHasher::hash_bytes(b"birth")
-        );
-        assert_ne!(
-            StableHasher::hash_bytes(b""),
-            StableHasher::hash_bytes(&[0])
-        );
+        let hash = StableHasher::hash_bytes;
+        assert_eq!(hash(b"berth"), hash(b"berth"));
+        assert_ne!(hash(b"berth"), hash(b"birth"));
+        assert_ne!(hash(b""), hash(&[0]));
         assert_ne!(
             StableHasher::hash_value(&(1u64, 2u64)),
             StableHasher::hash_value(&(2u64, 1u64))

@@ -32,6 +32,7 @@ pub(crate) struct SimDisk {
     durable: RecoveredLog,
     history: BTreeMap<u64, FinishedJob>,
     queue: VecDeque<UnflushedWrite>,
+    /// Number of writes at the front of `queue` that the current flush covers.
     flushing: usize,
     /// Injected faults may change the speed.
     pub(crate) speed: DiskSpeed,
@@ -115,16 +116,16 @@ impl SimDisk {
             return None;
         }
         self.flushing = self.queue.len();
-        let slow = self.is_slow || rng.chance(self.speed.slow_per_mille);
-        let normal_ms = rng.between(self.speed.flush_min_ms, self.speed.flush_max_ms)
-            + std::mem::take(&mut self.stall_ms);
-        Some(if slow {
-            normal_ms + rng.between(self.speed.slow_ms / 4, self.speed.slow_ms)
-        } else {
-            normal_ms
-        })
+        let is_slow = self.is_slow || rng.chance(self.speed.slow_per_mille);
+        let mut flush_ms = rng.between(self.speed.flush_min_ms, self.speed.flush_max_ms);
+        flush_ms += std::mem::take(&mut self.stall_ms);
+        if is_slow {
+            flush_ms += rng.between(self.speed.slow_ms / 4, self.speed.slow_ms);
+        }
+        Some(flush_ms)
     }
 
+    /// Applies the oldest `writes`, and returns the number of the newest batch among them.
     fn make_durable(&mut self, writes: usize) -> Option<u64> {
         let mut newest = None;
         for write in self.queue.drain(..writes.min(self.queue.len())) {
@@ -144,6 +145,8 @@ impl SimDisk {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use berth_raft::{HardState, PersistBatch, RecoveredLog};
 
     use super::{DiskSpeed, SimDisk};
@@ -188,7 +191,7 @@ mod tests {
 
     #[test]
     fn crash_keeps_a_prefix_of_pending_writes() {
-        let mut kept = std::collections::BTreeSet::new();
+        let mut kept = BTreeSet::new();
         for seed in 0..64 {
             let mut disk = disk();
             let mut rng = SimRng::new(seed, 1);

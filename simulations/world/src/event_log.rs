@@ -51,13 +51,9 @@ pub(crate) struct SimLogLine {
 
 impl fmt::Display for SimLogLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:>6}.{:03} {} ",
-            self.at_ms / 1000,
-            self.at_ms % 1000,
-            self.actor
-        )?;
+        let seconds = self.at_ms / 1000;
+        let millis = self.at_ms % 1000;
+        write!(f, "{seconds:>6}.{millis:03} {} ", self.actor)?;
         let mut parts = self.template.split("{}");
         write!(f, "{}", parts.next().unwrap_or_default())?;
         for (part, number) in parts.zip(self.numbers) {
@@ -75,6 +71,7 @@ pub(crate) struct SimEventLog {
     digest: StableHasher,
     lines: VecDeque<SimLogLine>,
     max_lines: usize,
+    /// Shared by all lines without detail, which saves an allocation for each.
     empty_text: Arc<str>,
     event_count: u64,
 }
@@ -174,13 +171,9 @@ mod tests {
     #[test]
     fn lines_are_formatted_and_old_ones_dropped() {
         let mut log = SimEventLog::new(false);
-        for n in 0..100 {
-            log.record(
-                1_234 + n,
-                Actor::Master(2),
-                "leads term {} of {}",
-                [n, 3, 0, 0],
-            );
+        let template = "leads term {} of {}";
+        for term in 0..100 {
+            log.record(1_234 + term, Actor::Master(2), template, [term, 3, 0, 0]);
         }
         assert_eq!(log.lines().len(), TAIL_LINES);
         let last = log.lines().pop().unwrap_or_default();
@@ -189,23 +182,19 @@ mod tests {
 
     #[test]
     fn hash_covers_numbers_and_text() {
-        let hash = |f: &dyn Fn(&mut SimEventLog)| {
+        let hash_with_detail = |detail: u64| {
             let mut log = SimEventLog::new(false);
-            f(&mut log);
+            log.record_hash_only(1, Actor::World, 2, detail);
             log.hash()
         };
-        let base = hash(&|log| log.record_hash_only(1, Actor::World, 2, 3));
-        assert_eq!(
-            base,
-            hash(&|log| log.record_hash_only(1, Actor::World, 2, 3))
-        );
-        assert_ne!(
-            base,
-            hash(&|log| log.record_hash_only(1, Actor::World, 2, 4))
-        );
-        assert_ne!(
-            hash(&|log| log.record_text(1, Actor::World, "x", [0; 4], "a")),
-            hash(&|log| log.record_text(1, Actor::World, "x", [0; 4], "b"))
-        );
+        assert_eq!(hash_with_detail(3), hash_with_detail(3));
+        assert_ne!(hash_with_detail(3), hash_with_detail(4));
+
+        let hash_with_text = |text: &str| {
+            let mut log = SimEventLog::new(false);
+            log.record_text(1, Actor::World, "x", [0; 4], text);
+            log.hash()
+        };
+        assert_ne!(hash_with_text("a"), hash_with_text("b"));
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 /// Pending events, ordered by virtual time and then by insertion.
 #[derive(Debug)]
 pub(crate) struct EventQueue<E> {
+    /// Keyed by due time and sequence number.
     events: BTreeMap<(u64, u64), E>,
     next_sequence: u64,
     now_ms: u64,
@@ -44,16 +45,13 @@ impl<E> EventQueue<E> {
 
     /// Takes the next event if it is due by `until_ms`, and moves the clock to it; else moves the clock to `until_ms`.
     pub(crate) fn pop(&mut self, until_ms: u64) -> Option<E> {
-        match self.events.first_entry() {
-            Some(entry) if entry.key().0 <= until_ms => {
-                self.now_ms = entry.key().0;
-                Some(entry.remove())
-            }
-            _ => {
-                self.now_ms = self.now_ms.max(until_ms);
-                None
-            }
+        if self.next_ms().is_none_or(|at_ms| at_ms > until_ms) {
+            self.now_ms = self.now_ms.max(until_ms);
+            return None;
         }
+        let ((at_ms, _), event) = self.events.pop_first()?;
+        self.now_ms = at_ms;
+        Some(event)
     }
 }
 

@@ -16,16 +16,11 @@ impl Policy for GarbagePolicy {
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let jobs: Vec<JobId> = view.state.jobs.keys().copied().collect();
-        let below = |rng: &mut ChaCha8Rng, bound: u64| rng.next_u64() % bound.max(1);
         let mut bundles = Vec::new();
         for _ in 0..below(rng, 6) {
             let mut actions = Vec::new();
             for _ in 0..=below(rng, 3) {
-                let existing = jobs
-                    .get(below(rng, jobs.len() as u64) as usize)
-                    .copied()
-                    .filter(|_| below(rng, 8) > 0);
-                let job = existing.unwrap_or(JobId(below(rng, 1_000)));
+                let job = random_job(&jobs, rng);
                 actions.push(random_action(job, rng));
             }
             bundles.push(ProposedBundle {
@@ -47,45 +42,37 @@ impl Policy for GarbagePolicy {
     }
 }
 
+/// Draws from `0..bound`, or returns 0 if that is empty.
+fn below(rng: &mut ChaCha8Rng, bound: u32) -> u32 {
+    (rng.next_u64() % u64::from(bound.max(1))) as u32
+}
+
+/// Returns one of `jobs` seven times out of eight, and otherwise an arbitrary id.
+fn random_job(jobs: &[JobId], rng: &mut ChaCha8Rng) -> JobId {
+    let index = below(rng, jobs.len() as u32) as usize;
+    let is_existing = !jobs.is_empty() && below(rng, 8) > 0;
+    let arbitrary = JobId(below(rng, 1_000).into());
+    if is_existing { jobs[index] } else { arbitrary }
+}
+
 fn random_action(job: JobId, rng: &mut ChaCha8Rng) -> PolicyAction {
-    let below =
-        |rng: &mut ChaCha8Rng, bound: u64| u32::try_from(rng.next_u64() % bound).unwrap_or(0);
-    match rng.next_u64() % 8 {
-        6 => PolicyAction::Unshare(job),
-        7 => PolicyAction::Share {
-            job,
-            beside: JobId(below(rng, 20).into()),
-        },
+    match below(rng, 8) {
         0 => PolicyAction::Keep(job),
         1 => PolicyAction::Wait(job),
         2 => PolicyAction::Stop(job),
-        3 => {
-            let workers = (0..below(rng, 3)).map(|_| below(rng, 20)).collect();
-            PolicyAction::Resize {
-                job,
-                workers,
-                slots: None,
-            }
-        }
-        4 => PolicyAction::Start {
+        3 => PolicyAction::Resize {
             job,
-            workers: Some((0..below(rng, 3)).map(|_| below(rng, 20)).collect()),
+            workers: random_sizes(rng),
             slots: None,
         },
-        _ => {
-            let slot = |rank, rng: &mut ChaCha8Rng| TaskPlacement {
-                rank: Rank(rank),
-                group: u16::try_from(below(rng, 2)).unwrap_or(0),
-                node: NodeId(below(rng, 9)),
-                gpus: (0..below(rng, 3))
-                    .map(|gpu| GpuShare {
-                        gpu: u16::try_from(gpu).unwrap_or(0),
-                        milligpu: below(rng, 2_000),
-                    })
-                    .collect(),
-                slice_milligpu: 0,
-            };
-            let slots = (0..below(rng, 4)).map(|rank| slot(rank, rng)).collect();
+        4 => PolicyAction::Start {
+            job,
+            workers: Some(random_sizes(rng)),
+            slots: None,
+        },
+        5 => {
+            let ranks = (0..below(rng, 4)).map(Rank);
+            let slots = ranks.map(|rank| random_placement(rank, rng)).collect();
             match below(rng, 4) {
                 0 => PolicyAction::Move { job, slots },
                 _ => PolicyAction::Start {
@@ -95,5 +82,29 @@ fn random_action(job: JobId, rng: &mut ChaCha8Rng) -> PolicyAction {
                 },
             }
         }
+        6 => PolicyAction::Unshare(job),
+        _ => PolicyAction::Share {
+            job,
+            beside: JobId(below(rng, 20).into()),
+        },
+    }
+}
+
+fn random_sizes(rng: &mut ChaCha8Rng) -> Vec<u32> {
+    (0..below(rng, 3)).map(|_| below(rng, 20)).collect()
+}
+
+fn random_placement(rank: Rank, rng: &mut ChaCha8Rng) -> TaskPlacement {
+    TaskPlacement {
+        rank,
+        group: below(rng, 2) as u16,
+        node: NodeId(below(rng, 9)),
+        gpus: (0..below(rng, 3) as u16)
+            .map(|gpu| GpuShare {
+                gpu,
+                milligpu: below(rng, 2_000),
+            })
+            .collect(),
+        slice_milligpu: 0,
     }
 }

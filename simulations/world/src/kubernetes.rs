@@ -28,6 +28,13 @@ pub(crate) struct SimPodGang {
     pub(crate) is_done: bool,
 }
 
+/// A pod of a gang that has neither failed nor been deleted.
+struct LivePod {
+    name: String,
+    is_running: bool,
+    is_worker: bool,
+}
+
 #[derive(Default)]
 pub(crate) struct FakeKubernetes {
     /// Names are unique across namespaces here, and serve as UIDs.
@@ -42,11 +49,12 @@ pub(crate) fn str_or_empty(value: &Value) -> &str {
 }
 
 fn merge(object: &mut Value, patch: &Value) {
-    match patch.as_object() {
-        Some(fields) => fields
-            .iter()
-            .for_each(|(key, value)| merge(&mut object[key], value)),
-        None => object.clone_from(patch),
+    if let Some(fields) = patch.as_object() {
+        for (key, value) in fields {
+            merge(&mut object[key], value);
+        }
+    } else {
+        object.clone_from(patch);
     }
 }
 
@@ -54,8 +62,8 @@ impl FakeKubernetes {
     pub(crate) fn list(&self, kind: ObjectKind) -> impl Iterator<Item = (&String, &Value)> {
         self.objects
             .iter()
-            .filter(move |(key, _)| key.0 == kind)
-            .map(|(key, object)| (&key.1, object))
+            .filter(move |((object_kind, _), _)| *object_kind == kind)
+            .map(|((_, name), object)| (name, object))
     }
 
     /// Merges `patch` into an object, creating it if necessary.
@@ -63,55 +71,51 @@ impl FakeKubernetes {
         let object = self.objects.entry((kind, name.into())).or_default();
         merge(object, patch);
         let version = self.watch_log.len().to_string();
-        merge(
-            &mut object["metadata"],
-            &json!({ "name": name, "uid": name, "resourceVersion": version }),
-        );
+        let metadata = json!({ "name": name, "uid": name, "resourceVersion": version });
+        merge(&mut object["metadata"], &metadata);
         self.watch_log.push((kind, object.clone(), true));
     }
 
     pub(crate) fn remove(&mut self, kind: ObjectKind, name: &str) {
-        let object = self.objects.remove(&(kind, name.into()));
-        self.watch_log
-            .extend(object.map(|object| (kind, object, false)));
+        if let Some(object) = self.objects.remove(&(kind, name.into())) {
+            self.watch_log.push((kind, object, false));
+        }
     }
 
     pub(crate) fn add_node(&mut self, node: &NodeSpec) {
-        let BridgeSettings {
-            driver,
-            device_class,
-            gpu_resources,
-            ..
-        } = BridgeSettings::default();
+        let settings = BridgeSettings::default();
         let status = json!({
             "conditions": [{ "type": "Ready", "status": "True" }],
             "allocatable": { "cpu": format!("{}m", node.millicpu), "memory": node.mem_bytes.to_string(), "pods": "8" },
         });
         self.patch(ObjectKind::Node, &node.name, &json!({ "status": status }));
+
         let gpus = node.gpus.iter().enumerate();
         let devices = Vec::from_iter(gpus.map(|(index, gpu)| {
             json!({ "name": index.to_string(), "attributes": { "uuid": { "string": gpu.uuid } } })
         }));
-        let spec = json!({ "driver": driver, "nodeName": node.name, "pool": { "name": node.name }, "devices": devices });
+        let spec = json!({
+            "driver": settings.driver,
+            "nodeName": node.name,
+            "pool": { "name": node.name },
+            "devices": devices,
+        });
         self.patch(ObjectKind::Slice, &node.name, &json!({ "spec": spec }));
-        self.patch(
-            ObjectKind::DeviceClass,
-            &device_class,
-            &json!({ "spec": { "extendedResourceName": gpu_resources[0] } }),
-        );
+
+        let class = json!({ "spec": { "extendedResourceName": settings.gpu_resources[0] } });
+        self.patch(ObjectKind::DeviceClass, &settings.device_class, &class);
     }
 
     /// Deletes gracefully: a bound pod stays until its kubelet has stopped it.
     pub(crate) fn delete(&mut self, kind: ObjectKind, name: &str) {
-        let object = self.objects.get(&(kind, name.into()));
-        match object.is_some_and(|pod| pod["spec"]["nodeName"].is_string()) {
-            true if object.is_some_and(|pod| pod["metadata"]["deletionTimestamp"].is_string()) => {}
-            true => self.patch(
-                kind,
-                name,
-                &json!({ "metadata": { "deletionTimestamp": DELETION_TIME } }),
-            ),
-            false => self.remove(kind, name),
+        let Some(object) = self.objects.get(&(kind, name.into())) else {
+            return;
+        };
+        if !object["spec"]["nodeName"].is_string() {
+            self.remove(kind, name);
+        } else if !object["metadata"]["deletionTimestamp"].is_string() {
+            let patch = json!({ "metadata": { "deletionTimestamp": DELETION_TIME } });
+            self.patch(kind, name, &patch);
         }
     }
 
@@ -151,14 +155,27 @@ impl FakeKubernetes {
         let name = str_or_empty(&pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"]);
         let claim = self.objects.get(&(ObjectKind::Claim, name.into()))?;
         let result = &claim["status"]["allocation"]["devices"]["results"][0];
-        Some((
-            str_or_empty(&result["pool"]),
-            str_or_empty(&result["device"]).parse().ok()?,
-        ))
+        let gpu = str_or_empty(&result["device"]).parse().ok()?;
+        Some((str_or_empty(&result["pool"]), gpu))
     }
 
-    /// Creates a gang's next pod. `pods` lists the existing ones, and whether each is running.
-    fn add_pod(&mut self, index: usize, group: &str, pods: &[(String, bool)]) {
+    fn live_pods(&self, group: &str) -> Vec<LivePod> {
+        self.list(ObjectKind::Pod)
+            .filter(|(_, pod)| {
+                pod["metadata"]["labels"][GROUP_LABEL] == group
+                    && pod["metadata"]["deletionTimestamp"].is_null()
+                    && pod["status"]["phase"] != "Failed"
+            })
+            .map(|(name, pod)| LivePod {
+                name: name.clone(),
+                is_running: pod["status"]["phase"] == "Running",
+                is_worker: pod["metadata"]["labels"][ROLE_LABEL] == "worker",
+            })
+            .collect()
+    }
+
+    /// Creates the next pod of a gang that already has `pods`.
+    fn add_pod(&mut self, index: usize, group: &str, pods: &[LivePod]) {
         let SimPodGang {
             namespace,
             size,
@@ -167,59 +184,45 @@ impl FakeKubernetes {
         } = self.gangs[index];
         let mut labels =
             json!({ GROUP_LABEL: group, "kueue.x-k8s.io/pod-group-total-count": size.to_string() });
-        let container = json!({ "name": "c", "image": "simulated", "resources": { "requests": { "nvidia.com/gpu": "1" } } });
+        let resources = json!({ "requests": { "nvidia.com/gpu": "1" } });
+        let container = json!({ "name": "c", "image": "simulated", "resources": resources });
         let spec = json!({ "schedulerName": "berth", "containers": [container] });
         if has_launcher {
-            let is_worker = |(name, _): &&(String, bool)| {
-                self.objects[&(ObjectKind::Pod, name.clone())]["metadata"]["labels"][ROLE_LABEL]
-                    == "worker"
-            };
-            labels[ROLE_LABEL] = match pods.iter().filter(is_worker).count() + 1 < size {
-                true => "worker".into(),
-                false if pods.iter().all(|(_, is_running)| *is_running) => "launcher".into(),
-                false => return,
-            };
+            let workers = pods.iter().filter(|pod| pod.is_worker).count();
+            let is_launcher = workers + 1 >= size;
+            if is_launcher && !pods.iter().all(|pod| pod.is_running) {
+                return;
+            }
+            labels[ROLE_LABEL] = Value::from(if is_launcher { "launcher" } else { "worker" });
             labels["jobset.sigs.k8s.io/jobset-name"] = group.into();
             let template = json!({ "spec": { "template": { "spec": spec } } });
             let jobs = json!([
                 { "name": "worker", "replicas": size - 1, "template": template },
                 { "name": "launcher", "dependsOn": [{ "name": "worker", "status": "Ready" }], "template": template },
             ]);
-            self.patch(ObjectKind::JobSet, group, &json!({ "metadata": { "namespace": namespace }, "spec": { "replicatedJobs": jobs } }));
+            let job_set = json!({ "metadata": { "namespace": namespace }, "spec": { "replicatedJobs": jobs } });
+            self.patch(ObjectKind::JobSet, group, &job_set);
         }
         let pod = json!({ "metadata": { "namespace": namespace, "labels": labels }, "spec": spec });
-        self.patch(
-            ObjectKind::Pod,
-            &format!("pod-{}", self.watch_log.len()),
-            &pod,
-        );
+        let name = format!("pod-{}", self.watch_log.len());
+        self.patch(ObjectKind::Pod, &name, &pod);
     }
 
     /// A JobSet succeeds with its launcher, and is deleted with its workers at once.
-    fn complete(&mut self, group: &str, pods: &[(String, bool)]) {
-        for (name, _) in pods {
-            if self.objects[&(ObjectKind::Pod, name.clone())]["metadata"]["labels"][ROLE_LABEL]
-                == "worker"
-            {
-                self.delete(ObjectKind::Pod, name)
+    fn complete(&mut self, group: &str, pods: &[LivePod]) {
+        for pod in pods {
+            if pod.is_worker {
+                self.delete(ObjectKind::Pod, &pod.name);
             } else {
-                self.patch(
-                    ObjectKind::Pod,
-                    name,
-                    &json!({ "status": { "phase": "Succeeded" } }),
-                )
+                let patch = json!({ "status": { "phase": "Succeeded" } });
+                self.patch(ObjectKind::Pod, &pod.name, &patch);
             }
         }
-        if self
-            .objects
-            .contains_key(&(ObjectKind::JobSet, group.into()))
-        {
+        let job_set = (ObjectKind::JobSet, group.to_owned());
+        if self.objects.contains_key(&job_set) {
             let conditions = json!([{ "type": "Completed", "status": "True" }]);
-            self.patch(
-                ObjectKind::JobSet,
-                group,
-                &json!({ "status": { "conditions": conditions } }),
-            );
+            let patch = json!({ "status": { "conditions": conditions } });
+            self.patch(ObjectKind::JobSet, group, &patch);
             self.remove(ObjectKind::JobSet, group);
         }
     }
@@ -228,38 +231,33 @@ impl FakeKubernetes {
     pub(crate) fn run_controllers(&mut self, now_ms: u64, step_ms: u64) {
         for index in 0..self.gangs.len() {
             let group = format!("gang-{index}");
-            let members = self.list(ObjectKind::Pod).filter(|(_, pod)| {
-                pod["metadata"]["labels"][GROUP_LABEL] == group
-                    && pod["metadata"]["deletionTimestamp"].is_null()
-                    && pod["status"]["phase"] != "Failed"
-            });
-            let pods = Vec::from_iter(
-                members.map(|(name, pod)| (name.clone(), pod["status"]["phase"] == "Running")),
-            );
+            let pods = self.live_pods(&group);
             let gang = &mut self.gangs[index];
             if gang.is_done || now_ms < gang.created_ms {
                 continue;
             }
-            let running = pods.iter().filter(|(_, is_running)| *is_running).count();
+            let running = pods.iter().filter(|pod| pod.is_running).count();
+            // Ranks wait at the rendezvous while only part of the gang runs.
             gang.waited_ms = if running % gang.size == 0 {
                 0
             } else {
                 gang.waited_ms + step_ms
             };
             if gang.waited_ms > RENDEZVOUS_TIMEOUT_MS {
-                pods.iter()
-                    .for_each(|(name, _)| self.delete(ObjectKind::Pod, name));
+                for pod in &pods {
+                    self.delete(ObjectKind::Pod, &pod.name);
+                }
             } else if pods.len() < gang.size {
                 self.add_pod(index, &group, &pods);
             } else if running == gang.size {
                 gang.work_left_ms = gang.work_left_ms.saturating_sub(step_ms);
                 gang.is_done = gang.work_left_ms == 0;
-                if !gang.is_done {
-                    continue;
+                if gang.is_done {
+                    self.complete(&group, &pods);
                 }
-                self.complete(&group, &pods);
             }
         }
+
         let orphans = self.list(ObjectKind::Claim).filter(|(_, claim)| {
             let owner = str_or_empty(&claim["metadata"]["ownerReferences"][0]["uid"]);
             !self.objects.contains_key(&(ObjectKind::Pod, owner.into()))

@@ -2,8 +2,8 @@
 //! clients in virtual time.
 //!
 //! The chaos simulation drives the real `berth-replica` and `berth-agent-core` with simulated I/O, injects faults and
-//! checks invariants. The same seed gives the same run, event for event. `workload_sim` is a separate simulator that replays
-//! job traces to evaluate policies.
+//! checks invariants. The same seed gives the same run, event for event. `workload_sim` is a separate simulator that
+//! replays job traces to evaluate policies.
 //!
 //! This crate must not depend on particular policies (the caller supplies one), real clocks, threads, files or
 //! terminals.

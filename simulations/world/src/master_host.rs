@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::policy::Policy;
+use berth_planner::{BackgroundPlanner, Planner};
 use berth_replica::{Bootstrap, Replica, ReplicaConfig};
 use berth_types::{MasterId, MasterInfo};
 
@@ -52,8 +53,8 @@ pub(crate) struct MasterHost {
     /// The clock error when the process started. The process keeps time monotonically from then on.
     pub(crate) boot_clock_error_ms: i64,
     pub(crate) policy: Box<dyn Policy>,
-    pub(crate) planner: berth_planner::Planner,
-    pub(crate) background_planner: berth_planner::BackgroundPlanner,
+    pub(crate) planner: Planner,
+    pub(crate) background_planner: BackgroundPlanner,
     /// How a new cluster begins; `None` for a master that joins.
     pub(crate) bootstrap: Option<Bootstrap>,
     /// The addresses of the other masters, as far as this one knows them.

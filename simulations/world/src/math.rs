@@ -1,9 +1,12 @@
 //! Maths functions and random distributions that are bit-identical on every machine. They use only basic arithmetic and
 //! square roots, which IEEE 754 defines exactly.
 
+use std::f64::consts::{LN_2, PI};
+
 use crate::rng::SimRng;
 
-const LN_2: f64 = std::f64::consts::LN_2;
+/// Terms of the power series in `exp` and `ln`.
+const SERIES_TERMS: u32 = 20;
 
 pub(crate) fn sqrt(x: f64) -> f64 {
     x.sqrt()
@@ -12,11 +15,12 @@ pub(crate) fn sqrt(x: f64) -> f64 {
 /// e to the power of `x`. `x` is clamped to ±700, which is enough for durations.
 pub(crate) fn exp(x: f64) -> f64 {
     let x = x.clamp(-700.0, 700.0);
+    // e^x = 2^exponent * e^remainder, where the remainder is small enough for a Taylor series.
     let exponent = (x / LN_2).round();
     let remainder = x - exponent * LN_2;
     let mut sum = 1.0;
     let mut term = 1.0;
-    for n in 1..=20 {
+    for n in 1..=SERIES_TERMS {
         term *= remainder / f64::from(n);
         sum += term;
     }
@@ -44,7 +48,7 @@ pub(crate) fn ln(x: f64) -> f64 {
     let square = ratio * ratio;
     let mut sum = 0.0;
     let mut power = ratio;
-    for n in 0..20 {
+    for n in 0..SERIES_TERMS {
         sum += power / f64::from(2 * n + 1);
         power *= square;
     }
@@ -65,7 +69,7 @@ pub(crate) fn normal_cdf(x: f64) -> f64 {
         .iter()
         .rev()
         .fold(0.0, |sum, factor| (sum + factor) * t);
-    let density = exp(-0.5 * x * x) / sqrt(2.0 * std::f64::consts::PI);
+    let density = exp(-0.5 * x * x) / sqrt(2.0 * PI);
     let upper_tail = density * polynomial;
     if x < 0.0 {
         upper_tail
@@ -76,6 +80,7 @@ pub(crate) fn normal_cdf(x: f64) -> f64 {
 
 /// Draws uniformly from the open interval (0, 1).
 pub(crate) fn uniform(rng: &mut SimRng) -> f64 {
+    // Take the midpoint of one of 2^52 equal intervals.
     ((rng.bits() >> 12) as f64 + 0.5) / (1u64 << 52) as f64
 }
 
@@ -123,40 +128,37 @@ mod tests {
             assert!((exp(x) / f64::exp(x) - 1.0).abs() < 1e-13, "exp {x}");
         }
         for x in [1e-9, 0.2, 0.75, 1.0, 1.5, 7.0, 1e12] {
-            assert!(
-                (ln(x) - f64::ln(x)).abs() < 1e-13 * f64::ln(x).abs().max(1.0),
-                "ln {x}"
-            );
+            let tolerance = 1e-13 * f64::ln(x).abs().max(1.0);
+            assert!((ln(x) - f64::ln(x)).abs() < tolerance, "ln {x}");
         }
         for (x, expected) in [(0.0, 0.5), (1.96, 0.975_002_1), (-1.0, 0.158_655_25)] {
             assert!((normal_cdf(x) - expected).abs() < 1e-6, "{x}");
         }
     }
 
+    /// Returns the sample mean, and the mean squared distance from `centre`.
+    fn moments(centre: f64, draw: impl FnMut() -> f64) -> (f64, f64) {
+        let samples: Vec<f64> = std::iter::repeat_with(draw).take(50_000).collect();
+        let count = samples.len() as f64;
+        let squares: f64 = samples.iter().map(|x| (x - centre) * (x - centre)).sum();
+        (samples.iter().sum::<f64>() / count, squares / count)
+    }
+
     #[test]
     fn distributions_have_expected_mean_and_variance() {
         let mut rng = SimRng::new(11, 3);
-        let samples: Vec<f64> = (0..50_000).map(|_| normal(&mut rng)).collect();
-        let mean = samples.iter().sum::<f64>() / samples.len() as f64;
-        let square = samples.iter().map(|x| x * x).sum::<f64>() / samples.len() as f64;
-        assert!(
-            mean.abs() < 0.02 && (square - 1.0).abs() < 0.03,
-            "{mean} {square}"
-        );
-        let mean = (0..50_000).map(|_| exponential(&mut rng)).sum::<f64>() / 50_000.0;
+        let (mean, variance) = moments(0.0, || normal(&mut rng));
+        assert!(mean.abs() < 0.02, "{mean}");
+        assert!((variance - 1.0).abs() < 0.03, "{variance}");
+
+        let (mean, _) = moments(1.0, || exponential(&mut rng));
         assert!((mean - 1.0).abs() < 0.02, "{mean}");
+
         for expected in [0.2, 4.0, 100.0] {
-            let samples: Vec<f64> = (0..50_000)
-                .map(|_| poisson(&mut rng, expected) as f64)
-                .collect();
-            let mean = samples.iter().sum::<f64>() / 50_000.0;
-            let square = samples
-                .iter()
-                .map(|x| (x - expected) * (x - expected))
-                .sum::<f64>()
-                / 50_000.0;
-            let near = |actual: f64| (actual / expected - 1.0).abs() < 0.05;
-            assert!(near(mean) && near(square), "{expected}: {mean} {square}");
+            let (mean, variance) = moments(expected, || poisson(&mut rng, expected) as f64);
+            let is_near = |actual: f64| (actual / expected - 1.0).abs() < 0.05;
+            assert!(is_near(mean), "{expected}: {mean}");
+            assert!(is_near(variance), "{expected}: {variance}");
         }
     }
 }

@@ -113,11 +113,12 @@ impl SimNetwork {
             self.counts.late += 1;
             first += rng.between(1, self.rates.late_ms.max(1));
         }
-        let second = rng.chance(self.rates.duplicate_per_mille).then(|| {
-            self.counts.duplicated += 1;
-            first + rng.between(0, self.rates.late_ms.max(1))
-        });
-        [Some(first), second]
+        if !rng.chance(self.rates.duplicate_per_mille) {
+            return [Some(first), None];
+        }
+        self.counts.duplicated += 1;
+        let second = first + rng.between(0, self.rates.late_ms.max(1));
+        [Some(first), Some(second)]
     }
 }
 

@@ -7,6 +7,9 @@ use crate::disk::DiskSpeed;
 use crate::network::NetworkRates;
 use crate::rng::SimRng;
 
+/// Probability that a seed enables a fault, for most kinds.
+const FAULT_PER_MILLE: u32 = 350;
+
 /// A kind of injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FaultKind {
@@ -205,7 +208,7 @@ pub struct SeedOptions {
 impl SeedOptions {
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, 1);
-        let masters = rng.pick(&[1, 3, 3, 3, 5]).unwrap_or(3);
+        let masters = one_of(&mut rng, &[1, 3, 3, 3, 5]);
         let fault_free = rng.chance(100);
         let mut options = Self {
             seed,
@@ -215,9 +218,9 @@ impl SeedOptions {
             jobs: draw_count(&mut rng, 5, 40),
             gang: large_gang_size(seed),
             safety_ms: rng.between(30_000, 90_000),
-            tick_ms: rng.pick(&[20, 50, 50, 50]).unwrap_or(50),
-            snapshot_entries: rng.pick(&[20, 60, 200, 5_000]).unwrap_or(200),
-            keep_entries: rng.pick(&[0, 5, 50, 500]).unwrap_or(50),
+            tick_ms: one_of(&mut rng, &[20, 50, 50, 50]),
+            snapshot_entries: one_of(&mut rng, &[20, 60, 200, 5_000]),
+            keep_entries: one_of(&mut rng, &[0, 5, 50, 500]),
             encode_peers: rng.chance(300),
             network: draw_network(&mut rng, fault_free),
             disk: draw_disk(&mut rng, fault_free),
@@ -229,14 +232,17 @@ impl SeedOptions {
             } else {
                 draw_faults(&mut rng, masters)
             },
-            skew_ms: rng.pick(&[0, 0, 200, 3_000]).unwrap_or(0),
-            spawn_fault_per_mille: rng.pick(&[0, 0, 10, 50]).unwrap_or(0),
+            skew_ms: one_of(&mut rng, &[0, 0, 200, 3_000]),
+            spawn_fault_per_mille: one_of(&mut rng, &[0, 0, 10, 50]),
         };
+        if fault_free {
+            return options;
+        }
+
         // Drawn last, so that these faults do not shift a seed's other draws.
-        if !fault_free && rng.chance(350) {
-            options
-                .faults
-                .push((FaultKind::WrongClock, draw_interval_ms(&mut rng)));
+        if rng.chance(FAULT_PER_MILLE) {
+            let interval_ms = draw_interval_ms(&mut rng);
+            options.faults.push((FaultKind::WrongClock, interval_ms));
         }
         for (kind, per_mille, interval_ms) in [
             (FaultKind::MastersResized, 150, 15_000),
@@ -244,7 +250,7 @@ impl SeedOptions {
             (FaultKind::OperationInterrupted, 500, 3_000),
             (FaultKind::BackupRestored, 300, 8_000),
         ] {
-            if !fault_free && rng.chance(per_mille) {
+            if rng.chance(per_mille) {
                 options.faults.push((kind, interval_ms));
             }
         }
@@ -258,6 +264,10 @@ fn large_gang_size(seed: u64) -> u32 {
         199 => 1_024,
         _ => 0,
     }
+}
+
+fn one_of<T: Copy>(rng: &mut SimRng, choices: &[T]) -> T {
+    choices[rng.index(choices.len())]
 }
 
 fn draw_count(rng: &mut SimRng, low: u64, high: u64) -> usize {
@@ -274,40 +284,39 @@ fn draw_network(rng: &mut SimRng, fault_free: bool) -> NetworkRates {
     };
     NetworkRates {
         delay_min_ms: rng.between(0, 2),
-        delay_max_ms: rng.pick(&[2, 5, 20, 60]).unwrap_or(5),
+        delay_max_ms: one_of(rng, &[2, 5, 20, 60]),
         loss_per_mille: rate(rng, 100),
         duplicate_per_mille: rate(rng, 50),
         late_per_mille: rate(rng, 100),
-        late_ms: rng.pick(&[10, 100, 1_000]).unwrap_or(100),
+        late_ms: one_of(rng, &[10, 100, 1_000]),
     }
 }
 
 fn draw_disk(rng: &mut SimRng, fault_free: bool) -> DiskSpeed {
     DiskSpeed {
         flush_min_ms: 0,
-        flush_max_ms: rng.pick(&[1, 3, 10, 30]).unwrap_or(3),
+        flush_max_ms: one_of(rng, &[1, 3, 10, 30]),
         slow_per_mille: if fault_free || rng.chance(500) {
             0
         } else {
             u32::try_from(rng.between(1, 50)).expect("thousandths fit")
         },
-        slow_ms: rng.pick(&[100, 500, 2_000]).unwrap_or(500),
+        slow_ms: one_of(rng, &[100, 500, 2_000]),
     }
 }
 
 fn draw_policy(rng: &mut SimRng, fault_free: bool) -> PolicyRates {
+    let rate = |rng: &mut SimRng| -> u32 {
+        if fault_free {
+            0
+        } else {
+            one_of(rng, &[0, 0, 50, 200])
+        }
+    };
     PolicyRates {
-        latency_max_ms: rng.pick(&[0, 5, 50, 500]).unwrap_or(5),
-        late_per_mille: if fault_free {
-            0
-        } else {
-            rng.pick(&[0, 0, 50, 200]).unwrap_or(0)
-        },
-        garbage_per_mille: if fault_free {
-            0
-        } else {
-            rng.pick(&[0, 0, 50, 200]).unwrap_or(0)
-        },
+        latency_max_ms: one_of(rng, &[0, 5, 50, 500]),
+        late_per_mille: rate(rng),
+        garbage_per_mille: rate(rng),
     }
 }
 
@@ -319,10 +328,12 @@ fn draw_faults(rng: &mut SimRng, masters: usize) -> Vec<(FaultKind, u64)> {
     ];
     let mut chosen = Vec::new();
     for kind in FaultKind::ALL {
-        if kind >= FaultKind::WrongClock || masters == 1 && multi_master_only.contains(&kind) {
+        let is_drawn_later = kind >= FaultKind::WrongClock;
+        let needs_more_masters = masters == 1 && multi_master_only.contains(&kind);
+        if is_drawn_later || needs_more_masters {
             continue;
         }
-        if rng.chance(350) {
+        if rng.chance(FAULT_PER_MILLE) {
             chosen.push((kind, draw_interval_ms(rng)));
         }
     }
@@ -330,8 +341,7 @@ fn draw_faults(rng: &mut SimRng, masters: usize) -> Vec<(FaultKind, u64)> {
 }
 
 fn draw_interval_ms(rng: &mut SimRng) -> u64 {
-    let intervals = [3_000, 8_000, 15_000, 30_000];
-    rng.pick(&intervals).unwrap_or(15_000)
+    one_of(rng, &[3_000, 8_000, 15_000, 30_000])
 }
 
 #[cfg(test)]
@@ -356,6 +366,6 @@ mod tests {
             );
         }
         let again = SeedOptions::from_seed(7);
-        assert_eq!(format!("{:?}", again), format!("{:?}", drawn[7]));
+        assert_eq!(format!("{again:?}"), format!("{:?}", drawn[7]));
     }
 }

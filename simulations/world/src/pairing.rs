@@ -1,8 +1,9 @@
 //! Exercises GPU sharing in the chaos simulation. Its GPUs have no telemetry, so no real policy would pair jobs.
 
+use berth_planner::LearnedState;
 use berth_planner::policy::{
-    ClusterSnapshot, LearnedStateEntry, Policy, PolicyAction, Proposal, ProposedBundle,
-    StartEstimates,
+    ClusterSnapshot, LearnedStateEntry, Policy, PolicyAction, PolicyScope, Proposal,
+    ProposedBundle, StartEstimates,
 };
 use rand_chacha::ChaCha8Rng;
 
@@ -19,21 +20,26 @@ impl Policy for PairingPolicy<'_> {
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let mut proposal = self.0.propose(view, rng);
         let state = &view.state;
-        let waiting = state.pending.iter().filter_map(|key| state.job(key.job));
-        let shares = waiting.filter_map(|guest| {
-            let host = state
-                .active_jobs()
-                .find(|host| state.may_share_gpus(guest, host))?;
-            Some(PolicyAction::Share {
-                job: guest.id,
-                beside: host.id,
-            })
-        });
-        let paired = state.active_jobs().filter(|job| {
-            view.round.is_multiple_of(UNPAIR_EVERY_ROUNDS) && state.sharing_partner(job).is_some()
-        });
-        let actions = shares.chain(paired.map(|job| PolicyAction::Unshare(job.id)));
-        let bundles = actions.map(|action| ProposedBundle {
+        let mut actions = Vec::new();
+        for guest in state.pending.iter().filter_map(|key| state.job(key.job)) {
+            let mut hosts = state.active_jobs();
+            if let Some(host) = hosts.find(|host| state.may_share_gpus(guest, host)) {
+                actions.push(PolicyAction::Share {
+                    job: guest.id,
+                    beside: host.id,
+                });
+            }
+        }
+        if view.round.is_multiple_of(UNPAIR_EVERY_ROUNDS) {
+            for job in state.active_jobs() {
+                if state.sharing_partner(job).is_some() {
+                    actions.push(PolicyAction::Unshare(job.id));
+                }
+            }
+        }
+
+        // These bundles go before the wrapped policy's.
+        let bundles = actions.into_iter().map(|action| ProposedBundle {
             actions: vec![action],
             score: 0.0,
             reason: "a pair".into(),
@@ -42,11 +48,11 @@ impl Policy for PairingPolicy<'_> {
         proposal
     }
 
-    fn set_scope(&mut self, scope: berth_planner::policy::PolicyScope) {
+    fn set_scope(&mut self, scope: PolicyScope) {
         self.0.set_scope(scope);
     }
 
-    fn restore_state(&mut self, learned: &berth_planner::LearnedState) {
+    fn restore_state(&mut self, learned: &LearnedState) {
         self.0.restore_state(learned);
     }
 

@@ -26,10 +26,11 @@ impl SimRng {
 
     /// A number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
-        debug_assert!(low <= high, "an empty range has no number");
+        debug_assert!(low <= high, "the range is empty");
         let span = u128::from(high.saturating_sub(low)) + 1;
+        // Read the bits as a fraction in [0, 1), and scale it to the span.
         let scaled = (u128::from(self.bits()) * span) >> 64;
-        low + u64::try_from(scaled).expect("less than the span")
+        low + u64::try_from(scaled).expect("the offset is less than the span")
     }
 
     pub(crate) fn in_range(&mut self, range: RangeInclusive<u64>) -> u64 {
@@ -39,7 +40,7 @@ impl SimRng {
     /// A random index below `len`, or 0 if `len` is 0.
     pub(crate) fn index(&mut self, len: usize) -> usize {
         let last = (len as u64).saturating_sub(1);
-        usize::try_from(self.between(0, last)).expect("below a usize")
+        usize::try_from(self.between(0, last)).expect("the index is at most `len`")
     }
 
     /// True in `per_mille` of 1000 cases.

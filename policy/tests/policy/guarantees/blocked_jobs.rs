@@ -8,10 +8,13 @@ const PREEMPTING: [&str; 2] = ["learned", "fifo:preempt=yes,patience=0"];
 
 fn owned_by(user: &str, priority: i32, time_limit_ms: u64) -> impl FnOnce(&mut JobSpec) {
     move |spec| {
-        (spec.user, spec.priority, spec.time_limit_ms) = (user.into(), priority, time_limit_ms)
+        spec.user = user.into();
+        spec.priority = priority;
+        spec.time_limit_ms = time_limit_ms;
     }
 }
 
+/// Reserves `node` for the user `eve`, for ten hours.
 fn reserve(harness: &mut PolicyHarness, node: &str, starts_in_ms: u64) {
     let from_ms = harness.cluster.now_ms + starts_in_ms;
     let reservation = NodeReservation {
@@ -24,12 +27,7 @@ fn reserve(harness: &mut PolicyHarness, node: &str, starts_in_ms: u64) {
         maintenance: false,
         repeat_ms: 0,
     };
-    assert_eq!(
-        harness
-            .cluster
-            .commit(Command::SetWindow(reservation.into())),
-        CommandResult::Done
-    );
+    harness.commit(Command::SetWindow(reservation.into()));
 }
 
 #[test]

@@ -1,21 +1,21 @@
 //! Tests that automatic resizes and warm starts change no job's outcome and lose no work.
 
-use berth_state::Command;
 use berth_state::apply::CommandResult;
-use berth_types::{CheckpointWatch, JobId, JobSpec, TaskExit, TaskInventory};
+use berth_state::{Command, Node, outcome_class};
+use berth_types::{
+    CheckpointWatch, FinalOutcome, JobId, JobSpec, NodeSpec, TaskExit, TaskInventory,
+};
 
-use super::{HOUR, MINUTE, PolicyHarness, policies};
+use super::{HOUR, MINUTE, PolicyHarness, SETTLE_MS, policies};
 
 fn enable_borrowing(spec: &mut JobSpec) {
     spec.groups[0].max_workers = 4;
     spec.borrow = Some(true);
-    spec.checkpoint.watch = Some(
-        CheckpointWatch {
-            pattern: "model.pt".to_owned(),
-            complete: String::new(),
-        }
-        .into(),
-    );
+    let watch = CheckpointWatch {
+        pattern: "model.pt".to_owned(),
+        complete: String::new(),
+    };
+    spec.checkpoint.watch = Some(watch.into());
 }
 
 /// Sets up a checkpointed job with one worker, beside three GPUs that have just become idle.
@@ -27,7 +27,7 @@ fn job_beside_idle_gpus(
     let other = harness.start(3, |_| {});
     let job = harness.start(1, configure);
     harness.cluster.report_checkpoint(job);
-    harness.cluster.now_ms += 7 * MINUTE;
+    harness.cluster.now_ms += SETTLE_MS;
     harness.cluster.report_exit(other, 0);
     (harness, job)
 }
@@ -35,12 +35,11 @@ fn job_beside_idle_gpus(
 fn miss_checkpoint_request(harness: &mut PolicyHarness, job: JobId) {
     harness.round();
     let epoch = harness.cluster.state.jobs[&job].epoch;
-    assert_eq!(
-        harness
-            .cluster
-            .commit(Command::WithdrawEviction { job, epoch }),
-        CommandResult::Done
-    );
+    harness.commit(Command::WithdrawEviction { job, epoch });
+}
+
+fn failed_jobs(harness: &PolicyHarness) -> u64 {
+    harness.cluster.state.finished_by_class[outcome_class(FinalOutcome::Failed { code: 1 })]
 }
 
 #[test]
@@ -66,6 +65,7 @@ fn self_checkpointing_job_resizes_right_after_a_checkpoint() {
         harness.cluster.report_checkpoint(job);
         harness.advance(100);
         assert_eq!(harness.worker_count(job), 4);
+
         let waiting = harness.submit(2, |_| {});
         harness.advance(HOUR);
         assert_eq!(harness.worker_count(job), 4);
@@ -113,6 +113,7 @@ fn job_that_finishes_during_a_checkpoint_request_completes() {
     let (mut harness, job) = job_beside_idle_gpus("learned", enable_borrowing);
     assert_eq!(harness.round().stats.evictions, 1);
     harness.cluster.report_exit(job, 0);
+    // Completed, failed, cancelled, timed out.
     assert_eq!(harness.cluster.state.finished_by_class, [2, 0, 0, 0]);
 }
 
@@ -142,10 +143,7 @@ fn failure_after_borrowing_is_not_charged_and_restores_the_size() {
         assert_eq!(harness.worker_count(job), 1);
     }
     harness.cluster.report_exit(job, 1);
-    assert_eq!(
-        harness.cluster.state.finished_by_class[1], 1,
-        "the next failure is its own"
-    );
+    assert_eq!(failed_jobs(&harness), 1, "the second failure is charged");
 }
 
 #[test]
@@ -160,16 +158,10 @@ fn job_runs_only_at_its_listed_sizes() {
         harness.start(1, |_| {});
         harness.advance(HOUR);
         assert_eq!(harness.worker_count(job), 2);
-        let scale_to_three = Command::ScaleJob {
-            job,
-            group: 0,
-            min_workers: 3,
-            max_workers: 3,
-            user: String::new(),
+        let CommandResult::Rejected(reason) = harness.scale(job, 3) else {
+            panic!("an unlisted size was accepted");
         };
-        assert!(
-            matches!(harness.cluster.commit(scale_to_three), CommandResult::Rejected(reason) if reason.to_string().contains("does not list 3 workers"))
-        );
+        assert!(reason.to_string().contains("does not list 3 workers"));
     }
 }
 
@@ -193,9 +185,8 @@ fn checkpoint_already_in_progress_does_not_satisfy_a_request() {
         record,
         trains_on: true,
     });
-    assert!(
-        harness.is_undisturbed(job) && harness.cluster.state.jobs[&job].is_checkpoint_requested()
-    );
+    assert!(harness.is_undisturbed(job));
+    assert!(harness.cluster.state.jobs[&job].is_checkpoint_requested());
     harness.cluster.report_checkpoint(job);
     assert!(harness.cluster.state.jobs[&job].was_stopped_at_checkpoint());
 }
@@ -205,20 +196,20 @@ fn standbys_are_opt_in_on_real_gpus_and_disabled_by_one_uncharged_failure() {
     let mut harness = PolicyHarness::new("fifo", &[4]);
     let [plain, job] = [None, Some(true)].map(|standby| {
         harness.start(2, |spec| {
-            (spec.restart.standby, spec.restart.max_restarts) = (standby, 0)
+            spec.restart.standby = standby;
+            spec.restart.max_restarts = 0;
         })
     });
-    let mut node = berth_state::Node::clone(harness.cluster.state.nodes.values().next().unwrap());
+    let state = &harness.cluster.state;
+    let mut node = Node::clone(state.nodes.values().next().unwrap());
     for simulated_gpus in [false, true] {
-        let mut spec = berth_types::NodeSpec::clone(&node.spec);
+        let mut spec = NodeSpec::clone(&node.spec);
         spec.simulated_gpus = simulated_gpus;
         node.spec = spec.into();
-        assert_eq!(
-            harness.cluster.state.jobs[&plain].may_start_warm(&node),
-            simulated_gpus
-        );
-        assert!(harness.cluster.state.jobs[&job].may_start_warm(&node));
+        assert_eq!(state.jobs[&plain].may_start_warm(&node), simulated_gpus);
+        assert!(state.jobs[&job].may_start_warm(&node));
     }
+
     let failed = |_| {
         TaskInventory::Ended(TaskExit {
             code: 1,
@@ -232,5 +223,5 @@ fn standbys_are_opt_in_on_real_gpus_and_disabled_by_one_uncharged_failure() {
     harness.advance(MINUTE);
     assert!(harness.is_running(job) && !harness.cluster.state.jobs[&job].may_start_warm(&node));
     harness.cluster.report_tasks(job, failed);
-    assert_eq!(harness.cluster.state.finished_by_class[1], 1);
+    assert_eq!(failed_jobs(&harness), 1);
 }

@@ -14,8 +14,9 @@ fn start_minutes(
     jobs: &[Submission],
     adjust: impl Fn(&mut JobSpec),
 ) -> Vec<u64> {
+    const NOT_STARTED: u64 = u64::MAX;
     let mut ids = vec![JobId(0); jobs.len()];
-    let mut starts = vec![u64::MAX; jobs.len()];
+    let mut starts = vec![NOT_STARTED; jobs.len()];
     for minute in 0..3_000 {
         for (at, &(submitted, user, gpus, limit, runtime)) in jobs.iter().enumerate() {
             if submitted == minute {
@@ -34,7 +35,7 @@ fn start_minutes(
                 *start = minute.min(*start);
             }
         }
-        if !starts.contains(&u64::MAX) {
+        if !starts.contains(&NOT_STARTED) {
             break;
         }
         harness.cluster.now_ms += MINUTE;
@@ -62,10 +63,8 @@ fn mixed_sizes_take_at_most_one_wave_more_than_a_perfect_packing() {
 fn freed_nodes_gather_for_a_gang_and_a_short_job_uses_them_meanwhile() {
     let mut jobs = vec![(50, "b", 32, 121, 120), (65, "c", 8, 11, 10)];
     jobs.extend((0..20).map(|number| (15 * number, "a", 8, 61, 60)));
-    assert_eq!(
-        start_minutes(cluster(&[8; 4]), &jobs, |_| {})[..2],
-        [105, 65]
-    );
+    let starts = start_minutes(cluster(&[8; 4]), &jobs, |_| {});
+    assert_eq!(starts[..2], [105, 65]);
 }
 
 /// Volcano 3095.
@@ -74,7 +73,7 @@ fn small_jobs_do_not_overtake_a_large_one_with_a_higher_priority() {
     let mut jobs = vec![(0, "a", 4, 0, 10), (1, "b", 5, 0, 10)];
     jobs.extend((2..20).map(|minute| (minute, "c", 1, 0, 20)));
     let starts = start_minutes(cluster(&[6]), &jobs, |spec| {
-        spec.priority = (spec.user != "c").into()
+        spec.priority = if spec.user == "c" { 0 } else { 1 };
     });
     assert_eq!(starts[1], 10);
 }
@@ -92,10 +91,8 @@ fn backfill_reservation_does_not_slip_for_a_heavier_user_in_another_queue() {
     for queue in ["light", "heavy"] {
         harness.set_queue(queue, |_| {});
     }
-    assert_eq!(
-        start_minutes(harness, &jobs, |spec| spec.queue.clone_from(&spec.user))[0],
-        120
-    );
+    let starts = start_minutes(harness, &jobs, |spec| spec.queue.clone_from(&spec.user));
+    assert_eq!(starts[0], 120);
 }
 
 /// cbio-cluster 204.
@@ -113,18 +110,13 @@ fn array_that_has_filled_the_cluster_for_days_leaves_freed_gpus_to_another_user(
     harness.advance(28 * HOUR);
     let others = [(); 10].map(|()| {
         harness.submit(1, |spec| {
-            (spec.user, spec.time_limit_ms) = ("b".into(), 4 * HOUR)
+            spec.user = "b".into();
+            spec.time_limit_ms = 4 * HOUR;
         })
     });
     harness.advance(20 * HOUR);
-    for element in harness
-        .cluster
-        .state
-        .active
-        .clone()
-        .into_iter()
-        .take(others.len())
-    {
+    let elements = harness.cluster.state.active.clone();
+    for element in elements.into_iter().take(others.len()) {
         harness.cluster.report_exit(element, 0);
         harness.advance(MINUTE);
     }
@@ -152,10 +144,10 @@ fn estimated_wait_minutes<const N: usize>(
     harness: &mut PolicyHarness,
     jobs: [JobId; N],
 ) -> [u64; N] {
-    let estimates = harness.round().start_estimates.expect("they are due");
+    let estimates = harness.round().start_estimates.expect("estimates are due");
     jobs.map(|job| {
-        (estimates[&job].expected.expect("it has an estimate").at_ms - harness.cluster.now_ms)
-            / MINUTE
+        let start = estimates[&job].expected.expect("the job has an estimate");
+        (start.at_ms - harness.cluster.now_ms) / MINUTE
     })
 }
 
@@ -165,7 +157,8 @@ fn start_estimates_of_cluster_wide_gangs_follow_one_another() {
     let mut harness = cluster(&[1; 54]);
     let [_, waiting @ ..] = ["a", "b", "c", "d"].map(|user| {
         harness.submit(54, |spec| {
-            (spec.user, spec.time_limit_ms) = (user.into(), 126 * MINUTE)
+            spec.user = user.into();
+            spec.time_limit_ms = 126 * MINUTE;
         })
     });
     harness.round();
@@ -201,10 +194,8 @@ fn short_job_backfills_while_a_gang_waits_for_a_job_of_unknown_length() {
         (200, "c", 1, 11, 10),
         (201, "d", 1, 0, 1_200),
     ];
-    assert_eq!(
-        start_minutes(cluster(&[1; 4]), &jobs, |_| {}),
-        [0, 600, 200, 660]
-    );
+    let starts = start_minutes(cluster(&[1; 4]), &jobs, |_| {});
+    assert_eq!(starts, [0, 600, 200, 660]);
 }
 
 /// KubeRay 2099.

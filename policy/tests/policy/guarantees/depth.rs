@@ -18,15 +18,15 @@ fn long_queue(policy: &str) -> PolicyHarness {
 }
 
 #[test]
-fn job_beyond_the_queue_depth_backfills_in_the_full_pass_that_a_quick_one_asks_for() {
+fn job_beyond_the_queue_depth_backfills_in_the_next_full_pass() {
+    const QUEUE_DEPTH: usize = 100;
+    const PASS_DELAY_MS: u64 = 400;
     let mut harness = long_queue("fifo");
     let short = harness.submit(1, user_job("late", MINUTE));
     let quick = harness.round();
-    assert_eq!(
-        (quick.stats.examined, quick.wake_ms),
-        (100, Some(harness.cluster.now_ms + 400))
-    );
-    harness.advance(400);
+    assert_eq!(quick.stats.examined, QUEUE_DEPTH);
+    assert_eq!(quick.wake_ms, Some(harness.cluster.now_ms + PASS_DELAY_MS));
+    harness.advance(PASS_DELAY_MS);
     assert!(harness.is_running(short));
 }
 

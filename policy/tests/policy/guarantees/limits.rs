@@ -1,6 +1,5 @@
 //! Tests that a higher-priority job reserves all that it needs of nodes and limits, and no more.
 
-use berth_state::Command;
 use berth_types::{JobSpec, QueueChange};
 
 use super::order::without_preemption;
@@ -9,7 +8,10 @@ use super::{HOUR, MINUTE};
 const POLICIES: [&str; 2] = ["learned", "fifo"];
 
 fn on_node(node: &str, priority: i32) -> impl Fn(&mut JobSpec) {
-    move |spec| (spec.groups[0].nodes, spec.priority) = (vec![node.to_owned()], priority)
+    move |spec| {
+        spec.groups[0].nodes = vec![node.to_owned()];
+        spec.priority = priority;
+    }
 }
 
 #[test]
@@ -72,15 +74,10 @@ fn sweep_reserves_no_more_than_can_run_at_once() {
 fn scale_up_takes_no_reserved_capacity() {
     for policy in POLICIES {
         let mut harness = without_preemption(policy, &[4]);
-        let [first, job] = [2, 1].map(|workers| harness.start(workers, |_| {}));
+        let first = harness.start(2, |_| {});
+        let job = harness.start(1, |_| {});
         let urgent = harness.submit(3, |spec| spec.priority = 9);
-        harness.cluster.commit(Command::ScaleJob {
-            job,
-            group: 0,
-            min_workers: 2,
-            max_workers: 2,
-            user: String::new(),
-        });
+        harness.scale(job, 2);
         harness.advance(MINUTE);
         harness.cluster.report_exit(first, 0);
         harness.advance(MINUTE);
@@ -133,7 +130,8 @@ fn fair_share_between_queues_counts_the_first_minutes_of_usage() {
             harness.set_queue(name, |queue| queue.weight = Some(1));
         }
         let first = harness.start(1, |spec| spec.queue = "a".into());
-        let [_, next] = ["a", "b"].map(|name| harness.submit(1, |spec| spec.queue = name.into()));
+        harness.submit(1, |spec| spec.queue = "a".into());
+        let next = harness.submit(1, |spec| spec.queue = "b".into());
         harness.cluster.now_ms += MINUTE;
         harness.cluster.report_exit(first, 0);
         harness.advance(0);

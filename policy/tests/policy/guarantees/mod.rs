@@ -13,14 +13,16 @@ mod teams;
 
 use berth_planner::policy::Policy;
 use berth_planner::{ClusterSnapshot, Plan, Planner};
-use berth_state::Command;
 use berth_state::apply::CommandResult;
-use berth_types::{JobId, JobSpec, JobState, QueueChange};
+use berth_state::{Command, query};
+use berth_types::{JobId, JobSpec, JobState, QueueChange, QueueLimits, SiteConfig};
 
 use crate::lab::{self, TestCluster};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
+/// Long enough for every policy to reach its next decision.
+const SETTLE_MS: u64 = 7 * MINUTE;
 
 fn policies() -> impl Iterator<Item = &'static str> {
     let with_settings = [
@@ -57,30 +59,65 @@ impl PolicyHarness {
         }
     }
 
+    /// Commits a command that must be accepted.
+    #[track_caller]
+    fn commit(&mut self, command: Command) {
+        assert_eq!(self.cluster.commit(command), CommandResult::Done);
+    }
+
+    fn configure(&mut self, change: impl FnOnce(&mut SiteConfig)) {
+        let mut config = query::site_config(&self.cluster.state);
+        change(&mut config);
+        self.commit(Command::ApplyConfig(config.into(), None));
+    }
+
+    /// Changes the limits of the default queue.
+    fn set_limits(&mut self, change: impl FnOnce(&mut QueueLimits)) {
+        self.configure(|config| {
+            let queue = config.queues.get_mut("default");
+            change(&mut queue.expect("the default queue is configured").limits);
+        });
+    }
+
     fn set_queue(&mut self, name: &str, configure: impl FnOnce(&mut QueueChange)) {
         let mut change = QueueChange::default();
         configure(&mut change);
-        assert_eq!(
-            self.cluster.commit(Command::SetQueue {
-                name: name.to_owned(),
-                change
-            }),
-            CommandResult::Done
-        );
+        let name = name.to_owned();
+        self.commit(Command::SetQueue { name, change });
     }
 
     /// Submits a gang with one GPU per worker.
     fn submit(&mut self, workers: u32, configure: impl FnOnce(&mut JobSpec)) -> JobId {
         let mut spec = lab::job(workers, 1_000);
         configure(&mut spec);
-        self.cluster.submit(spec).expect("it is valid")
+        self.cluster.submit(spec).expect("the job is valid")
     }
 
+    /// Submits a gang, and asserts that it starts.
     fn start(&mut self, workers: u32, configure: impl FnOnce(&mut JobSpec)) -> JobId {
         let job = self.submit(workers, configure);
-        self.advance(7 * MINUTE);
+        self.advance(SETTLE_MS);
         assert!(self.is_running(job), "job {job} does not start");
         job
+    }
+
+    fn scale(&mut self, job: JobId, workers: u32) -> CommandResult {
+        self.cluster.commit(Command::ScaleJob {
+            job,
+            group: 0,
+            min_workers: workers,
+            max_workers: workers,
+            user: String::new(),
+        })
+    }
+
+    /// Completes the oldest running job, unless that is `spared`.
+    fn complete_oldest_unless(&mut self, spared: JobId) {
+        if let Some(&oldest) = self.cluster.state.active.get_min()
+            && oldest != spared
+        {
+            self.cluster.report_exit(oldest, 0);
+        }
     }
 
     fn round(&mut self) -> Plan {
@@ -114,8 +151,13 @@ impl PolicyHarness {
             .is_some_and(|job| job.state() == JobState::Running)
     }
 
+    /// True if the job is running and has never been stopped.
     fn is_undisturbed(&self, job: JobId) -> bool {
         self.is_running(job) && self.cluster.state.jobs[&job].past.is_empty()
+    }
+
+    fn count_undisturbed(&self, jobs: &[JobId]) -> usize {
+        jobs.iter().filter(|job| self.is_undisturbed(**job)).count()
     }
 
     fn worker_count(&self, job: JobId) -> usize {

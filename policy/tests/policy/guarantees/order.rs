@@ -2,7 +2,7 @@
 
 use berth_types::JobSpec;
 
-use super::{HOUR, MINUTE, PolicyHarness, policies};
+use super::{HOUR, MINUTE, PolicyHarness, SETTLE_MS, policies};
 
 /// A cluster whose minimum run time is too long for any job to be preempted.
 pub(super) fn without_preemption(policy: &str, nodes: &[u16]) -> PolicyHarness {
@@ -12,7 +12,10 @@ pub(super) fn without_preemption(policy: &str, nodes: &[u16]) -> PolicyHarness {
 }
 
 pub(super) fn user_job(user: &str, expected_ms: u64) -> impl Fn(&mut JobSpec) {
-    move |spec| (spec.user, spec.expected_ms) = (user.to_owned(), expected_ms)
+    move |spec| {
+        spec.user = user.into();
+        spec.expected_ms = expected_ms;
+    }
 }
 
 #[test]
@@ -22,12 +25,13 @@ fn backfill_never_delays_a_higher_priority_whatever_its_estimate() {
         let first = harness.start(2, |spec| spec.time_limit_ms = HOUR);
         let urgent = harness.submit(4, |spec| spec.priority = 9);
         let long = harness.submit(1, |spec| {
-            (spec.expected_ms, spec.time_limit_ms) = (MINUTE, 50 * HOUR)
+            spec.expected_ms = MINUTE;
+            spec.time_limit_ms = 50 * HOUR;
         });
-        harness.advance(7 * MINUTE);
+        harness.advance(SETTLE_MS);
         assert!(!harness.is_running(long));
         harness.cluster.report_exit(first, 0);
-        harness.advance(7 * MINUTE);
+        harness.advance(SETTLE_MS);
         assert!(harness.is_running(urgent));
     }
 }
@@ -50,15 +54,10 @@ fn backfill_protects_every_higher_priority_and_admits_harmless_jobs() {
             resources.millicpu = 4_000;
         });
         harness.advance(MINUTE);
-        assert_eq!(
-            [long, short, without_gpu].map(|job| harness.is_running(job)),
-            [false, true, true]
-        );
-        assert!(
-            harness.round().wait_reasons[&long]
-                .text
-                .contains("has a higher priority")
-        );
+        assert!(!harness.is_running(long));
+        assert!(harness.is_running(short) && harness.is_running(without_gpu));
+        let reasons = harness.round().wait_reasons;
+        assert!(reasons[&long].text.contains("has a higher priority"));
     }
 }
 
@@ -77,9 +76,9 @@ fn small_jobs_do_not_use_up_a_limit_that_a_higher_priority_waits_for() {
             let first = harness.start(2, |_| {});
             let urgent = harness.submit(4, |spec| spec.priority = 1);
             let small = harness.submit(1, |_| {});
-            harness.advance(7 * MINUTE);
+            harness.advance(SETTLE_MS);
             harness.cluster.report_exit(first, 0);
-            harness.advance(7 * MINUTE);
+            harness.advance(SETTLE_MS);
             assert!(harness.is_running(urgent) && !harness.is_running(small));
         }
     }
@@ -120,15 +119,7 @@ fn strict_backfill_bounds_the_delay_from_a_stream_of_small_jobs() {
                 harness.submit(1, user_job(user, MINUTE));
                 harness.submit(1, user_job(user, MINUTE));
                 harness.advance(30 * MINUTE);
-                if let Some(oldest) = harness
-                    .cluster
-                    .state
-                    .active
-                    .get_min()
-                    .filter(|job| **job != large)
-                {
-                    harness.cluster.report_exit(*oldest, 0);
-                }
+                harness.complete_oldest_unless(large);
             }
             assert!(
                 harness.is_running(large),
@@ -153,14 +144,9 @@ fn users_alternate_regardless_of_their_estimates() {
         }
         let mut users = Vec::new();
         for minutes in [10, 20, 20, 20, 20, 20] {
-            harness.advance(7 * MINUTE);
-            let job = harness
-                .cluster
-                .state
-                .active_jobs()
-                .next()
-                .expect("one runs")
-                .clone();
+            harness.advance(SETTLE_MS);
+            let running = harness.cluster.state.active_jobs().next();
+            let job = running.expect("a job is running").clone();
             harness.cluster.now_ms += minutes * MINUTE;
             harness.cluster.report_exit(job.id, 0);
             users.push(job.spec.user.clone());
@@ -199,14 +185,12 @@ fn jobs_start_in_the_displayed_order() {
         }
         harness.submit(1, |spec| spec.priority = -1);
         harness.cluster.now_ms += MINUTE;
-        let order = harness.round().order.expect("it is due");
+        let order = harness.round().order.expect("the queue order is due");
         let shown = Vec::from_iter(order.pending_jobs(&harness.cluster.state));
         assert!(shown.len() == 5 && !shown.is_sorted());
         for job in shown {
-            assert_eq!(
-                order.jobs_ahead(&harness.cluster.state, &harness.cluster.state.jobs[&job]),
-                0
-            );
+            let state = &harness.cluster.state;
+            assert_eq!(order.jobs_ahead(state, &state.jobs[&job]), 0);
             harness.cluster.now_ms += MINUTE;
             harness.cluster.report_exit(running, 0);
             harness.round();
@@ -228,9 +212,6 @@ fn round_without_starts_requests_no_immediate_rerun() {
     harness.cluster.now_ms += HOUR;
     let plan = harness.round();
     assert!(plan.bundles.is_empty() && !plan.stats.truncated);
-    assert!(
-        plan.wake_ms >= Some(harness.cluster.now_ms + MINUTE),
-        "{:?}",
-        plan.wake_ms
-    );
+    let wake_ms = plan.wake_ms.expect("another round is scheduled");
+    assert!(wake_ms >= harness.cluster.now_ms + MINUTE, "{wake_ms}");
 }

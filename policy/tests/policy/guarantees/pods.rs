@@ -9,25 +9,30 @@ use berth_types::{Epoch, FinalOutcome, JobId, JobSpec, Rank, TaskKey};
 use super::{MINUTE, PolicyHarness};
 use crate::lab;
 
+/// The node selector that all pods have and all kubelets match.
+const SELECTOR: u64 = 7;
+
 impl PolicyHarness {
+    fn record_pods(&mut self, report: PodReport) {
+        self.cluster.commit(Command::RecordPods(Box::new(report)));
+    }
+
     fn with_kubelets(nodes: &[u16]) -> Self {
         let mut harness = Self::new("learned", nodes);
         let kubelet = KubeletStatus {
             cluster: "c".into(),
             millicpu: u32::MAX,
             mem_bytes: u64::MAX,
-            selectors: vec![7],
+            selectors: vec![SELECTOR],
             ..KubeletStatus::default()
         };
         let kubelets = (0..nodes.len())
             .map(|number| (format!("n{number}"), Some(kubelet.clone())))
             .collect();
-        harness
-            .cluster
-            .commit(Command::RecordPods(Box::new(PodReport {
-                kubelets,
-                ..PodReport::default()
-            })));
+        harness.record_pods(PodReport {
+            kubelets,
+            ..PodReport::default()
+        });
         harness
     }
 
@@ -37,7 +42,7 @@ impl PolicyHarness {
             name: name.into(),
             uid: name.into(),
             role: name.into(),
-            selector: 7,
+            selector: SELECTOR,
             ..PodRef::default()
         };
         let pods = JobPods {
@@ -54,9 +59,11 @@ impl PolicyHarness {
             groups,
             ..pods.into_job()
         };
-        let job = self.cluster.submit(spec).expect("it is valid");
+        let job = self.cluster.submit(spec).expect("the job is valid");
         self.round();
-        (0..names.len() as u32).for_each(|rank| self.report_pod(job, rank, PodTransition::Runs));
+        for rank in 0..names.len() as u32 {
+            self.report_pod(job, rank, PodTransition::Runs);
+        }
         job
     }
 
@@ -73,15 +80,18 @@ impl PolicyHarness {
             reason: String::new(),
             uid: String::new(),
         }];
-        self.cluster.commit(Command::RecordPods(Box::new(PodReport {
+        self.record_pods(PodReport {
             tasks,
             ..PodReport::default()
-        })));
+        });
     }
 
     fn submit_preemptor(&mut self, is_native: bool) -> JobId {
         let job = if is_native {
-            self.submit(1, |spec| (spec.queue, spec.priority) = ("vision".into(), 5))
+            self.submit(1, |spec| {
+                spec.queue = "vision".into();
+                spec.priority = 5;
+            })
         } else {
             self.submit_pods(&["urgent"], 5)
         };
@@ -97,13 +107,14 @@ impl PolicyHarness {
             kind: PodStopKind::Resume,
             reason: String::new(),
         }];
-        self.cluster.commit(Command::RecordPods(Box::new(PodReport {
+        self.record_pods(PodReport {
             stops,
             ..PodReport::default()
-        })));
+        });
         self.is_undisturbed(job)
     }
 
+    /// Runs a round a minute later, and returns whether the job is then placed.
     fn is_placed_soon(&mut self, job: JobId) -> bool {
         self.cluster.now_ms += MINUTE;
         self.round();
@@ -180,14 +191,11 @@ fn workload_outcome_matches_its_owner() {
     ] {
         let mut harness = PolicyHarness::with_kubelets(&[2]);
         let job = harness.submit_pods(&["a", "b"], 0);
-        (0..)
-            .zip(steps)
-            .for_each(|(rank, step)| harness.report_pod(job, rank, step));
-        assert_eq!(
-            harness.cluster.state.finished_by_class[outcome_class(outcome)],
-            1,
-            "{steps:?}"
-        );
+        for (rank, step) in (0..).zip(steps) {
+            harness.report_pod(job, rank, step);
+        }
+        let finished = harness.cluster.state.finished_by_class;
+        assert_eq!(finished[outcome_class(outcome)], 1, "{steps:?}");
     }
 }
 

@@ -2,25 +2,14 @@
 
 use berth_planner::policy::ProposedBundle;
 use berth_planner::{Planner, Proposal, RemainingJobs, RuntimePredictions};
-use berth_state::BackfillPhase;
-use berth_types::{JobId, QueueLimits};
+use berth_state::{BackfillPhase, Command};
+use berth_types::JobId;
+use berth_types::job_rules::RELEASE_0_5;
 
 use super::order::{user_job, without_preemption};
 use super::{HOUR, MINUTE, PolicyHarness, policies};
 
 impl PolicyHarness {
-    pub(super) fn set_limits(&mut self, configure: impl Fn(&mut QueueLimits)) {
-        self.configure(|config| {
-            configure(
-                &mut config
-                    .queues
-                    .get_mut("default")
-                    .expect("it has settings")
-                    .limits,
-            )
-        });
-    }
-
     fn run_to_completion(&mut self, user: &str, expected_ms: u64, ran_ms: u64) {
         let job = self.submit(1, user_job(user, expected_ms));
         self.round();
@@ -32,8 +21,7 @@ impl PolicyHarness {
     fn submit_blocked_gang(&mut self) -> JobId {
         self.start(1, user_job("ann", 5 * HOUR));
         let gang = self.submit(4, user_job("bo", HOUR));
-        self.cluster
-            .commit(berth_state::Command::RecordTurns(vec![gang]));
+        self.cluster.commit(Command::RecordTurns(vec![gang]));
         self.advance(3 * HOUR);
         gang
     }
@@ -43,8 +31,8 @@ impl PolicyHarness {
 fn short_estimate_backfills_past_an_overdue_gang_unless_strict() {
     for policy in ["learned", "fifo", "fifo:backfill=greedy", "sjf"] {
         for (initial_version, strict, backfills) in [
-            (18, None, true),
-            (18, Some(true), false),
+            (RELEASE_0_5, None, true),
+            (RELEASE_0_5, Some(true), false),
             (0, None, false),
             (0, Some(false), true),
         ] {
@@ -66,7 +54,9 @@ fn short_estimate_backfills_past_an_overdue_gang_unless_strict() {
 fn overrunning_users_estimates_stay_discounted_after_failover() {
     for policy in ["learned", "fifo"] {
         let mut harness = without_preemption(policy, &[1; 4]);
-        (0..3).for_each(|_| harness.run_to_completion("cy", MINUTE, 12 * HOUR));
+        for _ in 0..3 {
+            harness.run_to_completion("cy", MINUTE, 12 * HOUR);
+        }
         harness.policy = crate::policy(policy);
         harness.planner = Planner::new();
         harness.submit_blocked_gang();
@@ -102,15 +92,7 @@ fn underestimates_by_new_users_delay_a_gang_only_for_its_backfill_window() {
             let number = half_hours.next().expect("the gang starts within the bound");
             harness.submit(1, user_job(&format!("user{number}"), MINUTE));
             harness.advance(30 * MINUTE);
-            if let Some(oldest) = harness
-                .cluster
-                .state
-                .active
-                .get_min()
-                .filter(|job| **job != gang)
-            {
-                harness.cluster.report_exit(*oldest, 0);
-            }
+            harness.complete_oldest_unless(gang);
         }
     }
 }
@@ -121,12 +103,9 @@ fn backfill_window_closes_after_36_maximum_delays() {
     let gang = harness.submit_blocked_gang();
     for hour in 0..80 {
         let job = harness.submit(1, user_job("cy", 0));
-        let ends = harness
-            .cluster
-            .state
-            .active
-            .iter()
-            .map(|id| (harness.cluster.now_ms + 9_000 * HOUR, *id));
+        let cluster = &mut harness.cluster;
+        let end_ms = cluster.now_ms + 9_000 * HOUR;
+        let ends = cluster.state.active.iter().map(|id| (end_ms, *id));
         let proposal = Proposal {
             bundles: vec![ProposedBundle::start(job)],
             runtimes: Some(RuntimePredictions {
@@ -135,20 +114,15 @@ fn backfill_window_closes_after_36_maximum_delays() {
             }),
             ..Proposal::default()
         };
-        harness.cluster.apply_plan(&berth_planner::plan(
-            &harness.cluster.view(),
-            &proposal,
-            &harness.cluster.limits,
-        ));
-        assert_eq!(
-            harness.cluster.state.active.contains(&job),
-            hour < 72,
-            "hour {hour}"
-        );
-        if hour < 72 {
-            harness.cluster.report_exit(job, 0);
+        let plan = berth_planner::plan(&cluster.view(), &proposal, &cluster.limits);
+        cluster.apply_plan(&plan);
+        // The maximum delay is two hours.
+        let is_open = hour < 36 * 2;
+        assert_eq!(cluster.state.active.contains(&job), is_open, "hour {hour}");
+        if is_open {
+            cluster.report_exit(job, 0);
         }
-        harness.cluster.now_ms += HOUR;
+        cluster.now_ms += HOUR;
     }
     let state = &harness.cluster.state;
     assert_eq!(
@@ -159,13 +133,14 @@ fn backfill_window_closes_after_36_maximum_delays() {
 
 #[test]
 fn policy_can_expedite_only_users_within_their_share() {
+    // `expedited` and `first` are indices into `users`.
     for (expedited, strict, first) in [(1, None, 1), (2, None, 0), (1, Some(true), 0)] {
         let mut harness = without_preemption("fifo", &[1]);
         harness.set_limits(|limits| limits.strict_fair_share = strict);
         let users = [("ann", 1), ("bo", 2), ("cy", 9)];
-        users
-            .iter()
-            .for_each(|(user, hours)| harness.run_to_completion(user, 0, hours * HOUR));
+        for (user, hours) in users {
+            harness.run_to_completion(user, 0, hours * HOUR);
+        }
         let jobs = users.map(|(user, _)| harness.submit(1, user_job(user, 0)));
         let proposal = Proposal {
             remaining: RemainingJobs::InQueueOrder,
@@ -193,12 +168,13 @@ fn start_estimate_uses_similar_jobs_or_the_time_limit() {
             harness.cluster.report_exit(job, 0);
         }
         harness.submit(1, |spec| {
-            (spec.name, spec.time_limit_ms) = ("pretrain".into(), limit_ms)
+            spec.name = "pretrain".into();
+            spec.time_limit_ms = limit_ms;
         });
         harness.round();
         let next = harness.submit(1, |_| {});
         harness.cluster.now_ms += 1_000;
-        let expected = harness.round().start_estimates.expect("it is due")[&next].expected;
+        let expected = harness.round().start_estimates.expect("estimates are due")[&next].expected;
         assert_eq!(
             expected.map(|start| (start.at_ms - harness.cluster.now_ms) / HOUR),
             hours

@@ -1,9 +1,12 @@
 //! Tests of which jobs may preempt which.
 
-use berth_types::JobSpec;
-use berth_types::pods::JobPods;
+use std::sync::Arc;
 
-use super::{HOUR, MINUTE, PolicyHarness, policies};
+use berth_planner::{Plan, decide};
+use berth_types::pods::JobPods;
+use berth_types::{JobId, JobSpec};
+
+use super::{HOUR, MINUTE, PolicyHarness, SETTLE_MS, policies};
 
 const PREEMPTING_POLICIES: [&str; 4] = ["learned", "fifo:preempt=yes,patience=0", "las", "flow"];
 
@@ -23,30 +26,29 @@ fn is_preempted(
         spec.expected_ms = MINUTE;
         short(spec);
     });
-    harness.advance(7 * MINUTE);
+    harness.advance(SETTLE_MS);
     !harness.is_undisturbed(job)
+}
+
+/// Plans a round in which `job` is a pod. Only the snapshot is changed, since a real pod would need a kubelet.
+fn plan_as_pod(harness: &mut PolicyHarness, job: JobId, pods: JobPods) -> Plan {
+    let mut view = harness.cluster.view();
+    let record = Arc::make_mut(&mut view.state.jobs[&job]);
+    Arc::make_mut(&mut record.spec).pods = Some(pods.into());
+    decide(&mut *harness.policy, &view, &harness.cluster.limits)
 }
 
 #[test]
 fn non_restartable_job_is_never_preempted_for_a_shorter_one() {
+    let preempts = |policy: &str, long: fn(&mut JobSpec)| {
+        is_preempted(&mut PolicyHarness::new(policy, &[1]), long, |_| {})
+    };
     for policy in ["learned", "las", "srtf:preempt=yes", "flow"] {
-        assert!(is_preempted(
-            &mut PolicyHarness::new(policy, &[1]),
-            |_| {},
-            |_| {}
-        ));
+        assert!(preempts(policy, |_| {}));
     }
     for policy in policies() {
-        assert!(!is_preempted(
-            &mut PolicyHarness::new(policy, &[1]),
-            |spec| spec.restart.requeue = Some(false),
-            |_| {}
-        ));
-        assert!(!is_preempted(
-            &mut PolicyHarness::new(policy, &[1]),
-            |spec| spec.preemptible = Some(false),
-            |_| {}
-        ));
+        assert!(!preempts(policy, |spec| spec.restart.requeue = Some(false)));
+        assert!(!preempts(policy, |spec| spec.preemptible = Some(false)));
     }
 }
 
@@ -65,11 +67,11 @@ fn priority_preempts_only_in_its_queue_after_the_minimum_run_time() {
     for policy in policies() {
         let mut harness = PolicyHarness::new(policy, &[1]);
         harness.set_queue("other", |queue| queue.weight = Some(1));
-        assert!(!is_preempted(
-            &mut harness,
-            |_| {},
-            |spec| (spec.priority, spec.queue) = (100, "other".to_owned())
-        ));
+        let urgent_elsewhere = |spec: &mut JobSpec| {
+            spec.priority = 100;
+            spec.queue = "other".into();
+        };
+        assert!(!is_preempted(&mut harness, |_| {}, urgent_elsewhere));
     }
 }
 
@@ -79,8 +81,9 @@ fn priority_preempts_no_more_than_needed_at_the_queue_limit() {
         let mut harness = PolicyHarness::new(policy, &[8]);
         harness.set_queue("default", |queue| queue.limit_milligpu = Some(3_000));
         let low = [(); 3].map(|()| harness.start(1, |_| {}));
-        low.iter()
-            .for_each(|job| harness.cluster.report_checkpoint(*job));
+        for job in low {
+            harness.cluster.report_checkpoint(job);
+        }
         let urgent = harness.submit(2, |spec| spec.priority = 5);
         // The victims take several rounds to leave.
         for _ in 0..3 {
@@ -88,12 +91,7 @@ fn priority_preempts_no_more_than_needed_at_the_queue_limit() {
         }
         harness.advance(MINUTE);
         assert!(harness.is_running(urgent));
-        assert_eq!(
-            low.iter()
-                .filter(|job| harness.is_undisturbed(**job))
-                .count(),
-            1
-        );
+        assert_eq!(harness.count_undisturbed(&low), 1);
     }
 }
 
@@ -103,18 +101,12 @@ fn pod_with_never_preempts_evicts_nothing() {
         for never_preempts in [true, false] {
             let mut harness = PolicyHarness::new(policy, &[1]);
             harness.start(1, |_| {});
-            let pod = harness.submit(1, |spec| spec.priority = 5);
-            // Mark the job as a pod in the snapshot only, since a real pod would need a kubelet.
-            let mut view = harness.cluster.view();
-            let record = std::sync::Arc::make_mut(&mut view.state.jobs[&pod]);
-            std::sync::Arc::make_mut(&mut record.spec).pods = Some(
-                JobPods {
-                    never_preempts,
-                    ..JobPods::default()
-                }
-                .into(),
-            );
-            let plan = berth_planner::decide(&mut *harness.policy, &view, &harness.cluster.limits);
+            let job = harness.submit(1, |spec| spec.priority = 5);
+            let pods = JobPods {
+                never_preempts,
+                ..JobPods::default()
+            };
+            let plan = plan_as_pod(&mut harness, job, pods);
             assert_eq!(plan.stats.evictions == 0, never_preempts);
         }
     }
@@ -125,13 +117,11 @@ fn light_user_is_not_preempted_for_a_heavy_one() {
     for policy in policies() {
         let mut harness = PolicyHarness::new(policy, &[3]);
         harness.start(2, |spec| {
-            (spec.user, spec.preemptible) = ("bo".to_owned(), Some(false))
+            spec.user = "bo".into();
+            spec.preemptible = Some(false);
         });
-        assert!(!is_preempted(
-            &mut harness,
-            |_| {},
-            |spec| spec.user = "bo".to_owned()
-        ));
+        let by_heavy_user = |spec: &mut JobSpec| spec.user = "bo".into();
+        assert!(!is_preempted(&mut harness, |_| {}, by_heavy_user));
     }
 }
 
@@ -141,24 +131,17 @@ fn node_held_for_a_higher_priority_does_not_block_preemption_elsewhere() {
         let mut harness = PolicyHarness::new(policy, &[1, 1]);
         let low = [(); 2].map(|()| harness.submit(1, |_| ()));
         harness.advance(MINUTE);
-        let [non_preempting, urgent] =
-            [9, 5].map(|priority| harness.submit(1, |spec| spec.priority = priority));
-        let mut view = harness.cluster.view();
-        let record = std::sync::Arc::make_mut(&mut view.state.jobs[&non_preempting]);
-        std::sync::Arc::make_mut(&mut record.spec).pods = Some(
-            JobPods {
-                never_preempts: true,
-                ..JobPods::default()
-            }
-            .into(),
-        );
-        let plan = berth_planner::decide(&mut *harness.policy, &view, &harness.cluster.limits);
+        let non_preempting = harness.submit(1, |spec| spec.priority = 9);
+        let urgent = harness.submit(1, |spec| spec.priority = 5);
+        let pods = JobPods {
+            never_preempts: true,
+            ..JobPods::default()
+        };
+        let plan = plan_as_pod(&mut harness, non_preempting, pods);
         let [bundle] = &plan.bundles[..] else {
             panic!("{policy}: {plan:?}")
         };
-        assert_eq!(
-            (bundle.starts[0].job, bundle.evictions[0].job),
-            (urgent, low[1])
-        );
+        assert_eq!(bundle.starts[0].job, urgent);
+        assert_eq!(bundle.evictions[0].job, low[1]);
     }
 }

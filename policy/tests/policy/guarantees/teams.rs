@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use berth_state::apply::CommandResult;
-use berth_state::{Command, query};
+use berth_state::query;
 use berth_types::{
     CalendarPeriod, GpuBudget, JobAccounting, JobId, JobSpec, Qos, QueueState, ResourceAmounts,
-    SiteConfig, Team,
+    Team,
 };
 
-use super::{HOUR, MINUTE, PolicyHarness, policies};
+use super::{HOUR, PolicyHarness, SETTLE_MS, policies};
 use crate::lab;
 
 fn amounts(resource: &str, count: u64) -> ResourceAmounts {
@@ -39,57 +38,41 @@ impl PolicyHarness {
                 ("speech", "research"),
                 ("ads", ""),
             ] {
-                config.teams.insert(
-                    name.into(),
-                    Team {
-                        parent: parent.into(),
-                        members: vec!["*".into()],
-                        ..Team::default()
-                    },
-                );
+                let team = Team {
+                    parent: parent.into(),
+                    members: vec!["*".into()],
+                    ..Team::default()
+                };
+                config.teams.insert(name.into(), team);
             }
             for (name, priority, preemptible) in [
                 ("spot", -5, Some(true)),
                 ("high", 5, None),
                 ("safe", 0, Some(false)),
             ] {
-                config.qos.insert(
-                    name.into(),
-                    Qos {
-                        priority,
-                        preemptible,
-                        ..Qos::default()
-                    },
-                );
+                let qos = Qos {
+                    priority,
+                    preemptible,
+                    ..Qos::default()
+                };
+                config.qos.insert(name.into(), qos);
             }
         });
         harness
     }
 
-    pub(super) fn configure(&mut self, change: impl FnOnce(&mut SiteConfig)) {
-        let mut config = query::site_config(&self.cluster.state);
-        change(&mut config);
-        assert_eq!(
-            self.cluster
-                .commit(Command::ApplyConfig(config.into(), None)),
-            CommandResult::Done
-        );
-    }
-
     fn set_team(&mut self, name: &str, change: impl FnOnce(&mut Team)) {
-        self.configure(|config| change(config.teams.get_mut(name).expect("it exists")));
+        self.configure(|config| change(config.teams.get_mut(name).expect("the team exists")));
     }
 
     fn pending_reason(&self, job: JobId) -> String {
-        let explanation = berth_planner::explain_job(
-            &self.cluster.state,
-            &self.cluster.state.jobs[&job],
-            None,
-            self.cluster.now_ms,
-        );
+        let state = &self.cluster.state;
+        let explanation =
+            berth_planner::explain_job(state, &state.jobs[&job], None, self.cluster.now_ms);
         format!("{}: {}", explanation.reason, explanation.text)
     }
 
+    /// Submits a gang, and asserts that it waits for `reason`.
     fn submit_blocked(
         &mut self,
         workers: u32,
@@ -97,12 +80,9 @@ impl PolicyHarness {
         reason: &str,
     ) -> JobId {
         let job = self.submit(workers, configure);
-        self.advance(7 * MINUTE);
-        assert!(
-            !self.is_running(job) && self.pending_reason(job).contains(reason),
-            "{}",
-            self.pending_reason(job)
-        );
+        self.advance(SETTLE_MS);
+        let actual = self.pending_reason(job);
+        assert!(!self.is_running(job) && actual.contains(reason), "{actual}");
         job
     }
 }
@@ -123,7 +103,7 @@ fn limit_at_each_level_is_enforced_and_explained() {
             harness.submit_blocked(3, in_team("speech"), "team research has a limit of 6");
         harness.start(8, in_team("ads"));
         harness.cluster.report_exit(first, 0);
-        harness.advance(7 * MINUTE);
+        harness.advance(SETTLE_MS);
         assert!(harness.is_running(sibling));
     }
 }
@@ -152,45 +132,31 @@ fn unused_quota_goes_to_siblings_first_and_is_reclaimed() {
         harness.set_team("vision", |team| team.quota = amounts("gpus", 4));
         let borrowers = [(); 2].map(|()| harness.start(4, in_team("ads")));
         let sibling = harness.start(4, in_team("speech"));
-        assert_eq!(
-            borrowers
-                .iter()
-                .filter(|job| harness.is_undisturbed(**job))
-                .count(),
-            1
-        );
+        assert_eq!(harness.count_undisturbed(&borrowers), 1);
         harness.submit_blocked(4, in_team("speech"), "Resources");
         harness.start(4, in_team("vision"));
         harness.advance(HOUR);
-        assert!(
-            !harness.is_running(sibling)
-                && borrowers.iter().any(|job| harness.is_undisturbed(*job))
-        );
+        assert!(!harness.is_running(sibling));
+        assert!(harness.count_undisturbed(&borrowers) > 0);
     }
 }
 
 #[test]
 fn parent_limit_blocks_neither_quota_reclaim_nor_a_higher_qos() {
-    for (policy, holder) in
-        policies().flat_map(|policy| [(policy, "speech"), (policy, "speech/spot")])
-    {
-        let mut harness = PolicyHarness::with_teams(policy, &[8, 8]);
-        harness.set_team("research", |team| team.limits.total = amounts("gpus", 4));
-        if holder == "speech" {
-            harness.set_team("vision", |team| team.quota = amounts("gpus", 2));
+    for policy in policies() {
+        for holder in ["speech", "speech/spot"] {
+            let mut harness = PolicyHarness::with_teams(policy, &[8, 8]);
+            harness.set_team("research", |team| team.limits.total = amounts("gpus", 4));
+            if holder == "speech" {
+                harness.set_team("vision", |team| team.quota = amounts("gpus", 2));
+            }
+            let holders = [(); 2].map(|()| harness.start(2, in_team(holder)));
+            let outsider = harness.start(2, in_team("ads/spot"));
+            harness.start(2, in_team("vision"));
+            harness.advance(HOUR);
+            assert_eq!(harness.count_undisturbed(&holders), 1);
+            assert!(harness.is_undisturbed(outsider));
         }
-        let holders = [(); 2].map(|()| harness.start(2, in_team(holder)));
-        let outsider = harness.start(2, in_team("ads/spot"));
-        harness.start(2, in_team("vision"));
-        harness.advance(HOUR);
-        assert_eq!(
-            holders
-                .iter()
-                .filter(|job| harness.is_undisturbed(**job))
-                .count(),
-            1
-        );
-        assert!(harness.is_undisturbed(outsider));
     }
 }
 
@@ -203,17 +169,15 @@ fn qos_determines_order_and_preemptibility() {
         assert!(!harness.is_running(spot));
         let normal = harness.submit_blocked(4, in_team("speech"), "Resources");
         let high = harness.submit_blocked(4, in_team("ads/high"), "Resources");
-        assert!(
-            harness
-                .pending_reason(normal)
-                .contains("behind team ads, whose next job has a higher QOS")
-        );
+        let reason = harness.pending_reason(normal);
+        assert!(reason.contains("behind team ads, whose next job has a higher QOS"));
+
         harness.set_team("speech", |team| team.quota = amounts("gpus", 4));
         harness.advance(HOUR);
         assert!(harness.is_undisturbed(safe));
         harness.set_team("speech", |team| team.quota.clear());
         harness.cluster.report_exit(safe, 0);
-        harness.advance(7 * MINUTE);
+        harness.advance(SETTLE_MS);
         assert!(harness.is_running(high));
     }
 }
@@ -229,11 +193,9 @@ fn per_model_quotas_and_limits_apply_to_jobs_without_a_model() {
         harness.set_team("vision", |team| team.quota = amounts("gpus:h100", 4));
         harness.start(4, in_team("vision"));
         let views = query::team_views(&harness.cluster.state, 0);
-        assert_eq!(
-            (&*views[3].name, views[3].used["gpus:h100"]),
-            ("vision", 4_000)
-        );
-        assert!(jobs.iter().any(|job| harness.is_undisturbed(*job)));
+        assert_eq!(&*views[3].name, "vision");
+        assert_eq!(views[3].used["gpus:h100"], 4_000);
+        assert!(harness.count_undisturbed(&jobs) > 0);
     }
 }
 
@@ -248,9 +210,8 @@ fn small_jobs_do_not_starve_a_large_one_at_a_shared_limit() {
             let next = harness.submit(1, in_team("speech"));
             harness.advance(HOUR);
             if harness.is_running(small) {
-                harness
-                    .cluster
-                    .report_exit(std::mem::replace(&mut small, next), 0);
+                harness.cluster.report_exit(small, 0);
+                small = next;
             }
         }
         assert!(harness.is_running(large));
@@ -278,12 +239,8 @@ fn spent_budget_blocks_starts_until_renewed() {
         harness.start(1, in_team("ads"));
         assert!(harness.is_undisturbed(first));
         let renews_ms = CalendarPeriod::Month.containing(harness.cluster.now_ms).end;
-        assert!(
-            harness
-                .round()
-                .wake_ms
-                .is_some_and(|at_ms| at_ms <= renews_ms)
-        );
+        let wake_ms = harness.round().wake_ms;
+        assert!(wake_ms.is_some_and(|at_ms| at_ms <= renews_ms));
         harness.advance(renews_ms - harness.cluster.now_ms);
         assert!(harness.is_running(second));
     }
@@ -310,7 +267,7 @@ fn strict_budget_counts_time_limits_of_running_jobs() {
         harness.submit_blocked(2, with_time_limit(0), "AssocGrpGRESMinutes");
         harness.start(2, with_time_limit(1));
         harness.cluster.report_exit(first, 0);
-        harness.advance(7 * MINUTE);
+        harness.advance(SETTLE_MS);
         assert!(harness.is_running(second));
     }
 }
@@ -321,16 +278,12 @@ fn paused_queue_starts_and_stops_nothing() {
         let mut harness = PolicyHarness::new(policy, &[8]);
         let first = harness.start(1, |_| {});
         harness.configure(|config| {
-            config
-                .queues
-                .entry("default".into())
-                .or_default()
-                .limits
-                .state = QueueState::Paused
+            let queue = config.queues.entry("default".into()).or_default();
+            queue.limits.state = QueueState::Paused;
         });
         let second = harness.submit_blocked(1, |spec| spec.priority = 9, "PartitionDown");
         harness.configure(|config| config.queues.clear());
-        harness.advance(7 * MINUTE);
+        harness.advance(SETTLE_MS);
         assert!(harness.is_undisturbed(first) && harness.is_running(second));
     }
 }
@@ -373,34 +326,24 @@ fn nodes_are_held_for_a_team_below_its_share_but_not_against_a_quota() {
         let next = harness.submit_blocked(1, in_team("ads"), "Priority");
         harness.set_team("ads", |team| team.quota = amounts("gpus", 5));
         harness.cluster.report_exit(small[1], 0);
-        harness.advance(7 * MINUTE);
+        harness.advance(SETTLE_MS);
         assert!(harness.is_running(next) && harness.is_running(large[0]));
     }
 }
 
 #[test]
 fn scaled_up_job_reclaims_only_its_quota() {
-    for (policy, (workers, size, spared)) in
-        policies().flat_map(|policy| [(policy, (4, 4, 2)), (policy, (6, 2, 3))])
-    {
-        let mut harness = PolicyHarness::with_teams(policy, &[8]);
-        harness.set_team("vision", |team| team.quota = amounts("gpus", 4));
-        let job = harness.start(2, in_team("vision"));
-        let borrowers = [(); 3].map(|()| harness.start(2, in_team("ads")));
-        harness.cluster.commit(Command::ScaleJob {
-            job,
-            group: 0,
-            min_workers: workers,
-            max_workers: workers,
-            user: String::new(),
-        });
-        harness.advance(7 * MINUTE);
-        let undisturbed = borrowers.iter().filter(|job| harness.is_undisturbed(**job));
-        assert_eq!(
-            (harness.worker_count(job), undisturbed.count()),
-            (size, spared),
-            "{policy}"
-        );
+    for policy in policies() {
+        for (requested, granted, spared) in [(4, 4, 2), (6, 2, 3)] {
+            let mut harness = PolicyHarness::with_teams(policy, &[8]);
+            harness.set_team("vision", |team| team.quota = amounts("gpus", 4));
+            let job = harness.start(2, in_team("vision"));
+            let borrowers = [(); 3].map(|()| harness.start(2, in_team("ads")));
+            harness.scale(job, requested);
+            harness.advance(SETTLE_MS);
+            assert_eq!(harness.worker_count(job), granted);
+            assert_eq!(harness.count_undisturbed(&borrowers), spared);
+        }
     }
 }
 
@@ -430,7 +373,8 @@ fn new_budget_counts_usage_of_a_deleted_subteam() {
 
 #[test]
 fn usage_is_recorded_by_gpu_model_from_cluster_version_18() {
-    for version in [17, 18] {
+    let by_model = ResourceAmounts::from([("a100".into(), 4 * HOUR), ("t4".into(), 2 * HOUR)]);
+    for (version, expected) in [(17, ResourceAmounts::default()), (18, by_model)] {
         let mut harness = PolicyHarness::with_teams("fifo", &[2]);
         harness.cluster.state.cluster_version = version;
         harness.cluster.add_node(lab::node("small", 1, "t4"));
@@ -439,9 +383,6 @@ fn usage_is_recorded_by_gpu_model_from_cluster_version_18() {
         harness.advance(2 * HOUR);
         harness.cluster.report_exit(jobs[0], 0);
         let usage = query::team_usage(&harness.cluster.state, 0, u64::MAX, harness.cluster.now_ms);
-        let mut expected =
-            ResourceAmounts::from([("a100".into(), 4 * HOUR), ("t4".into(), 2 * HOUR)]);
-        expected.retain(|_, _| version == 18);
         assert_eq!(usage.rows[0].gpu_ms, 6 * HOUR);
         assert_eq!(usage.rows[0].gpu_ms_by_model, expected);
     }

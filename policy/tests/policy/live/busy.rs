@@ -1,7 +1,7 @@
 //! A leader with default settings on a full cluster, for the test of its cost and for `benches/leader.rs`.
 //!
-//! Twenty users submit jobs of ten sizes. A tenth are elastic, half have a time limit, half save checkpoints, and one in a hundred has a
-//! higher priority. Agents and the disk answer at once.
+//! Twenty users submit jobs of ten sizes. A tenth are elastic, half have a time limit, half save checkpoints, and one
+//! in a hundred has a higher priority. Agents and the disk answer at once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,14 +13,16 @@ use berth_planner::{ClusterSnapshot, Plan, PlanLimits, Planner};
 use berth_policy::guard::{PolicyGuard, fallback_for};
 use berth_replica::{Bootstrap, Effect, Input, PreparedRead, Replica, ReplicaConfig};
 use berth_types::{
-    CheckpointRecord, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank,
-    TaskExit, TaskInventory, TaskKey, WorkerResources,
+    CheckpointRecord, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, MasterInfo, NodeSpec,
+    Rank, TaskExit, TaskInventory, TaskKey, WorkerResources,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
 pub(crate) const USERS: u64 = 20;
 const HOUR_MS: u64 = 3_600_000;
+const TICK_MS: u64 = 20;
+const SIGTERM_EXIT_CODE: i32 = 143;
 /// `(percent of jobs, min workers, max workers, GPUs per worker)`.
 const JOB_SIZES: [(u64, u32, u32, u32); 10] = [
     (42, 1, 1, 1),
@@ -36,10 +38,9 @@ const JOB_SIZES: [(u64, u32, u32, u32); 10] = [
 ];
 
 pub(crate) fn default_policy() -> Box<dyn Policy> {
-    let rules = fallback_for("learned").expect("it has rules");
-    Box::new(PolicyGuard::without_deadline(
-        berth_baselines::by_name(&rules).expect("it is listed"),
-    ))
+    let name = fallback_for("learned").expect("the learned policy has a fallback");
+    let fallback = berth_baselines::by_name(&name).expect("the fallback is a known policy");
+    Box::new(PolicyGuard::without_deadline(fallback))
 }
 
 pub(crate) struct BusyLeader {
@@ -78,7 +79,8 @@ impl BusyLeader {
             ..ReplicaConfig::default()
         };
         let limits = config.plan_limits.clone();
-        let (replica, effects) = Replica::new(config, Default::default()).expect("a new disk");
+        let (replica, effects) =
+            Replica::new(config, Default::default()).expect("an empty disk is valid");
         let mut cluster = Self {
             replica,
             now_ms: 1_700_000_000_000,
@@ -95,7 +97,10 @@ impl BusyLeader {
             last_request_id: 0,
         };
         cluster.apply_effects(effects);
-        (0..100).for_each(|_| cluster.tick(20));
+        for _ in 0..100 {
+            cluster.tick(TICK_MS);
+        }
+
         for session in 1..=nodes {
             let inventory = AgentReport {
                 full_inventory: true,
@@ -111,7 +116,7 @@ impl BusyLeader {
                 machine: 0,
             });
         }
-        cluster.tick(20);
+        cluster.tick(TICK_MS);
         cluster
     }
 
@@ -123,19 +128,19 @@ impl BusyLeader {
     ) {
         let nodes = self.replica.state().nodes.len();
         for _ in 0..12 {
-            (0..nodes / 10).for_each(|_| self.end_random_job());
+            for _ in 0..nodes / 10 {
+                self.end_random_job();
+            }
             loop {
                 for number in self.replica.state().pending.len()..waiting {
                     self.submit();
                     if number.is_multiple_of(1_000) {
-                        self.tick(20);
+                        self.tick(TICK_MS);
                     }
                 }
                 self.tick(500);
-                if self
-                    .round(&mut before_round, |plan| plan.stats.starts)
-                    .is_none_or(|starts| starts == 0)
-                {
+                let starts = self.round(&mut before_round, |plan| plan.stats.starts);
+                if starts.unwrap_or(0) == 0 {
                     break;
                 }
             }
@@ -189,21 +194,23 @@ impl BusyLeader {
     }
 
     pub(crate) fn submit(&mut self) {
-        let key =
-            u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.last_request_id);
+        // A UUIDv7: timestamp, version, variant and unique bits.
+        let number = u128::from(self.last_request_id);
+        let key = (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | number;
         let spec = Arc::new(random_job(&mut self.rng, self.users));
         self.call(Request::Submit { key, spec });
     }
 
     pub(crate) fn end_random_job(&mut self) {
         while !self.running.is_empty() {
-            let job = self
-                .running
-                .swap_remove(self.rng.next_u64() as usize % self.running.len());
-            if let Some(tasks) = self.tasks.remove(&job).filter(|tasks| !tasks.is_empty()) {
-                return tasks.into_iter().for_each(|(key, session)| {
-                    self.report(session, exit_event(key, 0, self.now_ms))
-                });
+            let index = self.rng.next_u64() as usize % self.running.len();
+            let job = self.running.swap_remove(index);
+            let tasks = self.tasks.remove(&job).unwrap_or_default();
+            if !tasks.is_empty() {
+                for (key, session) in tasks {
+                    self.report(session, exit_event(key, 0, self.now_ms));
+                }
+                return;
             }
         }
     }
@@ -239,23 +246,13 @@ impl BusyLeader {
 
     fn apply_directive(&mut self, session: u64, directive: &Directive) {
         for key in directive.launch.iter().map(|launch| launch.key) {
-            if !self
-                .tasks
-                .entry(key.job)
-                .or_default()
-                .insert((key, session))
-            {
+            let tasks = self.tasks.entry(key.job).or_default();
+            if !tasks.insert((key, session)) {
                 continue;
             }
-            self.report(
-                session,
-                TaskEvent::State(
-                    key,
-                    TaskInventory::Running {
-                        since_ms: self.now_ms,
-                    },
-                ),
-            );
+            let since_ms = self.now_ms;
+            let running = TaskInventory::Running { since_ms };
+            self.report(session, TaskEvent::State(key, running));
             if key.rank == Rank(0) {
                 self.running.push(key.job);
                 if key.job.0.is_multiple_of(2) {
@@ -264,38 +261,37 @@ impl BusyLeader {
             }
         }
         for notice in &directive.notices {
-            self.report(
-                session,
-                checkpoint_event(notice.job, notice.epoch, self.now_ms + 1),
-            );
+            let checkpoint = checkpoint_event(notice.job, notice.epoch, self.now_ms + 1);
+            self.report(session, checkpoint);
         }
         for stop in &directive.stop {
             let Some(tasks) = self.tasks.get_mut(&stop.job) else {
                 continue;
             };
-            for (key, _) in Vec::from_iter(tasks.extract_if(.., |(key, agent)| {
-                *agent == session && key.epoch <= stop.through
-            })) {
-                self.report(session, exit_event(key, 143, self.now_ms));
+            let stopped: Vec<_> = tasks
+                .extract_if(.., |(key, agent)| {
+                    *agent == session && key.epoch <= stop.through
+                })
+                .collect();
+            for (key, _) in stopped {
+                self.report(session, exit_event(key, SIGTERM_EXIT_CODE, self.now_ms));
             }
         }
     }
 }
 
 fn exit_event(key: TaskKey, code: i32, at_ms: u64) -> TaskEvent {
-    TaskEvent::State(
-        key,
-        TaskInventory::Ended(TaskExit {
-            code,
-            at_ms,
-            reason: String::new(),
-            node_fault: false,
-            usage: None,
-        }),
-    )
+    let exit = TaskExit {
+        code,
+        at_ms,
+        reason: String::new(),
+        node_fault: false,
+        usage: None,
+    };
+    TaskEvent::State(key, TaskInventory::Ended(exit))
 }
 
-fn checkpoint_event(job: JobId, epoch: berth_types::Epoch, step: u64) -> TaskEvent {
+fn checkpoint_event(job: JobId, epoch: Epoch, step: u64) -> TaskEvent {
     let record = CheckpointRecord {
         epoch,
         step,
@@ -339,11 +335,12 @@ fn node_spec(number: u64) -> Arc<NodeSpec> {
 
 fn random_job(rng: &mut ChaCha8Rng, users: u64) -> JobSpec {
     let mut draw = |bound: u64| rng.next_u64() % bound;
-    let mut sizes = JOB_SIZES
-        .iter()
-        .flat_map(|size| std::iter::repeat_n(*size, size.0 as usize));
-    let (_, min_workers, max_workers, gpus) =
-        sizes.nth(draw(100) as usize).expect("they add up to 100");
+    let mut sizes = JOB_SIZES.iter().flat_map(|&(percent, min, max, gpus)| {
+        std::iter::repeat_n((min, max, gpus), percent as usize)
+    });
+    let (min_workers, max_workers, gpus) = sizes
+        .nth(draw(100) as usize)
+        .expect("the percentages add up to 100");
     let group = GroupSpec {
         name: "worker".into(),
         command: vec!["train".into()],
@@ -361,7 +358,7 @@ fn random_job(rng: &mut ChaCha8Rng, users: u64) -> JobSpec {
     JobSpec {
         name: "train".into(),
         user: format!("user{}", draw(users)),
-        priority: i32::from(draw(100) == 0),
+        priority: if draw(100) == 0 { 1 } else { 0 },
         time_limit_ms: [0, 0, 4 * HOUR_MS, 24 * HOUR_MS][draw(4) as usize],
         borrow: (min_workers < max_workers).then_some(true),
         groups: vec![group],

@@ -1,12 +1,11 @@
 //! Tests of the estimates that a leader derives from jobs' reports, and of how `flow` uses them.
 
-use berth_baselines::by_name;
 use berth_planner::estimate::WorkerConfiguration;
 
 use super::master::{TestMaster, gang};
 
 fn master_with(policy: &str, nodes: &[u16]) -> TestMaster {
-    TestMaster::new(by_name(policy).expect("it is listed"), nodes)
+    TestMaster::new(crate::policy(policy), nodes)
 }
 
 #[test]
@@ -17,9 +16,10 @@ fn reporting_job_gets_the_same_estimate_as_in_the_simulator() {
     // A pending job triggers a scheduling round.
     master.submit(gang("other", 4, 4));
     master.advance(1_000);
-    let view = master.last_snapshot.take().expect("a round");
-    let estimate = view.estimates.get(&job).expect("it reports");
-    let speed = estimate.speed.as_ref().expect("it was measured");
+
+    let view = master.last_snapshot.take().expect("a round has run");
+    let estimate = view.estimates.get(&job).expect("the job has an estimate");
+    let speed = estimate.speed.as_ref().expect("the speed was measured");
     let configuration = |nodes, workers| WorkerConfiguration {
         gpu_model: "a100",
         nodes,
@@ -27,14 +27,15 @@ fn reporting_job_gets_the_same_estimate_as_in_the_simulator() {
     };
     // 256 samples at 1 ms each and 10 ms to synchronise.
     let true_speed = 512.0 / 0.266;
-    let goodput = speed.goodput(&configuration(1, 2)).expect("it ran so");
+    let goodput = speed.goodput(&configuration(1, 2)).unwrap();
     assert!((goodput / true_speed - 1.0).abs() < 0.05, "{goodput}");
-    assert!(speed.goodput(&configuration(1, 1)) < Some(goodput));
-    assert!(speed.goodput(&configuration(2, 4)) > Some(goodput));
+    let smaller = speed.goodput(&configuration(1, 1));
+    assert!(smaller.is_none_or(|smaller| smaller < goodput));
+    assert!(speed.goodput(&configuration(2, 4)).unwrap() > goodput);
     assert!(!estimate.is_starting);
-    let record = estimate.history.as_ref().expect("it reports");
+    let record = estimate.history.as_ref().expect("progress was reported");
     assert!((record.progress / true_speed / 41.0 - 1.0).abs() < 0.05);
-    assert_eq!(view.estimates.len(), 1, "who waits has shown nothing");
+    assert_eq!(view.estimates.len(), 1, "a pending job has no estimate");
 }
 
 #[test]
@@ -49,7 +50,7 @@ fn flow_grows_a_reporting_job_while_gpus_help() {
         spec.borrow = Some(borrow);
         let job = master.submit(spec);
         master.advance(5_000);
-        assert_eq!(master.workers(job), initial, "nobody knows it yet");
+        assert_eq!(master.workers(job), initial, "before any measurement");
         master.advance(180_000);
         assert_eq!(master.workers(job), expected, "reports: {reports}");
     }
@@ -61,13 +62,13 @@ fn elastic_job_shrinks_for_jobs_of_other_shapes() {
         let mut master = master_with(policy, &[4, 4]);
         let elastic = master.submit(gang("bert-1", 1, 8));
         master.advance(300_000);
-        assert_eq!(master.workers(elastic), 8, "{policy}: it is alone");
+        assert_eq!(master.workers(elastic), 8, "{policy}: no other jobs");
         let [mut notebook, mut wide, mut labelled] = [(); 3].map(|()| gang("other", 1, 1));
         notebook.groups[0].resources.milligpu = 500;
         wide.groups[0].resources.milligpu = 2_000;
         labelled.groups[0].node_labels = [("disk".into(), "nvme".into())].into();
-        for other in [notebook, wide, labelled] {
-            let other = master.submit(other);
+        for spec in [notebook, wide, labelled] {
+            let other = master.submit(spec);
             master.advance(wait_ms);
             assert_eq!(master.workers(other), 1, "{policy}");
         }

@@ -5,11 +5,9 @@ use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
 use berth_api::{Request, Response};
-use berth_planner::ClusterSnapshot;
 use berth_planner::policy::Policy;
-use berth_planner::{BackgroundPlanner, PlanLimits, Planner};
-use berth_replica::Bootstrap;
-use berth_replica::{Effect, Input, Replica, ReplicaConfig};
+use berth_planner::{BackgroundPlanner, ClusterSnapshot, PlanLimits, Planner};
+use berth_replica::{Bootstrap, Effect, Input, Replica, ReplicaConfig};
 use berth_types::{
     BatchSizeReport, CheckpointRecord, GpuCondition, GpuDigest, GpuEvent, GpuInfo, GroupSpec,
     JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank, StepTimes, TaskExit, TaskInventory,
@@ -17,6 +15,7 @@ use berth_types::{
 };
 
 const REPORT_INTERVAL_MS: u64 = 1_000;
+const SIGTERM_EXIT_CODE: i32 = 143;
 /// Samples per step, over all workers.
 const GLOBAL_BATCH: u32 = 512;
 /// `nvmlClocksEventReasonHwThermalSlowdown`.
@@ -49,6 +48,47 @@ struct TaskTraining {
     times: StepTimes,
 }
 
+impl TaskTraining {
+    /// Trains for one report interval. A step takes 1 ms per sample, plus 10 ms to synchronise.
+    fn advance(&mut self) -> TaskProgress {
+        let local_batch = GLOBAL_BATCH / self.workers.max(1);
+        let samples = u64::from(local_batch);
+        let synchronise_ms = if self.workers > 1 { 10 } else { 0 };
+        let step_ms = samples + synchronise_ms;
+        self.busy_ms += REPORT_INTERVAL_MS;
+        let steps = self.busy_ms / step_ms - self.step;
+        self.step += steps;
+        self.times.total_us += steps * step_ms * 1_000;
+        self.times.compute_us += steps * samples * 1_000;
+        self.times.samples += steps * samples;
+        TaskProgress {
+            step: self.step,
+            samples: self.step * u64::from(GLOBAL_BATCH),
+            times: Some(self.times),
+            batch: Some(BatchSizeReport {
+                local: local_batch,
+                ..BatchSizeReport::default()
+            }),
+            ..TaskProgress::default()
+        }
+    }
+
+    fn checkpoint(&self, key: TaskKey) -> TaskEvent {
+        TaskEvent::CheckpointVerified {
+            job: key.job,
+            record: CheckpointRecord {
+                epoch: key.epoch,
+                step: self.step,
+                path: "/checkpoints".into(),
+                bytes: 1,
+                manifest_sha256: "ab".repeat(32),
+                save_ms: 1,
+            },
+            trains_on: false,
+        }
+    }
+}
+
 impl TestMaster {
     /// `nodes` holds each node's GPU count.
     pub(crate) fn new(policy: Box<dyn Policy>, nodes: &[u16]) -> Self {
@@ -64,7 +104,8 @@ impl TestMaster {
             check_every: 1,
             ..ReplicaConfig::default()
         };
-        let (replica, effects) = Replica::new(config, Default::default()).expect("a new disk");
+        let (replica, effects) =
+            Replica::new(config, Default::default()).expect("an empty disk is valid");
         let mut master = Self {
             replica,
             now_ms: 1_700_000_000_000,
@@ -134,10 +175,8 @@ impl TestMaster {
                     let limits = PlanLimits::default();
                     let plan = self.planner.decide(&mut *self.policy, &view, &limits);
                     if round.is_multiple_of(2)
-                        && let Some((background, request)) = self
-                            .background
-                            .as_mut()
-                            .zip(self.planner.background_request(&view))
+                        && let Some(request) = self.planner.background_request(&view)
+                        && let Some(background) = &mut self.background
                     {
                         self.planner
                             .accept_background_result(background.run_pass(request, &limits));
@@ -149,9 +188,11 @@ impl TestMaster {
                 Effect::SendAgent { session, directive } => {
                     self.apply_directive(session, &directive)
                 }
-                Effect::Read(read) => self.apply_effects(Vec::from_iter(
-                    read.answer().map(|response| read.origin.reply(response)),
-                )),
+                Effect::Read(read) => {
+                    if let Ok(response) = read.answer() {
+                        self.apply_effects(vec![read.origin.reply(response)]);
+                    }
+                }
                 Effect::Reply { id, response } => {
                     self.replies.insert(id, response);
                 }
@@ -177,9 +218,8 @@ impl TestMaster {
             }
         }
 
-        let stopped = directive.stop.iter().map(|stop| (stop.job, stop.through));
-        for (job, through) in stopped {
-            let is_stopped = |key: &TaskKey| key.job == job && key.epoch <= through;
+        for stop in &directive.stop {
+            let is_stopped = |key: &TaskKey| key.job == stop.job && key.epoch <= stop.through;
             for (key, _) in tasks.extract_if(.., |key, _| is_stopped(key)) {
                 events.push(TaskEvent::State(key, stopped_at(self.now_ms)));
             }
@@ -199,52 +239,23 @@ impl TestMaster {
             .push_back(Input::AgentReport { session, report });
     }
 
-    /// Advances every task by one report interval. A step takes 1 ms per sample, plus 10 ms to synchronise.
+    /// Advances every task by one report interval, and sends each agent's report.
     fn train(&mut self) {
         for session in self.running.keys().copied().collect::<Vec<_>>() {
-            let tasks = self.running.get_mut(&session).expect("it was just there");
+            let tasks = self.running.get_mut(&session).expect("the session exists");
             let mut events = Vec::new();
-            for (key, training) in &mut *tasks {
-                let local_batch = u64::from(GLOBAL_BATCH / training.workers.max(1));
-                let synchronise_ms = if training.workers > 1 { 10 } else { 0 };
-                let step_ms = local_batch + synchronise_ms;
-                training.busy_ms += REPORT_INTERVAL_MS;
-                let steps = training.busy_ms / step_ms - training.step;
-                training.step += steps;
-                training.times.total_us += steps * step_ms * 1_000;
-                training.times.compute_us += steps * local_batch * 1_000;
-                training.times.samples += steps * local_batch;
-                let progress = TaskProgress {
-                    step: training.step,
-                    samples: training.step * u64::from(GLOBAL_BATCH),
-                    times: Some(training.times),
-                    batch: Some(BatchSizeReport {
-                        local: GLOBAL_BATCH / training.workers.max(1),
-                        ..BatchSizeReport::default()
-                    }),
-                    ..TaskProgress::default()
-                };
-                let key = *key;
-                events.push(TaskEvent::Progress { key, progress });
+            for (&key, training) in tasks.iter_mut() {
+                let progress = training.advance();
+                if self.reports_progress {
+                    events.push(TaskEvent::Progress { key, progress });
+                }
             }
-            if !self.reports_progress {
-                events.clear();
+            for (&key, training) in tasks.iter() {
+                if self.writes_checkpoints && key.rank == Rank(0) {
+                    events.push(training.checkpoint(key));
+                }
             }
-            let rank_zero = tasks.iter().filter(|(key, _)| key.rank == Rank(0));
-            let record =
-                |(key, training): (&TaskKey, &TaskTraining)| TaskEvent::CheckpointVerified {
-                    job: key.job,
-                    record: CheckpointRecord {
-                        epoch: key.epoch,
-                        step: training.step,
-                        path: "/checkpoints".into(),
-                        bytes: 1,
-                        manifest_sha256: "ab".repeat(32),
-                        save_ms: 1,
-                    },
-                    trains_on: false,
-                };
-            events.extend(rank_zero.filter(|_| self.writes_checkpoints).map(record));
+
             let hot_gpus = self.hot_gpus.iter().filter(|(node, _)| *node == session);
             let digests = hot_gpus.map(|(_, gpu)| GpuDigest {
                 gpu: *gpu,
@@ -268,13 +279,14 @@ impl TestMaster {
         let id = self.last_request_id;
         self.inputs.push_back(Input::Request { id, request });
         self.advance(200);
-        self.replies.remove(&id).expect("an answer")
+        self.replies.remove(&id).expect("the master has replied")
     }
 
     pub(crate) fn submit(&mut self, spec: JobSpec) -> JobId {
         self.last_request_id += 1;
-        let key =
-            u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.last_request_id);
+        // A UUIDv7: timestamp, version, variant and unique bits.
+        let number = u128::from(self.last_request_id);
+        let key = (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | number;
         let spec = Arc::new(spec);
         match self.call(Request::Submit { key, spec }) {
             Response::Submitted { job, .. } => job,
@@ -283,17 +295,14 @@ impl TestMaster {
     }
 
     pub(crate) fn workers(&self, job: JobId) -> usize {
-        let record = self.replica.state().job(job).expect("it is not over");
-        record
-            .attempt
-            .as_ref()
-            .map_or(0, |attempt| attempt.tasks.len())
+        let attempt = self.replica.state().jobs[&job].attempt.as_ref();
+        attempt.map_or(0, |attempt| attempt.tasks.len())
     }
 }
 
 fn stopped_at(at_ms: u64) -> TaskInventory {
     TaskInventory::Ended(TaskExit {
-        code: 143,
+        code: SIGTERM_EXIT_CODE,
         at_ms,
         reason: String::new(),
         node_fault: false,
@@ -334,7 +343,6 @@ pub(crate) fn gang(name: &str, min_workers: u32, max_workers: u32) -> JobSpec {
             milligpu: 1_000,
             ..WorkerResources::default()
         },
-        node_labels: BTreeMap::new(),
         ..GroupSpec::default()
     };
     JobSpec {

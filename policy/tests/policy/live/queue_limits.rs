@@ -1,7 +1,6 @@
 //! Tests of priorities, quotas and queue limits under policies that allocate GPUs by utility.
 
 use berth_api::{Request, Response};
-use berth_baselines::by_name;
 use berth_types::{GpuBudget, JobSpec, QueueChange, SiteConfig, Team};
 
 use super::master::{TestMaster, gang};
@@ -12,12 +11,26 @@ const POLICIES: [&str; 2] = ["flow", "learned"];
 
 /// A cluster of one node with four GPUs, with `change` applied to the queue `a`.
 fn master_with_queue(policy: &str, change: QueueChange) -> TestMaster {
-    let mut master = TestMaster::new(by_name(policy).expect("it is listed"), &[4]);
+    let mut master = TestMaster::new(crate::policy(policy), &[4]);
     master.call(Request::SetQueue {
         name: "a".into(),
         change,
     });
     master
+}
+
+fn quota(gpus: u64) -> QueueChange {
+    QueueChange {
+        quota_milligpu: Some(1_000 * gpus),
+        ..QueueChange::default()
+    }
+}
+
+fn gang_in_queue(min_workers: u32, max_workers: u32) -> JobSpec {
+    JobSpec {
+        queue: "a".into(),
+        ..gang("bert-1", min_workers, max_workers)
+    }
 }
 
 #[test]
@@ -28,9 +41,7 @@ fn job_grows_to_its_queue_limit_and_others_get_the_rest() {
             ..QueueChange::default()
         };
         let mut master = master_with_queue(policy, limit);
-        let mut spec = gang("bert-1", 1, 4);
-        spec.queue = "a".into();
-        let limited = master.submit(spec);
+        let limited = master.submit(gang_in_queue(1, 4));
         master.advance(SETTLE_MS);
         assert_eq!(master.workers(limited), 2, "{policy}");
         let other = master.submit(gang("gpt", 1, 4));
@@ -42,17 +53,11 @@ fn job_grows_to_its_queue_limit_and_others_get_the_rest() {
 #[test]
 fn queue_reclaims_its_quota_from_a_borrower() {
     for policy in POLICIES {
-        let quota = QueueChange {
-            quota_milligpu: Some(3_000),
-            ..QueueChange::default()
-        };
-        let mut master = master_with_queue(policy, quota);
+        let mut master = master_with_queue(policy, quota(3));
         let borrower = master.submit(gang("gpt", 1, 4));
         master.advance(SETTLE_MS);
         assert_eq!(master.workers(borrower), 4, "{policy}");
-        let mut spec = gang("bert-1", 3, 3);
-        spec.queue = "a".into();
-        let owner = master.submit(spec);
+        let owner = master.submit(gang_in_queue(3, 3));
         master.advance(60_000);
         let workers = [borrower, owner].map(|job| master.workers(job));
         assert_eq!(workers, [1, 3], "{policy}");
@@ -77,14 +82,8 @@ fn higher_priority_goes_first() {
 #[test]
 fn quota_in_use_is_never_lent() {
     for policy in POLICIES {
-        let quota = QueueChange {
-            quota_milligpu: Some(3_000),
-            ..QueueChange::default()
-        };
-        let mut master = master_with_queue(policy, quota);
-        let mut spec = gang("bert-1", 1, 4);
-        spec.queue = "a".into();
-        let owner = master.submit(spec);
+        let mut master = master_with_queue(policy, quota(3));
+        let owner = master.submit(gang_in_queue(1, 4));
         master.advance(SETTLE_MS);
         assert_eq!(master.workers(owner), 4, "{policy}");
         for name in ["gpt", "eval"] {
@@ -114,17 +113,11 @@ fn small_job_of_higher_priority_preempts_a_large_one() {
 #[test]
 fn jobs_of_a_queue_share_its_quota() {
     for policy in POLICIES {
-        let quota = QueueChange {
-            quota_milligpu: Some(4_000),
-            ..QueueChange::default()
-        };
-        let mut master = master_with_queue(policy, quota);
-        let mut spec = gang("bert-1", 1, 4);
-        spec.queue = "a".into();
-        let first = master.submit(spec.clone());
+        let mut master = master_with_queue(policy, quota(4));
+        let first = master.submit(gang_in_queue(1, 4));
         master.advance(SETTLE_MS);
         assert_eq!(master.workers(first), 4, "{policy}");
-        let second = master.submit(spec);
+        let second = master.submit(gang_in_queue(1, 4));
         master.advance(60_000);
         assert!(master.workers(first) > 0, "{policy}");
         assert!(master.workers(second) > 0, "{policy}");
@@ -133,7 +126,7 @@ fn jobs_of_a_queue_share_its_quota() {
 
 #[test]
 fn no_start_is_predicted_while_the_team_may_not_run_the_job() {
-    let mut master = TestMaster::new(by_name("learned").unwrap(), &[4]);
+    let mut master = TestMaster::new(crate::policy("learned"), &[4]);
     let configure = |master: &mut TestMaster, change: fn(&mut Team)| {
         let mut team = Team {
             members: vec!["*".into()],
@@ -152,15 +145,15 @@ fn no_start_is_predicted_while_the_team_may_not_run_the_job() {
         master.advance(3_000);
     };
     configure(&mut master, |_| {});
-    let [_, job] = [(); 2].map(|()| {
-        master.submit(JobSpec {
-            time_limit_ms: 3_600_000,
-            ..gang("gpt", 4, 4)
-        })
-    });
+    let mut spec = gang("gpt", 4, 4);
+    spec.time_limit_ms = 3_600_000;
+    master.submit(spec.clone());
+    let job = master.submit(spec);
+
     let mut is_predicted = |change: fn(&mut Team)| {
         configure(&mut master, change);
-        matches!(master.call(Request::Why { job }), Response::Why(explanation) if explanation.expected.is_some())
+        let response = master.call(Request::Why { job });
+        matches!(response, Response::Why(explanation) if explanation.expected.is_some())
     };
     assert!(is_predicted(|team| team.weight = 2));
     assert!(!is_predicted(|team| team.budget = Some(GpuBudget {

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use berth_api::{Request, Response};
-use berth_baselines::by_name;
 use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::PolicyGuard;
 use berth_policy::learned::{ModelArtifact, shipped};
 use berth_types::{
-    CanaryScope, JobId, PolicyArtifact, PolicyChange, PolicyMode, PolicyStage, PolicyView,
+    CanaryScope, JobId, JobSpec, PolicyArtifact, PolicyChange, PolicyMode, PolicyStage, PolicyView,
     SHIPPED_ARTIFACT,
 };
 use rand_chacha::ChaCha8Rng;
@@ -19,15 +18,16 @@ use super::master::{TestMaster, gang};
 /// Long enough for at least one decision by the learned policy.
 const DECISION_INTERVAL_MS: u64 = 65_000;
 
-fn guarded_master(nodes: &[u16]) -> TestMaster {
-    let configured: Box<dyn Policy> = by_name("fifo").expect("it is listed");
-    TestMaster::new(Box::new(PolicyGuard::without_deadline(configured)), nodes)
+fn guarded_fifo() -> Box<dyn Policy> {
+    Box::new(PolicyGuard::without_deadline(crate::policy("fifo")))
+}
+
+pub(super) fn guarded_master(nodes: &[u16]) -> TestMaster {
+    TestMaster::new(guarded_fifo(), nodes)
 }
 
 fn master_with_background_passes(nodes: &[u16]) -> TestMaster {
-    guarded_master(nodes).with_background_passes(Box::new(PolicyGuard::without_deadline(
-        by_name("fifo").expect("it is listed"),
-    )))
+    guarded_master(nodes).with_background_passes(guarded_fifo())
 }
 
 fn change_policy(master: &mut TestMaster, change: PolicyChange) -> Response {
@@ -38,7 +38,7 @@ fn change_policy(master: &mut TestMaster, change: PolicyChange) -> Response {
     })
 }
 
-fn set_mode(master: &mut TestMaster, mode: PolicyMode) {
+pub(super) fn set_mode(master: &mut TestMaster, mode: PolicyMode) {
     let response = change_policy(master, PolicyChange::Mode(mode));
     assert!(matches!(response, Response::Done(_)), "{response:?}");
 }
@@ -70,12 +70,12 @@ fn shadow_mode_records_decisions_without_applying_them() {
     set_mode(&mut master, PolicyMode::Shadow);
     let job = submit_elastic(&mut master, "bert", "default");
     master.advance(DECISION_INTERVAL_MS);
-    assert_eq!(master.workers(job), 4, "as `fifo` has it");
+    assert_eq!(master.workers(job), 4, "sized by `fifo`");
     let status = policy_status(&mut master);
     assert!(status.tally.decisions > 0);
     assert!(status.tally.differing > 0, "{:?}", status.tally);
     let Response::PolicyExplained(explanation) = master.call(Request::ExplainPolicy { job }) else {
-        panic!("it has decided about the job");
+        panic!("the policy has no decision for the job");
     };
     assert!(!explanation.counted);
     assert_eq!(explanation.artifact, SHIPPED_ARTIFACT);
@@ -89,11 +89,11 @@ fn canary_controls_only_its_own_jobs() {
     let canary_job = submit_elastic(&mut master, "bert", "trial");
     let other_job = submit_elastic(&mut master, "gpt", "default");
     master.advance(5_000);
-    assert_eq!(master.workers(other_job), 4, "as `fifo` has it");
-    assert_eq!(master.workers(canary_job), 1, "nobody knows it yet");
+    assert_eq!(master.workers(other_job), 4, "sized by `fifo`");
+    assert_eq!(master.workers(canary_job), 1, "not measured yet");
     master.advance(4 * DECISION_INTERVAL_MS);
     assert_eq!(master.workers(other_job), 4);
-    assert_eq!(master.workers(canary_job), 4, "it was seen to scale");
+    assert_eq!(master.workers(canary_job), 4, "grown once measured");
 }
 
 #[test]
@@ -103,20 +103,16 @@ fn stats_cover_only_jobs_in_scope_since_the_last_change() {
     submit_elastic(&mut master, "gpt", "default");
     master.advance(2 * DECISION_INTERVAL_MS);
     assert!(policy_status(&mut master).tally.jobs > 0);
-    set_mode(
-        &mut master,
-        PolicyMode::Canary(CanaryScope::Queue("trial".into())),
-    );
+
+    let trial = PolicyMode::Canary(CanaryScope::Queue("trial".into()));
+    set_mode(&mut master, trial);
     assert_eq!(policy_status(&mut master).tally.jobs, 0);
     submit_elastic(&mut master, "bert", "default");
     master.advance(2 * DECISION_INTERVAL_MS);
     let stats = policy_status(&mut master).tally;
     assert!(stats.decisions > 0);
-    assert_eq!(
-        (stats.jobs, stats.differing),
-        (0, 0),
-        "no job is in `trial`"
-    );
+    assert_eq!(stats.jobs, 0, "no job is in `trial`");
+    assert_eq!(stats.differing, 0);
 }
 
 #[test]
@@ -131,7 +127,7 @@ fn every_change_emits_an_event_and_can_be_rolled_back() {
         assert_eq!(policy_status(&mut master).stage.mode, expected);
     }
     let Response::Error(error) = change_policy(&mut master, PolicyChange::RollBack) else {
-        panic!("there is nothing before");
+        panic!("a rollback past the first stage was accepted");
     };
     assert_eq!(error.reason, "NOTHING_BEFORE");
     let texts = event_texts(&master, "policy.changed");
@@ -146,7 +142,7 @@ fn rounds_start_elastic_jobs_and_background_passes_resize_them() {
     let first = submit_elastic(&mut master, "bert", "default");
     assert_eq!(master.workers(first), 4);
     master.advance(DECISION_INTERVAL_MS);
-    let second = master.submit(berth_types::JobSpec {
+    let second = master.submit(JobSpec {
         time_limit_ms: 4 * DECISION_INTERVAL_MS,
         ..gang("fixed", 2, 2)
     });
@@ -181,6 +177,7 @@ fn assert_demotes_nan_weights(mut master: TestMaster) {
     change_policy(&mut master, PolicyChange::Load(load));
     change_policy(&mut master, PolicyChange::Promote("broken".into()));
     set_mode(&mut master, PolicyMode::Live);
+
     let job = submit_elastic(&mut master, "bert", "default");
     master.advance(7 * DECISION_INTERVAL_MS);
     assert_eq!(master.workers(job), 4, "`fifo` decided in the same round");
@@ -202,7 +199,10 @@ fn assert_demotes_nan_weights(mut master: TestMaster) {
 }
 
 /// Wraps a policy, and advances the clock by a minute on each proposal.
-struct SlowPolicy(Box<dyn Policy>, Arc<AtomicU64>);
+struct SlowPolicy {
+    inner: Box<dyn Policy>,
+    now_ms: Arc<AtomicU64>,
+}
 
 impl Policy for SlowPolicy {
     fn name(&self) -> &str {
@@ -210,25 +210,27 @@ impl Policy for SlowPolicy {
     }
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
-        self.1.fetch_add(60_000, Ordering::Relaxed);
-        self.0.propose(view, rng)
+        self.now_ms.fetch_add(60_000, Ordering::Relaxed);
+        self.inner.propose(view, rng)
     }
 }
 
 #[test]
 fn deadline_applies_only_to_the_learned_policys_own_time() {
-    // `(clock advance per reading, expected workers)`.
-    for (step_ms, workers) in [(0, 1), (600, 4)] {
-        let now = Arc::new(AtomicU64::new(0));
-        let clock = Arc::clone(&now);
-        let clock = Box::new(move || clock.fetch_add(step_ms, Ordering::Relaxed));
+    // The clock advances by `step_ms` at each reading.
+    for (step_ms, workers, misses_deadline) in [(0, 1, false), (600, 4, true)] {
+        let now_ms = Arc::new(AtomicU64::new(0));
+        let slow = SlowPolicy {
+            inner: crate::policy("fifo"),
+            now_ms: Arc::clone(&now_ms),
+        };
+        let clock = Box::new(move || now_ms.fetch_add(step_ms, Ordering::Relaxed));
         let join = Box::new(
             |first: &mut (dyn FnMut() + Send), second: &mut dyn FnMut()| {
                 second();
                 first();
             },
         );
-        let slow = SlowPolicy(by_name("fifo").expect("it is listed"), now);
         let guard = PolicyGuard::new(Box::new(slow), clock, join, 1_000);
         let mut master = TestMaster::new(Box::new(guard), &[4]);
         set_mode(&mut master, PolicyMode::Live);
@@ -236,7 +238,7 @@ fn deadline_applies_only_to_the_learned_policys_own_time() {
         master.advance(5_000);
         assert_eq!(master.workers(job), workers);
         let fallbacks = policy_status(&mut master).tally.fallbacks;
-        assert_eq!(fallbacks.contains_key("deadline"), workers == 4);
+        assert_eq!(fallbacks.contains_key("deadline"), misses_deadline);
     }
 }
 

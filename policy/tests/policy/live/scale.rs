@@ -22,14 +22,14 @@ fn visits_per_job_end(nodes: u64, waiting: usize, users: u64) -> u64 {
     cluster.warm_up(waiting, |_, _| {});
     // After a background pass, the network decides. Its first round reads all jobs.
     cluster.tick(1_000);
-    cluster
-        .round(
-            |planner, view| {
-                run_background_pass(&mut BackgroundPlanner::new(default_policy()), planner, view)
-            },
-            |_| (),
-        )
-        .expect("jobs wait");
+    let first_round = cluster.round(
+        |planner, view| {
+            run_background_pass(&mut BackgroundPlanner::new(default_policy()), planner, view)
+        },
+        |_| (),
+    );
+    assert!(first_round.is_some(), "pending jobs trigger a round");
+
     let before = berth_state::visit_count();
     let mut checks = 0;
     let mut starts = 0;
@@ -45,7 +45,7 @@ fn visits_per_job_end(nodes: u64, waiting: usize, users: u64) -> u64 {
     assert!(starts > ENDS / 2, "{starts}");
     assert!(cluster.replica.state().pending.len() > waiting * 9 / 10);
     let visits = berth_state::visit_count() - before;
-    assert!(visits > 0, "only builds with debug assertions count");
+    assert!(visits > 0, "counting visits needs debug assertions");
     (visits + checks) / ENDS
 }
 
@@ -62,9 +62,9 @@ mod full_size {
 
     #[test]
     fn job_end_costs_about_the_same_on_a_10x_cluster() {
-        assert!(
-            visits_per_job_end(1_000, 10_000, USERS) <= 3 * visits_per_job_end(100, 1_000, USERS)
-        );
+        let small = visits_per_job_end(100, 1_000, USERS);
+        let large = visits_per_job_end(1_000, 10_000, USERS);
+        assert!(large <= 3 * small, "{large} visits against {small}");
     }
 
     #[test]
@@ -77,22 +77,22 @@ mod full_size {
     #[test]
     fn incremental_planner_matches_a_fresh_one() {
         for background_threshold in [0, usize::MAX] {
-            let mut cluster = BusyLeader::new(
-                20,
-                Planner::with_background_passes(background_threshold).audited(true),
-            );
+            let planner = Planner::with_background_passes(background_threshold).audited(true);
+            let mut cluster = BusyLeader::new(20, planner);
             let mut background = BackgroundPlanner::new(default_policy());
             cluster.warm_up(300, |_, _| {});
             let mut evictions = 0;
-            let mut reservations = 0;
+            let mut has_reserved = false;
             for number in 0..60 {
-                (0..3).for_each(|_| cluster.end_random_job());
+                for _ in 0..3 {
+                    cluster.end_random_job();
+                }
                 cluster.submit();
                 // Long enough in total for jobs to become overdue, and to reach their time limits.
                 cluster.tick(290_000);
                 let mut count = |plan: &Plan| {
                     evictions += plan.stats.evictions;
-                    reservations += usize::from(plan.reservation.is_some());
+                    has_reserved |= plan.reservation.is_some();
                 };
                 cluster.round(
                     |planner, view| {
@@ -104,10 +104,8 @@ mod full_size {
                 );
                 while cluster.round(|_, _| {}, &mut count).is_some() {}
             }
-            assert!(
-                evictions > 0 && reservations > 0,
-                "{evictions} {reservations}"
-            );
+            assert!(evictions > 0, "no eviction was compared");
+            assert!(has_reserved, "no backfill reservation was compared");
         }
     }
 }

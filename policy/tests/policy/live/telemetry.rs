@@ -1,21 +1,15 @@
 //! Tests of how the learned policy reacts to thermally throttled GPUs.
 
 use berth_api::{Request, Response};
-use berth_baselines::by_name;
-use berth_policy::PolicyGuard;
-use berth_types::{NodeId, PolicyChange, PolicyMode};
+use berth_types::{NodeId, PolicyMode};
 
 use super::master::{TestMaster, gang};
+use super::rollout::{guarded_master, set_mode};
 
 /// A master with the learned policy in live mode. `nodes` holds each node's GPU count.
 fn live_master(nodes: &[u16]) -> TestMaster {
-    let configured = by_name("fifo").expect("it is listed");
-    let mut master = TestMaster::new(Box::new(PolicyGuard::without_deadline(configured)), nodes);
-    master.call(Request::ChangePolicy {
-        change: PolicyChange::Mode(PolicyMode::Live),
-        reason: "a test".into(),
-        user: "ann".into(),
-    });
+    let mut master = guarded_master(nodes);
+    set_mode(&mut master, PolicyMode::Live);
     master
 }
 
@@ -38,32 +32,29 @@ fn job_leaves_a_throttled_gpu_with_an_explanation() {
         let mut master = live_master(&[4, 4]);
         let job = master.submit(gang("bert", 1, 4));
         let nodes = |master: &TestMaster| -> Vec<NodeId> {
-            let record = master.replica.state().job(job).expect("it runs");
+            let record = &master.replica.state().jobs[&job];
             let tasks = record.attempt.iter().flat_map(|attempt| &attempt.tasks);
             tasks.map(|task| task.placement.node).collect()
         };
         master.advance(300_000);
         let before = nodes(&master);
-        assert_eq!(before, [before[0]; 4], "it was seen to scale");
-        master.hot_gpus = is_hot
-            .then_some((before[0].0.into(), 2))
-            .into_iter()
-            .collect();
+        assert_eq!(before, [before[0]; 4], "the job has grown to fill a node");
+
+        if is_hot {
+            let NodeId(node) = before[0];
+            master.hot_gpus = vec![(node.into(), 2)];
+        }
         master.advance(130_000);
         let after = nodes(&master);
         assert_eq!(after, [after[0]; 4]);
         assert_eq!(after != before, is_hot, "{before:?}, {after:?}");
         let Response::PolicyExplained(explanation) = master.call(Request::ExplainPolicy { job })
         else {
-            panic!("it has decided about the job");
+            panic!("the policy has no decision for the job");
         };
         let expected = "restarts with 4 workers; thermal throttling limits it to 40 % of its speed";
-        assert_eq!(
-            explanation.learned == expected,
-            is_hot,
-            "{}",
-            explanation.learned
-        );
+        let decision = &explanation.learned;
+        assert_eq!(decision == expected, is_hot, "{decision}");
     }
 }
 
@@ -75,7 +66,7 @@ fn job_gets_a_hot_gpu_if_it_needs_the_whole_node() {
     master.advance(130_000);
     let job = master.submit(gang("bert", 4, 4));
     master.advance(5_000);
-    assert_eq!(master.workers(job), 0, "the first holds some");
+    assert_eq!(master.workers(job), 0, "the first job still holds GPUs");
     let user = "ann".into();
     master.call(Request::Cancel { job: first, user });
     master.advance(5_000);
@@ -85,7 +76,7 @@ fn job_gets_a_hot_gpu_if_it_needs_the_whole_node() {
 #[test]
 fn job_of_unknown_speed_is_not_stopped_for_a_hot_gpu() {
     // Run without the guard, which would mask a wrong decision.
-    let mut master = TestMaster::new(by_name("flow").expect("it is listed"), &[4]);
+    let mut master = TestMaster::new(crate::policy("flow"), &[4]);
     master.reports_progress = false;
     let job = master.submit(gang("bert", 4, 4));
     master.advance(5_000);

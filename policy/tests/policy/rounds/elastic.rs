@@ -39,12 +39,9 @@ fn elastic_job() -> JobSpec {
     spec
 }
 
-fn gpus_by_job(cluster: &RoundCluster) -> BTreeMap<u64, usize> {
-    let active = cluster.state.active.iter().filter_map(|id| {
-        let attempt = cluster.state.job(*id)?.attempt.as_ref()?;
-        Some((id.0, attempt.tasks.len()))
-    });
-    active.collect()
+fn workers(cluster: &RoundCluster, job: JobId) -> usize {
+    let attempt = cluster.state.jobs[&job].attempt.as_ref();
+    attempt.map_or(0, |attempt| attempt.tasks.len())
 }
 
 #[test]
@@ -52,89 +49,71 @@ fn flow_favours_the_job_with_less_remaining_work() {
     let mut cluster = RoundCluster::new(&[8]);
     let short = cluster.submit(elastic_job());
     let long = cluster.submit(elastic_job());
-    let short = short.expect("it fits");
-    let long = long.expect("it fits");
     cluster.estimates.insert(short, job_estimate(1_000.0, 0.0));
     cluster.estimates.insert(long, job_estimate(100_000.0, 0.0));
-    cluster.round(&mut *by_name("flow").expect("it is listed"));
-    let allocated = gpus_by_job(&cluster);
-    let gpus_of = |id: JobId| allocated.get(&id.0).copied().unwrap_or(0);
-    assert!(gpus_of(short) > gpus_of(long), "{allocated:?}");
-    assert_eq!(gpus_of(short) + gpus_of(long), 8, "nothing is left over");
+    cluster.round(&mut *crate::policy("flow"));
+    assert!(workers(&cluster, short) > workers(&cluster, long));
+    assert_eq!(workers(&cluster, short) + workers(&cluster, long), 8);
 }
 
 #[test]
 fn flow_moves_a_job_only_if_the_gain_outweighs_the_restart() {
     for (remaining, grows) in [(100_000.0, true), (100.0, false)] {
         let mut cluster = RoundCluster::new(&[8]);
-        let first = cluster.submit(elastic_job()).expect("it fits");
-        let other = cluster.submit(elastic_job()).expect("it fits");
-        cluster
-            .estimates
-            .insert(first, job_estimate(100_000.0, 100_000.0 - remaining));
-        cluster
-            .estimates
-            .insert(other, job_estimate(100_000.0, 100_000.0 - remaining));
-        let mut flow = by_name("flow:interval=0").expect("it is listed");
+        let first = cluster.submit(elastic_job());
+        let other = cluster.submit(elastic_job());
+        for id in [first, other] {
+            let estimate = job_estimate(100_000.0, 100_000.0 - remaining);
+            cluster.estimates.insert(id, estimate);
+        }
+        let mut flow = crate::policy("flow:interval=0");
         cluster.round(&mut *flow);
-        let before = gpus_by_job(&cluster);
-        assert_eq!(before.values().sum::<usize>(), 8, "{before:?}");
-        assert_eq!(
-            before.len(),
-            2,
-            "equal jobs with concave speeds share: {before:?}"
-        );
+        let before = workers(&cluster, first);
+        assert_eq!(before + workers(&cluster, other), 8);
+        assert_eq!(cluster.running().len(), 2, "equal jobs share the GPUs");
+
         cluster.end(other);
         cluster.now_ms += 1_000;
         cluster.report_running(first);
         cluster.round(&mut *flow);
-        let after = gpus_by_job(&cluster);
-        assert_eq!(
-            after[&first.0] > before[&first.0],
-            grows,
-            "{before:?} {after:?}"
-        );
+        let after = workers(&cluster, first);
+        assert_eq!(after > before, grows, "from {before} to {after} workers");
     }
 }
 
 #[test]
 fn flow_does_not_starve_long_jobs() {
+    const MAX_WAIT_MS: u64 = 4 * 3_600_000;
     let mut cluster = RoundCluster::new(&[1]);
-    let mut flow = by_name("flow:interval=0").expect("it is listed");
-    let short = cluster.submit(elastic_job()).expect("it fits");
-    let long = cluster.submit(elastic_job()).expect("it fits");
+    let mut flow = crate::policy("flow:interval=0");
+    let short = cluster.submit(elastic_job());
+    let long = cluster.submit(elastic_job());
     cluster
         .estimates
         .insert(short, job_estimate(100_000.0, 99_990.0));
     cluster.estimates.insert(long, job_estimate(100_000.0, 0.0));
     cluster.round(&mut *flow);
-    cluster.report_running(short);
-    cluster.checkpoint(short);
-    cluster.now_ms += 14_399_000;
-    cluster.round(&mut *flow);
-    assert_eq!(cluster.running(), [short.0]);
-    cluster.now_ms += 1_000;
-    cluster.round(&mut *flow);
-    assert_eq!(cluster.running(), [long.0], "it has waited for four hours");
-    cluster.report_running(long);
-    cluster.checkpoint(long);
-    cluster.now_ms += 14_399_000;
-    cluster.round(&mut *flow);
-    assert_eq!(cluster.running(), [long.0], "and has its turn");
-    cluster.now_ms += 1_000;
-    cluster.round(&mut *flow);
-    assert_eq!(cluster.running(), [short.0]);
+    for (running, waiting) in [(short, long), (long, short)] {
+        cluster.report_running(running);
+        cluster.checkpoint(running);
+        cluster.now_ms += MAX_WAIT_MS - 1_000;
+        cluster.round(&mut *flow);
+        assert_eq!(cluster.running(), [running.0]);
+        cluster.now_ms += 1_000;
+        cluster.round(&mut *flow);
+        assert_eq!(cluster.running(), [waiting.0]);
+    }
 }
 
 #[test]
 fn flow_grows_a_job_after_its_range_is_widened() {
     let mut cluster = RoundCluster::new(&[8]);
-    let mut flow = by_name("flow:interval=0").expect("it is listed");
-    let id = cluster.submit(job(1, 1_000)).expect("it fits");
+    let mut flow = crate::policy("flow:interval=0");
+    let id = cluster.submit(job(1, 1_000));
     cluster.estimates.insert(id, job_estimate(100_000.0, 0.0));
     cluster.round(&mut *flow);
     cluster.report_running(id);
-    assert_eq!(gpus_by_job(&cluster)[&id.0], 1);
+    assert_eq!(workers(&cluster, id), 1);
     let result = cluster.commit(Command::ScaleJob {
         job: id,
         group: 0,
@@ -145,7 +124,7 @@ fn flow_grows_a_job_after_its_range_is_widened() {
     assert_eq!(result, CommandResult::Done);
     cluster.now_ms += 1_000;
     cluster.round(&mut *flow);
-    assert_eq!(gpus_by_job(&cluster)[&id.0], 8);
+    assert_eq!(workers(&cluster, id), 8);
 }
 
 #[test]
@@ -154,45 +133,36 @@ fn job_blocked_by_node_labels_blocks_no_others() {
         let mut cluster = RoundCluster::new(&[2]);
         let mut zoned_node = node(1, 2);
         zoned_node.labels.insert("zone".to_owned(), "b".to_owned());
-        cluster.commit(Command::RegisterNode {
-            spec: Arc::new(zoned_node),
-            incarnation: 1,
-        });
+        cluster.add_node(zoned_node);
         let mut zoned = job(2, 1_000);
-        let label = ("zone".to_owned(), "b".to_owned());
-        zoned.groups[0].node_labels.extend([label]);
-        let holder = cluster.submit(zoned.clone()).expect("it fits");
-        cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.report_running(holder);
-        let pending = cluster.submit(zoned).expect("it fits");
-        let unconstrained = cluster.submit(job(2, 1_000)).expect("it fits");
+        zoned.groups[0].node_labels = [("zone".into(), "b".into())].into();
+        cluster.start(zoned.clone());
+        // The zone is full, so this job is blocked.
+        cluster.submit(zoned);
+        let unconstrained = cluster.submit(job(2, 1_000));
         let plan = cluster.decide(policy);
-        assert_eq!(
-            started_jobs(&plan),
-            [unconstrained.0],
-            "{policy}: {pending} has no room"
-        );
+        assert_eq!(started_jobs(&plan), [unconstrained.0], "{policy}");
     }
 }
 
 #[test]
 fn start_proposed_during_restart_backoff_is_not_counted_as_refused() {
     let mut cluster = RoundCluster::new(&[2]);
-    let id = cluster.submit(job(1, 500)).expect("it fits");
+    let id = cluster.submit(job(1, 500));
     // The first failure has no back-off, so fail twice.
     for _ in 0..2 {
-        cluster.round(&mut *by_name("fifo").expect("it is listed"));
+        cluster.fifo_round();
         cluster.report_running(id);
         cluster.fail(id);
     }
-    let record = cluster.state.job(id).expect("it starts again");
+    let record = &cluster.state.jobs[&id];
     assert!(record.not_before_ms > cluster.now_ms, "{record:?}");
     for explain in [true, false] {
         let limits = PlanLimits {
             explain,
             ..PlanLimits::default()
         };
-        let mut flow = by_name("flow").expect("it is listed");
+        let mut flow = crate::policy("flow");
         let plan = decide(&mut *flow, &cluster.view(), &limits);
         assert_eq!((started_jobs(&plan), plan.stats.refused), (vec![], 0));
     }
@@ -202,10 +172,8 @@ fn start_proposed_during_restart_backoff_is_not_counted_as_refused() {
 fn history_ignores_jobs_whose_end_was_not_observed() {
     let mut cluster = RoundCluster::new(&[1]);
     let mut history = RuntimeHistory::default();
-    let mut predict_after_end = |is_seen: bool| {
-        let id = cluster.submit(job(1, 1_000)).expect("it fits");
-        cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.report_running(id);
+    for (is_seen, expected_ms) in [(false, None), (true, Some(5_000)), (false, Some(5_000))] {
+        let id = cluster.start(job(1, 1_000));
         history.observe(&cluster.view());
         cluster.now_ms += 5_000;
         cluster.end(id);
@@ -215,17 +183,14 @@ fn history_ignores_jobs_whose_end_was_not_observed() {
             cluster.state.events.clear();
         }
         history.observe(&cluster.view());
-        let similar = cluster.submit(job(1, 1_000)).expect("it fits");
-        let similar = Arc::clone(cluster.state.job(similar).expect("it waits"));
+        let similar = cluster.submit(job(1, 1_000));
+        let record = Arc::clone(&cluster.state.jobs[&similar]);
         cluster.commit(Command::CancelJob {
-            job: similar.id,
+            job: similar,
             user: "ann".to_owned(),
         });
-        history.predict_ms(&similar)
-    };
-    assert_eq!(predict_after_end(false), None);
-    assert_eq!(predict_after_end(true), Some(5_000));
-    assert_eq!(predict_after_end(false), Some(5_000));
+        assert_eq!(history.predict_ms(&record), expected_ms);
+    }
 }
 
 #[test]
@@ -237,12 +202,12 @@ fn no_policy_proposes_an_out_of_service_gpu() {
             gpu: Some(0),
             evidence,
         }];
-        let node = *cluster.state.nodes.keys().next().expect("there is one");
+        let node = *cluster.state.nodes.keys().next().unwrap();
         cluster.commit(Command::RecordHealth { node, findings });
         let mut spec = elastic_job();
         spec.groups[0].max_workers = 2;
         for _ in 0..2 {
-            let id = cluster.submit(spec.clone()).expect("it fits");
+            let id = cluster.submit(spec.clone());
             cluster.estimates.insert(id, job_estimate(100_000.0, 0.0));
         }
         let plan = cluster.decide(policy);
@@ -254,41 +219,37 @@ fn no_policy_proposes_an_out_of_service_gpu() {
 #[test]
 fn sia_forgets_gpu_kinds_of_lost_nodes() {
     let mut cluster = RoundCluster::new(&[8, 4]);
-    let mut sia = by_name("sia:interval=0").expect("it is listed");
+    let mut sia = crate::policy("sia:interval=0");
     let mut spec = elastic_job();
     spec.groups[0].min_workers = 2;
-    let holder = cluster.submit(job(8, 1_000)).expect("it fits");
-    cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    cluster.report_running(holder);
-    let pending = [(); 3].map(|()| cluster.submit(spec.clone()).expect("it fits"));
-    for job in pending {
+    cluster.start(job(8, 1_000));
+    for _ in 0..3 {
+        let job = cluster.submit(spec.clone());
         cluster.estimates.insert(job, job_estimate(100_000.0, 0.0));
     }
     assert!(!started_jobs(&cluster.plan_with(&mut *sia)).is_empty());
-    let node = *cluster.state.nodes.keys().next().expect("there are two");
+
+    let node = *cluster.state.nodes.keys().next().unwrap();
     let lost = cluster.commit(Command::MarkNodeLost {
         node,
         reason: String::new(),
     });
     assert_eq!(lost, CommandResult::Done);
-    assert!(
-        !started_jobs(&cluster.plan_with(&mut *sia)).is_empty(),
-        "there is one kind left"
-    );
+    assert!(!started_jobs(&cluster.plan_with(&mut *sia)).is_empty());
 }
 
 #[test]
 fn flow_sizes_a_new_job_by_its_family() {
     let mut cluster = RoundCluster::new(&[8]);
-    let mut flow = by_name("flow:interval=0").expect("it is listed");
+    let mut flow = crate::policy("flow:interval=0");
     let named = |name: &str| JobSpec {
         name: name.to_owned(),
         borrow: Some(true),
         ..elastic_job()
     };
-    let first = cluster.submit(named("resnet-1")).expect("it fits");
+    let first = cluster.submit(named("resnet-1"));
     cluster.round(&mut *flow);
-    assert_eq!(gpus_by_job(&cluster)[&first.0], 1, "nothing is known of it");
+    assert_eq!(workers(&cluster, first), 1, "the family is unknown");
     cluster.now_ms += 60_000;
     cluster.report_running(first);
     cluster
@@ -297,21 +258,15 @@ fn flow_sizes_a_new_job_by_its_family() {
     cluster.plan_with(&mut *flow);
     cluster.end(first);
     cluster.estimates.remove(&first);
-    let similar = cluster.submit(named("resnet-2")).expect("it fits");
+
+    let similar = cluster.submit(named("resnet-2"));
     cluster.round(&mut *flow);
-    assert_eq!(
-        gpus_by_job(&cluster)[&similar.0],
-        8,
-        "its family makes use of all"
-    );
+    assert_eq!(workers(&cluster, similar), 8, "the family scales well");
     cluster.end(similar);
-    let unrelated = cluster.submit(named("bert-1")).expect("it fits");
+
+    let unrelated = cluster.submit(named("bert-1"));
     cluster.round(&mut *flow);
-    assert_eq!(
-        gpus_by_job(&cluster)[&unrelated.0],
-        1,
-        "this one is of another family"
-    );
+    assert_eq!(workers(&cluster, unrelated), 1, "another family");
 }
 
 /// Returns the estimate of a job whose measured steps scale well to more GPUs.
@@ -358,9 +313,7 @@ fn scalable_estimate(done: f64, at_ms: u64) -> Arc<JobEstimate> {
 #[test]
 fn family_start_cost_is_learned_from_progress() {
     let mut cluster = RoundCluster::new(&[1]);
-    let id = cluster.submit(job(1, 1_000)).expect("it fits");
-    cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    cluster.report_running(id);
+    let id = cluster.start(job(1, 1_000));
     let mut priors = FamilyPriors::default();
     // The estimated start cost is 30 s, but after a minute the job has done only 10 s of work.
     for (minute, done) in [(0, 0.0), (1, 100.0), (2, 700.0)] {
@@ -378,7 +331,7 @@ fn family_start_cost_is_learned_from_progress() {
         cluster.estimates.insert(id, Arc::new(estimate));
         priors.observe(&cluster.view());
     }
-    let record = cluster.state.job(id).expect("it is there");
+    let record = &cluster.state.jobs[&id];
     assert_eq!(priors.forecast(record, None).start_s, Some(50.0));
 }
 
@@ -387,9 +340,7 @@ fn job_far_beyond_its_familys_work_is_not_expected_to_end_soon() {
     let mut cluster = RoundCluster::new(&[2]);
     let mut priors = FamilyPriors::default();
     let mut remaining_after = |done: f64| {
-        let id = cluster.submit(job(1, 1_000)).expect("it fits");
-        cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.report_running(id);
+        let id = cluster.start(job(1, 1_000));
         let record = TrainingHistory {
             progress: done,
             at_ms: cluster.now_ms,
@@ -401,9 +352,10 @@ fn job_far_beyond_its_familys_work_is_not_expected_to_end_soon() {
         };
         cluster.estimates.insert(id, Arc::new(estimate));
         priors.observe(&cluster.view());
-        let record = Arc::clone(cluster.state.job(id).expect("it is there"));
         let estimate = cluster.estimates.remove(&id);
-        let remaining = priors.forecast(&record, estimate.as_deref()).remaining_work;
+        let remaining = priors
+            .forecast(&cluster.state.jobs[&id], estimate.as_deref())
+            .remaining_work;
         cluster.end(id);
         priors.observe(&cluster.view());
         remaining
@@ -412,18 +364,15 @@ fn job_far_beyond_its_familys_work_is_not_expected_to_end_soon() {
         remaining_after(100.0);
     }
     assert!((remaining_after(60.0) - 40.0).abs() < 1.0);
-    assert!(
-        remaining_after(110.0) < 10.0,
-        "a little beyond what is usual"
-    );
-    assert!(remaining_after(1_000.0) > 500.0, "it is of another kind");
+    assert!(remaining_after(110.0) < 10.0, "just past the usual total");
+    assert!(remaining_after(1_000.0) > 500.0, "far past the usual total");
 }
 
 /// The plans of `flow` and of `learned` with these weights, for four jobs of different lengths on eight GPUs.
 fn flow_and_learned_plans(network: ScoringNetwork) -> (Plan, Plan) {
     let mut cluster = RoundCluster::new(&[8]);
     for total in [1_000.0, 5_000.0, 20_000.0, 100_000.0] {
-        let job = cluster.submit(elastic_job()).expect("it fits");
+        let job = cluster.submit(elastic_job());
         cluster.estimates.insert(job, job_estimate(total, 0.0));
     }
     let mut learned = LearnedPolicy::new(FlowConfig::default(), network, FamilyPriors::default());
@@ -450,19 +399,16 @@ fn untrained_network_decides_like_flow() {
 fn network_overrides_flow_unless_its_output_is_nan() {
     let mut network = ModelArtifact::untrained().sizing;
     let gpus = features::NAMES.iter().position(|name| *name == "gpus");
-    let gpus = gpus.expect("it is a feature");
+    let gpus = gpus.expect("`gpus` is a feature");
     network.linear[gpus] = -2.0;
     let (flow, corrected) = flow_and_learned_plans(network.clone());
     let max_workers = |plan: &Plan| {
         let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
-        starts.map(|start| start.placements.len()).max()
+        starts.map(|start| start.placements.len()).max().unwrap()
     };
-    assert!(max_workers(&flow) > Some(1), "{flow:?}");
-    assert_eq!(
-        max_workers(&corrected),
-        Some(1),
-        "every GPU beyond the first costs more than it gives"
-    );
+    assert!(max_workers(&flow) > 1, "{flow:?}");
+    assert_eq!(max_workers(&corrected), 1, "further GPUs are penalised");
+
     network.linear[gpus] = f32::NAN;
     let (flow, corrected) = flow_and_learned_plans(network);
     assert_eq!(flow, corrected);

@@ -16,17 +16,19 @@ fn shareable_job(name: &str) -> JobSpec {
 
 /// Records five minutes of GPU utilisation and memory readings.
 fn record_usage(harness: &mut LearnedHarness, job: JobId, percent: u64, gib: u64) {
-    let record = harness.cluster.state.job(job).expect("it runs");
+    let record = &harness.cluster.state.jobs[&job];
     let mut usage = MeasuredUsage {
         gpu_mem_read_ms: SAMPLE_MS,
         gpu_mem_peak_bytes: gib << 30,
         ..MeasuredUsage::default()
     };
-    match harness.cluster.state.sharing_partner(record) {
-        None => (usage.read_ms, usage.busy_ms) = (SAMPLE_MS, SAMPLE_MS * percent / 100),
-        Some(_) => {
-            (usage.shared_read_ms, usage.shared_busy_ms) = (SAMPLE_MS, SAMPLE_MS * percent / 100)
-        }
+    let busy_ms = SAMPLE_MS * percent / 100;
+    if harness.cluster.state.sharing_partner(record).is_some() {
+        usage.shared_read_ms = SAMPLE_MS;
+        usage.shared_busy_ms = busy_ms;
+    } else {
+        usage.read_ms = SAMPLE_MS;
+        usage.busy_ms = busy_ms;
     }
     let report = (job, record.epoch, UsageReport { usage, idle_ms: 0 });
     harness.cluster.commit(Command::RecordUsage(vec![report]));
@@ -61,11 +63,8 @@ fn jobs_share_a_gpu_if_both_opt_in_and_were_measured_to_fit() {
         harness.advance_minutes(0);
         let name = guest.name.clone();
         harness.submit(guest);
-        assert_eq!(
-            harness.advance_minutes(1).len() == 2,
-            shares,
-            "{name} beside {host}"
-        );
+        let running = harness.advance_minutes(1);
+        assert_eq!(running.len() == 2, shares, "{name} beside {host}");
     }
 }
 

@@ -47,7 +47,11 @@ struct PlacementParams {
 
 fn arb_constraints() -> impl Strategy<Value = PlacementParams> {
     let names = || prop_oneof![4 => Just(Vec::new()), 1 => prop::collection::vec(0..4usize, 1..3)];
-    let within = prop_oneof![4 => Just(None), 1 => Just(Some(TopologyScope::Node)), 1 => Just(Some(TopologyScope::Rack))];
+    let within = prop_oneof![
+        4 => Just(None),
+        1 => Just(Some(TopologyScope::Node)),
+        1 => Just(Some(TopologyScope::Rack)),
+    ];
     (names(), names(), within).prop_map(|(nodes, exclude_nodes, within)| PlacementParams {
         nodes,
         exclude_nodes,
@@ -74,51 +78,29 @@ impl JobParams {
     }
 }
 
-fn arb_job() -> impl Strategy<Value = JobParams> {
-    let size = prop::sample::select(vec![0, 250, 500, 1_000, 1_000, 1_000, 1_000, 2_000]);
-    let workers = prop::sample::select(vec![1u32, 1, 2, 3, 4, 8]);
-    let extra_workers = prop::sample::select(vec![0u32, 0, 1, 4]);
-    let cpus = prop::sample::select(vec![0u32, 1, 1, 4]);
-    let flags = (0..8u8, 0..8u8, 0..4i32);
-    (
-        workers,
-        extra_workers,
-        size,
-        cpus,
-        flags,
-        1..6u64,
-        arb_constraints(),
-    )
-        .prop_map(
-            |(
-                workers,
-                extra_workers,
-                milligpu,
-                cpus,
-                (gang, model, priority),
-                runtime_s,
-                constraints,
-            )| JobParams {
-                workers,
-                extra_workers,
-                milligpu,
-                cpus,
-                is_gang: gang > 0,
-                wants_a100: model == 0,
-                priority: priority / 3,
-                runtime_s,
-                constraints,
-            },
-        )
+prop_compose! {
+    fn arb_job()(
+        workers in prop::sample::select(vec![1u32, 1, 2, 3, 4, 8]),
+        extra_workers in prop::sample::select(vec![0u32, 0, 1, 4]),
+        milligpu in prop::sample::select(vec![0u32, 250, 500, 1_000, 1_000, 1_000, 1_000, 2_000]),
+        cpus in prop::sample::select(vec![0u32, 1, 1, 4]),
+        is_gang in (0..8u8).prop_map(|draw| draw > 0),
+        wants_a100 in (0..8u8).prop_map(|draw| draw == 0),
+        priority in (0..4i32).prop_map(|draw| draw / 3),
+        runtime_s in 1..6u64,
+        constraints in arb_constraints(),
+    ) -> JobParams {
+        JobParams { workers, extra_workers, milligpu, cpus, is_gang, wants_a100, priority, runtime_s, constraints }
+    }
 }
 
 fn small_node(index: usize, gpus: u16, model: &str) -> NodeSpec {
     let mut spec = node(index, gpus);
     spec.millicpu = 16_000;
     spec.rack = format!("r{}", index % 2);
-    spec.gpus
-        .iter_mut()
-        .for_each(|gpu| gpu.model = model.to_owned());
+    for gpu in &mut spec.gpus {
+        gpu.model = model.to_owned();
+    }
     spec
 }
 
@@ -126,9 +108,7 @@ fn small_node(index: usize, gpus: u16, model: &str) -> NodeSpec {
 fn mixed_cluster(nodes: &[(u16, &str)]) -> RoundCluster {
     let mut cluster = RoundCluster::new(&[]);
     for (index, (gpus, model)) in nodes.iter().enumerate() {
-        let spec = Arc::new(small_node(index, *gpus, model));
-        let incarnation = 1;
-        cluster.commit(Command::RegisterNode { spec, incarnation });
+        cluster.add_node(small_node(index, *gpus, model));
     }
     cluster
 }
@@ -147,40 +127,36 @@ fn run_until_idle(
         cluster.now_ms += 1_000;
         if round % 2 == 0
             && let Some(params) = arrivals.next()
-            && let Some(job) = cluster.submit(params.spec())
+            && let Some(job) = cluster.try_submit(params.spec())
         {
             runtimes_ms.insert(job, 1_000 * params.runtime_s);
         }
         for id in cluster.state.active.clone() {
-            let record = cluster.state.job(id).expect("it is active");
-            let started_ms = record
-                .attempt
-                .as_ref()
-                .map_or(0, |attempt| attempt.started_ms);
+            let attempt = cluster.state.jobs[&id].attempt.as_ref();
+            let started_ms = attempt.map_or(0, |attempt| attempt.started_ms);
             if started_ms + runtimes_ms[&id] <= cluster.now_ms {
                 cluster.end(id);
             }
         }
+
         let view = ClusterSnapshot {
             round,
             seed: round,
             ..cluster.view()
         };
         let plan = decide(policy, &view, &PlanLimits::default());
-        let bundles = plan.bundles.clone();
+        let has_changes = !plan.bundles.is_empty();
+        let evicted = evicted_jobs(&plan);
         cluster.apply_plan(plan);
-        for eviction in bundles.iter().flat_map(|bundle| &bundle.evictions) {
-            cluster.end(eviction.job);
+        for id in evicted {
+            cluster.end(id);
         }
         for id in cluster.state.active.clone() {
             cluster.report_running(id);
         }
-        let is_active = !bundles.is_empty() || !cluster.state.active.is_empty();
-        idle_rounds = if is_active || arrivals.len() > 0 {
-            0
-        } else {
-            idle_rounds + 1
-        };
+
+        let is_busy = has_changes || !cluster.state.active.is_empty() || arrivals.len() > 0;
+        idle_rounds = if is_busy { 0 } else { idle_rounds + 1 };
         if idle_rounds == 5 {
             let startable = started_jobs(&cluster.decide("fifo"));
             return match startable.as_slice() {
@@ -192,7 +168,7 @@ fn run_until_idle(
             };
         }
     }
-    Err(format!("it never ends: {:?}", describe_pending(cluster)))
+    Err(format!("never idle: {:?}", describe_pending(cluster)))
 }
 
 fn describe_pending(cluster: &RoundCluster) -> Vec<String> {
@@ -209,20 +185,22 @@ fn no_schedulable_job_starves() {
     let nodes = prop::collection::vec(node, 1..5);
     let jobs = prop::collection::vec(arb_job(), 1..10);
     let cases = (nodes, jobs);
-    let failures = POLICIES.iter().filter_map(|name| {
+    let mut failures = Vec::new();
+    for name in POLICIES {
         let config = ProptestConfig {
             cases: CASES_PER_POLICY,
             failure_persistence: None,
             ..ProptestConfig::default()
         };
         let result = TestRunner::new(config).run(&cases, |(nodes, jobs)| {
-            let mut policy = by_name(name).expect("it is listed");
+            let mut policy = crate::policy(name);
             let result = run_until_idle(&mut mixed_cluster(&nodes), &mut *policy, &jobs);
             result.map_err(TestCaseError::fail)
         });
-        Some(format!("{name}: {}", result.err()?))
-    });
-    let failures: Vec<String> = failures.collect();
+        if let Err(error) = result {
+            failures.push(format!("{name}: {error}"));
+        }
+    }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
@@ -239,7 +217,7 @@ fn job_that_never_gets_enough_cpus_blocks_no_others() {
     };
     for name in POLICIES {
         for first in [workers(8, 250, 4, 1), workers(1, 2_000, 17, 1)] {
-            let mut policy = by_name(name).expect("it is listed");
+            let mut policy = crate::policy(name);
             let jobs = [first, workers(3, 1_000, 0, 0)];
             let result = run_until_idle(&mut mixed_cluster(&[(4, "a100")]), &mut *policy, &jobs);
             assert_eq!(result, Ok(()), "{name}");
@@ -258,7 +236,7 @@ fn cpu_heavy_gang() -> JobSpec {
 fn gang_spans_two_gpu_models_if_it_must() {
     for name in ["sia", "flow", "learned", "gavel", "pollux"] {
         let mut cluster = mixed_cluster(&[(8, "a100"), (8, "h100")]);
-        let gang = cluster.submit(cpu_heavy_gang()).expect("it fits");
+        let gang = cluster.submit(cpu_heavy_gang());
         assert_eq!(started_jobs(&cluster.decide(name)), [gang.0], "{name}");
     }
 }
@@ -269,11 +247,9 @@ fn gang_starts_beside_an_unmovable_job() {
         let mut cluster = mixed_cluster(&[(4, "a100"), (8, "h100")]);
         let mut blocker = job(2, 1_000);
         blocker.groups[0].resources.gpu_types = vec!["h100".to_owned()];
-        let blocker = cluster.submit(blocker).expect("it fits");
-        cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.report_running(blocker);
+        cluster.start(blocker);
         // The blocker's speed is unknown, so it is never moved. Without it, the gang would fit on one model.
-        let gang = cluster.submit(job(8, 1_000)).expect("it fits");
+        let gang = cluster.submit(job(8, 1_000));
         assert_eq!(started_jobs(&cluster.decide(name)), [gang.0], "{name}");
     }
 }
@@ -284,7 +260,7 @@ fn worker_count_is_limited_by_cpus() {
         let mut cluster = mixed_cluster(&[(8, "a100")]);
         let mut spec = cpu_heavy_gang();
         spec.groups[0].min_workers = 2;
-        cluster.submit(spec).expect("it fits");
+        cluster.submit(spec);
         let plan = cluster.decide(name);
         let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
         let workers: Vec<usize> = starts.map(|start| start.placements.len()).collect();
@@ -297,17 +273,15 @@ fn job_starts_once_cpus_are_freed() {
     let mut cluster = mixed_cluster(&[(8, "a100")]);
     let mut cpu_job = job(1, 0);
     cpu_job.groups[0].resources.millicpu = 15_000;
-    let cpu_job = cluster.submit(cpu_job).expect("it fits");
-    cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    cluster.report_running(cpu_job);
+    let holder = cluster.start(cpu_job);
     let mut spec = cpu_heavy_gang();
     spec.groups[0].min_workers = 2;
-    let pending = cluster.submit(spec).expect("it fits");
+    let pending = cluster.submit(spec);
     cluster
         .estimates
         .insert(pending, job_estimate(100_000.0, 0.0));
-    let mut sia = by_name("sia:interval=0").expect("it is listed");
-    assert_eq!(started_jobs(&cluster.plan_with(&mut *sia)), [0; 0]);
-    cluster.end(cpu_job);
+    let mut sia = crate::policy("sia:interval=0");
+    assert!(started_jobs(&cluster.plan_with(&mut *sia)).is_empty());
+    cluster.end(holder);
     assert_eq!(started_jobs(&cluster.plan_with(&mut *sia)), [pending.0]);
 }

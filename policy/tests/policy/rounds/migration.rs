@@ -5,16 +5,14 @@ use berth_types::{AttemptEnd, GpuShare, NodeId, Rank, TaskPlacement};
 
 use super::order::{LearnedHarness, user_job};
 use super::placement::{
-    THERMAL_THROTTLE, job_of_hours, on_model, report_telemetry, run_to_completion, start,
-    with_nodes,
+    BUSY_GPU, HOT_GPU, IDLE_GPU, is_placed, job_of_hours, on_model, placement_of, report_telemetry,
+    run_to_completion, start, with_nodes,
 };
 use super::*;
 
-fn first_gpu_of(harness: &LearnedHarness, job: JobId) -> (u32, u16) {
-    let attempt = harness.cluster.state.jobs[&job].attempt.as_ref();
-    let first = &attempt.expect("it runs").tasks[0].placement;
-    (first.node.0 - 1, first.gpus[0].gpu)
-}
+/// Node indices in the cluster of `start_on_slow_gpu`.
+const SLOW_NODE: u32 = 0;
+const FAST_NODE: u32 = 1;
 
 fn movable_job() -> JobSpec {
     let mut spec = job_of_hours(48, "train");
@@ -28,35 +26,39 @@ fn start_on_slow_gpu(spec: JobSpec, fast_gib: u64, is_proven: bool) -> (LearnedH
     if is_proven {
         run_to_completion(&mut harness, on_model("h100", spec.clone()), 60);
     }
-    let (holder, _) = start(
+    let holder = start(
         &mut harness,
         on_model("h100", job_of_hours(1_000, "holder")),
     );
-    let (job, placed) = start(&mut harness, spec);
-    assert_eq!(placed.expect("it starts").0, 0);
+    let job = start(&mut harness, spec);
+    assert_eq!(placement_of(&harness, job).node, SLOW_NODE);
     harness.cluster.end(holder);
     (harness, job)
 }
 
+/// A job on the T4 that needs only a checkpoint to move to the H100.
+fn start_movable_job() -> (LearnedHarness, JobId) {
+    start_on_slow_gpu(movable_job(), 80, true)
+}
+
 #[test]
 fn checkpointed_job_moves_to_a_faster_model_after_failover() {
-    let (mut harness, job) = start_on_slow_gpu(movable_job(), 80, true);
+    let (mut harness, job) = start_movable_job();
     harness.advance_minutes(60);
-    assert_eq!(
-        first_gpu_of(&harness, job),
-        (0, 0),
-        "it would lose its work"
-    );
+    let placed = placement_of(&harness, job);
+    assert_eq!((placed.node, placed.gpu), (SLOW_NODE, 0), "no checkpoint");
+
     harness.change_leader();
     harness.cluster.checkpoint(job);
     harness.advance_minutes(5);
-    assert_eq!(first_gpu_of(&harness, job), (1, 0));
-    let record = &harness.cluster.state.jobs[&job];
-    assert!(
-        matches!(&record.past[0].end, AttemptEnd::Evicted { reason, .. } if reason.contains("moving to h100 GPUs")),
-        "{:?}",
-        record.past
-    );
+    let placed = placement_of(&harness, job);
+    assert_eq!((placed.node, placed.gpu), (FAST_NODE, 0));
+    let end = &harness.cluster.state.jobs[&job].past[0].end;
+    let AttemptEnd::Evicted { reason, .. } = end else {
+        panic!("the job was not evicted: {end:?}");
+    };
+    assert!(reason.contains("moving to h100 GPUs"), "{reason}");
+
     harness.cluster.checkpoint(job);
     harness.advance_minutes(600);
     assert_eq!(harness.cluster.state.jobs[&job].past.len(), 1);
@@ -71,21 +73,11 @@ fn job_stays_if_a_move_is_unsafe_or_not_enabled() {
     let mut local_checkpoints = movable_job();
     local_checkpoints.checkpoint.dir = "/scratch/run".to_owned();
     for (case, spec, fast_gib, is_proven) in [
-        (
-            "its checkpoints may be on a local disk",
-            local_checkpoints,
-            80,
-            true,
-        ),
-        (
-            "its program may not run on that model",
-            movable_job(),
-            80,
-            false,
-        ),
-        ("its memory need is not known", movable_job(), 8, true),
-        ("it is not preemptible", pinned, 80, true),
-        ("it has not opted in", job_of_hours(48, "train"), 80, true),
+        ("checkpoints may be local", local_checkpoints, 80, true),
+        ("never ran on the fast model", movable_job(), 80, false),
+        ("unknown memory need", movable_job(), 8, true),
+        ("not preemptible", pinned, 80, true),
+        ("not opted in", job_of_hours(48, "train"), 80, true),
     ] {
         let (mut harness, job) = start_on_slow_gpu(spec, fast_gib, is_proven);
         harness.cluster.checkpoint(job);
@@ -96,14 +88,12 @@ fn job_stays_if_a_move_is_unsafe_or_not_enabled() {
 
 #[test]
 fn pending_job_gets_the_fast_gpu_before_a_running_one() {
-    let (mut harness, job) = start_on_slow_gpu(movable_job(), 80, true);
+    let (mut harness, job) = start_movable_job();
     harness.cluster.checkpoint(job);
     let pending = harness.submit(job_of_hours(100, "other"));
     harness.advance_minutes(60);
-    assert_eq!(
-        [job, pending].map(|job| first_gpu_of(&harness, job).0),
-        [0, 1]
-    );
+    assert_eq!(placement_of(&harness, job).node, SLOW_NODE);
+    assert_eq!(placement_of(&harness, pending).node, FAST_NODE);
 }
 
 #[test]
@@ -111,41 +101,29 @@ fn job_replaces_only_its_throttled_gpu() {
     let mut harness = with_nodes(&[("h100", 80, 3)]);
     let mut spec = job_of_hours(48, "train");
     spec.groups[0].resources.milligpu = 2_000;
-    let (job, _) = start(&mut harness, spec);
+    let job = start(&mut harness, spec);
     let gpus = |harness: &LearnedHarness| {
         let attempt = harness.cluster.state.jobs[&job].attempt.as_ref();
-        attempt
-            .expect("it runs")
-            .gpus()
-            .iter()
-            .map(|(_, gpu)| *gpu)
-            .collect::<Vec<_>>()
+        let gpus = attempt.expect("the job is placed").gpus();
+        gpus.iter().map(|(_, gpu)| *gpu).collect::<Vec<_>>()
     };
     harness.cluster.checkpoint(job);
     harness.advance_minutes(60);
     assert_eq!(gpus(&harness), [0, 1]);
-    (0..5).for_each(|_| {
-        report_telemetry(
-            &mut harness,
-            0,
-            &[(97, 60, THERMAL_THROTTLE), (97, 100, 0), (0, 10, 1)],
-        )
-    });
+    for _ in 0..5 {
+        report_telemetry(&mut harness, 0, &[HOT_GPU, BUSY_GPU, IDLE_GPU]);
+    }
     harness.advance_minutes(5);
     assert_eq!(gpus(&harness), [1, 2]);
-    assert_eq!(
-        start(&mut harness, job_of_hours(1, "next"))
-            .1
-            .expect("it starts")
-            .1,
-        0
-    );
+    let next = start(&mut harness, job_of_hours(1, "next"));
+    assert_eq!(placement_of(&harness, next).gpu, 0);
 }
 
 #[test]
 fn move_to_occupied_slots_restarts_nothing() {
     let mut harness = with_nodes(&[("h100", 80, 3)]);
-    let [job, _] = ["a", "b"].map(|name| start(&mut harness, user_job("ann", name)).0);
+    let job = start(&mut harness, user_job("ann", "a"));
+    start(&mut harness, user_job("ann", "b"));
     harness.cluster.checkpoint(job);
     for (gpu, evictions) in [(1, 0), (2, 1)] {
         let slots = vec![TaskPlacement {
@@ -177,7 +155,7 @@ fn movable_job_starts_on_a_slow_gpu_without_waiting() {
     for (checkpoints, opts_in) in [(false, true), (true, false), (true, true)] {
         let mut harness = with_nodes(&[("t4", 80, 1), ("h100", 80, 1)]);
         run_to_completion(&mut harness, job_of_hours(48, "train"), 48 * 60);
-        let (second, _) = start(&mut harness, job_of_hours(48, "train"));
+        let second = start(&mut harness, job_of_hours(48, "train"));
         if checkpoints {
             harness.cluster.checkpoint(second);
         }
@@ -187,39 +165,36 @@ fn movable_job_starts_on_a_slow_gpu_without_waiting() {
         start(&mut harness, job_of_hours(1, "holder"));
         let mut spec = movable_job();
         spec.restart.change_gpu_type = opts_in;
-        assert_eq!(
-            start(&mut harness, spec).1.is_some(),
-            checkpoints && opts_in
-        );
+        let job = start(&mut harness, spec);
+        assert_eq!(is_placed(&harness, job), checkpoints && opts_in);
     }
 }
 
 #[test]
 fn job_that_fails_after_a_move_returns_to_its_previous_model() {
     for is_taken in [false, true] {
-        let (mut harness, job) = start_on_slow_gpu(movable_job(), 80, true);
+        let (mut harness, job) = start_movable_job();
         harness.cluster.checkpoint(job);
         harness.advance_minutes(10);
-        assert_eq!(first_gpu_of(&harness, job).0, 1);
-        let holder =
-            is_taken.then(|| start(&mut harness, on_model("t4", job_of_hours(1, "holder"))).0);
+        assert_eq!(placement_of(&harness, job).node, FAST_NODE);
+
+        let mut holder = None;
+        if is_taken {
+            let spec = on_model("t4", job_of_hours(1, "holder"));
+            holder = Some(start(&mut harness, spec));
+        }
         harness.cluster.fail(job);
         harness.advance_minutes(2);
         if let Some(holder) = holder {
-            let plan = harness.cluster.plan_with(&mut *harness.policy);
-            assert!(
-                plan.wait_reasons[&job]
-                    .text
-                    .contains("the job worked on t4"),
-                "{:?}",
-                plan.wait_reasons
-            );
+            let plan = harness.plan();
+            let reason = &plan.wait_reasons[&job].text;
+            assert!(reason.contains("the job worked on t4"), "{reason}");
             harness.cluster.end(holder);
             harness.advance_minutes(0);
         }
-        assert_eq!(first_gpu_of(&harness, job).0, 0);
+        assert_eq!(placement_of(&harness, job).node, SLOW_NODE);
         harness.cluster.checkpoint(job);
         harness.advance_minutes(600);
-        assert_eq!(first_gpu_of(&harness, job).0, 0);
+        assert_eq!(placement_of(&harness, job).node, SLOW_NODE);
     }
 }

@@ -2,22 +2,23 @@
 //! order.
 
 use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use berth_baselines::{NAMES, by_name};
-use berth_planner::ClusterSnapshot;
+use berth_baselines::NAMES;
 use berth_planner::estimate::{
     JobEstimate, JobEstimates, JobSpeed, TrainingHistory, WorkerConfiguration,
 };
 use berth_planner::goodput::{BatchLimits, GpuSpeedModel, GradientNoise, StepObservation};
 use berth_planner::policy::Policy;
-use berth_planner::{Plan, PlanLimits, WaitCode, decide};
+use berth_planner::{ClusterSnapshot, Plan, PlanLimits, WaitCode, decide};
 use berth_policy::FamilyPriors;
 use berth_policy::flow::FlowConfig;
 use berth_policy::history::RuntimeHistory;
 use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, features};
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::ProposalTag;
+use berth_state::health::GpuTelemetry;
 use berth_state::{Command, LogEntry, State};
 use berth_types::{
     ArraySpec, CheckpointRecord, DependencyKind, HealthEvidence, HealthFinding, IndexRanges,
@@ -50,10 +51,10 @@ const POLICY_VARIANTS: [&str; 7] = [
 struct RoundCluster {
     base: TestCluster,
     estimates: JobEstimates,
-    telemetry: berth_state::health::GpuTelemetry,
+    telemetry: GpuTelemetry,
 }
 
-impl std::ops::Deref for RoundCluster {
+impl Deref for RoundCluster {
     type Target = TestCluster;
 
     fn deref(&self) -> &TestCluster {
@@ -61,7 +62,7 @@ impl std::ops::Deref for RoundCluster {
     }
 }
 
-impl std::ops::DerefMut for RoundCluster {
+impl DerefMut for RoundCluster {
     fn deref_mut(&mut self) -> &mut TestCluster {
         &mut self.base
     }
@@ -82,12 +83,16 @@ impl RoundCluster {
         }
     }
 
-    fn submit(&mut self, spec: JobSpec) -> Option<JobId> {
+    fn submit(&mut self, spec: JobSpec) -> JobId {
+        self.base.submit(spec).expect("the job is valid")
+    }
+
+    fn try_submit(&mut self, spec: JobSpec) -> Option<JobId> {
         self.base.submit(spec).ok()
     }
 
     fn decide(&self, policy: &str) -> Plan {
-        self.plan_with(&mut *by_name(policy).expect("it is listed"))
+        self.plan_with(&mut *crate::policy(policy))
     }
 
     fn plan_with(&self, policy: &mut dyn Policy) -> Plan {
@@ -106,17 +111,28 @@ impl RoundCluster {
     fn round(&mut self, policy: &mut dyn Policy) {
         for _ in 0..8 {
             let plan = self.plan_with(policy);
-            let evicted = plan.bundles.iter().flat_map(|bundle| &bundle.evictions);
-            let evicted: Vec<JobId> = evicted.map(|eviction| eviction.job).collect();
+            let evicted = evicted_jobs(&plan);
             self.apply_plan(plan);
             if evicted.is_empty() {
                 return;
             }
-            evicted
-                .into_iter()
-                .for_each(|job| self.finish_eviction(job));
+            for job in evicted {
+                self.finish_eviction(job);
+            }
         }
-        panic!("evicts without end");
+        panic!("the policy keeps evicting");
+    }
+
+    fn fifo_round(&mut self) {
+        self.round(&mut *crate::policy("fifo"));
+    }
+
+    /// Submits a job, places it with `fifo`, and reports it as running.
+    fn start(&mut self, spec: JobSpec) -> JobId {
+        let job = self.submit(spec);
+        self.fifo_round();
+        self.report_running(job);
+        job
     }
 
     fn running(&self) -> Vec<u64> {
@@ -131,7 +147,7 @@ impl RoundCluster {
         let bundles = plan.bundles;
         let result = self.commit(Command::ApplyPlan { plan: 1, bundles });
         let CommandResult::Bundles(results) = result else {
-            panic!("no answer to a plan: {result:?}");
+            panic!("unexpected result of a plan: {result:?}");
         };
         for result in results {
             assert_eq!(result, Ok(()));
@@ -140,7 +156,7 @@ impl RoundCluster {
 
     fn checkpoint(&mut self, job: JobId) {
         let record = CheckpointRecord {
-            epoch: self.state.job(job).expect("it is there").epoch,
+            epoch: self.state.jobs[&job].epoch,
             step: self.state.next_event,
             path: "/checkpoints/1".to_owned(),
             bytes: 1,
@@ -158,13 +174,11 @@ impl RoundCluster {
     fn start_training(&mut self) {
         for job in self.state.active.clone() {
             self.report_running(job);
-            self.estimates.insert(
-                job,
-                Arc::new(JobEstimate {
-                    checkpoints_on_stop: true,
-                    ..JobEstimate::default()
-                }),
-            );
+            let estimate = JobEstimate {
+                checkpoints_on_stop: true,
+                ..JobEstimate::default()
+            };
+            self.estimates.insert(job, Arc::new(estimate));
         }
     }
 
@@ -194,6 +208,11 @@ fn started_jobs(plan: &Plan) -> Vec<u64> {
     starts.map(|start| start.job.0).collect()
 }
 
+fn evicted_jobs(plan: &Plan) -> Vec<JobId> {
+    let evictions = plan.bundles.iter().flat_map(|bundle| &bundle.evictions);
+    evictions.map(|eviction| eviction.job).collect()
+}
+
 #[test]
 fn fifo_orders_by_priority_then_arrival() {
     let mut cluster = RoundCluster::new(&[2]);
@@ -202,7 +221,7 @@ fn fifo_orders_by_priority_then_arrival() {
             priority,
             ..job(1, 1_000)
         };
-        cluster.submit(spec).expect("it fits");
+        cluster.submit(spec);
     }
     assert_eq!(started_jobs(&cluster.decide("fifo")), [3, 1]);
 }
@@ -210,12 +229,8 @@ fn fifo_orders_by_priority_then_arrival() {
 #[test]
 fn srtf_takes_the_shortest_first() {
     let mut cluster = RoundCluster::new(&[1]);
-    for expected_ms in [0, 9_000, 3_000] {
-        let spec = JobSpec {
-            expected_ms,
-            ..job(1, 1_000)
-        };
-        cluster.submit(spec).expect("it fits");
+    for seconds in [0, 9, 3] {
+        cluster.submit(timed_job(1, seconds));
     }
     assert_eq!(started_jobs(&cluster.decide("srtf")), [3]);
     assert_eq!(started_jobs(&cluster.decide("fifo")), [1]);
@@ -226,7 +241,7 @@ fn best_fit_avoids_fragmentation_that_fifo_causes() {
     // Under FIFO, the first job takes part of the small node, and the third no longer fits anywhere.
     let mut cluster = RoundCluster::new(&[4, 6]);
     for milligpu in [2_000, 4_000, 4_000] {
-        cluster.submit(job(1, milligpu)).expect("it fits");
+        cluster.submit(job(1, milligpu));
     }
     assert_eq!(started_jobs(&cluster.decide("fifo")), [1, 2]);
     assert_eq!(started_jobs(&cluster.decide("best-fit")), [1, 2, 3]);
@@ -236,7 +251,7 @@ fn best_fit_avoids_fragmentation_that_fifo_causes() {
 fn best_fit_admits_jobs_in_fifo_order() {
     let mut cluster = RoundCluster::new(&[4]);
     for milligpu in [1_000, 4_000] {
-        cluster.submit(job(1, milligpu)).expect("it fits");
+        cluster.submit(job(1, milligpu));
     }
     assert_eq!(started_jobs(&cluster.decide("best-fit")), [1]);
 }
@@ -249,7 +264,7 @@ fn sjf_orders_by_runtime_and_qssf_by_gpu_time() {
             expected_ms,
             ..job(gpus, 1_000)
         };
-        cluster.submit(spec).expect("it fits");
+        cluster.submit(spec);
     }
     assert_eq!(started_jobs(&cluster.decide("sjf")), [1]);
     assert_eq!(started_jobs(&cluster.decide("qssf:estimate=given")), [2]);
@@ -259,7 +274,7 @@ fn sjf_orders_by_runtime_and_qssf_by_gpu_time() {
 fn blocked_job_is_not_overtaken_without_backfill() {
     let mut cluster = RoundCluster::new(&[4]);
     for gpus in [2, 4, 1] {
-        cluster.submit(job(1, 1_000 * gpus)).expect("it fits");
+        cluster.submit(job(1, 1_000 * gpus));
     }
     assert_eq!(started_jobs(&cluster.decide("fifo:backfill=none")), [1]);
     assert_eq!(
@@ -278,39 +293,36 @@ fn timed_job(gpus: u32, seconds: u64) -> JobSpec {
 #[test]
 fn srtf_preempts_no_more_longer_jobs_than_needed() {
     let mut cluster = RoundCluster::new(&[2, 2]);
-    let mut srtf = by_name("srtf:preempt=yes").expect("it is there");
+    let mut srtf = crate::policy("srtf:preempt=yes");
     for seconds in [100, 200, 300, 400] {
-        cluster.submit(timed_job(1, seconds)).expect("it fits");
+        cluster.submit(timed_job(1, seconds));
     }
     cluster.round(&mut *srtf);
     assert_eq!(cluster.running(), [1, 2, 3, 4]);
     cluster.start_training();
     cluster.now_ms += 1_000;
-    cluster.submit(timed_job(2, 10)).expect("it fits");
+    cluster.submit(timed_job(2, 10));
     cluster.round(&mut *srtf);
-    assert_eq!(
-        cluster.running(),
-        [1, 2, 5],
-        "the two longest sat on one node"
-    );
+    assert_eq!(cluster.running(), [1, 2, 5], "3 and 4 shared a node");
+
     cluster.now_ms += 1_000;
-    cluster.submit(timed_job(1, 250)).expect("it fits");
+    cluster.submit(timed_job(1, 250));
     cluster.round(&mut *srtf);
-    assert_eq!(cluster.running(), [1, 2, 5], "who runs has less before it");
+    assert_eq!(cluster.running(), [1, 2, 5], "the running jobs are shorter");
     assert_eq!(cluster.state.nominations.len(), 0);
 }
 
 #[test]
 fn no_job_is_evicted_for_a_start_that_would_not_fit() {
     let mut cluster = RoundCluster::new(&[2, 1, 1]);
-    let mut srtf = by_name("srtf:preempt=yes").expect("it is there");
+    let mut srtf = crate::policy("srtf:preempt=yes");
     for seconds in [900, 900, 5, 5] {
-        cluster.submit(timed_job(1, seconds)).expect("it fits");
+        cluster.submit(timed_job(1, seconds));
         cluster.round(&mut *srtf);
     }
     cluster.start_training();
     // Two GPUs would be vacated, but on two nodes.
-    cluster.submit(timed_job(2, 50)).expect("it fits");
+    cluster.submit(timed_job(2, 50));
     let plan = cluster.plan_with(&mut *srtf);
     assert_eq!((plan.stats.evictions, plan.stats.refused), (0, 0));
     cluster.end(JobId(3));
@@ -322,34 +334,30 @@ fn no_job_is_evicted_for_a_start_that_would_not_fit() {
 #[test]
 fn las_demotes_by_attained_service_and_promotes_on_starvation() {
     let mut cluster = RoundCluster::new(&[1]);
-    let mut las = by_name("las:queues=10,starvation=2").expect("it is there");
-    cluster.submit(job(1, 1_000)).expect("it fits");
+    let mut las = crate::policy("las:queues=10,starvation=2");
+    cluster.submit(job(1, 1_000));
     cluster.round(&mut *las);
     cluster.now_ms += 9_000;
-    cluster.submit(job(1, 1_000)).expect("it fits");
+    cluster.submit(job(1, 1_000));
     cluster.round(&mut *las);
     assert_eq!(cluster.running(), [1], "both are in the first queue");
     cluster.start_training();
     cluster.now_ms += 1_000;
     cluster.round(&mut *las);
-    assert_eq!(cluster.running(), [2], "ten GPU-seconds are over");
+    assert_eq!(cluster.running(), [2], "job 1 has used ten GPU-seconds");
     cluster.start_training();
     cluster.now_ms += 9_000;
     cluster.round(&mut *las);
     assert_eq!(cluster.running(), [2]);
     cluster.now_ms += 11_000;
     cluster.round(&mut *las);
-    assert_eq!(
-        cluster.running(),
-        [1],
-        "it has waited for twice its ten seconds"
-    );
+    assert_eq!(cluster.running(), [1], "job 1 has waited twice its runtime");
 }
 
 #[test]
 fn qssf_learns_from_a_users_finished_jobs() {
     let mut cluster = RoundCluster::new(&[1]);
-    let mut qssf = by_name("qssf").expect("it is there");
+    let mut qssf = crate::policy("qssf");
     let named = |name: &str| JobSpec {
         name: name.to_owned(),
         ..job(1, 1_000)
@@ -360,20 +368,14 @@ fn qssf_learns_from_a_users_finished_jobs() {
         ("long-2", 600),
         ("short-2", 7),
     ] {
-        let id = cluster.submit(named(name)).expect("it fits");
+        let id = cluster.submit(named(name));
         cluster.round(&mut *qssf);
         cluster.now_ms += 1_000 * seconds;
         cluster.end(id);
     }
-    for name in ["long-3", "other", "short-3"] {
-        cluster.submit(named(name)).expect("it fits");
-    }
-    let id = |name: &str| {
-        let mut jobs = cluster.state.jobs.values();
-        jobs.find(|job| job.spec.name == name).expect("it waits").id
-    };
-    let order = [id("short-3"), id("other"), id("long-3")];
-    for expected in order {
+    let [long, other, short] =
+        ["long-3", "other", "short-3"].map(|name| cluster.submit(named(name)));
+    for expected in [short, other, long] {
         let plan = cluster.plan_with(&mut *qssf);
         assert_eq!(started_jobs(&plan), [expected.0]);
         cluster.apply_plan(plan);
@@ -385,32 +387,26 @@ fn qssf_learns_from_a_users_finished_jobs() {
 #[test]
 fn soft_rules_enforce_a_minimum_run_and_price_lost_work() {
     let mut cluster = RoundCluster::new(&[1]);
-    let mut hard = by_name("srtf:preempt=yes").expect("it is there");
-    let mut soft = by_name("soft:price=0.5,min_run=60+srtf:preempt=yes").expect("it is there");
-    cluster.submit(timed_job(1, 10_000)).expect("it fits");
+    let mut hard = crate::policy("srtf:preempt=yes");
+    let mut soft = crate::policy("soft:price=0.5,min_run=60+srtf:preempt=yes");
+    cluster.submit(timed_job(1, 10_000));
     cluster.round(&mut *soft);
     cluster.start_training();
-    cluster.submit(timed_job(1, 200)).expect("it fits");
+    cluster.submit(timed_job(1, 200));
     let evictions = |plan: Plan| plan.stats.evictions;
+
+    // The minimum run time has not passed yet.
     cluster.now_ms += 59_000;
     assert_eq!(evictions(cluster.plan_with(&mut *hard)), 1);
-    assert_eq!(
-        evictions(cluster.plan_with(&mut *soft)),
-        0,
-        "it has not rested"
-    );
+    assert_eq!(evictions(cluster.plan_with(&mut *soft)), 0);
+
+    // The 60 s of lost work are less than half of the new job's 200 s.
     cluster.now_ms += 1_000;
-    assert_eq!(
-        evictions(cluster.plan_with(&mut *soft)),
-        1,
-        "60 s are less than half of 200 s"
-    );
+    assert_eq!(evictions(cluster.plan_with(&mut *soft)), 1);
+
+    // A loss of 101 s is more than half.
     cluster.now_ms += 41_000;
-    assert_eq!(
-        evictions(cluster.plan_with(&mut *soft)),
-        0,
-        "101 s are lost for 200 s"
-    );
+    assert_eq!(evictions(cluster.plan_with(&mut *soft)), 0);
     assert_eq!(evictions(cluster.plan_with(&mut *hard)), 1);
 }
 
@@ -423,7 +419,7 @@ proptest! {
         jobs in prop::collection::vec((1u32..5, 0usize..6, 0u64..4, 0i32..3, 0u32..3), 1..25),
         policy in 0usize..NAMES.len() + POLICY_VARIANTS.len(),
     ) {
-        let name = NAMES.iter().chain(&POLICY_VARIANTS).nth(policy).expect("it is listed");
+        let name = NAMES.iter().chain(&POLICY_VARIANTS).nth(policy).expect("the index is in range");
         let mut cluster = RoundCluster::new(&nodes);
         let mut previous = None;
         for (number, (workers, size, seconds, priority, extra_workers)) in jobs.into_iter().enumerate() {
@@ -438,13 +434,14 @@ proptest! {
                     ..ArraySpec::default()
                 }));
             }
-            if let Some(job) = previous.filter(|_| number % 3 == 2) {
+            if number % 3 == 2 && let Some(job) = previous {
                 spec.starts.after.push(JobDependency { job, when: DependencyKind::Any });
             }
-            previous = cluster.submit(spec);
+            previous = cluster.try_submit(spec);
         }
+
         for round in 0.. {
-            prop_assert!(round < 2_000, "{} gets nowhere", name);
+            prop_assert!(round < 2_000, "{} makes no progress", name);
             let plan = cluster.decide(name);
             prop_assert_eq!(&plan, &cluster.decide(name), "equal views give equal plans");
             if plan.bundles.is_empty() && cluster.state.active.is_empty() {
@@ -455,16 +452,13 @@ proptest! {
                 }
                 break;
             }
-            let evicted = plan.bundles.iter().flat_map(|bundle| bundle.evictions.clone());
-            let evicted: Vec<JobId> = evicted.map(|eviction| eviction.job).collect();
+            let evicted = evicted_jobs(&plan);
             cluster.apply_plan(plan);
             cluster.now_ms += 1_000;
-            if !evicted.is_empty() {
-                evicted.into_iter().for_each(|job| cluster.end(job));
-                continue;
+            if evicted.is_empty() && let Some(&oldest) = cluster.state.active.get_min() {
+                cluster.end(oldest);
             }
-            let oldest = cluster.state.active.iter().next().copied();
-            if let Some(job) = oldest {
+            for job in evicted {
                 cluster.end(job);
             }
         }

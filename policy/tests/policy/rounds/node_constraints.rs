@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::{JobEnvironment, TopologyScope};
+use berth_types::{JobEnvironment, TaskRecord, TopologyScope};
 
 use super::elastic::job_estimate;
 use super::*;
@@ -26,42 +26,44 @@ const LAST_NODE_CONSTRAINTS: [Constrain; 4] = [
     },
 ];
 
+fn within_rack(job: &mut JobSpec) {
+    job.groups[0].within = Some(TopologyScope::Rack);
+}
+
 fn policies() -> impl Iterator<Item = &'static str> {
     let wrapped = ["soft+sia", "autoscale+flow"];
     NAMES.into_iter().chain(POLICY_VARIANTS).chain(wrapped)
 }
 
-/// Four nodes with four GPUs, alternating between two racks. The last one has a label, and an agent that can write output files.
-fn two_rack_cluster() -> RoundCluster {
+/// Nodes with four GPUs, alternating between two racks. The fourth has a label, and can write output files.
+fn two_rack_cluster(nodes: usize) -> RoundCluster {
     let mut cluster = RoundCluster::new(&[]);
-    for index in 0..4 {
+    for index in 0..nodes {
         let mut spec = node(index, 4);
         spec.rack = format!("r{}", index % 2);
         if index == 3 {
             spec.labels.insert("disk".into(), "fast".into());
             spec.admission.abilities.files = true;
         }
-        let spec = Arc::new(spec);
-        let incarnation = 1;
-        cluster.commit(Command::RegisterNode { spec, incarnation });
+        cluster.add_node(spec);
     }
     cluster
 }
 
 /// A `two_rack_cluster` with a long job on every GPU, except for `free[i]` GPUs on node `i`.
 fn busy_cluster(free: [usize; 4]) -> RoundCluster {
-    let mut cluster = two_rack_cluster();
-    let jobs: Vec<JobId> = (0..16)
-        .filter_map(|_| cluster.submit(timed_job(1, 9_000)))
-        .collect();
-    cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    jobs.iter().for_each(|job| cluster.report_running(*job));
-    for (node, free) in free.into_iter().enumerate() {
-        let on_node = jobs
-            .iter()
-            .filter(|job| nodes_of(&cluster, **job) == [node]);
-        let on_node: Vec<JobId> = on_node.take(free).copied().collect();
-        on_node.into_iter().for_each(|job| cluster.end(job));
+    let mut cluster = two_rack_cluster(4);
+    let jobs = [(); 16].map(|()| cluster.submit(timed_job(1, 9_000)));
+    cluster.fifo_round();
+    for job in jobs {
+        cluster.report_running(job);
+    }
+    for (node, count) in free.into_iter().enumerate() {
+        let mut on_node = jobs.to_vec();
+        on_node.retain(|job| nodes_of(&cluster, *job) == [node]);
+        for job in on_node.into_iter().take(count) {
+            cluster.end(job);
+        }
     }
     cluster.now_ms += 5_000;
     cluster
@@ -71,8 +73,8 @@ fn busy_cluster(free: [usize; 4]) -> RoundCluster {
 fn nodes_of(cluster: &RoundCluster, job: JobId) -> Vec<usize> {
     let attempt = cluster.state.job(job).and_then(|job| job.attempt.as_ref());
     let tasks = attempt.iter().flat_map(|attempt| &attempt.tasks);
-    let name = |task: &berth_types::TaskRecord| cluster.state.nodes[&task.placement.node].name();
-    let nodes = tasks.map(|task| name(task)[1..].parse().expect("n and a number"));
+    let name = |task: &TaskRecord| cluster.state.nodes[&task.placement.node].name();
+    let nodes = tasks.map(|task| name(task)[1..].parse().expect("nodes are named n<index>"));
     nodes.collect::<BTreeSet<usize>>().into_iter().collect()
 }
 
@@ -93,17 +95,16 @@ fn run_evictions(cluster: &mut RoundCluster, name: &str) -> Vec<usize> {
     cluster.now_ms += 60_000;
     let plan = cluster.decide(name);
     assert_eq!((plan.stats.refused, plan.stats.replaced), (0, 0), "{name}");
-    let evicted = plan.bundles.iter().flat_map(|bundle| &bundle.evictions);
-    let evicted: Vec<JobId> = evicted.map(|eviction| eviction.job).collect();
+    let evicted = evicted_jobs(&plan);
     let nodes = evicted
         .iter()
         .flat_map(|job| nodes_of(cluster, *job))
         .collect();
     cluster.apply_plan(plan);
     if !evicted.is_empty() {
-        evicted
-            .into_iter()
-            .for_each(|job| cluster.finish_eviction(job));
+        for job in evicted {
+            cluster.finish_eviction(job);
+        }
         cluster.apply_plan(cluster.decide(name));
     }
     nodes
@@ -113,14 +114,11 @@ fn run_evictions(cluster: &mut RoundCluster, name: &str) -> Vec<usize> {
 fn constrained_job_starts_without_evictions_if_its_node_has_capacity() {
     for name in policies() {
         for (case, constrain) in LAST_NODE_CONSTRAINTS.into_iter().enumerate() {
-            for mut cluster in [two_rack_cluster(), busy_cluster([2, 0, 0, 3])] {
-                let job = cluster.submit(urgent_job(2, constrain)).expect("it fits");
-                assert_eq!(
-                    run_evictions(&mut cluster, name),
-                    [0; 0],
-                    "{name}, way {case}"
-                );
-                assert_eq!(nodes_of(&cluster, job), [3], "{name}, way {case}");
+            for mut cluster in [two_rack_cluster(4), busy_cluster([2, 0, 0, 3])] {
+                let job = cluster.submit(urgent_job(2, constrain));
+                let evicted = run_evictions(&mut cluster, name);
+                assert!(evicted.is_empty(), "{name}, case {case}: {evicted:?}");
+                assert_eq!(nodes_of(&cluster, job), [3], "{name}, case {case}");
             }
         }
     }
@@ -128,7 +126,7 @@ fn constrained_job_starts_without_evictions_if_its_node_has_capacity() {
 
 #[test]
 fn gang_starts_in_the_only_domain_with_capacity() {
-    let rack: Constrain = |job| job.groups[0].within = Some(TopologyScope::Rack);
+    let rack: Constrain = within_rack;
     let node: Constrain = |job| job.groups[0].within = Some(TopologyScope::Node);
     for name in policies() {
         for (free, workers, constrain, expected) in [
@@ -136,10 +134,8 @@ fn gang_starts_in_the_only_domain_with_capacity() {
             ([1, 2, 3, 2], 3, node, &[2]),
         ] {
             let mut cluster = busy_cluster(free);
-            let job = cluster
-                .submit(urgent_job(workers, constrain))
-                .expect("it fits");
-            assert_eq!(run_evictions(&mut cluster, name), [0; 0], "{name}");
+            let job = cluster.submit(urgent_job(workers, constrain));
+            assert!(run_evictions(&mut cluster, name).is_empty(), "{name}");
             assert_eq!(nodes_of(&cluster, job), expected, "{name}");
         }
     }
@@ -150,16 +146,16 @@ fn only_jobs_on_eligible_nodes_are_evicted() {
     for name in policies() {
         for (case, constrain) in LAST_NODE_CONSTRAINTS.into_iter().enumerate() {
             let mut cluster = busy_cluster([0; 4]);
-            let job = cluster.submit(urgent_job(2, constrain)).expect("it fits");
+            let job = cluster.submit(urgent_job(2, constrain));
             let evicted = run_evictions(&mut cluster, name);
             if PREEMPTING_POLICIES.contains(&name) || !evicted.is_empty() {
-                assert_eq!(evicted, [3, 3], "{name}, way {case}");
-                assert_eq!(nodes_of(&cluster, job), [3], "{name}, way {case}");
+                assert_eq!(evicted, [3, 3], "{name}, case {case}");
+                assert_eq!(nodes_of(&cluster, job), [3], "{name}, case {case}");
             }
         }
+
         let mut cluster = busy_cluster([1, 3, 0, 0]);
-        let gang = urgent_job(8, |job| job.groups[0].within = Some(TopologyScope::Rack));
-        let gang = cluster.submit(gang).expect("it fits");
+        let gang = cluster.submit(urgent_job(8, within_rack));
         let mut evicted = run_evictions(&mut cluster, name);
         if PREEMPTING_POLICIES.contains(&name) || !evicted.is_empty() {
             evicted.sort_unstable();
@@ -178,14 +174,12 @@ fn no_job_is_evicted_for_an_unplaceable_job() {
     let cases: [(u32, Constrain); 3] = [
         (5, LAST_NODE_CONSTRAINTS[0]),
         (5, LAST_NODE_CONSTRAINTS[1]),
-        (9, |job| job.groups[0].within = Some(TopologyScope::Rack)),
+        (9, within_rack),
     ];
     for name in policies() {
         for (workers, constrain) in cases {
             let mut cluster = busy_cluster([0; 4]);
-            cluster
-                .submit(urgent_job(workers, constrain))
-                .expect("it is sound");
+            cluster.submit(urgent_job(workers, constrain));
             assert_eq!(cluster.decide(name).bundles, [], "{name}");
         }
     }
@@ -195,30 +189,26 @@ fn no_job_is_evicted_for_an_unplaceable_job() {
 fn no_job_shrinks_when_two_jobs_compete_for_another_node() {
     for name in ["flow", "learned"] {
         let mut cluster = RoundCluster::new(&[4, 4]);
-        let mut elastic = job(1, 1_000);
-        elastic.groups[0].max_workers = 4;
-        let elastic = cluster.submit(elastic).expect("it fits");
-        cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.report_running(elastic);
+        let mut spec = job(1, 1_000);
+        spec.groups[0].max_workers = 4;
+        let elastic = cluster.start(spec);
         cluster
             .estimates
             .insert(elastic, job_estimate(100_000.0, 0.0));
         assert_eq!(nodes_of(&cluster, elastic), [0]);
         for _ in 0..2 {
             let second = urgent_job(3, |job| job.groups[0].nodes = vec!["n1".into()]);
-            cluster.submit(second).expect("it fits");
+            cluster.submit(second);
         }
         let plan = cluster.decide(name);
-        assert_eq!(
-            (started_jobs(&plan).len(), plan.stats.evictions),
-            (1, 0),
-            "{name}"
-        );
+        assert_eq!(started_jobs(&plan).len(), 1, "{name}");
+        assert_eq!(plan.stats.evictions, 0, "{name}");
     }
 }
 
 #[test]
 fn constrained_job_grows_on_its_nodes_and_yields_to_priority() {
+    // Each constraint, and the nodes that the job grows onto.
     let cases: [(Constrain, &[usize]); 3] = [
         (
             |job| job.groups[0].exclude_nodes = vec!["n0".into()],
@@ -228,30 +218,19 @@ fn constrained_job_grows_on_its_nodes_and_yields_to_priority() {
             |job| job.groups[0].nodes = vec!["n0".into(), "n2".into()],
             &[0, 2],
         ),
-        (
-            |job| job.groups[0].within = Some(TopologyScope::Rack),
-            &[0, 2],
-        ),
+        (within_rack, &[0, 2]),
     ];
     for name in ["flow", "learned", "sia"] {
         for (constrain, expected) in cases {
-            let mut cluster = RoundCluster::new(&[]);
-            for index in 0..3 {
-                let mut spec = node(index, 4);
-                spec.rack = format!("r{}", index % 2);
-                let spec = Arc::new(spec);
-                let incarnation = 1;
-                cluster.commit(Command::RegisterNode { spec, incarnation });
-            }
+            let mut cluster = two_rack_cluster(3);
             let mut spec = job(2, 1_000);
             constrain(&mut spec);
             spec.groups[0].max_workers = 12;
             spec.grace_ms = 30_000;
-            let other = cluster.submit(job(10, 1_000)).expect("it fits");
-            cluster.round(&mut *by_name("fifo").expect("it is listed"));
-            let elastic = cluster.submit(spec).expect("it fits");
-            cluster.round(&mut *by_name("fifo").expect("it is listed"));
-            cluster.report_running(elastic);
+            let other = cluster.submit(job(10, 1_000));
+            cluster.fifo_round();
+            let elastic = cluster.start(spec);
+
             cluster.end(other);
             cluster.estimates.insert(elastic, job_estimate(1e6, 0.0));
             cluster.now_ms += 3_600_000;
@@ -260,7 +239,7 @@ fn constrained_job_grows_on_its_nodes_and_yields_to_priority() {
             assert_eq!(nodes_of(&cluster, elastic), expected, "{name}");
             cluster.report_running(elastic);
             if name != "sia" {
-                let large = cluster.submit(urgent_job(12, |_| ())).expect("it fits");
+                let large = cluster.submit(urgent_job(12, |_| ()));
                 run_evictions(&mut cluster, name);
                 assert_eq!(nodes_of(&cluster, large), [0, 1, 2], "{name}");
             }

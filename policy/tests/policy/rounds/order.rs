@@ -1,6 +1,8 @@
 //! Tests of the order in which `learned` runs fixed-size jobs.
 
-use berth_types::QueueChange;
+use std::collections::VecDeque;
+
+use berth_types::{NodeDrain, NodeId, QueueChange};
 
 use super::*;
 
@@ -16,14 +18,18 @@ pub(super) struct LearnedHarness {
 impl LearnedHarness {
     pub(super) fn new(nodes: &[u16]) -> Self {
         let cluster = RoundCluster::new(nodes);
-        let policy = by_name("learned").expect("it is listed");
+        let policy = crate::policy("learned");
         Self { cluster, policy }
     }
 
     pub(super) fn submit(&mut self, spec: JobSpec) -> JobId {
         let grace_ms = 30_000;
-        let job = self.cluster.submit(JobSpec { grace_ms, ..spec });
-        job.expect("it fits")
+        self.cluster.submit(JobSpec { grace_ms, ..spec })
+    }
+
+    /// Plans a round without applying it.
+    pub(super) fn plan(&mut self) -> Plan {
+        self.cluster.plan_with(&mut *self.policy)
     }
 
     /// Advances the clock and runs a round. Returns the running jobs.
@@ -39,10 +45,10 @@ impl LearnedHarness {
     /// Simulates a failover: exports the learned state and restores it into a new policy instance.
     pub(super) fn change_leader(&mut self) {
         let mut updates = Vec::new();
-        self.cluster.plan_with(&mut *self.policy);
+        self.plan();
         self.policy.export_state(&mut updates);
         self.cluster.commit(Command::RecordNotes(updates));
-        self.policy = by_name("learned").expect("it is listed");
+        self.policy = crate::policy("learned");
         self.policy.restore_state(&self.cluster.state.learned_state);
     }
 
@@ -56,11 +62,9 @@ impl LearnedHarness {
 }
 
 pub(super) fn user_job(user: &str, name: &str) -> JobSpec {
-    let user = user.to_owned();
-    let name = name.to_owned();
     JobSpec {
-        user,
-        name,
+        user: user.to_owned(),
+        name: name.to_owned(),
         ..job(1, 1_000)
     }
 }
@@ -94,13 +98,12 @@ fn capacity_being_vacated_prevents_further_evictions() {
     let (mut harness, first) = LearnedHarness::with_long_job(&[2, 2]);
     let second = harness.submit(timed_job(2, 100 * HOUR_S));
     harness.advance_minutes(0);
-    [first, second]
-        .into_iter()
-        .for_each(|job| harness.cluster.checkpoint(job));
+    harness.cluster.checkpoint(first);
+    harness.cluster.checkpoint(second);
     harness.cluster.now_ms += 10 * MINUTE_MS;
     for evictions in [1, 0] {
         harness.submit(timed_job(1, 60));
-        let plan = harness.cluster.plan_with(&mut *harness.policy);
+        let plan = harness.plan();
         assert_eq!(plan.stats.evictions, evictions);
         harness.cluster.apply_plan(plan);
     }
@@ -172,25 +175,21 @@ fn learned_runtimes_survive_failover_and_equal_jobs_keep_their_order() {
 #[test]
 fn gang_does_not_starve_behind_a_stream_of_small_jobs() {
     let mut harness = LearnedHarness::new(&[2, 2]);
-    let mut small =
-        std::collections::VecDeque::from([0; 4].map(|_| harness.submit(timed_job(1, 600))));
+    let mut small = VecDeque::from([(); 4].map(|()| harness.submit(timed_job(1, 600))));
     harness.advance_minutes(0);
     let gang = harness.submit(JobSpec {
         expected_ms: 1_000 * HOUR_S,
         ..job(2, 2_000)
     });
     // Every five minutes one job ends and another arrives, so that the cluster is never empty.
-    let waited = (1..100).find(|_| {
+    let mut rounds = 0;
+    while rounds < 100 && !harness.cluster.state.active.contains(&gang) {
         small.push_back(harness.submit(timed_job(1, 600)));
-        harness
-            .cluster
-            .end(small.pop_front().expect("there are some"));
-        harness.advance_minutes(5).contains(&gang.0)
-    });
-    assert!(
-        waited.is_some_and(|rounds| (12..=18).contains(&rounds)),
-        "{waited:?}"
-    );
+        harness.cluster.end(small.pop_front().unwrap());
+        harness.advance_minutes(5);
+        rounds += 1;
+    }
+    assert!((12..=18).contains(&rounds), "waited for {rounds} rounds");
 }
 
 #[test]
@@ -199,16 +198,14 @@ fn evicted_job_resumes_despite_a_stream_of_short_jobs() {
     harness.cluster.checkpoint(long);
     let mut brief = harness.submit(timed_job(1, 60));
     assert_eq!(harness.advance_minutes(10), [brief.0]);
-    let waited = (1..100).find(|_| {
+    // The long job resumes after two hours plus half of its ten minutes of runtime: in the fifth half hour.
+    for half_hour in 1..=5 {
         let next = harness.submit(timed_job(1, 60));
-        harness.cluster.end(std::mem::replace(&mut brief, next));
-        harness.advance_minutes(30) == [long.0]
-    });
-    assert_eq!(
-        waited,
-        Some(5),
-        "after two hours and half of its ten minutes"
-    );
+        harness.cluster.end(brief);
+        brief = next;
+        let has_resumed = harness.advance_minutes(30) == [long.0];
+        assert_eq!(has_resumed, half_hour == 5, "half hour {half_hour}");
+    }
 }
 
 #[test]
@@ -238,11 +235,8 @@ fn start_estimate_without_history_uses_time_limits_or_is_unknown() {
 /// A job's predicted wait after ten more minutes, rounded.
 fn predicted_minutes(harness: &mut LearnedHarness, job: JobId) -> Option<u64> {
     harness.cluster.now_ms += 10 * MINUTE_MS;
-    let estimates = harness
-        .cluster
-        .plan_with(&mut *harness.policy)
-        .start_estimates;
-    let expected = estimates.expect("it looks ahead")[&job].expected?;
+    let estimates = harness.plan().start_estimates.expect("estimates are due");
+    let expected = estimates[&job].expected?;
     Some((expected.at_ms - harness.cluster.now_ms + MINUTE_MS / 2) / MINUTE_MS)
 }
 
@@ -258,19 +252,12 @@ fn start_estimate_follows_predicted_ends_of_jobs_ahead() {
     let [_, second, third] = [(); 3].map(|()| harness.submit(user_job("ann", "tune")));
     harness.advance_minutes(0);
     harness.cluster.now_ms += MINUTE_MS;
-    let view = harness.cluster.view();
-    let estimates = harness
-        .cluster
-        .plan_with(&mut *harness.policy)
-        .start_estimates
-        .expect("it looks ahead");
+    let estimates = harness.plan().start_estimates.expect("estimates are due");
     for (job, ahead, minutes) in [(second, 0, 40..80), (third, 1, 85..150)] {
         let estimate = &estimates[&job];
-        let expected = estimate.expected.expect("it will fit");
-        assert!(
-            minutes.contains(&((expected.at_ms - view.now_ms) / MINUTE_MS)),
-            "{estimate:?}"
-        );
+        let expected = estimate.expected.expect("the job has an estimate");
+        let wait_ms = expected.at_ms - harness.cluster.now_ms;
+        assert!(minutes.contains(&(wait_ms / MINUTE_MS)), "{estimate:?}");
         assert_eq!((estimate.ahead, expected.between_ms), (ahead, None));
         assert!(
             estimate.text.contains("from 30 jobs of this user and name"),
@@ -281,14 +268,14 @@ fn start_estimate_follows_predicted_ends_of_jobs_ahead() {
 
 /// Encodes `number` in letters, so that names stay distinct when digits are ignored.
 fn unique_name(number: u32) -> String {
-    String::from_iter([0, 4, 8].map(|shift| char::from(b'a' + (number >> shift & 15) as u8)))
+    String::from_iter([0, 4, 8].map(|shift| char::from(b'a' + ((number >> shift) & 0xf) as u8)))
 }
 
 #[test]
 fn priority_preempts_behind_any_number_of_blocked_request_groups() {
     let mut harness = LearnedHarness::new(&[2, 2, 8]);
-    let node = berth_types::NodeId(3);
-    let drain = Some(berth_types::NodeDrain {
+    let node = NodeId(3);
+    let drain = Some(NodeDrain {
         reason: String::new(),
         evict: false,
     });
@@ -300,6 +287,8 @@ fn priority_preempts_behind_any_number_of_blocked_request_groups() {
     let high = harness.submit(whole_node(20));
     let low = harness.submit(whole_node(0));
     assert_eq!(harness.advance_minutes(0), [high.0, low.0]);
+
+    // Each of these has a distinct request, and fits only the drained node.
     for number in 0..400 {
         let mut blocked = JobSpec {
             priority: 10,
@@ -314,17 +303,13 @@ fn priority_preempts_behind_any_number_of_blocked_request_groups() {
         ..timed_job(2, 60)
     });
     harness.cluster.now_ms += MINUTE_MS;
-    let plan = harness.cluster.plan_with(&mut *harness.policy);
-    let evictions = plan.bundles.iter().flat_map(|bundle| &bundle.evictions);
-    assert_eq!(
-        Vec::from_iter(evictions.map(|eviction| eviction.job)),
-        [low]
-    );
+    assert_eq!(evicted_jobs(&harness.plan()), [low]);
 }
 
 #[test]
 fn jobs_in_an_overflow_group_start_and_leave_it() {
     let mut harness = LearnedHarness::new(&[2]);
+    // A UUIDv7: timestamp, version, variant and unique bits.
     let key =
         |number: u32| (u128::from(START_MS) << 80) | (7 << 76) | (2 << 62) | u128::from(number);
     let submit = |number| {
@@ -348,12 +333,12 @@ fn jobs_in_an_overflow_group_start_and_leave_it() {
         apply(&mut harness.cluster.state, 1, &entry);
     };
     commit(&mut harness, (0..2_100).map(submit).collect::<Vec<_>>());
-    harness.cluster.plan_with(&mut *harness.policy);
+    harness.plan();
     commit(&mut harness, (1..=2_096).map(cancel).collect::<Vec<_>>());
     for expected in [[2_097, 2_098], [2_099, 2_100]] {
         assert_eq!(harness.advance_minutes(1), expected);
-        expected
-            .into_iter()
-            .for_each(|job| harness.cluster.end(JobId(job)));
+        for job in expected {
+            harness.cluster.end(JobId(job));
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of which GPUs jobs get under `learned`.
 
+use std::collections::BTreeSet;
+
 use berth_types::pods::{JobPods, KubeletStatus, PodRef, PodReport};
 use berth_types::{
     AllocationKind, BatchSpec, GpuCondition, GpuDigest, JobProgress, MeasuredUsage, NodeDrain,
@@ -10,7 +12,25 @@ use super::order::{LearnedHarness, user_job};
 use super::*;
 
 const HOUR_MS: u64 = 3_600_000;
-pub(super) const THERMAL_THROTTLE: u64 = 0x20;
+
+// NVML throttle reasons.
+const IDLE: u64 = 0x1;
+const POWER_CAP: u64 = 0x4;
+const THERMAL_THROTTLE: u64 = 0x20;
+
+/// Utilisation and clock in percent, and throttle reasons.
+type GpuReading = (u64, u64, u64);
+pub(super) const BUSY_GPU: GpuReading = (97, 100, 0);
+pub(super) const HOT_GPU: GpuReading = (97, 60, THERMAL_THROTTLE);
+pub(super) const IDLE_GPU: GpuReading = (0, 10, IDLE);
+
+/// Where a job's first worker runs, and why.
+pub(super) struct FirstPlacement {
+    /// The node's index in `with_nodes`.
+    pub(super) node: u32,
+    pub(super) gpu: u16,
+    reason: String,
+}
 
 /// `nodes` holds `(GPU model, GiB per GPU, GPU count)` for `n0`, `n1`, and so on.
 pub(super) fn with_nodes(nodes: &[(&str, u64, u16)]) -> LearnedHarness {
@@ -23,10 +43,7 @@ pub(super) fn with_nodes(nodes: &[(&str, u64, u16)]) -> LearnedHarness {
             gpu.model = (*model).to_owned();
             gpu.mem_bytes = gib << 30;
         }
-        harness.cluster.commit(Command::RegisterNode {
-            spec: Arc::new(spec),
-            incarnation: 1,
-        });
+        harness.cluster.add_node(spec);
     }
     harness
 }
@@ -43,44 +60,48 @@ pub(super) fn job_of_hours(hours: u64, name: &str) -> JobSpec {
     }
 }
 
-/// Submits a job and runs a round. If the job starts, also returns `(node index, first GPU, placement reason)`.
-pub(super) fn start(
-    harness: &mut LearnedHarness,
-    spec: JobSpec,
-) -> (JobId, Option<(u32, u16, String)>) {
+/// Submits a job and runs a round, which may leave it pending.
+pub(super) fn start(harness: &mut LearnedHarness, spec: JobSpec) -> JobId {
     let job = harness.submit(spec);
     harness.advance_minutes(0);
-    let attempt = harness.cluster.state.jobs[&job].attempt.as_ref();
-    let placed = attempt.map(|attempt| {
-        let first = &attempt.tasks[0].placement;
-        (
-            first.node.0 - 1,
-            first.gpus[0].gpu,
-            attempt.placed_because.clone(),
-        )
-    });
-    (job, placed)
+    job
+}
+
+pub(super) fn is_placed(harness: &LearnedHarness, job: JobId) -> bool {
+    harness.cluster.state.jobs[&job].attempt.is_some()
+}
+
+#[track_caller]
+pub(super) fn placement_of(harness: &LearnedHarness, job: JobId) -> FirstPlacement {
+    let record = &harness.cluster.state.jobs[&job];
+    let attempt = record.attempt.as_ref().expect("the job is placed");
+    let first = &attempt.tasks[0].placement;
+    FirstPlacement {
+        node: first.node.0 - 1,
+        gpu: first.gpus[0].gpu,
+        reason: attempt.placed_because.clone(),
+    }
 }
 
 /// Returns where a job would be placed now, by starting and cancelling it.
-fn probe(harness: &mut LearnedHarness, spec: JobSpec) -> (u32, u16, String) {
-    let (job, placed) = start(harness, spec);
+fn probe(harness: &mut LearnedHarness, spec: JobSpec) -> FirstPlacement {
+    let job = start(harness, spec);
+    let placed = placement_of(harness, job);
     harness.cluster.fail(job);
     harness.cluster.commit(Command::CancelJob {
         job,
         user: "ann".to_owned(),
     });
-    placed.expect("it starts")
+    placed
 }
 
 pub(super) fn run_to_completion(harness: &mut LearnedHarness, spec: JobSpec, minutes: u64) {
-    let (job, _) = start(harness, spec);
+    let job = start(harness, spec);
     harness.advance_minutes(minutes);
     harness.cluster.end(job);
 }
 
-/// Reports `(utilisation, clock in percent, NVML throttle reasons)` for each GPU of a node.
-pub(super) fn report_telemetry(harness: &mut LearnedHarness, node: u32, gpus: &[(u64, u64, u64)]) {
+pub(super) fn report_telemetry(harness: &mut LearnedHarness, node: u32, gpus: &[GpuReading]) {
     harness.cluster.now_ms += 10_000;
     let digests = gpus
         .iter()
@@ -120,13 +141,11 @@ fn data_sheet_decides_without_measurements_in_any_node_order() {
         ([("t4", 16, 4), ("h100", 80, 8)], 1),
         ([("h100", 80, 8), ("t4", 16, 4)], 0),
     ] {
-        let (node, _, reason) = probe(&mut with_nodes(&nodes), user_job("ann", "train"));
+        let FirstPlacement { node, reason, .. } =
+            probe(&mut with_nodes(&nodes), user_job("ann", "train"));
         assert_eq!(node, fast);
-        assert!(
-            reason.contains("h100 at speed 1.00, estimated")
-                && reason.contains("(t4 at speed 0.09"),
-            "{reason}"
-        );
+        assert!(reason.contains("h100 at speed 1.00, estimated"), "{reason}");
+        assert!(reason.contains("(t4 at speed 0.09"), "{reason}");
     }
 }
 
@@ -140,29 +159,23 @@ fn each_family_gets_its_fastest_model_after_failover() {
             ("graph", "alpha", 10),
             ("graph", "beta", 40),
         ] {
-            run_to_completion(
-                &mut harness,
-                on_model(model, user_job("ann", name)),
-                minutes,
-            );
+            let spec = on_model(model, user_job("ann", name));
+            run_to_completion(&mut harness, spec, minutes);
         }
     }
     harness.change_leader();
-    let [vision, graph] =
-        ["vision-7", "graph-7"].map(|name| probe(&mut harness, user_job("ann", name)));
-    assert_eq!((vision.0, graph.0), (1, 0));
-    assert!(
-        vision.2.contains("beta at speed 1.00, from 3 runs"),
-        "{}",
-        vision.2
-    );
+    let vision = probe(&mut harness, user_job("ann", "vision-7"));
+    let graph = probe(&mut harness, user_job("ann", "graph-7"));
+    assert_eq!((vision.node, graph.node), (1, 0));
+    let expected = "beta at speed 1.00, from 3 runs";
+    assert!(vision.reason.contains(expected), "{}", vision.reason);
 }
 
 #[test]
 fn step_rates_overrule_the_data_sheet() {
     let mut harness = with_nodes(&[("h100", 80, 2), ("a100", 80, 2)]);
     for (model, steps) in [("h100", 100), ("a100", 200)] {
-        let (job, _) = start(&mut harness, on_model(model, user_job("ann", "loader")));
+        let job = start(&mut harness, on_model(model, user_job("ann", "loader")));
         for minute in 1..5 {
             let progress = JobProgress {
                 step: minute * steps,
@@ -177,7 +190,7 @@ fn step_rates_overrule_the_data_sheet() {
         }
         harness.cluster.end(job);
     }
-    assert_eq!(probe(&mut harness, user_job("ann", "loader")).0, 1);
+    assert_eq!(probe(&mut harness, user_job("ann", "loader")).node, 1);
 }
 
 #[test]
@@ -185,7 +198,7 @@ fn less_memory_is_chosen_only_once_the_family_was_seen_to_fit() {
     for (peak_gib, expected) in [(None, 1), (Some(10), 0), (Some(30), 1)] {
         let mut harness = with_nodes(&[("a100", 24, 2), ("t4", 48, 2)]);
         if let Some(gib) = peak_gib {
-            let (job, _) = start(&mut harness, on_model("t4", user_job("ann", "train")));
+            let job = start(&mut harness, on_model("t4", user_job("ann", "train")));
             let usage = MeasuredUsage {
                 read_ms: HOUR_MS,
                 busy_ms: HOUR_MS,
@@ -193,32 +206,20 @@ fn less_memory_is_chosen_only_once_the_family_was_seen_to_fit() {
                 gpu_mem_peak_bytes: gib << 30,
                 ..MeasuredUsage::default()
             };
-            let report = (
-                job,
-                harness.cluster.state.jobs[&job].epoch,
-                UsageReport { usage, idle_ms: 0 },
-            );
+            let epoch = harness.cluster.state.jobs[&job].epoch;
+            let report = (job, epoch, UsageReport { usage, idle_ms: 0 });
             harness.cluster.commit(Command::RecordUsage(vec![report]));
             harness.advance_minutes(60);
             harness.cluster.end(job);
         }
-        assert_eq!(
-            probe(&mut harness, user_job("ann", "train")).0,
-            expected,
-            "{peak_gib:?}"
-        );
+        let placed = probe(&mut harness, user_job("ann", "train"));
+        assert_eq!(placed.node, expected, "{peak_gib:?}");
         if peak_gib == Some(30) {
-            (0..2).for_each(|_| {
-                drop(start(
-                    &mut harness,
-                    on_model("t4", job_of_hours(1, "holder")),
-                ))
-            });
-            assert_eq!(
-                start(&mut harness, user_job("ann", "train")).1,
-                None,
-                "it would run out of memory"
-            );
+            for _ in 0..2 {
+                start(&mut harness, on_model("t4", job_of_hours(1, "holder")));
+            }
+            let job = start(&mut harness, user_job("ann", "train"));
+            assert!(!is_placed(&harness, job), "the A100 has too little memory");
         }
     }
 }
@@ -226,46 +227,38 @@ fn less_memory_is_chosen_only_once_the_family_was_seen_to_fit() {
 #[test]
 fn throttled_gpu_is_used_last_until_the_evidence_decays() {
     let mut harness = with_nodes(&[("h100", 80, 2)]);
-    let (both, _) = start(
-        &mut harness,
-        JobSpec {
-            name: "both".to_owned(),
-            ..job(2, 1_000)
-        },
-    );
-    (0..3).for_each(|_| {
-        report_telemetry(&mut harness, 0, &[(97, 60, THERMAL_THROTTLE), (97, 100, 0)])
-    });
+    let mut spec = job(2, 1_000);
+    spec.name = "both".into();
+    let both = start(&mut harness, spec);
+    for _ in 0..3 {
+        report_telemetry(&mut harness, 0, &[HOT_GPU, BUSY_GPU]);
+    }
     harness.cluster.end(both);
-    report_telemetry(&mut harness, 0, &[(0, 10, 1), (0, 10, 1)]);
+    report_telemetry(&mut harness, 0, &[IDLE_GPU; 2]);
     harness.change_leader();
-    let (first, placed) = start(&mut harness, job_of_hours(72, "first"));
-    let (_, gpu, reason) = placed.expect("it starts");
-    assert!(
-        gpu == 1 && reason.contains("n0 GPU 0: clock at 6") && reason.contains("thermal"),
-        "{reason}"
-    );
-    assert_eq!(
-        probe(&mut harness, job_of_hours(1, "second")).1,
-        0,
-        "better slow than much later"
-    );
+
+    let first = start(&mut harness, job_of_hours(72, "first"));
+    let FirstPlacement { gpu, reason, .. } = placement_of(&harness, first);
+    assert_eq!(gpu, 1);
+    assert!(reason.contains("n0 GPU 0: clock at 6"), "{reason}");
+    assert!(reason.contains("thermal"), "{reason}");
+    let second = probe(&mut harness, job_of_hours(1, "second"));
+    assert_eq!(second.gpu, 0, "a slow GPU is better than a long wait");
+
     harness.cluster.end(first);
     harness.advance_minutes(60 * 24 * 60);
-    assert_eq!(probe(&mut harness, job_of_hours(72, "first")).1, 0);
+    assert_eq!(probe(&mut harness, job_of_hours(72, "first")).gpu, 0);
 }
 
 #[test]
 fn uniformly_lowered_clocks_are_not_suspect() {
     let mut harness = with_nodes(&[("t4", 16, 2), ("t4", 16, 2)]);
+    let readings = [(97, 62, POWER_CAP), (97, 61, POWER_CAP)];
     for node in [0, 1, 0, 1] {
-        report_telemetry(&mut harness, node, &[(97, 62, 0x4), (97, 61, 0x4)]);
+        report_telemetry(&mut harness, node, &readings);
     }
-    assert!(
-        probe(&mut harness, job_of_hours(72, "train"))
-            .2
-            .ends_with("on n0")
-    );
+    let reason = probe(&mut harness, job_of_hours(72, "train")).reason;
+    assert!(reason.ends_with("on n0"), "{reason}");
 }
 
 #[test]
@@ -283,7 +276,7 @@ fn failed_node_is_used_last_unless_it_was_drained() {
         reboot(&mut harness, 0);
         harness.cluster.commit(drain(None));
         harness.change_leader();
-        let (node, _, reason) = probe(&mut harness, job_of_hours(24, "train"));
+        let FirstPlacement { node, reason, .. } = probe(&mut harness, job_of_hours(24, "train"));
         assert_eq!(node, expected);
         assert_eq!(reason.contains("n0: 1 outage"), !is_drained, "{reason}");
     }
@@ -293,36 +286,22 @@ fn failed_node_is_used_last_unless_it_was_drained() {
 fn long_job_waits_a_bounded_time_for_a_fast_gpu() {
     let with_fast_gpu_taken = || {
         let mut harness = with_nodes(&[("h100", 80, 1), ("t4", 80, 1)]);
-        let (holder, _) = start(&mut harness, job_of_hours(1, "holder"));
+        let holder = start(&mut harness, job_of_hours(1, "holder"));
         (harness, holder)
     };
     let (mut harness, holder) = with_fast_gpu_taken();
-    let (long, placed) = start(&mut harness, job_of_hours(48, "long"));
-    assert_eq!(placed, None);
-    let plan = harness.cluster.plan_with(&mut *harness.policy);
-    assert!(
-        plan.wait_reasons[&long]
-            .text
-            .contains("waits for faster GPUs than t4")
-            && plan.wake_ms.is_some(),
-        "{:?}",
-        plan.wait_reasons
-    );
+    let long = start(&mut harness, job_of_hours(48, "long"));
+    assert!(!is_placed(&harness, long));
+    let plan = harness.plan();
+    let reason = &plan.wait_reasons[&long].text;
+    assert!(reason.contains("waits for faster GPUs than t4"), "{reason}");
+    assert!(plan.wake_ms.is_some());
     harness.cluster.end(holder);
     assert_eq!(harness.advance_minutes(0), [long.0]);
-    assert_eq!(
-        harness.cluster.state.jobs[&long]
-            .attempt
-            .as_ref()
-            .expect("it runs")
-            .tasks[0]
-            .placement
-            .node,
-        NodeId(1)
-    );
+    assert_eq!(placement_of(&harness, long).node, 0);
 
     let (mut harness, holder) = with_fast_gpu_taken();
-    let (long, _) = start(&mut harness, job_of_hours(48, "long"));
+    let long = start(&mut harness, job_of_hours(48, "long"));
     assert_eq!(
         harness.advance_minutes(10 * 24 * 60),
         [holder.0, long.0],
@@ -330,21 +309,18 @@ fn long_job_waits_a_bounded_time_for_a_fast_gpu() {
     );
 
     let (mut harness, _) = with_fast_gpu_taken();
-    let brief = JobSpec {
-        expected_ms: 60_000,
-        ..user_job("ann", "brief")
-    };
-    assert!(start(&mut harness, brief).1.is_some());
+    let mut spec = user_job("ann", "brief");
+    spec.expected_ms = 60_000;
+    let brief = start(&mut harness, spec);
+    assert!(is_placed(&harness, brief));
 
     let (mut harness, _) = with_fast_gpu_taken();
     harness.submit(JobSpec {
         priority: -1,
         ..job_of_hours(48, "low")
     });
-    assert!(
-        start(&mut harness, job_of_hours(48, "long")).1.is_some(),
-        "a lower priority would pass it"
-    );
+    let long = start(&mut harness, job_of_hours(48, "long"));
+    assert!(is_placed(&harness, long), "a lower priority would overtake");
 }
 
 #[test]
@@ -358,20 +334,15 @@ fn idle_cluster_uses_fast_gpus_whatever_the_weights() {
             FamilyPriors::default(),
         ));
         for _ in 0..4 {
-            assert_eq!(
-                start(&mut harness, job_of_hours(1, "train"))
-                    .1
-                    .expect("it starts")
-                    .0,
-                1
-            );
+            let job = start(&mut harness, job_of_hours(1, "train"));
+            assert_eq!(placement_of(&harness, job).node, 1);
         }
     }
 }
 
 #[test]
 fn network_decides_on_a_busy_cluster() {
-    let nodes = [-9.0, 9.0].map(|weight| {
+    for (weight, node) in [(-9.0, 0), (9.0, 1)] {
         let mut harness = with_nodes(&[("a100", 80, 8), ("h100", 80, 8)]);
         let mut artifact = ModelArtifact::untrained();
         artifact.placement.linear[0] = weight;
@@ -380,20 +351,16 @@ fn network_decides_on_a_busy_cluster() {
             FamilyPriors::default(),
         ));
         start(&mut harness, on_model("h100", job(6, 1_000)));
-        probe(&mut harness, job_of_hours(1, "train")).0
-    });
-    assert_eq!(nodes, [0, 1]);
+        assert_eq!(probe(&mut harness, job_of_hours(1, "train")).node, node);
+    }
 }
 
 #[test]
 fn unknown_display_card_is_not_tried_beside_a_free_accelerator() {
     let mut harness = with_nodes(&[("quadro p400", 2, 1), ("a100", 40, 2)]);
-    run_to_completion(
-        &mut harness,
-        on_model("quadro p400", user_job("ann", "small")),
-        1,
-    );
-    assert_eq!(probe(&mut harness, user_job("ann", "small")).0, 1);
+    let spec = user_job("ann", "small");
+    run_to_completion(&mut harness, on_model("quadro p400", spec.clone()), 1);
+    assert_eq!(probe(&mut harness, spec).node, 1);
 }
 
 fn job_of_kind(kind: &str) -> JobSpec {
@@ -424,7 +391,7 @@ fn job_of_kind(kind: &str) -> JobSpec {
                 ..ServiceSpec::default()
             }))
         }
-        _ => {
+        "pods" => {
             let members = vec![PodRef {
                 name: "p".into(),
                 uid: "u".into(),
@@ -443,6 +410,7 @@ fn job_of_kind(kind: &str) -> JobSpec {
                 ..pods.into_job()
             };
         }
+        other => panic!("unknown kind of job: {other}"),
     }
     spec.tasks.allocation = spec.batch.is_some();
     spec
@@ -472,23 +440,23 @@ fn every_kind_of_work_gets_the_fast_model_and_only_batch_work_waits_for_it() {
                 ..PodReport::default()
             };
             harness.cluster.commit(Command::RecordPods(report.into()));
-            let holders = if is_taken { 4 } else { 0 };
-            (0..holders).for_each(|_| {
-                drop(start(
-                    &mut harness,
-                    on_model("h100", job_of_hours(1, "holder")),
-                ))
-            });
+            if is_taken {
+                for _ in 0..4 {
+                    start(&mut harness, on_model("h100", job_of_hours(1, "holder")));
+                }
+            }
+
             harness.submit(job_of_kind(kind));
-            let plan = harness.cluster.plan_with(&mut *harness.policy);
+            let plan = harness.plan();
             let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
-            let nodes = std::collections::BTreeSet::from_iter(
-                starts.map(|start| start.placements[0].node.0 - 1),
-            );
-            let expected = Some(u32::from(!is_taken)).filter(|_| !(is_taken && waits));
+            let nodes = BTreeSet::from_iter(starts.map(|start| start.placements[0].node.0 - 1));
+            let expected = match (is_taken, waits) {
+                (false, _) => BTreeSet::from([1]),
+                (true, false) => BTreeSet::from([0]),
+                (true, true) => BTreeSet::new(),
+            };
             assert_eq!(
-                Vec::from_iter(nodes),
-                Vec::from_iter(expected),
+                nodes, expected,
                 "{kind}, {is_taken}: {:?}",
                 plan.wait_reasons
             );
@@ -501,37 +469,30 @@ fn immediate_round_follows_only_an_accepted_start() {
     let mut harness = with_nodes(&[("t4", 80, 2), ("h100", 80, 2)]);
     start(&mut harness, job_of_hours(2, "holder"));
     harness.advance_minutes(60);
-    let pause_ms = |harness: &mut LearnedHarness| {
-        let plan = harness.cluster.plan_with(&mut *harness.policy);
-        (
-            plan.stats.starts,
-            plan.wake_ms.map(|ms| ms - harness.cluster.now_ms),
-        )
-    };
+    let now_ms = harness.cluster.now_ms;
     harness.submit(job_of_hours(48, "small"));
-    assert_eq!(pause_ms(&mut harness), (1, Some(1)));
+    let plan = harness.plan();
+    assert_eq!(plan.stats.starts, 1);
+    assert_eq!(plan.wake_ms, Some(now_ms + 1));
+
     harness.submit(JobSpec {
         priority: 1,
         ..job(4, 1_000)
     });
-    let (starts, pause_ms) = pause_ms(&mut harness);
-    assert!(
-        starts == 0 && pause_ms >= Some(60_000),
-        "{starts} {pause_ms:?}"
-    );
+    let plan = harness.plan();
+    assert_eq!(plan.stats.starts, 0);
+    assert!(plan.wake_ms.unwrap() >= now_ms + 60_000, "{plan:?}");
 }
 
 #[test]
 fn job_tries_another_model_after_two_immediate_failures() {
     let mut harness = with_nodes(&[("t4", 16, 1), ("h100", 80, 1)]);
-    let (job, _) = start(&mut harness, job_of_hours(48, "train"));
-    let nodes = [(); 2].map(|()| {
+    let job = start(&mut harness, job_of_hours(48, "train"));
+    for node in [1, 0] {
         harness.cluster.fail(job);
         harness.advance_minutes(5);
-        let attempt = harness.cluster.state.jobs[&job].attempt.as_ref();
-        attempt.expect("it has restarted").tasks[0].placement.node
-    });
-    assert_eq!(nodes, [NodeId(2), NodeId(1)]);
+        assert_eq!(placement_of(&harness, job).node, node);
+    }
 }
 
 #[test]
@@ -542,7 +503,7 @@ fn mixed_model_gang_omits_the_slowest_model() {
         ("v100", 16, 2),
         ("h100", 16, 2),
     ]);
-    let reason = probe(&mut harness, job(3, 2_000)).2;
+    let reason = probe(&mut harness, job(3, 2_000)).reason;
     assert!(reason.contains("; h100 and v100 at speed"), "{reason}");
 }
 
@@ -550,9 +511,6 @@ fn mixed_model_gang_omits_the_slowest_model() {
 fn job_does_not_wait_for_a_fast_gpu_beyond_break_even() {
     let mut harness = with_nodes(&[("h100", 80, 1), ("t4", 80, 1)]);
     start(&mut harness, job_of_hours(30 * 24, "holder"));
-    assert!(
-        start(&mut harness, job_of_hours(3 * 24, "train"))
-            .1
-            .is_some()
-    );
+    let job = start(&mut harness, job_of_hours(3 * 24, "train"));
+    assert!(is_placed(&harness, job));
 }

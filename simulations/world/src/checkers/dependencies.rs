@@ -20,15 +20,14 @@ impl DependencyChecker {
     /// Checks a state that is more advanced than any seen before.
     pub(crate) fn on_new_state(&mut self, state: &State) -> CheckResult {
         for job in state.active_jobs() {
-            if job.spec.starts.after.is_empty() || !self.checked.insert(job.id) {
+            let id = job.id;
+            let starts = &job.spec.starts;
+            if starts.after.is_empty() || self.checked.contains(&id) {
                 continue;
             }
-            let starts = &job.spec.starts;
+            self.checked.insert(id);
             ChaosViolation::ensure(may_start(state, starts), INVARIANT, || {
-                format!(
-                    "job {} has started, and {:?} is not met",
-                    job.id, starts.after
-                )
+                format!("job {id} has started, and {:?} is not met", starts.after)
             })?;
         }
         Ok(())
@@ -36,14 +35,11 @@ impl DependencyChecker {
 }
 
 fn may_start(state: &State, starts: &StartRules) -> bool {
-    let mut met = starts
-        .after
-        .iter()
-        .map(|dependency| is_met(state, *dependency));
+    let mut dependencies = starts.after.iter();
     if starts.one_of {
-        met.any(|is_met| is_met)
+        dependencies.any(|dependency| is_met(state, *dependency))
     } else {
-        met.all(|is_met| is_met)
+        dependencies.all(|dependency| is_met(state, *dependency))
     }
 }
 
@@ -92,38 +88,31 @@ pub(crate) fn array_matches_elements(
     let mut ended = [0u32; 4];
     let elements = by_job.range(array.job.element_at(0)..=array.job.last_element());
     for (_, element) in elements {
-        if let Some(count) = ended.get_mut(outcome_class(element.outcome)) {
-            *count += 1;
-        }
+        ended[outcome_class(element.outcome)] += 1;
     }
     // Elements cancelled before they became jobs have no record.
-    let [completed, failed, cancelled, timed_out] = ended;
-    let [
-        array_completed,
-        array_failed,
-        array_cancelled,
-        array_timed_out,
-    ] = progress.ended;
+    let cancelled = outcome_class(FinalOutcome::Cancelled);
+    ended[cancelled] = ended[cancelled].max(progress.ended[cancelled]);
+
     let total: u32 = progress.ended.iter().sum();
     let array_len = array.job.spec.array.as_ref().map_or(0, |spec| spec.len());
-    (completed, failed, timed_out) == (array_completed, array_failed, array_timed_out)
-        && cancelled <= array_cancelled
-        && total == array_len
+    ended == progress.ended && total == array_len
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use berth_state::Job;
+
     use super::*;
 
     #[test]
     fn one_met_dependency_is_enough_only_with_one_of() {
+        // Job 1 has ended, and job 2 has not.
         let mut state = State::new();
-        state.jobs.insert(
-            JobId(2),
-            Arc::new(berth_state::Job::new(JobId(2), Arc::default(), 0)),
-        );
+        let unfinished = Job::new(JobId(2), Arc::default(), 0);
+        state.jobs.insert(JobId(2), Arc::new(unfinished));
         for (jobs, one_of, expected) in [
             ([1, 2], true, true),
             ([1, 2], false, false),

@@ -1,12 +1,13 @@
 //! Checks for duplicate execution. Each task of an attempt starts once, except that a late or lost one may be copied to
 //! another node. Two epochs of a job may overlap only while a node is isolated, and never for `fence` and `wait` jobs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::State;
-use berth_types::{AttemptEnd, AttemptPhase, JobId, LostNodePolicy, TaskKey};
+use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobId, LostNodePolicy, TaskKey};
 
 use super::CheckResult;
+use super::tombstones::is_running_orphan;
 use crate::machine::{COPY_VARIABLE, SimMachine};
 use crate::report::ChaosViolation;
 
@@ -39,28 +40,24 @@ impl DuplicateTaskChecker {
             .get(number)
             .and_then(|m| m.keeper.processes.get(&key));
         let is_copy = launched.is_some_and(|p| p.launch.env.contains_key(COPY_VARIABLE));
-        let earlier_hosts = machines.iter().filter(|m| m.spawned.contains(&key));
-        let (here, elsewhere): (Vec<_>, Vec<_>) = earlier_hosts.partition(|m| m.number == number);
+        let mut earlier_hosts = machines.iter().filter(|host| host.spawned.contains(&key));
         // A copy may itself be lost with its node, and then be copied again.
-        let is_allowed = here.is_empty() && (is_copy || elsewhere.is_empty());
+        let is_allowed = earlier_hosts.all(|host| is_copy && host.number != number);
         ChaosViolation::ensure(
             is_allowed,
             "a task of an attempt is started once, and copied to other nodes only",
             || format!("{key:?} is started again, on machine {number}"),
         )?;
-        let others = machines.iter().flat_map(|m| {
-            let is_other_epoch = move |k: &&TaskKey| k.job == key.job && k.epoch != key.epoch;
-            m.keeper
-                .processes
-                .keys()
-                .filter(is_other_epoch)
-                .map(move |k| (m.number, *k))
+
+        let rule = launched.map_or(LostNodePolicy::Restart, |process| process.launch.lost_node);
+        let live = machines.iter().flat_map(|host| {
+            let tasks = host.keeper.processes.keys();
+            tasks.map(move |task| (host.number, *task))
         });
-        let rule = machines
-            .get(number)
-            .and_then(|m| m.keeper.processes.get(&key))
-            .map_or(LostNodePolicy::Restart, |p| p.launch.lost_node);
-        for (machine, other) in others {
+        for (machine, other) in live {
+            if other.job != key.job || other.epoch == key.epoch {
+                continue;
+            }
             ChaosViolation::ensure(
                 rule == LostNodePolicy::Restart,
                 "fence and wait jobs never have two copies",
@@ -122,12 +119,9 @@ impl DuplicateTaskChecker {
 
     /// Counts the jobs with several live epochs, for the log.
     pub(crate) fn jobs_with_multiple_epochs(machines: &[SimMachine]) -> usize {
-        let mut epochs: BTreeMap<JobId, Vec<u32>> = BTreeMap::new();
+        let mut epochs: BTreeMap<JobId, BTreeSet<Epoch>> = BTreeMap::new();
         for key in machines.iter().flat_map(|m| m.keeper.processes.keys()) {
-            let seen = epochs.entry(key.job).or_default();
-            if !seen.contains(&key.epoch.0) {
-                seen.push(key.epoch.0);
-            }
+            epochs.entry(key.job).or_default().insert(key.epoch);
         }
         epochs.values().filter(|seen| seen.len() > 1).count()
     }
@@ -137,15 +131,15 @@ impl DuplicateTaskChecker {
 /// checkpointed, for as long as the leaders allow. An eviction that never ends shows up as a healed cluster making no
 /// progress.
 fn is_current(state: &State, key: TaskKey) -> bool {
-    if key.job.0 >= state.next_job || super::tombstones::is_running_orphan(state, key) {
+    if key.job.0 >= state.next_job || is_running_orphan(state, key) {
         return true;
     }
     let attempt = state.job(key.job).and_then(|job| job.attempt.as_ref());
-    attempt.is_some_and(|a| {
-        let may_run = match &a.phase {
+    attempt.is_some_and(|attempt| {
+        let may_run = match &attempt.phase {
             AttemptPhase::Starting | AttemptPhase::Running => true,
             AttemptPhase::Stopping(end) => matches!(end, AttemptEnd::Evicted { .. }),
         };
-        a.epoch == key.epoch && may_run
+        attempt.epoch == key.epoch && may_run
     })
 }

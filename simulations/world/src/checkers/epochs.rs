@@ -1,6 +1,6 @@
 //! Checks that epochs only grow, that finished jobs stay finished, and that job ids are never reused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::State;
 use berth_types::{Epoch, JobId};
@@ -14,7 +14,7 @@ const INVARIANT: &str = "epochs only grow and a finished job stays finished";
 #[derive(Debug, Default)]
 pub(crate) struct EpochChecker {
     newest: BTreeMap<JobId, Epoch>,
-    ended: BTreeMap<JobId, Epoch>,
+    ended: BTreeSet<JobId>,
     /// Number of epochs that a restore has skipped.
     epoch_floor: u32,
     time_ms: u64,
@@ -26,23 +26,22 @@ pub(crate) struct EpochChecker {
 impl EpochChecker {
     /// Checks a state that is more advanced than any seen before.
     pub(crate) fn on_new_state(&mut self, state: &State) -> CheckResult {
-        let new_events = state
-            .events
-            .iter()
-            .rev()
-            .take_while(|event| event.seq >= self.next_event);
-        let time_was_set = new_events.into_iter().any(|event| event.kind == "time.set");
+        self.check_counters(state)?;
+        self.check_jobs(state)
+    }
+
+    /// Checks that neither the time, unless it was set, nor the number of finished jobs goes back.
+    fn check_counters(&mut self, state: &State) -> CheckResult {
+        let newest_first = state.events.iter().rev();
+        let time_was_set = newest_first
+            .take_while(|event| event.seq >= self.next_event)
+            .any(|event| event.kind == "time.set");
         self.next_event = state.next_event;
-        ChaosViolation::ensure(
-            time_was_set || state.time_ms >= self.time_ms,
-            INVARIANT,
-            || {
-                format!(
-                    "state time went back from {} to {}",
-                    self.time_ms, state.time_ms
-                )
-            },
-        )?;
+        let before_ms = self.time_ms;
+        let is_time_valid = time_was_set || state.time_ms >= before_ms;
+        ChaosViolation::ensure(is_time_valid, INVARIANT, || {
+            format!("state time went back from {before_ms} to {}", state.time_ms)
+        })?;
         ChaosViolation::ensure(state.finished >= self.finished_count, INVARIANT, || {
             format!(
                 "{} jobs were finished, now {}",
@@ -52,33 +51,30 @@ impl EpochChecker {
         self.epoch_floor = state.epoch_floor;
         self.time_ms = state.time_ms;
         self.finished_count = state.finished;
+        Ok(())
+    }
+
+    fn check_jobs(&mut self, state: &State) -> CheckResult {
         for (id, job) in &state.jobs {
+            let epoch = job.epoch;
             let newest = self.newest.entry(*id).or_default();
-            ChaosViolation::ensure(job.epoch >= *newest, INVARIANT, || {
-                format!("job {id} went from epoch {newest} to {}", job.epoch)
+            ChaosViolation::ensure(epoch >= *newest, INVARIANT, || {
+                format!("job {id} went from epoch {newest} to {epoch}")
             })?;
-            *newest = job.epoch;
-            ChaosViolation::ensure(!self.ended.contains_key(id), INVARIANT, || {
+            *newest = epoch;
+            ChaosViolation::ensure(!self.ended.contains(id), INVARIANT, || {
                 format!("job {id} was over and is back")
             })?;
             if let Some(limit) = self.cancelled.get(id) {
-                ChaosViolation::ensure(job.epoch <= *limit, INVARIANT, || {
-                    format!(
-                        "job {id} was cancelled at epoch {limit} and started epoch {}",
-                        job.epoch
-                    )
+                ChaosViolation::ensure(epoch <= *limit, INVARIANT, || {
+                    format!("job {id} was cancelled at epoch {limit} and started epoch {epoch}")
                 })?;
             }
         }
-        let newly_ended: Vec<JobId> = self
-            .newest
-            .keys()
-            .filter(|id| !self.ended.contains_key(id) && !state.jobs.contains_key(*id))
-            .copied()
-            .collect();
-        for id in newly_ended {
-            let epoch = self.newest.get(&id).copied().unwrap_or_default();
-            self.ended.insert(id, epoch);
+        for id in self.newest.keys() {
+            if !state.jobs.contains_key(id) {
+                self.ended.insert(*id);
+            }
         }
         Ok(())
     }
@@ -91,16 +87,13 @@ impl EpochChecker {
 
     /// Total number of attempts after each job's first.
     pub(crate) fn restarts(&self) -> u64 {
-        self.newest
-            .values()
-            .map(|epoch| {
-                u64::from(
-                    epoch
-                        .0
-                        .checked_sub(self.epoch_floor + 1)
-                        .unwrap_or(epoch.0.saturating_sub(1)),
-                )
-            })
-            .sum()
+        let restarts = self.newest.values().map(|&Epoch(epoch)| {
+            if epoch > self.epoch_floor {
+                epoch - self.epoch_floor - 1
+            } else {
+                epoch.saturating_sub(1)
+            }
+        });
+        restarts.map(u64::from).sum()
     }
 }

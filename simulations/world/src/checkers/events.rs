@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::ClusterEvent;
+use berth_types::{ClusterEvent, JobId, NodeId};
 
 use super::CheckResult;
 use crate::digest::StableHasher;
@@ -22,8 +22,8 @@ impl EventChecker {
             let digest = StableHasher::hash_value(&(
                 event.at_ms,
                 &event.kind,
-                event.job.map(|j| j.0),
-                event.node.map(|n| n.0),
+                event.job.map(|JobId(id)| id),
+                event.node.map(|NodeId(id)| id),
                 &event.text,
             ));
             let first = *self.digests.entry(event.seq).or_insert(digest);

@@ -10,6 +10,8 @@ use crate::machine::SimMachine;
 use crate::report::ChaosViolation;
 
 const INVARIANT: &str = "an exit is recorded once and truly, and forgotten only then";
+/// The exit code recorded for a lost task.
+const LOST_CODE: i32 = -1;
 
 /// Remembers the exit codes in the replicated state.
 #[derive(Debug, Default)]
@@ -51,18 +53,17 @@ impl ExitChecker {
         Ok(())
     }
 
-    /// Checks that recorded codes match the processes' actual ones, except for tasks recorded as lost (-1).
+    /// Checks that recorded codes match the processes' actual ones, except for tasks recorded as lost.
     pub(crate) fn check_against_machines(&self, machines: &[SimMachine]) -> CheckResult {
         for (key, code) in &self.recorded {
             let actual_codes: Vec<i32> = machines
                 .iter()
                 .filter_map(|m| m.exits.get(key).map(|end| end.code))
                 .collect();
-            ChaosViolation::ensure(
-                *code == -1 || actual_codes.contains(code),
-                INVARIANT,
-                || format!("{key:?} is recorded with {code}, but ended with {actual_codes:?}"),
-            )?;
+            let is_correct = *code == LOST_CODE || actual_codes.contains(code);
+            ChaosViolation::ensure(is_correct, INVARIANT, || {
+                format!("{key:?} is recorded with {code}, but ended with {actual_codes:?}")
+            })?;
         }
         Ok(())
     }
@@ -74,15 +75,14 @@ impl ExitChecker {
         key: TaskKey,
         state: &State,
     ) -> CheckResult {
-        ChaosViolation::ensure(
-            !machine.keeper.processes.contains_key(&key),
-            INVARIANT,
-            || format!("{key:?} was forgotten while it ran"),
-        )?;
+        let is_running = machine.keeper.processes.contains_key(&key);
+        ChaosViolation::ensure(!is_running, INVARIANT, || {
+            format!("{key:?} was forgotten while it ran")
+        })?;
         let node = state.node_ids.get(&machine.full_spec.name);
         let task = node.and_then(|node| state.task_on(*node, key));
-        let is_unrecorded = task.is_some_and(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-        ChaosViolation::ensure(!is_unrecorded, INVARIANT, || {
+        let is_recorded = task.is_none_or(|task| matches!(task.phase, TaskPhase::Ended { .. }));
+        ChaosViolation::ensure(is_recorded, INVARIANT, || {
             format!("{key:?} was forgotten before its end was recorded")
         })
     }

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::FinishedJob;
-use berth_types::{AttemptEnd, Epoch, FinalOutcome, JobId, PastAttempt, Rank, TaskKey};
+use berth_types::{AttemptEnd, FinalOutcome, JobId, Rank, TaskKey};
 
-use super::{CheckResult, dependencies};
+use super::CheckResult;
+use super::dependencies::{array_matches_elements, has_unsatisfiable_dependency};
 use crate::machine::SimMachine;
 use crate::report::ChaosViolation;
 use crate::workload::{ExitPattern, PlannedJob, REQUEUE_CODE};
@@ -29,25 +30,16 @@ impl FinishedJobChecker {
         machines: &[SimMachine],
     ) -> CheckResult {
         let id = record.job.id;
+        let seq = record.seq;
         let entry = (id, record.outcome);
-        let first = *self.by_seq.entry(record.seq).or_insert(entry);
+        let first = *self.by_seq.entry(seq).or_insert(entry);
         ChaosViolation::ensure(first == entry, INVARIANT, || {
-            format!(
-                "history {} is {first:?} here and {entry:?} there",
-                record.seq
-            )
+            format!("history {seq} is {first:?} here and {entry:?} there")
         })?;
         if let Some(previous) = self.by_job.get(&id) {
-            return ChaosViolation::ensure(
-                previous.seq == record.seq && previous == record,
-                INVARIANT,
-                || {
-                    format!(
-                        "job {id} ended twice, as {} and {}",
-                        previous.seq, record.seq
-                    )
-                },
-            );
+            return ChaosViolation::ensure(previous == record, INVARIANT, || {
+                format!("job {id} ended twice, as {} and {seq}", previous.seq)
+            });
         }
         if record.outcome == FinalOutcome::Completed
             && !self.orphaned.contains(&id)
@@ -82,20 +74,21 @@ impl FinishedJobChecker {
         cancel_requested: impl Fn(JobId) -> bool,
     ) -> CheckResult {
         for record in self.by_job.values() {
-            let Some(plan) = plan_of(record).filter(|_| !self.orphaned.contains(&record.job.id))
-            else {
+            let Some(plan) = plan_of(record) else {
                 continue;
             };
+            if self.orphaned.contains(&record.job.id) {
+                continue;
+            }
             let array = record.job.element.map(|element| element.array);
             let was_cancelled =
                 cancel_requested(record.job.id) || array.is_some_and(&cancel_requested);
             let is_valid = if record.job.array.is_some() {
-                dependencies::array_matches_elements(record, &self.by_job)
+                array_matches_elements(record, &self.by_job)
             } else {
-                let is_unsatisfiable =
-                    || dependencies::has_unsatisfiable_dependency(record, &self.by_job);
                 is_possible_outcome(&plan, record, was_cancelled)
-                    || record.outcome == FinalOutcome::Cancelled && is_unsatisfiable()
+                    || (record.outcome == FinalOutcome::Cancelled
+                        && has_unsatisfiable_dependency(record, &self.by_job))
             };
             ChaosViolation::ensure(is_valid, "every job reaches its right end", || {
                 let ends: Vec<_> = record.job.past.iter().map(|p| (p.epoch, &p.end)).collect();
@@ -116,51 +109,43 @@ impl FinishedJobChecker {
 
 /// Checks that every rank of the last attempt (or of its `ends_with` group) exited with 0 without being signalled.
 fn check_completed(record: &FinishedJob, machines: &[SimMachine]) -> CheckResult {
-    let last: Option<&PastAttempt> = record.job.past.last();
-    let Some(last) = last.filter(|p| p.end == AttemptEnd::Completed) else {
-        let text = format!("job {} is completed without such an attempt", record.job.id);
+    let job = record.job.id;
+    let last = record.job.past.last();
+    let Some(last) = last.filter(|attempt| attempt.end == AttemptEnd::Completed) else {
+        let text = format!("job {job} is completed without such an attempt");
         return Err(ChaosViolation::new(INVARIANT, text));
     };
-    let epoch: Epoch = last.epoch;
-    if last.workers > 0 {
+    let epoch = last.epoch;
+    let workers = last.workers;
+    if workers > 0 {
         let ends = machines.iter().flat_map(|machine| &machine.exits);
-        let attempt_ends = ends.filter(|(key, _)| (key.job, key.epoch) == (record.job.id, epoch));
+        let attempt_ends = ends.filter(|(key, _)| key.job == job && key.epoch == epoch);
         let succeeded = attempt_ends
             .filter(|(_, end)| end.code == 0 && end.is_voluntary)
             .count();
         return ChaosViolation::ensure(succeeded >= last.size(), INVARIANT, || {
-            format!(
-                "job {} is completed, but only {succeeded} of {} workers are",
-                record.job.id, last.workers
-            )
+            format!("job {job} is completed, but only {succeeded} of {workers} workers are")
         });
     }
+
     let spec = &record.job.spec;
-    let ranks = match spec.ends_with.is_some() {
+    let deciding_ranks = if spec.ends_with.is_some() {
         // In simulations, `ends_with` always names the first group.
-        true => 0..spec.groups[0].min_workers as usize,
-        false if spec.tasks.allocation => 0..1,
+        spec.groups[0].min_workers as usize
+    } else if spec.tasks.allocation {
+        1
+    } else if spec.has_roles() {
         // The last task is the server.
-        false if spec.has_roles() => 0..last.nodes.len() - 1,
-        false => 0..last.nodes.len(),
+        last.nodes.len() - 1
+    } else {
+        last.nodes.len()
     };
-    for rank in ranks {
-        let key = TaskKey {
-            job: record.job.id,
-            epoch,
-            rank: Rank(u32::try_from(rank).unwrap_or(u32::MAX)),
-        };
-        let succeeded = machines.iter().any(|m| {
-            m.exits
-                .get(&key)
-                .is_some_and(|end| end.code == 0 && end.is_voluntary)
-        });
+    for rank in (0..).map(Rank).take(deciding_ranks) {
+        let key = TaskKey { job, epoch, rank };
+        let ends: Vec<_> = machines.iter().filter_map(|m| m.exits.get(&key)).collect();
+        let succeeded = ends.iter().any(|end| end.code == 0 && end.is_voluntary);
         ChaosViolation::ensure(succeeded, INVARIANT, || {
-            let ends: Vec<_> = machines.iter().filter_map(|m| m.exits.get(&key)).collect();
-            format!(
-                "job {} is completed, but {key:?} ended as {ends:?}",
-                record.job.id
-            )
+            format!("job {job} is completed, but {key:?} ended as {ends:?}")
         })?;
     }
     Ok(())

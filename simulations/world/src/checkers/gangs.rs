@@ -1,6 +1,7 @@
 //! Checks gang placement: every attempt has all its ranks, and each group has an allowed number of workers.
 
 use berth_state::State;
+use berth_types::Rank;
 
 use super::CheckResult;
 use crate::report::ChaosViolation;
@@ -12,28 +13,23 @@ pub(crate) fn check(state: &State) -> CheckResult {
         let Some(attempt) = &job.attempt else {
             continue;
         };
-        let in_order = attempt
-            .tasks
-            .iter()
-            .enumerate()
-            .all(|(n, task)| task.placement.rank.0 as usize == n);
+        let in_order = (0..)
+            .zip(&attempt.tasks)
+            .all(|(rank, task)| task.placement.rank == Rank(rank));
         ChaosViolation::ensure(in_order, INVARIANT, || {
             format!("the ranks of job {id} are {:?}", attempt.tasks)
         })?;
+
+        // A group may be below its minimum while it waits for a replacement, or for workers after an in-place
+        // scale-up. But no plan may remove too many.
+        let may_be_short = job.generation().is_some_and(|generation| {
+            generation.loss.is_some() || generation.is_final || generation.leaving.is_empty()
+        });
         for (index, group) in job.spec.groups.iter().enumerate() {
             let workers = attempt
                 .workers()
                 .filter(|task| usize::from(task.placement.group) == index)
                 .count() as u32;
-            // A group may be below its minimum while it waits for a replacement.
-            let may_be_short = job
-                .generation()
-                .is_some_and(|generation| generation.loss.is_some() || generation.is_final);
-            // It may also wait for workers after an in-place scale-up. But no plan may remove too many.
-            let may_be_short = may_be_short
-                || job
-                    .generation()
-                    .is_some_and(|generation| generation.leaving.is_empty());
             let min_workers = if may_be_short { 1 } else { group.min_workers };
             let allowed = (min_workers..=group.max_workers).contains(&workers);
             ChaosViolation::ensure(allowed, INVARIANT, || {

@@ -10,9 +10,11 @@ use crate::report::ChaosViolation;
 
 const INVARIANT: &str = "two generations never both count";
 
-/// Tracks, per attempt, the number and members of the newest generation that any process has entered.
 #[derive(Debug, Default)]
-pub(crate) struct GenerationChecker(BTreeMap<(JobId, Epoch), (u32, Vec<Rank>)>);
+pub(crate) struct GenerationChecker {
+    /// Per attempt, the number and members of the newest generation that any process has entered.
+    newest: BTreeMap<(JobId, Epoch), (u32, Vec<Rank>)>,
+}
 
 impl GenerationChecker {
     /// Checks a process that enters a generation. `from` is its previous generation, or 0 if it is new.
@@ -23,14 +25,15 @@ impl GenerationChecker {
         order: &GenerationOrder,
     ) -> CheckResult {
         let entered = (order.number, order.members.clone());
-        let newest = self.0.entry((key.job, key.epoch)).or_default();
-        let is_next = entered == *newest || entered.0 > newest.0;
+        let newest = self.newest.entry((key.job, key.epoch)).or_default();
+        let (newest_number, _) = *newest;
+        let is_in_order = entered == *newest || order.number > newest_number;
         let has_state = from + 1 == order.number;
         let may_be_new = from == 0 && order.members.first() != Some(&key.rank);
-        let result =
-            ChaosViolation::ensure(is_next && (has_state || may_be_new), INVARIANT, || {
-                format!("{key:?} comes from {from} into {entered:?}, and {newest:?} was entered")
-            });
+        let is_valid = is_in_order && (has_state || may_be_new);
+        let result = ChaosViolation::ensure(is_valid, INVARIANT, || {
+            format!("{key:?} comes from {from} into {entered:?}, and {newest:?} was entered")
+        });
         *newest = entered;
         result
     }

@@ -25,17 +25,16 @@ pub(crate) fn check(state: &State, machines: &[SimMachine]) -> CheckResult {
     ChaosViolation::ensure(state.nominations.is_empty(), INVARIANT, || {
         format!("reservations are left: {:?}", state.nominations)
     })?;
+
     for machine in machines {
+        let number = machine.number;
         let processes: Vec<_> = machine.keeper.processes.keys().collect();
         ChaosViolation::ensure(processes.is_empty(), INVARIANT, || {
-            format!("machine {} still runs {processes:?}", machine.number)
+            format!("machine {number} still runs {processes:?}")
         })?;
         let records: Vec<_> = machine.keeper.records.keys().collect();
         ChaosViolation::ensure(records.is_empty(), INVARIANT, || {
-            format!(
-                "machine {} still keeps records of {records:?}",
-                machine.number
-            )
+            format!("machine {number} still keeps records of {records:?}")
         })?;
     }
     Ok(())

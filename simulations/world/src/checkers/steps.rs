@@ -36,7 +36,7 @@ pub(crate) fn check(tasks: &[&StepTaskTrace], is_dismissed: bool) -> CheckResult
         || tasks
             .iter()
             .any(|task| task.is_lost || task.is_out_of_time || has_failed(task));
-    tasks.iter().try_for_each(|task| {
+    for task in tasks {
         let has_no_duplicates = task.starts <= 1
             && task.printed.starts_with(&task.delivered)
             && task.typed.starts_with(&task.read)
@@ -44,8 +44,9 @@ pub(crate) fn check(tasks: &[&StepTaskTrace], is_dismissed: bool) -> CheckResult
         ChaosViolation::ensure(has_no_duplicates, EXACTLY_ONCE, || format!("{task:?}"))?;
         ChaosViolation::ensure(may_stop || !task.was_stopped, SURVIVES_OUTAGES, || {
             format!("{tasks:?}")
-        })
-    })
+        })?;
+    }
+    Ok(())
 }
 
 /// Checks what must hold when the caller exits. `recorded` is the exit in the log, if the log still has the step.
@@ -64,7 +65,8 @@ pub(crate) fn check_end(
     let is_complete = tasks
         .iter()
         .all(|task| task.code.is_some() && task.delivered == task.printed);
-    let is_correct = tasks.iter().filter_map(|task| task.code).max() == Some(exit.shell_code())
+    let highest_code = tasks.iter().filter_map(|task| task.code).max();
+    let is_correct = highest_code == Some(exit.shell_code())
         && (!exit.timed_out || tasks.iter().any(|task| task.is_out_of_time))
         && recorded.is_none_or(|recorded| recorded == Some(*exit));
     ChaosViolation::ensure(is_complete && is_correct, EXACTLY_ONCE, detail)

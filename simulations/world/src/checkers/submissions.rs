@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_state::State;
 use berth_types::{Epoch, JobId, JobState, JobView};
 
 use super::CheckResult;
@@ -49,7 +50,7 @@ impl SubmissionChecker {
     }
 
     /// Only the jobs in the backup must survive a restore, and their progress may be rolled back.
-    pub(crate) fn rewind(&mut self, backup: &berth_state::State) {
+    pub(crate) fn rewind(&mut self, backup: &State) {
         self.jobs.retain(|job, _| backup.was_issued(*job));
         for acked in self.jobs.values_mut() {
             acked.observed = ObservedProgress::default();
@@ -87,9 +88,12 @@ impl SubmissionChecker {
         view: &JobView,
     ) -> CheckResult {
         const INVARIANT: &str = "a read shows what was known before";
-        let current = view.attempt.as_ref().map(|a| a.epoch);
-        let past = view.past.last().map(|p| p.epoch);
-        let epoch = current.max(past).unwrap_or(Epoch(0));
+        let current = view
+            .attempt
+            .as_ref()
+            .map_or(Epoch(0), |attempt| attempt.epoch);
+        let past = view.past.last().map_or(Epoch(0), |attempt| attempt.epoch);
+        let epoch = current.max(past);
         ChaosViolation::ensure(view.id == job, INVARIANT, || {
             format!("asked for job {job}, got job {}", view.id)
         })?;
@@ -112,9 +116,12 @@ impl SubmissionChecker {
         ChaosViolation::ensure(!observed.cancelled || stopping, INVARIANT, || {
             format!("job {job} was cancelled, read as {:?}", view.state)
         })?;
+
         if let Some(acked) = self.jobs.get_mut(&job) {
             acked.observed.epoch = acked.observed.epoch.max(epoch);
-            if let (true, Some(outcome)) = (view.state.is_final(), view.outcome) {
+            if view.state.is_final()
+                && let Some(outcome) = view.outcome
+            {
                 acked.observed.ended = Some((view.state, outcome));
             }
         }

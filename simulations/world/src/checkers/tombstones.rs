@@ -29,9 +29,8 @@ impl StopChecker {
             return Ok(());
         };
         let is_fenced = process.launch.lost_node == LostNodePolicy::Fence;
-        let last_contact_ms = machine.last_directive_ms;
-        let had_recent_contact = now_ms.saturating_sub(last_contact_ms) < KEEPER_DELAY_BOUND_MS;
-        let silence_ms = now_ms.saturating_sub(last_contact_ms);
+        let silence_ms = now_ms.saturating_sub(machine.last_directive_ms);
+        let had_recent_contact = silence_ms < KEEPER_DELAY_BOUND_MS;
         // The agent checks the lease before it handles the directive that ends a silence.
         let lease_lapsing = silence_ms >= LEASE_HALF_MS
             || (had_recent_contact && machine.silence_ms >= LEASE_HALF_MS);
@@ -54,12 +53,8 @@ impl StopChecker {
 
 /// Whether the task was started after the restored backup, and the cluster has not decided to stop it.
 pub(super) fn is_running_orphan(state: &State, key: TaskKey) -> bool {
-    state.may_be_orphan(key.job, key.epoch)
-        && state
-            .restored
-            .orphans
-            .get(&key.job)
-            .is_none_or(|orphan| !orphan.stops)
+    let orphan = state.restored.orphans.get(&key.job);
+    state.may_be_orphan(key.job, key.epoch) && orphan.is_none_or(|orphan| !orphan.stops)
 }
 
 /// True if the state wants this task to run on this node, or does not know its job.
@@ -83,10 +78,9 @@ fn should_run(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
         }
     }
     let task = attempt.tasks.get(key.rank.0 as usize);
-    let ended = task.is_none_or(|t| matches!(t.phase, TaskPhase::Ended { .. }));
-    let is_excluded =
-        |generation: &berth_types::Generation| generation.position(key.rank).is_none();
-    !ended
-        && !job.generation().is_some_and(is_excluded)
-        && !matches!(attempt.phase, AttemptPhase::Stopping(_))
+    let has_ended = task.is_none_or(|task| matches!(task.phase, TaskPhase::Ended { .. }));
+    let is_member = job
+        .generation()
+        .is_none_or(|generation| generation.position(key.rank).is_some());
+    is_member && !has_ended && !matches!(attempt.phase, AttemptPhase::Stopping(_))
 }

@@ -13,7 +13,9 @@ use berth_planner::{
 use berth_state::{BackfillPhase, Job, JobStart, milligpu_of};
 use berth_types::{AttemptPhase, TaskPlacement};
 
-use super::{GuaranteeResult, fits, is_left_waiting, new_starts, queue_limit, same_team_queue};
+use super::{
+    GuaranteeResult, all_starts, fits, is_left_waiting, new_starts, queue_limit, same_team_queue,
+};
 
 /// Limit on the waiting jobs checked per start.
 const MAX_CHECKED_JOBS: usize = 8;
@@ -21,8 +23,12 @@ const MAX_CHECKED_JOBS: usize = 8;
 const MAX_WINDOW_DELAYS: u64 = 36;
 const NEVER: u64 = u64::MAX;
 
-/// The latest end time of an allocation, its job and its placements.
-type TimedAllocation<'a> = (u64, &'a Job, Vec<TaskPlacement>);
+struct TimedAllocation<'a> {
+    /// The latest time at which the placements are released.
+    end_ms: u64,
+    job: &'a Job,
+    placements: Vec<TaskPlacement>,
+}
 
 pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
     for (job, start) in new_starts(view, plan) {
@@ -40,24 +46,18 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
             {
                 continue;
             }
-            let [without, with] = worst_case_starts(view, plan, (job, start), waiting);
-            let is_endless = job.spec.time_limit_ms == 0;
-            let is_within_limit = |queue: &berth_state::Queue| {
-                queue.allocated_milligpu() + planned_milligpu(plan) + waiting.spec.min_milligpu()
-                    <= queue.quota.limit_milligpu
-            };
-            let is_first = index == 0
-                && view
-                    .state
-                    .queues
-                    .get(view.state.queue_name(&job.spec))
-                    .is_none_or(is_within_limit);
-            let exhausts_limit = milligpu_of(&start.placements) + waiting.spec.min_milligpu()
-                > queue_limit(view, job);
-            let is_delayed = is_first && with > without
-                || is_endless
-                    && (exhausts_limit || with.is_none() && queue_limit(view, job) == NEVER);
-            if without.is_some() && is_delayed {
+            let (without, with) = worst_case_starts(view, plan, job, start, waiting);
+            let Some(without_ms) = without else { continue };
+
+            let delays_first = index == 0
+                && with.is_some_and(|with_ms| with_ms > without_ms)
+                && is_within_queue_limit(view, plan, job, waiting);
+            let limit = queue_limit(view, job);
+            let exhausts_limit =
+                milligpu_of(&start.placements) + waiting.spec.min_milligpu() > limit;
+            let exhausts_nodes = with.is_none() && limit == u64::MAX;
+            let blocks_for_ever = job.spec.time_limit_ms == 0 && (exhausts_limit || exhausts_nodes);
+            if delays_first || blocks_for_ever {
                 return Err(format!(
                     "BACKFILL: job {} delays job {} from {without:?} to {with:?}",
                     job.id, waiting.id
@@ -75,10 +75,8 @@ fn completes_awaited_gang(view: &ClusterSnapshot, plan: &Plan, job: &Job, waitin
         .filter(|reservation| reservation.job == waiting.id)
         .flat_map(|reservation| &reservation.waits_for)
         .filter_map(|id| view.state.job(*id));
-    job.spec
-        .pods
-        .as_ref()
-        .is_some_and(|pods| pods.completes_gang)
+    let pods = job.spec.pods.as_ref();
+    pods.is_some_and(|pods| pods.completes_gang)
         && awaited.any(|other| other.spec.user == job.spec.user && other.spec.name == job.spec.name)
 }
 
@@ -97,13 +95,13 @@ fn may_be_delayed(view: &ClusterSnapshot, plan: &Plan, overdue: &Job, is_first: 
     }
 }
 
-fn planned_milligpu(plan: &Plan) -> u64 {
-    milligpu_of(
-        plan.bundles
-            .iter()
-            .flat_map(|bundle| &bundle.starts)
-            .flat_map(|start| &start.placements),
-    )
+/// True if the limit of `job`'s queue leaves enough for `waiting` after all of the plan's starts.
+fn is_within_queue_limit(view: &ClusterSnapshot, plan: &Plan, job: &Job, waiting: &Job) -> bool {
+    let Some(queue) = view.state.queues.get(view.state.queue_name(&job.spec)) else {
+        return true;
+    };
+    let planned = milligpu_of(all_starts(plan).flat_map(|start| &start.placements));
+    queue.allocated_milligpu() + planned + waiting.spec.min_milligpu() <= queue.quota.limit_milligpu
 }
 
 /// The waiting jobs that `job` must not delay, in queue order.
@@ -134,67 +132,67 @@ fn protected_jobs<'a>(view: &'a ClusterSnapshot, job: &Job) -> Vec<&'a Job> {
 fn worst_case_starts<'a>(
     view: &'a ClusterSnapshot,
     plan: &'a Plan,
-    (job, start): (&'a Job, &JobStart),
+    job: &'a Job,
+    start: &JobStart,
     waiting: &'a Job,
-) -> [Option<u64>; 2] {
+) -> (Option<u64>, Option<u64>) {
     let state = &view.state;
     let now_ms = view.now_ms;
+    let starting_now = |job: &'a Job, placements: &[TaskPlacement]| TimedAllocation {
+        end_ms: end_from(job, now_ms),
+        job,
+        placements: placements.to_vec(),
+    };
     let mut capacity = ClusterCapacity::from_state(state).with_future_access();
-    let mut allocations: Vec<TimedAllocation<'_>> = state
-        .active
-        .iter()
-        .map(|id| &*state.jobs[id])
-        .map(|other| (end_ms(other, now_ms), other, live_placements(other)))
-        .collect();
-    for (id, nomination) in &state.nominations {
-        allocations.push((
-            end_from(&state.jobs[id], now_ms),
-            &state.jobs[id],
-            nomination.placements.clone(),
-        ));
+    let mut allocations = Vec::new();
+    for id in &state.active {
+        let running = &*state.jobs[id];
+        allocations.push(TimedAllocation {
+            end_ms: end_ms(running, now_ms),
+            job: running,
+            placements: live_placements(running),
+        });
     }
-    let earlier = plan
-        .bundles
-        .iter()
-        .flat_map(|bundle| &bundle.starts)
-        .take_while(|other| other.job != job.id);
+    for (id, nomination) in &state.nominations {
+        allocations.push(starting_now(&state.jobs[id], &nomination.placements));
+    }
+    let earlier = all_starts(plan).take_while(|other| other.job != job.id);
     for other in earlier.filter(|other| !state.nominations.contains_key(&other.job)) {
         let record = &state.jobs[&other.job];
         capacity.allocate(&record.spec.groups, &other.placements, BackfillMask::ALL);
-        allocations.push((end_from(record, now_ms), record, other.placements.clone()));
+        allocations.push(starting_now(record, &other.placements));
     }
     // A service replica cannot be expected to end.
-    allocations.retain(|(end_ms, other, _)| *end_ms < NEVER || other.replica.is_none());
+    allocations.retain(|allocation| allocation.end_ms < NEVER || allocation.job.replica.is_none());
+
     let without = first_fit_ms(capacity.clone(), &mut allocations, waiting, now_ms);
     capacity.allocate(&job.spec.groups, &start.placements, BackfillMask::ALL);
-    allocations.extend(
-        (job.spec.time_limit_ms > 0)
-            .then(|| (end_from(job, now_ms), job, start.placements.clone())),
-    );
-    [
-        without,
-        first_fit_ms(capacity, &mut allocations, waiting, now_ms),
-    ]
+    if job.spec.time_limit_ms > 0 {
+        allocations.push(starting_now(job, &start.placements));
+    }
+    let with = first_fit_ms(capacity, &mut allocations, waiting, now_ms);
+    (without, with)
 }
 
-fn first_fit_ms<'a>(
+fn first_fit_ms(
     mut capacity: ClusterCapacity,
-    allocations: &mut [TimedAllocation<'a>],
-    job: &'a Job,
+    allocations: &mut [TimedAllocation<'_>],
+    job: &Job,
     now_ms: u64,
 ) -> Option<u64> {
     if fits(&capacity, job) {
         return Some(now_ms);
     }
-    allocations.sort_by_key(|(end_ms, ..)| *end_ms);
-    let mut ends = allocations.chunk_by(|a, b| a.0 == b.0);
-    let enough = ends.find(|batch| {
-        batch
-            .iter()
-            .for_each(|(_, other, placements)| capacity.release(&other.spec.groups, placements));
-        fits(&capacity, job)
-    });
-    enough.map(|batch| batch[0].0)
+    allocations.sort_by_key(|allocation| allocation.end_ms);
+    for batch in allocations.chunk_by(|a, b| a.end_ms == b.end_ms) {
+        for allocation in batch {
+            capacity.release(&allocation.job.spec.groups, &allocation.placements);
+        }
+        if fits(&capacity, job) {
+            return Some(batch[0].end_ms);
+        }
+    }
+    None
 }
 
 fn end_from(job: &Job, start_ms: u64) -> u64 {

@@ -10,9 +10,11 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
     for (job, _) in new_starts(view, plan) {
         let earlier =
             left_waiting(view, plan).take_while(|other| other.pending_key() < job.pending_key());
-        for other in earlier.filter(|other| {
-            other.spec.priority == job.spec.priority && same_team_queue(view, other, job)
-        }) {
+        for other in earlier {
+            if other.spec.priority != job.spec.priority || !same_team_queue(view, other, job) {
+                continue;
+            }
+            // One FIFO start time is enough, since only the oldest job must have it.
             if other.delay.fifo_start_ms.is_some() || plan.fifo_starts.contains(&other.id) {
                 break;
             }

@@ -11,24 +11,30 @@ use berth_types::JobState;
 
 use super::{GuaranteeResult, are_interchangeable, is_left_waiting, new_starts, same_team_queue};
 
+/// A wait of this many maximum delays indicates sustained overload.
+const OVERLOAD_DELAYS: u64 = 24;
+
+/// Bounds on a user's usage during a plan, in thousandths of a GPU.
+struct UsageBounds {
+    min: u64,
+    max: u64,
+}
+
 pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
     let state = &view.state;
     // Evictions and multi-job bundles change users' allocations in the middle of a round.
-    if plan
-        .bundles
-        .iter()
-        .any(|bundle| !bundle.evictions.is_empty() || bundle.starts.len() > 1)
-    {
+    let mut bundles = plan.bundles.iter();
+    if bundles.any(|bundle| !bundle.evictions.is_empty() || bundle.starts.len() > 1) {
         return Ok(());
     }
     for (job, start) in new_starts(view, plan) {
-        if job.replica.is_some()
+        let is_exempt = job.replica.is_some()
             || start.shared_with.is_some()
             || plan.backfilled_by_prediction.contains(&job.id)
-            || plan.expedited.contains_key(&job.id) && is_within_share(view, job)
+            || (plan.expedited.contains_key(&job.id) && is_within_share(view, job))
             || state.is_overdue(job, view.now_ms)
-            || !state.has_fair_share(state.queue_name(&job.spec))
-        {
+            || !state.has_fair_share(state.queue_name(&job.spec));
+        if is_exempt {
             continue;
         }
         let groups = state
@@ -36,23 +42,7 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
             .iter()
             .filter(|(request, _)| request.spec().user != job.spec.user);
         for other in groups.filter_map(|(_, group)| state.job(group.get_min()?.job)) {
-            let time_limits = |job: &Job| (job.spec.time_limit_ms, job.spec.grace_ms);
-            // Otherwise the job may be backfill.
-            let is_as_short = job.spec.expected_ms == 0
-                && (job.spec.time_limit_ms == 0 || time_limits(job) == time_limits(other));
-            let may_be_held = other.id > job.id
-                && state
-                    .overtaken
-                    .range(job.pending_key()..other.pending_key())
-                    .any(|key| state.is_overdue(&state.jobs[&key.job], view.now_ms));
-            if is_as_short
-                && !may_be_held
-                // A job that declined the placement had its chance first.
-                && !plan.declined.contains(&other.id)
-                && are_interchangeable(view, job, other)
-                && is_left_waiting(view, plan, other)
-                && usage_bounds(view, plan, other).1 < usage_bounds(view, plan, job).0 && !may_be_above_share(view, other)
-            {
+            if should_start_first(view, plan, other, job) {
                 return Err(format!(
                     "FAIR_SHARE: job {} of {} starts before job {} of {}, who has had less",
                     job.id, job.spec.user, other.id, other.spec.user
@@ -63,16 +53,41 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
     Ok(())
 }
 
-/// Whether a user with less usage has a pending job that was submitted at least 24 maximum delays ago.
+/// True if fair share puts `waiting` before `started`, and nothing else explains why it was overtaken.
+fn should_start_first(view: &ClusterSnapshot, plan: &Plan, waiting: &Job, started: &Job) -> bool {
+    let state = &view.state;
+    let time_limits = |job: &Job| (job.spec.time_limit_ms, job.spec.grace_ms);
+    let may_be_backfill = started.spec.expected_ms > 0
+        || (started.spec.time_limit_ms > 0 && time_limits(started) != time_limits(waiting));
+    let is_behind_overdue_job = waiting.id > started.id
+        && state
+            .overtaken
+            .range(started.pending_key()..waiting.pending_key())
+            .any(|key| state.is_overdue(&state.jobs[&key.job], view.now_ms));
+    // A job that declined the placement had its chance first.
+    if may_be_backfill || is_behind_overdue_job || plan.declined.contains(&waiting.id) {
+        return false;
+    }
+    are_interchangeable(view, started, waiting)
+        && is_left_waiting(view, plan, waiting)
+        && usage_bounds(view, plan, waiting).max < usage_bounds(view, plan, started).min
+        && !may_be_above_share(view, waiting)
+}
+
+/// Whether a user with less usage has a job that has been pending for [`OVERLOAD_DELAYS`] maximum delays.
 pub(super) fn may_be_above_share(view: &ClusterSnapshot, job: &Job) -> bool {
     let state = &view.state;
     let past = past_usage_of_waiting_users(view, job);
+    let Some(usage) = past.get(&job.spec.user) else {
+        return false;
+    };
     let mut waiting = state.pending.iter().map(|key| &state.jobs[&key.job]);
     !state.has_strict_fair_share(&job.spec)
         && waiting.any(|other| {
-            view.now_ms.saturating_sub(other.submitted_ms) / 24 >= state.max_delay_ms(job)
+            let waited_ms = view.now_ms.saturating_sub(other.submitted_ms);
+            waited_ms / OVERLOAD_DELAYS >= state.max_delay_ms(job)
                 && same_team_queue(view, job, other)
-                && past.get(&other.spec.user) < past.get(&job.spec.user)
+                && past.get(&other.spec.user).is_none_or(|used| used < usage)
         })
 }
 
@@ -87,26 +102,21 @@ fn past_usage_of_waiting_users<'v>(
     let mut past = BTreeMap::new();
     for group in state.request_groups.values() {
         let mut jobs = group.iter().map(|key| &state.jobs[&key.job]);
-        if let Some(other) = jobs
-            .find(|other| other.not_before_ms <= now_ms)
-            .filter(|other| same_team_queue(view, job, other))
+        if let Some(other) = jobs.find(|other| other.not_before_ms <= now_ms)
+            && same_team_queue(view, job, other)
         {
-            past.insert(
-                &other.spec.user,
-                u128::from(state.past_usage(queue, &other.spec.user, now_ms)),
-            );
+            let user = &other.spec.user;
+            past.insert(user, u128::from(state.past_usage(queue, user, now_ms)));
         }
     }
-    for other in state
-        .active_jobs()
-        .filter(|other| state.queue_name(&other.spec) == queue)
-    {
-        if let Some((sum, attempt)) = past.get_mut(&other.spec.user).zip(other.attempt.as_ref()) {
-            let ran_ms = now_ms
-                .saturating_sub(attempt.started_ms)
-                .min(USAGE_WINDOW_MS);
-            *sum += u128::from(allocated_milligpu(other).saturating_sub(other.borrowed_milligpu()))
-                * u128::from(ran_ms);
+    for other in state.active_jobs() {
+        if state.queue_name(&other.spec) == queue
+            && let Some(sum) = past.get_mut(&other.spec.user)
+            && let Some(attempt) = &other.attempt
+        {
+            let ran_ms = now_ms.saturating_sub(attempt.started_ms);
+            let milligpu = allocated_milligpu(other).saturating_sub(other.borrowed_milligpu());
+            *sum += u128::from(milligpu) * u128::from(ran_ms.min(USAGE_WINDOW_MS));
         }
     }
     past
@@ -120,8 +130,8 @@ fn is_within_share(view: &ClusterSnapshot, job: &Job) -> bool {
             .is_some_and(|user_usage| user_usage * past.len() as u128 <= past.values().sum())
 }
 
-/// Lower and upper bounds on the usage of `job`'s user during the plan, in thousandths of a GPU.
-fn usage_bounds(view: &ClusterSnapshot, plan: &Plan, job: &Job) -> (u64, u64) {
+/// The upper bound adds 1 for each term, as a margin for rounding.
+fn usage_bounds(view: &ClusterSnapshot, plan: &Plan, job: &Job) -> UsageBounds {
     let state = &view.state;
     let is_same_user = |other: &Job| {
         other.spec.user == job.spec.user && state.queue_of(&other.spec) == state.queue_of(&job.spec)
@@ -130,12 +140,7 @@ fn usage_bounds(view: &ClusterSnapshot, plan: &Plan, job: &Job) -> (u64, u64) {
         / USAGE_WINDOW_MS;
     let mut min = past;
     let mut max = past + 1;
-    for other in state
-        .active
-        .iter()
-        .map(|id| &state.jobs[id])
-        .filter(|other| is_same_user(other))
-    {
+    for other in state.active_jobs().filter(|other| is_same_user(other)) {
         let ran_ms = other
             .attempt
             .as_ref()
@@ -146,15 +151,15 @@ fn usage_bounds(view: &ClusterSnapshot, plan: &Plan, job: &Job) -> (u64, u64) {
             min += allocated - other.borrowed_milligpu();
         }
     }
-    let nominated = state
-        .nominations
-        .values()
-        .map(|nomination| (nomination.job, &nomination.placements));
-    let upcoming =
-        nominated.chain(new_starts(view, plan).map(|(_, start)| (start.job, &start.placements)));
-    max += upcoming
-        .filter(|(id, _)| is_same_user(&state.jobs[id]))
-        .map(|(_, placements)| milligpu_of(placements) + 1)
-        .sum::<u64>();
-    (min, max)
+    for nomination in state.nominations.values() {
+        if is_same_user(&state.jobs[&nomination.job]) {
+            max += milligpu_of(&nomination.placements) + 1;
+        }
+    }
+    for (other, start) in new_starts(view, plan) {
+        if is_same_user(other) {
+            max += milligpu_of(&start.placements) + 1;
+        }
+    }
+    UsageBounds { min, max }
 }

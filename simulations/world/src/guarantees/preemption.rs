@@ -2,16 +2,15 @@
 //! changes the job's result.
 
 use berth_planner::ClusterSnapshot;
-use berth_state::{Eviction, Job, PlanBundle};
+use berth_state::{Eviction, Job, JobStart, PlanBundle};
 
 use super::{GuaranteeResult, same_team_queue};
 
 pub(super) fn check(view: &ClusterSnapshot, bundle: &PlanBundle) -> GuaranteeResult {
     for eviction in &bundle.evictions {
-        if let Some(violation) = view
-            .state
-            .job(eviction.job)
-            .and_then(|victim| eviction_violation(view, bundle, eviction, victim))
+        if let Some(victim) = view.state.job(eviction.job)
+            && victim.attempt.is_some()
+            && let Some(violation) = eviction_violation(view, bundle, eviction, victim)
         {
             return Err(format!(
                 "PREEMPTION: job {} {violation} ({})",
@@ -28,54 +27,68 @@ fn eviction_violation(
     eviction: &Eviction,
     victim: &Job,
 ) -> Option<&'static str> {
+    let mut preemptors: Vec<&Job> = Vec::new();
+    for start in &bundle.starts {
+        if start.job != victim.id
+            && let Some(job) = view.state.job(start.job)
+            && job
+                .spec
+                .pods
+                .as_ref()
+                .is_none_or(|pods| !pods.never_preempts)
+        {
+            preemptors.push(job);
+        }
+    }
+    if let Some(restart) = bundle.starts.iter().find(|start| start.job == victim.id) {
+        restart_violation(view, eviction, victim, restart, &preemptors)
+    } else if bundle.starts.is_empty() {
+        optimisation_violation(view, eviction, victim)
+    } else {
+        stop_violation(view, eviction, victim, preemptors)
+    }
+}
+
+/// Checks a victim that is moved or resized.
+fn restart_violation(
+    view: &ClusterSnapshot,
+    eviction: &Eviction,
+    victim: &Job,
+    restart: &JobStart,
+    preemptors: &[&Job],
+) -> Option<&'static str> {
     let state = &view.state;
     let attempt = victim.attempt.as_ref()?;
-    let others = bundle
-        .starts
+    let is_draining = attempt
+        .tasks
         .iter()
-        .filter(|start| start.job != victim.id)
-        .filter_map(|start| state.job(start.job));
-    let preemptors = Vec::from_iter(others.filter(|job| {
-        job.spec
-            .pods
-            .as_ref()
-            .is_none_or(|pods| !pods.never_preempts)
-    }));
-    if let Some(restart) = bundle.starts.iter().find(|start| start.job == victim.id) {
-        let mut nodes = attempt
-            .tasks
-            .iter()
-            .filter_map(|task| state.nodes.get(&task.placement.node));
-        let drains = nodes.any(|node| node.drain.is_some());
-        if drains || state.next_specs.contains_key(&victim.id) || victim.lacks_workers() {
-            return None;
-        }
-        let can_resize = victim.generation().is_some()
-            || view
-                .estimates
-                .get(&victim.id)
-                .is_some_and(|estimate| estimate.is_resize_safe);
-        if restart.placements.len() != attempt.size() && !victim.spec.borrow.unwrap_or(can_resize) {
-            return Some("is resized although it has not opted in");
-        }
-        let is_late = |job: &Job| {
-            view.now_ms - job.submitted_ms.min(view.now_ms) >= state.delay_left_ms(job, view.now_ms)
-        };
-        let is_recalled = victim.borrowed_milligpu() > 0
-            && preemptors
-                .iter()
-                .any(|job| has_quota(view, job) && is_late(job));
-        let is_outranked = restart.placements.len() == attempt.size()
-            && preemptors.iter().any(|job| {
-                same_team_queue(view, job, victim) && job.spec.priority > victim.spec.priority
-            });
-        return optimisation_violation(view, eviction, victim)
-            .filter(|_| eviction.keeps.is_empty() && !is_recalled && !is_outranked);
+        .filter_map(|task| state.nodes.get(&task.placement.node))
+        .any(|node| node.drain.is_some());
+    if is_draining || state.next_specs.contains_key(&victim.id) || victim.lacks_workers() {
+        return None;
     }
-    if bundle.starts.is_empty() {
-        return optimisation_violation(view, eviction, victim);
+
+    let is_resized = restart.placements.len() != attempt.size();
+    let estimate = view.estimates.get(&victim.id);
+    let can_resize =
+        victim.generation().is_some() || estimate.is_some_and(|estimate| estimate.is_resize_safe);
+    if is_resized && !victim.spec.borrow.unwrap_or(can_resize) {
+        return Some("is resized although it has not opted in");
     }
-    stop_violation(view, eviction, victim, preemptors)
+
+    let reclaims_quota = |job: &Job| {
+        let waited_ms = view.now_ms.saturating_sub(job.submitted_ms);
+        has_quota(view, job) && waited_ms >= state.delay_left_ms(job, view.now_ms)
+    };
+    let outranks =
+        |job: &Job| same_team_queue(view, job, victim) && job.spec.priority > victim.spec.priority;
+    let is_recalled =
+        victim.borrowed_milligpu() > 0 && preemptors.iter().copied().any(reclaims_quota);
+    let is_outranked = !is_resized && preemptors.iter().copied().any(outranks);
+    if is_recalled || is_outranked || !eviction.keeps.is_empty() {
+        return None;
+    }
+    optimisation_violation(view, eviction, victim)
 }
 
 /// Checks a victim that is stopped in favour of other jobs.
@@ -83,7 +96,7 @@ fn stop_violation(
     view: &ClusterSnapshot,
     eviction: &Eviction,
     victim: &Job,
-    preemptors: Vec<&std::sync::Arc<Job>>,
+    preemptors: Vec<&Job>,
 ) -> Option<&'static str> {
     let state = &view.state;
     let attempt = victim.attempt.as_ref()?;
@@ -95,25 +108,27 @@ fn stop_violation(
     }
     if state.is_preemptible(&victim.spec) == Some(false) {
         return Some("is stopped although it is not preemptible");
-    } else if preemptors
+    }
+    if preemptors
         .iter()
         .any(|job| state.yields_to_class(&victim.spec, &job.spec))
     {
         return None;
     }
+
     let (same_queue, other_queues): (Vec<_>, Vec<_>) = preemptors
         .into_iter()
         .partition(|job| same_team_queue(view, job, victim));
-    let highest = same_queue.iter().map(|job| job.spec.priority).max();
-    if highest > Some(victim.spec.priority) || other_queues.iter().any(|job| has_quota(view, job)) {
+    let priority = victim.spec.priority;
+    let is_outranked = same_queue.iter().any(|job| job.spec.priority > priority);
+    let are_all_later = same_queue
+        .iter()
+        .all(|job| job.id > victim.id && job.replica.is_none());
+    if is_outranked || other_queues.iter().any(|job| has_quota(view, job)) {
         None
-    } else if highest < Some(victim.spec.priority) {
+    } else if same_queue.iter().all(|job| job.spec.priority < priority) {
         Some("is stopped for jobs that may not preempt it")
-    } else if state.delay_left_ms(victim, view.now_ms) == 0
-        && same_queue
-            .iter()
-            .all(|job| job.id > victim.id && job.replica.is_none())
-    {
+    } else if are_all_later && state.delay_left_ms(victim, view.now_ms) == 0 {
         Some("is stopped for later jobs, which have delayed it for as long as they may")
     } else {
         optimisation_violation(view, eviction, victim)
@@ -127,25 +142,22 @@ fn optimisation_violation(
     victim: &Job,
 ) -> Option<&'static str> {
     let spec = &victim.spec;
+    let is_stale =
+        victim.ignores_checkpoint_requests() && !victim.has_fresh_checkpoint(view.now_ms);
     if spec.runs_once() || spec.pods.is_some() || spec.preemptible == Some(false) {
         Some("is stopped for speed although it must not be")
-    } else if victim.replica.is_some() {
-        None
+    } else if victim.replica.is_none() && (!eviction.at_checkpoint || is_stale) {
+        Some("is stopped for speed away from a checkpoint")
     } else {
-        let is_stale =
-            victim.ignores_checkpoint_requests() && !victim.has_fresh_checkpoint(view.now_ms);
-        (!eviction.at_checkpoint || is_stale)
-            .then_some("is stopped for speed away from a checkpoint")
+        None
     }
 }
 
+/// True if the job needs GPUs, and the quota of its queue or of one of its teams covers them.
 fn has_quota(view: &ClusterSnapshot, job: &Job) -> bool {
+    let covers = |quota: u64| (1..=quota).contains(&job.spec.min_milligpu());
     let queue = view.state.queues.get(view.state.queue_name(&job.spec));
-    queue.is_some_and(|queue| (1..=queue.quota.quota_milligpu).contains(&job.spec.min_milligpu()))
-        || view
-            .state
-            .teams
-            .tree
-            .lineage(job.spec.team())
-            .any(|team| (1..=team.quota.values().sum()).contains(&job.spec.min_milligpu()))
+    let mut teams = view.state.teams.tree.lineage(job.spec.team());
+    queue.is_some_and(|queue| covers(queue.quota.quota_milligpu))
+        || teams.any(|team| covers(team.quota.values().sum()))
 }

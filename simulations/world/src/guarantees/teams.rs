@@ -10,14 +10,19 @@ use berth_types::{JobId, ResourceAmounts, TaskPlacement, Team, TeamId, TrackedRe
 
 use super::GuaranteeResult;
 
+type PlacementsByJob = BTreeMap<JobId, Vec<TaskPlacement>>;
+
 /// A job's team and its ancestors.
 pub(super) fn lineage<'a>(
     state: &'a State,
     job: &Job,
 ) -> impl Iterator<Item = (&'a String, &'a Team)> {
-    let name = (job.spec.team() != TeamId::ROOT)
-        .then(|| job.spec.accounting_field(|accounting| &accounting.account));
-    state.teams.config.lineage(name.unwrap_or_default())
+    let name = if job.spec.team() == TeamId::ROOT {
+        ""
+    } else {
+        job.spec.accounting_field(|accounting| &accounting.account)
+    };
+    state.teams.config.lineage(name)
 }
 
 fn amount(state: &State, job: &Job, tasks: &[TaskPlacement], resource: TrackedResource<'_>) -> u64 {
@@ -39,12 +44,11 @@ fn amount(state: &State, job: &Job, tasks: &[TaskPlacement], resource: TrackedRe
             TrackedResource::Submitted => 0,
         }
     };
-    let cap = if resource == TrackedResource::Jobs {
-        1
-    } else {
-        u64::MAX
-    };
-    tasks.iter().map(task_amount).sum::<u64>().min(cap)
+    let total: u64 = tasks.iter().map(task_amount).sum();
+    match resource {
+        TrackedResource::Jobs => total.min(1),
+        _ => total,
+    }
 }
 
 /// The number of nodes in use once `job` has `tasks`, or 0 if it adds none: after a limit was lowered, jobs may still
@@ -68,11 +72,10 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
     if !state.teams.is_active() {
         return Ok(());
     }
-    let mut placed = BTreeMap::from_iter(
-        state
-            .active_jobs()
-            .map(|job| (job.id, live_placements(job))),
-    );
+    let mut placed: PlacementsByJob = state
+        .active_jobs()
+        .map(|job| (job.id, live_placements(job)))
+        .collect();
     for bundle in &plan.bundles {
         for eviction in &bundle.evictions {
             placed.remove(&eviction.job);
@@ -85,75 +88,76 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
     Ok(())
 }
 
-fn check_start(
-    view: &ClusterSnapshot,
-    job: &Job,
-    placed: &BTreeMap<JobId, Vec<TaskPlacement>>,
-) -> GuaranteeResult {
+fn check_start(view: &ClusterSnapshot, job: &Job, placed: &PlacementsByJob) -> GuaranteeResult {
     let state = &view.state;
-    // A nomination was checked when it was made, and a running job may always move.
-    let grows = |resource: TrackedResource<'_>| {
-        !state.nominations.contains_key(&job.id)
-            && amount(state, job, &placed[&job.id], resource)
-                > amount(state, job, &live_placements(job), resource)
-    };
-    let check_limits =
-        |name: &str, limits: &ResourceAmounts, is_in_scope: &dyn Fn(&Job) -> bool| {
-            for (resource, limit) in
-                TrackedResource::entries(limits).filter(|(resource, _)| grows(*resource))
-            {
-                let jobs = placed
-                    .iter()
-                    .map(|(id, tasks)| (&state.jobs[id], tasks))
-                    .filter(|(other, _)| is_in_scope(other));
-                let sum: u64 = if resource == TrackedResource::Nodes {
-                    let others = jobs.filter(|(other, _)| other.id != job.id);
-                    nodes_with(job, &placed[&job.id], others.flat_map(|(_, tasks)| tasks))
-                } else {
-                    jobs.map(|(other, tasks)| amount(state, other, tasks, resource))
-                        .sum()
-                };
-                if sum > limit {
-                    return Err(format!(
-                        "TEAM_LIMIT: job {} takes {name} to {}",
-                        job.id,
-                        resource.format_amount(sum)
-                    ));
-                }
-            }
-            Ok(())
-        };
+    let id = job.id;
     for (name, team) in lineage(state, job) {
-        check_limits(name, &team.limits.total, &|other| {
-            lineage(state, other).any(|(ancestor, _)| ancestor == name)
-        })?;
+        let is_in_team = |other: &Job| lineage(state, other).any(|(ancestor, _)| ancestor == name);
+        check_limits(state, job, placed, name, &team.limits.total, is_in_team)?;
         if let Some(budget) = team.budget
-            && grows(TrackedResource::Gpus)
+            && grows(state, job, &placed[&id], TrackedResource::Gpus)
         {
-            let usage = query::team_usage(
-                state,
-                budget.period.containing(view.now_ms).start,
-                u64::MAX,
-                view.now_ms,
-            );
-            let rows = usage.rows.iter().filter(|row| {
-                state
-                    .teams
-                    .config
-                    .lineage(&row.team)
-                    .any(|(ancestor, _)| ancestor == name)
-            });
-            if rows.map(|row| row.gpu_ms).sum::<u64>() >= budget.gpu_ms {
+            let since_ms = budget.period.containing(view.now_ms).start;
+            if spent_gpu_ms(view, name, since_ms) >= budget.gpu_ms {
                 return Err(format!(
-                    "BUDGET: job {} starts although {name} has spent it",
-                    job.id
+                    "BUDGET: job {id} starts although {name} has spent it"
                 ));
             }
         }
     }
-    state.teams.qos_of(&job.spec).map_or(Ok(()), |qos| {
-        check_limits(job.spec.qos(), &qos.limits.total, &|other| {
-            other.spec.qos() == job.spec.qos()
-        })
-    })
+    if let Some(qos) = state.teams.qos_of(&job.spec) {
+        let name = job.spec.qos();
+        let has_qos = |other: &Job| other.spec.qos() == name;
+        check_limits(state, job, placed, name, &qos.limits.total, has_qos)?;
+    }
+    Ok(())
+}
+
+/// True if `tasks` need more of `resource` than the job has. A nomination was checked when it was made, and a running
+/// job may always move.
+fn grows(state: &State, job: &Job, tasks: &[TaskPlacement], resource: TrackedResource<'_>) -> bool {
+    !state.nominations.contains_key(&job.id)
+        && amount(state, job, tasks, resource) > amount(state, job, &live_placements(job), resource)
+}
+
+/// Checks the `limits` of the team or QOS `name` against all placed jobs in its scope.
+fn check_limits(
+    state: &State,
+    job: &Job,
+    placed: &PlacementsByJob,
+    name: &str,
+    limits: &ResourceAmounts,
+    is_in_scope: impl Fn(&Job) -> bool,
+) -> GuaranteeResult {
+    for (resource, limit) in TrackedResource::entries(limits) {
+        if !grows(state, job, &placed[&job.id], resource) {
+            continue;
+        }
+        let jobs = placed
+            .iter()
+            .map(|(id, tasks)| (&state.jobs[id], tasks))
+            .filter(|(other, _)| is_in_scope(other));
+        let sum: u64 = if resource == TrackedResource::Nodes {
+            let others = jobs.filter(|(other, _)| other.id != job.id);
+            nodes_with(job, &placed[&job.id], others.flat_map(|(_, tasks)| tasks))
+        } else {
+            jobs.map(|(other, tasks)| amount(state, other, tasks, resource))
+                .sum()
+        };
+        if sum > limit {
+            let used = resource.format_amount(sum);
+            return Err(format!("TEAM_LIMIT: job {} takes {name} to {used}", job.id));
+        }
+    }
+    Ok(())
+}
+
+/// The GPU time that `team` and its descendants have used since `since_ms`.
+fn spent_gpu_ms(view: &ClusterSnapshot, team: &str, since_ms: u64) -> u64 {
+    let usage = query::team_usage(&view.state, since_ms, u64::MAX, view.now_ms);
+    let rows = usage.rows.iter().filter(|row| {
+        let mut ancestors = view.state.teams.config.lineage(&row.team);
+        ancestors.any(|(ancestor, _)| ancestor == team)
+    });
+    rows.map(|row| row.gpu_ms).sum()
 }

@@ -78,7 +78,7 @@ impl SimKeeper {
         &mut self,
         launch: &Arc<LaunchTask>,
         prepared: &PreparedTask,
-        memo: TaskMetadata,
+        meta: TaskMetadata,
         workload: &ChaosWorkload,
         now: MachineTime,
     ) -> (SimSpawnResult, bool) {
@@ -104,26 +104,12 @@ impl SimKeeper {
                 usage: None,
             };
             let phase = AdoptedPhase::Ended(exit.clone());
-            self.records.insert(
-                key,
-                AdoptedTask {
-                    key,
-                    meta: memo,
-                    phase,
-                },
-            );
+            self.records.insert(key, AdoptedTask { key, meta, phase });
             return (SimSpawnResult::Ended(exit), false);
         };
         let since_ms = now.local_ms;
         let phase = AdoptedPhase::Running { pid, since_ms };
-        self.records.insert(
-            key,
-            AdoptedTask {
-                key,
-                meta: memo,
-                phase,
-            },
-        );
+        self.records.insert(key, AdoptedTask { key, meta, phase });
         self.processes.insert(key, process);
         (SimSpawnResult::Running(pid, since_ms), true)
     }
@@ -174,16 +160,9 @@ impl SimKeeper {
                 AdoptedPhase::Running { .. } => None,
             };
         }
-        let memo = TaskMetadata::default();
+        let meta = TaskMetadata::default();
         let phase = AdoptedPhase::Ended(exit.clone());
-        self.records.insert(
-            key,
-            AdoptedTask {
-                key,
-                meta: memo,
-                phase,
-            },
-        );
+        self.records.insert(key, AdoptedTask { key, meta, phase });
         Some(exit)
     }
 

@@ -11,9 +11,11 @@ use crate::workload::{ExitPattern, ProcessBehaviour, STEP_MS};
 use crate::world::resizing::GenerationState;
 
 const SIGTERM_EXIT_CODE: i32 = 143;
+const SIGKILL_EXIT_CODE: i32 = 137;
+/// Probability that a process exits with 0 on SIGTERM.
+const CLEAN_STOP_PER_MILLE: u32 = 200;
 /// Environment variable set only in the speculative copy of a late task.
 pub(crate) const COPY_VARIABLE: &str = "BERTH_COPY";
-const SIGKILL_EXIT_CODE: i32 = 137;
 
 /// A live process of one task.
 #[derive(Clone, Debug)]
@@ -55,21 +57,19 @@ impl SimProcess {
         let is_late = key.rank.0 + 1 == tasks && !launch.env.contains_key(COPY_VARIABLE);
         let late_ms = if is_late { behaviour.straggle_ms } else { 0 };
         let remaining_ms = behaviour.run_ms.saturating_sub(first_step * STEP_MS).max(1) + late_ms;
+        let is_endless = launch.joins || behaviour.ending == ExitPattern::NeverExits;
+
+        // The failing rank rotates with the epoch.
         let is_failing_rank = launch.rules.allocation || key.epoch.0 % tasks == key.rank.0;
-        let code_of = |code| if is_failing_rank { code } else { 0 };
-        let (ends_ms, code) = match behaviour.ending {
+        let may_fail = is_failing_rank && !is_endless;
+        let code = match behaviour.ending {
             ExitPattern::NoProgram => return None,
-            _ if launch.joins => (None, 0),
-            ExitPattern::NeverExits => (None, 0),
-            ExitPattern::Succeeds => (Some(now_ms + remaining_ms), 0),
-            ExitPattern::AlwaysFails(code) => (Some(now_ms + remaining_ms), code_of(code)),
-            ExitPattern::FailsUntil(epoch, code) if key.epoch.0 <= epoch => {
-                (Some(now_ms + remaining_ms), code_of(code))
-            }
-            ExitPattern::FailsUntil(..) => (Some(now_ms + remaining_ms), 0),
+            ExitPattern::AlwaysFails(code) if may_fail => code,
+            ExitPattern::FailsUntil(epoch, code) if may_fail && key.epoch.0 <= epoch => code,
+            _ => 0,
         };
         let membership = GenerationState {
-            entered: u32::from(!launch.joins),
+            entered: if launch.joins { 0 } else { 1 },
             announced: None,
         };
         Some(Self {
@@ -78,7 +78,7 @@ impl SimProcess {
             checkpoint_dir: prepared.checkpoint_dir.clone(),
             started_ms: now_ms,
             first_step,
-            ends_ms,
+            ends_ms: (!is_endless).then(|| now_ms + remaining_ms),
             code,
             behaviour,
             version: 0,
@@ -117,15 +117,10 @@ impl SimProcess {
             StopSignal::Kill => (now_ms, SIGKILL_EXIT_CODE),
             StopSignal::Term if self.behaviour.ignores_stop || self.dying => return false,
             StopSignal::Term => {
-                let code = if rng.chance(200) {
-                    0
-                } else {
-                    SIGTERM_EXIT_CODE
-                };
-                (
-                    now_ms + rng.between(0, self.behaviour.stops_within_ms),
-                    code,
-                )
+                let is_clean = rng.chance(CLEAN_STOP_PER_MILLE);
+                let code = if is_clean { 0 } else { SIGTERM_EXIT_CODE };
+                let delay_ms = rng.between(0, self.behaviour.stops_within_ms);
+                (now_ms + delay_ms, code)
             }
         };
         if self.ends_ms.is_some_and(|ends| ends <= end) {

@@ -56,7 +56,8 @@ impl TrainingModel for LockstepGang {
             // Reads queue up, so input time is exponential.
             let mut input = self.input_us * exponential(&mut self.rng);
             let mut samples = SAMPLES_PER_STEP;
-            if let Some(slowdown) = slowdown.filter(|s| s.rank.is_none_or(|target| target == rank))
+            if let Some(slowdown) = slowdown
+                && slowdown.affects_rank(rank)
             {
                 let extra_us = base_us * (slowdown.factor - 1.0);
                 match slowdown.cause {
@@ -71,6 +72,8 @@ impl TrainingModel for LockstepGang {
             }
             rank_costs.push((compute * share, input * share, samples * share));
         }
+
+        // Every rank waits for the slowest, and counts that wait as network time.
         let busy_us = rank_costs.iter().map(|(compute, input, _)| compute + input);
         let duration_us = busy_us.fold(0.0, f64::max) + network_us;
         for (times, (compute, input, samples)) in self.times.iter_mut().zip(rank_costs) {
@@ -89,9 +92,9 @@ impl TrainingModel for LockstepGang {
     }
 
     fn host_load(&self, rank: usize) -> HostLoad {
-        let slowdown = self.slowdown.filter(|s| s.affects(self.step));
-        let is_affected =
-            slowdown.is_some_and(|s| s.cause == SlowdownCause::Host && s.rank == Some(rank));
+        let is_affected = self
+            .slowdown
+            .is_some_and(|slowdown| slowdown.affects(self.step) && slowdown.loads_host_of(rank));
         HostLoad {
             steal: if is_affected { 300 } else { 0 },
             ..HostLoad::default()

@@ -38,6 +38,43 @@ impl InjectedSlowdown {
     pub fn affects(&self, step: u64) -> bool {
         (self.from_step..self.until_step).contains(&step)
     }
+
+    fn affects_rank(&self, rank: usize) -> bool {
+        self.rank.is_none_or(|target| target == rank)
+    }
+
+    /// True if the cause is contention on the host of `rank` alone.
+    fn loads_host_of(&self, rank: usize) -> bool {
+        self.cause == SlowdownCause::Host && self.rank == Some(rank)
+    }
+}
+
+/// One rank's work in one step.
+struct RankCost {
+    compute_us: f64,
+    input_us: f64,
+    network_us: f64,
+    tokens: f64,
+}
+
+impl RankCost {
+    fn busy_us(&self) -> f64 {
+        self.compute_us + self.input_us + self.network_us
+    }
+}
+
+/// Adds a step to every rank's `times`, and returns its duration: that of the slowest rank, plus `pause_us`.
+fn record_step(times: &mut [StepTimes], costs: &[RankCost], pause_us: f64) -> u64 {
+    let slowest_us = costs.iter().map(RankCost::busy_us).fold(0.0, f64::max);
+    let duration_us = (slowest_us + pause_us) as u64;
+    for (times, cost) in times.iter_mut().zip(costs) {
+        times.total_us += duration_us;
+        times.compute_us += cost.compute_us as u64;
+        times.input_us += cost.input_us as u64;
+        times.network_us += cost.network_us as u64;
+        times.samples += cost.tokens as u64;
+    }
+    duration_us
 }
 
 /// A model of a gang that trains synchronously.

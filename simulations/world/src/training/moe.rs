@@ -8,10 +8,12 @@
 use berth_replica::stragglers::SlowdownCause;
 use berth_types::{HostLoad, StepTimes};
 
-use super::{InjectedSlowdown, TrainingModel};
+use super::{InjectedSlowdown, RankCost, TrainingModel, record_step};
 use crate::math::{exp, exponential, normal, sqrt, uniform};
 use crate::rng::SimRng;
 
+/// A rank's tokens per step at an even load, before batches grow.
+const TOKENS_PER_STEP: f64 = 1e5;
 /// Standard deviation of the popularity of a rank's experts.
 const POPULARITY_SIGMA: f64 = 0.02;
 /// Correlation of popularity between consecutive steps.
@@ -58,8 +60,8 @@ impl MoeGang {
         }
     }
 
-    /// Draws a rank's compute, input and network time for this step, and its token count.
-    fn rank_cost(&mut self, rank: usize, batch_scale: f64) -> [f64; 4] {
+    fn draw_cost(&mut self, rank: usize, batch_scale: f64) -> RankCost {
+        // Popularity follows an AR(1) process.
         let innovation = sqrt(1.0 - AUTOCORRELATION * AUTOCORRELATION)
             * POPULARITY_SIGMA
             * normal(&mut self.rng);
@@ -67,15 +69,17 @@ impl MoeGang {
         let share = self.shares[rank] * batch_scale;
         let load = exp(self.popularity[rank]);
         let noise = exp(0.005 * normal(&mut self.rng));
-        let compute = (self.dense_us + self.experts_us * load) * share * noise;
         let stall_us = if self.rng.chance(LINK_STALL_PER_MILLE) {
             self.network_us * exponential(&mut self.rng)
         } else {
             0.0
         };
-        let network = self.network_us * load * exp(0.05 * normal(&mut self.rng)) + stall_us;
-        let input = self.input_us * exponential(&mut self.rng).min(5.0);
-        [compute, input, network, 1e5 * share * load]
+        RankCost {
+            compute_us: (self.dense_us + self.experts_us * load) * share * noise,
+            network_us: self.network_us * load * exp(0.05 * normal(&mut self.rng)) + stall_us,
+            input_us: self.input_us * exponential(&mut self.rng).min(5.0),
+            tokens: TOKENS_PER_STEP * share * load,
+        }
     }
 }
 
@@ -83,38 +87,31 @@ impl TrainingModel for MoeGang {
     fn step(&mut self) -> u64 {
         let batch_scale = 1.0 + 0.5 * (self.step as f64 / BATCH_GROWTH_STEPS as f64).min(1.0);
         let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(self.step));
-        let base_us = self.dense_us + self.experts_us + self.input_us + self.network_us;
-        let mut duration_us = 0.0_f64;
+        let compute_us = self.dense_us + self.experts_us;
+        let base_us = compute_us + self.input_us + self.network_us;
         let mut rank_costs = Vec::with_capacity(self.times.len());
         for rank in 0..self.times.len() {
-            let mut cost = self.rank_cost(rank, batch_scale);
-            if let Some(slowdown) = slowdown.filter(|s| s.rank.is_none_or(|target| target == rank))
+            let mut cost = self.draw_cost(rank, batch_scale);
+            if let Some(slowdown) = slowdown
+                && slowdown.affects_rank(rank)
             {
                 let extra_us = base_us * batch_scale * (slowdown.factor - 1.0);
                 match slowdown.cause {
                     SlowdownCause::Compute | SlowdownCause::Host => {
-                        cost[0] += extra_us * self.shares[rank]
+                        cost.compute_us += extra_us * self.shares[rank];
                     }
-                    SlowdownCause::Input => cost[1] += extra_us,
-                    SlowdownCause::Network => cost[2] += extra_us,
+                    SlowdownCause::Input => cost.input_us += extra_us,
+                    SlowdownCause::Network => cost.network_us += extra_us,
                     SlowdownCause::Data => {
-                        cost[0] += extra_us * self.shares[rank];
-                        cost[3] *= 1.0 + extra_us / (self.dense_us + self.experts_us) / batch_scale;
+                        cost.compute_us += extra_us * self.shares[rank];
+                        cost.tokens *= 1.0 + extra_us / compute_us / batch_scale;
                     }
                 }
             }
-            duration_us = duration_us.max(cost[0] + cost[1] + cost[2]);
             rank_costs.push(cost);
         }
-        for (times, [compute, input, network, tokens]) in self.times.iter_mut().zip(rank_costs) {
-            times.total_us += duration_us as u64;
-            times.compute_us += compute as u64;
-            times.input_us += input as u64;
-            times.network_us += network as u64;
-            times.samples += tokens as u64;
-        }
         self.step += 1;
-        duration_us as u64
+        record_step(&mut self.times, &rank_costs, 0.0)
     }
 
     fn times(&self) -> &[StepTimes] {
@@ -124,8 +121,7 @@ impl TrainingModel for MoeGang {
     fn host_load(&self, rank: usize) -> HostLoad {
         let last_step = self.step.saturating_sub(1);
         let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(last_step));
-        let is_affected =
-            slowdown.is_some_and(|s| s.cause == SlowdownCause::Host && s.rank == Some(rank));
+        let is_affected = slowdown.is_some_and(|slowdown| slowdown.loads_host_of(rank));
         HostLoad {
             // Other virtual machines on the same hardware steal CPU time.
             steal: if is_affected { 200 } else { 3 },

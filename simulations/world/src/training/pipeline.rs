@@ -9,7 +9,7 @@
 use berth_replica::stragglers::SlowdownCause;
 use berth_types::{HostLoad, StepTimes};
 
-use super::{InjectedSlowdown, TrainingModel};
+use super::{InjectedSlowdown, RankCost, TrainingModel, record_step};
 use crate::math::{exp, normal, uniform};
 use crate::rng::SimRng;
 
@@ -21,6 +21,8 @@ const SEQUENCES: u32 = 32;
 const LENGTH_SIGMA: f64 = 0.4;
 /// The mean squared length divided by the mean length, for that distribution.
 const MEAN_SQUARE: f64 = 1.271;
+/// A rank's tokens per step, at an equal share of the batch.
+const TOKENS_PER_STEP: f64 = 1e5;
 const GC_PAUSE_US: f64 = 150_000.0;
 /// The load on an uncontended host.
 const BASELINE_LOAD: u16 = 15;
@@ -97,11 +99,12 @@ impl PipelineGang {
 impl TrainingModel for PipelineGang {
     fn step(&mut self) -> u64 {
         let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(self.step));
+        // The intensity is a random walk that reverts to 1.
         self.intensity =
             (self.intensity + 0.3 * (1.0 - self.intensity) + 0.1 * normal(&mut self.rng))
                 .clamp(0.6, 1.6);
         let factors: Vec<f64> = (0..REPLICAS).map(|_| self.attention_factor()).collect();
-        let mut duration_us = 0.0_f64;
+
         let mut rank_costs = Vec::with_capacity(self.times.len());
         for rank in 0..self.times.len() {
             let mut tokens = 1.0;
@@ -111,7 +114,8 @@ impl TrainingModel for PipelineGang {
             let mut compute = self.step_us * self.stage_factors[rank / REPLICAS] * work * noise;
             let mut input = self.input_us * (0.5 + uniform(&mut self.rng));
             let mut network = self.network_us * exp(0.1 * normal(&mut self.rng));
-            if let Some(slowdown) = slowdown.filter(|s| s.rank.is_none_or(|target| target == rank))
+            if let Some(slowdown) = slowdown
+                && slowdown.affects_rank(rank)
             {
                 let extra_us = self.extra_us(&slowdown);
                 match slowdown.cause {
@@ -124,25 +128,20 @@ impl TrainingModel for PipelineGang {
                     }
                 }
             }
-            compute = compute * share;
-            input = input * share;
-            tokens = tokens * share;
+            compute *= share;
             if self.next_gc_step[rank] == self.step {
                 self.next_gc_step[rank] += self.gc_interval;
                 compute += GC_PAUSE_US;
             }
-            duration_us = duration_us.max(compute + input + network);
-            rank_costs.push([compute, input, network, tokens * 1e5]);
-        }
-        for (times, [compute, input, network, tokens]) in self.times.iter_mut().zip(rank_costs) {
-            times.total_us += duration_us as u64;
-            times.compute_us += compute as u64;
-            times.input_us += input as u64;
-            times.network_us += network as u64;
-            times.samples += tokens as u64;
+            rank_costs.push(RankCost {
+                compute_us: compute,
+                input_us: input * share,
+                network_us: network,
+                tokens: tokens * share * TOKENS_PER_STEP,
+            });
         }
         self.step += 1;
-        duration_us as u64
+        record_step(&mut self.times, &rank_costs, 0.0)
     }
 
     fn times(&self) -> &[StepTimes] {
@@ -152,16 +151,13 @@ impl TrainingModel for PipelineGang {
     fn host_load(&self, rank: usize) -> HostLoad {
         let last_step = self.step.saturating_sub(1);
         let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(last_step));
-        let is_affected =
-            slowdown.is_some_and(|s| s.cause == SlowdownCause::Host && s.rank == Some(rank));
-        HostLoad {
+        let mut cpu = BASELINE_LOAD;
+        if slowdown.is_some_and(|slowdown| slowdown.loads_host_of(rank)) {
             // Other processes on the host compete for its CPUs.
-            cpu: BASELINE_LOAD
-                + if is_affected {
-                    (250.0 * self.intensity) as u16
-                } else {
-                    0
-                },
+            cpu += (250.0 * self.intensity) as u16;
+        }
+        HostLoad {
+            cpu,
             io: BASELINE_LOAD,
             ..HostLoad::default()
         }

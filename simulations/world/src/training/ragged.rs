@@ -4,13 +4,17 @@
 use berth_replica::stragglers::SlowdownCause;
 use berth_types::{HostLoad, StepTimes};
 
-use super::{InjectedSlowdown, TrainingModel};
+use super::{InjectedSlowdown, RankCost, TrainingModel, record_step};
 use crate::math::{exponential, normal, uniform};
 use crate::rng::SimRng;
 
 const RANKS_PER_NODE: usize = 8;
 /// Steps between the pauses in which rank 0 writes a checkpoint.
 const CHECKPOINT_STEPS: u64 = 250;
+/// The length of a checkpoint's pause, in mean compute times of a step.
+const CHECKPOINT_PAUSE: f64 = 20.0;
+/// Probability per rank and step of a garbage collection, a page fault or an interrupt storm.
+const HICCUP_PER_MILLE: u32 = 2;
 
 #[derive(Clone, Debug)]
 pub struct RaggedGang {
@@ -31,6 +35,7 @@ pub struct RaggedGang {
     node_load: Vec<f64>,
     /// Probability that the slowdown affects a given step.
     active_per_mille: u32,
+    /// Whether the slowdown affects the current step.
     is_slowed: bool,
     shares: Vec<f64>,
     times: Vec<StepTimes>,
@@ -52,7 +57,7 @@ impl RaggedGang {
             spread: 0.06 * uniform(&mut rng),
             gpu_factors,
             node_load: vec![0.0; ranks.div_ceil(RANKS_PER_NODE)],
-            active_per_mille: 850 + 150 * u32::from(rng.chance(500)),
+            active_per_mille: if rng.chance(500) { 1_000 } else { 850 },
             is_slowed: false,
             shares: vec![1.0; ranks],
             times: vec![StepTimes::default(); ranks],
@@ -60,13 +65,7 @@ impl RaggedGang {
         }
     }
 
-    /// Draws a rank's compute, input and network time for this step, and its token count.
-    fn rank_cost(
-        &mut self,
-        rank: usize,
-        length_factor: f64,
-        slowdown: Option<InjectedSlowdown>,
-    ) -> [f64; 4] {
+    fn draw_cost(&mut self, rank: usize, length_factor: f64) -> RankCost {
         let share = self.shares[rank];
         let imbalance = (1.0 + self.spread * (2.0 * uniform(&mut self.rng) - 1.0)).max(0.1);
         let mut tokens = self.tokens * length_factor * imbalance * share;
@@ -74,11 +73,13 @@ impl RaggedGang {
         compute *= 1.0 + self.node_load[rank / RANKS_PER_NODE];
         let mut input = self.input_us * share * exponential(&mut self.rng).min(4.0);
         let mut network = self.network_us * (1.0 + 0.1 * uniform(&mut self.rng));
-        if self.rng.chance(2) {
-            // A hiccup: garbage collection, a page fault or an interrupt storm.
+        if self.rng.chance(HICCUP_PER_MILLE) {
             compute += self.token_us * self.tokens * exponential(&mut self.rng);
         }
-        if let Some(slowdown) = slowdown {
+        if self.is_slowed
+            && let Some(slowdown) = self.slowdown
+            && slowdown.affects_rank(rank)
+        {
             let extra_us = self.token_us * self.tokens * (slowdown.factor - 1.0) * length_factor;
             match slowdown.cause {
                 SlowdownCause::Compute | SlowdownCause::Host => compute += extra_us * share,
@@ -90,7 +91,12 @@ impl RaggedGang {
                 }
             }
         }
-        [compute, input, network, tokens]
+        RankCost {
+            compute_us: compute,
+            input_us: input,
+            network_us: network,
+            tokens,
+        }
     }
 }
 
@@ -103,28 +109,17 @@ impl TrainingModel for RaggedGang {
         }
         let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(self.step));
         self.is_slowed = slowdown.is_some() && self.rng.chance(self.active_per_mille);
-        let rank_costs: Vec<[f64; 4]> = (0..self.times.len())
-            .map(|rank| {
-                let affected = |s: &InjectedSlowdown| {
-                    self.is_slowed && s.rank.is_none_or(|affected| affected == rank)
-                };
-                self.rank_cost(rank, length_factor, slowdown.filter(affected))
-            })
+        let rank_costs: Vec<RankCost> = (0..self.times.len())
+            .map(|rank| self.draw_cost(rank, length_factor))
             .collect();
-        let busy_us = rank_costs.iter().map(|[c, i, n, _]| c + i + n);
-        let mut duration_us = busy_us.fold(0.0, f64::max);
-        if self.step % CHECKPOINT_STEPS == CHECKPOINT_STEPS - 1 {
-            duration_us += 20.0 * self.token_us * self.tokens;
-        }
-        for (times, [compute, input, network, tokens]) in self.times.iter_mut().zip(rank_costs) {
-            times.total_us += duration_us as u64;
-            times.compute_us += compute as u64;
-            times.input_us += input as u64;
-            times.network_us += network as u64;
-            times.samples += tokens as u64;
-        }
+
         self.step += 1;
-        duration_us as u64
+        let pause_us = if self.step.is_multiple_of(CHECKPOINT_STEPS) {
+            CHECKPOINT_PAUSE * self.token_us * self.tokens
+        } else {
+            0.0
+        };
+        record_step(&mut self.times, &rank_costs, pause_us)
     }
 
     fn times(&self) -> &[StepTimes] {
@@ -132,9 +127,7 @@ impl TrainingModel for RaggedGang {
     }
 
     fn host_load(&self, rank: usize) -> HostLoad {
-        let slowdown = self.slowdown.filter(|_| self.is_slowed);
-        let is_affected =
-            slowdown.is_some_and(|s| s.cause == SlowdownCause::Host && s.rank == Some(rank));
+        let is_affected = self.is_slowed && self.slowdown.is_some_and(|s| s.loads_host_of(rank));
         let busy = (self.node_load[rank / RANKS_PER_NODE] * 1000.0) as u16;
         HostLoad {
             steal: 0,

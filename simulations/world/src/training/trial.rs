@@ -1,6 +1,6 @@
 //! Runs straggler detection and mitigation on synthetic gangs, and scores the results.
 
-use std::ops::AddAssign;
+use std::ops::{AddAssign, Range};
 
 use berth_replica::stragglers::{
     Mitigation, MitigationOption, SlowdownCause, SlowdownChange, SlowdownThresholds,
@@ -27,15 +27,19 @@ const CHECKPOINT_STEPS: u64 = 500;
 const RESTART_US: u64 = 60_000_000;
 /// Steps until new batch shares take effect on every rank.
 const REBALANCE_STEPS: u64 = 5;
+/// The possible causes of whole-gang slowdowns.
+const GANG_CAUSES: &[SlowdownCause] = &[SlowdownCause::Network, SlowdownCause::Input];
+const HOUR_US: u64 = 3_600_000_000;
 
 /// A family of trials on one training model, one per seed.
 #[derive(Clone, Copy, Debug)]
 pub struct StragglerTrials {
     new_model: fn(u64, Option<InjectedSlowdown>) -> Box<dyn TrainingModel>,
-    /// The possible causes of single-rank slowdowns, and of whole-gang ones.
-    causes: (&'static [SlowdownCause], &'static [SlowdownCause]),
-    /// The minimum slowdown factor, and the mean of the exponential term added to it.
-    factors: (f64, f64),
+    /// The possible causes of single-rank slowdowns.
+    rank_causes: &'static [SlowdownCause],
+    min_factor: f64,
+    /// The mean of the exponential term that is added to `min_factor`.
+    mean_extra_factor: f64,
 }
 
 /// Detection results, summed over trials.
@@ -87,16 +91,14 @@ impl StragglerTrials {
     pub fn tuning() -> Self {
         Self {
             new_model: |seed, slowdown| Box::new(LockstepGang::new(seed, RANKS, slowdown)),
-            causes: (
-                &[
-                    SlowdownCause::Compute,
-                    SlowdownCause::Input,
-                    SlowdownCause::Host,
-                    SlowdownCause::Data,
-                ],
-                &[SlowdownCause::Network, SlowdownCause::Input],
-            ),
-            factors: (1.2, 0.5),
+            rank_causes: &[
+                SlowdownCause::Compute,
+                SlowdownCause::Input,
+                SlowdownCause::Host,
+                SlowdownCause::Data,
+            ],
+            min_factor: 1.2,
+            mean_extra_factor: 0.5,
         }
     }
 
@@ -104,11 +106,9 @@ impl StragglerTrials {
     pub fn ragged() -> Self {
         Self {
             new_model: |seed, slowdown| Box::new(RaggedGang::new(seed, RANKS, slowdown)),
-            causes: (
-                &SlowdownCause::ALL,
-                &[SlowdownCause::Network, SlowdownCause::Input],
-            ),
-            factors: (1.25, 0.6),
+            rank_causes: &SlowdownCause::ALL,
+            min_factor: 1.25,
+            mean_extra_factor: 0.6,
         }
     }
 
@@ -130,25 +130,24 @@ impl StragglerTrials {
 
     /// Draws a slowdown of a single rank (75 %) or of the whole gang.
     fn draw_slowdown(&self, rng: &mut SimRng, from: u64, until: u64) -> InjectedSlowdown {
-        let is_single_rank = rng.chance(750);
-        let causes = if is_single_rank {
-            self.causes.0
+        let (rank, causes) = if rng.chance(750) {
+            (Some(rng.index(RANKS)), self.rank_causes)
         } else {
-            self.causes.1
+            (None, GANG_CAUSES)
         };
         InjectedSlowdown {
-            rank: is_single_rank.then(|| rng.index(RANKS)),
+            rank,
             cause: causes[rng.index(causes.len())],
             from_step: from,
             until_step: until,
-            factor: self.factors.0 + self.factors.1 * exponential(rng),
+            factor: self.min_factor + self.mean_extra_factor * exponential(rng),
         }
     }
 
     /// Runs one detection trial per seed.
     pub fn score_detection(
         &self,
-        seeds: std::ops::Range<u64>,
+        seeds: Range<u64>,
         thresholds: SlowdownThresholds,
     ) -> DetectionScore {
         let mut score = DetectionScore::default();
@@ -167,18 +166,18 @@ impl StragglerTrials {
                         continue;
                     };
                     score.alarms += 1;
-                    let delay = step
-                        .checked_sub(from)
-                        .filter(|_| slow.rank == slowdown.rank);
-                    let Some(delay) = delay else {
+                    if step < from || slow.rank != slowdown.rank {
                         score.false_alarms += 1;
                         continue;
-                    };
+                    }
+                    let delay = step - from;
                     if delay <= DETECTION_DEADLINE_STEPS && !detected {
                         detected = true;
                         score.detected += 1;
                         score.detection_steps += delay;
-                        score.diagnosed += u32::from(slow.cause == slowdown.cause);
+                        if slow.cause == slowdown.cause {
+                            score.diagnosed += 1;
+                        }
                     }
                 }
             }
@@ -189,7 +188,7 @@ impl StragglerTrials {
     /// Counts the alarms raised on healthy gangs that each train for `hours`.
     pub fn count_false_alarms(
         &self,
-        seeds: std::ops::Range<u64>,
+        seeds: Range<u64>,
         hours: u64,
         thresholds: SlowdownThresholds,
     ) -> u32 {
@@ -199,13 +198,14 @@ impl StragglerTrials {
             let mut detector = StragglerDetector::new(RANKS, thresholds);
             let mut elapsed_us = 0;
             let mut step = 0;
-            while elapsed_us < hours * 3_600_000_000 {
+            while elapsed_us < hours * HOUR_US {
                 elapsed_us += model.step();
                 step += 1;
-                let changes = detect(&mut detector, model.as_ref(), step);
-                let is_alarm =
-                    |change: &&SlowdownChange| matches!(change, SlowdownChange::Began(_));
-                alarms += changes.iter().filter(is_alarm).count() as u32;
+                for change in detect(&mut detector, model.as_ref(), step) {
+                    if matches!(change, SlowdownChange::Began(_)) {
+                        alarms += 1;
+                    }
+                }
             }
         }
         alarms
@@ -215,7 +215,7 @@ impl StragglerTrials {
     /// unmitigated and mitigated runs.
     pub fn score_mitigation(
         &self,
-        seeds: std::ops::Range<u64>,
+        seeds: Range<u64>,
         steps: u64,
         thresholds: SlowdownThresholds,
     ) -> MitigationGain {
@@ -277,31 +277,27 @@ fn train_with_mitigation(
             detector.set_shares(&shares);
         }
         detect(&mut detector, model.as_ref(), step);
+
         let restart_ms = (since_checkpoint_us + RESTART_US) / 1000;
-        let rebalance = detector
-            .better_shares()
-            .filter(|_| pending_shares.is_none());
-        let options = [
-            rebalance.is_some().then_some(MitigationOption {
+        let better_shares = detector.better_shares();
+        let mut options = Vec::new();
+        if better_shares.is_some() && pending_shares.is_none() {
+            options.push(MitigationOption {
                 mitigation: Mitigation::Rebalance,
                 cost_ms: step_us * REBALANCE_STEPS / 1000,
-            }),
-            Some(MitigationOption {
-                mitigation: Mitigation::Move,
+            });
+        }
+        for mitigation in [Mitigation::Move, Mitigation::Restart] {
+            options.push(MitigationOption {
+                mitigation,
                 cost_ms: restart_ms,
-            }),
-            Some(MitigationOption {
-                mitigation: Mitigation::Restart,
-                cost_ms: restart_ms,
-            }),
-        ];
-        let options: Vec<MitigationOption> = options.into_iter().flatten().collect();
-        match detector
-            .due_mitigation(&options)
-            .map(|option| option.mitigation)
-        {
+            });
+        }
+
+        let due = detector.due_mitigation(&options);
+        match due.map(|option| option.mitigation) {
             Some(Mitigation::Rebalance) => {
-                pending_shares = rebalance.map(|s| (step + REBALANCE_STEPS, s))
+                pending_shares = better_shares.map(|shares| (step + REBALANCE_STEPS, shares));
             }
             Some(Mitigation::Move | Mitigation::Restart) => {
                 // The steps since the checkpoint are repeated, at their original rate.
@@ -321,7 +317,7 @@ fn train_with_mitigation(
 mod tests {
     use super::*;
 
-    /// Few gangs; `berth-sim stragglers` watches many.
+    /// Uses only a few gangs. `berth-sim stragglers` runs the full evaluation.
     #[test]
     fn stragglers_are_detected_in_time_and_diagnosed() {
         for trials in [StragglerTrials::ragged(), StragglerTrials::pipeline()] {
