@@ -79,13 +79,15 @@ impl BackgroundPassState {
         view: &ClusterSnapshot,
     ) -> (PolicyScope, SkippedWork, Option<BackgroundPassResult>) {
         // Background passes stop only at half the threshold, so that a cluster near it does not flap.
-        let size = (view.state.jobs.len() + view.state.nodes.len()) << usize::from(self.is_active);
+        let hysteresis = if self.is_active { 2 } else { 1 };
+        let size = hysteresis * (view.state.jobs.len() + view.state.nodes.len());
         if self.min_size.is_none_or(|min_size| size < min_size) {
             if self.is_active {
                 self.restart();
             }
             return (PolicyScope::All, SkippedWork::default(), None);
         }
+
         self.is_active = true;
         let is_quick = view.now_ms.abs_diff(self.last_full_pass_ms) < FULL_PASS_INTERVAL_MS;
         if !is_quick {
@@ -96,54 +98,47 @@ impl BackgroundPassState {
             lending: self.pending_result.is_none(),
             full_pass_until_ms: is_quick.then_some(self.last_full_pass_ms + FULL_PASS_INTERVAL_MS),
         };
-        (
-            PolicyScope::Starts(self.approval),
-            skipped,
-            self.pending_result.take(),
-        )
+        let scope = PolicyScope::Starts(self.approval);
+        (scope, skipped, self.pending_result.take())
     }
 }
 
 impl BackgroundPassResult {
     /// True if a job has not started, stopped or been updated since the pass.
     fn is_unchanged(&self, view: &ClusterSnapshot, id: JobId) -> bool {
-        let stage = |job: &Job| {
-            (
-                job.epoch,
-                job.is_pending(),
-                job.attempt.as_ref().map(|attempt| attempt.size()),
-            )
+        let (Some(old), Some(new)) = (self.jobs.get(&id), view.state.job(id)) else {
+            return false;
         };
-        self.jobs
-            .get(&id)
-            .zip(view.state.job(id))
-            .is_some_and(|(old, new)| stage(old) == stage(new) && old.spec == new.spec)
+        let size = |job: &Job| job.attempt.as_ref().map(|attempt| attempt.size());
+        old.epoch == new.epoch
+            && old.is_pending() == new.is_pending()
+            && size(old) == size(new)
+            && old.spec == new.spec
     }
 
     /// Adds the resizes that are still valid to a proposal. The planner checks them like any other bundle.
     pub(crate) fn add_resizes(&mut self, view: &ClusterSnapshot, proposal: &mut Proposal) {
-        if self
-            .approval
-            .is_none_or(|approval| approval.serial == view.state.rollout.serial)
+        if let Some(approval) = self.approval
+            && approval.serial != view.state.rollout.serial
         {
-            let resizes = std::mem::take(&mut self.resizes).into_iter();
-            proposal.bundles.extend(resizes.filter(|bundle| {
-                bundle
-                    .actions
-                    .iter()
-                    .all(|action| self.is_unchanged(view, action.job()))
-            }));
+            return;
+        }
+        for bundle in std::mem::take(&mut self.resizes) {
+            let mut actions = bundle.actions.iter();
+            if actions.all(|action| self.is_unchanged(view, action.job())) {
+                proposal.bundles.push(bundle);
+            }
         }
     }
 
+    /// Adds the pass's other results to a round's plan. The pass's learned state goes before the round's.
     pub(crate) fn merge_into(self, view: &ClusterSnapshot, plan: &mut Plan) {
-        plan.fifo_starts.extend(
-            self.plan
-                .fifo_starts
-                .iter()
-                .filter(|id| self.is_unchanged(view, **id)),
-        );
-        plan.verdict = plan.verdict.take().or(self.plan.verdict);
+        let fifo_starts = self.plan.fifo_starts.iter();
+        plan.fifo_starts
+            .extend(fifo_starts.filter(|id| self.is_unchanged(view, **id)));
+        if plan.verdict.is_none() {
+            plan.verdict = self.plan.verdict;
+        }
         plan.start_estimates = self.plan.start_estimates;
         plan.order = self.plan.order;
         if let Some(learned_state) = self.plan.learned_state {
@@ -185,11 +180,8 @@ impl Planner {
 
     /// Keeps rounds running even while no job waits, since only rounds collect background results.
     pub(crate) fn wake_for_background(view: &ClusterSnapshot, plan: &mut Plan) {
-        plan.wake_ms = Some(
-            plan.wake_ms
-                .unwrap_or(u64::MAX)
-                .min(view.now_ms + IDLE_PAUSE_MS),
-        );
+        let latest_ms = view.now_ms + IDLE_PAUSE_MS;
+        plan.wake_ms = Some(plan.wake_ms.map_or(latest_ms, |at_ms| at_ms.min(latest_ms)));
     }
 }
 
@@ -226,10 +218,12 @@ impl BackgroundPlanner {
         let policy = &mut *self.policy;
         let planner = &mut self.planner;
         // The session stays unset during the pass, so that the next pass starts from scratch after a panic.
-        if self.session.take() != Some(session) {
+        let previous_session = self.session.take();
+        if previous_session != Some(session) {
             *planner = Planner::new();
             policy.restore_state(&view.state.learned_state);
         }
+
         policy.set_scope(PolicyScope::Background);
         let (mut proposal, learned_state) = planner.query_policy(policy, &view, limits);
         let mut round = SchedulingRound::new(&view, limits, &mut planner.cache, &mut planner.index);

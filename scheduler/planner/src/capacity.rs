@@ -19,16 +19,22 @@ pub(crate) mod what_if;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_state::{Node, State};
 use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{Epoch, GroupSpec, JobId, NodeId, TaskPlacement};
 
 use crate::capacity::class::{NodeClass, NodeClassKey, nvlink_groups};
 use crate::capacity::domains::TopologyDomains;
-use crate::capacity::free::{CapacityMode, FreeAmounts, FreeCapacity, TaskClaim, signed_bytes};
+use crate::capacity::free::{
+    CapacityChange, CapacityMode, FreeAmounts, FreeCapacity, TaskClaim, signed_bytes,
+};
 use crate::capacity::models::GpuModelTable;
 use crate::capacity::node::{NodeAccess, NodeCapacity, PortRange};
 use crate::capacity::request_cache::RequestCache;
-use berth_state::{Node, State};
+use crate::capacity::shape::RequestShape;
+
+/// How far a job's rendezvous port moves with each epoch, since the previous port may linger in the kernel.
+const PORT_STRIDE: u64 = 97;
 
 /// The backfill reservations whose resources a job may use because it ends before they start, one bit each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,16 +46,13 @@ impl BackfillMask {
 
     /// Excludes the first `count` reservations and allows those not yet made.
     pub(crate) fn excluding_first(count: usize) -> Self {
-        BackfillMask(
-            u8::MAX
-                .checked_shl(u32::try_from(count).unwrap_or(u32::MAX))
-                .unwrap_or(0),
-        )
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
+        BackfillMask(u8::MAX.checked_shl(count).unwrap_or(0))
     }
 
     /// Returns the mask with `reservation` also allowed.
     pub(crate) fn with(self, reservation: usize) -> Self {
-        BackfillMask(self.0 | 1 << reservation)
+        BackfillMask(self.0 | (1 << reservation))
     }
 
     pub(crate) fn contains(self, reservation: u8) -> bool {
@@ -72,6 +75,14 @@ struct ReservedCapacity {
     at_start: FreeAmounts,
     /// The minimum of what is free now and `at_start`.
     unreserved: FreeCapacity,
+}
+
+impl ReservedCapacity {
+    /// Recomputes a node's unreserved capacity after `free` or `at_start` has changed.
+    fn refresh(&mut self, index: u32, node: &NodeCapacity, free: &FreeAmounts) {
+        self.unreserved
+            .set_to_min(index, node, free, &self.at_start);
+    }
 }
 
 /// Free resources of the schedulable nodes during one round.
@@ -110,8 +121,9 @@ impl ClusterCapacity {
         let mut first_gpu = 0;
         for record in records {
             let spec = &record.spec;
+            let name = record.is_named.then_some(&*spec.name);
             let class = *class_ids
-                .entry(NodeClassKey(spec, record.is_named.then_some(&*spec.name)))
+                .entry(NodeClassKey { spec, name })
                 .or_insert_with(|| {
                     classes.push(NodeClass {
                         spec: Arc::clone(spec),
@@ -158,22 +170,18 @@ impl ClusterCapacity {
     fn reset(&mut self, request_groups: usize) {
         self.set_excluded(Vec::new());
         let mut touched = std::mem::take(&mut self.free.touched);
-        touched.extend(
-            std::mem::take(&mut self.leased_ports)
-                .into_keys()
-                .map(|(node_index, _)| node_index),
-        );
+        let leased_ports = std::mem::take(&mut self.leased_ports);
+        touched.extend(leased_ports.into_keys().map(|(node_index, _)| node_index));
         touched.sort_unstable();
         touched.dedup();
+
         for &index in &touched {
             let node = &mut self.nodes[index as usize];
             node.reset(CapacityMode::Current);
             self.free.reset(index, node);
             if let Some(reserved) = &mut self.reserved {
                 reserved.at_start.copy_node(index, node, &self.free.amounts);
-                reserved
-                    .unreserved
-                    .set_to_min(index, node, &self.free.amounts, &reserved.at_start);
+                reserved.refresh(index, node, &self.free.amounts);
             }
         }
         if let Some(reserved) = &mut self.reserved {
@@ -181,6 +189,7 @@ impl ClusterCapacity {
             reserved.nodes.clear();
         }
         self.requests.on_nodes_changed(&touched, request_groups);
+        // Keep the buffer for the next round.
         touched.clear();
         self.free.touched = touched;
     }
@@ -208,10 +217,8 @@ impl ClusterCapacity {
     pub(crate) fn node_index(&self, node: NodeId) -> Option<u32> {
         // Ids count from 1, so this is the index unless an earlier node is out of service.
         let guess = node.0.wrapping_sub(1);
-        if self
-            .nodes
-            .get(guess as usize)
-            .is_some_and(|entry| entry.id == node)
+        if let Some(entry) = self.nodes.get(guess as usize)
+            && entry.id == node
         {
             return Some(guess);
         }
@@ -235,16 +242,9 @@ impl ClusterCapacity {
     }
 
     /// True if some group of the shape can run on this node once it is free.
-    pub fn can_host(&self, shape: &shape::RequestShape<'_>, node: NodeId) -> bool {
-        let class = self
-            .node_index(node)
-            .map(|node_index| self.nodes[node_index as usize].class as usize);
-        class.is_some_and(|class| {
-            shape
-                .matches
-                .iter()
-                .any(|by_class| by_class[class] != shape::GpuMatch::No)
-        })
+    pub fn can_host(&self, shape: &RequestShape<'_>, node: NodeId) -> bool {
+        self.class_of(node)
+            .is_some_and(|class| shape.can_use_class(class))
     }
 
     /// Closes nodes to searches, or reopens them.
@@ -258,9 +258,9 @@ impl ClusterCapacity {
 
     /// Returns the sorted, distinct classes of these tasks' nodes.
     pub(crate) fn classes_of(&self, tasks: &[TaskPlacement]) -> Vec<u32> {
-        let indexes = tasks.iter().filter_map(|task| self.node_index(task.node));
-        let mut classes: Vec<u32> = indexes
-            .map(|node_index| self.nodes[node_index as usize].class)
+        let mut classes: Vec<u32> = tasks
+            .iter()
+            .filter_map(|task| self.class_of(task.node))
             .collect();
         classes.sort_unstable();
         classes.dedup();
@@ -269,13 +269,13 @@ impl ClusterCapacity {
 
     /// Returns the free capacity that a job with this mask may use in a node class.
     pub(crate) fn free_for(&self, class: u32, mask: BackfillMask) -> &FreeCapacity {
-        match &self.reserved {
-            Some(reserved) => match reserved.by_class[class as usize] {
-                Some(reservation) if !mask.contains(reservation) => &reserved.unreserved,
-                _ => &self.free,
-            },
-            None => &self.free,
+        if let Some(reserved) = &self.reserved
+            && let Some(reservation) = reserved.by_class[class as usize]
+            && !mask.contains(reservation)
+        {
+            return &reserved.unreserved;
         }
+        &self.free
     }
 
     /// Returns the resources that a task occupies, or `None` if its node is not schedulable.
@@ -302,7 +302,8 @@ impl ClusterCapacity {
     pub fn allocate(&mut self, groups: &[GroupSpec], tasks: &[TaskPlacement], mask: BackfillMask) {
         for task in tasks {
             if let Some(claim) = self.claim(groups, task) {
-                self.free.adjust(&self.nodes, claim, -1);
+                self.free
+                    .adjust(&self.nodes, claim, CapacityChange::Allocate);
                 self.sync_reserved(claim, mask);
             }
         }
@@ -312,16 +313,22 @@ impl ClusterCapacity {
     pub fn release(&mut self, groups: &[GroupSpec], tasks: &[TaskPlacement]) {
         for task in tasks {
             if let Some(claim) = self.claim(groups, task) {
-                self.free.adjust(&self.nodes, claim, 1);
+                self.free
+                    .adjust(&self.nodes, claim, CapacityChange::Release);
                 self.sync_reserved(claim, BackfillMask::ALL);
             }
         }
     }
 
-    /// Releases (`sign` 1) or allocates (`sign` -1) one task's resources, ignoring reservations.
-    pub(crate) fn adjust_free(&mut self, groups: &[GroupSpec], task: &TaskPlacement, sign: i32) {
+    /// Releases or allocates one task's resources, ignoring reservations.
+    pub(crate) fn adjust_free(
+        &mut self,
+        groups: &[GroupSpec],
+        task: &TaskPlacement,
+        change: CapacityChange,
+    ) {
         if let Some(claim) = self.claim(groups, task) {
-            self.free.adjust(&self.nodes, claim, sign);
+            self.free.adjust(&self.nodes, claim, change);
         }
     }
 
@@ -331,6 +338,7 @@ impl ClusterCapacity {
         claims.all(|claim| self.free.amounts.is_within_capacity(&self.nodes, claim))
     }
 
+    /// Updates the reserved view of a claim's node after its free capacity has changed.
     fn sync_reserved(&mut self, claim: TaskClaim<'_>, mask: BackfillMask) {
         let node = &self.nodes[claim.node_index as usize];
         let Some(reserved) = &mut self.reserved else {
@@ -346,12 +354,7 @@ impl ClusterCapacity {
         } else if !mask.contains(reservation) {
             reserved.at_start.allocate(&self.nodes, claim);
         }
-        reserved.unreserved.set_to_min(
-            claim.node_index,
-            node,
-            &self.free.amounts,
-            &reserved.at_start,
-        );
+        reserved.refresh(claim.node_index, node, &self.free.amounts);
     }
 
     /// Adds a reservation that covers `classes`. When it starts, `released` has been freed and `claims` are allocated.
@@ -373,43 +376,36 @@ impl ClusterCapacity {
         for &class in classes {
             reserved.by_class[class as usize] = Some(reservation);
         }
-        let is_covered = |node_index: u32| {
-            reserved.by_class[nodes[node_index as usize].class as usize] == Some(reservation)
-        };
-        free.touched
-            .extend(claims.iter().map(|claim| claim.node_index));
-        reserved
-            .nodes
-            .extend(claims.iter().map(|claim| claim.node_index));
+        for claim in claims {
+            free.touched.push(claim.node_index);
+            reserved.nodes.insert(claim.node_index);
+        }
         free.touched.sort_unstable();
         free.touched.dedup();
-        // On untouched nodes, `free`, `at_start` and `unreserved` are already equal.
-        let touched = || {
-            free.touched
-                .iter()
-                .copied()
-                .filter(|node_index| is_covered(*node_index))
+
+        let is_covered = |reserved: &ReservedCapacity, index: u32| {
+            reserved.by_class[nodes[index as usize].class as usize] == Some(reservation)
         };
-        for index in touched() {
-            reserved
-                .at_start
-                .copy_node(index, &nodes[index as usize], &free.amounts);
+        // On untouched nodes, `free`, `at_start` and `unreserved` are already equal.
+        for &index in &free.touched {
+            if is_covered(reserved, index) {
+                let node = &nodes[index as usize];
+                reserved.at_start.copy_node(index, node, &free.amounts);
+            }
         }
-        for claim in released.iter().filter(|claim| {
-            is_covered(claim.node_index) && reserved.nodes.contains(&claim.node_index)
-        }) {
-            reserved.at_start.release(nodes, *claim);
+        for claim in released {
+            if is_covered(reserved, claim.node_index) && reserved.nodes.contains(&claim.node_index)
+            {
+                reserved.at_start.release(nodes, *claim);
+            }
         }
         for claim in claims {
             reserved.at_start.allocate(nodes, *claim);
         }
-        for index in touched() {
-            reserved.unreserved.set_to_min(
-                index,
-                &nodes[index as usize],
-                &free.amounts,
-                &reserved.at_start,
-            );
+        for &index in &free.touched {
+            if is_covered(reserved, index) {
+                reserved.refresh(index, &nodes[index as usize], &free.amounts);
+            }
         }
     }
 
@@ -428,10 +424,12 @@ impl ClusterCapacity {
         job: JobId,
         epoch: Epoch,
     ) -> Option<u16> {
-        // Vary the port by epoch, since the previous one may linger in the kernel.
-        let start = job.0.wrapping_add(u64::from(epoch.0).wrapping_mul(97));
-        let port = self.lease_port(tasks.first()?.node, job, |_| start);
-        let port = port.or((tasks.len() == 1).then_some(0))?;
+        let start = job.0.wrapping_add(u64::from(epoch.0) * PORT_STRIDE);
+        let port = match self.lease_port(tasks.first()?.node, job, |_| start) {
+            Some(port) => port,
+            None if tasks.len() == 1 => 0,
+            None => return None,
+        };
         let after_master_port = |range: &PortRange| {
             let offset = u32::from(port.saturating_sub(range.first));
             u64::from(offset.min(range.count))
@@ -456,10 +454,8 @@ impl ClusterCapacity {
             }
         }
         requested.into_iter().all(|(node, ports)| {
-            let entry = self
-                .node_index(node)
-                .map(|index| &self.nodes[index as usize]);
-            entry.is_some_and(|entry| entry.ports_left >= ports)
+            self.node_index(node)
+                .is_some_and(|index| self.nodes[index as usize].ports_left >= ports)
         })
     }
 

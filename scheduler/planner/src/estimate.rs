@@ -10,9 +10,9 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use berth_types::JobId;
+use imbl::OrdMap;
 
 use crate::goodput::{GpuSpeedModel, GradientNoise, StepObservation};
-use imbl::OrdMap;
 
 pub use estimator::JobEstimator;
 

@@ -8,6 +8,10 @@ pub(crate) mod search;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use berth_state::apply::MAX_NOMINATIONS;
+use berth_state::command::{Eviction, JobStart, PlanBundle};
+use berth_state::reboot::is_reboot_drain;
+use berth_state::{Job, NominatedPlacement, State, allocated_milligpu};
 use berth_types::{AttemptPhase, JobId, Rank, TaskPhase, TaskPlacement};
 
 use crate::capacity::BackfillMask;
@@ -20,11 +24,16 @@ use crate::policy::{PolicyAction, Proposal};
 use crate::queues::base_milligpu;
 use crate::resize::in_place::{self, shares_gpu};
 use crate::round::{RequestRefused, SchedulingRound, StartRequest};
-use berth_state::apply::MAX_NOMINATIONS;
-use berth_state::command::{Eviction, JobStart, PlanBundle};
-use berth_state::{Job, State, allocated_milligpu};
 
 const SCALED_REASON: &str = "gets the number of workers that was asked for";
+
+/// Where one start of a bundle goes.
+struct PlacedRequest {
+    placement: JobPlacement,
+    mask: BackfillMask,
+    /// The ranks that keep running. Their tasks come first in `placement`.
+    kept_ranks: Vec<Rank>,
+}
 
 impl<'a> SchedulingRound<'a> {
     /// Starts nominated jobs whose victims have ended, on exactly their nominated placements. Runs first in a round.
@@ -39,7 +48,7 @@ impl<'a> SchedulingRound<'a> {
             };
             if !nomination.waits_for.is_empty() {
                 if let Some(competing) = &mut competing
-                    && self.bypass_victims(job, nomination, competing).is_some()
+                    && self.bypass_victims(job, nomination, competing)
                 {
                     continue;
                 }
@@ -51,36 +60,42 @@ impl<'a> SchedulingRound<'a> {
                 self.record_wait(*id, WaitReason::new(WaitCode::Resources, text));
                 continue;
             }
-            let placements = &nomination.placements;
-            let are_schedulable = placements
-                .iter()
-                .all(|task| self.capacity.node_index(task.node).is_some());
-            let next_epoch = self.view.state.next_epoch(job).filter(|_| are_schedulable);
-            let leased = next_epoch.and_then(|epoch| {
-                let groups = &self.view.state.next_spec(job).groups;
-                let port = self
-                    .capacity
-                    .lease_ports((groups, placements), *id, epoch)?;
-                Some((epoch, port))
-            });
-            let Some((epoch, master_port)) = leased else {
+            let Some(start) = self.build_nominated_start(job, nomination) else {
                 let text = "a node reserved for it is out of service or has no free port";
                 self.record_wait(*id, WaitReason::new(WaitCode::ReqNodeNotAvail, text));
                 continue;
-            };
-            let start = JobStart {
-                job: *id,
-                epoch,
-                placements: nomination.placements.clone(),
-                master_port,
-                reason: nomination.reason.clone(),
-                shared_with: None,
             };
             self.push_bundle(PlanBundle {
                 evictions: Vec::new(),
                 starts: vec![start],
             });
         }
+    }
+
+    /// Builds the start on a nominated placement, leasing its ports.
+    fn build_nominated_start(
+        &mut self,
+        job: &Job,
+        nomination: &NominatedPlacement,
+    ) -> Option<JobStart> {
+        let tasks = &nomination.placements;
+        if tasks
+            .iter()
+            .any(|task| self.capacity.node_index(task.node).is_none())
+        {
+            return None;
+        }
+        let epoch = self.view.state.next_epoch(job)?;
+        let groups = &self.view.state.next_spec(job).groups;
+        let master_port = self.capacity.lease_ports((groups, tasks), job.id, epoch)?;
+        Some(JobStart {
+            job: job.id,
+            epoch,
+            placements: tasks.clone(),
+            master_port,
+            reason: nomination.reason.clone(),
+            shared_with: None,
+        })
     }
 
     /// Moves jobs off nodes that are draining with eviction, each only once it can restart elsewhere.
@@ -90,12 +105,9 @@ impl<'a> SchedulingRound<'a> {
             return;
         }
         for node in state.nodes.values() {
-            let Some(drain) = node
-                .drain
-                .as_ref()
-                .filter(|drain| drain.evict && !node.lost)
-            else {
-                continue;
+            let drain = match &node.drain {
+                Some(drain) if drain.evict && !node.lost => drain,
+                _ => continue,
             };
             for id in node.jobs.keys() {
                 if self.is_budget_exhausted() {
@@ -106,7 +118,7 @@ impl<'a> SchedulingRound<'a> {
                     continue;
                 };
                 // A reboot should only move jobs, but evicting this one would end it.
-                if job.spec.runs_once() && berth_state::reboot::is_reboot_drain(drain) {
+                if job.spec.runs_once() && is_reboot_drain(drain) {
                     continue;
                 }
                 // The node may host only a speculative copy of a task, which is stopped separately.
@@ -154,11 +166,8 @@ impl<'a> SchedulingRound<'a> {
             if grows {
                 self.add_holds_ahead_of(job);
             }
-            if self
-                .try_bundle(&[job], &[(job, request)], &[], reason)
-                .is_err()
-                && grows
-            {
+            let result = self.try_bundle(&[job], &[(job, request)], &[], reason);
+            if grows && result.is_err() {
                 self.reclaim_for_growth(job);
             }
             // These holds must not keep the next job from shrinking.
@@ -217,19 +226,22 @@ impl<'a> SchedulingRound<'a> {
                     slots.as_deref(),
                 ),
             };
-            requests.push((
-                record,
-                StartRequest {
-                    job: record.id,
-                    workers,
-                    slots,
-                    reason,
-                },
-            ));
+            let request = StartRequest {
+                job: record.id,
+                workers,
+                slots,
+                reason,
+            };
+            requests.push((record, request));
         }
+
         if requests.is_empty() {
             // An eviction without a start has no proven benefit.
-            return evicted.is_empty().then_some(()).ok_or(RequestRefused);
+            return if evicted.is_empty() {
+                Ok(())
+            } else {
+                Err(RequestRefused)
+            };
         }
         let Some(lossless) = self.check_evictions(&evicted, &requests) else {
             self.has_overruled = true;
@@ -251,7 +263,7 @@ impl<'a> SchedulingRound<'a> {
         if self.queues.is_empty() {
             return false;
         }
-        let mut lost: BTreeMap<_, u64> = BTreeMap::new();
+        let mut lost_by_queue: BTreeMap<_, u64> = BTreeMap::new();
         // Largest first: if a queue no longer borrows without the large jobs, its quota covers the small ones.
         let mut evicted = evicted.to_vec();
         evicted.retain(|job| self.view.state.is_preemptible(&job.spec) != Some(true));
@@ -263,10 +275,11 @@ impl<'a> SchedulingRound<'a> {
             if restarts.any(|(_, request)| request.milligpu(spec) >= base_milligpu(job)) {
                 continue;
             }
-            let is_same_queue = requests.iter().all(|(other, _)| {
-                self.queues.index_of(&other.spec) == self.queues.index_of(&job.spec)
-            });
-            let lost = lost.entry(self.queues.index_of(&job.spec)).or_default();
+            let queue = self.queues.index_of(&job.spec);
+            let is_same_queue = requests
+                .iter()
+                .all(|(other, _)| self.queues.index_of(&other.spec) == queue);
+            let lost = lost_by_queue.entry(queue).or_default();
             if !is_same_queue && *lost >= self.queues.over_quota(&job.spec) {
                 return true;
             }
@@ -287,10 +300,11 @@ impl<'a> SchedulingRound<'a> {
         if has_duplicates(evicted.iter().map(|job| job.id))
             || has_duplicates(requests.iter().map(|(job, _)| job.id))
             || self.violates_quota(evicted, requests)
-            || !evicted.is_empty() && self.nomination_count + requests.len() > MAX_NOMINATIONS
+            || (!evicted.is_empty() && self.nomination_count + requests.len() > MAX_NOMINATIONS)
         {
             return Err(RequestRefused);
         }
+
         let current: Vec<(&Job, Vec<TaskPlacement>)> = evicted
             .iter()
             .map(|job| (*job, live_placements(job)))
@@ -298,30 +312,13 @@ impl<'a> SchedulingRound<'a> {
         for (job, tasks) in &current {
             self.release(job, tasks);
         }
-        let mut kept_ranks = BTreeMap::new();
-        let found = self.place_all(evicted, requests).and_then(|mut found| {
-            for ((job, request), (placement, _)) in requests.iter().zip(&mut found) {
-                let kept = self.kept_tasks(job, request, placement, lossless.contains(&job.id))?;
-                kept_ranks.insert(job.id, kept);
-            }
-            Ok(found)
-        });
-        let starts = found.as_ref().ok().and_then(|found| {
-            let starts = requests
-                .iter()
-                .zip(found)
-                .map(|((job, request), (placement, _))| {
-                    self.build_start(job, placement, request.reason)
-                });
-            starts.collect::<Option<Vec<JobStart>>>()
-        });
+        let planned = self.plan_starts(evicted, requests, lossless);
         // Until the victims have ended, both they and the starts occupy their resources.
         for (job, tasks) in &current {
             self.allocate(job, tasks, BackfillMask::ALL);
         }
-        let (found, Some(starts)) = (found?, starts) else {
-            return Err(RequestRefused);
-        };
+        let (placed, starts) = planned?;
+
         if !evicted.is_empty() {
             self.nomination_count += starts.len();
             // A nomination holds no port. One is leased when the job starts.
@@ -329,29 +326,53 @@ impl<'a> SchedulingRound<'a> {
                 self.capacity.release_ports(start.job);
             }
         }
-        for ((job, _), (placement, mask)) in requests.iter().zip(&found) {
-            let kept = kept_ranks.get(&job.id).map_or(0, Vec::len);
-            self.allocate(job, &placement.tasks[kept..], *mask);
+        let mut kept_by_job = BTreeMap::new();
+        for ((job, _), placed) in requests.iter().zip(placed) {
+            let new_tasks = &placed.placement.tasks[placed.kept_ranks.len()..];
+            self.allocate(job, new_tasks, placed.mask);
+            kept_by_job.insert(job.id, placed.kept_ranks);
         }
-        let stops_fully = |job: &&&Job| kept_ranks.get(&job.id).is_none_or(Vec::is_empty);
-        evicted
-            .iter()
-            .filter(stops_fully)
-            .for_each(|job| self.queues.record_eviction(job));
-        let evictions: Vec<Eviction> = evicted
-            .iter()
-            .map(|job| Eviction {
+
+        let state = &self.view.state;
+        let mut evictions = Vec::with_capacity(evicted.len());
+        for job in evicted {
+            let keeps = kept_by_job.remove(&job.id).unwrap_or_default();
+            if keeps.is_empty() {
+                self.queues.record_eviction(job);
+            }
+            evictions.push(Eviction {
                 job: job.id,
                 epoch: job.epoch,
-                reason: eviction_reason(&self.view.state, job.id, requests, reason),
+                reason: eviction_reason(state, job.id, requests, reason),
                 at_checkpoint: lossless.contains(&job.id)
-                    && needs_checkpoint(&self.view.state, job)
-                    && kept_ranks.get(&job.id).is_none_or(Vec::is_empty),
-                keeps: kept_ranks.remove(&job.id).unwrap_or_default(),
-            })
-            .collect();
+                    && needs_checkpoint(state, job)
+                    && keeps.is_empty(),
+                keeps,
+            });
+        }
         self.push_bundle(PlanBundle { evictions, starts });
         Ok(())
+    }
+
+    /// Places a bundle's requests and builds their starts. The victims' resources must have been released.
+    fn plan_starts(
+        &mut self,
+        evicted: &[&Job],
+        requests: &[(&'a Job, StartRequest<'_>)],
+        lossless: &[JobId],
+    ) -> Result<(Vec<PlacedRequest>, Vec<JobStart>), RequestRefused> {
+        let mut placed = self.place_all(evicted, requests)?;
+        for ((job, request), placed) in requests.iter().zip(&mut placed) {
+            let is_lossless = lossless.contains(&job.id);
+            placed.kept_ranks =
+                self.kept_tasks(job, request, &mut placed.placement, is_lossless)?;
+        }
+        let mut starts = Vec::with_capacity(requests.len());
+        for ((job, request), placed) in requests.iter().zip(&placed) {
+            let start = self.build_start(job, &placed.placement, request.reason);
+            starts.push(start.ok_or(RequestRefused)?);
+        }
+        Ok((placed, starts))
     }
 
     /// Returns the ranks that keep running in the new placement. Refuses a change that must be lossless but is not.
@@ -364,19 +385,22 @@ impl<'a> SchedulingRound<'a> {
     ) -> Result<Vec<Rank>, RequestRefused> {
         let min_workers = self.view.state.next_spec(job).min_workers();
         let kept_ranks = in_place::keep_running_tasks(job, min_workers, &mut placement.tasks);
-        let Some(attempt) = job.attempt.as_ref().filter(|_| is_lossless) else {
-            return Ok(kept_ranks);
+        let attempt = match &job.attempt {
+            Some(attempt) if is_lossless => attempt,
+            _ => return Ok(kept_ranks),
         };
         let groups = attempt.workers().map(|task| task.placement.group);
-        let is_allowed = match groups.eq(placement.tasks.iter().map(|task| task.group)) {
-            // The size is unchanged. If the requested size or slots were not obtained, the restart would be pointless.
-            true => match request.workers {
+        let is_same_size = groups.eq(placement.tasks.iter().map(|task| task.group));
+        let is_allowed = if is_same_size {
+            // If the requested size or slots were not obtained, the restart would be pointless.
+            match request.workers {
                 Some(workers) => workers == placement.sizes,
                 None => request.slots.is_none_or(|slots| slots == placement.tasks),
-            },
-            false => may_resize(self.view, job),
+            }
+        } else {
+            may_resize(self.view, job)
         };
-        if !is_allowed || kept_ranks.is_empty() && !can_restart_losslessly(self.view, job) {
+        if !is_allowed || (kept_ranks.is_empty() && !can_restart_losslessly(self.view, job)) {
             self.has_overruled = true;
             return Err(RequestRefused);
         }
@@ -406,8 +430,9 @@ impl<'a> SchedulingRound<'a> {
     /// Temporarily removes running jobs from their teams' usage, or charges them again.
     pub(crate) fn set_team_charges(&mut self, jobs: &[&Job], is_charged: bool) {
         if let Some(teams) = &mut self.queues.teams {
-            jobs.iter()
-                .for_each(|job| teams.headroom.adjust_charge(job, is_charged));
+            for job in jobs {
+                teams.headroom.adjust_charge(job, is_charged);
+            }
         }
     }
 
@@ -416,65 +441,76 @@ impl<'a> SchedulingRound<'a> {
         &mut self,
         evicted: &[&Job],
         requests: &[(&'a Job, StartRequest<'_>)],
-    ) -> Result<Vec<(JobPlacement, BackfillMask)>, RequestRefused> {
-        let mut found: Vec<(JobPlacement, BackfillMask)> = Vec::with_capacity(requests.len());
-        let mut refused = false;
+    ) -> Result<Vec<PlacedRequest>, RequestRefused> {
         self.set_team_charges(evicted, false);
         self.holds
             .exempt
             .extend(requests.iter().map(|(job, _)| job.id));
+        let mut found = Vec::with_capacity(requests.len());
         for (job, request) in requests {
-            let shape = self.shape_of(job);
-            let in_place = self.in_place_slots(job, shape, request, requests);
-            let request = &StartRequest {
-                slots: in_place.as_deref().or(request.slots),
-                ..*request
-            };
-            // A job that stays on its current slots causes no additional delay.
-            let current = live_placements(job);
-            let stays = |slot: &TaskPlacement| {
-                current
-                    .iter()
-                    .any(|task| (task.node, &task.gpus) == (slot.node, &slot.gpus))
-            };
-            let shrinks = job.borrowed_milligpu() > 0 || in_place.is_some();
-            let (mask, headroom) =
-                if shrinks && request.slots.is_some_and(|slots| slots.iter().all(stays)) {
-                    self.prepare_search(job);
-                    (BackfillMask::ALL, self.queues.headroom(&job.spec))
-                } else {
-                    self.prepare_search_with_holds(job);
-                    (self.backfill_mask(job), self.headroom(job))
-                };
-            let requested = request.milligpu(self.view.state.next_spec(job));
-            if requested.max(self.shapes.get(shape).min_milligpu()) > headroom
-                || !self.has_job_slot(job)
-            {
-                refused = true;
+            let Some(placed) = self.place_in_bundle(job, request, requests) else {
                 break;
-            }
-            match self.find_placement(job, shape, request, mask) {
-                Ok(Some(placement)) if self.team_allows(job, &placement.tasks) => {
-                    self.charge_team(job, &placement.tasks, true);
-                    self.allocate(job, &placement.tasks, BackfillMask::ALL);
-                    found.push((placement, mask));
-                }
-                Ok(_) | Err(RequestRefused) => {
-                    refused = true;
-                    break;
-                }
-            }
+            };
+            self.charge_team(job, &placed.placement.tasks, true);
+            self.allocate(job, &placed.placement.tasks, BackfillMask::ALL);
+            found.push(placed);
         }
-        for ((job, _), (placement, _)) in requests.iter().zip(&found) {
-            self.release(job, &placement.tasks);
-            self.charge_team(job, &placement.tasks, false);
+
+        for ((job, _), placed) in requests.iter().zip(&found) {
+            self.release(job, &placed.placement.tasks);
+            self.charge_team(job, &placed.placement.tasks, false);
         }
         self.set_team_charges(evicted, true);
         self.holds.exempt.clear();
-        if refused {
-            Err(RequestRefused)
-        } else {
-            Ok(found)
+        if found.len() < requests.len() {
+            return Err(RequestRefused);
+        }
+        Ok(found)
+    }
+
+    /// Places one of a bundle's `requests` within its limits.
+    fn place_in_bundle(
+        &mut self,
+        job: &'a Job,
+        request: &StartRequest<'_>,
+        requests: &[(&'a Job, StartRequest<'_>)],
+    ) -> Option<PlacedRequest> {
+        let shape = self.shape_of(job);
+        let in_place = self.in_place_slots(job, shape, request, requests);
+        let request = &StartRequest {
+            slots: in_place.as_deref().or(request.slots),
+            ..*request
+        };
+        // A job that stays on its current slots causes no additional delay.
+        let current = live_placements(job);
+        let stays = |slot: &TaskPlacement| {
+            current
+                .iter()
+                .any(|task| (task.node, &task.gpus) == (slot.node, &slot.gpus))
+        };
+        let shrinks = job.borrowed_milligpu() > 0 || in_place.is_some();
+        let (mask, headroom) =
+            if shrinks && request.slots.is_some_and(|slots| slots.iter().all(stays)) {
+                self.prepare_search(job);
+                (BackfillMask::ALL, self.queues.headroom(&job.spec))
+            } else {
+                self.prepare_search_with_holds(job);
+                (self.backfill_mask(job), self.headroom(job))
+            };
+
+        let requested = request.milligpu(self.view.state.next_spec(job));
+        if requested.max(self.shapes.get(shape).min_milligpu()) > headroom
+            || !self.has_job_slot(job)
+        {
+            return None;
+        }
+        match self.find_placement(job, shape, request, mask) {
+            Ok(Some(placement)) if self.team_allows(job, &placement.tasks) => Some(PlacedRequest {
+                placement,
+                mask,
+                kept_ranks: Vec::new(),
+            }),
+            Ok(_) | Err(RequestRefused) => None,
         }
     }
 }
@@ -497,12 +533,8 @@ fn eviction_reason(
     if !reason.is_empty() {
         return reason.to_owned();
     }
-    let mut others = requests
-        .iter()
-        .map(|(other, _)| other.id)
-        .filter(|other| *other != job);
-    match others.next() {
-        Some(other) => format!("preempted for job {other}"),
+    match requests.iter().find(|(other, _)| other.id != job) {
+        Some((other, _)) => format!("preempted for job {}", other.id),
         None => "resized by the policy".to_owned(),
     }
 }

@@ -28,13 +28,14 @@ impl SchedulingRound<'_> {
     /// Starts `job` on the GPUs of `beside`, or leaves it pending if that is not possible.
     pub(crate) fn start_beside(&mut self, job: JobId, beside: JobId, reason: &str) {
         self.reserve_deferred();
-        let Some((guest, host)) = self.startable(job).zip(self.evictable(beside)) else {
+        let (Some(guest), Some(host)) = (self.startable(job), self.evictable(beside)) else {
             return;
         };
         if !self.view.state.may_share_gpus(guest, host) {
             self.plan.stats.refused += 1;
             return;
         }
+
         let tasks = live_placements(host);
         self.add_holds_ahead_of(guest);
         let mut reserved = self
@@ -49,12 +50,14 @@ impl SchedulingRound<'_> {
         {
             return;
         }
+
         self.prepare_search_with_holds(guest);
         let shape = self.shape_of(guest);
-        let placement = place_beside(&mut self.capacity, self.shapes.get(shape), &tasks);
-        let Some(start) =
-            placement.and_then(|placement| self.build_start(guest, &placement, reason))
+        let Some(placement) = place_beside(&mut self.capacity, self.shapes.get(shape), &tasks)
         else {
+            return;
+        };
+        let Some(start) = self.build_start(guest, &placement, reason) else {
             return;
         };
         self.allocate(guest, &tasks, BackfillMask::ALL);
@@ -74,7 +77,7 @@ impl SchedulingRound<'_> {
         let victim = self.evictable(job);
         let neighbour =
             victim.and_then(|job| self.evictable(self.view.state.sharing_partner(job)?.id));
-        let Some((victim, neighbour)) = victim.zip(neighbour) else {
+        let (Some(victim), Some(neighbour)) = (victim, neighbour) else {
             self.plan.stats.refused += 1;
             return;
         };

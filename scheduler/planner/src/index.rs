@@ -7,7 +7,7 @@ mod allocations;
 pub(crate) mod pending;
 mod shortest;
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -32,29 +32,33 @@ pub(crate) type RequestGroupMap = OrdMap<RequestKey, OrdSet<PendingKey>>;
 /// Computes a job's entry at a given time, and the time at which that entry expires.
 type EntryRule<E> = fn(&State, &Job, u64) -> (Option<E>, u64);
 
+/// The collection that holds an index's entries.
 trait IndexStore<E>: Default {
-    fn set(&mut self, state: &State, entry: E, is_present: bool);
+    fn add_entry(&mut self, state: &State, entry: E);
+    fn drop_entry(&mut self, state: &State, entry: E);
 }
 
 impl<E: Ord> IndexStore<E> for BTreeSet<E> {
-    fn set(&mut self, _: &State, entry: E, is_present: bool) {
-        if is_present {
-            self.insert(entry);
-        } else {
-            self.remove(&entry);
-        }
+    fn add_entry(&mut self, _: &State, entry: E) {
+        self.insert(entry);
+    }
+
+    fn drop_entry(&mut self, _: &State, entry: E) {
+        self.remove(&entry);
     }
 }
 
 impl IndexStore<(RequestKey, PendingKey)> for RequestGroupMap {
-    fn set(&mut self, _: &State, (request, key): (RequestKey, PendingKey), is_present: bool) {
-        if is_present {
-            self.entry(request).or_default().insert(key);
-        } else if self
-            .get_mut(&request)
-            .is_some_and(|group| group.remove(&key).is_some() && group.is_empty())
-        {
-            self.remove(&request);
+    fn add_entry(&mut self, _: &State, (request, key): (RequestKey, PendingKey)) {
+        self.entry(request).or_default().insert(key);
+    }
+
+    fn drop_entry(&mut self, _: &State, (request, key): (RequestKey, PendingKey)) {
+        if let Some(group) = self.get_mut(&request) {
+            group.remove(&key);
+            if group.is_empty() {
+                self.remove(&request);
+            }
         }
     }
 }
@@ -95,7 +99,9 @@ impl<E: PartialEq, S: IndexStore<E>> IncrementalIndex<E, S> {
             to_ms: now_ms,
             changes: Vec::new(),
         };
-        jobs.for_each(|job| index.update_job(&diff, (job.id, None, Some(job))));
+        for job in jobs {
+            index.update_job(&diff, (job.id, None, Some(job)));
+        }
         index
     }
 
@@ -103,18 +109,21 @@ impl<E: PartialEq, S: IndexStore<E>> IncrementalIndex<E, S> {
         let entry = |job: Option<&Job>, at_ms| {
             job.map_or((None, NEVER), |job| (self.rule)(diff.state, job, at_ms))
         };
-        let (old, old_ms) = entry(old, diff.from_ms);
-        let (new, new_ms) = entry(new, diff.to_ms);
-        if old_ms != new_ms {
-            self.expiries.remove(&(old_ms, id));
-            self.expiries
-                .extend((new_ms != NEVER).then_some((new_ms, id)));
+        let (old_entry, old_expiry) = entry(old, diff.from_ms);
+        let (new_entry, new_expiry) = entry(new, diff.to_ms);
+        if old_expiry != new_expiry {
+            self.expiries.remove(&(old_expiry, id));
+            if new_expiry != NEVER {
+                self.expiries.insert((new_expiry, id));
+            }
         }
-        if old != new {
-            old.into_iter()
-                .for_each(|entry| self.store.set(diff.state, entry, false));
-            new.into_iter()
-                .for_each(|entry| self.store.set(diff.state, entry, true));
+        if old_entry != new_entry {
+            if let Some(entry) = old_entry {
+                self.store.drop_entry(diff.state, entry);
+            }
+            if let Some(entry) = new_entry {
+                self.store.add_entry(diff.state, entry);
+            }
         }
     }
 }
@@ -129,15 +138,13 @@ impl SnapshotDiff<'_> {
         let Some(index) = index.get_mut() else {
             return expired;
         };
-        self.changes
-            .iter()
-            .for_each(|change| index.update_job(self, *change));
-        while index
-            .expiries
-            .first()
-            .is_some_and(|(at_ms, _)| *at_ms <= self.to_ms)
-            && let Some((_, id)) = index.expiries.pop_first()
+        for change in &self.changes {
+            index.update_job(self, *change);
+        }
+        while let Some(&(at_ms, id)) = index.expiries.first()
+            && at_ms <= self.to_ms
         {
+            index.expiries.pop_first();
             let job = self.state.job(id).map(AsRef::as_ref);
             index.update_job(self, (id, job, job));
             expired.push(id);
@@ -156,7 +163,7 @@ pub struct JobIndex {
     queues: Vec<(Arc<str>, Option<Arc<QueueLimits>>)>,
     team_tree: Option<Arc<TeamTree>>,
     /// False until an index is read.
-    is_used: OnceCell<()>,
+    is_used: Cell<bool>,
     expected_ends: OnceCell<IncrementalIndex<(ReleaseTime, JobId)>>,
     enforced_ends: OnceCell<IncrementalIndex<(ReleaseTime, JobId)>>,
     priorities: OnceCell<IncrementalIndex<(TeamId, i32, JobId)>>,
@@ -186,27 +193,30 @@ impl JobIndex {
         }
     }
 
-    /// Updates the indexes to any other state and time.
-    pub fn sync(&mut self, state: &State, now_ms: u64) {
+    fn has_same_queues_and_teams(&self, state: &State) -> bool {
         let queues = state
             .queues
             .iter()
             .map(|(name, queue)| (name, &queue.limits));
-        if self.is_used.get().is_none()
-            || now_ms < self.now_ms
-            || self
-                .team_tree
-                .as_ref()
-                .is_none_or(|team_tree| !Arc::ptr_eq(team_tree, &state.teams.tree))
-            || queues.ne(self.queues.iter().map(|(name, limits)| (name, limits)))
-        {
+        let team_tree = self.team_tree.as_ref();
+        team_tree.is_some_and(|tree| Arc::ptr_eq(tree, &state.teams.tree))
+            && queues.eq(self.queues.iter().map(|(name, limits)| (name, limits)))
+    }
+
+    /// Updates the indexes to any other state and time.
+    pub fn sync(&mut self, state: &State, now_ms: u64) {
+        if !self.is_used.get() || now_ms < self.now_ms || !self.has_same_queues_and_teams(state) {
             *self = Self::new(state, now_ms);
             return;
         }
+
         let previous = std::mem::replace(&mut self.jobs, state.jobs.clone());
         let changes = previous.diff(&state.jobs).map(|change| match change {
             DiffItem::Add(id, new) => (*id, None, Some(&**new)),
-            DiffItem::Update { old, new } => (*old.0, Some(&**old.1), Some(&**new.1)),
+            DiffItem::Update {
+                old: (id, old),
+                new: (_, new),
+            } => (*id, Some(&**old), Some(&**new)),
             DiffItem::Remove(id, old) => (*id, Some(&**old), None),
         });
         let diff = SnapshotDiff {
@@ -240,22 +250,19 @@ impl JobIndex {
             .iter()
             .flat_map(|(_, old, new)| [*old, *new])
             .flatten();
-        for job in changed.chain(
-            expired
-                .iter()
-                .filter_map(|id| state.job(*id))
-                .map(AsRef::as_ref),
-        ) {
+        let expired = expired.iter().filter_map(|id| state.job(*id));
+        for job in changed.chain(expired.map(AsRef::as_ref)) {
             if job.is_pending() {
                 groups.insert(request_key_of(state, job));
             } else {
                 pending.invalidate_usage(state.queue_name(&job.spec), &job.spec.user);
             }
         }
+
         // Remove all before reinserting, since the head of one group may now be the head of another.
-        groups
-            .iter()
-            .for_each(|request| _ = pending.remove(request));
+        for request in &groups {
+            pending.remove(request);
+        }
         for request in &groups {
             let jobs = if request.is_plain() {
                 state.request_groups.get(request)
@@ -272,7 +279,7 @@ impl JobIndex {
 
     /// Returns the jobs of [`eligible_groups`](Self::eligible_groups) by queue, team and user.
     pub(crate) fn pending(&self, state: &State) -> &PendingIndex {
-        self.is_used.get_or_init(|| ());
+        self.is_used.set(true);
         self.pending
             .get_or_init(|| PendingIndex::build(state, self.eligible_groups(state)))
     }
@@ -283,7 +290,7 @@ impl JobIndex {
         state: &State,
         rule: EntryRule<E>,
     ) -> &'i S {
-        self.is_used.get_or_init(|| ());
+        self.is_used.set(true);
         &index
             .get_or_init(|| IncrementalIndex::build(state, self.now_ms, state.active_jobs(), rule))
             .store
@@ -316,15 +323,11 @@ impl JobIndex {
         spec: &JobSpec,
     ) -> impl Iterator<Item = JobId> {
         let by_priority = self.running_index(&self.priorities, state, |_, job, _| {
-            (
-                job.attempt
-                    .as_ref()
-                    .map(|_| (job.spec.team(), job.spec.priority, job.id)),
-                NEVER,
-            )
+            let entry = (job.spec.team(), job.spec.priority, job.id);
+            (job.attempt.is_some().then_some(entry), NEVER)
         });
-        let [from, to] =
-            [i32::MIN, spec.priority].map(|priority| (spec.team(), priority, JobId(0)));
+        let from = (spec.team(), i32::MIN, JobId(0));
+        let to = (spec.team(), spec.priority, JobId(0));
         by_priority.range(from..to).map(|(.., id)| *id)
     }
 
@@ -340,10 +343,8 @@ impl JobIndex {
     /// Running jobs with borrowed GPUs.
     pub(crate) fn borrowers(&self, state: &State) -> &BTreeSet<JobId> {
         self.running_index(&self.borrowers, state, |_, job, _| {
-            (
-                (job.attempt.is_some() && job.borrowed_milligpu() > 0).then_some(job.id),
-                NEVER,
-            )
+            let is_borrower = job.attempt.is_some() && job.borrowed_milligpu() > 0;
+            (is_borrower.then_some(job.id), NEVER)
         })
     }
 
@@ -365,22 +366,21 @@ impl JobIndex {
         &self,
         state: &State,
     ) -> impl Iterator<Item = (&RequestKey, &OrdSet<PendingKey>)> + use<'_> {
-        let rule: EntryRule<_> =
-            |state, job, now_ms| match state.overdue_at_ms(job).filter(|_| job.is_pending()) {
-                Some(at_ms) if at_ms <= now_ms => {
-                    (Some((request_key_of(state, job), job.pending_key())), NEVER)
-                }
-                at_ms => (None, at_ms.unwrap_or(NEVER)),
-            };
+        let rule: EntryRule<_> = |state, job, now_ms| {
+            if !job.is_pending() {
+                return (None, NEVER);
+            }
+            match state.overdue_at_ms(job) {
+                None => (None, NEVER),
+                Some(at_ms) if at_ms > now_ms => (None, at_ms),
+                Some(_) => (Some((request_key_of(state, job), job.pending_key())), NEVER),
+            }
+        };
         let index = (!state.overtaken.is_empty()).then(|| {
-            self.is_used.get_or_init(|| ());
+            self.is_used.set(true);
             self.overdue.get_or_init(|| {
-                IncrementalIndex::build(
-                    state,
-                    self.now_ms,
-                    state.overtaken.iter().filter_map(|key| state.job(key.job)),
-                    rule,
-                )
+                let jobs = state.overtaken.iter().filter_map(|key| state.job(key.job));
+                IncrementalIndex::build(state, self.now_ms, jobs, rule)
             })
         });
         index.into_iter().flat_map(|index| &index.store)
@@ -391,10 +391,10 @@ impl JobIndex {
         state: &State,
     ) -> Option<&IncrementalIndex<(RequestKey, PendingKey), RequestGroupMap>> {
         // Plain request groups sort last.
-        state
-            .request_groups
-            .get_min()
-            .filter(|(request, _)| !request.is_plain())?;
+        let (first, _) = state.request_groups.get_min()?;
+        if first.is_plain() {
+            return None;
+        }
         let rule: EntryRule<_> = |state, job, now_ms| {
             if !job.is_pending() || RequestKey::is_plain_job(job) {
                 (None, NEVER)
@@ -404,7 +404,7 @@ impl JobIndex {
                 (Some((request_key_of(state, job), job.pending_key())), NEVER)
             }
         };
-        self.is_used.get_or_init(|| ());
+        self.is_used.set(true);
         Some(self.eligible.get_or_init(|| {
             let groups = state
                 .request_groups
@@ -426,17 +426,14 @@ impl JobIndex {
             .eligible(state)
             .into_iter()
             .flat_map(|index| &index.store);
-        timed.chain(
-            state
-                .request_groups
-                .iter()
-                .skip_while(|(request, _)| !request.is_plain()),
-        )
+        let groups = state.request_groups.iter();
+        timed.chain(groups.skip_while(|(request, _)| !request.is_plain()))
     }
 
     /// The next time at which a begin time or back-off passes.
     pub(crate) fn next_begin_ms(&self, state: &State) -> Option<u64> {
-        Some(self.eligible(state)?.expiries.first()?.0)
+        let (at_ms, _) = self.eligible(state)?.expiries.first()?;
+        Some(*at_ms)
     }
 
     /// The shortest runtime in a pending job's request group, or `None` if no job there states one.
@@ -446,7 +443,7 @@ impl JobIndex {
         job: &Job,
         measure: RuntimeMeasure,
     ) -> Option<u64> {
-        self.is_used.get_or_init(|| ());
+        self.is_used.set(true);
         self.shortest
             .borrow_mut()
             .shortest_ms(state, request_key_of(state, job), measure)

@@ -13,8 +13,8 @@
 //! ```
 //!
 //! Start reading at `round.rs` (the main loop), then `capacity.rs` (free resources), `place.rs` (placement) and
-//! `backfill/reservation.rs` (why a large gang never starves). `queues.rs` and `teams.rs` handle fair share. `guarantees.rs`
-//! lists what every plan keeps, whatever the policy proposes (see `docs/operate/priorities.md`).
+//! `backfill/reservation.rs` (why a large gang never starves). `queues.rs` and `teams.rs` handle fair share.
+//! `guarantees.rs` lists what every plan keeps, whatever the policy proposes (see `docs/operate/priorities.md`).
 //! [`explain_job()`] explains one job to its user.
 //!
 //! Must not know: the log, Raft, which policies exist.
@@ -49,6 +49,7 @@ mod teams;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_state::command::PlanBundle;
 use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{JobId, NodeId, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
@@ -56,7 +57,6 @@ use rand_chacha::rand_core::SeedableRng;
 
 use crate::background::{BackgroundPassState, SkippedWork};
 use crate::policy::{GuardVerdict, LearnedStateEntry, Policy, StartEstimates};
-use berth_state::command::PlanBundle;
 
 pub use policy::{BackfillMode, ClusterSnapshot, NodePool, PolicyAction, Proposal, RemainingJobs};
 
@@ -107,8 +107,9 @@ pub const STATE_EXPORT_INTERVAL_MS: u64 = 5_000;
 pub const MAX_BACKFILL_RESERVATIONS: usize = 8;
 /// Minimum delay before a policy-requested round if the previous round changed nothing.
 pub const IDLE_PAUSE_MS: u64 = 1_000;
-/// Minimum interval between updates of the displayed queue order. It grows with the number of jobs.
+/// Minimum interval between updates of the displayed queue order. It grows by 1 ms per `QUEUE_ORDER_JOBS_PER_MS` jobs.
 const QUEUE_ORDER_INTERVAL_MS: u64 = 200;
+const QUEUE_ORDER_JOBS_PER_MS: u64 = 10;
 /// Maximum interval between updates of the estimated start times.
 const START_ESTIMATE_INTERVAL_MS: u64 = 120_000;
 
@@ -236,8 +237,10 @@ pub struct Planner {
     is_audited: bool,
     /// The latest round number seen. Each leader counts from 1.
     round: Option<u64>,
-    /// When the learned state was last exported, and whether the policy learns.
-    last_export: (u64, bool),
+    /// When the learned state was last exported.
+    last_export_ms: u64,
+    /// True if the policy reported at that export that it learns.
+    policy_learns: bool,
     /// When the queue order was last computed from a proposal.
     last_order_ms: u64,
     /// True if the policy estimates starts, which then also define the queue order.
@@ -263,11 +266,8 @@ impl Planner {
         view: &ClusterSnapshot,
         limits: &PlanLimits,
     ) -> Plan {
-        if self
-            .round
-            .replace(view.round)
-            .is_none_or(|previous| view.round <= previous)
-        {
+        let previous_round = self.round.replace(view.round);
+        if previous_round.is_none_or(|previous| view.round <= previous) {
             policy.restore_state(&view.state.learned_state);
             self.background.restart();
         }
@@ -286,6 +286,7 @@ impl Planner {
         let moves = self.choose_queues(view, limits);
         let moved = (!moves.is_empty()).then(|| WhatIfCluster::with_moves(view, &moves));
         let view = moved.as_ref().map_or(view, WhatIfCluster::view);
+
         let (mut proposal, learned_state) = self.query_policy(policy, view, limits);
         if let Some(background) = &mut background {
             background.add_resizes(view, &mut proposal);
@@ -299,15 +300,16 @@ impl Planner {
         if let Some(background) = background {
             background.merge_into(view, &mut plan);
         }
+
         if skipped.background {
             Self::wake_for_background(view, &mut plan);
         } else if limits.explain {
             plan.start_estimates = policy.estimate_starts(view);
             plan.order = self.queue_order(view, &proposal, &plan);
-            if self.has_start_estimates {
-                plan.wake_ms = plan
-                    .wake_ms
-                    .map(|ms| ms.min(view.now_ms + START_ESTIMATE_INTERVAL_MS));
+            if self.has_start_estimates
+                && let Some(wake_ms) = plan.wake_ms
+            {
+                plan.wake_ms = Some(wake_ms.min(view.now_ms + START_ESTIMATE_INTERVAL_MS));
             }
         }
         plan
@@ -323,22 +325,23 @@ impl Planner {
         let proposal = policy.propose(view, &mut ChaCha8Rng::seed_from_u64(view.seed));
         let mut learned_state = Vec::new();
         let exports = limits.export_learned_state && view.state.cluster_version >= RELEASE_0_3;
-        if exports && view.now_ms.abs_diff(self.last_export.0) >= STATE_EXPORT_INTERVAL_MS {
-            self.last_export = (view.now_ms, policy.export_state(&mut learned_state));
+        if exports && view.now_ms.abs_diff(self.last_export_ms) >= STATE_EXPORT_INTERVAL_MS {
+            self.policy_learns = policy.export_state(&mut learned_state);
+            self.last_export_ms = view.now_ms;
         }
-        (proposal, self.last_export.1.then_some(learned_state))
+        (proposal, self.policy_learns.then_some(learned_state))
     }
 
+    /// Returns the order of pending jobs to display, or `None` if no update is due.
     fn queue_order(
         &mut self,
         view: &ClusterSnapshot,
         proposal: &Proposal,
         plan: &Plan,
     ) -> Option<QueueOrder> {
-        self.has_start_estimates = plan
-            .start_estimates
-            .as_ref()
-            .map_or(self.has_start_estimates, |estimates| !estimates.is_empty());
+        if let Some(estimates) = &plan.start_estimates {
+            self.has_start_estimates = !estimates.is_empty();
+        }
         let mut jobs = if self.has_start_estimates {
             let estimates = plan.start_estimates.as_ref()?;
             let mut jobs: Vec<_> = estimates.keys().copied().collect();
@@ -346,12 +349,16 @@ impl Planner {
             jobs
         } else {
             let is_due = view.now_ms.abs_diff(self.last_order_ms)
-                >= QUEUE_ORDER_INTERVAL_MS + view.state.jobs.len() as u64 / 10;
+                >= QUEUE_ORDER_INTERVAL_MS + view.state.jobs.len() as u64 / QUEUE_ORDER_JOBS_PER_MS;
             let has_decided =
                 proposal.remaining == RemainingJobs::InQueueOrder || !proposal.bundles.is_empty();
-            self.last_order_ms = (is_due && has_decided).then_some(view.now_ms)?;
+            if !is_due || !has_decided {
+                return None;
+            }
+            self.last_order_ms = view.now_ms;
             order_pending(view, queues::order::proposed_jobs(proposal))
         };
+
         let immediate = plan
             .bundles
             .iter()
@@ -377,13 +384,13 @@ impl Planner {
             .run(proposal, self.skipped);
         self.index = index;
         if self.is_audited {
-            let mut fresh = Self {
+            let mut uncached = Self {
                 skipped: self.skipped,
                 ..Self::default()
-            }
-            .plan(view, proposal, limits);
+            };
+            let mut fresh = uncached.plan(view, proposal, limits);
             fresh.stats.node_checks = plan.stats.node_checks;
-            assert_eq!(plan, fresh, "a plan depends on what the planner has kept");
+            assert_eq!(plan, fresh, "the planner's caches changed the plan");
         }
         plan
     }

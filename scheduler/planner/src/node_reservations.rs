@@ -3,25 +3,26 @@
 use berth_state::{Job, State};
 use berth_types::JobSpec;
 
+use crate::capacity::ClusterCapacity;
 use crate::capacity::shape::{RequestShape, ShapeId};
-use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::index::RuntimeMeasure;
-use crate::place::place;
+use crate::place::fits_at_min_size;
 use crate::round::SchedulingRound;
 
 /// Returns a bit for each node reservation that excludes the job from its nodes.
 pub fn excluding_reservations(state: &State, spec: &JobSpec, now_ms: u64) -> u64 {
     let bits = state.node_reservations.values().zip(0..u64::BITS);
     bits.filter(|(reservation, _)| state.is_excluded_by(reservation, spec, now_ms))
-        .fold(0, |mask, (_, bit)| mask | 1 << bit)
+        .fold(0, |mask, (_, bit)| mask | (1 << bit))
 }
 
 /// Returns the node indexes of the reservations in `bits`.
 fn reserved_nodes(capacity: &ClusterCapacity, state: &State, bits: u64) -> Vec<u32> {
     let mut indexes = Vec::new();
     let reservations = state.node_reservations.values().zip(0..u64::BITS);
-    for (reservation, _) in reservations.filter(|(_, bit)| bits >> bit & 1 == 1) {
+    for (reservation, _) in reservations.filter(|&(_, bit)| bits & (1 << bit) != 0) {
+        // A reservation that lists no nodes covers all of them.
         if reservation.nodes.is_empty() {
             return (0..).take(capacity.nodes.len()).collect();
         }
@@ -50,14 +51,7 @@ fn fits_outside(
     bits: u64,
 ) -> bool {
     empty_cluster.exclude_reserved(state, bits);
-    let fits = place(
-        empty_cluster,
-        shape,
-        &shape.min_sizes(),
-        BackfillMask::ALL,
-        &mut 0,
-    )
-    .is_some();
+    let fits = fits_at_min_size(empty_cluster, shape, &mut 0);
     empty_cluster.set_excluded(Vec::new());
     fits
 }
@@ -71,8 +65,10 @@ pub(crate) fn reservation_or_suspension_wait(
     if let Some((code, text, _)) = state.suspension_reason(spec) {
         return Some(WaitReason::new(WaitCode::Team(code), text));
     }
-    let name = Some(spec.accounting_field(|accounting| &accounting.reservation))
-        .filter(|name| !name.is_empty())?;
+    let name = spec.accounting_field(|accounting| &accounting.reservation);
+    if name.is_empty() {
+        return None;
+    }
     let text = match state.node_reservations.get(name) {
         Some(reservation) if reservation.is_active(now_ms) => return None,
         Some(reservation) if now_ms < reservation.from_ms => format!(
@@ -91,14 +87,11 @@ pub(crate) fn reason_if_blocked(
     (spec, shape): (&JobSpec, &RequestShape<'_>),
     now_ms: u64,
 ) -> Option<WaitReason> {
-    exclusion_reason(state, spec, now_ms).filter(|_| {
-        !fits_outside(
-            empty_cluster,
-            state,
-            shape,
-            excluding_reservations(state, spec, now_ms),
-        ) && fits_outside(empty_cluster, state, shape, 0)
-    })
+    let reason = exclusion_reason(state, spec, now_ms)?;
+    let bits = excluding_reservations(state, spec, now_ms);
+    let is_blocked = !fits_outside(empty_cluster, state, shape, bits)
+        && fits_outside(empty_cluster, state, shape, 0);
+    is_blocked.then_some(reason)
 }
 
 /// Returns a wait reason that names the earliest reservation excluding the job, without checking whether the job fits
@@ -115,19 +108,18 @@ pub(crate) fn exclusion_reason(state: &State, spec: &JobSpec, now_ms: u64) -> Op
         "reservation"
     };
     let name = &first.name;
-    let ends = reason::format_about(first.until_ms - now_ms);
-    let text = match first.from_ms.saturating_sub(now_ms) {
-        0 => format!("its nodes are reserved for {kind} {name}, which ends in {ends}"),
-        ms if spec.service.is_some() => {
-            format!(
-                "{kind} {name} begins on its nodes in {}",
-                reason::format_about(ms)
-            )
-        }
-        ms => format!(
+    let time_until = |at_ms: u64| reason::format_about(at_ms - now_ms);
+    let text = if first.from_ms <= now_ms {
+        let ends = time_until(first.until_ms);
+        format!("its nodes are reserved for {kind} {name}, which ends in {ends}")
+    } else if spec.service.is_some() {
+        let begins = time_until(first.from_ms);
+        format!("{kind} {name} begins on its nodes in {begins}")
+    } else {
+        format!(
             "it could still run when {kind} {name} begins in {}; a shorter time limit would let it start",
-            reason::format_about(ms)
-        ),
+            time_until(first.from_ms)
+        )
     };
     Some(WaitReason::new(WaitCode::ReqNodeNotAvail, text))
 }
@@ -145,15 +137,13 @@ impl<'a> SchedulingRound<'a> {
 
     /// Excludes exactly the nodes of these reservations and holds.
     pub(crate) fn set_exclusions(&mut self, bits: u64, holds: Vec<usize>) {
-        if (bits, &holds) == (self.exclusions.0, &self.exclusions.1) {
+        let (current_bits, current_holds) = &self.exclusions;
+        if bits == *current_bits && holds == *current_holds {
             return;
         }
         let mut indexes = reserved_nodes(&self.capacity, &self.view.state, bits);
-        indexes.extend(
-            self.held_nodes(&holds)
-                .into_iter()
-                .filter_map(|node| self.capacity.node_index(node)),
-        );
+        let held = self.held_nodes(&holds).into_iter();
+        indexes.extend(held.filter_map(|node| self.capacity.node_index(node)));
         self.capacity.set_excluded(indexes);
         self.exclusions = (bits, holds);
     }
@@ -170,52 +160,48 @@ impl<'a> SchedulingRound<'a> {
         let upcoming = state.node_reservations.values().filter(|reservation| {
             reservation.from_ms > now_ms && state.is_excluded_by(reservation, &job.spec, now_ms)
         });
-        upcoming
-            .map(|reservation| reservation.from_ms - now_ms)
-            .max()
-            .is_none_or(|left_ms| {
-                self.index
-                    .shortest_ms(state, job, RuntimeMeasure::TimeLimit)
-                    .is_none_or(|ms| ms > left_ms)
-            })
+        let Some(latest_ms) = upcoming.map(|reservation| reservation.from_ms).max() else {
+            return true;
+        };
+        self.index
+            .shortest_ms(state, job, RuntimeMeasure::TimeLimit)
+            .is_none_or(|ms| ms > latest_ms - now_ms)
     }
 
     /// True if a job would fit the empty cluster only without the reservations.
     pub(crate) fn is_blocked_by_reservations(&mut self, job: &Job, shape: ShapeId) -> bool {
         let bits = self.exclusions_of(job);
-        bits != 0
-            && self.fits_when_empty(shape)
-            && *self.memos[shape.index()]
-                .is_blocked_by_reservations
-                .get_or_insert_with(|| {
-                    !fits_outside(
-                        self.cache.empty_cluster(),
-                        &self.view.state,
-                        self.shapes.get(shape),
-                        bits,
-                    )
-                })
+        if bits == 0 || !self.fits_when_empty(shape) {
+            return false;
+        }
+        let memo = &mut self.memos[shape.index()];
+        *memo.is_blocked_by_reservations.get_or_insert_with(|| {
+            let request = self.shapes.get(shape);
+            !fits_outside(self.cache.empty_cluster(), &self.view.state, request, bits)
+        })
     }
 
     /// True if all jobs of this job's request group wait for a node reservation to begin or end.
     pub(crate) fn group_awaits_reservation(&mut self, job: &'a Job) -> bool {
-        reservation_or_suspension_wait(&self.view.state, &job.spec, self.view.now_ms).is_some()
-            || self.exclusions_of(job) != 0 && {
-                let shape = self.shape_of(job);
-                self.is_blocked_by_reservations(job, shape)
-                    && self.represents_request_group(job, shape)
-            }
+        if reservation_or_suspension_wait(&self.view.state, &job.spec, self.view.now_ms).is_some() {
+            return true;
+        }
+        if self.exclusions_of(job) == 0 {
+            return false;
+        }
+        let shape = self.shape_of(job);
+        self.is_blocked_by_reservations(job, shape) && self.represents_request_group(job, shape)
     }
 
     /// Schedules a round for the next time that a node reservation begins or ends.
     pub(crate) fn wake_for_node_reservations(&mut self) {
-        let boundaries = self
-            .view
-            .state
-            .node_reservations
-            .values()
-            .flat_map(|reservation| [reservation.from_ms, reservation.until_ms]);
-        let next = boundaries.filter(|at_ms| *at_ms > self.view.now_ms).min();
-        self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(next).min();
+        let reservations = self.view.state.node_reservations.values();
+        for at_ms in
+            reservations.flat_map(|reservation| [reservation.from_ms, reservation.until_ms])
+        {
+            if at_ms > self.view.now_ms && self.plan.wake_ms.is_none_or(|wake_ms| at_ms < wake_ms) {
+                self.plan.wake_ms = Some(at_ms);
+            }
+        }
     }
 }

@@ -22,7 +22,7 @@ pub(crate) mod relocate;
 pub(crate) mod slots;
 pub(crate) mod spare;
 
-use berth_types::{MILLI, Rank, TaskPlacement, TopologyLayer};
+use berth_types::{MILLI, Rank, TaskPlacement, TopologyLayer, hostlist};
 
 use crate::capacity::shape::{GpuMatch, RequestShape};
 use crate::capacity::{BackfillMask, ClusterCapacity};
@@ -74,37 +74,28 @@ pub fn place(
     {
         return None;
     }
+
     let mut search = GreedySearch::new(capacity, shape, mask, checks);
-    let within = shape.within();
-    let greedy = search
-        .on_one_node(sizes)
-        .map(|workers| (workers, PlacementSpread::Node))
-        .or_else(|| {
-            let max_layer = match within {
-                Some(within) => Some(within.layer()?),
-                None => None,
-            };
-            let near = search.below_one_switch(sizes, max_layer);
-            near.map(|(workers, layer)| (workers, PlacementSpread::Below(layer)))
-        })
-        .or_else(|| {
-            let anywhere = within.is_none().then(|| search.spread(sizes, None));
-            anywhere
-                .flatten()
-                .map(|workers| (workers, PlacementSpread::Wide))
-        });
-    let (assigned, spread) = match greedy {
-        Some(found) => found,
-        None if sizes.len() < 2 || within.is_some() => return None,
-        None => {
-            let order = search.scarcest_first(sizes)?;
-            let assigned = search
-                .spread_in_order(&order, sizes, None)
-                .or_else(|| place_by_backtracking(capacity, shape, sizes, mask, checks))?;
-            let spread = spread_of(&assigned);
-            (assigned, spread)
-        }
+    let (assigned, spread) = if let Some(assigned) = search.on_one_node(sizes) {
+        (assigned, PlacementSpread::Node)
+    } else if let Some(within) = shape.within() {
+        let (assigned, layer) = search.below_one_switch(sizes, Some(within.layer()?))?;
+        (assigned, PlacementSpread::Below(layer))
+    } else if let Some((assigned, layer)) = search.below_one_switch(sizes, None) {
+        (assigned, PlacementSpread::Below(layer))
+    } else if let Some(assigned) = search.spread(sizes, None) {
+        (assigned, PlacementSpread::Wide)
+    } else if sizes.len() == 1 {
+        return None;
+    } else {
+        let order = search.scarcest_first(sizes)?;
+        let assigned = search
+            .spread_in_order(&order, sizes, None)
+            .or_else(|| place_by_backtracking(capacity, shape, sizes, mask, checks))?;
+        let spread = spread_of(&assigned);
+        (assigned, spread)
     };
+
     let tasks = assign_ranks(capacity, shape, assigned);
     slots::respects_per_node_limit(shape.groups, &tasks).then(|| JobPlacement {
         tasks,
@@ -113,34 +104,42 @@ pub fn place(
     })
 }
 
+/// True if a shape fits at its minimum size, ignoring backfill reservations.
+pub(crate) fn fits_at_min_size(
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
+    checks: &mut u64,
+) -> bool {
+    let sizes = shape.min_sizes();
+    place(capacity, shape, &sizes, BackfillMask::ALL, checks).is_some()
+}
+
 /// Turns each group's workers into tasks with consecutive ranks.
 fn assign_ranks(
     capacity: &ClusterCapacity,
     shape: &RequestShape<'_>,
-    mut assigned: Vec<AssignedWorkers>,
+    assigned: Vec<AssignedWorkers>,
 ) -> Vec<TaskPlacement> {
-    // Slurm scripts expect their nodes in name order, with the script on the first.
-    for (workers, _) in assigned
-        .iter_mut()
-        .zip(shape.groups)
-        .filter(|(_, group)| group.layout.is_some())
-    {
-        workers.sort_by_key(|(node_index, _)| {
-            berth_types::hostlist::sort_key(capacity.nodes[*node_index as usize].name())
-        });
+    let node = |index: u32| &capacity.nodes[index as usize];
+    let mut tasks = Vec::new();
+    for (group, mut workers) in (0u16..).zip(assigned) {
+        let spec = &shape.groups[usize::from(group)];
+        if spec.layout.is_some() {
+            // Slurm scripts expect their nodes in name order, with the script on the first.
+            workers.sort_by_key(|(index, _)| hostlist::sort_key(node(*index).name()));
+        }
+        tasks.reserve(workers.len());
+        for (index, gpus) in workers {
+            tasks.push(TaskPlacement {
+                rank: Rank(tasks.len() as u32),
+                group,
+                node: node(index).id,
+                gpus,
+                slice_milligpu: spec.resources.slice_milligpu,
+            });
+        }
     }
-    (0u16..)
-        .zip(assigned)
-        .flat_map(|(group, workers)| workers.into_iter().map(move |worker| (group, worker)))
-        .zip(0u32..)
-        .map(|((group, (node_index, gpus)), rank)| TaskPlacement {
-            rank: Rank(rank),
-            group,
-            node: capacity.nodes[node_index as usize].id,
-            gpus,
-            slice_milligpu: shape.groups[usize::from(group)].resources.slice_milligpu,
-        })
-        .collect()
+    tasks
 }
 
 /// True if some group cannot fit by the count of free GPUs alone. On a busy cluster, most searches end here.
@@ -150,24 +149,20 @@ fn lacks_gpus(
     sizes: &[u32],
     mask: BackfillMask,
 ) -> bool {
-    shape
-        .groups
-        .iter()
-        .zip(shape.matches.iter())
-        .zip(sizes)
-        .any(|((group, by_class), size)| {
-            let per_worker = group.resources.milligpu / MILLI;
-            let suitable = (0u32..)
-                .zip(by_class)
-                .filter(|(_, gpu_match)| **gpu_match != GpuMatch::No);
-            let free = suitable.filter_map(|(class, _)| {
-                let available = capacity.free_for(class, mask);
-                let (max_free, _) = available.by_whole_gpus[class as usize].last()?;
-                (u32::from(*max_free) >= per_worker)
-                    .then(|| u64::from(available.whole_in_class[class as usize]))
-            });
-            per_worker > 0 && free.sum::<u64>() < u64::from(per_worker) * u64::from(*size)
-        })
+    let groups = shape.groups.iter().zip(shape.matches.iter());
+    groups.zip(sizes).any(|((group, by_class), size)| {
+        let per_worker = group.resources.milligpu / MILLI;
+        let suitable = (0u32..)
+            .zip(by_class)
+            .filter(|(_, gpu_match)| **gpu_match != GpuMatch::No);
+        let free = suitable.filter_map(|(class, _)| {
+            let available = capacity.free_for(class, mask);
+            let (max_free, _) = available.by_whole_gpus[class as usize].last()?;
+            (u32::from(*max_free) >= per_worker)
+                .then(|| u64::from(available.whole_in_class[class as usize]))
+        });
+        per_worker > 0 && free.sum::<u64>() < u64::from(per_worker) * u64::from(*size)
+    })
 }
 
 fn spread_of(assigned: &[AssignedWorkers]) -> PlacementSpread {
@@ -230,6 +225,8 @@ fn largest_in_range(
     if sizes == max_sizes {
         return None;
     }
+
+    // For a single group without a topology constraint, counting the free slots gives the size directly.
     if let ([group], [size]) = (shape.groups, sizes.as_mut_slice())
         && shape.within().is_none()
     {
@@ -244,6 +241,8 @@ fn largest_in_range(
         *size = fit.min(max_sizes[0]);
         return place(capacity, shape, &sizes, mask, checks);
     }
+
+    // Otherwise, bisect each group's size in turn.
     let mut best = place(capacity, shape, &sizes, mask, checks)?;
     for group in 0..sizes.len() {
         let mut fits = sizes[group];

@@ -1,40 +1,41 @@
 //! Handles jobs that do not fit. Each is rejected, gets a backfill reservation, or waits with a reason.
 
+use berth_state::{BackfillPhase, Job};
 use berth_types::Epoch;
 
 use crate::backfill::predicted::runtime_source_for;
 use crate::backfill::release::{self, ResourceRelease, RuntimeSource};
 use crate::backfill::reservation::{self, ActiveReservation};
-use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::guarantees::overload::queued_since_ms;
-use crate::place::place;
+use crate::node_reservations::{exclusion_reason, reservation_or_suspension_wait};
+use crate::place::fits_at_min_size;
 use crate::policy::BackfillMode;
 use crate::round::SchedulingRound;
 use crate::{BackfillReservation, MAX_BACKFILL_RESERVATIONS};
-use berth_state::{BackfillPhase, Job};
 
 /// Maximum number of shapes that get a detailed wait reason in one round, since each costs a placement on the empty
 /// cluster. [`explain_job`](crate::explain_job()) has no such limit.
 const MAX_EXPLAINED_SHAPES: usize = 64;
 
+fn must_start_now(job: &Job) -> bool {
+    job.spec.start_now && job.epoch == Epoch(0)
+}
+
 impl<'a> SchedulingRound<'a> {
     /// Rejects a job that does not fit, gives it a backfill reservation, or leaves it waiting.
     pub(crate) fn on_blocked(&mut self, job: &'a Job, shape: ShapeId, backfill: BackfillMode) {
         if self.is_blocked_by_reservations(job, shape) {
-            if (self.wants_wait_reason() || self.must_start_now(job))
-                && let Some(reason) = crate::node_reservations::exclusion_reason(
-                    &self.view.state,
-                    &job.spec,
-                    self.view.now_ms,
-                )
+            if (self.wants_wait_reason() || must_start_now(job))
+                && let Some(reason) =
+                    exclusion_reason(&self.view.state, &job.spec, self.view.now_ms)
             {
                 self.wait_or_reject(job, reason);
             }
             return;
         }
-        if self.must_start_now(job) {
+        if must_start_now(job) {
             let reason = self.blocked_reason(shape);
             self.wait_or_reject(job, reason);
             return;
@@ -61,7 +62,7 @@ impl<'a> SchedulingRound<'a> {
     /// Postpones a job's reservation, which matters only if another job fits later in this round. Nothing starts until
     /// then, so the result is the same.
     fn defer_reservation(&mut self, job: &'a Job, shape: ShapeId) {
-        let memo = &mut self.memos[shape.0 as usize];
+        let memo = &mut self.memos[shape.index()];
         if !memo.deferred {
             memo.deferred = true;
             self.deferred.push((job, shape));
@@ -75,13 +76,9 @@ impl<'a> SchedulingRound<'a> {
         }
     }
 
-    fn must_start_now(&self, job: &Job) -> bool {
-        job.spec.start_now && job.epoch == Epoch(0)
-    }
-
     /// Records why a job waits, or rejects the job if it asked to start now or never.
     pub(crate) fn wait_or_reject(&mut self, job: &Job, reason: WaitReason) {
-        if self.must_start_now(job) {
+        if must_start_now(job) {
             self.decided.insert(job.id);
             self.plan.rejects.push((job.id, reason.text.to_string()));
         } else {
@@ -96,9 +93,8 @@ impl<'a> SchedulingRound<'a> {
         let is_handled = self.decided.contains(&job.id) || state.nominations.contains_key(&job.id);
         if is_handled
             || job.not_before_ms > now_ms
-            || self.must_start_now(job)
-            || crate::node_reservations::reservation_or_suspension_wait(state, &job.spec, now_ms)
-                .is_some()
+            || must_start_now(job)
+            || reservation_or_suspension_wait(state, &job.spec, now_ms).is_some()
         {
             return None;
         }
@@ -110,21 +106,14 @@ impl<'a> SchedulingRound<'a> {
     }
 
     pub(crate) fn fits_when_empty(&mut self, shape: ShapeId) -> bool {
-        if let Some(cached) = self.memos[shape.0 as usize].fits_when_empty {
+        if let Some(cached) = self.memos[shape.index()].fits_when_empty {
             return cached;
         }
         let request = self.shapes.get(shape);
         let fits = self.capacity.fits_when_empty(request, || {
-            place(
-                self.cache.empty_cluster(),
-                request,
-                &request.min_sizes(),
-                BackfillMask::ALL,
-                &mut self.checks,
-            )
-            .is_some()
+            fits_at_min_size(self.cache.empty_cluster(), request, &mut self.checks)
         });
-        self.memos[shape.0 as usize].fits_when_empty = Some(fits);
+        self.memos[shape.index()].fits_when_empty = Some(fits);
         fits
     }
 
@@ -142,7 +131,7 @@ impl<'a> SchedulingRound<'a> {
         {
             return None;
         }
-        let now_ms = self.view.now_ms;
+
         let state = &self.view.state;
         let phase = self.backfill_phase(job);
         let source = self.reservation_source(job, phase);
@@ -163,23 +152,20 @@ impl<'a> SchedulingRound<'a> {
             job.id,
             &mut self.checks,
         )?;
-        let released = awaited
-            .iter()
-            .flat_map(|release| release.placements().map(|task| (release.groups(), task)));
-        let released: Vec<_> = released
-            .filter_map(|(groups, task)| capacity.claim(groups, task))
-            .collect();
+
+        let mut released = Vec::new();
+        for release in &awaited {
+            let tasks = release.placements();
+            released.extend(tasks.filter_map(|task| capacity.claim(release.groups(), task)));
+        }
         let reserved: Vec<_> = details
             .placements
             .iter()
             .filter_map(|task| capacity.claim(request.groups, task))
             .collect();
-        capacity.reserve(
-            index,
-            &Vec::from_iter(request.classes()),
-            &released,
-            &reserved,
-        );
+        let classes: Vec<_> = request.classes().collect();
+        capacity.reserve(index, &classes, &released, &reserved);
+
         let text = self
             .explains_waits
             .then(|| self.describe_reservation(shape, &details));
@@ -191,10 +177,10 @@ impl<'a> SchedulingRound<'a> {
             pending_since_ms: if state.has_guarantees() {
                 queued_since_ms(job)
             } else {
-                now_ms
+                self.view.now_ms
             },
         });
-        Some(WaitReason::new(WaitCode::Resources, text?))
+        text.map(|text| WaitReason::new(WaitCode::Resources, text))
     }
 
     /// Returns the runtimes that a job's backfill reservation relies on.
@@ -251,10 +237,8 @@ impl<'a> SchedulingRound<'a> {
         let nodes = reason::list_nodes(&self.capacity, &reservation.nodes);
         text.push_str(&format!("; next in line for {nodes}"));
         if !reservation.waits_for.is_empty() {
-            text.push_str(&format!(
-                " once {} ended",
-                reason::list_jobs(&reservation.waits_for)
-            ));
+            let jobs = reason::list_jobs(&reservation.waits_for);
+            text.push_str(&format!(" once {jobs} ended"));
         }
         if let Some(start_ms) = reservation.start_ms {
             let wait_ms = start_ms.saturating_sub(self.view.now_ms);
@@ -268,7 +252,7 @@ impl<'a> SchedulingRound<'a> {
         if !self.limits.explain {
             return WaitReason::new(WaitCode::Resources, "not enough free resources");
         }
-        if let Some(reason) = &self.memos[shape.0 as usize].reason {
+        if let Some(reason) = &self.memos[shape.index()].reason {
             return reason.clone();
         }
         let reason = if self.explained_shapes < MAX_EXPLAINED_SHAPES {
@@ -277,46 +261,36 @@ impl<'a> SchedulingRound<'a> {
         } else {
             WaitReason::new(WaitCode::Resources, "not enough free resources")
         };
-        self.memos[shape.0 as usize].reason = Some(reason.clone());
+        self.memos[shape.index()].reason = Some(reason.clone());
         reason
     }
 
     fn explain_blocked(&mut self, shape: ShapeId) -> WaitReason {
         if !self.fits_when_empty(shape) {
+            let request = reason::describe_request(self.shapes.get(shape).groups);
             let text = format!(
-                "needs {}",
-                reason::describe_request(self.shapes.get(shape).groups)
+                "needs {request}; the nodes in service could not run it even if they were empty"
             );
-            let text =
-                format!("{text}; the nodes in service could not run it even if they were empty");
             return WaitReason::new(WaitCode::ReqNodeNotAvail, text);
         }
+
         let request = self.shapes.get(shape);
         let classes: Vec<u32> = request.classes().collect();
         let head = self
             .reservations
             .iter()
             .find(|reservation| reservation.covers_any_class(&self.capacity, &classes));
+        // If the shape fits when reservations are ignored, the reservation is what blocks it.
         if let Some(head) = head
-            && place(
-                &self.capacity,
-                request,
-                &request.min_sizes(),
-                BackfillMask::ALL,
-                &mut self.checks,
-            )
-            .is_some()
+            && fits_at_min_size(&self.capacity, request, &mut self.checks)
         {
             let mut text = format!(
                 "the resources that it needs are reserved for job {} ahead of it",
                 head.details.job
             );
             if let Some(start_ms) = head.details.start_ms {
-                let wait_ms = start_ms.saturating_sub(self.view.now_ms);
-                text.push_str(&format!(
-                    ", expected to start in {}",
-                    reason::format_about(wait_ms)
-                ));
+                let wait = reason::format_about(start_ms.saturating_sub(self.view.now_ms));
+                text.push_str(&format!(", expected to start in {wait}"));
             }
             return WaitReason::new(WaitCode::Priority, text);
         }

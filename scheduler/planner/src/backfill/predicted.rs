@@ -46,17 +46,15 @@ pub(crate) fn runtime_ms(
     if source != RuntimeSource::Predicted {
         return stated_runtime_ms(spec, source);
     }
-    let stated = || {
-        (spec.expected_ms > 0).then(|| state.corrected_estimate_ms(&spec.user, spec.expected_ms))
-    };
-    let predicted = runtimes
-        .and_then(|runtimes| runtimes.pending_ms.get(&job.id))
-        .copied()
-        .or_else(stated);
-    predicted
-        .into_iter()
-        .chain(stated_runtime_ms(spec, RuntimeSource::Enforced))
-        .min()
+    let mut predicted = runtimes.and_then(|runtimes| runtimes.pending_ms.get(&job.id).copied());
+    if predicted.is_none() && spec.expected_ms > 0 {
+        predicted = Some(state.corrected_estimate_ms(&spec.user, spec.expected_ms));
+    }
+    let limit = stated_runtime_ms(spec, RuntimeSource::Enforced);
+    match (predicted, limit) {
+        (Some(predicted), Some(limit)) => Some(predicted.min(limit)),
+        _ => predicted.or(limit),
+    }
 }
 
 pub(crate) fn runtime_source_for(phase: BackfillPhase) -> RuntimeSource {
@@ -77,11 +75,21 @@ pub(crate) struct BackfillGap {
 }
 
 impl BackfillGap {
+    /// Returns the same gap, open only to jobs whose time limit ends within it.
+    pub(crate) fn enforced(self) -> Self {
+        Self {
+            source: RuntimeSource::Enforced,
+            ..self
+        }
+    }
+
     fn length_ms(self, now_ms: u64) -> Option<u64> {
         match self.start_ms {
             Some(start_ms) => start_ms.checked_sub(now_ms),
-            None => (self.source == RuntimeSource::Predicted)
-                .then(|| now_ms.saturating_sub(self.pending_since_ms) / ASSUMED_WAIT_DIVISOR),
+            None if self.source == RuntimeSource::Predicted => {
+                Some(now_ms.saturating_sub(self.pending_since_ms) / ASSUMED_WAIT_DIVISOR)
+            }
+            None => None,
         }
     }
 }
@@ -139,8 +147,9 @@ impl SchedulingRound<'_> {
             1
         };
         let fits = |source, max_ms| runtime_ms(source).is_some_and(|ms| ms <= max_ms);
-        gap.source != RuntimeSource::Enforced && fits(gap.source, left_ms / margin)
-            || fits(RuntimeSource::Enforced, left_ms)
+        let fits_by_estimate =
+            gap.source != RuntimeSource::Enforced && fits(gap.source, left_ms / margin);
+        fits_by_estimate || fits(RuntimeSource::Enforced, left_ms)
     }
 
     /// Opens a backfill window for each reservation that relies on predictions, now that `starts` overtake it.
@@ -150,20 +159,12 @@ impl SchedulingRound<'_> {
             .iter()
             .map(|reservation| (reservation.details.job, reservation.gap()));
         for (job, gap) in reserved.chain(self.holds.gaps()) {
-            for start in starts
-                .iter()
-                .filter_map(|start| self.view.state.job(start.job))
-            {
-                if self.fits_gap(start, gap)
-                    && !self.fits_gap(
-                        start,
-                        BackfillGap {
-                            source: RuntimeSource::Enforced,
-                            ..gap
-                        },
-                    )
+            for start in starts {
+                if let Some(started) = self.view.state.job(start.job)
+                    && self.fits_gap(started, gap)
+                    && !self.fits_gap(started, gap.enforced())
                 {
-                    self.plan.backfilled_by_prediction.insert(start.id);
+                    self.plan.backfilled_by_prediction.insert(started.id);
                 }
             }
             if gap.phase == BackfillPhase::Unopened {

@@ -1,9 +1,8 @@
 //! Estimates when running attempts will release their resources.
 
-use berth_types::{Attempt, AttemptPhase, GroupSpec, JobId, JobSpec, TaskPhase, TaskPlacement};
-
 use berth_state::command::PlanBundle;
 use berth_state::{Job, State};
+use berth_types::{Attempt, AttemptPhase, GroupSpec, JobId, JobSpec, TaskPhase, TaskPlacement};
 
 use super::predicted::{RuntimePredictions, runtime_ms};
 use crate::index::{JobIndex, NEVER};
@@ -104,15 +103,14 @@ pub(crate) fn all_releases<'r>(
     });
     let mut unstarted = Vec::from_iter(unstarted_releases(state, bundles, index.now_ms, basis));
     unstarted.sort_by_key(ResourceRelease::sort_key);
+
+    // Merge the two sorted sequences lazily.
     let mut running = running.peekable();
     let mut unstarted = unstarted.into_iter().peekable();
-    std::iter::from_fn(move || {
-        let other = unstarted.next_if(|other| {
-            running
-                .peek()
-                .is_none_or(|next| other.sort_key() <= next.sort_key())
-        });
-        other.or_else(|| running.next())
+    std::iter::from_fn(move || match (running.peek(), unstarted.peek()) {
+        (Some(a), Some(b)) if a.sort_key() < b.sort_key() => running.next(),
+        (_, Some(_)) => unstarted.next(),
+        (_, None) => running.next(),
     })
 }
 
@@ -133,6 +131,7 @@ fn running_ends<'r>(
             RuntimePredictions::UNKNOWN => (ReleaseTime::Unknown(0), id),
             _ => (ReleaseTime::At(at_ms.max(index.now_ms)), id),
         });
+    // At most one of the two is non-empty.
     predicted.chain(stated.into_iter().flatten().copied())
 }
 
@@ -147,13 +146,13 @@ pub(crate) fn unstarted_releases<'r>(
         .nominations
         .iter()
         .filter_map(move |(id, nomination)| {
-            let job @ Job { spec, .. } = &**state.job(*id)?;
+            let job = state.job(*id)?;
             let time = end_if_started_now(state, job, now_ms, basis)
                 .unwrap_or(ReleaseTime::Unknown(nomination.since_ms));
             Some(ResourceRelease {
                 time,
                 job: *id,
-                spec,
+                spec: &job.spec,
                 tasks: ReleasedTasks::Planned(&nomination.placements),
             })
         });
@@ -171,7 +170,7 @@ fn planned_releases<'r>(
         .iter()
         .flat_map(|bundle| bundle.starts.iter().map(move |start| (bundle, start)))
         .filter_map(move |(bundle, start)| {
-            let job @ Job { spec, .. } = &**state.job(start.job)?;
+            let job = state.job(start.job)?;
             // A start on a nominated placement is already counted with its nomination.
             let nomination = state.nominations.get(&start.job);
             if nomination.is_some_and(|nominated| nominated.placements == start.placements) {
@@ -188,7 +187,7 @@ fn planned_releases<'r>(
             Some(ResourceRelease {
                 time,
                 job: start.job,
-                spec,
+                spec: &job.spec,
                 tasks: ReleasedTasks::Planned(&start.placements[kept..]),
             })
         })
@@ -241,34 +240,27 @@ pub(crate) fn expected_end(
     now_ms: u64,
     source: RuntimeSource,
 ) -> (Option<(ReleaseTime, JobId)>, u64) {
-    let (Some(attempt), spec) = (&job.attempt, &job.spec) else {
+    let Some(attempt) = &job.attempt else {
         return (None, NEVER);
     };
+    let spec = &job.spec;
     let started_ms = attempt.started_ms.saturating_add(job.uncounted_ms);
     let limit = max_runtime_ms(spec).map(|limit| started_ms.saturating_add(limit));
-    let (time, expires_ms) = match limit {
-        _ if matches!(attempt.phase, AttemptPhase::Stopping(_)) => (
-            ReleaseTime::At(now_ms.saturating_add(spec.grace_ms)),
-            now_ms.saturating_add(1),
-        ),
-        _ if spec.expected_ms > 0 && source == RuntimeSource::Expected => {
-            let end = end_with_overrun(started_ms, spec.expected_ms, now_ms);
-            (
-                ReleaseTime::At(limit.map_or(end, |limit| limit.min(end))),
-                end,
-            )
-        }
-        Some(limit) => (
-            ReleaseTime::At(limit.max(now_ms)),
-            limit.max(now_ms).saturating_add(1),
-        ),
-        None if now_ms.saturating_sub(started_ms) > LONG_RUNNING_MS => {
-            (ReleaseTime::LongRunning(started_ms), NEVER)
-        }
-        None => (
-            ReleaseTime::Unknown(started_ms),
-            started_ms.saturating_add(LONG_RUNNING_MS + 1),
-        ),
+    let (time, expires_ms) = if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
+        let end_ms = now_ms.saturating_add(spec.grace_ms);
+        (ReleaseTime::At(end_ms), now_ms.saturating_add(1))
+    } else if spec.expected_ms > 0 && source == RuntimeSource::Expected {
+        let expected_end_ms = end_with_overrun(started_ms, spec.expected_ms, now_ms);
+        let end_ms = expected_end_ms.min(limit.unwrap_or(u64::MAX));
+        (ReleaseTime::At(end_ms), expected_end_ms)
+    } else if let Some(limit) = limit {
+        let end_ms = limit.max(now_ms);
+        (ReleaseTime::At(end_ms), end_ms.saturating_add(1))
+    } else if now_ms.saturating_sub(started_ms) > LONG_RUNNING_MS {
+        (ReleaseTime::LongRunning(started_ms), NEVER)
+    } else {
+        let long_running_from_ms = started_ms.saturating_add(LONG_RUNNING_MS + 1);
+        (ReleaseTime::Unknown(started_ms), long_running_from_ms)
     };
     (Some((time, job.id)), expires_ms)
 }

@@ -33,6 +33,7 @@ use berth_types::{GroupSpec, JobId, MILLI, NodeId};
 use crate::BackfillReservation;
 use crate::backfill::predicted::BackfillGap;
 use crate::backfill::release::{ReleaseTime, ResourceRelease, RuntimeSource};
+use crate::capacity::free::CapacityChange;
 use crate::capacity::node::NodeAccess;
 use crate::capacity::shape::RequestShape;
 use crate::capacity::{BackfillMask, ClusterCapacity};
@@ -63,15 +64,9 @@ impl ActiveReservation {
 
     /// True if the reservation is on one of `classes`, which must be sorted.
     pub(crate) fn covers_any_class(&self, capacity: &ClusterCapacity, classes: &[u32]) -> bool {
-        let first = self
-            .details
-            .nodes
-            .first()
-            .and_then(|node| capacity.node_index(*node));
-        first.is_some_and(|node_index| {
-            let class = capacity.nodes[node_index as usize].class;
-            classes.binary_search(&class).is_ok()
-        })
+        let first = self.details.nodes.first();
+        let class = first.and_then(|node| capacity.class_of(*node));
+        class.is_some_and(|class| classes.binary_search(&class).is_ok())
     }
 }
 
@@ -94,20 +89,13 @@ pub(crate) fn find_earliest_start<'r>(
             shape,
             checks,
         };
-        let found = search.find_min_releases().map(|(count, placement)| {
-            (
-                build_reservation(
-                    search.capacity,
-                    job,
-                    shape.groups,
-                    placement,
-                    &search.relevant[..count],
-                ),
-                count,
-            )
-        });
+        let Some((count, placement)) = search.find_min_releases() else {
+            search.seek(0);
+            return None;
+        };
+        let awaited = &search.relevant[..count];
+        let reservation = build_reservation(search.capacity, job, shape.groups, placement, awaited);
         search.seek(0);
-        let (reservation, count) = found?;
         search.relevant.truncate(count);
         Some((reservation, search.relevant))
     })
@@ -132,17 +120,19 @@ impl ReleaseSearch<'_, '_> {
         let mut low = self.min_releases_by_gpu_count();
         let mut high = low;
         let mut found = loop {
-            match self.place_after(high) {
-                Some(placement) => break placement,
-                None => {
-                    (0..high.max(1)).try_for_each(|_| self.fetch_next_release().map(drop));
-                    if high == self.relevant.len() {
-                        return None;
-                    }
-                    low = high + 1;
-                    high = self.relevant.len();
+            if let Some(placement) = self.place_after(high) {
+                break placement;
+            }
+            for _ in 0..high.max(1) {
+                if self.fetch_next_release().is_none() {
+                    break;
                 }
             }
+            if high == self.relevant.len() {
+                return None;
+            }
+            low = high + 1;
+            high = self.relevant.len();
         };
         while low < high {
             let middle = low + (high - low) / 2;
@@ -159,10 +149,12 @@ impl ReleaseSearch<'_, '_> {
     fn fetch_next_release(&mut self) -> Option<usize> {
         loop {
             let release = self.remaining.next()?;
-            let tasks = release
+            let mut tasks = release
                 .placements()
-                .filter(|task| self.capacity.can_host(self.shape, task.node));
-            if let Some(gpus) = tasks.map(|task| task.gpus.len()).reduce(|a, b| a + b) {
+                .filter(|task| self.capacity.can_host(self.shape, task.node))
+                .peekable();
+            if tasks.peek().is_some() {
+                let gpus = tasks.map(|task| task.gpus.len()).sum();
                 self.relevant.push(release);
                 return Some(gpus);
             }
@@ -191,11 +183,10 @@ impl ReleaseSearch<'_, '_> {
     /// Places the job as if the first `count` releases had happened.
     fn place_after(&mut self, count: usize) -> Option<JobPlacement> {
         self.seek(count);
-        let sizes = self.shape.min_sizes();
         place(
             self.capacity,
             self.shape,
-            &sizes,
+            &self.shape.min_sizes(),
             BackfillMask::ALL,
             self.checks,
         )
@@ -203,15 +194,15 @@ impl ReleaseSearch<'_, '_> {
 
     /// Applies or reverts releases until exactly the first `count` are applied.
     fn seek(&mut self, count: usize) {
-        let (range, sign) = if count > self.applied {
-            (self.applied..count, 1)
+        let (range, change) = if count > self.applied {
+            (self.applied..count, CapacityChange::Release)
         } else {
-            (count..self.applied, -1)
+            (count..self.applied, CapacityChange::Allocate)
         };
         *self.checks += range.len() as u64;
         for release in &self.relevant[range] {
-            for placement in release.placements() {
-                self.capacity.adjust_free(release.groups(), placement, sign);
+            for task in release.placements() {
+                self.capacity.adjust_free(release.groups(), task, change);
             }
         }
         self.applied = count;
@@ -239,13 +230,13 @@ fn build_reservation(
         .iter()
         .filter_map(|task| capacity.claim(groups, task))
         .collect();
-    claims
-        .iter()
-        .for_each(|claim| capacity.free.amounts.allocate(&capacity.nodes, *claim));
+    for claim in &claims {
+        capacity.free.amounts.allocate(&capacity.nodes, *claim);
+    }
     let waits_for = blocking_jobs(capacity, &nodes, releases);
-    claims
-        .iter()
-        .for_each(|claim| capacity.free.amounts.release(&capacity.nodes, *claim));
+    for claim in &claims {
+        capacity.free.amounts.release(&capacity.nodes, *claim);
+    }
     BackfillReservation {
         job,
         start_ms,
@@ -269,41 +260,41 @@ fn blocking_jobs(
             .filter(|task| nodes.binary_search(&task.node).is_ok());
         let first = taken.len();
         taken.extend(on_reserved.filter_map(|task| capacity.claim(release.groups(), task)));
+
+        // Undo the release. If that overcommits a node, the placement needs it after all.
         let amounts = &mut capacity.free.amounts;
-        let all_nodes = &capacity.nodes;
-        taken[first..]
+        for claim in &taken[first..] {
+            amounts.allocate(&capacity.nodes, *claim);
+        }
+        let is_needed = taken[first..]
             .iter()
-            .for_each(|claim| amounts.allocate(all_nodes, *claim));
-        if taken[first..]
-            .iter()
-            .any(|claim| !amounts.is_within_capacity(all_nodes, *claim))
-        {
-            taken
-                .drain(first..)
-                .for_each(|claim| amounts.release(all_nodes, claim));
+            .any(|claim| !amounts.is_within_capacity(&capacity.nodes, *claim));
+        if is_needed {
+            for claim in taken.drain(first..) {
+                amounts.release(&capacity.nodes, claim);
+            }
             if !jobs.contains(&release.job) {
                 jobs.push(release.job);
             }
         }
     }
-    taken
-        .into_iter()
-        .for_each(|claim| capacity.free.amounts.release(&capacity.nodes, claim));
+    for claim in taken {
+        capacity.free.amounts.release(&capacity.nodes, claim);
+    }
     jobs.reverse();
     jobs
 }
 
-/// True if a backfill reservation waits for a gang of pods that cannot end without this job. Holding the job back would deadlock both.
+/// True if a backfill reservation waits for a gang of pods that cannot end without this job. Holding the job back would
+/// deadlock both.
 fn waits_for_gang_of(reservation: &ActiveReservation, job: &Job, view: &ClusterSnapshot) -> bool {
     let mut awaited = reservation
         .details
         .waits_for
         .iter()
         .filter_map(|id| view.state.job(*id));
-    job.spec
-        .pods
-        .as_ref()
-        .is_some_and(|pods| pods.completes_gang)
+    let pods = job.spec.pods.as_ref();
+    pods.is_some_and(|pods| pods.completes_gang)
         && awaited.any(|other| other.spec.user == job.spec.user && other.spec.name == job.spec.name)
 }
 
@@ -341,13 +332,6 @@ impl SchedulingRound<'_> {
                     && !self.has_quota_against(head, job, |_| true)
             }
         });
-        if is_trusted {
-            gap
-        } else {
-            BackfillGap {
-                source: RuntimeSource::Enforced,
-                ..gap
-            }
-        }
+        if is_trusted { gap } else { gap.enforced() }
     }
 }

@@ -25,13 +25,14 @@ impl CapacityCache {
     /// Returns the current free capacity. The caller must [put it back](Self::put_back).
     pub fn take(&mut self, state: &State) -> ClusterCapacity {
         let previous = std::mem::replace(&mut self.nodes, state.nodes.clone());
-        if let Some(mut capacity) = self.capacity.take()
-            && previous
+        if let Some(mut capacity) = self.capacity.take() {
+            let is_reusable = previous
                 .diff(&state.nodes)
-                .all(|change| apply_node_change(&mut capacity, &change))
-        {
-            capacity.reset(state.request_groups.len());
-            return capacity;
+                .all(|change| apply_node_change(&mut capacity, &change));
+            if is_reusable {
+                capacity.reset(state.request_groups.len());
+                return capacity;
+            }
         }
         self.empty_cluster = None;
         ClusterCapacity::from_state(state)
@@ -60,20 +61,21 @@ fn apply_node_change(
 ) -> bool {
     let (old, new) = match change {
         DiffItem::Add(_, node) | DiffItem::Remove(_, node) => return !node.is_schedulable(),
-        DiffItem::Update { old, new } => (old.1, new.1),
+        DiffItem::Update {
+            old: (_, old),
+            new: (_, new),
+        } => (*old, *new),
     };
     let Some(node_index) = capacity.node_index(new.id) else {
         return !new.is_schedulable();
     };
     capacity.nodes[node_index as usize].record = Arc::clone(new);
     capacity.free.touched.push(node_index);
+
+    let mut gpus = old.gpus.iter().zip(&new.gpus);
     new.is_schedulable()
         && old.spec == new.spec
         && old.is_named == new.is_named
         && old.host_capacity() == new.host_capacity()
-        && old
-            .gpus
-            .iter()
-            .zip(&new.gpus)
-            .all(|(old, new)| (old.blocked, old.foreign) == (new.blocked, new.foreign))
+        && gpus.all(|(old, new)| old.blocked == new.blocked && old.foreign == new.foreign)
 }

@@ -48,30 +48,30 @@ pub(crate) fn nvlink_groups(spec: &NodeSpec) -> Arc<NvlinkGroups> {
     Arc::new(groups.into_values().collect())
 }
 
-/// A sort key that is equal for nodes of one class: the spec, and the node's name if some job names it.
+/// A sort key that is equal for nodes of one class.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NodeClassKey<'a>(pub(crate) &'a NodeSpec, pub(crate) Option<&'a str>);
+pub(crate) struct NodeClassKey<'a> {
+    pub(crate) spec: &'a NodeSpec,
+    /// The node's name, if some job names it.
+    pub(crate) name: Option<&'a str>,
+}
 
 impl NodeClassKey<'_> {
     fn gpus(&self) -> impl Iterator<Item = (u64, u16, &str)> {
-        self.0
-            .gpus
-            .iter()
-            .map(|gpu| (gpu.mem_bytes, gpu.nvlink_group, gpu.model.as_str()))
+        let gpus = self.spec.gpus.iter();
+        gpus.map(|gpu| (gpu.mem_bytes, gpu.nvlink_group, gpu.model.as_str()))
     }
 }
 
 impl Ord for NodeClassKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.0
-            .gpus
-            .len()
-            .cmp(&other.0.gpus.len())
+        let by_gpu_count = self.spec.gpus.len().cmp(&other.spec.gpus.len());
+        by_gpu_count
             .then_with(|| self.gpus().cmp(other.gpus()))
-            .then_with(|| self.0.millicpu.cmp(&other.0.millicpu))
-            .then_with(|| self.0.labels.cmp(&other.0.labels))
-            .then_with(|| self.0.admission.cmp(&other.0.admission))
-            .then_with(|| self.1.cmp(&other.1))
+            .then_with(|| self.spec.millicpu.cmp(&other.spec.millicpu))
+            .then_with(|| self.spec.labels.cmp(&other.spec.labels))
+            .then_with(|| self.spec.admission.cmp(&other.spec.admission))
+            .then_with(|| self.name.cmp(&other.name))
     }
 }
 

@@ -2,30 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::TopologyLayer;
-
 use berth_state::Node;
+use berth_types::TopologyLayer;
 
 /// Domain ids by layer, then by node index. Empty for a layer that no node reports.
 #[derive(Debug, Default)]
 pub(crate) struct TopologyDomains([Vec<Option<u32>>; TopologyLayer::ALL.len()]);
 
 impl TopologyDomains {
-    pub(crate) fn from_nodes<'n>(nodes: &[&'n Node]) -> Self {
-        Self(TopologyLayer::ALL.map(|layer| {
-            let mut ids: BTreeMap<[&str; TopologyLayer::ALL.len()], u32> = BTreeMap::new();
-            let domain_id = |&node: &&'n Node| {
-                let next_id = u32::try_from(ids.len()).unwrap_or(u32::MAX);
-                let name = node.spec.domain_path(layer)?;
-                Some(*ids.entry(name).or_insert(next_id))
-            };
-            let by_node: Vec<Option<u32>> = nodes.iter().map(domain_id).collect();
-            if by_node.iter().any(Option::is_some) {
-                by_node
-            } else {
-                Vec::new()
-            }
-        }))
+    pub(crate) fn from_nodes(nodes: &[&Node]) -> Self {
+        Self(TopologyLayer::ALL.map(|layer| number_domains(nodes, layer)))
     }
 
     /// Returns the layers that some node reports, lowest first.
@@ -40,4 +26,16 @@ impl TopologyDomains {
         let by_node = &self.0[layer as usize];
         by_node.get(node_index as usize).copied().flatten()
     }
+}
+
+/// Returns each node's domain id in one layer, or nothing if no node reports the layer.
+fn number_domains(nodes: &[&Node], layer: TopologyLayer) -> Vec<Option<u32>> {
+    let mut ids = BTreeMap::new();
+    let mut by_node = Vec::with_capacity(nodes.len());
+    for node in nodes {
+        let next_id = u32::try_from(ids.len()).unwrap_or(u32::MAX);
+        let path = node.spec.domain_path(layer);
+        by_node.push(path.map(|path| *ids.entry(path).or_insert(next_id)));
+    }
+    if ids.is_empty() { Vec::new() } else { by_node }
 }

@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::ResourceCounts;
+use berth_state::Node;
 use berth_types::custom_resources::NO_COUNTS;
-use berth_types::{GpuShare, MILLI};
+use berth_types::{GpuShare, MILLI, ResourceCounts};
 
 use crate::capacity::node::NodeCapacity;
-use berth_state::Node;
 
 /// One whole GPU, in signed milli-GPUs.
 pub(crate) const WHOLE_GPU: i32 = MILLI as i32;
@@ -33,6 +32,13 @@ pub(crate) enum CapacityMode {
     Empty,
     /// As if nothing ran on the node and every GPU were in service.
     EmptyAndHealthy,
+}
+
+/// The direction of a change. The discriminant is the sign of its effect on the free amounts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CapacityChange {
+    Allocate = -1,
+    Release = 1,
 }
 
 /// The resources that one task occupies on a node.
@@ -66,20 +72,18 @@ impl FreeAmounts {
 
     fn set_used_counted(&mut self, node_index: u32, used: &ResourceCounts) {
         if used.is_empty() {
-            self.used_counted.remove(&node_index)
+            self.used_counted.remove(&node_index);
         } else {
-            self.used_counted.insert(node_index, used.clone())
-        };
+            self.used_counted.insert(node_index, used.clone());
+        }
     }
 
-    /// Releases a claim's counted resources, or allocates them if `sign` is negative.
-    fn change_counted(&mut self, claim: TaskClaim<'_>, sign: i32) {
+    fn adjust_counted(&mut self, claim: TaskClaim<'_>, change: CapacityChange) {
         if !claim.counted.is_empty() {
             let used = self.used_counted.entry(claim.node_index).or_default();
-            if sign < 0 {
-                used.add(claim.counted, 1)
-            } else {
-                used.remove(claim.counted)
+            match change {
+                CapacityChange::Allocate => used.add(claim.counted, 1),
+                CapacityChange::Release => used.remove(claim.counted),
             }
         }
     }
@@ -105,31 +109,31 @@ impl FreeAmounts {
     }
 
     pub(crate) fn release(&mut self, nodes: &[NodeCapacity], claim: TaskClaim<'_>) {
-        let node = &nodes[claim.node_index as usize];
-        for share in claim.gpus {
-            if share.gpu < node.gpu_count {
-                self.gpus[node.gpu_offset(share.gpu)] += signed_milli(share.milligpu);
-            }
-        }
-        self.cpu[claim.node_index as usize] += claim.cpu;
-        self.mem[claim.node_index as usize] += claim.mem;
-        self.change_counted(claim, 1);
+        self.adjust(nodes, claim, CapacityChange::Release);
     }
 
     pub(crate) fn allocate(&mut self, nodes: &[NodeCapacity], claim: TaskClaim<'_>) {
+        self.adjust(nodes, claim, CapacityChange::Allocate);
+    }
+
+    fn adjust(&mut self, nodes: &[NodeCapacity], claim: TaskClaim<'_>, change: CapacityChange) {
         let node = &nodes[claim.node_index as usize];
         for share in claim.gpus {
             if share.gpu < node.gpu_count {
-                self.gpus[node.gpu_offset(share.gpu)] -= signed_milli(share.milligpu);
+                self.gpus[node.gpu_offset(share.gpu)] +=
+                    change as i32 * signed_milli(share.milligpu);
             }
         }
-        self.cpu[claim.node_index as usize] -= claim.cpu;
-        self.mem[claim.node_index as usize] -= claim.mem;
-        self.change_counted(claim, -1);
+        self.adjust_host(claim, change);
     }
-}
 
-impl FreeAmounts {
+    /// Applies everything in a claim except its GPUs.
+    fn adjust_host(&mut self, claim: TaskClaim<'_>, change: CapacityChange) {
+        self.cpu[claim.node_index as usize] += change as i64 * claim.cpu;
+        self.mem[claim.node_index as usize] += change as i64 * claim.mem;
+        self.adjust_counted(claim, change);
+    }
+
     /// True if none of the claim's resources is overcommitted.
     pub(crate) fn is_within_capacity(&self, nodes: &[NodeCapacity], claim: TaskClaim<'_>) -> bool {
         let node = &nodes[claim.node_index as usize];
@@ -145,18 +149,16 @@ impl FreeAmounts {
 
 fn free_gpus(node: &Node, mode: CapacityMode) -> impl Iterator<Item = i32> {
     (0..node.spec.gpus.len().min(usize::from(u16::MAX))).map(move |gpu| {
-        let usage = node.gpus.get(gpu);
-        let used = usage
-            .filter(|_| mode == CapacityMode::Current)
-            .map_or(0, |usage| {
-                signed_milli(usage.milligpu).saturating_add(signed_milli(usage.reserved))
-            });
+        let Some(usage) = node.gpus.get(gpu) else {
+            return WHOLE_GPU;
+        };
+        let allocated = signed_milli(usage.milligpu).saturating_add(signed_milli(usage.reserved));
+        let (used, is_blocked) = match mode {
+            CapacityMode::Current => (allocated, usage.blocked),
+            CapacityMode::Empty => (0, usage.is_out_of_service()),
+            CapacityMode::EmptyAndHealthy => (0, false),
+        };
         // A blocked GPU counts as one extra, permanent allocation, so releasing its tasks does not make it free.
-        let is_blocked = usage.is_some_and(|gpu| match mode {
-            CapacityMode::Current => gpu.blocked,
-            CapacityMode::Empty => gpu.is_out_of_service(),
-            CapacityMode::EmptyAndHealthy => false,
-        });
         WHOLE_GPU
             .saturating_sub(used)
             .saturating_sub(if is_blocked { WHOLE_GPU } else { 0 })
@@ -228,10 +230,12 @@ impl FreeCapacity {
         let class = class as usize;
         let mut shared: Vec<(u16, u32)> = Vec::new();
         if whole == 0 && share > 0 {
-            let nodes = self.partial_gpus[class].range((share, 0, 0)..);
-            let nodes =
-                nodes.map(|&(_, node_index, _)| (self.whole_gpus[node_index as usize], node_index));
-            shared.extend(nodes.filter(|(whole, _)| *whole == 0));
+            // Nodes that also have a whole free GPU follow in `rest`.
+            for &(_, node_index, _) in self.partial_gpus[class].range((share, 0, 0)..) {
+                if self.whole_gpus[node_index as usize] == 0 {
+                    shared.push((0, node_index));
+                }
+            }
             shared.sort_unstable();
             shared.dedup();
         }
@@ -268,8 +272,12 @@ impl FreeCapacity {
         if (1..WHOLE_GPU).contains(&free) {
             partial.insert((free, index, gpu));
         }
-        let whole = &mut self.whole_gpus[index as usize];
-        *whole = *whole + u16::from(free >= WHOLE_GPU) - u16::from(before >= WHOLE_GPU);
+        if free >= WHOLE_GPU {
+            self.whole_gpus[index as usize] += 1;
+        }
+        if before >= WHOLE_GPU {
+            self.whole_gpus[index as usize] -= 1;
+        }
     }
 
     /// Updates the class indexes for a node that had `before` completely free GPUs.
@@ -284,8 +292,13 @@ impl FreeCapacity {
         }
     }
 
-    /// Adds `sign` times the claim to the free amounts.
-    pub(crate) fn adjust(&mut self, nodes: &[NodeCapacity], claim: TaskClaim<'_>, sign: i32) {
+    /// Allocates or releases a claim, and marks its node as touched.
+    pub(crate) fn adjust(
+        &mut self,
+        nodes: &[NodeCapacity],
+        claim: TaskClaim<'_>,
+        change: CapacityChange,
+    ) {
         let node = &nodes[claim.node_index as usize];
         if self.touched.last() != Some(&claim.node_index) {
             self.touched.push(claim.node_index);
@@ -294,14 +307,12 @@ impl FreeCapacity {
         for share in claim.gpus {
             if share.gpu < node.gpu_count {
                 let free = self.amounts.gpus[node.gpu_offset(share.gpu)];
-                let free = free + sign * signed_milli(share.milligpu);
+                let free = free + change as i32 * signed_milli(share.milligpu);
                 self.set_gpu(claim.node_index, node, share.gpu, free);
             }
         }
         self.reindex(claim.node_index, node, before);
-        self.amounts.cpu[claim.node_index as usize] += i64::from(sign) * claim.cpu;
-        self.amounts.mem[claim.node_index as usize] += i64::from(sign) * claim.mem;
-        self.amounts.change_counted(claim, sign);
+        self.amounts.adjust_host(claim, change);
     }
 
     /// Sets a node's amounts to the minimum of `a` and `b`.
@@ -320,10 +331,8 @@ impl FreeCapacity {
         let i = index as usize;
         self.amounts.cpu[i] = a.cpu[i].min(b.cpu[i]);
         self.amounts.mem[i] = a.mem[i].min(b.mem[i]);
-        self.amounts.set_used_counted(
-            index,
-            &a.used_counted(index).elementwise_max(b.used_counted(index)),
-        );
+        let used = a.used_counted(index).elementwise_max(b.used_counted(index));
+        self.amounts.set_used_counted(index, &used);
     }
 }
 
@@ -333,7 +342,5 @@ pub(crate) fn signed_milli(milli: u32) -> i32 {
 
 /// Converts a byte count, capped so that sums of a few cannot overflow.
 pub(crate) fn signed_bytes(bytes: u64) -> i64 {
-    i64::try_from(bytes)
-        .unwrap_or(i64::MAX / 4)
-        .min(i64::MAX / 4)
+    i64::try_from(bytes).unwrap_or(i64::MAX).min(i64::MAX / 4)
 }

@@ -10,7 +10,7 @@ use berth_types::WorkerResources;
 use super::ClusterCapacity;
 use super::free::signed_bytes;
 use super::shape::{GpuMatch, RequestShape};
-use crate::place::gpu_pick;
+use crate::place::gpu_pick::worker_slots;
 
 /// The largest free memory on any node that fits a worker's GPUs and CPUs, or -1 if none does. Keyed by (milli-GPUs,
 /// milli-CPUs), then by class. Valid until resources are freed.
@@ -36,35 +36,33 @@ impl MaxFreeMemory {
         } = group.resources;
         let max_mem = self.0.entry((milligpu, millicpu)).or_insert_with(|| {
             *checks += capacity.nodes.len() as u64;
-            let worker = WorkerResources {
-                milligpu,
-                millicpu,
-                mem_bytes: 0,
-                ..WorkerResources::default()
-            };
-            let mut max_mem = vec![-1; capacity.classes.len()];
-            let free = &capacity.free.amounts;
-            for (index, node) in capacity.nodes.iter().enumerate() {
-                let max_mem = &mut max_mem[node.class as usize];
-                let mem = free.mem[index];
-                if mem > *max_mem
-                    && gpu_pick::worker_slots(
-                        &free.gpus[node.gpu_range()],
-                        free.cpu[index],
-                        mem,
-                        &worker,
-                        &GpuMatch::All,
-                        1,
-                    ) > 0
-                {
-                    *max_mem = mem;
-                }
-            }
-            max_mem
+            max_free_by_class(capacity, milligpu, millicpu)
         });
         let mut classes = shape.matches[0].iter().zip(max_mem);
         classes.all(|(gpu_match, max_mem)| {
             *gpu_match == GpuMatch::No || *max_mem < signed_bytes(mem_bytes)
         })
     }
+}
+
+fn max_free_by_class(capacity: &ClusterCapacity, milligpu: u32, millicpu: u32) -> Vec<i64> {
+    let worker = WorkerResources {
+        milligpu,
+        millicpu,
+        mem_bytes: 0,
+        ..WorkerResources::default()
+    };
+    let mut by_class = vec![-1; capacity.classes.len()];
+    let free = &capacity.free.amounts;
+    for (index, node) in capacity.nodes.iter().enumerate() {
+        let largest = &mut by_class[node.class as usize];
+        let gpus = &free.gpus[node.gpu_range()];
+        let mem = free.mem[index];
+        if mem > *largest
+            && worker_slots(gpus, free.cpu[index], mem, &worker, &GpuMatch::All, 1) > 0
+        {
+            *largest = mem;
+        }
+    }
+    by_class
 }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use crate::capacity::ClusterCapacity;
 use crate::capacity::class::NodeClass;
 
+const GIB: u64 = 1 << 30;
+
 /// GPUs with the same name and roughly the same memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GpuModel {
@@ -33,20 +35,17 @@ impl GpuModelTable {
             let runs = class
                 .spec
                 .gpus
-                .chunk_by(|a, b| (&a.model, a.mem_bytes) == (&b.model, b.mem_bytes));
+                .chunk_by(|a, b| a.model == b.model && a.mem_bytes == b.mem_bytes);
             for run in runs {
-                let name = run[0].model.to_lowercase();
                 let mem_bytes = run[0].mem_bytes;
-                let index =
-                    *indexes
-                        .entry((name, mem_bytes >> 30))
-                        .or_insert_with_key(|(name, _)| {
-                            models.all.push(GpuModel {
-                                name: name.as_str().into(),
-                                mem_bytes,
-                            });
-                            models.all.len() - 1
-                        });
+                let key = (run[0].model.to_lowercase(), mem_bytes / GIB);
+                let index = *indexes.entry(key).or_insert_with_key(|(name, _)| {
+                    models.all.push(GpuModel {
+                        name: name.as_str().into(),
+                        mem_bytes,
+                    });
+                    models.all.len() - 1
+                });
                 gpus.extend(std::iter::repeat_n(index, run.len()));
             }
             models.by_class.push(gpus);
@@ -63,17 +62,12 @@ impl ClusterCapacity {
 
     /// Returns the number of free whole GPUs per model. The GPUs of a mixed node count towards each of its models.
     pub fn free_by_model(&self) -> Vec<(GpuModel, u32)> {
-        let mut free: Vec<_> = self
-            .models
-            .all
-            .iter()
-            .map(|model| (model.clone(), 0))
-            .collect();
+        let mut free = vec![0; self.models.all.len()];
         for (class, gpus) in self.models.by_class.iter().enumerate() {
             for model in BTreeSet::from_iter(gpus) {
-                free[*model].1 += self.free.whole_in_class[class];
+                free[*model] += self.free.whole_in_class[class];
             }
         }
-        free
+        self.models.all.iter().cloned().zip(free).collect()
     }
 }

@@ -1,11 +1,11 @@
 //! The planner's entry for a schedulable node, and the node's port range.
 
+use std::ops::Range;
 use std::sync::Arc;
 
+use berth_state::Node;
 use berth_types::NodeId;
 use berth_types::job::MAX_WORKERS;
-
-use berth_state::Node;
 
 use super::free::CapacityMode;
 
@@ -54,8 +54,8 @@ impl NodeCapacity {
         self.first_gpu as usize + usize::from(gpu)
     }
 
-    pub(crate) fn gpu_range(&self) -> std::ops::Range<usize> {
-        self.first_gpu as usize..self.first_gpu as usize + usize::from(self.gpu_count)
+    pub(crate) fn gpu_range(&self) -> Range<usize> {
+        self.gpu_offset(0)..self.gpu_offset(self.gpu_count)
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -96,6 +96,7 @@ impl PortRange {
             .saturating_sub(u32::try_from(leased).unwrap_or(u32::MAX))
     }
 
+    /// Returns the port at offset `n`, wrapping around at the end of the range.
     pub(crate) fn nth_port(&self, n: u64) -> u16 {
         let offset = n % u64::from(self.count.max(1));
         self.first

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use berth_types::JobSpec;
 
+use super::ClusterCapacity;
 use super::node::NodeAccess;
 use super::shape::{GpuMatch, GpuMatches, PlacementKey, RequestShape};
-use super::{BackfillMask, ClusterCapacity};
-use crate::place::{gpu_pick, place};
+use crate::place::{fits_at_min_size, gpu_pick};
 
 /// The cache is cleared once its size exceeds twice the number of request groups by this much.
 const MAX_STALE_ENTRIES: usize = 4_096;
@@ -50,9 +50,9 @@ impl RequestCache {
             *self = Self::default();
         } else if self.changes.len() > MAX_CHANGES {
             self.changes.clear();
-            self.entries
-                .iter_mut()
-                .for_each(|entry| entry.blocked = None);
+            for entry in &mut self.entries {
+                entry.blocked = None;
+            }
         }
     }
 }
@@ -96,38 +96,40 @@ impl ClusterCapacity {
 
     /// True if a request did not fit earlier and no node change since can help, so no search is needed.
     pub fn is_still_blocked(&mut self, shape: &RequestShape<'_>, checks: &mut u64) -> bool {
-        let Some((id, blocked)) = shape
-            .cache_id
-            .and_then(|id| Some((id, self.requests.entries[id].blocked.take()?)))
-        else {
+        let Some(id) = shape.cache_id else {
+            return false;
+        };
+        let Some(blocked) = self.requests.entries[id].blocked.take() else {
             return false;
         };
         let changed = &self.requests.changes[blocked.changes_seen..];
-        let amounts = &self.free.amounts;
         if (changed.len() + self.free.touched.len()) as u64 > blocked.search_checks {
             return false;
         }
-        let may_fit = changed.iter().chain(&self.free.touched).any(|index| {
+        for &node_index in changed.iter().chain(&self.free.touched) {
             *checks += 1;
-            let i = *index as usize;
-            let node = &self.nodes[i];
-            let gpu_match = &shape.matches[0][node.class as usize];
-            *gpu_match != GpuMatch::No
-                && amounts.counted_fit(*index, node, &shape.groups[0].resources.counted) > 0
-                && gpu_pick::worker_slots(
-                    &amounts.gpus[node.gpu_range()],
-                    amounts.cpu[i],
-                    amounts.mem[i],
-                    &shape.groups[0].resources,
-                    gpu_match,
-                    1,
-                ) > 0
-        });
-        self.requests.entries[id].blocked = (!may_fit).then_some(BlockedRequest {
+            if self.fits_one_worker(shape, node_index) {
+                return false;
+            }
+        }
+        self.requests.entries[id].blocked = Some(BlockedRequest {
             changes_seen: self.requests.changes.len(),
             ..blocked
         });
-        !may_fit
+        true
+    }
+
+    /// True if a node has the free resources for one worker of the shape's first group.
+    fn fits_one_worker(&self, shape: &RequestShape<'_>, node_index: u32) -> bool {
+        let i = node_index as usize;
+        let node = &self.nodes[i];
+        let free = &self.free.amounts;
+        let gpus = &free.gpus[node.gpu_range()];
+        let worker = &shape.groups[0].resources;
+        let gpu_match = &shape.matches[0][node.class as usize];
+        *gpu_match != GpuMatch::No
+            && free.counted_fit(node_index, node, &worker.counted) > 0
+            && gpu_pick::worker_slots(gpus, free.cpu[i], free.mem[i], worker, gpu_match, 1) > 0
     }
 
     /// True if a request fits nowhere, even on closed or reserved nodes. If so, marks it as blocked.
@@ -138,18 +140,14 @@ impl ClusterCapacity {
         let mut search_checks = 0;
         let fits = self.dry_run(|capacity| {
             capacity.access = NodeAccess::Any;
-            place(
-                capacity,
-                shape,
-                &shape.min_sizes(),
-                BackfillMask::ALL,
-                &mut search_checks,
-            )
-            .is_some()
+            fits_at_min_size(capacity, shape, &mut search_checks)
         });
         *checks += search_checks;
         // The search for several groups is bounded, so its failure proves nothing about later rounds.
-        if let (false, Some(id), [_]) = (fits, shape.cache_id, shape.groups) {
+        if !fits
+            && shape.groups.len() == 1
+            && let Some(id) = shape.cache_id
+        {
             self.requests.entries[id].blocked = Some(BlockedRequest {
                 changes_seen: self.requests.changes.len(),
                 search_checks,

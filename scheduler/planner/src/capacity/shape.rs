@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub(crate) use berth_state::PlacementKey;
 use berth_types::limits::matches_model;
 use berth_types::{GroupSpec, JobSpec, NodeSpec, TopologyScope};
 
 use crate::capacity::class::NodeClass;
-pub(crate) use berth_state::PlacementKey;
+use crate::{ClusterCapacity, GpuModel};
 
 /// The index of a shape in its [`ShapeTable`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,14 +90,19 @@ impl RequestShape<'_> {
             .all(|by_class| by_class[class as usize] != GpuMatch::No)
     }
 
+    /// True if at least one group can run on nodes of this class.
+    pub(crate) fn can_use_class(&self, class: u32) -> bool {
+        self.matches
+            .iter()
+            .any(|by_class| by_class[class as usize] != GpuMatch::No)
+    }
+
     /// Classes that at least one group can use.
     pub fn classes(&self) -> impl Iterator<Item = u32> + '_ {
         let count = self.matches.first().map_or(0, Vec::len);
-        (0u32..).take(count).filter(|&class| {
-            self.matches
-                .iter()
-                .any(|by_class| by_class[class as usize] != GpuMatch::No)
-        })
+        (0u32..)
+            .take(count)
+            .filter(|&class| self.can_use_class(class))
     }
 
     /// The topology constraint on the job's tasks, if any.
@@ -112,6 +118,35 @@ impl RequestShape<'_> {
             cache_id: None,
             fixed_size: None,
         }
+    }
+
+    /// Returns a copy that matches no GPU of the named models.
+    fn excluding_models(&self, models: &[&str], classes: &[NodeClass]) -> Self {
+        let mut shape = Self {
+            cache_id: None,
+            ..self.clone()
+        };
+        let mut allowed_by_model = BTreeMap::new();
+        let groups = self.groups.iter().zip(Arc::make_mut(&mut shape.matches));
+        for (_, by_class) in groups.filter(|(group, _)| group.resources.milligpu > 0) {
+            for (gpu_match, class) in by_class.iter_mut().zip(classes) {
+                let mut accepted = Vec::with_capacity(class.spec.gpus.len());
+                for (index, gpu) in class.spec.gpus.iter().enumerate() {
+                    let is_allowed = *allowed_by_model.entry(&gpu.model).or_insert_with(|| {
+                        !models.iter().any(|name| matches_model(name, &gpu.model))
+                    });
+                    accepted.push(is_allowed && gpu_match.accepts(index));
+                }
+                *gpu_match = if !accepted.contains(&true) {
+                    GpuMatch::No
+                } else if accepted.contains(&false) {
+                    GpuMatch::Some(accepted)
+                } else {
+                    GpuMatch::All
+                };
+            }
+        }
+        shape
     }
 
     /// Returns the minimum number of workers of each group.
@@ -150,56 +185,49 @@ impl<'a> ShapeTable<'a> {
     }
 
     /// Returns the shape of a spec, matched against the node classes of `capacity`.
-    pub fn intern(&mut self, spec: &'a JobSpec, capacity: &crate::ClusterCapacity) -> ShapeId {
-        *self
-            .by_request
-            .entry(PlacementKey(&spec.groups))
-            .or_insert_with(|| {
-                let matches = Arc::new(GpuMatch::for_groups(&spec.groups, &capacity.classes));
-                push_shape(
-                    &mut self.shapes,
-                    RequestShape {
-                        groups: &spec.groups,
-                        matches,
-                        fixed_size: None,
-                        cache_id: None,
-                    },
-                )
-            })
+    pub fn intern(&mut self, spec: &'a JobSpec, capacity: &ClusterCapacity) -> ShapeId {
+        let key = PlacementKey(&spec.groups);
+        *self.by_request.entry(key).or_insert_with(|| {
+            let shape = RequestShape {
+                groups: &spec.groups,
+                matches: Arc::new(GpuMatch::for_groups(&spec.groups, &capacity.classes)),
+                fixed_size: None,
+                cache_id: None,
+            };
+            push_shape(&mut self.shapes, shape)
+        })
     }
 
     /// Like `intern`, but uses the request cache of `capacity`. The shape is valid for that capacity only.
     pub fn intern_cached(
         &mut self,
         spec: &'a Arc<JobSpec>,
-        capacity: &mut crate::ClusterCapacity,
+        capacity: &mut ClusterCapacity,
     ) -> ShapeId {
         let (cache_id, matches) = capacity.intern_request(spec);
         if self.by_cache_id.len() <= cache_id {
             self.by_cache_id.resize(cache_id + 1, None);
         }
         *self.by_cache_id[cache_id].get_or_insert_with(|| {
-            push_shape(
-                &mut self.shapes,
-                RequestShape {
-                    groups: &spec.groups,
-                    matches: Arc::clone(matches),
-                    fixed_size: None,
-                    cache_id: Some(cache_id),
-                },
-            )
+            let shape = RequestShape {
+                groups: &spec.groups,
+                matches: Arc::clone(matches),
+                fixed_size: None,
+                cache_id: Some(cache_id),
+            };
+            push_shape(&mut self.shapes, shape)
         })
     }
 
     /// Derives a single-group shape with exactly `size` workers.
     pub(crate) fn with_fixed_size(&mut self, id: ShapeId, size: u32) -> ShapeId {
         *self.by_size.entry((id, size)).or_insert_with(|| {
-            self.shapes.push(RequestShape {
+            let shape = RequestShape {
                 fixed_size: Some(size),
                 cache_id: None,
                 ..self.shapes[id.index()].clone()
-            });
-            ShapeId(u32::try_from(self.shapes.len() - 1).unwrap_or(u32::MAX))
+            };
+            push_shape(&mut self.shapes, shape)
         })
     }
 
@@ -222,65 +250,32 @@ impl<'a> ShapeTable<'a> {
         models: Vec<&'a str>,
         classes: &[NodeClass],
     ) -> ShapeId {
-        *self
-            .by_models
-            .entry((id, models))
-            .or_insert_with_key(|(_, models)| {
-                let mut shape = RequestShape {
-                    cache_id: None,
-                    ..self.shapes[id.index()].clone()
-                };
-                let mut allowed = BTreeMap::new();
-                let groups = shape.groups.iter().zip(Arc::make_mut(&mut shape.matches));
-                for (_, by_class) in groups.filter(|(group, _)| group.resources.milligpu > 0) {
-                    for (gpu_match, class) in by_class.iter_mut().zip(classes) {
-                        let accepted: Vec<_> = class
-                            .spec
-                            .gpus
-                            .iter()
-                            .enumerate()
-                            .map(|(index, gpu)| {
-                                let is_allowed =
-                                    || models.iter().all(|name| !matches_model(name, &gpu.model));
-                                gpu_match.accepts(index)
-                                    && *allowed.entry(&gpu.model).or_insert_with(is_allowed)
-                            })
-                            .collect();
-                        *gpu_match = match (accepted.contains(&true), accepted.contains(&false)) {
-                            (false, _) => GpuMatch::No,
-                            (true, false) => GpuMatch::All,
-                            (true, true) => GpuMatch::Some(accepted),
-                        };
-                    }
-                }
-                push_shape(&mut self.shapes, shape)
-            })
+        let entry = self.by_models.entry((id, models));
+        *entry.or_insert_with_key(|(_, models)| {
+            let shape = self.shapes[id.index()].excluding_models(models, classes);
+            push_shape(&mut self.shapes, shape)
+        })
     }
 
     /// Derives a shape in which each group avoids exactly these models, provided that it can use another.
     pub fn avoiding_models(
         &mut self,
         id: ShapeId,
-        avoided: &[crate::GpuModel],
-        capacity: &crate::ClusterCapacity,
+        avoided: &[GpuModel],
+        capacity: &ClusterCapacity,
     ) -> ShapeId {
-        let allowed = capacity
-            .models
-            .all
-            .iter()
-            .map(|model| !avoided.contains(model));
-        *self
-            .by_avoided
-            .entry((id, allowed.collect()))
-            .or_insert_with_key(|(_, allowed)| {
-                let shape =
-                    capacity.restrict_to_models(&self.shapes[id.index()], &|model| allowed[model]);
-                push_shape(&mut self.shapes, shape)
-            })
+        let models = capacity.models.all.iter();
+        let allowed = models.map(|model| !avoided.contains(model)).collect();
+        let entry = self.by_avoided.entry((id, allowed));
+        *entry.or_insert_with_key(|(_, allowed)| {
+            let shape =
+                capacity.restrict_to_models(&self.shapes[id.index()], &|model| allowed[model]);
+            push_shape(&mut self.shapes, shape)
+        })
     }
 
     pub fn get(&self, id: ShapeId) -> &RequestShape<'a> {
-        &self.shapes[id.0 as usize]
+        &self.shapes[id.index()]
     }
 
     pub fn len(&self) -> usize {

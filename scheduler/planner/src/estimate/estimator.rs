@@ -11,16 +11,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{Attempt, BatchSizeReport, Epoch, JobId, MILLI, Rank, StepTimes, TaskProgress};
+use berth_state::{Job, State};
+use berth_types::{
+    Attempt, AttemptEnd, BatchSizeReport, Epoch, JobId, MILLI, Rank, StepTimes, TaskProgress,
+};
 
-use super::ResizeCost;
 use super::gpu_speeds::RelativeGpuSpeeds;
-use super::{JobEstimate, JobEstimates, JobSpeed, TrainingHistory};
+use super::{JobEstimate, JobEstimates, JobSpeed, ResizeCost, TrainingHistory};
 use crate::goodput::{
     BatchLimits, GpuSpeedModel, GradientNoise, ObservedThroughput, SpeedModel, StepObservation,
     fit_throughput,
 };
-use berth_state::{Job, State};
 
 /// Minimum length of a measurement, in time and in steps. An attempt's first measurement is discarded as warm-up.
 const MIN_INTERVAL_MS: u64 = 10_000;
@@ -109,36 +110,33 @@ impl JobEstimator {
         rank: Rank,
         report: &TaskProgress,
     ) {
-        let Some(attempt) = job
-            .attempt
-            .as_deref()
-            .filter(|attempt| attempt.member_rank(rank) == Some(0))
-        else {
+        let Some(attempt) = job.attempt.as_deref() else {
             return;
         };
-        if report.samples == 0 && report.batch.is_none() {
+        let is_measurable = report.samples > 0 || report.batch.is_some();
+        if attempt.member_rank(rank) != Some(0) || !is_measurable {
             return;
         }
         let tracker = self.jobs.entry(job.id).or_default();
         self.stale.insert(job.id);
-        if job
-            .generation()
-            .is_some_and(|generation| generation.is_forming)
+        if let Some(generation) = job.generation()
+            && generation.is_forming
         {
             return;
         }
-        tracker.last_resize = tracker
-            .resize_cost(job, attempt, now_ms)
-            .or(tracker.last_resize);
-        if tracker.epoch != attempt.epoch {
-            tracker.begin_generation(attempt, GpuLayout::from_attempt(attempt, state));
-            if attempt.started_ms >= self.since_ms {
-                tracker.startup_ms = Some(now_ms.saturating_sub(attempt.started_ms));
-            }
+
+        if let Some(cost) = tracker.resize_cost(job, attempt, now_ms) {
+            tracker.last_resize = Some(cost);
         }
-        if tracker.generation != attempt.generation_and_size().0 {
+        let is_new_attempt = tracker.epoch != attempt.epoch;
+        if is_new_attempt && attempt.started_ms >= self.since_ms {
+            tracker.startup_ms = Some(now_ms.saturating_sub(attempt.started_ms));
+        }
+        let (generation, _) = attempt.generation_and_size();
+        if is_new_attempt || tracker.generation != generation {
             tracker.begin_generation(attempt, GpuLayout::from_attempt(attempt, state));
         }
+
         let Some((gpu_model, observation)) = tracker.record_progress(now_ms, report) else {
             return;
         };
@@ -172,6 +170,7 @@ impl JobEstimator {
                 self.stale.insert(*id);
             }
         }
+        // A starting job stays stale, since it can stop counting as starting without any report.
         self.stale.retain(|id| {
             let (Some(tracker), Some(job)) = (self.jobs.get_mut(id), state.job(*id)) else {
                 return false;
@@ -201,7 +200,8 @@ impl GpuLayout {
             };
             let node = state.nodes.get(&task.placement.node)?;
             let model = &*node.spec.gpus.get(usize::from(share.gpu))?.model;
-            if share.milligpu != MILLI || *gpu_model.get_or_insert(model) != model {
+            let first_model = *gpu_model.get_or_insert(model);
+            if share.milligpu != MILLI || model != first_model {
                 return None;
             }
             nodes.push(node.id);
@@ -219,9 +219,8 @@ impl GpuLayout {
 impl JobTracker {
     fn begin_generation(&mut self, attempt: &Attempt, layout: Option<GpuLayout>) {
         self.epoch = attempt.epoch;
-        self.generation = attempt.generation_and_size().0;
+        (self.generation, self.size) = attempt.generation_and_size();
         self.layout = layout;
-        self.size = attempt.generation_and_size().1;
         self.interval_start = None;
         self.is_warm = false;
     }
@@ -230,18 +229,21 @@ impl JobTracker {
     fn resize_cost(&self, job: &Job, attempt: &Attempt, at_ms: u64) -> Option<ResizeCost> {
         let (generation, size) = attempt.generation_and_size();
         let cost_ms = if self.epoch == attempt.epoch {
-            job.generation()
-                .filter(|_| generation != self.generation)?
-                .pause_ms?
+            if generation == self.generation {
+                return None;
+            }
+            job.generation()?.pause_ms?
         } else {
             let previous = job.past.last().filter(|past| past.epoch == self.epoch)?;
             let has_waited = attempt.started_ms > previous.ended_ms + IMMEDIATE_RESTART_MS;
-            let was_planned = matches!(previous.end, berth_types::AttemptEnd::Evicted { .. });
-            (was_planned && !has_waited).then(|| at_ms.saturating_sub(previous.ended_ms))?
+            let was_planned = matches!(previous.end, AttemptEnd::Evicted { .. });
+            if has_waited || !was_planned {
+                return None;
+            }
+            at_ms.saturating_sub(previous.ended_ms)
         };
-        let direction = size.cmp(&self.size);
         Some(ResizeCost {
-            direction,
+            direction: size.cmp(&self.size),
             cost_ms,
             at_ms,
         })
@@ -256,7 +258,8 @@ impl JobTracker {
         self.is_dirty = true;
         let workers = self.layout.as_ref().map_or(1, |layout| layout.workers);
         if let Some(batch) = report.batch {
-            if self.batch.replace(batch) != Some(batch) {
+            if self.batch != Some(batch) {
+                self.batch = Some(batch);
                 self.speed = None;
             }
             self.set_global_batch(batch.global(workers) as f64);
@@ -270,6 +273,7 @@ impl JobTracker {
         self.step = report.step;
         self.update_progress(samples);
         self.at_ms = now_ms;
+
         let current = ProgressPoint {
             at_ms: now_ms,
             step: report.step,
@@ -286,7 +290,8 @@ impl JobTracker {
             return None;
         }
         self.interval_start = Some(current);
-        if !std::mem::replace(&mut self.is_warm, true) {
+        if !self.is_warm {
+            self.is_warm = true;
             return None;
         }
         let layout = self.layout.clone()?;
@@ -338,6 +343,7 @@ impl JobTracker {
                 self.set_global_batch(global_batch);
             }
         }
+
         let accumulated = self.batch.map_or(0, |batch| batch.accumulated);
         let micro_batches = f64::from(accumulated) + 1.0;
         let samples = (self.global_batch / f64::from(layout.workers) / micro_batches).round();
@@ -377,9 +383,10 @@ impl JobTracker {
             initial,
             max_global,
             min_local: 1,
-            max_local: match batch.max_local {
-                0 => max_global,
-                max_local => max_local,
+            max_local: if batch.max_local > 0 {
+                batch.max_local
+            } else {
+                max_global
             },
             fixed: max_global == initial,
         }
@@ -405,19 +412,17 @@ impl JobTracker {
     fn estimate(&mut self, job: &Job, speeds: &RelativeGpuSpeeds) -> JobEstimate {
         let limits = self.batch_limits();
         let noise = self.noise();
-        let models = speeds
-            .models()
-            .map(|(gpu_model, gpus_per_node, single_gpu)| {
-                let profile = self.profiles.get(gpu_model).cloned().unwrap_or_default();
-                let model = GpuSpeedModel {
-                    gpu_model: Arc::clone(gpu_model),
-                    gpus_per_node,
-                    limits,
-                    single_gpu,
-                    fitted: profile.fitted,
-                };
-                (model, profile.observations)
-            });
+        let models = speeds.models().map(|(gpu_model, info)| {
+            let profile = self.profiles.get(gpu_model).cloned().unwrap_or_default();
+            let model = GpuSpeedModel {
+                gpu_model: Arc::clone(gpu_model),
+                gpus_per_node: info.gpus_per_node,
+                limits,
+                single_gpu: info.speed,
+                fitted: profile.fitted,
+            };
+            (model, profile.observations)
+        });
         let models: Vec<(GpuSpeedModel, Arc<Vec<StepObservation>>)> = models.collect();
         let max_observed = self
             .profiles

@@ -6,16 +6,32 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::goodput::{LocalBatch, ObservedThroughput, StepObservation, ThroughputModel};
 use berth_state::State;
+
+use crate::goodput::{LocalBatch, ObservedThroughput, StepObservation, ThroughputModel};
 
 /// Iterations used to turn pairwise ratios into one speed per model.
 const SOLVER_SWEEPS: u32 = 50;
 
+#[derive(Debug)]
+pub(super) struct GpuModelInfo {
+    pub(super) gpus_per_node: u32,
+    /// Speed relative to the other models.
+    pub(super) speed: f64,
+}
+
+impl GpuModelInfo {
+    fn new(gpus_per_node: u32) -> Self {
+        Self {
+            gpus_per_node,
+            speed: 1.0,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct RelativeGpuSpeeds {
-    /// (GPUs per node, relative speed) by model name.
-    models: BTreeMap<Arc<str>, (u32, f64)>,
+    models: BTreeMap<Arc<str>, GpuModelInfo>,
     /// For each pair of models: the sum over jobs of the second's log speed-up over the first, and the number of jobs.
     pairs: BTreeMap<(Arc<str>, Arc<str>), (f64, u32)>,
     is_dirty: bool,
@@ -28,10 +44,10 @@ impl RelativeGpuSpeeds {
         gpu_model: &Arc<str>,
         profiles: &BTreeMap<Arc<str>, ObservedThroughput>,
     ) {
-        let Some(profile) = profiles
-            .get(gpu_model)
-            .filter(|profile| profile.observations.len() == 1)
-        else {
+        let Some(profile) = profiles.get(gpu_model) else {
+            return;
+        };
+        let [first] = profile.observations.as_slice() else {
             return;
         };
         let others = profiles.iter().filter(|(name, _)| *name != gpu_model);
@@ -39,14 +55,12 @@ impl RelativeGpuSpeeds {
             let (Some(to), Some(from)) = (profile.fitted, other.fitted) else {
                 continue;
             };
-            let log_ratio = (single_gpu_step_s(&from, &profile.observations)
-                / single_gpu_step_s(&to, &profile.observations))
-            .ln();
+            let log_ratio = (single_gpu_step_s(&from, first) / single_gpu_step_s(&to, first)).ln();
             if log_ratio.is_finite() {
                 let pair = (Arc::clone(name), Arc::clone(gpu_model));
                 let (sum, count) = self.pairs.entry(pair).or_default();
-                *sum = *sum + log_ratio;
-                *count = *count + 1;
+                *sum += log_ratio;
+                *count += 1;
                 self.is_dirty = true;
             }
         }
@@ -59,29 +73,33 @@ impl RelativeGpuSpeeds {
         for (model, gpus) in state.index.gpu_models.keys() {
             current.insert(model, u32::try_from(*gpus).unwrap_or(u32::MAX));
         }
-        let previous = self.models.iter().map(|(name, (gpus, _))| (&**name, *gpus));
+        let previous = self
+            .models()
+            .map(|(name, info)| (&**name, info.gpus_per_node));
         let is_same = previous.eq(current.iter().map(|(name, gpus)| (*name, *gpus)));
-        if is_same && !std::mem::take(&mut self.is_dirty) {
-            return false;
+        if is_same {
+            if !self.is_dirty {
+                return false;
+            }
+            self.is_dirty = false;
         }
-        let models = current.into_iter();
-        self.models = models
-            .map(|(name, gpus)| (name.into(), (gpus, 1.0)))
+        self.models = current
+            .into_iter()
+            .map(|(name, gpus)| (name.into(), GpuModelInfo::new(gpus)))
             .collect();
         self.solve();
         true
     }
 
-    /// Returns each model's name, GPUs per node and relative speed.
-    pub(super) fn models(&self) -> impl Iterator<Item = (&Arc<str>, u32, f64)> {
-        let models = self.models.iter();
-        models.map(|(name, (gpus, speed))| (name, *gpus, *speed))
+    pub(super) fn models(&self) -> impl Iterator<Item = (&Arc<str>, &GpuModelInfo)> {
+        self.models.iter()
     }
 
     /// Computes the speeds that best match the pairwise ratios, by least squares.
     fn solve(&mut self) {
         let mut log_speeds: BTreeMap<Arc<str>, f64> = BTreeMap::new();
         for _ in 0..SOLVER_SWEEPS {
+            // Set each log speed to the mean of the values that its comparisons imply.
             for name in self.models.keys() {
                 let mut sum = 0.0;
                 let mut count = 0.0;
@@ -90,10 +108,10 @@ impl RelativeGpuSpeeds {
                     let jobs = f64::from(*jobs);
                     if to == name {
                         sum = sum + log(from) * jobs + ratios;
-                        count = count + jobs;
+                        count += jobs;
                     } else if from == name {
                         sum = sum + log(to) * jobs - ratios;
-                        count = count + jobs;
+                        count += jobs;
                     }
                 }
                 if count > 0.0 {
@@ -101,17 +119,16 @@ impl RelativeGpuSpeeds {
                 }
             }
         }
-        for (name, (_, speed)) in &mut self.models {
-            *speed = log_speeds.get(name).copied().unwrap_or(0.0).exp();
+        for (name, info) in &mut self.models {
+            info.speed = log_speeds.get(name).copied().unwrap_or(0.0).exp();
         }
     }
 }
 
-/// Returns one worker's step time at the first observation's micro-batch size.
-fn single_gpu_step_s(model: &ThroughputModel, observations: &[StepObservation]) -> f64 {
-    let samples = observations.first().map_or(1, |first| first.samples);
+/// Returns one worker's step time at an observation's micro-batch size.
+fn single_gpu_step_s(model: &ThroughputModel, observation: &StepObservation) -> f64 {
     let batch = LocalBatch {
-        samples,
+        samples: observation.samples,
         accumulated: 0,
     };
     model.iteration_s(1, 1, batch)
@@ -125,7 +142,7 @@ mod tests {
         let pair = |&(from, to, ratio): &(&str, &str, f64)| {
             ((Arc::from(from), Arc::from(to)), (ratio.ln(), 1))
         };
-        let names = ["a", "b", "c", "d"].map(|name| (Arc::from(name), (8, 1.0)));
+        let names = ["a", "b", "c", "d"].map(|name| (Arc::from(name), GpuModelInfo::new(8)));
         let mut speeds = RelativeGpuSpeeds {
             models: names.into_iter().collect(),
             pairs: ratios.iter().map(pair).collect(),
@@ -138,9 +155,9 @@ mod tests {
     #[test]
     fn speed_ratios_are_transitive() {
         let speeds = speeds_from_ratios(&[("a", "b", 2.0), ("c", "b", 0.5)]);
-        let speed = |name: &str| speeds.models[name].1;
+        let speed = |name: &str| speeds.models[name].speed;
         assert!((speed("b") / speed("a") - 2.0).abs() < 1e-6);
         assert!((speed("c") / speed("a") - 4.0).abs() < 1e-6);
-        assert_eq!(speed("d"), 1.0, "nobody has compared it");
+        assert_eq!(speed("d"), 1.0, "a model without comparisons has speed 1");
     }
 }

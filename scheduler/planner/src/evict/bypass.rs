@@ -7,10 +7,10 @@ use berth_state::command::PlanBundle;
 use berth_state::{Job, NominatedPlacement};
 use berth_types::TaskPlacement;
 
+use super::PlacedRequest;
 use crate::backfill::release::{RuntimeSource, stated_runtime_ms};
 use crate::capacity::BackfillMask;
 use crate::capacity::cache::CapacityCache;
-use crate::place::JobPlacement;
 use crate::policy::{BackfillMode, Proposal, RemainingJobs};
 use crate::round::{SchedulingRound, StartRequest};
 use crate::{JobIndex, Plan};
@@ -36,31 +36,39 @@ impl<'p> CompetingStarts<'p> {
 
 impl<'a> SchedulingRound<'a> {
     /// Starts a job whose victims are slow to end on resources that are free now, which may include its nominated ones.
+    /// Returns whether the job starts.
     pub(super) fn bypass_victims(
         &mut self,
         job: &'a Job,
         nomination: &NominatedPlacement,
         competing: &mut CompetingStarts<'_>,
-    ) -> Option<()> {
+    ) -> bool {
         let is_due = nomination.since_ms + VICTIM_WAIT_MS <= self.view.now_ms;
         if !is_due || !self.view.state.may_bypass(nomination) || self.is_budget_exhausted() {
-            return None;
+            return false;
         }
-        self.place_preemptor(job, nomination, &[])?;
+        if self.place_preemptor(job, nomination, &[]).is_none() {
+            return false;
+        }
+
         let trial = competing
             .trial
             .get_or_insert_with(|| self.trial_round(competing.proposal));
         let claims = self.protected_placements(job, trial);
-        let (placement, mask) = self.place_preemptor(job, nomination, &claims)?;
+        let Some(placed) = self.place_preemptor(job, nomination, &claims) else {
+            return false;
+        };
         let reason = "does not wait for the pods that it has preempted";
-        let start = self.build_start(job, &placement, reason)?;
-        self.allocate(job, &placement.tasks, mask);
-        self.charge_team(job, &placement.tasks, true);
+        let Some(start) = self.build_start(job, &placed.placement, reason) else {
+            return false;
+        };
+        self.allocate(job, &placed.placement.tasks, placed.mask);
+        self.charge_team(job, &placed.placement.tasks, true);
         self.push_bundle(PlanBundle {
             evictions: Vec::new(),
             starts: vec![start],
         });
-        Some(())
+        true
     }
 
     fn trial_round(&self, proposal: &Proposal) -> Plan {
@@ -93,7 +101,8 @@ impl<'a> SchedulingRound<'a> {
             .iter()
             .chain(&trial.other_reservations)
             .filter(|head| {
-                let ends_before = end_ms.is_some() && end_ms <= head.start_ms;
+                let ends_before =
+                    matches!((end_ms, head.start_ms), (Some(end), Some(start)) if end <= start);
                 // A job that waits for the preemptor's end only gains by an earlier start.
                 !ends_before && !head.waits_for.contains(&job.id)
             });
@@ -121,7 +130,7 @@ impl<'a> SchedulingRound<'a> {
         job: &'a Job,
         nomination: &NominatedPlacement,
         claims: &[(&Job, &[TaskPlacement])],
-    ) -> Option<(JobPlacement, BackfillMask)> {
+    ) -> Option<PlacedRequest> {
         let request = StartRequest {
             job: job.id,
             workers: None,

@@ -1,10 +1,14 @@
 //! Estimates the cost of evictions, for choosing the cheapest victims.
 
-use berth_state::JobKind;
+use berth_state::{Job, JobKind};
 use berth_types::MILLI;
 
 use crate::policy::ClusterSnapshot;
-use berth_state::Job;
+
+/// Assumed pause for a job's first in-place resize.
+const DEFAULT_PAUSE_MS: u64 = 1_000;
+/// The largest amount of work since the last checkpoint that is acceptable to lose.
+const MAX_LOST_WORK_MS: u64 = 600_000;
 
 /// Returns the GPU-milliseconds that evicting a job wastes: its work since the last checkpoint plus its restart. Both
 /// come from the [ledger](berth_state::ledger). Without a ledger account, the whole attempt counts as lost.
@@ -13,33 +17,22 @@ pub fn lost_gpu_ms(victim: &Job, view: &ClusterSnapshot) -> u64 {
         return 0;
     };
     let milligpu = attempt.allocated_milligpu();
-    let account = view.state.accounts.get(&victim.id);
-    let unsaved = account.map_or_else(
-        || {
-            view.now_ms
-                .saturating_sub(attempt.started_ms)
-                .saturating_mul(milligpu)
-        },
-        |account| account.unsaved(view.now_ms),
-    );
-    unsaved.saturating_add(restart_cost_ms(victim, view).saturating_mul(milligpu))
-        / u64::from(MILLI)
+    let runtime_ms = view.now_ms.saturating_sub(attempt.started_ms);
+    let unsaved = match view.state.accounts.get(&victim.id) {
+        Some(account) => account.unsaved(view.now_ms),
+        None => runtime_ms.saturating_mul(milligpu),
+    };
+    let restart = restart_cost_ms(victim, view).saturating_mul(milligpu);
+    unsaved.saturating_add(restart) / u64::from(MILLI)
 }
 
 /// Returns the start-up time of a job's next attempt, or 0 if unknown.
 pub fn restart_cost_ms(job: &Job, view: &ClusterSnapshot) -> u64 {
     let account = view.state.accounts.get(&job.id);
-    let estimated_ms = view
-        .estimates
-        .get(&job.id)
-        .map_or(0, |estimate| estimate.restart_ms);
-    account
-        .map_or(0, |account| account.startup_ms())
-        .max(estimated_ms)
+    let measured_ms = account.map_or(0, |account| account.startup_ms());
+    let estimate = view.estimates.get(&job.id);
+    measured_ms.max(estimate.map_or(0, |estimate| estimate.restart_ms))
 }
-
-/// Assumed pause for a job's first in-place resize.
-const DEFAULT_PAUSE_MS: u64 = 1_000;
 
 /// Returns how long a resize interrupts a job.
 pub fn resize_cost_ms(job: &Job, view: &ClusterSnapshot) -> u64 {
@@ -54,14 +47,11 @@ pub fn resize_cost_ms(job: &Job, view: &ClusterSnapshot) -> u64 {
     }
 }
 
-/// The largest amount of work since the last checkpoint that is acceptable to lose.
-const MAX_LOST_WORK_MS: u64 = 600_000;
-
 pub(crate) fn has_much_unsaved_work(job: &Job, view: &ClusterSnapshot) -> bool {
-    let running = view.state.accounts.get(&job.id).zip(job.attempt.as_ref());
-    running.is_some_and(|(account, attempt)| {
-        account.unsaved(view.now_ms) / attempt.allocated_milligpu().max(1) > MAX_LOST_WORK_MS
-    })
+    let (Some(account), Some(attempt)) = (view.state.accounts.get(&job.id), &job.attempt) else {
+        return false;
+    };
+    account.unsaved(view.now_ms) / attempt.allocated_milligpu().max(1) > MAX_LOST_WORK_MS
 }
 
 /// True if stopping a job now would lose too much work. A job that has checkpointed before is assumed to do so on

@@ -14,19 +14,21 @@
 
 use std::collections::BTreeMap;
 
+use berth_state::{Job, milligpu_of};
+use berth_types::{JobId, TaskPlacement};
+
 use crate::capacity::shape::{RequestShape, ShapeId};
 use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::evict::cost::{lost_gpu_ms, would_lose_work};
 use crate::evict::search::release_until_placed;
 use crate::evict::{is_evictable, live_placements};
+use crate::guarantees::overload::queued_since_ms;
 use crate::guarantees::preemption::{PreemptionCause, is_protected, may_preempt};
 use crate::place::{JobPlacement, place};
 use crate::policy::PriorityPreemption;
 use crate::queues::base_milligpu;
 use crate::resize::in_place::{renumber_ranks, supported_size, worker_placements};
 use crate::round::{SchedulingRound, StartRequest};
-use berth_state::{Job, milligpu_of};
-use berth_types::TaskPlacement;
 
 /// Maximum number of victims considered for one start, cheapest first. A start that needs more waits.
 pub(crate) const MAX_VICTIM_CANDIDATES: usize = 4_096;
@@ -40,9 +42,10 @@ impl<'a> SchedulingRound<'a> {
         let has_borrowed = self.limits.lend_idle_gpus
             && !self.view.state.resizable.is_empty()
             && !self.index.borrowers(&self.view.state).is_empty();
-        let memo = &self.memos[shape.0 as usize];
-        ((has_borrowed && !memo.borrowed_insufficient)
-            || (self.is_within_quota(job) && !memo.unreclaimable))
+        let memo = &self.memos[shape.index()];
+        let may_take_borrowed = has_borrowed && !memo.borrowed_insufficient;
+        let may_take_quota = || self.is_within_quota(job) && !memo.unreclaimable;
+        (may_take_borrowed || may_take_quota())
             && !memo
                 .without_victims
                 .contains(&self.queues.team_queue_of(&job.spec))
@@ -67,6 +70,7 @@ impl<'a> SchedulingRound<'a> {
         if !self.may_reclaim(job, shape) {
             return false;
         }
+
         let is_within_quota = self.is_within_quota(job);
         let mut candidates = self.borrowed_workers();
         let borrowed_count = candidates.len();
@@ -82,21 +86,20 @@ impl<'a> SchedulingRound<'a> {
             } else {
                 reclaim_reason(job)
             };
-            let victims: Vec<VictimTasks<'a>> = victims
-                .into_iter()
-                .map(|index| candidates[index].clone())
-                .collect();
+            let victims = victims_at(&candidates, &victims);
             started = self.preempt_and_start(job, Some(&placement), &victims, &reason);
         }
+
+        // A failure behind holds applies only to this team queue, not to every job of the shape.
         let is_held_back = !self.holds_against(job).is_empty();
-        let memo = &mut self.memos[shape.0 as usize];
-        if is_held_back {
+        let memo = &mut self.memos[shape.index()];
+        if !is_held_back {
+            memo.borrowed_insufficient = !started;
+            memo.unreclaimable = !started && (is_within_quota || memo.unreclaimable);
+        } else if !started {
             memo.without_victims
-                .extend((!started).then(|| self.queues.team_queue_of(&job.spec)));
-            return started;
+                .insert(self.queues.team_queue_of(&job.spec));
         }
-        memo.borrowed_insufficient = !started;
-        memo.unreclaimable = !started && (is_within_quota || memo.unreclaimable);
         started
     }
 
@@ -129,39 +132,33 @@ impl<'a> SchedulingRound<'a> {
             && may_preempt(job)
             && !job.spec.start_now
             && !self.queues.has_stopping_jobs(&job.spec);
-        if !has_borrowed && !preempts
-            || self.memos[shape.index()]
-                .without_victims
-                .contains(&team_queue)
-        {
+        let memo = &self.memos[shape.index()];
+        if !(has_borrowed || preempts) || memo.without_victims.contains(&team_queue) {
             return false;
         }
+
         let mut candidates = self.borrowed_workers();
         candidates.retain(|(other, _)| self.queues.index_of(&other.spec) == queue);
         let borrowed_count = candidates.len();
         if preempts {
             add_whole_jobs(&mut candidates, self.lower_priority_victims(job));
         }
-        let started = self
-            .find_victims_within_limit(job, shape, &candidates, shortfall)
-            .is_some_and(|victims| {
-                let reason = if victims.iter().any(|index| *index >= borrowed_count) {
-                    format!(
-                        "job {} has a higher priority, and their queue is at its limit",
-                        job.id
-                    )
-                } else {
-                    reclaim_reason(job)
-                };
-                let victims: Vec<_> = victims
-                    .into_iter()
-                    .map(|index| candidates[index].clone())
-                    .collect();
-                self.preempt_and_start(job, None, &victims, &reason)
-            });
-        self.memos[shape.index()]
-            .without_victims
-            .extend((!started).then_some(team_queue));
+        let mut started = false;
+        if let Some(victims) = self.find_victims_within_limit(job, shape, &candidates, shortfall) {
+            let reason = if victims.iter().any(|index| *index >= borrowed_count) {
+                format!(
+                    "job {} has a higher priority, and their queue is at its limit",
+                    job.id
+                )
+            } else {
+                reclaim_reason(job)
+            };
+            let victims = victims_at(&candidates, &victims);
+            started = self.preempt_and_start(job, None, &victims, &reason);
+        }
+        if !started {
+            self.memos[shape.index()].without_victims.insert(team_queue);
+        }
         started
     }
 
@@ -177,16 +174,15 @@ impl<'a> SchedulingRound<'a> {
         let shape = self.shape_of(job);
         let mut candidates = Vec::new();
         add_whole_jobs(&mut candidates, self.lower_priority_victims(job));
-        self.find_victims(job, shape, &candidates)
-            .is_some_and(|(victims, placement)| {
-                let victims: Vec<_> = victims
-                    .into_iter()
-                    .map(|index| candidates[index].clone())
-                    .collect();
-                let reason = format!("job {} has a higher priority", job.label());
-                !victims.is_empty()
-                    && self.preempt_and_start(job, Some(&placement), &victims, &reason)
-            })
+        let Some((victims, placement)) = self.find_victims(job, shape, &candidates) else {
+            return false;
+        };
+        if victims.is_empty() {
+            return false;
+        }
+        let victims = victims_at(&candidates, &victims);
+        let reason = format!("job {} has a higher priority", job.label());
+        self.preempt_and_start(job, Some(&placement), &victims, &reason)
     }
 
     /// Returns the indexes of the candidates to evict and the job's placement, respecting backfill reservations and
@@ -223,22 +219,24 @@ impl<'a> SchedulingRound<'a> {
         candidates: &[VictimTasks<'a>],
         shortfall: u64,
     ) -> Option<Vec<usize>> {
-        let size = |index: usize| milligpu_of(&candidates[index].1);
+        let size = |index: usize| {
+            let (_, tasks) = &candidates[index];
+            milligpu_of(tasks)
+        };
         if (0..candidates.len()).map(size).sum::<u64>() < shortfall {
             return None;
         }
         let (mut victims, _) = self.find_victims(job, shape, candidates)?;
-        let mut freed: u64 = victims.iter().copied().map(size).sum();
-        let mut extra: Vec<_> = (0..candidates.len())
+        let extra: Vec<_> = (0..candidates.len())
             .filter(|index| !victims.contains(index))
             .collect();
-        freed += extra.iter().copied().map(size).sum::<u64>();
+        let mut freed: u64 = victims.iter().chain(&extra).copied().map(size).sum();
         // Spare the most expensive candidates where possible.
-        while let Some(index) = extra.pop() {
+        for index in extra.into_iter().rev() {
             if freed - size(index) >= shortfall {
-                freed -= size(index)
+                freed -= size(index);
             } else {
-                victims.push(index)
+                victims.push(index);
             }
         }
         Some(victims)
@@ -269,12 +267,7 @@ impl<'a> SchedulingRound<'a> {
 
     /// True if a job has waited for its queue's maximum delay since it last became eligible.
     pub(crate) fn has_waited_max_delay(&self, job: &Job) -> bool {
-        let since_ms = job
-            .past
-            .last()
-            .map_or(job.submitted_ms, |past| past.ended_ms)
-            .max(job.not_before_ms);
-        self.view.now_ms.saturating_sub(since_ms)
+        self.view.now_ms.saturating_sub(queued_since_ms(job))
             >= self.view.state.delay_left_ms(job, self.view.now_ms)
     }
 
@@ -297,6 +290,7 @@ impl<'a> SchedulingRound<'a> {
     ) -> bool {
         let mut survivors = surviving_tasks(victims);
         let mut evicted: Vec<&Job> = survivors.iter().map(|(job, _)| *job).collect();
+        // Only a borrower that keeps its first worker continues.
         survivors.retain(|(job, tasks)| {
             job.borrowed_milligpu() > 0
                 && tasks
@@ -317,64 +311,66 @@ impl<'a> SchedulingRound<'a> {
             })
             .collect();
 
-        let mut requests: Vec<_> = survivors
+        let mut requests = Vec::with_capacity(survivors.len() + 1);
+        for (survivor, workers, slots) in &survivors {
+            let request = StartRequest {
+                job: survivor.id,
+                workers: Some(workers),
+                slots: Some(slots),
+                reason,
+            };
+            requests.push((*survivor, request));
+        }
+        let loses_work = requests
             .iter()
-            .map(|(job, workers, slots)| {
-                (
-                    *job,
-                    StartRequest {
-                        job: job.id,
-                        workers: Some(workers),
-                        slots: Some(slots),
-                        reason,
-                    },
-                )
-            })
-            .collect();
-        if !requests
-            .iter()
-            .all(|(other, _)| self.can_resize_losslessly(other))
-            && !self.is_quota_overdue(job)
-        {
+            .any(|(other, _)| !self.can_resize_losslessly(other));
+        if loses_work && !self.is_quota_overdue(job) {
             self.shrink_at_checkpoints(requests, reason);
             return false;
         }
-        let shrinks = |id| requests.iter().any(|(job, _)| job.id == id);
-        let is_lossless = |other: &&&Job| {
-            if shrinks(other.id) {
-                self.can_resize_losslessly(other)
-            } else {
-                self.awaits_checkpoint(other)
-            }
-        };
-        let lossless: Vec<_> = evicted
-            .iter()
-            .filter(is_lossless)
-            .map(|other| other.id)
-            .collect();
+        let lossless = self.lossless_victims(&evicted, &requests);
+
         let min_sizes = [job.spec.min_workers()];
         let request = StartRequest {
             job: job.id,
-            workers: placement
-                .map(|placement| &placement.sizes[..])
-                .or(job.sole_gang().map(|_| &min_sizes[..])),
+            workers: match placement {
+                Some(placement) => Some(&placement.sizes[..]),
+                None => job.sole_gang().map(|_| &min_sizes[..]),
+            },
             slots: placement.map(|placement| &placement.tasks[..]),
             reason,
         };
         requests.push((job, request));
-        evicted.extend(job.attempt.as_ref().map(|_| job));
+        if job.attempt.is_some() {
+            evicted.push(job);
+        }
         self.try_bundle(&evicted, &requests, &lossless, reason)
             .is_ok()
+    }
+
+    /// Returns the evicted jobs that must not lose work.
+    fn lossless_victims(
+        &self,
+        evicted: &[&Job],
+        shrinks: &[(&Job, StartRequest<'_>)],
+    ) -> Vec<JobId> {
+        let lossless = evicted.iter().filter(|victim| {
+            if shrinks.iter().any(|(job, _)| job.id == victim.id) {
+                self.can_resize_losslessly(victim)
+            } else {
+                self.awaits_checkpoint(victim)
+            }
+        });
+        lossless.map(|victim| victim.id).collect()
     }
 
     /// Shrinks each borrower separately at its own checkpoint, since the checkpoints of several jobs never coincide.
     fn shrink_at_checkpoints(&mut self, shrinks: Vec<(&'a Job, StartRequest<'_>)>, reason: &str) {
         self.awaits_borrowed = true;
-        for (job, request) in shrinks
-            .into_iter()
-            .filter(|(job, _)| job.ignores_checkpoint_requests())
-        {
-            let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], reason);
+        for (job, request) in shrinks {
+            if job.ignores_checkpoint_requests() {
+                let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], reason);
+            }
         }
     }
 
@@ -437,6 +433,10 @@ pub(crate) fn missing_milligpu(job: &Job, milligpu: u64) -> u64 {
     milligpu.saturating_sub(job.attempt.as_ref().map_or(0, |_| base_milligpu(job)))
 }
 
+fn victims_at<'a>(candidates: &[VictimTasks<'a>], indexes: &[usize]) -> Vec<VictimTasks<'a>> {
+    indexes.iter().map(|&i| candidates[i].clone()).collect()
+}
+
 /// Returns each victim's job with the tasks that are not evicted.
 fn surviving_tasks<'a>(victims: &[VictimTasks<'a>]) -> Vec<VictimTasks<'a>> {
     let mut survivors: Vec<VictimTasks<'a>> = Vec::new();
@@ -446,7 +446,8 @@ fn surviving_tasks<'a>(victims: &[VictimTasks<'a>]) -> Vec<VictimTasks<'a>> {
             survivors.push((other, worker_placements(other)));
             survivors.len() - 1
         });
-        survivors[index].1.retain(|task| !tasks.contains(task));
+        let (_, remaining) = &mut survivors[index];
+        remaining.retain(|task| !tasks.contains(task));
     }
     survivors
 }
@@ -490,19 +491,21 @@ fn select_victims(
         release_until_placed(capacity, candidates.len(), set_released, |capacity| {
             place(capacity, shape, &shape.min_sizes(), mask, checks)
         })?;
+
     capacity.allocate(shape.groups, &placement.tasks, BackfillMask::ALL);
     // Spare candidates that do not conflict, most expensive first.
     let mut evicted = Vec::new();
     for (index, (job, tasks)) in candidates[..count].iter().enumerate().rev() {
-        set_released(capacity, index, false);
+        capacity.allocate(&job.spec.groups, tasks, BackfillMask::ALL);
         if !capacity.is_within_capacity(&job.spec.groups, tasks) {
-            set_released(capacity, index, true);
+            capacity.release(&job.spec.groups, tasks);
             evicted.push(index);
         }
     }
     capacity.release(shape.groups, &placement.tasks);
     for &index in &evicted {
-        set_released(capacity, index, false);
+        let (job, tasks) = &candidates[index];
+        capacity.allocate(&job.spec.groups, tasks, BackfillMask::ALL);
     }
     evicted.reverse();
     Some((evicted, placement))

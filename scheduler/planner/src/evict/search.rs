@@ -21,23 +21,29 @@ pub fn release_until_placed(
         }
         released = length;
     };
-    let mut too_few = 0;
-    let mut enough = 0;
-    let mut found = None;
-    while found.is_none() && enough < count {
-        too_few = enough;
-        enough = (2 * enough).clamp(1, count);
-        release_prefix(capacity, enough);
-        found = place(capacity);
-    }
-    while found.is_some() && enough - too_few > 1 {
+
+    let mut too_few: usize = 0;
+    let (mut enough, mut placement) = loop {
+        if too_few == count {
+            release_prefix(capacity, 0);
+            return None;
+        }
+        let length = (2 * too_few).clamp(1, count);
+        release_prefix(capacity, length);
+        match place(capacity) {
+            Some(placement) => break (length, placement),
+            None => too_few = length,
+        }
+    };
+
+    while enough - too_few > 1 {
         let middle = too_few + (enough - too_few) / 2;
         release_prefix(capacity, middle);
         match place(capacity) {
-            Some(better) => (enough, found) = (middle, Some(better)),
+            Some(better) => (enough, placement) = (middle, better),
             None => too_few = middle,
         }
     }
-    release_prefix(capacity, if found.is_some() { enough } else { 0 });
-    Some((enough, found?))
+    release_prefix(capacity, enough);
+    Some((enough, placement))
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use berth_state::{Node, State};
+use berth_types::custom_resources::format_amount;
 use berth_types::units::pluralise;
 use berth_types::{GroupSpec, NodeMismatch, NodeState, WorkerResources};
 
@@ -11,7 +13,6 @@ use crate::capacity::shape::GpuMatch;
 use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::explain::reason::{self, plural};
 use crate::place::gpu_pick::{NodeFreeResources, worker_slots};
-use berth_state::{Node, State};
 
 const MAX_LINES: usize = 16;
 
@@ -48,24 +49,7 @@ pub(crate) fn class_summaries(state: &State, groups: &[GroupSpec]) -> Vec<String
     };
     let capacity = ClusterCapacity::from_nodes(state.nodes.values(), CapacityMode::Current);
     let mut tallies: BTreeMap<(u32, NodeStatus), ClassTally> = BTreeMap::new();
-    // Classes ruled out by admission, such as by a pod's selector, are merged if their lines would read the same.
-    let mut first_by_text = BTreeMap::new();
-    let shown_as: Vec<_> = (0u32..)
-        .zip(&capacity.classes)
-        .map(
-            |(index, class)| match group.constraints().mismatch(&*class.spec) {
-                Some(NodeMismatch::Admission(_)) => *first_by_text
-                    .entry(describe_class(
-                        class,
-                        NodeStatus::Ready,
-                        group,
-                        &ClassTally::default(),
-                    ))
-                    .or_insert(index),
-                _ => index,
-            },
-        )
-        .collect();
+    let shown_as = representative_classes(&capacity.classes, group);
     for (index, node) in (0u32..).zip(&capacity.nodes) {
         let status = match node.record.state() {
             NodeState::Ready if node.record.quarantined => NodeStatus::Quarantined,
@@ -79,13 +63,10 @@ pub(crate) fn class_summaries(state: &State, groups: &[GroupSpec]) -> Vec<String
             .entry((shown_as[node.class as usize], status))
             .or_default();
         tally.add_blocked(state, &node.record);
-        tally.add(
-            class,
-            group,
-            &free,
-            capacity.free.whole_gpus[index as usize],
-        );
+        let whole_gpus = capacity.free.whole_gpus[index as usize];
+        tally.add(class, group, &free, whole_gpus);
     }
+
     let mut lines: Vec<String> = tallies
         .iter()
         .map(|(&(class, status), tally)| {
@@ -98,6 +79,22 @@ pub(crate) fn class_summaries(state: &State, groups: &[GroupSpec]) -> Vec<String
         lines.push(format!("{hidden} more classes of nodes"));
     }
     lines
+}
+
+/// Returns, for each class, the class on whose line it is counted. Classes ruled out by admission, such as by a pod's
+/// selector, are merged if their lines would read the same.
+fn representative_classes(classes: &[NodeClass], group: &GroupSpec) -> Vec<u32> {
+    let mut first_by_text = BTreeMap::new();
+    let mut shown_as = Vec::with_capacity(classes.len());
+    for (index, class) in (0u32..).zip(classes) {
+        if let Some(NodeMismatch::Admission(_)) = group.constraints().mismatch(&*class.spec) {
+            let text = describe_class(class, NodeStatus::Ready, group, &ClassTally::default());
+            shown_as.push(*first_by_text.entry(text).or_insert(index));
+        } else {
+            shown_as.push(index);
+        }
+    }
+    shown_as
 }
 
 impl ClassTally {
@@ -129,7 +126,9 @@ impl ClassTally {
             ..resources.clone()
         };
         let without_host = worker_slots(&free.gpus, 0, 0, &gpus_only, &gpu_match, 1);
-        self.short_of_host_resources += u32::from(workers == 0 && without_host > 0);
+        if workers == 0 && without_host > 0 {
+            self.short_of_host_resources += 1;
+        }
     }
 }
 
@@ -139,77 +138,52 @@ fn describe_class(
     group: &GroupSpec,
     tally: &ClassTally,
 ) -> String {
-    let mut prefix = format!(
-        "{} {} {}",
-        tally.nodes,
-        plural("node", tally.nodes),
-        class.describe()
-    );
+    let nodes = plural("node", tally.nodes);
+    let mut prefix = format!("{} {nodes} {}", tally.nodes, class.describe());
     if !class.spec.labels.is_empty() && !group.node_labels.is_empty() {
-        let labels: Vec<_> = class
-            .spec
-            .labels
-            .iter()
-            .map(|(k, v)| format!("{k}={v}"))
-            .collect();
-        prefix = format!("{prefix} ({})", labels.join(", "));
+        prefix += &format!(" ({})", reason::list_labels(&class.spec.labels));
     }
     if let Some(mismatch) = describe_mismatch(class, group) {
         return format!("{prefix}: {mismatch}");
     }
     match status {
-        NodeStatus::Draining => return format!("{prefix}: out of service, draining"),
-        NodeStatus::Lost => return format!("{prefix}: out of service, lost"),
-        NodeStatus::Quarantined => return format!("{prefix}: out of service, unhealthy"),
-        NodeStatus::Ready => {}
+        NodeStatus::Draining => format!("{prefix}: out of service, draining"),
+        NodeStatus::Lost => format!("{prefix}: out of service, lost"),
+        NodeStatus::Quarantined => format!("{prefix}: out of service, unhealthy"),
+        NodeStatus::Ready => append_free_capacity(prefix, group, tally),
     }
-    let mut text = if tally.gpus > 0 {
-        format!(
-            "{prefix}: {} {} free of {}",
-            tally.free,
-            plural("GPU", tally.free),
-            tally.gpus
-        )
-    } else {
-        prefix
-    };
+}
+
+/// Completes the line of a class in service with what is free there, and what the group needs.
+fn append_free_capacity(mut text: String, group: &GroupSpec, tally: &ClassTally) -> String {
+    if tally.gpus > 0 {
+        let gpus = plural("GPU", tally.free);
+        text += &format!(": {} {gpus} free of {}", tally.free, tally.gpus);
+    }
     for (count, label) in [
         (tally.foreign, "in use by another scheduler"),
         (tally.withheld, "not offered by Kubernetes"),
         (tally.unhealthy, "unhealthy"),
     ] {
         if count > 0 {
-            text = format!("{text}, {count} {label}");
+            text += &format!(", {count} {label}");
         }
     }
     let devices = group.resources.devices();
     if devices > 1 {
-        text = format!(
-            "{text}, at most {} on one node, needs {devices} on one node",
-            tally.max_free
-        );
+        let max_free = tally.max_free;
+        text += &format!(", at most {max_free} on one node, needs {devices} on one node");
     }
     if tally.short_of_host_resources > 0 {
         let nodes = tally.short_of_host_resources;
-        let mut names: Vec<_> = group
-            .resources
-            .counted
-            .as_map()
-            .keys()
-            .map(String::as_str)
-            .collect();
+        let counted = group.resources.counted.as_map();
+        let mut names: Vec<_> = counted.keys().map(String::as_str).collect();
         names.push("CPUs or memory");
         let lacking = names.join(", ");
-        text = format!(
-            "{text}; {nodes} {} short of {lacking}",
-            plural("node", nodes)
-        );
+        text += &format!("; {nodes} {} short of {lacking}", plural("node", nodes));
     }
-    format!(
-        "{text}; room for {}, needs {}",
-        pluralise(tally.workers, "worker"),
-        group.min_workers
-    )
+    let workers = pluralise(tally.workers, "worker");
+    format!("{text}; room for {workers}, needs {}", group.min_workers)
 }
 
 /// Returns why a group cannot run on a class at all, or `None` if it can.
@@ -239,75 +213,82 @@ fn can_host_worker(node: &Node, group: &GroupSpec) -> bool {
     group.max_workers_on(&*node.spec, millicpu, mem_bytes) > 0
 }
 
-/// Returns (problem, remedy) for a request that the known nodes can never satisfy.
-pub(crate) fn unmet_requirement(state: &State, groups: &[GroupSpec]) -> (String, String) {
+/// Why the known nodes can never satisfy a request, and what would help.
+pub(crate) struct UnmetRequirement {
+    pub(crate) problem: String,
+    pub(crate) remedy: String,
+}
+
+fn unmet(problem: impl Into<String>, remedy: impl Into<String>) -> UnmetRequirement {
+    UnmetRequirement {
+        problem: problem.into(),
+        remedy: remedy.into(),
+    }
+}
+
+pub(crate) fn unmet_requirement(state: &State, groups: &[GroupSpec]) -> UnmetRequirement {
     if state.nodes.is_empty() {
-        return (
-            "no node has registered yet".to_owned(),
-            "an agent that registers".to_owned(),
-        );
+        return unmet("no node has registered yet", "an agent that registers");
     }
     for group in groups {
-        if let Some(found) = unmet_by_group(state, group) {
-            return found;
+        if !state
+            .nodes
+            .values()
+            .any(|node| can_host_worker(node, group))
+        {
+            return unmet_by_worker(state, group);
         }
     }
-    if let Some(group) = groups.iter().find(|group| group.within.is_some()) {
-        let within = group.within.map_or("", berth_types::TopologyScope::name);
-        let problem = format!("no {within} has room for {} workers", group.min_workers);
-        return (
-            problem,
-            "fewer workers, or a wider topology level in `within`".to_owned(),
-        );
+    for group in groups {
+        if let Some(within) = group.within {
+            let level = within.name();
+            return unmet(
+                format!("no {level} has room for {} workers", group.min_workers),
+                "fewer workers, or a wider topology level in `within`",
+            );
+        }
     }
     let problem = match groups.len() {
         0 | 1 => "all known nodes together do not have that many",
         _ => "all known nodes together cannot fit all groups at once",
     };
-    (
-        problem.to_owned(),
-        "fewer workers, or more nodes".to_owned(),
-    )
+    unmet(problem, "fewer workers, or more nodes")
 }
 
-fn unmet_by_group(state: &State, group: &GroupSpec) -> Option<(String, String)> {
+/// Explains why no node can host even one worker of a group.
+fn unmet_by_worker(state: &State, group: &GroupSpec) -> UnmetRequirement {
     let nodes = || state.nodes.values().map(|node| &**node);
-    if nodes().any(|node| can_host_worker(node, group)) {
-        return None;
-    }
     let constraints = group.constraints();
     let mismatches = || nodes().map(|node| constraints.mismatch(&*node.spec));
     let named = || mismatches().filter(|mismatch| *mismatch != Some(NodeMismatch::Name));
     let Some(first) = named().next() else {
-        let problem = "its queue, `nodes` and `exclude_nodes` leave no node".to_owned();
-        return Some((problem, "a change to `nodes` or `exclude_nodes`".to_owned()));
+        let problem = "its queue, `nodes` and `exclude_nodes` leave no node";
+        return unmet(problem, "a change to `nodes` or `exclude_nodes`");
     };
     if let Some(NodeMismatch::Admission(reason)) = first
         && named().all(|mismatch| matches!(mismatch, Some(NodeMismatch::Admission(_))))
     {
-        return Some((
-            format!("no node takes it: {reason}"),
-            "a node that takes it; ask an admin".to_owned(),
-        ));
+        let problem = format!("no node takes it: {reason}");
+        return unmet(problem, "a node that takes it; ask an admin");
     }
+
     let labelled = nodes().filter(|node| constraints.accepts_host(&*node.spec));
     let labelled: Vec<&Node> = labelled.collect();
     if labelled.is_empty() {
-        let labels = group.node_labels.iter().map(|(k, v)| format!("{k}={v}"));
-        let labels = labels.collect::<Vec<_>>().join(", ");
+        let labels = reason::list_labels(&group.node_labels);
         let remedy = format!("other node labels, or a node with {labels}");
-        return Some((format!("no node has {labels}"), remedy));
+        return unmet(format!("no node has {labels}"), remedy);
     }
-    let found =
-        unmet_gpus(state, group, &labelled).or_else(|| unmet_host_resources(group, &labelled));
-    Some(found.unwrap_or_else(|| {
-        let problem = "no single node has its GPUs, CPUs and memory together".to_owned();
-        (problem, "less of one of them per worker".to_owned())
-    }))
+    unmet_gpus(state, group, &labelled)
+        .or_else(|| unmet_host_resources(group, &labelled))
+        .unwrap_or_else(|| {
+            let problem = "no single node has its GPUs, CPUs and memory together";
+            unmet(problem, "less of one of them per worker")
+        })
 }
 
-/// Returns (problem, remedy) if no node has enough matching GPUs for one worker.
-fn unmet_gpus(state: &State, group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
+/// Applies if no node has enough matching GPUs for one worker.
+fn unmet_gpus(state: &State, group: &GroupSpec, nodes: &[&Node]) -> Option<UnmetRequirement> {
     let constraints = group.constraints();
     let matching = |node: &&Node| constraints.acceptable_gpus(&*node.spec);
     let max = nodes.iter().map(matching).max().unwrap_or(0);
@@ -316,14 +297,11 @@ fn unmet_gpus(state: &State, group: &GroupSpec, nodes: &[&Node]) -> Option<(Stri
     }
     if max > 0 {
         let problem = format!("no node has more than {max} such {}", plural("GPU", max));
-        return Some((
-            problem,
-            format!(
-                "at most {} per worker, with more workers",
-                pluralise(max, "GPU")
-            ),
-        ));
+        let gpus = pluralise(max, "GPU");
+        let remedy = format!("at most {gpus} per worker, with more workers");
+        return Some(unmet(problem, remedy));
     }
+
     let gpus = state.nodes.values().flat_map(|node| &node.spec.gpus);
     let mut models: Vec<&str> = gpus.map(|gpu| gpu.model.as_str()).collect();
     models.sort_unstable();
@@ -333,44 +311,34 @@ fn unmet_gpus(state: &State, group: &GroupSpec, nodes: &[&Node]) -> Option<(Stri
     } else {
         reason::list_names(models.into_iter())
     };
-    let problem = format!(
-        "no node has a {} (known models: {model_names})",
-        reason::describe_gpu_kind(group)
-    );
-    Some((
-        problem,
-        "another gpu_types or gpu_memory, or a node that has it".to_owned(),
+    let kind = reason::describe_gpu_kind(group);
+    Some(unmet(
+        format!("no node has a {kind} (known models: {model_names})"),
+        "another gpu_types or gpu_memory, or a node that has it",
     ))
 }
 
-/// Returns (problem, remedy) if no node has enough CPUs, memory or counted resources for one worker.
-fn unmet_host_resources(group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
+/// Applies if no node has enough CPUs, memory or counted resources for one worker.
+fn unmet_host_resources(group: &GroupSpec, nodes: &[&Node]) -> Option<UnmetRequirement> {
     let resources = &group.resources;
-    let cpus = nodes
-        .iter()
-        .map(|node| node.host_capacity().0)
-        .max()
-        .unwrap_or(0);
+    let hosts = || nodes.iter().map(|node| node.host_capacity());
+    let cpus = hosts().map(|(millicpu, _)| millicpu).max().unwrap_or(0);
     if cpus < resources.millicpu {
         let cpus = reason::format_milli(u64::from(cpus));
         let remedy = format!("at most {cpus} CPUs per worker");
-        return Some((format!("no node has more than {cpus} CPUs"), remedy));
+        return Some(unmet(format!("no node has more than {cpus} CPUs"), remedy));
     }
-    let mem = nodes
-        .iter()
-        .map(|node| node.host_capacity().1)
-        .max()
-        .unwrap_or(0);
+    let mem = hosts().map(|(_, mem_bytes)| mem_bytes).max().unwrap_or(0);
     if mem < resources.mem_bytes {
         let mem = reason::format_bytes(mem);
-        let remedy = format!("at most {mem} per worker");
-        return Some((format!("no node has more than {mem} of memory"), remedy));
+        let problem = format!("no node has more than {mem} of memory");
+        return Some(unmet(problem, format!("at most {mem} per worker")));
     }
     let (name, max) = resources
         .counted
         .first_unsatisfiable(nodes.iter().map(|node| &node.spec.counted))?;
-    let max = berth_types::custom_resources::format_amount(name, max);
-    Some((
+    let max = format_amount(name, max);
+    Some(unmet(
         format!("no node has more than {max}"),
         format!("at most {max} per worker"),
     ))

@@ -1,11 +1,13 @@
 //! Wait codes, and the text that explains waits and placements.
 
-use std::fmt::Write;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
 use std::sync::Arc;
 
-use berth_types::ResourceCounts;
+use berth_types::custom_resources::{BANDWIDTH, SCRATCH, format_amount};
 use berth_types::units::approx_duration;
-use berth_types::{GroupSpec, JobId, MILLI, NodeId};
+use berth_types::{GpuInfo, GroupSpec, JobId, MILLI, NodeId, ResourceCounts, WorkerResources};
 
 use crate::capacity::node::NodeCapacity;
 use crate::capacity::shape::RequestShape;
@@ -67,8 +69,8 @@ impl WaitCode {
     }
 }
 
-impl std::fmt::Display for WaitCode {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for WaitCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
 }
@@ -99,15 +101,10 @@ pub(crate) fn describe_group(group: &GroupSpec) -> String {
     }
     // Omit CPUs that are implied by the GPUs rather than requested.
     if resources.millicpu > 0 && !resources.cpus_by_gpus {
-        let unit = if resources.millicpu == 1_000 {
-            "CPU"
-        } else {
-            "CPUs"
-        };
-        parts.push(format!(
-            "{} {unit}",
-            format_milli(u64::from(resources.millicpu))
-        ));
+        parts.push(match resources.millicpu {
+            MILLI => "1 CPU".to_owned(),
+            millicpu => format!("{} CPUs", format_milli(u64::from(millicpu))),
+        });
     }
     if resources.mem_bytes > 0 {
         parts.push(format!("{} memory", format_bytes(resources.mem_bytes)));
@@ -121,13 +118,8 @@ pub(crate) fn describe_group(group: &GroupSpec) -> String {
     if group.min_workers > 1 {
         text = format!("{} workers of {text}", group.min_workers);
     }
-    let labels: Vec<String> = group
-        .node_labels
-        .iter()
-        .map(|(k, v)| format!("{k}={v}"))
-        .collect();
-    if !labels.is_empty() {
-        let _ = write!(text, " on nodes with {}", labels.join(", "));
+    if !group.node_labels.is_empty() {
+        let _ = write!(text, " on nodes with {}", list_labels(&group.node_labels));
     }
     text
 }
@@ -151,11 +143,8 @@ pub(crate) fn describe_gpu_kind(group: &GroupSpec) -> String {
     }
     text.push_str("GPU");
     if resources.gpu_mem_bytes > 0 {
-        let _ = write!(
-            text,
-            " of at least {}",
-            format_bytes(resources.gpu_mem_bytes)
-        );
+        let memory = format_bytes(resources.gpu_mem_bytes);
+        let _ = write!(text, " of at least {memory}");
     }
     text
 }
@@ -174,25 +163,24 @@ pub(crate) fn explain_no_fit(capacity: &ClusterCapacity, shape: &RequestShape<'_
         let fit = workers_that_fit(capacity, shape, 0, BackfillMask::ALL);
         if fit > 0 {
             let _ = write!(text, "; {fit} of {} workers would fit", group.min_workers);
-            if group.resources.per_node > 0 {
-                let _ = write!(
-                    text,
-                    ", with at most {} on a node",
-                    group.resources.per_node
-                );
+            let per_node = group.resources.per_node;
+            if per_node > 0 {
+                let _ = write!(text, ", with at most {per_node} on a node");
             } else if let Some(shortage) = limiting_resource(capacity, shape) {
                 let _ = write!(text, ", the others lack {shortage}");
             }
             return text;
         }
     }
-    let max_milligpu = shape
-        .groups
-        .iter()
-        .map(|group| group.resources.milligpu)
-        .max()
-        .unwrap_or(0);
-    match best_node(capacity, shape).filter(|_| max_milligpu > 0) {
+
+    let requests = shape.groups.iter().map(|group| group.resources.milligpu);
+    let max_milligpu = requests.max().unwrap_or(0);
+    let best = if max_milligpu > 0 {
+        best_node(capacity, shape)
+    } else {
+        None
+    };
+    match best {
         Some((node, free)) if u32::from(free) * MILLI >= max_milligpu => {
             let shortage = if node.ports_left > 0 {
                 describe_node_shortage(capacity, node, shape)
@@ -219,32 +207,28 @@ pub(crate) fn explain_no_fit(capacity: &ClusterCapacity, shape: &RequestShape<'_
 
 /// Names the resource other than GPUs that keeps a single-group shape from fitting, if there is one.
 fn limiting_resource(capacity: &ClusterCapacity, shape: &RequestShape<'_>) -> Option<&'static str> {
-    let fit_without = |cpus: bool, memory: bool| {
+    let fits_if = |relax: fn(&mut WorkerResources)| {
         let mut groups = shape.groups.to_vec();
-        let needs = &mut groups[0].resources;
-        if !cpus && !memory {
-            needs.counted = ResourceCounts::default();
-        }
-        needs.millicpu *= u32::from(!cpus);
-        needs.mem_bytes *= u64::from(!memory);
+        relax(&mut groups[0].resources);
         let relaxed = shape.with_groups(&groups);
         workers_that_fit(capacity, &relaxed, 0, BackfillMask::ALL) >= groups[0].min_workers
     };
     let counted = shape.groups[0].resources.counted.as_map();
-    if !counted.is_empty() && fit_without(false, false) {
-        Some(
-            match counted.keys().map(String::as_str).collect::<Vec<_>>()[..] {
-                [berth_types::custom_resources::SCRATCH] => "scratch space",
-                [berth_types::custom_resources::BANDWIDTH] => "bandwidth",
-                _ => "counted resources",
-            },
-        )
-    } else if fit_without(true, false) {
+    if !counted.is_empty() && fits_if(|needs| needs.counted = ResourceCounts::default()) {
+        let names: Vec<_> = counted.keys().map(String::as_str).collect();
+        Some(match names[..] {
+            [SCRATCH] => "scratch space",
+            [BANDWIDTH] => "bandwidth",
+            _ => "counted resources",
+        })
+    } else if fits_if(|needs| needs.millicpu = 0) {
         Some("CPUs")
-    } else if fit_without(false, true) {
+    } else if fits_if(|needs| needs.mem_bytes = 0) {
         Some("memory")
+    } else if fits_if(|needs| (needs.millicpu, needs.mem_bytes) = (0, 0)) {
+        Some("CPUs and memory")
     } else {
-        fit_without(true, true).then_some("CPUs and memory")
+        None
     }
 }
 
@@ -255,15 +239,9 @@ fn describe_node_shortage(
     shape: &RequestShape<'_>,
 ) -> String {
     let amounts = &capacity.free.amounts;
-    let index = capacity
-        .node_index(node.record.id)
-        .map_or(0, |i| i as usize);
-    let free_here = |free: &[i64]| {
-        free.get(index)
-            .map_or(0, |free| free.max(&0).unsigned_abs())
-    };
-    let cpu = free_here(&amounts.cpu);
-    let mem = free_here(&amounts.mem);
+    let index = capacity.node_index(node.id).unwrap_or(0);
+    let cpu = u64::try_from(amounts.cpu[index as usize]).unwrap_or(0);
+    let mem = u64::try_from(amounts.mem[index as usize]).unwrap_or(0);
     let needs = || shape.groups.iter().map(|group| &group.resources);
     let mut shortage = Vec::new();
     if needs().any(|resources| u64::from(resources.millicpu) > cpu) {
@@ -273,28 +251,30 @@ fn describe_node_shortage(
         shortage.push(format!("{} of memory", format_bytes(mem)));
     }
     let mut free = node.record.spec.counted.clone();
-    free.remove(amounts.used_counted(index as u32));
+    free.remove(amounts.used_counted(index));
     let lacking = needs().find_map(|resources| {
         resources
             .counted
             .first_unsatisfiable(std::iter::once(&free))
     });
-    shortage.extend(
-        lacking.map(|(name, free)| berth_types::custom_resources::format_amount(name, free)),
-    );
-    let is_accepted = |gpu: &berth_types::GpuInfo| {
+    if let Some((name, amount)) = lacking {
+        shortage.push(format_amount(name, amount));
+    }
+
+    let is_accepted = |gpu: &GpuInfo| {
         shape
             .groups
             .iter()
             .all(|group| group.constraints().accepts_gpu(&gpu.model, gpu.mem_bytes))
     };
-    match shortage.is_empty() {
-        true if shape.groups.len() > 1 => "there is no room for all workers at once".to_owned(),
-        true if node.record.spec.gpus.iter().any(|gpu| !is_accepted(gpu)) => {
-            "too few of them are of a model that it accepts".to_owned()
-        }
-        true => "not the CPUs or memory".to_owned(),
-        false => format!("only {}", shortage.join(" and ")),
+    if !shortage.is_empty() {
+        format!("only {}", shortage.join(" and "))
+    } else if shape.groups.len() > 1 {
+        "there is no room for all workers at once".to_owned()
+    } else if !node.record.spec.gpus.iter().all(is_accepted) {
+        "too few of them are of a model that it accepts".to_owned()
+    } else {
+        "not the CPUs or memory".to_owned()
     }
 }
 
@@ -303,16 +283,16 @@ pub(crate) fn best_node<'c>(
     capacity: &'c ClusterCapacity,
     shape: &RequestShape<'_>,
 ) -> Option<(&'c NodeCapacity, u16)> {
-    let best = shape
+    let (whole, node_index) = shape
         .classes()
         .filter(|&class| shape.matches_class(class))
         .filter_map(|class| {
             let by_whole = &capacity.free.by_whole_gpus[class as usize];
-            let max_free = by_whole.last()?.0;
+            let &(max_free, _) = by_whole.last()?;
             by_whole.range((max_free, 0)..).next().copied()
         })
-        .max_by_key(|&(whole, node_index)| (whole, std::cmp::Reverse(node_index)))?;
-    Some((&capacity.nodes[best.1 as usize], best.0))
+        .max_by_key(|&(whole, node_index)| (whole, Reverse(node_index)))?;
+    Some((&capacity.nodes[node_index as usize], whole))
 }
 
 /// Explains a placement, such as `best fit: 2 GPUs on n1, whole gang on one node`.
@@ -326,7 +306,6 @@ pub(crate) fn explain_placement(
         .iter()
         .filter_map(|task| capacity.node_index(task.node))
         .collect();
-    nodes.dedup();
     nodes.sort_unstable();
     nodes.dedup();
     let milligpu: u64 = placement
@@ -335,20 +314,20 @@ pub(crate) fn explain_placement(
         .flat_map(|task| task.gpus.iter())
         .map(|share| u64::from(share.milligpu))
         .sum();
-    let amount = match milligpu {
-        0 => format!(
-            "{} {}",
-            placement.tasks.len(),
-            plural("task", placement.tasks.len() as u64)
-        ),
-        SINGULAR_MIN_MILLIGPU..=SINGULAR_MAX_MILLIGPU => format!("{} GPU", format_milli(milligpu)),
-        _ => format!("{} GPUs", format_milli(milligpu)),
+    let task_count = placement.tasks.len() as u64;
+    let amount = if milligpu == 0 {
+        format!("{task_count} {}", plural("task", task_count))
+    } else if milligpu <= u64::from(MILLI) {
+        format!("{} GPU", format_milli(milligpu))
+    } else {
+        format!("{} GPUs", format_milli(milligpu))
     };
     let names = list_names(
         nodes
             .iter()
             .map(|&node_index| capacity.nodes[node_index as usize].name()),
     );
+
     let mut text = match placement.spread {
         PlacementSpread::Node => explain_single_node(capacity, placement, &amount, &names),
         PlacementSpread::Below(layer) => {
@@ -375,9 +354,6 @@ pub(crate) fn explain_placement(
     }
     text
 }
-
-const SINGULAR_MIN_MILLIGPU: u64 = 1;
-const SINGULAR_MAX_MILLIGPU: u64 = MILLI as u64;
 
 fn explain_single_node(
     capacity: &ClusterCapacity,
@@ -417,40 +393,31 @@ fn explain_single_node(
 
 /// Joins names with commas, abbreviating after `MAX_LISTED`.
 pub(crate) fn list_names<'n>(names: impl Iterator<Item = &'n str>) -> String {
+    list_abbreviated(names)
+}
+
+fn list_abbreviated(mut items: impl Iterator<Item = impl fmt::Display>) -> String {
     let mut text = String::new();
-    let mut count = 0;
-    for name in names {
-        count += 1;
-        if count <= MAX_LISTED {
-            if count > 1 {
-                text.push_str(", ");
-            }
-            text.push_str(name);
-        }
+    for (index, item) in items.by_ref().take(MAX_LISTED).enumerate() {
+        let separator = if index > 0 { ", " } else { "" };
+        let _ = write!(text, "{separator}{item}");
     }
-    if count > MAX_LISTED {
-        let _ = write!(text, " and {} more", count - MAX_LISTED);
+    let hidden = items.count();
+    if hidden > 0 {
+        let _ = write!(text, " and {hidden} more");
     }
     text
 }
 
 /// Formats job ids as `job 17` or `jobs 17, 18 and 3 more`.
 pub(crate) fn list_jobs(jobs: &[JobId]) -> String {
-    let ids: Vec<String> = jobs
-        .iter()
-        .take(MAX_LISTED + 1)
-        .map(ToString::to_string)
-        .collect();
-    let list = list_names(ids.iter().map(String::as_str));
-    let hidden = jobs.len().saturating_sub(MAX_LISTED);
-    match jobs.len() {
-        1 => format!("job {list}"),
-        n if n > MAX_LISTED + 1 => {
-            let shown = ids[..MAX_LISTED].join(", ");
-            format!("jobs {shown} and {hidden} more")
-        }
-        _ => format!("jobs {list}"),
-    }
+    let noun = if jobs.len() == 1 { "job" } else { "jobs" };
+    format!("{noun} {}", list_abbreviated(jobs.iter()))
+}
+
+pub(crate) fn list_labels(labels: &BTreeMap<String, String>) -> String {
+    let pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
+    pairs.collect::<Vec<_>>().join(", ")
 }
 
 pub(crate) fn list_nodes(capacity: &ClusterCapacity, nodes: &[NodeId]) -> String {

@@ -1,25 +1,29 @@
 //! Implements `berth why`: the main reason for a job's state, and the smallest change that would let it start.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
+use berth_state::{GpuUse, HoldCause, Job, JobKind, Node, State, query};
 use berth_types::units::pluralise;
 use berth_types::{Attempt, JobId, JobState, NodeState, TaskPhase};
 
-use crate::BackfillReservation;
 use crate::backfill::release::RuntimeSource;
 use crate::backfill::{release, reservation};
+use crate::capacity::ClusterCapacity;
 use crate::capacity::free::CapacityMode;
 use crate::capacity::shape::{RequestShape, ShapeTable};
-use crate::capacity::{BackfillMask, ClusterCapacity};
-use crate::explain::evidence;
+use crate::explain::evidence::{self, UnmetRequirement};
 use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::guarantees::size::checkpoint_size;
-use crate::place::place;
+use crate::node_reservations::{
+    exclusion_reason, reason_if_blocked, reservation_or_suspension_wait,
+};
+use crate::place::fits_at_min_size;
 use crate::queues::QueueAccounts;
 use crate::queues::tournament::FairShareTournament;
 use crate::teams::TeamAccounts;
 use crate::teams::models::UsableModels;
-use berth_state::{GpuUse, HoldCause, Job, JobKind, Node, State, query};
+use crate::{BackfillReservation, JobIndex, excluding_reservations};
 
 const MAX_DRAIN_REASON_CHARS: usize = 160;
 
@@ -64,6 +68,14 @@ fn explain_placed(
     job_state: JobState,
     attempt: &Attempt,
 ) -> JobExplanation {
+    if job.awaits_owner() {
+        return JobExplanation {
+            reason: "OwnerResult".to_owned(),
+            text: "its pods have ended; it waits for their owner's result".to_owned(),
+            ..JobExplanation::default()
+        };
+    }
+
     let has_pods = job.kind() == JobKind::Pods;
     let mut nodes: Vec<&str> = attempt
         .workers()
@@ -74,13 +86,6 @@ fn explain_placed(
     let mut seen = BTreeSet::new();
     nodes.retain(|node| seen.insert(*node));
     let verb = match job_state {
-        _ if job.awaits_owner() => {
-            return JobExplanation {
-                reason: "OwnerResult".to_owned(),
-                text: "its pods have ended; it waits for their owner's result".to_owned(),
-                ..JobExplanation::default()
-            };
-        }
         JobState::Starting => "starts on",
         JobState::Stopping => "is being stopped on",
         _ if has_pods && job.task_counts.assigned == job.task_counts.live() => {
@@ -93,10 +98,8 @@ fn explain_placed(
         text = format!("{text}; {}", attempt.placed_because);
     }
     if job.borrowed_milligpu() > 0 {
-        text = format!(
-            "{text}; {} of its GPUs are borrowed",
-            reason::format_milli(job.borrowed_milligpu())
-        );
+        let borrowed = reason::format_milli(job.borrowed_milligpu());
+        text = format!("{text}; {borrowed} of its GPUs are borrowed");
     }
     JobExplanation {
         reason: "None".to_owned(),
@@ -107,13 +110,12 @@ fn explain_placed(
 
 fn explain_fencing(state: &State, job: &Job, now_ms: u64) -> JobExplanation {
     let fencing = job.fencing.as_ref();
-    let nodes: Vec<&str> = fencing
+    let nodes = fencing
         .iter()
         .flat_map(|fencing| &fencing.nodes)
         .filter_map(|id| state.nodes.get(id))
-        .map(|node| node.spec.name.as_str())
-        .collect();
-    let names = reason::list_names(nodes.iter().copied());
+        .map(|node| node.spec.name.as_str());
+    let names = reason::list_names(nodes);
     if let Some(wait) = state.absences.waits.get(&job.id) {
         return JobExplanation {
             reason: WaitCode::NodeDown.as_str().to_owned(),
@@ -144,9 +146,11 @@ struct WaitDiagnosis {
 
 impl WaitDiagnosis {
     fn new(code: WaitCode, text: impl Into<String>, remedy: impl Into<String>) -> Self {
-        let text = text.into();
-        let remedy = remedy.into();
-        Self { code, text, remedy }
+        Self {
+            code,
+            text: text.into(),
+            remedy: remedy.into(),
+        }
     }
 }
 
@@ -225,11 +229,8 @@ impl<'a> PendingJobExplainer<'a> {
     fn wait_reason(&self) -> WaitDiagnosis {
         if let Some(alarm) = &self.state.alarm {
             let text = format!("scheduling is stopped: {alarm}");
-            return WaitDiagnosis::new(
-                WaitCode::Alarm,
-                text,
-                "an operator who looks into the alarm",
-            );
+            let remedy = "an operator who looks into the alarm";
+            return WaitDiagnosis::new(WaitCode::Alarm, text, remedy);
         }
         if let Some(nomination) = self.state.nominations.get(&self.job.id) {
             let ids: Vec<JobId> = nomination.waits_for.iter().map(|(job, _)| *job).collect();
@@ -266,10 +267,12 @@ impl<'a> PendingJobExplainer<'a> {
             return Some(WaitDiagnosis::new(WaitCode::Team(code), text, remedy));
         }
         let teams = TeamAccounts::new(state, self.now_ms)?;
-        let mut has_other_models = false;
-        let excess = teams.violation_at_min_size(job).or_else(|| {
+        let (excess, has_other_models) = if let Some(excess) = teams.violation_at_min_size(job) {
+            (excess, false)
+        } else if state.teams.tree.models.is_empty() {
+            return None;
+        } else {
             // A per-model limit blocks the job only if it does not fit on the other models.
-            state.teams.tree.models.first()?;
             let capacity = ClusterCapacity::from_state(state);
             let mut shapes = ShapeTable::new();
             let shape = shapes.intern(&job.spec, &capacity);
@@ -278,37 +281,32 @@ impl<'a> PendingJobExplainer<'a> {
                 teams.exhausted_models(job, &usable, job.spec.min_milligpu());
             let shape = shapes.without_models(shape, exhausted, &capacity.classes);
             let shape = shapes.get(shape);
-            has_other_models = shape.classes().next().is_some();
-            limits.pop().filter(|_| {
-                place(
-                    &capacity,
-                    shape,
-                    &shape.min_sizes(),
-                    BackfillMask::ALL,
-                    &mut 0,
-                )
-                .is_none()
-            })
-        })?;
+            let excess = limits.pop()?;
+            if fits_at_min_size(&capacity, shape, &mut 0) {
+                return None;
+            }
+            let has_other_models = shape.classes().next().is_some();
+            (excess, has_other_models)
+        };
+
         let mut text = excess.text(state);
         let mut remedy = excess.remedy(state);
         if has_other_models {
             text += "; too few GPUs of other models are free";
             remedy.insert_str(0, "free GPUs of another model, ");
         }
-        Some(WaitDiagnosis::new(
-            WaitCode::Team(excess.code()),
-            text,
-            remedy,
-        ))
+        let code = WaitCode::Team(excess.code());
+        Some(WaitDiagnosis::new(code, text, remedy))
     }
 
     /// Applies if a queue or user limit was lowered below the job's minimum size.
     fn oversized_reason(&self) -> Option<WaitDiagnosis> {
         let queues = QueueAccounts::new(self.state, self.now_ms);
         let spec = &self.job.spec;
-        let ceiling =
-            Some(queues.max_milligpu(spec)).filter(|ceiling| *ceiling < spec.min_milligpu())?;
+        let ceiling = queues.max_milligpu(spec);
+        if ceiling >= spec.min_milligpu() {
+            return None;
+        }
         let name = queues.name_of(spec);
         let (code, flag) = if self.state.queues.get(name)?.quota.limit_milligpu == ceiling {
             (WaitCode::QosGrpGres, "limit")
@@ -331,10 +329,16 @@ impl<'a> PendingJobExplainer<'a> {
     }
 
     fn describe_overdue(&self) -> Option<String> {
-        Some(match self.state.overdue_at_ms(self.job)?.saturating_sub(self.now_ms) {
-0 => "it is overdue: later jobs of its priority start only where they do not delay it".to_owned(),
-left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then goes first", reason::format_about(left_ms)),
-})
+        let overdue_at_ms = self.state.overdue_at_ms(self.job)?;
+        if overdue_at_ms <= self.now_ms {
+            let text =
+                "it is overdue: later jobs of its priority start only where they do not delay it";
+            return Some(text.to_owned());
+        }
+        let left = reason::format_about(overdue_at_ms - self.now_ms);
+        Some(format!(
+            "later jobs have overtaken it; it is overdue in {left}, and then goes first"
+        ))
     }
 
     /// Applies if the user's limit or a node reservation blocks the job.
@@ -343,34 +347,27 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         let spec = &*self.job.spec;
         let at_limit = QueueAccounts::new(state, self.now_ms).user_limit_reason(spec);
         if let Some(WaitReason { code, text }) = at_limit {
-            return Some(WaitDiagnosis::new(
-                code,
-                &*text,
-                format!("the end of other jobs of {}", spec.user),
-            ));
+            let remedy = format!("the end of other jobs of {}", spec.user);
+            return Some(WaitDiagnosis::new(code, &*text, remedy));
         }
-        let WaitReason { code, text } =
-            crate::node_reservations::reservation_or_suspension_wait(state, spec, self.now_ms)
-                .or_else(|| {
-                    state.node_reservations.get_min()?;
-                    let mut capacity = ClusterCapacity::from_nodes(
-                        state.nodes.values().filter(|node| node.is_schedulable()),
-                        CapacityMode::Empty,
-                    );
-                    let mut shapes = ShapeTable::new();
-                    let shape = shapes.intern(spec, &capacity);
-                    crate::node_reservations::reason_if_blocked(
-                        &mut capacity,
-                        state,
-                        (spec, shapes.get(shape)),
-                        self.now_ms,
-                    )
-                })?;
-        Some(WaitDiagnosis::new(
-            code,
-            &*text,
-            "once the reservation begins, ends or is changed (`berth reservations`)",
-        ))
+        let WaitReason { code, text } = reservation_or_suspension_wait(state, spec, self.now_ms)
+            .or_else(|| self.reserved_nodes_reason())?;
+        let remedy = "once the reservation begins, ends or is changed (`berth reservations`)";
+        Some(WaitDiagnosis::new(code, &*text, remedy))
+    }
+
+    /// Applies if node reservations keep the job from fitting even the empty cluster.
+    fn reserved_nodes_reason(&self) -> Option<WaitReason> {
+        let state = self.state;
+        if state.node_reservations.is_empty() {
+            return None;
+        }
+        let spec = &*self.job.spec;
+        let schedulable = state.nodes.values().filter(|node| node.is_schedulable());
+        let mut capacity = ClusterCapacity::from_nodes(schedulable, CapacityMode::Empty);
+        let mut shapes = ShapeTable::new();
+        let shape = shapes.intern(spec, &capacity);
+        reason_if_blocked(&mut capacity, state, (spec, shapes.get(shape)), self.now_ms)
     }
 
     /// Applies if starting the job would exceed its queue's limit.
@@ -379,48 +376,40 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         let spec = &self.job.spec;
         let needs = spec.min_milligpu();
         let missing = needs.saturating_sub(queues.headroom(spec));
+        if missing == 0 {
+            return None;
+        }
         let WaitReason { code, text } = queues.limit_wait_reason(spec, needs);
         let remedy = format!(
             "jobs of queue {} releasing {}, or a higher limit",
             queues.name_of(spec),
             pluralise(reason::format_milli(missing), "more GPU")
         );
-        (missing > 0).then(|| WaitDiagnosis::new(code, &*text, remedy))
+        Some(WaitDiagnosis::new(code, &*text, remedy))
+    }
+
+    fn fits_on(&self, nodes: impl Iterator<Item = &'a Arc<Node>>, mode: CapacityMode) -> bool {
+        let capacity = ClusterCapacity::from_nodes(nodes, mode);
+        let mut shapes = ShapeTable::new();
+        let shape = shapes.intern(&self.job.spec, &capacity);
+        fits_at_min_size(&capacity, shapes.get(shape), &mut 0)
     }
 
     /// Applies if the job would not fit even if all schedulable nodes were empty.
     fn unavailable_nodes_reason(&self) -> Option<WaitDiagnosis> {
         let nodes = || self.state.nodes.values();
-        let fits = |nodes: &mut dyn Iterator<Item = &'a std::sync::Arc<Node>>,
-                    mode: CapacityMode| {
-            let capacity = ClusterCapacity::from_nodes(nodes, mode);
-            let mut shapes = ShapeTable::new();
-            let shape = shapes.intern(&self.job.spec, &capacity);
-            let shape = shapes.get(shape);
-            place(
-                &capacity,
-                shape,
-                &shape.min_sizes(),
-                BackfillMask::ALL,
-                &mut 0,
-            )
-            .is_some()
-        };
-        if fits(
-            &mut nodes().filter(|node| node.is_schedulable()),
-            CapacityMode::Empty,
-        ) {
+        let schedulable = nodes().filter(|node| node.is_schedulable());
+        if self.fits_on(schedulable, CapacityMode::Empty) {
             return None;
         }
         let needs = format!("needs {}", reason::describe_request(&self.job.spec.groups));
-        if !fits(&mut nodes(), CapacityMode::EmptyAndHealthy) {
-            let (problem, remedy) = evidence::unmet_requirement(self.state, &self.job.spec.groups);
-            return Some(WaitDiagnosis::new(
-                WaitCode::BadConstraints,
-                format!("{needs}; {problem}"),
-                remedy,
-            ));
+        if !self.fits_on(nodes(), CapacityMode::EmptyAndHealthy) {
+            let UnmetRequirement { problem, remedy } =
+                evidence::unmet_requirement(self.state, &self.job.spec.groups);
+            let text = format!("{needs}; {problem}");
+            return Some(WaitDiagnosis::new(WaitCode::BadConstraints, text, remedy));
         }
+
         let unavailable: Vec<String> = nodes()
             .filter(|node| {
                 let is_unavailable =
@@ -431,25 +420,18 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
             .collect();
         let unavailable = reason::list_names(unavailable.iter().map(String::as_str));
         let text = format!("{needs}; required nodes are out of service: {unavailable}");
-        Some(WaitDiagnosis::new(
-            WaitCode::ReqNodeNotAvail,
-            text,
-            format!("the return of {unavailable}"),
-        ))
+        let remedy = format!("the return of {unavailable}");
+        Some(WaitDiagnosis::new(WaitCode::ReqNodeNotAvail, text, remedy))
     }
 
     /// Returns text such as `n3 (GPU 2 quarantined: XID 79 (fell off the bus))`.
     fn describe_unavailable(&self, node: &Node) -> String {
         let name = &node.spec.name;
-        let drain = node.drain_reason();
         match node.state() {
             NodeState::Lost => return format!("{name} (lost)"),
             NodeState::Draining => {
-                let reason: String = drain
-                    .unwrap_or_default()
-                    .chars()
-                    .take(MAX_DRAIN_REASON_CHARS)
-                    .collect();
+                let reason = node.drain_reason().unwrap_or_default();
+                let reason: String = reason.chars().take(MAX_DRAIN_REASON_CHARS).collect();
                 return match reason.as_str() {
                     "" => format!("{name} (draining)"),
                     reason => format!("{name} (draining: {reason})"),
@@ -484,29 +466,19 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         let size = checkpoint_size(self.state, self.job);
         let shape = size.map_or(shape, |size| shapes.with_fixed_size(shape, size));
         let shape = shapes.get(shape);
-        let fits = |capacity: &ClusterCapacity| {
-            place(
-                capacity,
-                shape,
-                &shape.min_sizes(),
-                BackfillMask::ALL,
-                &mut 0,
-            )
-            .is_some()
-        };
         let spec = &self.job.spec;
-        let fits_unrestricted = fits(&capacity);
-        capacity.exclude_reserved(
-            self.state,
-            crate::excluding_reservations(self.state, spec, self.now_ms),
-        );
-        if fits_unrestricted && fits(&capacity) {
+        let fits_unrestricted = fits_at_min_size(&capacity, shape, &mut 0);
+        let reservations = excluding_reservations(self.state, spec, self.now_ms);
+        capacity.exclude_reserved(self.state, reservations);
+        if fits_unrestricted && fits_at_min_size(&capacity, shape, &mut 0) {
             return self.held_back_reason();
         }
-        let reserved = crate::node_reservations::exclusion_reason(self.state, spec, self.now_ms);
-        let mut text = match reserved.filter(|_| fits_unrestricted) {
-            Some(reason) => format!("it fits now only on reserved nodes: {}", reason.text),
-            None => reason::explain_no_fit(&capacity, shape),
+
+        let mut text = match exclusion_reason(self.state, spec, self.now_ms) {
+            Some(reason) if fits_unrestricted => {
+                format!("it fits now only on reserved nodes: {}", reason.text)
+            }
+            _ => reason::explain_no_fit(&capacity, shape),
         };
         if let Some(size) = size {
             text = format!(
@@ -518,15 +490,16 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         {
             text = format!("{text}; {first}");
         }
-        let index = crate::JobIndex::new(self.state, self.now_ms);
+
+        let index = JobIndex::new(self.state, self.now_ms);
         let releases =
             release::all_releases(self.state, &index, &[], (RuntimeSource::Expected, None));
         let earliest =
             reservation::find_earliest_start(&mut capacity, releases, shape, self.job.id, &mut 0);
-        let remedy = earliest.map_or_else(
-            || self.fallback_remedy().to_owned(),
-            |(reservation, _)| self.describe_remedy(&capacity, shape, &reservation),
-        );
+        let remedy = match earliest {
+            Some((reservation, _)) => self.describe_remedy(&capacity, shape, &reservation),
+            None => self.fallback_remedy().to_owned(),
+        };
         WaitDiagnosis::new(WaitCode::Resources, text, remedy)
     }
 
@@ -545,10 +518,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
 
     /// Explains a job that fits but has not started.
     fn held_back_reason(&self) -> WaitDiagnosis {
-        match self
-            .plan_reason
-            .map(|reason| (reason.code, reason.text.to_string()))
-        {
+        match self.plan_reason.map(|reason| (reason.code, &*reason.text)) {
             Some((WaitCode::Policy, text)) => {
                 WaitDiagnosis::new(WaitCode::Policy, text, "another decision of the policy")
             }
@@ -590,8 +560,9 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         if let [group] = shape.groups
             && group.min_workers == 1
             && let Some((node, free)) = reason::best_node(capacity, shape)
-            && let Some(missing @ 1..) = group.resources.devices().checked_sub(u32::from(free))
+            && group.resources.devices() > u32::from(free)
         {
+            let missing = group.resources.devices() - u32::from(free);
             text = format!(
                 "{text}; or {missing} more free {} on {}",
                 reason::plural("GPU", missing),

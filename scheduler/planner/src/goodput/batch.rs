@@ -1,8 +1,8 @@
 //! Chooses the batch size that maximises a job's goodput.
 //!
-//! Source: Qiao et al., OSDI 2021, section 3.3 (goodput is throughput times efficiency, maximised over the batch), with the
-//! grid and the rules of gradient accumulation of the Sia artifact (SOSP 2023): 50 batches in geometric steps, and at
-//! least two micro-batches where a single worker would have no second one to estimate the noise from.
+//! Source: Qiao et al., OSDI 2021, section 3.3 (goodput is throughput times efficiency, maximised over the batch), with
+//! the grid and the rules of gradient accumulation of the Sia artifact (SOSP 2023): 50 batches in geometric steps, and
+//! at least two micro-batches where a single worker would have no second one to estimate the noise from.
 
 use super::noise::GradientNoise;
 use super::throughput::{LocalBatch, ThroughputModel};
@@ -54,14 +54,12 @@ pub fn split_batch(global: f64, workers: u32, initial: u32, max_local: u32) -> L
     }
 }
 
-/// Returns the batch with the highest goodput for this many nodes and workers. Ties go to the first one tried.
-pub fn best_batch(
-    model: &ThroughputModel,
+/// Returns the distinct batches on the grid, each with its effective samples per update.
+fn candidate_batches(
     noise: GradientNoise,
     limits: &BatchLimits,
-    nodes: u32,
     workers: u32,
-) -> BatchChoice {
+) -> Vec<(LocalBatch, f64)> {
     let max_global = f64::from(limits.max_global);
     let min_global = if limits.fixed {
         max_global
@@ -81,28 +79,38 @@ pub fn best_batch(
             candidates.push((batch, effective_samples(noise, limits, workers, batch)));
         }
     }
+    candidates
+}
+
+/// Returns the batch with the highest goodput for this many nodes and workers. Ties go to the first one tried.
+pub fn best_batch(
+    model: &ThroughputModel,
+    noise: GradientNoise,
+    limits: &BatchLimits,
+    nodes: u32,
+    workers: u32,
+) -> BatchChoice {
+    let candidates = candidate_batches(noise, limits, workers);
     let synchronise_s = model.synchronise_s(nodes, workers);
     // Exact step times are expensive to compute, so prune candidates with a cheap upper bound on goodput.
     let upper_bound = |(batch, samples): &(LocalBatch, f64)| {
         samples / model.min_iteration_s(synchronise_s, *batch)
     };
-    let goodput =
+    let goodput_of =
         |(batch, samples): &(LocalBatch, f64)| samples / model.iteration_s(nodes, workers, *batch);
     let most_promising = candidates
         .iter()
         .max_by(|a, b| upper_bound(a).total_cmp(&upper_bound(b)));
-    let lower_bound = most_promising.map_or(0.0, goodput);
+    let lower_bound = most_promising.map_or(0.0, goodput_of);
+
     let mut best: Option<BatchChoice> = None;
-    for candidate in candidates
-        .iter()
-        .filter(|candidate| upper_bound(candidate) >= lower_bound)
-    {
-        let goodput = goodput(candidate);
-        if best.is_none_or(|best| goodput > best.goodput) {
-            best = Some(BatchChoice {
-                goodput,
-                batch: candidate.0,
-            });
+    for candidate in &candidates {
+        if upper_bound(candidate) >= lower_bound {
+            let (batch, _) = *candidate;
+            let goodput = goodput_of(candidate);
+            if best.is_none_or(|best| goodput > best.goodput) {
+                best = Some(BatchChoice { goodput, batch });
+            }
         }
     }
     best.unwrap_or(BatchChoice {
@@ -184,12 +192,12 @@ mod tests {
 
     #[test]
     fn best_batch_is_no_worse_than_range_ends() {
-        let limits = LIMITS;
         for workers in [1, 2, 4, 16] {
-            let best = best_batch(&model(0.05), NOISY, &limits, 1, workers);
-            for global in [f64::from(limits.initial.max(32 * workers)), 4096.0] {
-                let batch = split_batch(global, workers, limits.initial, limits.max_local);
-                let samples = effective_samples(NOISY, &limits, workers, batch);
+            let best = best_batch(&model(0.05), NOISY, &LIMITS, 1, workers);
+            let min_global = LIMITS.initial.max(LIMITS.min_local * workers);
+            for global in [min_global, LIMITS.max_global] {
+                let batch = split_batch(global.into(), workers, LIMITS.initial, LIMITS.max_local);
+                let samples = effective_samples(NOISY, &LIMITS, workers, batch);
                 assert!(best.goodput >= samples / model(0.05).iteration_s(1, workers, batch));
             }
         }

@@ -31,12 +31,13 @@ pub struct StepObservation {
 }
 
 /// Length of the parameter vector, which is ordered like the fields of [`ThroughputModel`]. The constants below index
-/// it.
+/// it. Each fixed cost is followed by its cost per sample or per worker.
 const PARAM_COUNT: usize = 7;
 const COMPUTE: usize = 0;
 const INTER_NODE: usize = 2;
 const INTRA_NODE: usize = 4;
 const OVERLAP: usize = 6;
+const INITIAL_PARAMS: [f64; PARAM_COUNT] = [0.1, 0.01, 0.1, 0.01, 0.1, 0.01, 1.001];
 
 /// Returns the best-fitting model, or `None` if there are no observations or one has no positive, finite compute time.
 pub fn fit_throughput(observations: &[StepObservation]) -> Option<ThroughputModel> {
@@ -45,7 +46,8 @@ pub fn fit_throughput(observations: &[StepObservation]) -> Option<ThroughputMode
         .map(FitPoint::from_observation)
         .collect::<Option<_>>()?;
     let first = observations.first()?;
-    let mut start = [0.1, 0.01, 0.1, 0.01, 0.1, 0.01, 1.001];
+
+    let mut start = INITIAL_PARAMS;
     let mut bounds = BoxBounds {
         low: [EPSILON_S; PARAM_COUNT],
         high: [f64::INFINITY; PARAM_COUNT],
@@ -59,11 +61,11 @@ pub fn fit_throughput(observations: &[StepObservation]) -> Option<ThroughputMode
     };
     // One batch size cannot separate fixed from per-sample cost, so assume that half is fixed.
     if observations.iter().all(|o| o.samples == first.samples) {
-        let compute = observations.iter().map(|o| o.step_s - o.synchronise_s);
-        pin(
-            COMPUTE,
-            compute.sum::<f64>() / observations.len() as f64 / 2.0,
-        );
+        let total_s: f64 = observations
+            .iter()
+            .map(|o| o.step_s - o.synchronise_s)
+            .sum();
+        pin(COMPUTE, total_s / observations.len() as f64 / 2.0);
     }
     let has_inter_node = observations.iter().any(|o| o.nodes > 1);
     let has_intra_node = observations.iter().any(|o| o.nodes == 1 && o.workers > 1);
@@ -76,6 +78,7 @@ pub fn fit_throughput(observations: &[StepObservation]) -> Option<ThroughputMode
             pin(fixed + 1, EPSILON_S);
         }
     }
+
     let mut x = minimise(|x| loss(x, &points), start, &bounds, TOLERANCE);
     if !has_inter_node {
         x[INTER_NODE] = x[INTER_NODE].max(MIN_INTER_NODE_FACTOR * x[INTRA_NODE]);
@@ -149,6 +152,7 @@ fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_C
             None => EPSILON_S + EPSILON_S * point.extra_workers,
         };
         let log_network = network.ln();
+        // The step time is (compute^overlap + network^overlap)^(1/overlap), evaluated here as a log-sum-exp.
         let (log_min, log_max) = if log_network < log_compute {
             (log_network, log_compute)
         } else {
@@ -174,6 +178,7 @@ fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_C
         let mean = compute_weight * log_compute + network_weight * log_network;
         step_grad[OVERLAP] += error * (mean - log_sum / overlap) / overlap;
     }
+
     let count = points.len() as f64;
     let compute_error = (squared_compute / count).sqrt();
     let step_error = (squared_step / count).sqrt();
@@ -185,6 +190,7 @@ fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_C
             }
         }
     }
+
     let mut value = compute_error + step_error + OVERLAP_PENALTY * (overlap - 1.0).powi(2);
     gradient[OVERLAP] += 2.0 * OVERLAP_PENALTY * (overlap - 1.0);
     for fixed in [INTER_NODE, INTRA_NODE] {
@@ -193,13 +199,13 @@ fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_C
         gradient[fixed + 1] += 2.0 * DEGRADATION_PENALTY * ratio / x[fixed];
         gradient[fixed] -= 2.0 * DEGRADATION_PENALTY * ratio * ratio / x[fixed];
     }
-    (value, gradient)
+    ValueAndGradient { value, gradient }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::throughput::LocalBatch;
     use super::*;
+    use crate::goodput::LocalBatch;
 
     const TRUE_MODEL: ThroughputModel = ThroughputModel {
         compute_fixed_s: 0.03,
@@ -278,13 +284,13 @@ mod tests {
             .filter_map(FitPoint::from_observation)
             .collect();
         let x = [0.1, 0.01, 0.15, 0.02, 0.05, 0.01, 1.7];
-        let gradient = loss(&x, &points).1;
+        let gradient = loss(&x, &points).gradient;
         for i in 0..PARAM_COUNT {
             let mut above = x;
             let mut below = x;
-            above[i] = x[i] + 1e-6;
-            below[i] = x[i] - 1e-6;
-            let slope = (loss(&above, &points).0 - loss(&below, &points).0) / 2e-6;
+            above[i] += 1e-6;
+            below[i] -= 1e-6;
+            let slope = (loss(&above, &points).value - loss(&below, &points).value) / 2e-6;
             let error = (slope - gradient[i]).abs();
             assert!(
                 error < 1e-4 * slope.abs().max(1e-2),

@@ -14,14 +14,46 @@ use super::line_search::{LineSample, LineSearch, LineSearchAction};
 const HISTORY_SIZE: usize = 10;
 const MAX_ITERATIONS: usize = 500;
 const MAX_LINE_SEARCH_STEPS: usize = 20;
+/// The longest step of a line search that meets no bound.
+const MAX_STEP: f64 = 1e10;
 
-pub(super) type ValueAndGradient<const N: usize> = (f64, [f64; N]);
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ValueAndGradient<const N: usize> {
+    pub(super) value: f64,
+    pub(super) gradient: [f64; N],
+}
 
 /// Lower and upper bounds per variable. Equal bounds fix a variable.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BoxBounds<const N: usize> {
     pub(super) low: [f64; N],
     pub(super) high: [f64; N],
+}
+
+impl<const N: usize> BoxBounds<N> {
+    fn project(&self, x: [f64; N]) -> [f64; N] {
+        std::array::from_fn(|i| x[i].max(self.low[i]).min(self.high[i]))
+    }
+
+    /// Returns the bound that variable `i` meets when it moves in `direction`.
+    fn ahead(&self, i: usize, direction: f64) -> f64 {
+        if direction > 0.0 {
+            self.high[i]
+        } else {
+            self.low[i]
+        }
+    }
+
+    /// Returns the largest multiple of `direction` by which variable `i` can move from `x`.
+    fn max_step(&self, i: usize, x: f64, direction: f64) -> f64 {
+        if direction < 0.0 {
+            (self.low[i] - x).min(0.0) / direction
+        } else if direction > 0.0 {
+            (self.high[i] - x).max(0.0) / direction
+        } else {
+            f64::INFINITY
+        }
+    }
 }
 
 /// Minimises `f` starting from `x`. Stops once an iteration improves the value by at most `tolerance`, relative to the
@@ -32,31 +64,31 @@ pub(super) fn minimise<const N: usize>(
     bounds: &BoxBounds<N>,
     tolerance: f64,
 ) -> [f64; N] {
-    for (x, (low, high)) in x.iter_mut().zip(bounds.low.iter().zip(&bounds.high)) {
-        *x = x.max(*low).min(*high);
-    }
+    x = bounds.project(x);
     let mut hessian = HessianApproximation::<N>::default();
     let mut current = f(&x);
     let mut has_moved = false;
     for _ in 0..MAX_ITERATIONS {
-        if !current.0.is_finite() || projected_norm(&x, &current.1, bounds) <= tolerance {
+        if !current.value.is_finite() || projected_norm(&x, &current.gradient, bounds) <= tolerance
+        {
             break;
         }
-        let target = subspace_minimum(&x, &current.1, bounds, &hessian);
+        let target = subspace_minimum(&x, &current.gradient, bounds, &hessian);
         let accepted =
             target.and_then(|z| search_towards(&mut f, &x, current, &z, bounds, !has_moved));
         let Some(accepted) = accepted else {
+            // Retry once without the history, along the projected gradient.
             if hessian.pairs.is_empty() {
                 break;
             }
             hessian = HessianApproximation::default();
             continue;
         };
-        let decrease = current.0 - accepted.value.0;
-        let scale = current.0.abs().max(accepted.value.0.abs()).max(1.0);
-        hessian.update(&x, &current.1, &accepted);
+        let decrease = current.value - accepted.at_x.value;
+        let scale = current.value.abs().max(accepted.at_x.value.abs()).max(1.0);
+        hessian.update(&x, &current.gradient, &accepted);
         x = accepted.x;
-        current = accepted.value;
+        current = accepted.at_x;
         has_moved = true;
         if decrease <= tolerance * scale {
             break;
@@ -67,7 +99,7 @@ pub(super) fn minimise<const N: usize>(
 
 struct AcceptedStep<const N: usize> {
     x: [f64; N],
-    value: ValueAndGradient<N>,
+    at_x: ValueAndGradient<N>,
     /// The directional derivative at the start of the step, times the step length.
     descent: f64,
 }
@@ -90,7 +122,7 @@ impl<const N: usize> Default for HessianApproximation<N> {
 impl<const N: usize> HessianApproximation<N> {
     fn update(&mut self, x: &[f64; N], gradient: &[f64; N], accepted: &AcceptedStep<N>) {
         let step: [f64; N] = std::array::from_fn(|i| accepted.x[i] - x[i]);
-        let change: [f64; N] = std::array::from_fn(|i| accepted.value.1[i] - gradient[i]);
+        let change: [f64; N] = std::array::from_fn(|i| accepted.at_x.gradient[i] - gradient[i]);
         let curvature = dot(&step, &change);
         if curvature <= f64::EPSILON * -accepted.descent {
             return;
@@ -99,20 +131,17 @@ impl<const N: usize> HessianApproximation<N> {
             self.pairs.pop_front();
         }
         self.pairs.push_back((step, change));
+
+        // Rebuild the matrix from a scaled identity, with one BFGS update per pair.
         self.matrix = diagonal(dot(&change, &change) / curvature);
         for (step, change) in &self.pairs {
             let product = mat_vec(&self.matrix, step);
             let step_norm = dot(step, &product);
             let curvature = dot(step, change);
-            for (row, (product_i, change_i)) in self
-                .matrix
-                .iter_mut()
-                .zip(product.iter().zip(change.iter()))
-            {
-                for (cell, (product_j, change_j)) in
-                    row.iter_mut().zip(product.iter().zip(change.iter()))
-                {
-                    *cell += change_i * change_j / curvature - product_i * product_j / step_norm;
+            for (i, row) in self.matrix.iter_mut().enumerate() {
+                for (j, cell) in row.iter_mut().enumerate() {
+                    *cell +=
+                        change[i] * change[j] / curvature - product[i] * product[j] / step_norm;
                 }
             }
         }
@@ -135,8 +164,7 @@ fn subspace_minimum<const N: usize>(
     let product = mat_vec(&hessian.matrix, &offset);
     let residual: [f64; N] = std::array::from_fn(|i| -(product[i] + gradient[i]));
     let step = cholesky_solve(&hessian.matrix, &residual, &free)?;
-    let projected: [f64; N] =
-        std::array::from_fn(|i| (cauchy[i] + step[i]).max(bounds.low[i]).min(bounds.high[i]));
+    let projected = bounds.project(std::array::from_fn(|i| cauchy[i] + step[i]));
     let hits_bound = (0..N)
         .any(|i| free[i] && (projected[i] == bounds.low[i] || projected[i] == bounds.high[i]));
     let slope: f64 = (0..N).map(|i| (projected[i] - x[i]) * gradient[i]).sum();
@@ -156,21 +184,17 @@ fn truncate_to_bounds<const N: usize>(
     let mut fraction = 1.0;
     let mut limiting = None;
     for i in (0..N).filter(|&i| free[i]) {
-        let max_fraction = match step[i] {
-            s if s < 0.0 => (bounds.low[i] - from[i]).min(0.0) / s,
-            s if s > 0.0 => (bounds.high[i] - from[i]).max(0.0) / s,
-            _ => continue,
-        };
+        let max_fraction = bounds.max_step(i, from[i], step[i]);
         if max_fraction < fraction {
             fraction = max_fraction;
             limiting = Some(i);
         }
     }
-    std::array::from_fn(|i| match (limiting == Some(i), step[i] > 0.0) {
-        (true, true) => bounds.high[i],
-        (true, false) => bounds.low[i],
-        (false, _) => from[i] + fraction * step[i],
-    })
+    let mut point: [f64; N] = std::array::from_fn(|i| from[i] + fraction * step[i]);
+    if let Some(i) = limiting {
+        point[i] = bounds.ahead(i, step[i]);
+    }
+    point
 }
 
 /// Returns the first minimum of the quadratic model along the projected gradient, and which variables are free there.
@@ -202,7 +226,9 @@ fn cauchy_point<const N: usize>(
             breakpoints.push((breakpoint, i));
         }
     }
-    breakpoints.sort_by(|a, b| a.0.total_cmp(&b.0));
+    breakpoints.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+
+    // Fix one variable at each breakpoint, until the minimum lies before the next.
     let mut offset = [0.0; N];
     let mut previous = 0.0;
     let mut point = *x;
@@ -216,11 +242,7 @@ fn cauchy_point<const N: usize>(
             offset[j] += (breakpoint - previous) * direction[j];
         }
         previous = breakpoint;
-        point[i] = if direction[i] > 0.0 {
-            bounds.high[i]
-        } else {
-            bounds.low[i]
-        };
+        point[i] = bounds.ahead(i, direction[i]);
         offset[i] = point[i] - x[i];
         direction[i] = 0.0;
         free[i] = false;
@@ -265,35 +287,32 @@ fn search_towards<const N: usize>(
     is_first: bool,
 ) -> Option<AcceptedStep<N>> {
     let direction: [f64; N] = std::array::from_fn(|i| target[i] - x[i]);
-    let slope = dot(&current.1, &direction);
+    let slope = dot(&current.gradient, &direction);
     if slope >= 0.0 || !slope.is_finite() {
         return None;
     }
-    let max_step = if is_first {
-        1.0
+    let (mut step, max_step) = if is_first {
+        ((1.0 / dot(&direction, &direction).sqrt()).min(1.0), 1.0)
     } else {
-        max_feasible_step(x, &direction, bounds)
-    };
-    let mut step = if is_first {
-        (1.0 / dot(&direction, &direction).sqrt()).min(max_step)
-    } else {
-        1.0
+        let limits = (0..N).map(|i| bounds.max_step(i, x[i], direction[i]));
+        (1.0, limits.fold(MAX_STEP, f64::min))
     };
     if step > max_step {
         return None;
     }
-    let mut search = LineSearch::new(current.0, slope, step, max_step);
+
+    let mut search = LineSearch::new(current.value, slope, step, max_step);
     for _ in 0..MAX_LINE_SEARCH_STEPS {
         let point: [f64; N] = if step == 1.0 {
             *target
         } else {
             std::array::from_fn(|i| x[i] + step * direction[i])
         };
-        let value = f(&point);
+        let at_x = f(&point);
         let sample = LineSample {
             step,
-            value: value.0,
-            slope: dot(&value.1, &direction),
+            value: at_x.value,
+            slope: dot(&at_x.gradient, &direction),
         };
         if !sample.value.is_finite() || !sample.slope.is_finite() {
             return None;
@@ -302,7 +321,7 @@ fn search_towards<const N: usize>(
             LineSearchAction::Accept => {
                 return Some(AcceptedStep {
                     x: point,
-                    value,
+                    at_x,
                     descent: slope * step,
                 });
             }
@@ -312,24 +331,7 @@ fn search_towards<const N: usize>(
     None
 }
 
-/// Returns the largest multiple of `direction` that keeps `x` within the bounds.
-fn max_feasible_step<const N: usize>(
-    x: &[f64; N],
-    direction: &[f64; N],
-    bounds: &BoxBounds<N>,
-) -> f64 {
-    let mut max_step: f64 = 1e10;
-    for i in 0..N {
-        let limit = match direction[i] {
-            d if d < 0.0 => (bounds.low[i] - x[i]).min(0.0) / d,
-            d if d > 0.0 => (bounds.high[i] - x[i]).max(0.0) / d,
-            _ => continue,
-        };
-        max_step = max_step.min(limit);
-    }
-    max_step
-}
-
+/// Returns the largest absolute component of the gradient, projected onto the bounds.
 fn projected_norm<const N: usize>(x: &[f64; N], gradient: &[f64; N], bounds: &BoxBounds<N>) -> f64 {
     let components = (0..N).map(|i| {
         let component = match gradient[i] {
@@ -392,7 +394,8 @@ mod tests {
         let a = 1.0 - x[0];
         let b = x[1] - x[0] * x[0];
         let value = a * a + 100.0 * b * b;
-        (value, [-2.0 * a - 400.0 * x[0] * b, 200.0 * b])
+        let gradient = [-2.0 * a - 400.0 * x[0] * b, 200.0 * b];
+        ValueAndGradient { value, gradient }
     }
 
     fn assert_near(a: [f64; 2], b: [f64; 2]) {
@@ -407,10 +410,8 @@ mod tests {
 
     #[test]
     fn rosenbrock_minimum_is_found() {
-        assert_near(
-            minimise(rosenbrock, [-1.2, 1.0], &UNBOUNDED, 1e-12),
-            [1.0, 1.0],
-        );
+        let x = minimise(rosenbrock, [-1.2, 1.0], &UNBOUNDED, 1e-12);
+        assert_near(x, [1.0, 1.0]);
     }
 
     #[test]
@@ -419,18 +420,15 @@ mod tests {
             low: [-5.0, -5.0],
             high: [0.5, 5.0],
         };
-        assert_near(
-            minimise(rosenbrock, [-1.2, 1.0], &bounds, 1e-12),
-            [0.5, 0.25],
-        );
+        let x = minimise(rosenbrock, [-1.2, 1.0], &bounds, 1e-12);
+        assert_near(x, [0.5, 0.25]);
+
         let bounds = BoxBounds {
             low: [1.5, 0.0],
             high: [3.0, f64::INFINITY],
         };
-        assert_near(
-            minimise(rosenbrock, [2.0, 0.0], &bounds, 1e-12),
-            [1.5, 2.25],
-        );
+        let x = minimise(rosenbrock, [2.0, 0.0], &bounds, 1e-12);
+        assert_near(x, [1.5, 2.25]);
     }
 
     #[test]
@@ -444,7 +442,11 @@ mod tests {
 
     #[test]
     fn nan_objective_returns_starting_point() {
-        let x = minimise(|_| (f64::NAN, [0.0; 2]), [1.0, 2.0], &UNBOUNDED, 1e-5);
+        let nan = ValueAndGradient {
+            value: f64::NAN,
+            gradient: [0.0; 2],
+        };
+        let x = minimise(|_| nan, [1.0, 2.0], &UNBOUNDED, 1e-5);
         assert_eq!(x, [1.0, 2.0]);
     }
 }

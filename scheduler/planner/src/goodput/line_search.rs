@@ -1,7 +1,7 @@
 //! A line search that meets the strong Wolfe conditions.
 //!
-//! Source: Moré and Thuente, "Line search algorithms with guaranteed sufficient decrease", ACM Transactions on Mathematical
-//! Software 20 (1994), sections 2 to 4, with the constants that L-BFGS-B 3.0 uses.
+//! Source: Moré and Thuente, "Line search algorithms with guaranteed sufficient decrease", ACM Transactions on
+//! Mathematical Software 20 (1994), sections 2 to 4, with the constants that L-BFGS-B 3.0 uses.
 
 /// The constant of the sufficient decrease (Armijo) condition.
 const DECREASE_TOLERANCE: f64 = 1e-3;
@@ -12,6 +12,8 @@ const MIN_RELATIVE_WIDTH: f64 = 0.1;
 /// Bounds on the extrapolation factor while no minimum is bracketed.
 const MIN_EXTRAPOLATION: f64 = 1.1;
 const MAX_EXTRAPOLATION: f64 = 4.0;
+/// The fraction to which a bracketing interval must shrink within two steps, and of it that one step may cover.
+const SHRINK_FACTOR: f64 = 0.66;
 
 /// The function's value and slope at one step length.
 #[derive(Clone, Copy, Debug)]
@@ -35,8 +37,10 @@ pub(super) struct LineSearch {
     max_step: f64,
     bracketed: bool,
     is_first_stage: bool,
+    /// The ends of the search interval. `best` has the lower value.
     best: LineSample,
     other: LineSample,
+    /// The lowest and highest step to try next.
     bounds: (f64, f64),
     width: f64,
     previous_width: f64,
@@ -70,15 +74,12 @@ impl LineSearch {
         if self.is_first_stage && trial.value <= threshold && trial.slope >= 0.0 {
             self.is_first_stage = false;
         }
-        let (low, high) = self.bounds;
-        let exhausted = self.bracketed
-            && (trial.step <= low || trial.step >= high || high - low <= MIN_RELATIVE_WIDTH * high);
         let at_max =
             trial.step == self.max_step && trial.value <= threshold && trial.slope <= descent;
         let at_min = trial.step == 0.0 && (trial.value > threshold || trial.slope >= descent);
         let converged = trial.value <= threshold
             && trial.slope.abs() <= CURVATURE_TOLERANCE * -self.start.slope;
-        if exhausted || at_max || at_min || converged {
+        if self.is_exhausted(trial.step) || at_max || at_min || converged {
             return LineSearchAction::Accept;
         }
         // The first stage works on the function minus the line of sufficient decrease.
@@ -90,6 +91,12 @@ impl LineSearch {
             };
         let step = self.interpolate(trial, slope_offset);
         self.narrow(step)
+    }
+
+    /// True if `step` lies outside the bracketing interval, or the interval is too narrow to go on.
+    fn is_exhausted(&self, step: f64) -> bool {
+        let (low, high) = self.bounds;
+        self.bracketed && (step <= low || step >= high || high - low <= MIN_RELATIVE_WIDTH * high)
     }
 
     fn interpolate(&mut self, trial: LineSample, slope_offset: f64) -> f64 {
@@ -117,7 +124,7 @@ impl LineSearch {
         let best = self.best.step;
         let other = self.other.step;
         if self.bracketed {
-            if (other - best).abs() >= 0.66 * self.previous_width {
+            if (other - best).abs() >= SHRINK_FACTOR * self.previous_width {
                 step = best + 0.5 * (other - best);
             }
             self.previous_width = self.width;
@@ -130,14 +137,8 @@ impl LineSearch {
                 step + MAX_EXTRAPOLATION * distance,
             );
         }
-        let mut step = step.max(0.0).min(self.max_step);
-        let (low, high) = self.bounds;
-        if self.bracketed
-            && (step <= low || step >= high || high - low <= MIN_RELATIVE_WIDTH * high)
-        {
-            step = best;
-        }
-        LineSearchAction::Try(step)
+        let step = step.max(0.0).min(self.max_step);
+        LineSearchAction::Try(if self.is_exhausted(step) { best } else { step })
     }
 }
 
@@ -147,7 +148,7 @@ fn next_trial_step(
     other: &mut LineSample,
     trial: LineSample,
     bracketed: &mut bool,
-    bounds: (f64, f64),
+    (low, high): (f64, f64),
 ) -> f64 {
     let slope_flips = trial.slope * (best.slope / best.slope.abs()) < 0.0;
     let next = if trial.value > best.value {
@@ -165,14 +166,15 @@ fn next_trial_step(
         *bracketed = true;
         farther_step(trial, cubic_from_trial(trial, *best), secant(trial, *best))
     } else if trial.slope.abs() < best.slope.abs() {
-        step_for_shrinking_slope(*best, *other, trial, *bracketed, bounds)
+        step_for_shrinking_slope(*best, *other, trial, *bracketed, (low, high))
     } else if *bracketed {
         cubic_from_trial(trial, *other)
     } else if trial.step > best.step {
-        bounds.1
+        high
     } else {
-        bounds.0
+        low
     };
+
     if trial.value > best.value {
         *other = trial;
     } else {
@@ -191,13 +193,10 @@ fn step_for_shrinking_slope(
     other: LineSample,
     trial: LineSample,
     bracketed: bool,
-    bounds: (f64, f64),
+    (low, high): (f64, f64),
 ) -> f64 {
     let span = best.step - trial.step;
-    let theta =
-        3.0 * (best.value - trial.value) / (trial.step - best.step) + best.slope + trial.slope;
-    let scale = theta.abs().max(best.slope.abs()).max(trial.slope.abs());
-    let discriminant = (theta / scale).powi(2) - best.slope / scale * (trial.slope / scale);
+    let (theta, scale, discriminant) = cubic_terms(best, trial);
     let mut gamma = scale * discriminant.max(0.0).sqrt();
     if trial.step > best.step {
         gamma = -gamma;
@@ -206,9 +205,9 @@ fn step_for_shrinking_slope(
     let cubic = if ratio < 0.0 && gamma != 0.0 {
         trial.step + ratio * span
     } else if trial.step > best.step {
-        bounds.1
+        high
     } else {
-        bounds.0
+        low
     };
     let secant = secant(trial, best);
     if bracketed {
@@ -217,16 +216,14 @@ fn step_for_shrinking_slope(
         } else {
             secant
         };
-        let limit = trial.step + 0.66 * (other.step - trial.step);
+        let limit = trial.step + SHRINK_FACTOR * (other.step - trial.step);
         return if trial.step > best.step {
             next.min(limit)
         } else {
             next.max(limit)
         };
     }
-    farther_step(trial, cubic, secant)
-        .max(bounds.0)
-        .min(bounds.1)
+    farther_step(trial, cubic, secant).max(low).min(high)
 }
 
 fn farther_step(trial: LineSample, cubic: f64, secant: f64) -> f64 {
@@ -241,12 +238,17 @@ fn secant(trial: LineSample, best: LineSample) -> f64 {
     trial.step + trial.slope / (trial.slope - best.slope) * (best.step - trial.step)
 }
 
+/// Returns theta, a scale and the scaled discriminant, from which the cubic through two samples is minimised.
+fn cubic_terms(a: LineSample, b: LineSample) -> (f64, f64, f64) {
+    let theta = 3.0 * (a.value - b.value) / (b.step - a.step) + a.slope + b.slope;
+    let scale = theta.abs().max(a.slope.abs()).max(b.slope.abs());
+    let discriminant = (theta / scale).powi(2) - a.slope / scale * (b.slope / scale);
+    (theta, scale, discriminant)
+}
+
 /// Returns the minimiser of the cubic through both samples, where `trial` has the higher value.
 fn cubic_from_best(best: LineSample, trial: LineSample) -> f64 {
-    let theta =
-        3.0 * (best.value - trial.value) / (trial.step - best.step) + best.slope + trial.slope;
-    let scale = theta.abs().max(best.slope.abs()).max(trial.slope.abs());
-    let discriminant = (theta / scale).powi(2) - best.slope / scale * (trial.slope / scale);
+    let (theta, scale, discriminant) = cubic_terms(best, trial);
     let mut gamma = scale * discriminant.sqrt();
     if trial.step < best.step {
         gamma = -gamma;
@@ -257,10 +259,7 @@ fn cubic_from_best(best: LineSample, trial: LineSample) -> f64 {
 
 /// Returns the minimiser of the cubic through both samples, computed relative to `trial`.
 fn cubic_from_trial(trial: LineSample, other: LineSample) -> f64 {
-    let theta =
-        3.0 * (other.value - trial.value) / (trial.step - other.step) + other.slope + trial.slope;
-    let scale = theta.abs().max(other.slope.abs()).max(trial.slope.abs());
-    let discriminant = (theta / scale).powi(2) - other.slope / scale * (trial.slope / scale);
+    let (theta, scale, discriminant) = cubic_terms(other, trial);
     let mut gamma = scale * discriminant.sqrt();
     if trial.step > other.step {
         gamma = -gamma;
@@ -273,6 +272,7 @@ fn cubic_from_trial(trial: LineSample, other: LineSample) -> f64 {
 mod tests {
     use super::*;
 
+    /// Searches `f`, which gives a value and a slope. Returns the accepted step and the number of evaluations.
     fn run_search(f: impl Fn(f64) -> (f64, f64), first_step: f64, max_step: f64) -> (f64, usize) {
         let (value, slope) = f(0.0);
         let mut search = LineSearch::new(value, slope, first_step, max_step);
@@ -284,7 +284,7 @@ mod tests {
                 LineSearchAction::Try(next) => step = next,
             }
         }
-        panic!("no end of the search");
+        panic!("the search did not terminate");
     }
 
     #[test]
@@ -292,7 +292,10 @@ mod tests {
         let f = |x: f64| ((x - 3.0).powi(2), 2.0 * (x - 3.0));
         for first_step in [0.001, 1.0, 100.0] {
             let (step, evaluations) = run_search(f, first_step, 1e10);
-            assert!(f(step).0 < f(0.0).0 && f(step).1.abs() <= 0.9 * 6.0);
+            let (start_value, start_slope) = f(0.0);
+            let (value, slope) = f(step);
+            assert!(value < start_value);
+            assert!(slope.abs() <= 0.9 * start_slope.abs());
             assert!(evaluations < 12, "{evaluations} tries from {first_step}");
         }
     }
@@ -307,6 +310,7 @@ mod tests {
     fn non_smooth_function_is_decreased() {
         let f = |x: f64| ((x - 2.0).abs(), (x - 2.0).signum());
         let (step, _) = run_search(f, 10.0, 1e10);
-        assert!(f(step).0 < 2.0);
+        let (value, _) = f(step);
+        assert!(value < 2.0);
     }
 }

@@ -1,7 +1,7 @@
 //! Statistical efficiency: how much progress each sample of a batch yields.
 //!
-//! Source: Qiao et al., OSDI 2021, section 3.1 (equations 3 to 7); the gain is that of AdaScale (Johnson et al., "AdaScale
-//! SGD: A User-Friendly Algorithm for Distributed Training", ICML 2020, section 3).
+//! Source: Qiao et al., OSDI 2021, section 3.1 (equations 3 to 7); the gain is that of AdaScale (Johnson et al.,
+//! "AdaScale SGD: A User-Friendly Algorithm for Distributed Training", ICML 2020, section 3).
 
 /// Gradient statistics at a job's initial batch size.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]

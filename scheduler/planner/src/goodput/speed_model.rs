@@ -1,7 +1,7 @@
 //! A job's speed on each GPU model, measured or projected.
 //!
-//! Source: Jayaram Subramanya et al., SOSP 2023, section 3.3 ("bootstrapping of throughput models"): a GPU model on which
-//! the job has not run takes the goodput of one on which it has, times the ratio of their speeds with one GPU.
+//! Source: Jayaram Subramanya et al., SOSP 2023, section 3.3 ("bootstrapping of throughput models"): a GPU model on
+//! which the job has not run takes the goodput of one on which it has, times the ratio of their speeds with one GPU.
 
 use std::sync::Arc;
 
@@ -117,7 +117,7 @@ mod tests {
             models: vec![
                 model("slow", 4, 100.0, Some(fitted)),
                 model("fast", 8, 300.0, None),
-                model("odd", 8, 0.0, None),
+                model("unprofiled", 8, 0.0, None),
             ],
             any_gpu: None,
             noise: Some(GradientNoise {
@@ -140,15 +140,15 @@ mod tests {
     fn unmeasured_gpu_model_is_projected_by_single_gpu_ratio() {
         let model = sample_model();
         // Eight workers fill one node of the fast model, or two of the measured slow one.
-        let measured = model.goodput(&config("slow", 2, 8)).expect("it was seen");
-        let projected = model.goodput(&config("fast", 1, 8)).expect("by projection");
+        let measured = model.goodput(&config("slow", 2, 8)).unwrap();
+        let projected = model.goodput(&config("fast", 1, 8)).unwrap();
         assert!((projected - 3.0 * measured).abs() < 1e-9);
     }
 
     #[test]
     fn goodput_is_none_without_data_to_project_from() {
         let mut model = sample_model();
-        assert_eq!(model.goodput(&config("odd", 1, 1)), None);
+        assert_eq!(model.goodput(&config("unprofiled", 1, 1)), None);
         assert_eq!(model.goodput(&config("missing", 1, 1)), None);
         assert_eq!(model.goodput(&config("", 1, 1)), None);
         model.noise = None;
@@ -157,9 +157,8 @@ mod tests {
 
     #[test]
     fn step_rate_uses_requested_batch() {
-        let steps = sample_model()
-            .steps_per_s(&config("slow", 1, 4))
-            .expect("known");
+        let steps = sample_model().steps_per_s(&config("slow", 1, 4)).unwrap();
+        // Fixed compute time, 128 samples per worker, and synchronisation within a node.
         assert!((1.0 / steps - (0.01 + 0.128 + 0.01)).abs() < 1e-6);
     }
 }

@@ -1,8 +1,8 @@
 //! The throughput model of adaptive-batch jobs, which predicts step times.
 //!
-//! Source: Qiao et al., "Pollux: Co-adaptive Cluster Scheduling for Goodput-Optimized Deep Learning", OSDI 2021, section
-//! 3.2 (equations 8 to 11), as Jayaram Subramanya et al., "Sia: Heterogeneity-aware, goodput-optimized ML-cluster
-//! scheduling", SOSP 2023, section 3.3, use it, once per GPU model.
+//! Source: Qiao et al., "Pollux: Co-adaptive Cluster Scheduling for Goodput-Optimized Deep Learning", OSDI 2021,
+//! section 3.2 (equations 8 to 11). There is one model per GPU model, as in Jayaram Subramanya et al., "Sia:
+//! Heterogeneity-aware, goodput-optimized ML-cluster scheduling", SOSP 2023, section 3.3.
 
 /// A negligible time: the synchronisation cost of a single worker, and the lower bound of the time parameters.
 pub const EPSILON_S: f64 = 1e-8;
@@ -72,7 +72,7 @@ impl ThroughputModel {
     }
 }
 
-/// `(a^g + b^g)^(1/g)` of two positive times, without overflow.
+/// Returns `(a^overlap + b^overlap)^(1/overlap)` of two positive times, without overflow.
 pub(super) fn overlapped_time(a: f64, b: f64, overlap: f64) -> f64 {
     let (shorter, longer) = if a < b { (a, b) } else { (b, a) };
     let ratio = (shorter / longer).powf(overlap);
@@ -93,34 +93,32 @@ mod tests {
         overlap: 1.0,
     };
 
+    /// Takes 0.2 s to compute under `MODEL`.
+    const BATCH: LocalBatch = LocalBatch {
+        samples: 10,
+        accumulated: 0,
+    };
+
     fn assert_near(a: f64, b: f64) {
         assert!((a - b).abs() < 1e-6, "{a} is not {b}");
     }
 
     #[test]
     fn single_worker_has_no_synchronisation_cost() {
-        let batch = LocalBatch {
-            samples: 10,
-            accumulated: 0,
-        };
-        assert_near(MODEL.iteration_s(1, 1, batch), 0.2);
+        assert_near(MODEL.iteration_s(1, 1, BATCH), 0.2);
     }
 
     #[test]
     fn intra_node_and_inter_node_costs_differ() {
-        let batch = LocalBatch {
-            samples: 10,
-            accumulated: 0,
-        };
-        assert_near(MODEL.iteration_s(1, 4, batch), 0.2 + 0.05 + 2.0 * 0.001);
-        assert_near(MODEL.iteration_s(2, 4, batch), 0.2 + 0.3 + 2.0 * 0.02);
+        assert_near(MODEL.iteration_s(1, 4, BATCH), 0.2 + 0.05 + 2.0 * 0.001);
+        assert_near(MODEL.iteration_s(2, 4, BATCH), 0.2 + 0.3 + 2.0 * 0.02);
     }
 
     #[test]
     fn accumulated_micro_batches_compute_but_do_not_synchronise() {
         let batch = LocalBatch {
-            samples: 10,
             accumulated: 3,
+            ..BATCH
         };
         assert_near(MODEL.iteration_s(2, 2, batch), 4.0 * 0.2 + 0.3);
         assert_near(batch.global(2), 80.0);

@@ -23,8 +23,14 @@ use crate::round::SchedulingRound;
 /// rest.
 const MAX_FIFO_STARTS: usize = 2_048;
 
-/// Identifies competing jobs: team queue, priority, node classes, and whether they request GPUs.
-type ContentionKey<'a> = (TeamQueueKey<'a>, i32, Vec<u32>, bool);
+/// Identifies a set of pending jobs that compete with each other.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ContentionKey<'a> {
+    team_queue: TeamQueueKey<'a>,
+    priority: i32,
+    classes: Vec<u32>,
+    needs_gpus: bool,
+}
 
 /// A job that is running or starts in this round, and one class of its nodes.
 struct PlacedJob<'a> {
@@ -32,19 +38,42 @@ struct PlacedJob<'a> {
     class: u32,
 }
 
-/// Returns a job's minimum request in milli-GPUs or milli-CPUs, at least 1.
-fn demand(job: &Job, by_gpus: bool) -> u64 {
-    let cpus = job
-        .spec
-        .groups
-        .iter()
-        .map(|group| u64::from(group.min_workers) * u64::from(group.resources.millicpu));
-    if by_gpus {
-        job.spec.min_milligpu()
-    } else {
-        cpus.sum::<u64>()
+impl<'a> ContentionKey<'a> {
+    /// Returns a job's minimum request in milli-GPUs or milli-CPUs, at least 1.
+    fn demand(&self, job: &Job) -> i128 {
+        let amount: u64 = if self.needs_gpus {
+            job.spec.min_milligpu()
+        } else {
+            let groups = job.spec.groups.iter();
+            groups
+                .map(|group| u64::from(group.min_workers) * u64::from(group.resources.millicpu))
+                .sum()
+        };
+        i128::from(amount.max(1))
     }
-    .max(1)
+
+    /// Returns the placed jobs that compete with this set, oldest first. `placed` must be sorted by team and job id.
+    fn competitors(&self, state: &'a State, placed: &[PlacedJob<'a>]) -> Vec<&'a Job> {
+        let (_, team) = self.team_queue;
+        let start = placed.partition_point(|other| other.job.spec.team() < team);
+        let end = placed.partition_point(|other| other.job.spec.team() <= team);
+        let mut jobs = Vec::new();
+        for &PlacedJob { job, class } in &placed[start..end] {
+            if self.classes.binary_search(&class).is_ok()
+                && job.spec.priority == self.priority
+                && state.team_queue_of(&job.spec) == self.team_queue
+            {
+                jobs.push(job);
+            }
+        }
+        jobs.dedup_by_key(|job| job.id);
+        jobs
+    }
+}
+
+fn pending_key(priority: i32, job: JobId) -> PendingKey {
+    let priority = Reverse(priority);
+    PendingKey { priority, job }
 }
 
 /// Returns the highest job id and the node classes of `placed`, per team queue and priority.
@@ -53,22 +82,17 @@ fn latest_overtakers<'a>(
     placed: &[PlacedJob<'_>],
 ) -> BTreeMap<(TeamQueueKey<'a>, i32), (JobId, BTreeSet<u32>)> {
     let mut overtakers: BTreeMap<(TeamQueueKey<'_>, i32), (JobId, BTreeSet<u32>)> = BTreeMap::new();
-    for start in placed {
-        let (latest, classes) = overtakers
-            .entry((
-                state.team_queue_of(&start.job.spec),
-                start.job.spec.priority,
-            ))
-            .or_default();
+    for &PlacedJob { job, class } in placed {
+        let key = (state.team_queue_of(&job.spec), job.spec.priority);
+        let (latest, classes) = overtakers.entry(key).or_default();
         // If this job was the oldest pending one, a later job now is, and the running jobs may have overtaken that too.
-        let was_overtaken =
-            start.job.delay.fifo_start_ms.is_some() && start.job.delay.window.is_some();
+        let was_overtaken = job.delay.fifo_start_ms.is_some() && job.delay.window.is_some();
         *latest = if was_overtaken {
             JobId(u64::MAX)
         } else {
-            start.job.id.max(*latest)
+            job.id.max(*latest)
         };
-        classes.insert(start.class);
+        classes.insert(class);
     }
     overtakers
 }
@@ -79,9 +103,10 @@ impl<'a> SchedulingRound<'a> {
     pub(crate) fn find_fifo_starts(&mut self, include_running: bool) {
         let mut placed = Vec::new();
         for start in self.plan.bundles.iter().flat_map(|bundle| &bundle.starts) {
-            let job = self.view.state.job(start.job);
-            let classes = self.capacity.classes_of(&start.placements).into_iter();
-            placed.extend(classes.filter_map(|class| Some(PlacedJob { job: job?, class })));
+            if let Some(job) = self.view.state.job(start.job) {
+                let classes = self.capacity.classes_of(&start.placements);
+                placed.extend(classes.into_iter().map(|class| PlacedJob { job, class }));
+            }
         }
         self.find_overtaken_by(placed, include_running);
     }
@@ -99,12 +124,9 @@ impl<'a> SchedulingRound<'a> {
             .filter(|id| !self.decided.contains(id))
             .filter_map(|id| {
                 let job = state.job(*id)?;
-                Some(PlacedJob {
-                    job,
-                    class: self
-                        .capacity
-                        .class_of(job.attempt.as_ref()?.tasks.first()?.placement.node)?,
-                })
+                let task = job.attempt.as_ref()?.tasks.first()?;
+                let class = self.capacity.class_of(task.placement.node)?;
+                Some(PlacedJob { job, class })
             })
     }
 
@@ -116,15 +138,12 @@ impl<'a> SchedulingRound<'a> {
         team_queue: TeamQueueKey<'a>,
         priority: i32,
     ) -> Vec<RequestGroupRef<'a>> {
-        let is_long = |_: &_| {
-            self.quick_pass.is_some()
-                && self
-                    .request_groups_of(team_queue)
-                    .nth(QUEUE_DEPTH)
-                    .is_some()
-        };
-        let Some(pending) = self.pending_in(team_queue).filter(is_long) else {
-            return self.request_groups_of(team_queue).collect();
+        let all = || self.request_groups_of(team_queue);
+        let pending = match self.pending_in(team_queue) {
+            Some(pending) if self.quick_pass.is_some() && all().nth(QUEUE_DEPTH).is_some() => {
+                pending
+            }
+            _ => return all().collect(),
         };
         let users: BTreeSet<_> = placed.iter().map(|start| &start.job.spec.user).collect();
         let oldest = pending
@@ -138,27 +157,23 @@ impl<'a> SchedulingRound<'a> {
 
     fn find_overtaken_by(&mut self, mut placed: Vec<PlacedJob<'a>>, include_running: bool) {
         let state = &self.view.state;
-        let mut first = JobId(u64::MAX);
         // Fast path: every job that stays pending already has a FIFO start.
         let decided = self.decided.iter().filter_map(|id| state.job(*id));
         let started = decided.filter(|job| job.is_pending() && job.delay.fifo_start_ms.is_none());
         if state.overtaken.len() + started.count() == state.pending.len() {
             return;
         }
+
+        let mut oldest_overtaken = JobId(u64::MAX);
         let mut overtaken: BTreeMap<ContentionKey<'a>, Vec<_>> = BTreeMap::new();
         for ((team_queue, priority), (latest, used_classes)) in latest_overtakers(state, &placed) {
-            let key = |job| PendingKey {
-                priority: Reverse(priority),
-                job,
-            };
-            for group in self.groups_to_check(&placed, team_queue, priority) {
-                let range = key(JobId(0))..key(latest);
+            for (request, jobs) in self.groups_to_check(&placed, team_queue, priority) {
+                let range = pending_key(priority, JobId(0))..pending_key(priority, latest);
                 let is_undecided = |key: &&PendingKey| !self.decided.contains(&key.job);
-                let oldest = group
-                    .1
+                let oldest = jobs
                     .get_min()
                     .filter(|head| range.contains(head) && is_undecided(head))
-                    .or_else(|| group.1.range(range).find(is_undecided));
+                    .or_else(|| jobs.range(range).find(is_undecided));
                 let Some(oldest) = oldest.and_then(|key| state.job(key.job)) else {
                     continue;
                 };
@@ -167,39 +182,29 @@ impl<'a> SchedulingRound<'a> {
                 if classes.iter().any(|class| used_classes.contains(class))
                     && self.fits_when_empty(shape)
                 {
-                    first = first.min(oldest.id);
-                    overtaken
-                        .entry((
-                            team_queue,
-                            priority,
-                            classes,
-                            oldest.spec.min_milligpu() > 0,
-                        ))
-                        .or_default()
-                        .push(group);
+                    oldest_overtaken = oldest_overtaken.min(oldest.id);
+                    let key = ContentionKey {
+                        team_queue,
+                        priority,
+                        classes,
+                        needs_gpus: oldest.spec.min_milligpu() > 0,
+                    };
+                    overtaken.entry(key).or_default().push((request, jobs));
                 }
             }
         }
         if overtaken.is_empty() {
             return;
         }
+
         if include_running {
-            placed.extend(self.running_from(first));
+            placed.extend(self.running_from(oldest_overtaken));
         }
         placed.sort_unstable_by_key(|placed| (placed.job.spec.team(), placed.job.id));
         for (key, groups) in overtaken {
-            let from = PendingKey {
-                priority: Reverse(key.1),
-                job: JobId(0),
-            };
-            let team = key.0.1;
-            let placed = &placed[placed.partition_point(|placed| placed.job.spec.team() < team)..];
-            let placed = &placed[..placed.partition_point(|placed| placed.job.spec.team() == team)];
-            self.record_fifo_starts(
-                &key,
-                PendingCursor::new(groups.into_iter(), Some(from)),
-                placed,
-            );
+            let from = pending_key(key.priority, JobId(0));
+            let cursor = PendingCursor::new(groups.into_iter(), Some(from));
+            self.record_fifo_starts(&key, cursor, key.competitors(state, &placed));
         }
         self.plan.fifo_starts.truncate(MAX_FIFO_STARTS);
     }
@@ -210,20 +215,22 @@ impl<'a> SchedulingRound<'a> {
         let is_limited = job.spec.min_milligpu() > self.queues.headroom(&job.spec)
             || self.queues.free_job_slots(&job.spec) == 0;
         if is_limited {
-            (0..).take(self.capacity.classes.len()).collect::<Vec<_>>()
+            (0..).take(self.capacity.classes.len()).collect()
         } else {
-            Vec::from_iter(self.shapes.get(shape).classes())
+            self.shapes.get(shape).classes().collect()
         }
     }
 
+    /// Records the pending jobs of `cursor` that would run in place of later `competitors`.
     fn record_fifo_starts(
         &mut self,
-        (team_queue, priority, classes, by_gpus): &ContentionKey<'a>,
+        contention: &ContentionKey<'a>,
         mut cursor: PendingCursor<'a>,
-        placed: &[PlacedJob<'a>],
+        competitors: Vec<&'a Job>,
     ) {
         let state = &self.view.state;
-        let has_fair_share = state.has_fair_share(team_queue.0);
+        let (queue, _) = contention.team_queue;
+        let has_fair_share = state.has_fair_share(queue);
         let user = |job: &'a Job| {
             if has_fair_share {
                 job.spec.user.as_str()
@@ -231,62 +238,51 @@ impl<'a> SchedulingRound<'a> {
                 ""
             }
         };
-        let overload = self.overload(*team_queue);
-        let is_contested = classes.iter().any(|class| overload.classes.contains(class));
+        let overload = self.overload(contention.team_queue);
+        let mut classes = contention.classes.iter();
+        let is_contested = classes.any(|class| overload.classes.contains(class));
         let is_above_share =
             |job: &Job| is_contested && overload.above_share.contains(job.spec.user.as_str());
-        let competes = |placed: &&PlacedJob<'a>| {
-            classes.binary_search(&placed.class).is_ok()
-                && placed.job.spec.priority == *priority
-                && state.team_queue_of(&placed.job.spec) == *team_queue
-        };
-        let mut competitors: Vec<_> = placed
-            .iter()
-            .filter(competes)
-            .map(|placed| placed.job)
-            .collect();
-        competitors.dedup_by_key(|job| job.id);
+        let counts_as_later = |job: &Job| !is_above_share(job) || job.is_pending();
+
         // Per user: the allocation of later jobs, minus the demand of earlier pending ones.
-        let mut budget: BTreeMap<&str, i128> = BTreeMap::new();
+        let mut budgets: BTreeMap<&str, i128> = BTreeMap::new();
         for jobs in competitors.chunk_by(|a, b| user(a) == user(b)) {
-            let counts = |job: &&&Job| !is_above_share(job) || job.is_pending();
-            let allocated: u64 = jobs
-                .iter()
-                .filter(counts)
-                .map(|job| demand(job, *by_gpus))
-                .sum();
-            *budget.entry(user(jobs[0])).or_default() += i128::from(allocated);
+            let counted = jobs.iter().filter(|job| counts_as_later(job));
+            let allocated: i128 = counted.map(|job| contention.demand(job)).sum();
+            *budgets.entry(user(jobs[0])).or_default() += allocated;
         }
+
         let mut later = competitors.into_iter().peekable();
         let mut is_oldest = true;
-        while let Some((key, group)) = cursor.pop().filter(|(key, _)| key.priority.0 == *priority) {
+        while let Some((key, group)) = cursor.pop()
+            && key.priority == Reverse(contention.priority)
+        {
             while let Some(earlier) = later.next_if(|job| job.id < key.job) {
-                if !is_above_share(earlier) || earlier.is_pending() {
-                    *budget.entry(user(earlier)).or_default() -=
-                        i128::from(demand(earlier, *by_gpus));
+                if counts_as_later(earlier) {
+                    *budgets.entry(user(earlier)).or_default() -= contention.demand(earlier);
                 }
             }
-            let Some(job) = later.peek().and(state.job(key.job)) else {
+            let (Some(job), Some(_)) = (state.job(key.job), later.peek()) else {
                 return;
             };
-            let budget = budget.entry(user(job)).or_default();
+            let budget = budgets.entry(user(job)).or_default();
 
             // A job that waits for its user's limit or share does not count as the oldest on behalf of other users.
             let is_limited =
                 self.queues.user_limit_reason(&job.spec).is_some() || is_above_share(job);
-            if *budget <= 0 && (!is_oldest || is_limited)
-                || self.group_awaits_reservation(job)
-                || self.is_group_at_team_limit(job)
+            let qualifies = *budget > 0 || (is_oldest && !is_limited);
+            if !qualifies || self.group_awaits_reservation(job) || self.is_group_at_team_limit(job)
             {
                 continue;
             }
             cursor.advance(group);
             if self.contending_shape(job).is_some() {
                 is_oldest &= is_limited;
-                *budget -= i128::from(demand(job, *by_gpus));
-                self.plan
-                    .fifo_starts
-                    .extend(job.delay.fifo_start_ms.is_none().then_some(job.id));
+                *budget -= contention.demand(job);
+                if job.delay.fifo_start_ms.is_none() {
+                    self.plan.fifo_starts.push(job.id);
+                }
             }
         }
     }

@@ -21,6 +21,8 @@ use berth_state::teams::TeamQueueKey;
 use berth_state::{BackfillPhase, Job, PendingCursor};
 use berth_types::{JobId, MILLI, NO_LIMIT, NodeId, TaskPlacement};
 
+use self::fair_share::{FairShareHolds, ShareDeficit};
+use super::overload::queued_since_ms;
 use crate::backfill::predicted::{BackfillGap, runtime_source_for};
 use crate::backfill::release::{self, RuntimeSource};
 use crate::capacity::BackfillMask;
@@ -46,16 +48,37 @@ struct CapacityHold<'a> {
     start_ms: Option<u64>,
     phase: BackfillPhase,
     /// Set for a fair-share hold, which applies to teams or users with higher usage.
-    deficit: Option<fair_share::ShareDeficit<'a>>,
+    deficit: Option<ShareDeficit<'a>>,
 }
 
-impl CapacityHold<'_> {
+impl<'a> CapacityHold<'a> {
+    /// Creates a hold on limit headroom only, with no nodes and no start time yet.
+    fn new(job: &'a Job, shape: ShapeId, milligpu: u64, phase: BackfillPhase) -> Self {
+        Self {
+            job,
+            shape,
+            scope: HoldScope::Limits,
+            nodes: Vec::new(),
+            placements: Vec::new(),
+            milligpu,
+            start_ms: None,
+            phase,
+            deficit: None,
+        }
+    }
+
+    fn overlaps(&self, tasks: &[TaskPlacement]) -> bool {
+        tasks
+            .iter()
+            .any(|task| self.nodes.binary_search(&task.node).is_ok())
+    }
+
     fn gap(&self) -> BackfillGap {
         BackfillGap {
             start_ms: self.start_ms,
             source: runtime_source_for(self.phase),
             phase: self.phase,
-            pending_since_ms: super::overload::queued_since_ms(self.job),
+            pending_since_ms: queued_since_ms(self.job),
         }
     }
 }
@@ -78,7 +101,7 @@ enum HoldScope {
 pub(crate) struct CapacityHolds<'a> {
     all: Vec<CapacityHold<'a>>,
     queues: BTreeMap<TeamQueueKey<'a>, HoldCandidates<'a>>,
-    fair_share: fair_share::FairShareHolds<'a>,
+    fair_share: FairShareHolds<'a>,
     /// The jobs of the bundle being tried, whose holds do not apply to each other.
     pub(crate) exempt: Vec<JobId>,
 }
@@ -90,6 +113,7 @@ impl CapacityHolds<'_> {
 }
 
 /// The pending jobs of a team queue that have not yet been considered for a hold.
+#[derive(Default)]
 struct HoldCandidates<'a> {
     by_priority: PendingCursor<'a>,
     /// `by_priority` contains the request groups whose head has a priority above this.
@@ -142,35 +166,24 @@ impl<'a> HoldCandidates<'a> {
         job: &Job,
     ) -> Option<(&'a Job, Option<CursorGroup>)> {
         loop {
-            let higher = self
-                .by_priority
-                .peek()
-                .filter(|key| key.priority.0 > job.spec.priority);
-            let is_next = |overdue: &&Job| {
-                precedes(view, overdue, job)
-                    && higher.is_none_or(|key| key.priority.0 <= overdue.spec.priority)
-            };
-            let overdue = self
-                .overdue
-                .peek()
-                .and_then(|key| view.state.job(key.job))
-                .map(AsRef::as_ref);
-            let (next, group) = match overdue.filter(is_next) {
-                Some(overdue) => (
-                    overdue,
-                    self.overdue
-                        .pop()
-                        .map(|(_, group)| CursorGroup::Overdue(group)),
-                ),
-                None => {
-                    let (key, group) = higher.and_then(|_| self.by_priority.pop())?;
-                    let can_advance = self.closed_classes.is_empty()
-                        || !self.by_priority.request_key(group).is_plain();
-                    (
-                        &**view.state.job(key.job)?,
-                        can_advance.then_some(CursorGroup::ByPriority(group)),
-                    )
-                }
+            let next_priority = self.by_priority.peek().map(|key| key.priority.0);
+            let higher_priority = next_priority.filter(|priority| *priority > job.spec.priority);
+            // At equal priority, an overdue job goes first.
+            let (next, group) = if let Some(key) = self.overdue.peek()
+                && let Some(overdue) = view.state.job(key.job)
+                && precedes(view, overdue, job)
+                && higher_priority.is_none_or(|priority| priority <= overdue.spec.priority)
+            {
+                let (_, group) = self.overdue.pop()?;
+                (&**overdue, Some(CursorGroup::Overdue(group)))
+            } else if higher_priority.is_some() {
+                let (key, group) = self.by_priority.pop()?;
+                let can_advance = self.closed_classes.is_empty()
+                    || !self.by_priority.request_key(group).is_plain();
+                let group = can_advance.then_some(CursorGroup::ByPriority(group));
+                (&**view.state.job(key.job)?, group)
+            } else {
+                return None;
             };
             if self.seen.insert(next.id) {
                 return Some((next, group));
@@ -191,14 +204,11 @@ impl<'a> SchedulingRound<'a> {
 
     /// Creates holds for all jobs that precede `job`.
     pub(crate) fn add_holds_ahead_of(&mut self, job: &Job) {
-        let view = self.view;
         let state = &self.view.state;
         let team_queue = state.team_queue_of(&job.spec);
-        if self
-            .holds
-            .queues
-            .get(&team_queue)
-            .is_some_and(|candidates| candidates.overdue_priority > Some(job.spec.priority))
+        if let Some(candidates) = self.holds.queues.get(&team_queue)
+            && let Some(overdue_priority) = candidates.overdue_priority
+            && overdue_priority > job.spec.priority
         {
             // Against this lower priority, each overdue job needs its own hold based on time limits.
             let exempt = std::mem::take(&mut self.holds.exempt);
@@ -207,37 +217,35 @@ impl<'a> SchedulingRound<'a> {
         }
         self.hold_for_underserved_teams(job);
         self.hold_for_underserved_users(job);
+
         let is_outranked = state
             .pending
             .get_min()
             .is_some_and(|key| key.priority.0 > job.spec.priority);
-        if !state.has_guarantees() || !is_outranked && self.index.overdue(state).next().is_none() {
-            return;
+        if state.has_guarantees() && (is_outranked || self.index.overdue(state).next().is_some()) {
+            self.hold_for_preceding(job, team_queue);
         }
-        let mut candidates =
-            self.holds
-                .queues
-                .remove(&team_queue)
-                .unwrap_or_else(|| HoldCandidates {
-                    by_priority: PendingCursor::default(),
-                    loaded_above: i32::MAX,
-                    overdue: PendingCursor::new(self.overdue_groups_of(team_queue), None),
-                    seen: BTreeSet::new(),
-                    searches: 0,
-                    closed_classes: BTreeSet::new(),
-                    saturated: BTreeSet::new(),
-                    overdue_priority: None,
-                    overdue_classes: BTreeSet::new(),
-                });
+    }
+
+    /// Creates holds for the higher priorities and the overdue jobs of `job`'s own team queue.
+    fn hold_for_preceding(&mut self, job: &Job, team_queue: TeamQueueKey<'a>) {
+        let existing = self.holds.queues.remove(&team_queue);
+        let mut candidates = existing.unwrap_or_else(|| HoldCandidates {
+            loaded_above: i32::MAX,
+            overdue: PendingCursor::new(self.overdue_groups_of(team_queue), None),
+            ..HoldCandidates::default()
+        });
         if job.spec.priority < candidates.loaded_above
             && let Some(pending) = self.pending_in(team_queue)
         {
-            pending
-                .groups_with_priority(job.spec.priority + 1..=candidates.loaded_above)
-                .for_each(|group| candidates.by_priority.push(group));
+            let priorities = job.spec.priority + 1..=candidates.loaded_above;
+            for group in pending.groups_with_priority(priorities) {
+                candidates.by_priority.push(group);
+            }
             candidates.loaded_above = job.spec.priority;
         }
-        while let Some((waiting, group)) = candidates.next_preceding(view, job) {
+
+        while let Some((waiting, group)) = candidates.next_preceding(self.view, job) {
             let shape = self.contending_shape(waiting);
             let hold = shape.and_then(|shape| {
                 if waiting.spec.priority > job.spec.priority {
@@ -253,8 +261,12 @@ impl<'a> SchedulingRound<'a> {
                     self.group_awaits_reservation(waiting) || self.is_group_at_team_limit(waiting)
                 }
             };
-            candidates.advance(group.filter(|_| !skips_group));
-            self.holds.all.extend(hold);
+            if !skips_group {
+                candidates.advance(group);
+            }
+            if let Some(hold) = hold {
+                self.holds.all.push(hold);
+            }
         }
         self.holds.queues.insert(team_queue, candidates);
     }
@@ -298,55 +310,45 @@ impl<'a> SchedulingRound<'a> {
             candidates.saturated.insert(key);
             return None;
         }
-        let mut hold = CapacityHold {
-            job,
-            shape,
-            scope: HoldScope::Limits,
-            nodes: Vec::new(),
-            placements: Vec::new(),
-            milligpu,
-            start_ms: None,
-            phase,
-            deficit: None,
-        };
+        let mut hold = CapacityHold::new(job, shape, milligpu, phase);
         if self.queues.user_limit_reason(&job.spec).is_some() {
             return self.hold_at_user_limit(hold);
         }
         candidates.searches += 1;
-        if candidates.searches > MAX_SEARCHES {
-            let classes = Vec::from_iter(self.shapes.get(shape).classes());
-            candidates
-                .closed_classes
-                .insert(classes.clone())
-                .then_some(())?;
-            let nodes = self
-                .capacity
-                .nodes
-                .iter()
-                .filter(|node| classes.binary_search(&node.class).is_ok());
-            hold.nodes = nodes.map(|node| node.id).collect();
-            hold.scope = if milligpu > 0 {
-                HoldScope::Gpus
-            } else {
-                HoldScope::Nodes
-            };
-            // None of the jobs that this hold represents can start before the first release.
-            hold.start_ms = self
-                .upcoming_releases(RuntimeSource::Enforced)
-                .next()
-                .and_then(|first| first.time.at_ms());
-        } else {
-            hold.start_ms = self
-                .limit_wait(job, milligpu, runtime_source_for(phase))
-                .ends_ms;
-            self.find_hold_nodes(&mut hold)?;
+        if candidates.searches <= MAX_SEARCHES {
+            let wait = self.limit_wait(job, milligpu, runtime_source_for(phase));
+            hold.start_ms = wait.ends_ms;
+            let has_nodes = self.find_hold_nodes(&mut hold);
+            return has_nodes.then_some(hold);
         }
+
+        // With the searches used up, one hold on all matching nodes stands for every further job that needs them.
+        let classes = Vec::from_iter(self.shapes.get(shape).classes());
+        let is_first = candidates.closed_classes.insert(classes.clone());
+        if !is_first {
+            return None;
+        }
+        let nodes = self
+            .capacity
+            .nodes
+            .iter()
+            .filter(|node| classes.binary_search(&node.class).is_ok());
+        hold.nodes = nodes.map(|node| node.id).collect();
+        hold.scope = if milligpu > 0 {
+            HoldScope::Gpus
+        } else {
+            HoldScope::Nodes
+        };
+        // None of the jobs that this hold represents can start before the first release.
+        hold.start_ms = self
+            .upcoming_releases(RuntimeSource::Enforced)
+            .next()
+            .and_then(|first| first.time.at_ms());
         Some(hold)
     }
 
     fn hold_at_user_limit(&mut self, mut hold: CapacityHold<'a>) -> Option<CapacityHold<'a>> {
         let job = hold.job;
-        let milligpu = hold.milligpu;
         // One hold per user is enough, since it takes all headroom under the limit.
         let is_same = |other: &CapacityHold<'_>| {
             other.scope == HoldScope::User
@@ -357,7 +359,7 @@ impl<'a> SchedulingRound<'a> {
         if self.holds.all.iter().any(is_same) {
             return None;
         }
-        let limit_wait = self.limit_wait(job, milligpu, RuntimeSource::Enforced);
+        let limit_wait = self.limit_wait(job, hold.milligpu, RuntimeSource::Enforced);
         hold.start_ms = limit_wait.ends_ms;
         if limit_wait.ends_ms.is_some()
             && !limit_wait.frees_same_shape
@@ -375,7 +377,8 @@ impl<'a> SchedulingRound<'a> {
             hold.shape == shape
                 && hold.deficit.is_some() == for_fair_share
                 && hold.job.spec.team() == job.spec.team()
-                && (&hold.job.spec.user, &hold.job.spec.queue) == (&job.spec.user, &job.spec.queue)
+                && hold.job.spec.user == job.spec.user
+                && hold.job.spec.queue == job.spec.queue
         };
         let equal = self.holds.all.iter().filter(is_equal).count() as u64;
         let request = self.shapes.get(shape);
@@ -393,8 +396,9 @@ impl<'a> SchedulingRound<'a> {
                 || (equal + 1) * request.min_milligpu() > max_milligpu())
     }
 
-    /// Chooses a hold's nodes, avoiding those of earlier holds if possible and otherwise sharing them.
-    fn find_hold_nodes(&mut self, hold: &mut CapacityHold<'a>) -> Option<()> {
+    /// Chooses a hold's nodes, avoiding those of earlier holds if possible and otherwise sharing them. Returns false if
+    /// the job can start nowhere.
+    fn find_hold_nodes(&mut self, hold: &mut CapacityHold<'a>) -> bool {
         let shape = hold.shape;
         let source = runtime_source_for(hold.phase);
         let queue = self.queues.team_queue_of(&hold.job.spec);
@@ -404,39 +408,46 @@ impl<'a> SchedulingRound<'a> {
         });
         let taken: Vec<_> = earlier.flat_map(|other| &other.nodes).copied().collect();
         self.checks += taken.len() as u64;
+
         let reserved = self.reservations.iter().find(|reservation| {
             reservation.details.job == hold.job.id
-                && [reservation.source, source] == [RuntimeSource::Predicted; 2]
+                && reservation.source == RuntimeSource::Predicted
+                && source == RuntimeSource::Predicted
                 && taken.is_empty()
         });
-        let found = reserved
-            .map(|reservation| reservation.details.clone())
-            .or_else(|| {
-                self.capacity.set_closed(&taken, true);
-                let disjoint = self.earliest_start(hold.job, shape, source);
-                self.capacity.set_closed(&taken, false);
-                disjoint
-                    .or_else(|| self.earliest_start(hold.job, shape, source))
-                    // A policy may predict no end for a replica that is already stopping.
-                    .or_else(|| self.earliest_start(hold.job, shape, RuntimeSource::Enforced))
-            })?;
+        let found = if let Some(reservation) = reserved {
+            Some(reservation.details.clone())
+        } else {
+            self.capacity.set_closed(&taken, true);
+            let disjoint = self.earliest_start(hold.job, shape, source);
+            self.capacity.set_closed(&taken, false);
+            disjoint
+                .or_else(|| self.earliest_start(hold.job, shape, source))
+                // A policy may predict no end for a replica that is already stopping.
+                .or_else(|| self.earliest_start(hold.job, shape, RuntimeSource::Enforced))
+        };
+        let Some(found) = found else {
+            return false;
+        };
+
+        // An equal backfill reservation protects the nodes already, provided that it assumes the same runtimes.
         let is_reserved = self.reservations.iter().any(|reservation| {
+            let has_no_predictions =
+                reservation.source == RuntimeSource::Expected || self.runtimes.is_none();
             reservation.details == found
                 && (reservation.source == source
-                    || (reservation.source == RuntimeSource::Expected || self.runtimes.is_none())
-                        && !self.has_estimates_on(&found.nodes))
+                    || (has_no_predictions && !self.has_estimates_on(&found.nodes)))
         });
         if !is_reserved {
             hold.scope = HoldScope::Nodes;
         }
         hold.placements = found.placements;
-
         hold.nodes = found.nodes;
         hold.start_ms = hold
             .start_ms
             .zip(found.start_ms)
             .map(|(limits, nodes)| limits.max(nodes));
-        Some(())
+        true
     }
 
     /// True if a job on these nodes states an `expected` runtime. A reservation that trusts it may give away resources
@@ -472,11 +483,11 @@ impl<'a> SchedulingRound<'a> {
                 HoldScope::Limits if !self.shares_queue(hold, job) => false,
                 HoldScope::Gpus | HoldScope::Limits => {
                     job.spec.min_milligpu() > 0
-                        || is_same_user() && self.queues.free_job_slots(&job.spec) < NO_LIMIT
+                        || (is_same_user() && self.queues.free_job_slots(&job.spec) < NO_LIMIT)
                 }
                 HoldScope::User => {
                     is_same_user()
-                        || !hold.nodes.is_empty() && hold.job.spec.priority > job.spec.priority
+                        || (!hold.nodes.is_empty() && hold.job.spec.priority > job.spec.priority)
                 }
             };
             is_in_scope
@@ -505,12 +516,14 @@ impl<'a> SchedulingRound<'a> {
                 .map(|hold| (hold.job, &hold.placements[..]))
                 .chain([(job, tasks)])
         };
-        claims().for_each(|(job, tasks)| {
+        for (job, tasks) in claims() {
             self.capacity
-                .allocate(&job.spec.groups, tasks, BackfillMask::ALL)
-        });
+                .allocate(&job.spec.groups, tasks, BackfillMask::ALL);
+        }
         let fits = self.capacity.is_within_capacity(&job.spec.groups, tasks);
-        claims().for_each(|(job, tasks)| self.capacity.release(&job.spec.groups, tasks));
+        for (job, tasks) in claims() {
+            self.capacity.release(&job.spec.groups, tasks);
+        }
         fits
     }
 
@@ -521,7 +534,7 @@ impl<'a> SchedulingRound<'a> {
         holds: &[usize],
     ) -> Option<Vec<(&'a Job, Vec<TaskPlacement>)>> {
         let is_exact = |hold: &CapacityHold<'_>| {
-            hold.scope == HoldScope::User || holds.len() == 1 && !hold.placements.is_empty()
+            hold.scope == HoldScope::User || (holds.len() == 1 && !hold.placements.is_empty())
         };
         let holds = holds.iter().map(|index| &self.holds.all[*index]);
         holds
@@ -529,24 +542,23 @@ impl<'a> SchedulingRound<'a> {
             .collect()
     }
 
-    /// True if restarting `other` on these placements for the sake of `job` could delay a job that precedes `job`, because the time
-    /// limit of `other` restarts.
+    /// True if restarting `other` on these placements for the sake of `job` could delay a job that precedes `job`,
+    /// because the time limit of `other` restarts.
     pub(crate) fn restart_delays_hold(
         &self,
         job: &Job,
         other: &Job,
         tasks: &[TaskPlacement],
     ) -> bool {
-        let ends_ms = release::stated_runtime_ms(&other.spec, RuntimeSource::Enforced)
-            .map(|ms| ms.saturating_add(self.view.now_ms));
+        let Some(limit_ms) = release::stated_runtime_ms(&other.spec, RuntimeSource::Enforced)
+        else {
+            return false;
+        };
+        let end_ms = limit_ms.saturating_add(self.view.now_ms);
         self.holds.all.iter().any(|hold| {
-            ends_ms
-                .zip(hold.start_ms)
-                .is_some_and(|(ends_ms, start_ms)| ends_ms > start_ms)
+            hold.start_ms.is_some_and(|start_ms| end_ms > start_ms)
                 && self.must_yield_to(job, hold)
-                && tasks
-                    .iter()
-                    .any(|task| hold.nodes.binary_search(&task.node).is_ok())
+                && hold.overlaps(tasks)
         })
     }
 
@@ -574,18 +586,15 @@ impl<'a> SchedulingRound<'a> {
     /// False if all of the user's remaining job slots are held for other jobs.
     pub(crate) fn has_job_slot(&self, job: &Job) -> bool {
         let free = self.queues.free_job_slots(&job.spec);
+        if free == NO_LIMIT || job.attempt.is_some() {
+            return true;
+        }
         let is_same_user = |index: &usize| {
             let hold = &self.holds.all[*index];
             hold.job.spec.user == job.spec.user && self.shares_queue(hold, job)
         };
-        free == NO_LIMIT
-            || job.attempt.is_some()
-            || free.max(1)
-                > self
-                    .holds_against(job)
-                    .into_iter()
-                    .filter(is_same_user)
-                    .count() as u64
+        let held = self.holds_against(job).into_iter().filter(is_same_user);
+        free.max(1) > held.count() as u64
     }
 
     /// Returns the milli-GPUs that a job may still take under its queue and user limits, after subtracting holds.
@@ -609,11 +618,8 @@ impl<'a> SchedulingRound<'a> {
                 let nodes = nodes
                     .into_iter()
                     .filter_map(|id| self.view.state.nodes.get(id));
-                held = held.min(
-                    nodes
-                        .map(|node| node.spec.gpus.len() as u64 * u64::from(MILLI))
-                        .sum(),
-                );
+                let gpus: usize = nodes.map(|node| node.spec.gpus.len()).sum();
+                held = held.min(gpus as u64 * u64::from(MILLI));
             }
             free.saturating_sub(held)
         };
@@ -628,21 +634,14 @@ impl<'a> SchedulingRound<'a> {
 
     /// Returns the wait reason of a job that would fit without these holds.
     pub(crate) fn hold_wait_reason(&self, job: &Job, holds: &[usize]) -> Option<WaitReason> {
-        let CapacityHold {
-            job: first,
-            deficit,
-            ..
-        } = &self.holds.all[*holds.first()?];
-        let reason = if let Some(fair_share::ShareDeficit::User(_)) = deficit {
-            "whose user has had less than their fair share"
-        } else if deficit.is_some() {
-            "whose team has used less of its fair share"
-        } else if first.spec.priority > job.spec.priority {
-            "which has a higher priority"
-        } else {
-            "which is overdue"
+        let hold = &self.holds.all[*holds.first()?];
+        let reason = match hold.deficit {
+            Some(ShareDeficit::User(_)) => "whose user has had less than their fair share",
+            Some(ShareDeficit::Team(_)) => "whose team has used less of its fair share",
+            None if hold.job.spec.priority > job.spec.priority => "which has a higher priority",
+            None => "which is overdue",
         };
-        let text = format!("it could delay job {}, {reason}", first.label());
+        let text = format!("it could delay job {}, {reason}", hold.job.label());
         Some(WaitReason::new(WaitCode::Priority, text))
     }
 
@@ -650,20 +649,12 @@ impl<'a> SchedulingRound<'a> {
     pub(crate) fn invalidate_holds(&mut self, bundle: &PlanBundle) {
         let is_stale = |hold: &CapacityHold<'_>| {
             bundle.starts.iter().any(|start| {
-                let takes_nodes = || {
-                    hold.scope != HoldScope::Gpus
-                        && start
-                            .placements
-                            .iter()
-                            .any(|task| hold.nodes.binary_search(&task.node).is_ok())
-                };
+                let takes_nodes = hold.scope != HoldScope::Gpus && hold.overlaps(&start.placements);
                 let must_yield = || {
-                    self.view
-                        .state
-                        .job(start.job)
-                        .is_some_and(|job| self.must_yield_to(job, hold))
+                    let job = self.view.state.job(start.job);
+                    job.is_some_and(|job| self.must_yield_to(job, hold))
                 };
-                start.job == hold.job.id || takes_nodes() && !must_yield()
+                start.job == hold.job.id || (takes_nodes && !must_yield())
             })
         };
         if self.holds.all.iter().any(is_stale) {
@@ -674,10 +665,11 @@ impl<'a> SchedulingRound<'a> {
     }
 
     pub(crate) fn drop_holds(&mut self) {
-        self.set_exclusions(self.exclusions.0, Vec::new());
+        let (reservation_bits, _) = self.exclusions;
+        self.set_exclusions(reservation_bits, Vec::new());
         self.holds = CapacityHolds::default();
-        self.memos
-            .iter_mut()
-            .for_each(|memo| memo.held_back.clear());
+        for memo in &mut self.memos {
+            memo.held_back.clear();
+        }
     }
 }

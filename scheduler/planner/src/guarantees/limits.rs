@@ -17,37 +17,36 @@ impl SchedulingRound<'_> {
     pub(super) fn limit_wait(&self, job: &Job, milligpu: u64, source: RuntimeSource) -> LimitWait {
         let state = &self.view.state;
         let spec = &job.spec;
-        // The shortfalls under the queue's GPU limit, the user's GPU limit and the user's job limit.
-        let mut shortfalls = [
-            milligpu.saturating_sub(self.queues.queue_headroom(spec)),
-            milligpu.saturating_sub(self.queues.user_headroom(spec)),
-            u64::from(self.queues.free_job_slots(spec) == 0),
-        ];
-        if shortfalls == [0; 3] {
+        let mut queue_shortfall = milligpu.saturating_sub(self.queues.queue_headroom(spec));
+        let mut user_shortfall = milligpu.saturating_sub(self.queues.user_headroom(spec));
+        let mut has_job_slot = self.queues.free_job_slots(spec) > 0;
+        if queue_shortfall == 0 && user_shortfall == 0 && has_job_slot {
             return LimitWait {
                 ends_ms: Some(0),
                 frees_same_shape: false,
             };
         }
-        let releases = self.upcoming_releases(source);
-        let mut in_queue =
-            releases.filter(|release| state.queue_name(release.spec) == state.queue_name(spec));
-        let last = in_queue.find(|release| {
-            let freed = milligpu_of(release.placements());
-            let same_user = u64::from(release.spec.user == spec.user);
-            for (shortfall, freed) in
-                shortfalls
-                    .iter_mut()
-                    .zip([freed, same_user * freed, same_user])
-            {
-                *shortfall = shortfall.saturating_sub(freed);
+
+        for release in self.upcoming_releases(source) {
+            if state.queue_name(release.spec) != state.queue_name(spec) {
+                continue;
             }
-            shortfalls == [0; 3]
-        });
+            let freed = milligpu_of(release.placements());
+            queue_shortfall = queue_shortfall.saturating_sub(freed);
+            if release.spec.user == spec.user {
+                user_shortfall = user_shortfall.saturating_sub(freed);
+                has_job_slot = true;
+            }
+            if queue_shortfall == 0 && user_shortfall == 0 && has_job_slot {
+                return LimitWait {
+                    ends_ms: release.time.at_ms(),
+                    frees_same_shape: PlacementKey(release.groups()) == PlacementKey(&spec.groups),
+                };
+            }
+        }
         LimitWait {
-            ends_ms: last.as_ref().and_then(|last| last.time.at_ms()),
-            frees_same_shape: last
-                .is_some_and(|last| PlacementKey(last.groups()) == PlacementKey(&spec.groups)),
+            ends_ms: None,
+            frees_same_shape: false,
         }
     }
 }

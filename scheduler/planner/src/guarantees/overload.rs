@@ -11,6 +11,8 @@ use std::rc::Rc;
 use berth_state::Job;
 use berth_state::teams::TeamQueueKey;
 
+use crate::capacity::shape::ShapeId;
+use crate::index::pending::PendingTeamQueue;
 use crate::round::SchedulingRound;
 
 /// A user is backlogged once one of their jobs has waited this many maximum delays.
@@ -31,6 +33,14 @@ pub(crate) struct QueueOverload<'a> {
     pub(crate) above_share: BTreeSet<&'a str>,
 }
 
+/// A backlogged user's past usage and longest-waiting job.
+struct BackloggedUser<'a> {
+    usage: i128,
+    job: &'a Job,
+    shape: ShapeId,
+}
+
+/// Returns when a job last became eligible to start.
 pub(crate) fn queued_since_ms(job: &Job) -> u64 {
     job.past
         .last()
@@ -62,12 +72,49 @@ impl<'a> SchedulingRound<'a> {
         let oldest = state.job(pending.oldest_head()?)?;
         let delays_ago =
             |count: u64| now_ms.checked_sub(count.saturating_mul(state.max_delay_ms(oldest)));
-        let since_ms =
-            delays_ago(BACKLOG_DELAYS).filter(|ms| (oldest.submitted_ms..now_ms).contains(ms))?;
-        if !state.has_fair_share(team_queue.0) || state.has_strict_fair_share(&oldest.spec) {
+        let since_ms = delays_ago(BACKLOG_DELAYS)?;
+        let (queue, _) = team_queue;
+        if !(oldest.submitted_ms..now_ms).contains(&since_ms)
+            || !state.has_fair_share(queue)
+            || state.has_strict_fair_share(&oldest.spec)
+        {
             return None;
         }
-        let mut backlogged = BTreeMap::<_, (i128, &Job, _)>::new();
+
+        let backlogged = self.backlogged_users(pending, since_ms);
+        if backlogged.is_empty() {
+            return None;
+        }
+        let total_usage: i128 = backlogged.iter().map(|user| user.usage).sum();
+        let share = total_usage / backlogged.len() as i128;
+        let mut underserved = backlogged;
+        underserved.retain(|user| user.usage <= share);
+        underserved.sort_by_key(|user| user.usage);
+
+        let idle_since_ms = delays_ago(IDLE_DELAYS);
+        let is_recent = |at_ms: u64| idle_since_ms.is_none_or(|idle_ms| at_ms > idle_ms);
+        let above_share = pending.users.iter().filter(|(name, user)| {
+            let usage = self.preemptions.usage.for_pending_user((name, queue), user);
+            let last_end_ms = || user.usage(state, self.index).last_end_ms;
+            usage.past > share && (usage.current > 0 || last_end_ms().is_some_and(is_recent))
+        });
+        Some(QueueOverload {
+            above_share: above_share.map(|(name, _)| name.as_str()).collect(),
+            classes: underserved
+                .iter()
+                .flat_map(|user| self.shapes.get(user.shape).classes())
+                .collect(),
+            underserved: underserved.into_iter().map(|user| user.job).collect(),
+        })
+    }
+
+    /// Returns the users with a job that has waited for GPUs since `since_ms` or longer, ordered by name.
+    fn backlogged_users(
+        &mut self,
+        pending: &PendingTeamQueue,
+        since_ms: u64,
+    ) -> Vec<BackloggedUser<'a>> {
+        let state = &self.view.state;
         let mut users: Vec<_> = pending.users.values().collect();
         if users.len() > MAX_BACKLOGGED_USERS {
             users.select_nth_unstable_by_key(MAX_BACKLOGGED_USERS, |user| {
@@ -75,52 +122,22 @@ impl<'a> SchedulingRound<'a> {
             });
             users.truncate(MAX_BACKLOGGED_USERS);
         }
+
+        let mut backlogged: BTreeMap<&String, BackloggedUser<'a>> = BTreeMap::new();
         let groups = users.into_iter().flat_map(|user| user.groups.values());
         for job in groups.filter_map(|group| state.job(group.get_min()?.job)) {
             if queued_since_ms(job) <= since_ms
                 && job.spec.min_milligpu() > 0
                 && backlogged
                     .get(&job.spec.user)
-                    .is_none_or(|(_, longest, _)| queued_since_ms(job) < queued_since_ms(longest))
+                    .is_none_or(|user| queued_since_ms(job) < queued_since_ms(user.job))
                 && self.queues.user_limit_reason(&job.spec).is_none()
                 && let Some(shape) = self.contending_shape(job)
             {
-                backlogged.insert(
-                    &job.spec.user,
-                    (
-                        self.preemptions.usage.for_job(&job.spec).past,
-                        &**job,
-                        shape,
-                    ),
-                );
+                let usage = self.preemptions.usage.for_job(&job.spec).past;
+                backlogged.insert(&job.spec.user, BackloggedUser { usage, job, shape });
             }
         }
-        let share = backlogged
-            .values()
-            .map(|(past, ..)| past)
-            .sum::<i128>()
-            .checked_div(backlogged.len() as i128)?;
-        let mut underserved: Vec<_> = backlogged
-            .into_values()
-            .filter(|(past, ..)| *past <= share)
-            .collect();
-        underserved.sort_by_key(|(past, ..)| *past);
-        let idle_since_ms = delays_ago(IDLE_DELAYS);
-        let above_share = pending.users.iter().filter(|(name, user)| {
-            let usage = self
-                .preemptions
-                .usage
-                .for_pending_user((name, team_queue.0), user);
-            usage.past > share
-                && (usage.current > 0 || user.usage(state, self.index).last_end_ms > idle_since_ms)
-        });
-        Some(QueueOverload {
-            above_share: above_share.map(|(name, _)| name.as_str()).collect(),
-            classes: underserved
-                .iter()
-                .flat_map(|(.., shape)| self.shapes.get(*shape).classes())
-                .collect(),
-            underserved: underserved.into_iter().map(|(_, job, _)| job).collect(),
-        })
+        backlogged.into_values().collect()
     }
 }

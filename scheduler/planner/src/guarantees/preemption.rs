@@ -10,6 +10,7 @@ use berth_types::{AttemptPhase, JobId};
 use super::size::may_resize;
 use crate::JobIndex;
 use crate::evict::cost::has_much_unsaved_work;
+use crate::node_reservations::reservation_or_suspension_wait;
 use crate::policy::{ClusterSnapshot, PriorityPreemption};
 use crate::queues::QueueAccounts;
 use crate::queues::usage::{UsageTracker, usage_weight};
@@ -40,46 +41,40 @@ pub struct PreemptionRules<'a> {
 impl<'a> PreemptionRules<'a> {
     /// Cheap, since all indexes are built on first use.
     pub fn new(view: &'a ClusterSnapshot) -> Self {
-        Self {
-            view,
-            queues: None,
-            teams: None,
-            usage: UsageTracker::new(
-                &view.state,
-                Cow::Owned(JobIndex::new(&view.state, view.now_ms)),
-            ),
-        }
+        Self::from_index(view, Cow::Owned(JobIndex::new(&view.state, view.now_ms)))
     }
 
     /// Like `new`, but reuses an index that is synced to `view`.
     pub fn with_index(view: &'a ClusterSnapshot, index: &'a JobIndex) -> Self {
+        Self::from_index(view, Cow::Borrowed(index))
+    }
+
+    fn from_index(view: &'a ClusterSnapshot, index: Cow<'a, JobIndex>) -> Self {
         Self {
             view,
             queues: None,
             teams: None,
-            usage: UsageTracker::new(&view.state, Cow::Borrowed(index)),
+            usage: UsageTracker::new(&view.state, index),
         }
     }
 
     /// Returns why `job` may preempt `victim`, or `None` if it may not. The planner reclaims quotas separately.
     pub fn cause(&mut self, victim: &'a Job, job: &'a Job) -> Option<PreemptionCause> {
         let state = &self.view.state;
-        let is_boosted = job
-            .spec
-            .pods
-            .as_ref()
-            .is_some_and(|pods| pods.completes_gang);
-        let outranks = job.spec.priority.saturating_sub(is_boosted.into()) > victim.spec.priority;
+        // The priority boost of pods that complete a gang does not entitle them to preempt.
+        let priority = match &job.spec.pods {
+            Some(pods) if pods.completes_gang => job.spec.priority.saturating_sub(1),
+            _ => job.spec.priority,
+        };
+        let outranks = priority > victim.spec.priority;
         if !state.has_guarantees() {
-            return if outranks {
-                Some(PreemptionCause::Priority)
-            } else {
-                victim
-                    .kind()
-                    .yields_for_speed()
-                    .then_some(PreemptionCause::Speed)
-            };
+            if outranks {
+                return Some(PreemptionCause::Priority);
+            }
+            let yields = victim.kind().yields_for_speed();
+            return yields.then_some(PreemptionCause::Speed);
         }
+
         let is_eligible = state.team_queue_of(&victim.spec) == state.team_queue_of(&job.spec)
             && job.spec.priority >= victim.spec.priority;
         if !is_eligible || !may_preempt(job) || is_protected(self.view, victim) {
@@ -90,9 +85,9 @@ impl<'a> PreemptionRules<'a> {
         }
         let can_wait = job.id < victim.id || can_afford_wait(self.view, victim);
         let goes_first = outranks || job.replica.is_some();
-        (can_restart_losslessly(self.view, victim)
-            && (goes_first || can_wait && self.is_fair(victim, job)))
-        .then_some(PreemptionCause::Speed)
+        let is_allowed = can_restart_losslessly(self.view, victim)
+            && (goes_first || (can_wait && self.is_fair(victim, job)));
+        is_allowed.then_some(PreemptionCause::Speed)
     }
 
     /// True if a job would still wait after these evictions, for its node reservation or a user, team or QOS limit.
@@ -103,21 +98,18 @@ impl<'a> PreemptionRules<'a> {
         let has_limit = state.limits_for(spec).is_some_and(|(_, limits)| {
             limits.user_limit_jobs > 0 || limits.user_limit_milligpu > 0
         });
-        let is_at_limit =
-            has_limit && evicted.iter().all(|victim| victim.spec.user != spec.user) && {
-                let queues = self
-                    .queues
-                    .get_or_insert_with(|| QueueAccounts::with_index(state, &self.usage.index));
-                queues.user_limit_reason(spec).is_some()
-            };
-        is_at_limit
-            || crate::node_reservations::reservation_or_suspension_wait(
-                state,
-                spec,
-                self.view.now_ms,
-            )
-            .is_some()
-            || !self.try_charge_team(job, evicted)
+        if has_limit && evicted.iter().all(|victim| victim.spec.user != spec.user) {
+            let queues = self
+                .queues
+                .get_or_insert_with(|| QueueAccounts::with_index(state, &self.usage.index));
+            if queues.user_limit_reason(spec).is_some() {
+                return true;
+            }
+        }
+        if reservation_or_suspension_wait(state, spec, self.view.now_ms).is_some() {
+            return true;
+        }
+        !self.try_charge_team(job, evicted)
     }
 
     /// Charges the job against its team and QOS limits, or returns false if it would exceed one.
@@ -130,13 +122,13 @@ impl<'a> PreemptionRules<'a> {
             .teams
             .get_or_insert_with(|| TeamCapacity::new(state, self.view.now_ms));
         let requested = ResourceTotals::minimum(state, &job.spec);
-        evicted
-            .iter()
-            .for_each(|victim| headroom.adjust_charge(victim, false));
+        for victim in evicted {
+            headroom.adjust_charge(victim, false);
+        }
         let fits = headroom.excess(job, &requested).is_none();
-        evicted
-            .iter()
-            .for_each(|victim| headroom.adjust_charge(victim, true));
+        for victim in evicted {
+            headroom.adjust_charge(victim, true);
+        }
         if fits {
             headroom.adjust(&job.spec, requested, true);
         }
@@ -185,12 +177,9 @@ pub fn can_restart_losslessly(view: &ClusterSnapshot, job: &Job) -> bool {
         .get(&job.id)
         .is_some_and(|estimate| estimate.checkpoints_on_stop);
     // Only a single gang is held to its size when it starts again.
-    let keeps_size = job.sole_gang().is_some()
-        || job
-            .spec
-            .groups
-            .iter()
-            .all(|group| group.min_workers == group.max_workers);
+    let mut groups = job.spec.groups.iter();
+    let keeps_size =
+        job.sole_gang().is_some() || groups.all(|group| group.min_workers == group.max_workers);
     can_move(&view.state, job, known_to_checkpoint, view.now_ms)
         && (keeps_size || may_resize(view, job))
 }
@@ -198,6 +187,9 @@ pub fn can_restart_losslessly(view: &ClusterSnapshot, job: &Job) -> bool {
 /// Like [`can_restart_losslessly`], for a restart at the same size. `known_to_checkpoint` says that the job checkpoints
 /// even if the state does not show it.
 pub(crate) fn can_move(state: &State, job: &Job, known_to_checkpoint: bool, now_ms: u64) -> bool {
+    if !state.has_guarantees() {
+        return true;
+    }
     let is_running = job
         .attempt
         .as_ref()
@@ -210,10 +202,9 @@ pub(crate) fn can_move(state: &State, job: &Job, known_to_checkpoint: bool, now_
             || job.progress.is_some()
             || job.generation().is_some()
     };
-    !state.has_guarantees()
-        || job.tolerates_restarts()
-            && state.is_preemptible(&job.spec) != Some(false)
-            && (job.replica.is_some() || is_running && checkpoints)
+    job.tolerates_restarts()
+        && state.is_preemptible(&job.spec) != Some(false)
+        && (job.replica.is_some() || (is_running && checkpoints))
 }
 
 /// True if an eviction on Berth's own initiative must wait for this job's checkpoint. A replica is drained instead.
@@ -246,9 +237,10 @@ impl<'a> SchedulingRound<'a> {
                 request.slots.is_none_or(|slots| slots.len() != size)
                     || request.workers != Some(&[size as u32])
             });
-            let others = requests
-                .iter()
-                .filter(|(job, _)| job.id != victim.id && !resizes);
+            if resizes {
+                return None;
+            }
+            let others = requests.iter().filter(|(job, _)| job.id != victim.id);
             let cause = others
                 .filter_map(|(job, _)| self.preemptions.cause(victim, job))
                 .max()?;

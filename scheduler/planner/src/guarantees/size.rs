@@ -16,24 +16,28 @@ pub fn may_resize(view: &ClusterSnapshot, job: &Job) -> bool {
                 .is_some_and(|estimate| estimate.is_resize_safe)
     };
     let is_trusted = !job.resumes_badly() || job.generation().is_some();
-    !view.state.has_guarantees() || is_trusted && job.spec.borrow.unwrap_or_else(is_resize_safe)
+    !view.state.has_guarantees() || (is_trusted && job.spec.borrow.unwrap_or_else(is_resize_safe))
 }
 
 fn uses_regrouping(job: &Job) -> bool {
     job.generation().is_some()
-        || job.attempt.is_none() && job.past.last().is_some_and(|past| past.workers > 0)
+        || (job.attempt.is_none() && job.past.last().is_some_and(|past| past.workers > 0))
 }
 
 /// Returns the number of workers with which an elastic job must resume from its checkpoint, or `None` if any size will
 /// do.
 pub fn required_size(view: &ClusterSnapshot, job: &Job) -> Option<u32> {
-    checkpoint_size(&view.state, job).filter(|_| !may_resize(view, job))
+    let size = checkpoint_size(&view.state, job)?;
+    (!may_resize(view, job)).then_some(size)
 }
 
 /// Like [`required_size`], but from the state alone. After a hardware failure, the job's range counts as its owner's
 /// consent to any size.
 pub(crate) fn checkpoint_size(state: &State, job: &Job) -> Option<u32> {
-    let checkpoint = job.checkpoints.first().filter(|_| state.has_guarantees())?;
+    if !state.has_guarantees() {
+        return None;
+    }
+    let checkpoint = job.checkpoints.first()?;
     let group = job
         .sole_gang()
         .filter(|group| group.min_workers < group.max_workers)?;
@@ -41,22 +45,17 @@ pub(crate) fn checkpoint_size(state: &State, job: &Job) -> Option<u32> {
     if is_opted_in || uses_regrouping(job) || state.next_specs.contains_key(&job.id) {
         return None;
     }
-    let size = match (&job.attempt, job.past.last()) {
-        (Some(attempt), _) => attempt.size(),
-        (None, Some(last))
-            if !matches!(
-                last.end,
-                AttemptEnd::NodeLost { .. } | AttemptEnd::GpuFault { .. }
-            ) =>
-        {
-            job.past
-                .iter()
-                .find(|past| past.epoch == checkpoint.epoch)
-                .unwrap_or(last)
-                .size()
+
+    let size = if let Some(attempt) = &job.attempt {
+        attempt.size()
+    } else if let Some(last) = job.past.last() {
+        if let AttemptEnd::NodeLost { .. } | AttemptEnd::GpuFault { .. } = last.end {
+            return None;
         }
-        (None, None) => job.spec.inherited_checkpoints().first()?.workers as usize,
-        (None, _) => return None,
+        let writer = job.past.iter().find(|past| past.epoch == checkpoint.epoch);
+        writer.unwrap_or(last).size()
+    } else {
+        job.spec.inherited_checkpoints().first()?.workers as usize
     };
     u32::try_from(size)
         .ok()

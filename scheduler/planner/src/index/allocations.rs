@@ -35,6 +35,7 @@ impl AllocationTotals {
 pub(super) struct JobAllocation(Arc<JobSpec>, AllocationTotals);
 
 impl JobAllocation {
+    /// Returns a job's contribution, and the time at which it must be recomputed.
     pub(super) fn for_job(job: &Job, now_ms: u64) -> (Option<Self>, u64) {
         let Some(attempt) = &job.attempt else {
             return (None, NEVER);
@@ -43,7 +44,8 @@ impl JobAllocation {
         let started_ms = attempt.started_ms;
         let rate = i128::from(milligpu);
         let capped_ms = started_ms.saturating_add(USAGE_WINDOW_MS);
-        let (at_zero, usage_per_ms, expires_ms) = if now_ms < started_ms {
+        // Usage grows from the attempt's start until it fills the usage window.
+        let (usage_at_zero, usage_per_ms, expires_ms) = if now_ms < started_ms {
             (0, 0, started_ms)
         } else if now_ms < capped_ms {
             (-rate * i128::from(started_ms), rate, capped_ms)
@@ -57,12 +59,12 @@ impl JobAllocation {
             jobs: 1,
             allocated: allocated_milligpu(job),
             stopping: if is_stopping { milligpu } else { 0 },
-            usage_at_zero: at_zero,
             weight: if counts_for_share {
                 usage_weight(milligpu)
             } else {
                 0
             },
+            usage_at_zero,
             usage_per_ms,
         };
         (Some(Self(Arc::clone(&job.spec), totals)), expires_ms)
@@ -73,19 +75,26 @@ impl JobAllocation {
 pub(crate) type AllocationsByQueue = BTreeMap<String, BTreeMap<String, AllocationTotals>>;
 
 impl IndexStore<JobAllocation> for AllocationsByQueue {
-    fn set(&mut self, state: &State, JobAllocation(spec, delta): JobAllocation, is_present: bool) {
-        let sign: i8 = if is_present { 1 } else { -1 };
+    fn add_entry(&mut self, state: &State, JobAllocation(spec, job): JobAllocation) {
         let users = self.entry(state.queue_name(&spec).to_owned()).or_default();
         let sum = users.entry(spec.user.clone()).or_default();
-        let add = |sum: u64, delta: u64| if is_present { sum + delta } else { sum - delta };
-        *sum = AllocationTotals {
-            jobs: sum.jobs.saturating_add_signed(sign.into()),
-            allocated: add(sum.allocated, delta.allocated),
-            stopping: add(sum.stopping, delta.stopping),
-            weight: sum.weight + i128::from(sign) * delta.weight,
-            usage_at_zero: sum.usage_at_zero + i128::from(sign) * delta.usage_at_zero,
-            usage_per_ms: sum.usage_per_ms + i128::from(sign) * delta.usage_per_ms,
-        };
+        sum.jobs += 1;
+        sum.allocated += job.allocated;
+        sum.stopping += job.stopping;
+        sum.weight += job.weight;
+        sum.usage_at_zero += job.usage_at_zero;
+        sum.usage_per_ms += job.usage_per_ms;
+    }
+
+    fn drop_entry(&mut self, state: &State, JobAllocation(spec, job): JobAllocation) {
+        let users = self.entry(state.queue_name(&spec).to_owned()).or_default();
+        let sum = users.entry(spec.user.clone()).or_default();
+        sum.jobs = sum.jobs.saturating_sub(1);
+        sum.allocated -= job.allocated;
+        sum.stopping -= job.stopping;
+        sum.weight -= job.weight;
+        sum.usage_at_zero -= job.usage_at_zero;
+        sum.usage_per_ms -= job.usage_per_ms;
         if sum.jobs == 0 {
             users.remove(&spec.user);
         }

@@ -138,6 +138,7 @@ impl PendingTeamQueue {
             .flat_map(|user| &user.groups)
     }
 
+    /// Returns the oldest head of any request group. Only the first head of each priority needs to be read.
     pub(crate) fn oldest_head(&self) -> Option<JobId> {
         let next_priority = |key: &PendingKey| {
             let last_key = PendingKey {
@@ -161,7 +162,9 @@ impl PendingIndex {
             shares: state.user_usage.clone(),
             ..Self::default()
         };
-        groups.for_each(|group| index.insert(group));
+        for group in groups {
+            index.insert(group);
+        }
         index
     }
 
@@ -185,39 +188,34 @@ impl PendingIndex {
         let spec = request.spec();
         let queue = self.queues.entry(queue.to_owned()).or_default();
         let team_queue = queue.teams.entry(team).or_default();
-        team_queue.by_head.extend(
-            jobs.get_min()
-                .map(|head| (*head, (request.clone(), jobs.clone()))),
-        );
-        let user = team_queue
-            .users
-            .entry(spec.user.clone())
-            .or_insert_with(|| {
-                queue
-                    .teams_by_user
-                    .entry(spec.user.clone())
-                    .or_default()
-                    .insert(team);
-                PendingUser {
-                    spec: Arc::clone(spec),
-                    groups: BTreeMap::new(),
-                    first_job: OnceCell::new(),
-                    usage: OnceCell::new(),
-                }
-            });
+        if let Some(head) = jobs.get_min() {
+            let group = (request.clone(), jobs.clone());
+            team_queue.by_head.insert(*head, group);
+        }
+        let name = &spec.user;
+        let user = team_queue.users.entry(name.clone()).or_insert_with(|| {
+            let teams = queue.teams_by_user.entry(name.clone()).or_default();
+            teams.insert(team);
+            PendingUser {
+                spec: Arc::clone(spec),
+                groups: BTreeMap::new(),
+                first_job: OnceCell::new(),
+                usage: OnceCell::new(),
+            }
+        });
         user.groups.insert(request.clone(), jobs.clone());
         user.first_job.take();
     }
 
+    /// Removes a request group, and its user and team if they have no other. Returns `None` if it was not indexed.
     pub(super) fn remove(&mut self, request: &RequestKey) -> Option<()> {
         let (queue, team) = request.team_queue();
         let name = &request.spec().user;
         let queue = self.queues.get_mut(queue)?;
         let team_queue = queue.teams.get_mut(&team)?;
         let user = team_queue.users.get_mut(name)?;
-        team_queue
-            .by_head
-            .remove(user.groups.remove(request)?.get_min()?);
+        let jobs = user.groups.remove(request)?;
+        team_queue.by_head.remove(jobs.get_min()?);
         user.first_job.take();
         if user.groups.is_empty() {
             team_queue.users.remove(name);
@@ -233,12 +231,17 @@ impl PendingIndex {
         Some(())
     }
 
-    pub(super) fn invalidate_usage(&mut self, queue: &str, user: &str) -> Option<()> {
-        let queue = self.queues.get_mut(queue)?;
-        for team in queue.teams_by_user.get(user)? {
-            queue.teams.get_mut(team)?.users.get_mut(user)?.usage.take();
+    pub(super) fn invalidate_usage(&mut self, queue: &str, name: &str) {
+        let Some(queue) = self.queues.get_mut(queue) else {
+            return;
+        };
+        for team in queue.teams_by_user.get(name).into_iter().flatten() {
+            if let Some(team_queue) = queue.teams.get_mut(team)
+                && let Some(user) = team_queue.users.get_mut(name)
+            {
+                user.usage.take();
+            }
         }
-        Some(())
     }
 
     /// Drops the cached usage that has been charged, reset or decayed between two times.
@@ -249,15 +252,17 @@ impl PendingIndex {
                 .queues
                 .values_mut()
                 .flat_map(|queue| queue.teams.values_mut());
-            return team_queues
-                .flat_map(|team_queue| team_queue.users.values_mut())
-                .for_each(|user| _ = user.usage.take());
+            for user in team_queues.flat_map(|team_queue| team_queue.users.values_mut()) {
+                user.usage.take();
+            }
+            return;
         }
-        for DiffItem::Add(key, _)
-        | DiffItem::Remove(key, _)
-        | DiffItem::Update { new: (key, _), .. } in previous.diff(&state.user_usage)
-        {
-            self.invalidate_usage(&key.0, &key.1);
+        for change in previous.diff(&state.user_usage) {
+            let (queue, user) = match change {
+                DiffItem::Add(key, _) | DiffItem::Remove(key, _) => key,
+                DiffItem::Update { new: (key, _), .. } => key,
+            };
+            self.invalidate_usage(queue, user);
         }
     }
 }

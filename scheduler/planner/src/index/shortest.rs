@@ -47,12 +47,14 @@ type ShortestJob = (u64, Reverse<JobId>);
 /// The shortest job by request group, then by [`RuntimeMeasure`]. A group is scanned on first use, and again after its
 /// shortest job leaves.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ShortestJobIndex(BTreeMap<RequestKey, [ShortestJob; 3]>);
+pub(super) struct ShortestJobIndex {
+    groups: BTreeMap<RequestKey, [ShortestJob; 3]>,
+}
 
 fn update_shortest(shortest: &mut [ShortestJob; 3], job: &Job) {
     for measure in RuntimeMeasure::ALL {
-        let shortest = &mut shortest[measure.index()];
-        *shortest = (measure.runtime_ms(job).unwrap_or(NEVER), Reverse(job.id)).min(*shortest);
+        let candidate = (measure.runtime_ms(job).unwrap_or(NEVER), Reverse(job.id));
+        shortest[measure.index()] = candidate.min(shortest[measure.index()]);
     }
 }
 
@@ -63,33 +65,33 @@ impl ShortestJobIndex {
         request: RequestKey,
         measure: RuntimeMeasure,
     ) -> Option<u64> {
-        let shortest = self.0.entry(request).or_insert_with_key(|request| {
+        let shortest = self.groups.entry(request).or_insert_with_key(|request| {
             let mut shortest = [(NEVER, Reverse(JobId(0))); 3];
             let keys = state.request_groups.get(request).into_iter().flatten();
-            keys.filter_map(|key| state.job(key.job))
-                .for_each(|job| update_shortest(&mut shortest, job));
+            for job in keys.filter_map(|key| state.job(key.job)) {
+                update_shortest(&mut shortest, job);
+            }
             shortest
         });
-        Some(shortest[measure.index()].0).filter(|ms| *ms != NEVER)
+        let (runtime_ms, _) = shortest[measure.index()];
+        (runtime_ms != NEVER).then_some(runtime_ms)
     }
 
     pub(super) fn update(&mut self, diff: &SnapshotDiff<'_>) {
-        if self.0.is_empty() {
+        if self.groups.is_empty() {
             return;
         }
         for (id, old, new) in &diff.changes {
-            if let Some(request) = old
-                .filter(|job| job.is_pending())
-                .map(|job| request_key_of(diff.state, job))
-                && self
-                    .0
-                    .get(&request)
-                    .is_some_and(|shortest| shortest.iter().any(|(_, job)| job.0 == *id))
-            {
-                self.0.remove(&request);
+            if let Some(job) = old.filter(|job| job.is_pending()) {
+                let request = request_key_of(diff.state, job);
+                if let Some(shortest) = self.groups.get(&request)
+                    && shortest.iter().any(|(_, Reverse(other))| other == id)
+                {
+                    self.groups.remove(&request);
+                }
             }
             if let Some(job) = new.filter(|job| job.is_pending())
-                && let Some(shortest) = self.0.get_mut(&request_key_of(diff.state, job))
+                && let Some(shortest) = self.groups.get_mut(&request_key_of(diff.state, job))
             {
                 update_shortest(shortest, job);
             }

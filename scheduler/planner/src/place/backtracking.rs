@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{GpuShare, MILLI};
+use berth_types::{GpuShare, MILLI, ResourceCounts};
 
 use crate::capacity::class::NodeClass;
 use crate::capacity::free::{WHOLE_GPU, signed_bytes, signed_milli};
@@ -43,7 +43,7 @@ struct SearchNode {
 }
 
 /// The class and the free CPUs, memory, GPUs and counted resources. Nodes with equal signatures are equivalent.
-type NodeSignature = (u32, i64, i64, Vec<i32>, berth_types::ResourceCounts);
+type NodeSignature = (u32, i64, i64, Vec<i32>, ResourceCounts);
 
 /// The earliest position allowed for the next worker of the same group.
 #[derive(Clone, Copy, Debug, Default)]
@@ -78,8 +78,10 @@ pub(crate) fn place_by_backtracking(
 ) -> Option<Vec<AssignedWorkers>> {
     *checks += capacity.nodes.len() as u64;
     let mut search = BacktrackingSearch::new(capacity, shape, sizes, mask);
-    let all_but_last = search.order.split_last()?.1.iter();
-    let depth = all_but_last.fold(0u32, |sum, &group| sum.saturating_add(sizes[group]));
+    let (_, all_but_last) = search.order.split_last()?;
+    let depth = all_but_last
+        .iter()
+        .fold(0u32, |sum, &group| sum.saturating_add(sizes[group]));
     if depth > MAX_WORKERS || search.is_infeasible() || search.lacks_gpus() {
         return None;
     }
@@ -111,10 +113,8 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
             let slots = nodes.iter().map(|node| u64::from(node.slots[group]));
             slots.sum()
         };
-        let gpu_kinds = nodes
-            .iter()
-            .map(|node| node.class)
-            .collect::<BTreeSet<usize>>()
+        let used_classes: BTreeSet<usize> = nodes.iter().map(|node| node.class).collect();
+        let gpu_kinds = used_classes
             .into_iter()
             .map(|class| (class, gpu_kinds(shape, class, &capacity.classes[class])))
             .collect();
@@ -151,10 +151,10 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
             }
             milligpu += i64::from(resources.milligpu) * i64::from(size);
         }
-        let free = || self.nodes.iter().flat_map(|node| &node.free.gpus);
-        let wholly_free = free().filter(|&&free| free >= WHOLE_GPU).count();
-        let free: i64 = free().map(|&free| i64::from(free.max(0))).sum();
-        free < milligpu || i64::try_from(wholly_free).unwrap_or(i64::MAX) < whole
+        let gpus = || self.nodes.iter().flat_map(|node| &node.free.gpus);
+        let free_whole = gpus().filter(|&&free| free >= WHOLE_GPU).count();
+        let free_milligpu: i64 = gpus().map(|&free| i64::from(free.max(0))).sum();
+        free_milligpu < milligpu || i64::try_from(free_whole).unwrap_or(i64::MAX) < whole
     }
 
     /// Assigns the remaining workers of the groups from `position` in `order` on. Returns false and changes nothing on
@@ -170,10 +170,11 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
         if self.unassigned[group] == 0 {
             return self.assign_from(position + 1, SearchPosition::default());
         }
-        let mut kinds = BTreeSet::new();
+
+        let mut tried_kinds = BTreeSet::new();
         for index in start.node..self.nodes.len() {
             let node = &self.nodes[index];
-            let is_duplicate = node.assigned == 0 && !kinds.insert(node.kind);
+            let is_duplicate = node.assigned == 0 && !tried_kinds.insert(node.kind);
             if is_duplicate || node.slots[group] == 0 {
                 continue;
             }
@@ -226,19 +227,17 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
             }
             return by_kind.into_values().map(|gpu| vec![gpu]).collect();
         }
-        let mut free: BTreeMap<u16, usize> = BTreeMap::new();
+
+        // For whole GPUs, only the number taken of each kind matters.
+        let mut count_by_kind: BTreeMap<u16, usize> = BTreeMap::new();
         for (gpu, _) in fitting {
-            *free.entry(kinds[usize::from(gpu)]).or_default() += 1;
+            *count_by_kind.entry(kinds[usize::from(gpu)]).or_default() += 1;
         }
-        let free: Vec<(u16, usize)> = free.into_iter().collect();
-        let class = &self.classes[node.class];
+        let available = Vec::from_iter(count_by_kind);
+        let devices = resources.devices() as usize;
         let mut combinations = Vec::new();
-        collect_combinations(
-            &free,
-            resources.devices() as usize,
-            &mut Vec::new(),
-            &mut combinations,
-        );
+        collect_combinations(&available, devices, &mut Vec::new(), &mut combinations);
+        let class = &self.classes[node.class];
         let pick = |combination: Vec<(u16, usize)>| {
             let mut gpus: Vec<u16> = combination
                 .into_iter()
@@ -317,10 +316,10 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
             let class = &self.classes[node.class];
             let gpu_match = &self.shape.matches[group][node.class];
             let resources = &self.shape.groups[group].resources;
-            if node
+            let fits = node
                 .free
-                .assign(class, gpu_match, resources, count, &mut shares)
-            {
+                .assign(class, gpu_match, resources, count, &mut shares);
+            if fits {
                 self.unassigned[group] -= count;
                 let node_index = node.node_index;
                 self.assigned[group].extend(shares.into_iter().map(|gpus| (node_index, gpus)));
@@ -338,12 +337,12 @@ fn candidate_nodes(
     mask: BackfillMask,
 ) -> Vec<SearchNode> {
     let workers = sizes.iter().fold(0u32, |sum, &n| sum.saturating_add(n));
+    // The id of each kind of node, and how many nodes of it have been seen.
     let mut kinds: BTreeMap<NodeSignature, (u32, u32)> = BTreeMap::new();
     let mut nodes: Vec<SearchNode> = Vec::new();
     for (node_index, node) in (0u32..).zip(&capacity.nodes) {
         let class = node.class as usize;
-        if !node.is_open(capacity.access, true)
-            || shape.matches.iter().all(|m| m[class] == GpuMatch::No)
+        if !node.is_open(capacity.access, /* needs_port */ true) || !shape.can_use_class(node.class)
         {
             continue;
         }
@@ -391,22 +390,20 @@ fn candidate_nodes(
 
 /// Numbers a class's GPUs by the set of groups that can use them. GPUs that fewer groups can use get lower numbers.
 fn gpu_kinds(shape: &RequestShape<'_>, class: usize, node_class: &NodeClass) -> Vec<u16> {
-    let accepted = |gpu: usize| -> (usize, Vec<bool>) {
-        let uses = |gpu_match: &Vec<GpuMatch>| gpu_match[class].accepts(gpu);
-        let accepted: Vec<bool> = shape.matches.iter().map(uses).collect();
-        (
-            accepted.iter().filter(|&&is_accepted| is_accepted).count(),
-            accepted,
-        )
+    let users_of = |gpu: usize| {
+        let accepts = |by_class: &Vec<GpuMatch>| by_class[class].accepts(gpu);
+        let by_group: Vec<bool> = shape.matches.iter().map(accepts).collect();
+        let count = by_group.iter().filter(|&&is_accepted| is_accepted).count();
+        (count, by_group)
     };
-    let by_gpu: Vec<(usize, Vec<bool>)> = (0..node_class.spec.gpus.len()).map(accepted).collect();
+    let by_gpu: Vec<(usize, Vec<bool>)> = (0..node_class.spec.gpus.len()).map(users_of).collect();
     let mut distinct: Vec<&(usize, Vec<bool>)> = by_gpu.iter().collect();
     distinct.sort_unstable();
     distinct.dedup();
-    let kind_of = |accepted| distinct.binary_search(&accepted).unwrap_or(0);
+    let kind_of = |users| distinct.binary_search(&users).unwrap_or(0);
     by_gpu
         .iter()
-        .map(|accepted| u16::try_from(kind_of(accepted)).unwrap_or(u16::MAX))
+        .map(|users| u16::try_from(kind_of(users)).unwrap_or(u16::MAX))
         .collect()
 }
 
@@ -425,13 +422,10 @@ fn collect_combinations(
     let Some((&(kind, available), rest)) = free.split_first() else {
         return;
     };
-    for n in (0..=available.min(count)).rev() {
-        if n > 0 {
-            taken.push((kind, n));
-        }
+    for n in (1..=available.min(count)).rev() {
+        taken.push((kind, n));
         collect_combinations(rest, count - n, taken, out);
-        if n > 0 {
-            taken.pop();
-        }
+        taken.pop();
     }
+    collect_combinations(rest, count, taken, out);
 }

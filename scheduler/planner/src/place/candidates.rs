@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use berth_state::{Job, JobKind, State};
-use berth_types::{GpuShare, MILLI, NodeId, Rank, TaskPlacement};
+use berth_state::{Job, JobKind, State, milligpu_of};
+use berth_types::{GpuShare, JobId, MILLI, NodeId, Rank, TaskPlacement};
 
 use crate::capacity::models::GpuModel;
 use crate::capacity::shape::{GpuMatch, RequestShape};
@@ -149,8 +149,8 @@ pub struct PlacementChoice {
     pub reason: String,
 }
 
-/// True if a job may leave free GPUs of [some models](crate::Proposal::avoided_models) to others. It keeps its backfill reservation on
-/// the remaining models, so it may do so until its window closes.
+/// True if a job may leave free GPUs of [some models](crate::Proposal::avoided_models) to others. It keeps its backfill
+/// reservation on the remaining models, so it may do so until its window closes.
 pub fn may_avoid_models(view: &ClusterSnapshot, job: &Job) -> bool {
     let state = &view.state;
     let now_ms = view.now_ms;
@@ -168,7 +168,7 @@ pub fn may_avoid_models(view: &ClusterSnapshot, job: &Job) -> bool {
 /// The jobs of a round that fit but wait for a better placement.
 #[derive(Clone, Debug, Default)]
 pub struct DeclinedJobs {
-    pub(crate) jobs: BTreeSet<berth_types::JobId>,
+    pub(crate) jobs: BTreeSet<JobId>,
     milligpu: u64,
 }
 
@@ -211,36 +211,34 @@ impl CandidateSearch<'_> {
         let supply = self.capacity.gpu_supply(shape);
         let sizes = tightest.sizes.clone();
         let first = self.to_candidate(tightest);
-        let is_mixed = first.models.len() > 1;
-        let first_model = first.models.first().copied().filter(|_| !is_mixed);
         let mut placements = vec![first.clone()];
         for model in (0..supply.len()).filter(|model| supply[*model].gpus > 0) {
             let narrowed = self
                 .capacity
                 .restrict_to_models(shape, &|other| other == model);
-            let base = if first_model == Some(model) {
+            let base = if first.models == [model] {
                 Some(first.clone())
             } else {
-                place(self.capacity, &narrowed, &sizes, self.mask, self.checks)
-                    .map(|placement| self.to_candidate(placement))
+                self.tightest_candidate(&narrowed, &sizes)
             };
             if let Some(base) = base {
                 self.add_variants(&narrowed, base, suspects, &mut placements);
             }
         }
-        if is_mixed {
+
+        let is_mixed = first.models.len() > 1;
+        if is_mixed && supply.len() > 2 {
             // A gang is as slow as its slowest GPU, and only the scorer knows which that is.
-            for excluded in first.models.iter().filter(|_| supply.len() > 2) {
+            for excluded in &first.models {
                 let narrowed = self
                     .capacity
                     .restrict_to_models(shape, &|other| other != *excluded);
-                if let Some(placement) =
-                    place(self.capacity, &narrowed, &sizes, self.mask, self.checks)
-                {
-                    let base = self.to_candidate(placement);
+                if let Some(base) = self.tightest_candidate(&narrowed, &sizes) {
                     self.add_variants(&narrowed, base, suspects, &mut placements);
                 }
             }
+        }
+        if is_mixed {
             self.add_variants(shape, first, suspects, &mut placements);
         }
         PlacementCandidates {
@@ -269,6 +267,15 @@ impl CandidateSearch<'_> {
         })
     }
 
+    fn tightest_candidate(
+        &mut self,
+        shape: &RequestShape<'_>,
+        sizes: &[u32],
+    ) -> Option<CandidatePlacement> {
+        let placement = place(self.capacity, shape, sizes, self.mask, self.checks)?;
+        Some(self.to_candidate(placement))
+    }
+
     /// Adds a placement, its healthier variants, and the one that has the datasets.
     fn add_variants(
         &mut self,
@@ -278,36 +285,30 @@ impl CandidateSearch<'_> {
         candidates: &mut Vec<CandidatePlacement>,
     ) {
         let mut variants = Vec::new();
-        if suspects.contains_any(&base.gpus) {
+        let sizes = &base.placement.sizes;
+        if suspects.contains_any(&base.gpus)
+            && let Some(healthiest) = self.place_avoiding_worst(shape, sizes, suspects, &|_| true)
+        {
             let is_as_close = |placement: &JobPlacement| {
                 placement.spread <= base.placement.spread
                     && nodes_of(placement).len() <= base.nodes.len()
             };
-            let healthiest =
-                self.place_avoiding_worst(shape, &base.placement.sizes, suspects, &|_| true);
-            if healthiest
-                .as_ref()
-                .is_some_and(|placement| !is_as_close(placement))
+            if !is_as_close(&healthiest)
+                && let Some(close) = self.place_avoiding_worst(shape, sizes, suspects, &is_as_close)
             {
-                variants.extend(self.place_avoiding_worst(
-                    shape,
-                    &base.placement.sizes,
-                    suspects,
-                    &is_as_close,
-                ));
+                variants.push(close);
             }
-            variants.extend(healthiest);
+            variants.push(healthiest);
         }
         if base.fetches_datasets {
             let search = (&mut *self.capacity, self.mask, &mut *self.checks);
-            variants.extend(place_near_datasets(
-                search,
-                self.state,
-                self.job,
-                shape,
-                &base.placement,
-            ));
+            if let Some(near) =
+                place_near_datasets(search, self.state, self.job, shape, &base.placement)
+            {
+                variants.push(near);
+            }
         }
+
         let variants = variants
             .into_iter()
             .map(|placement| self.to_candidate(placement));
@@ -329,6 +330,7 @@ impl CandidateSearch<'_> {
         suspects: &SuspectHardware,
         accepts: &dyn Fn(&JobPlacement) -> bool,
     ) -> Option<JobPlacement> {
+        // Try to avoid all suspects first, then bisect their number.
         let ranked = &suspects.worst_first;
         let mut fits = 0;
         let mut fails = ranked.len() + 1;
@@ -347,6 +349,7 @@ impl CandidateSearch<'_> {
         best
     }
 
+    /// Places a shape while the avoided nodes are closed, and the avoided GPUs are taken by placeholder tasks.
     fn place_excluding(
         &mut self,
         shape: &RequestShape<'_>,
@@ -361,10 +364,11 @@ impl CandidateSearch<'_> {
                 continue;
             };
             let entry = &self.capacity.nodes[node_index as usize];
-            match gpu.filter(|_| self.can_pick_gpus(node)) {
-                Some(gpu)
-                    if gpu < entry.gpu_count
-                        && self.capacity.free.amounts.gpus[entry.gpu_offset(gpu)] > 0 =>
+            if let Some(gpu) = gpu
+                && self.can_pick_gpus(node)
+            {
+                if gpu < entry.gpu_count
+                    && self.capacity.free.amounts.gpus[entry.gpu_offset(gpu)] > 0
                 {
                     let shares = vec![GpuShare {
                         gpu,
@@ -378,10 +382,11 @@ impl CandidateSearch<'_> {
                         slice_milligpu: 0,
                     });
                 }
-                None if !entry.closed => nodes.push(node),
-                Some(_) | None => {}
+            } else if !entry.closed {
+                nodes.push(node);
             }
         }
+
         let mask = self.mask;
         let checks = &mut *self.checks;
         self.capacity.dry_run(|capacity| {
@@ -406,16 +411,12 @@ impl CandidateSearch<'_> {
 
     fn to_candidate(&self, placement: JobPlacement) -> CandidatePlacement {
         let capacity = &*self.capacity;
-        let index_of = |node| {
-            capacity
-                .node_index(node)
-                .map(|node_index| node_index as usize)
-        };
+        let index_of = |node| capacity.node_index(node).map(|index| index as usize);
         let nodes = nodes_of(&placement);
         let mut gpus = Vec::new();
         let mut models = Vec::new();
         for task in &placement.tasks {
-            let Some(entry) = index_of(task.node).map(|entry| &capacity.nodes[entry]) else {
+            let Some(entry) = index_of(task.node).map(|index| &capacity.nodes[index]) else {
                 continue;
             };
             let by_gpu = &capacity.models.by_class[entry.class as usize];
@@ -425,15 +426,16 @@ impl CandidateSearch<'_> {
                     .filter_map(|share| by_gpu.get(usize::from(share.gpu))),
             );
             if self.can_pick_gpus(task.node) || task.gpus.is_empty() {
-                gpus.extend(task.gpus.iter().map(|share| (task.node, share.gpu)))
+                gpus.extend(task.gpus.iter().map(|share| (task.node, share.gpu)));
             } else {
-                gpus.extend((0..entry.gpu_count).map(|gpu| (task.node, gpu)))
+                gpus.extend((0..entry.gpu_count).map(|gpu| (task.node, gpu)));
             }
         }
         gpus.sort_unstable();
         gpus.dedup();
         models.sort_unstable();
         models.dedup();
+
         let indexes = || nodes.iter().filter_map(|node| index_of(*node));
         let total: f64 = indexes()
             .map(|node_index| f64::from(capacity.nodes[node_index].gpu_count))
@@ -441,7 +443,7 @@ impl CandidateSearch<'_> {
         let free: f64 = indexes()
             .map(|node_index| f64::from(capacity.free.whole_gpus[node_index]))
             .sum();
-        let taken = berth_state::milligpu_of(&placement.tasks) as f64 / f64::from(MILLI);
+        let taken = milligpu_of(&placement.tasks) as f64 / f64::from(MILLI);
         CandidatePlacement {
             slack: (free - taken).max(0.0) / total.max(1.0),
             fetches_datasets: nodes
@@ -506,7 +508,7 @@ impl ClusterCapacity {
         for (class, gpus) in self.models.by_class.iter().enumerate() {
             let groups = shape.groups.iter().zip(shape.matches.iter());
             let with_gpus = groups.filter(|(group, _)| group.resources.milligpu > 0);
-            // A class's free GPUs are not counted by model, so those of a node with several models are shared out evenly.
+            // Free GPUs are not counted by model, so those of a class with several models are shared out evenly.
             let free = self.free.whole_in_class[class] as usize;
             let count = gpus.len();
             for (gpu, model) in gpus.iter().enumerate() {

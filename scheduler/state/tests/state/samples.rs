@@ -2,18 +2,17 @@
 
 use std::sync::Arc;
 
-use berth_state::command::JobCommand;
-use berth_state::command::NodeCommand;
+use berth_state::command::{JobCommand, NodeCommand};
 use berth_state::{
     CheckpointCopyUpdate, Command, Eviction, JobStart, PlanBundle, PolicyCommand,
     SpeculationChange, SpeculationCommand, StragglerDelay, StragglerEvent,
 };
 use berth_types::{
-    AccessRole, CanaryScope, CertIdentity, CertificateGrant, CheckpointKey, CheckpointRecord,
-    Epoch, GpuOutage, GpuShare, HealthEvidence, HealthFinding, HealthOrder, HealthSymptom,
-    JobChange, JobId, JobProgress, JoinToken, MasterId, MasterInfo, NO_LIMIT, NodeChange,
-    NodeDrain, NodeId, PolicyArtifact, PolicyChange, PolicyMode, QueueChange, Rank, TaskExit,
-    TaskInventory, TaskKey, TaskPlacement,
+    AccessRole, CalendarPeriod, CanaryScope, CertIdentity, CertificateGrant, CheckpointKey,
+    CheckpointRecord, Epoch, GpuBudget, GpuOutage, GpuShare, HealthEvidence, HealthFinding,
+    HealthOrder, HealthSymptom, JobChange, JobId, JobProgress, JoinToken, MasterId, MasterInfo,
+    NO_LIMIT, NodeChange, NodeDrain, NodeId, PolicyArtifact, PolicyChange, PolicyMode, QueueChange,
+    QueueState, Rank, SiteConfig, TaskExit, TaskInventory, TaskKey, TaskPlacement,
 };
 
 use crate::make;
@@ -64,10 +63,9 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     samples
 }
 
-fn site_config() -> berth_types::SiteConfig {
-    use berth_types::{CalendarPeriod, GpuBudget, QueueState, SiteConfig};
-    let mut site_config = SiteConfig::default();
-    let team = site_config.teams.entry("vision".into()).or_default();
+fn site_config() -> SiteConfig {
+    let mut config = SiteConfig::default();
+    let team = config.teams.entry("vision".into()).or_default();
     team.members = vec!["ada".into()];
     team.quota = [("gpus:h100".into(), 8_000)].into();
     team.budget = Some(GpuBudget {
@@ -75,56 +73,36 @@ fn site_config() -> berth_types::SiteConfig {
         period: CalendarPeriod::Month,
         is_strict: true,
     });
-    team.overrides
-        .entry("ada".into())
-        .or_default()
-        .limits
-        .time_limit_ms = 9;
-    site_config
-        .qos
-        .entry("spot".into())
-        .or_default()
-        .preemptible = Some(true);
-    site_config
-        .queues
-        .entry("lab".into())
-        .or_default()
-        .limits
-        .state = QueueState::Draining;
-    site_config
-        .default_teams
-        .insert("ada".into(), "vision".into());
-    site_config
+    let member = team.overrides.entry("ada".into()).or_default();
+    member.limits.time_limit_ms = 9;
+
+    config.qos.entry("spot".into()).or_default().preemptible = Some(true);
+    config.queues.entry("lab".into()).or_default().limits.state = QueueState::Draining;
+    config.default_teams.insert("ada".into(), "vision".into());
+    config
 }
 
 fn maintenance_commands() -> Vec<(&'static str, Command)> {
-    let node = NodeId(7);
-    let command = |command| Command::OrderNode(node, command);
+    let command = |command| Command::OrderNode(NodeId(7), command);
     let change = |change| command(NodeCommand::Change(change));
-    let at_once = 2;
-    let evict = true;
+    let reboot = NodeChange::Reboot {
+        at_once: 2,
+        evict: true,
+    };
     let text = String::from("seen");
-    let gpu = Some(1);
-    let warning = HealthEvidence::Warning { text: text.clone() };
-    let findings = [warning, HealthEvidence::DriverError { text }];
-    let findings = findings
-        .map(|evidence| HealthFinding { gpu, evidence })
-        .into();
+    let warnings = [
+        HealthEvidence::Warning { text: text.clone() },
+        HealthEvidence::DriverError { text },
+    ];
     vec![
-        (
-            "OrderNode reboot",
-            change(NodeChange::Reboot { at_once, evict }),
-        ),
+        ("OrderNode reboot", change(reboot)),
         ("OrderNode cancel", change(NodeChange::CancelReboot)),
         ("OrderNode remove", change(NodeChange::Remove)),
         ("OrderNode vacate", command(NodeCommand::Vacate)),
         ("OrderNode drain", command(NodeCommand::DrainForReboot)),
         ("OrderNode begin", command(NodeCommand::BeginReboot)),
         ("OrderNode end", command(NodeCommand::EndReboot)),
-        (
-            "RecordHealth warning",
-            Command::RecordHealth { node, findings },
-        ),
+        ("RecordHealth warning", record_health(warnings)),
     ]
 }
 
@@ -189,14 +167,8 @@ fn queue_commands() -> Vec<(&'static str, Command)> {
     let name = String::from("vision");
     let change = QueueChange {
         quota_milligpu: Some(64_000),
-        weight: None,
         limit_milligpu: Some(NO_LIMIT),
-        time_limit_ms: None,
-        max_priority: None,
-        users: None,
-        idle_limit_ms: None,
-        share_gpus: None,
-        ..Default::default()
+        ..QueueChange::default()
     };
     let set_quota = Command::SetQueue {
         name: name.clone(),
@@ -305,9 +277,19 @@ fn copy_commands() -> [(&'static str, Command); 2] {
     ]
 }
 
-/// Returns a health report with a finding for each of the original kinds of evidence.
-fn record_health(node: NodeId) -> Command {
-    let evidence = [
+/// Returns a health report with findings about one GPU.
+fn record_health<const N: usize>(evidence: [HealthEvidence; N]) -> Command {
+    let gpu = Some(1);
+    let findings = evidence.map(|evidence| HealthFinding { gpu, evidence });
+    Command::RecordHealth {
+        node: NodeId(7),
+        findings: findings.into(),
+    }
+}
+
+/// Returns one sample of each of the original kinds of evidence.
+fn original_evidence() -> [HealthEvidence; 6] {
+    [
         HealthEvidence::Xid {
             xid: 79,
             at_ms: 5_000,
@@ -328,43 +310,7 @@ fn record_health(node: NodeId) -> Command {
             passed: true,
             text: "sound".into(),
         },
-    ];
-    let findings = evidence.into_iter().map(|evidence| HealthFinding {
-        gpu: Some(1),
-        evidence,
-    });
-    Command::RecordHealth {
-        node,
-        findings: findings.collect(),
-    }
-}
-
-/// Returns a health report of a GPU that a foreign process occupies.
-fn record_occupied(node: NodeId) -> Command {
-    let evidence = HealthEvidence::Occupied {
-        text: "has its memory held by process 7, python".into(),
-    };
-    let gpu = Some(1);
-    Command::RecordHealth {
-        node,
-        findings: vec![HealthFinding { gpu, evidence }],
-    }
-}
-
-/// Returns a health report with the recovery actions that a driver recommends.
-fn record_advice(node: NodeId) -> Command {
-    let drain = HealthEvidence::Sign {
-        sign: HealthSymptom::DrainAdvised,
-        points: 1_000,
-        text: "advised".into(),
-    };
-    let evidence = [HealthEvidence::Out(GpuOutage::RestartRequired), drain];
-    let gpu = Some(1);
-    let findings = evidence.map(|evidence| HealthFinding { gpu, evidence });
-    Command::RecordHealth {
-        node,
-        findings: findings.into(),
-    }
+    ]
 }
 
 fn cluster_commands() -> Vec<(&'static str, Command)> {
@@ -434,8 +380,19 @@ fn cluster_commands() -> Vec<(&'static str, Command)> {
 
 fn health_commands() -> Vec<(&'static str, Command)> {
     let node = NodeId(7);
+    let occupied = HealthEvidence::Occupied {
+        text: "has its memory held by process 7, python".into(),
+    };
+    let driver_advice = [
+        HealthEvidence::Out(GpuOutage::RestartRequired),
+        HealthEvidence::Sign {
+            sign: HealthSymptom::DrainAdvised,
+            points: 1_000,
+            text: "advised".into(),
+        },
+    ];
     vec![
-        ("RecordHealth", record_health(node)),
+        ("RecordHealth", record_health(original_evidence())),
         (
             "OrderHealth",
             Command::OrderHealth {
@@ -447,8 +404,8 @@ fn health_commands() -> Vec<(&'static str, Command)> {
             },
         ),
         ("ReviewHealth", Command::ReviewHealth { node, gpu: None }),
-        ("RecordHealth occupied", record_occupied(node)),
-        ("RecordHealth advised", record_advice(node)),
+        ("RecordHealth occupied", record_health([occupied])),
+        ("RecordHealth advised", record_health(driver_advice)),
     ]
 }
 
@@ -479,9 +436,7 @@ fn certificate_commands() -> Vec<(&'static str, Command)> {
         ),
         (
             "RevokeCertificates",
-            Command::RevokeCertificates {
-                identity: identity.clone(),
-            },
+            Command::RevokeCertificates { identity },
         ),
     ]
 }

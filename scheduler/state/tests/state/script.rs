@@ -5,9 +5,11 @@
 //! node NAME gpus=4 model=a100 gpu_mem=40 cpu=16 mem=64 ports=100 inc=1 label=k:v rack=NAME services=yes
 //! submit NAME workers=2 | workers=1..4 gpus=1 (or 0.5) cpu=1 mem=1 types=a100,h100 gpu_mem=40 label=k:v prio=0
 //!        array=0-9%2 after=JOB:ok,JOB:any unmet=hold single=yes begin=MS hold=yes ends_with=GROUP ports=N nodes=n1,n2
-//!        within=rack again=yes (after its time limit) signal=MS (before it) per_node=N max_failures=N watch=yes share=no
-//!        queue=NAME gang=no restarts=3 backoff=1000 rule=fence limit=0 keep=3 now=yes key=NUMBER key_at=MS also=GROUP:WORKERS
-//! start JOB[@EPOCH] NODE:GPU,GPU … beside=JOB   several with `then`; `evict JOB[@EPOCH] WHY` before nominates the placement
+//!        within=rack again=yes (after its time limit) signal=MS (before it) per_node=N max_failures=N
+//!        watch=yes share=no queue=NAME gang=no restarts=3 backoff=1000 rule=fence limit=0 keep=3 now=yes
+//!        key=NUMBER key_at=MS also=GROUP:WORKERS
+//! start JOB[@EPOCH] NODE:GPU,GPU … beside=JOB   several with `then`;
+//!                                               `evict JOB[@EPOCH] WHY` before nominates the placement
 //! running JOB[@EPOCH] [RANK …]                  all ranks if none is named
 //! exit JOB[@EPOCH] CODE [RANK …] [why=TEXT]     node_fault=yes if the node failed to start it; node=NAME;
 //!                                               ago=MS backdates the exit
@@ -27,7 +29,8 @@
 //! copy JOB[@EPOCH] STEP NODE written|copied|lost
 //! speculate JOB[@EPOCH] RANK NODE:GPU|stop      `submit … speculation=yes` enables speculation
 //! used JOB[@EPOCH] idle=MS                      ten seconds of readings, after which a GPU has been idle for MS
-//! ready JOB … | unready JOB | dead JOB          probe results of replicas; `submit … replicas=1-3 update=in-place` makes a service
+//! ready JOB … | unready JOB | dead JOB          probe results of replicas;
+//!                                               `submit … replicas=1-3 update=in-place` makes a service
 //! want JOB N | routes                           sets the desired replica count; prints the routed replicas
 //! show                                          prints a summary of the state
 //! ledger JOB                                    prints the job's allocated GPU-milliseconds
@@ -40,7 +43,7 @@ use std::sync::Arc;
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::{CLUSTER_VERSION, JobCommand, NodeCommand};
 use berth_state::{
-    CheckpointCopyUpdate, Command, Eviction, JobStart, PlanBundle, SpeculationChange,
+    CheckpointCopyUpdate, Command, Eviction, Job, JobStart, PlanBundle, SpeculationChange,
     SpeculationCommand, State, StragglerEvent,
 };
 use berth_types::{
@@ -53,6 +56,10 @@ use berth_types::{
 
 use crate::make::{self, GIB};
 use crate::script_args::ScriptArgs;
+use crate::services::{service_command, service_spec, show_routes};
+
+/// The id that scripts get for a name that no node has.
+const UNKNOWN_NODE: NodeId = NodeId(99);
 
 pub(crate) struct LifecycleScript {
     pub(crate) state: State,
@@ -82,7 +89,7 @@ impl LifecycleScript {
         match verb {
             "show" => return self.show(),
             "ledger" => return self.show_ledger(JobId(args.words[1].parse().expect("a job"))),
-            "routes" => return crate::services::show_routes(&self.state),
+            "routes" => return show_routes(&self.state),
             "ready" if args.words.len() > 2 => {
                 return args.words[1..]
                     .iter()
@@ -108,7 +115,7 @@ impl LifecycleScript {
     }
 
     fn reboot_commands(&self, args: &ScriptArgs<'_>) -> Vec<Command> {
-        let unhealthy = args.options.get("unfit").map(|name| self.node_id(name));
+        let unhealthy = args.option("unfit").map(|name| self.node_id(name));
         let steps = berth_state::reboot::due_steps(&self.state, |node| Some(node) != unhealthy);
         let command = |(node, order)| Command::OrderNode(node, order);
         steps.into_iter().map(command).collect()
@@ -140,7 +147,7 @@ impl LifecycleScript {
             out += &format!("{}: {}\n", event.kind, event.text);
         }
         for finished in &applied.finished {
-            let ledger = finished.ledger.expect("this cluster keeps one");
+            let ledger = finished.ledger.expect("a finished job has a ledger");
             self.ledgers.insert(finished.job.id, ledger);
         }
         if let Err(violations) = self.state.check() {
@@ -164,24 +171,10 @@ impl LifecycleScript {
         match args.words[0] {
             "node" => self.register_node_command(args),
             "submit" => self.submit_command(args),
-            "start" | "evict" => {
-                let mut bundle = PlanBundle {
-                    evictions: Vec::new(),
-                    starts: Vec::new(),
-                };
-                for part in line.split(" then ") {
-                    let args = ScriptArgs::parse(part);
-                    match args.words[0] {
-                        "evict" => bundle.evictions.push(self.parse_eviction(&args)),
-                        _ => bundle.starts.push(self.parse_start(&args)),
-                    }
-                }
-                let bundles = vec![bundle];
-                Command::ApplyPlan { plan: 1, bundles }
-            }
+            "start" | "evict" => self.plan_command(line),
             "queue" => queue_command(args),
             "ready" | "unready" | "dead" | "want" => {
-                crate::services::service_command(self.parse_attempt(args.words[1], 0), &args.words)
+                service_command(self.parse_attempt(args.words[1], 0), &args.words)
             }
             "running" | "exit" => self.task_report_command(args),
             "copy" | "store" => self.copy_command(args),
@@ -193,6 +186,20 @@ impl LifecycleScript {
             | "tested" | "occupied" | "warn" => self.health_command(args),
             _ => self.job_command(args),
         }
+    }
+
+    fn plan_command(&self, line: &str) -> Command {
+        let mut evictions = Vec::new();
+        let mut starts = Vec::new();
+        for part in line.split(" then ") {
+            let args = ScriptArgs::parse(part);
+            match args.words[0] {
+                "evict" => evictions.push(self.parse_eviction(&args)),
+                _ => starts.push(self.parse_start(&args)),
+            }
+        }
+        let bundles = vec![PlanBundle { evictions, starts }];
+        Command::ApplyPlan { plan: 1, bundles }
     }
 
     fn copy_command(&self, args: &ScriptArgs<'_>) -> Command {
@@ -229,12 +236,11 @@ impl LifecycleScript {
                 slice_milligpu: 0,
             }),
         };
-        let reason = args.join_from(4);
         Command::Speculate(SpeculationCommand {
             job,
             epoch,
             change,
-            reason,
+            reason: args.join_from(4),
         })
     }
 
@@ -242,7 +248,7 @@ impl LifecycleScript {
         let node = self.node_id(args.words[1]);
         let gpu: Option<u16> = args.words.get(2).map(|gpu| gpu.parse().expect("a GPU"));
         let number = || args.words[3].parse::<u32>().expect("a number");
-        let reason = args.options.get("why").unwrap_or(&"").replace('_', " ");
+        let reason = args.option("why").unwrap_or("").replace('_', " ");
         let evidence = match args.words[0] {
             "quarantine" => {
                 let order = HealthOrder::Quarantine { reason };
@@ -297,13 +303,13 @@ impl LifecycleScript {
         spec.mem_bytes = args.number("mem", 64u64) * GIB;
         spec.port_count = args.number("ports", 100);
         spec.admission.abilities.services = args.flag("services");
-        spec.rack = args.options.get("rack").unwrap_or(&"").to_string();
+        spec.rack = args.option("rack").unwrap_or("").to_owned();
         for gpu in &mut spec.gpus {
-            gpu.model = args.options.get("model").unwrap_or(&"a100").to_string();
+            gpu.model = args.option("model").unwrap_or("a100").to_owned();
             gpu.mem_bytes = args.number("gpu_mem", 40u64) * GIB;
         }
-        if let Some((k, v)) = args.options.get("label").and_then(|l| l.split_once(':')) {
-            spec.labels.insert(k.into(), v.into());
+        if let Some((key, value)) = args.option("label").and_then(|text| text.split_once(':')) {
+            spec.labels.insert(key.into(), value.into());
         }
         Command::RegisterNode {
             spec: Arc::new(spec),
@@ -314,33 +320,34 @@ impl LifecycleScript {
     fn submit_command(&mut self, args: &ScriptArgs<'_>) -> Command {
         let mut spec = make::job(args.words[1], 1);
         let group = &mut spec.groups[0];
-        let workers = *args.options.get("workers").unwrap_or(&"1");
+        let workers = args.option("workers").unwrap_or("1");
         let (min, max) = workers.split_once("..").unwrap_or((workers, workers));
         group.min_workers = min.parse().expect("workers");
         group.max_workers = max.parse().expect("workers");
-        group.gang = args.options.get("gang") != Some(&"no");
+        group.gang = args.option("gang") != Some("no");
         group.resources.milligpu = args.milli("gpus", 1.0);
         group.resources.millicpu = args.milli("cpu", 1.0);
         group.resources.mem_bytes = args.number("mem", 1u64) * GIB;
         group.resources.gpu_mem_bytes = args.number("gpu_mem", 0u64) * GIB;
-        if let Some(types) = args.options.get("types") {
+        if let Some(types) = args.option("types") {
             group.resources.gpu_types = types.split(',').map(String::from).collect();
         }
-        if let Some((k, v)) = args.options.get("label").and_then(|l| l.split_once(':')) {
-            group.node_labels.insert(k.into(), v.into());
+        if let Some((key, value)) = args.option("label").and_then(|text| text.split_once(':')) {
+            group.node_labels.insert(key.into(), value.into());
         }
-        if let Some((name, n)) = args.options.get("also").and_then(|a| a.split_once(':')) {
+        if let Some((name, count)) = args.option("also").and_then(|text| text.split_once(':')) {
             spec.groups
-                .push(make::group(name, n.parse().expect("workers")));
+                .push(make::group(name, count.parse().expect("workers")));
         }
-        spec.queue = (*args.options.get("queue").unwrap_or(&"default")).to_owned();
+
+        spec.queue = args.option("queue").unwrap_or("default").to_owned();
         spec.priority = args.number("prio", 0);
-        spec.user = (*args.options.get("user").unwrap_or(&"ann")).to_owned();
+        spec.user = args.option("user").unwrap_or("ann").to_owned();
         spec.restart.max_restarts = args.number("restarts", 3);
         spec.restart.backoff_ms = args.number("backoff", 1000);
-        spec.restart.on_lost_node = match args.options.get("rule") {
-            Some(&"fence") => LostNodePolicy::Fence,
-            Some(&"wait") => LostNodePolicy::Wait,
+        spec.restart.on_lost_node = match args.option("rule") {
+            Some("fence") => LostNodePolicy::Fence,
+            Some("wait") => LostNodePolicy::Wait,
             _ => LostNodePolicy::Restart,
         };
         spec.time_limit_ms = args.number("limit", 0);
@@ -349,11 +356,12 @@ impl LifecycleScript {
         if args.flag("speculation") {
             spec.speculation = Some(true);
         }
+        let in_place = args.option("update").is_some();
         spec.service = args
-            .options
-            .get("replicas")
-            .map(|range| crate::services::service_spec(range, args.options.contains_key("update")));
+            .option("replicas")
+            .map(|range| service_spec(range, in_place));
         apply_scheduling_options(args, &mut spec);
+
         self.submission_count += 1;
         let number = args.number("key", self.submission_count);
         make::submit(make::key(args.number("key_at", self.now_ms), number), spec)
@@ -368,16 +376,15 @@ impl LifecycleScript {
     }
 
     fn node_id(&self, name: &str) -> NodeId {
-        self.state.node_ids.get(name).copied().unwrap_or(NodeId(99))
+        *self.state.node_ids.get(name).unwrap_or(&UNKNOWN_NODE)
     }
 
     fn parse_eviction(&self, args: &ScriptArgs<'_>) -> Eviction {
         let (job, epoch) = self.parse_attempt(args.words[1], 0);
-        let reason = args.join_from(2);
         Eviction {
             job,
             epoch,
-            reason,
+            reason: args.join_from(2),
             at_checkpoint: false,
             keeps: Vec::new(),
         }
@@ -385,17 +392,17 @@ impl LifecycleScript {
 
     fn parse_start(&self, args: &ScriptArgs<'_>) -> JobStart {
         let (job, epoch) = self.parse_attempt(args.words[1], 1);
-        let spec = self.state.job(job).map(|j| Arc::clone(&j.spec));
-        let share = spec
-            .as_ref()
-            .map_or(1000, |s| s.groups[0].resources.milligpu.min(1000));
-        let first_group = args.number("first_group", u32::MAX);
+        let share = self
+            .state
+            .job(job)
+            .map_or(1000, |job| job.spec.groups[0].resources.milligpu.min(1000));
+        let first_group_size = args.number("first_group", u32::MAX);
         let placements = args.words[2..].iter().zip(0u32..).map(|(word, rank)| {
             let (node, gpus) = word.split_once(':').unwrap_or((word, ""));
             let gpus = gpus.split(',').filter(|g| !g.is_empty());
             TaskPlacement {
                 rank: Rank(rank),
-                group: u16::from(rank >= first_group),
+                group: if rank < first_group_size { 0 } else { 1 },
                 node: self.node_id(node),
                 gpus: gpus
                     .map(|g| GpuShare {
@@ -412,33 +419,32 @@ impl LifecycleScript {
             placements: placements.collect(),
             master_port: args.number("port", 20_000 + (job.0 % 1000) as u16),
             reason: String::new(),
-            shared_with: Some(JobId(args.number("beside", 0))).filter(|job| job.0 > 0),
+            shared_with: args.parsed("beside").map(JobId),
         }
     }
 
     fn task_report_command(&self, args: &ScriptArgs<'_>) -> Command {
         let (job, epoch) = self.parse_attempt(args.words[1], 0);
         let is_exit = args.words[0] == "exit";
-        let ranks: Vec<u32> = args.words[2 + usize::from(is_exit)..]
+        let first_rank_word = if is_exit { 3 } else { 2 };
+        let mut ranks: Vec<u32> = args.words[first_rank_word..]
             .iter()
-            .map(|r| r.parse().expect("a rank"))
+            .map(|rank| rank.parse().expect("a rank"))
             .collect();
-        let record = self.state.job(job);
-        let attempt = record.and_then(|j| j.attempt.as_deref().cloned());
-        let tasks = attempt.map_or(Vec::new(), |a| a.tasks);
-        let ranks: Vec<u32> = if ranks.is_empty() {
+        let attempt = self.state.job(job).and_then(|job| job.attempt.as_deref());
+        let tasks = attempt.map_or(&[][..], |attempt| &attempt.tasks[..]);
+        if ranks.is_empty() {
             let live = tasks
                 .iter()
-                .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-            live.map(|t| t.placement.rank.0).collect()
-        } else {
-            ranks
-        };
+                .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }));
+            ranks = live.map(|task| task.placement.rank.0).collect();
+        }
+
         let inventory = if is_exit {
             TaskInventory::Ended(TaskExit {
                 code: args.words[2].parse().expect("a code"),
                 at_ms: self.now_ms - args.number("ago", 0),
-                reason: args.options.get("why").unwrap_or(&"").replace('_', " "),
+                reason: args.option("why").unwrap_or("").replace('_', " "),
                 node_fault: args.flag("node_fault"),
                 usage: None,
             })
@@ -446,21 +452,21 @@ impl LifecycleScript {
             let since_ms = self.now_ms;
             TaskInventory::Running { since_ms }
         };
-        let explicit_node = args.options.get("node").map(|n| self.node_id(n));
         // A report comes from a single node, by default that of the first rank, so each line affects only one node.
-        let first = ranks.first().and_then(|r| tasks.get(*r as usize));
-        let node = explicit_node
-            .or(first.map(|t| t.placement.node))
-            .unwrap_or(NodeId(1));
+        let first_task = ranks.first().and_then(|rank| tasks.get(*rank as usize));
+        let node = match args.option("node") {
+            Some(name) => self.node_id(name),
+            None => first_task.map_or(NodeId(1), |task| task.placement.node),
+        };
         let key = |rank| TaskKey {
             job,
             epoch,
             rank: Rank(rank),
         };
-        let tasks = ranks.into_iter().map(|r| (key(r), inventory.clone()));
+        let reports = ranks.into_iter().map(|rank| (key(rank), inventory.clone()));
         Command::RecordTasks {
             node,
-            tasks: tasks.collect(),
+            tasks: reports.collect(),
         }
     }
 
@@ -551,10 +557,7 @@ impl LifecycleScript {
             "progress" => {
                 let progress = JobProgress {
                     step: step(),
-                    step_us: args
-                        .options
-                        .get("step_us")
-                        .map(|us| us.parse().expect("µs")),
+                    step_us: args.parsed("step_us"),
                     at_ms: self.now_ms,
                     ..JobProgress::default()
                 };
@@ -567,13 +570,11 @@ impl LifecycleScript {
 
     fn show_ledger(&self, job: JobId) -> String {
         let account = self.state.accounts.get(&job).cloned().unwrap_or_default();
+        let (provisional, _) = account.provisional(self.now_ms);
         let (ledger, unsaved) = match self.ledgers.get(&job) {
             Some(ledger) => (*ledger, 0),
-            None if account.allocation.is_none() => (account.provisional(self.now_ms).0, 0),
-            None => (
-                account.provisional(self.now_ms).0,
-                account.unsaved(self.now_ms),
-            ),
+            None if account.allocation.is_none() => (provisional, 0),
+            None => (provisional, account.unsaved(self.now_ms)),
         };
         let gpu_ms = |time: u64| time as f64 / 1000.0;
         let mut out = format!("held {}:", gpu_ms(ledger.total()));
@@ -586,13 +587,13 @@ impl LifecycleScript {
         out + "\n"
     }
 
-    fn show_job(&self, job: &berth_state::Job) -> String {
+    fn show_job(&self, job: &Job) -> String {
         let mut out = format!("job {} {:?} epoch {}", job.id, job.state(), job.epoch);
         if let Some(array) = &job.array {
-            let left = array.left;
-            let live = array.live;
-            let placed = array.placed;
-            out += &format!(" array {left} to come, {live} live, {placed} placed");
+            out += &format!(
+                " array {} to come, {} live, {} placed",
+                array.left, array.live, array.placed
+            );
         }
         if let Some(hold) = &job.hold {
             out += &format!(" held ({:?})", hold.cause);
@@ -702,8 +703,7 @@ fn parse_step_rate_event(word: &str) -> StragglerEvent {
 
 /// Applies the `submit` options that control when and where a job starts, and how it ends.
 fn apply_scheduling_options(args: &ScriptArgs<'_>, spec: &mut JobSpec) {
-    let option = |name: &str| args.options.get(name).copied();
-    if let Some(array) = option("array") {
+    if let Some(array) = args.option("array") {
         let (indices, limit) = array.split_once('%').unwrap_or((array, "0"));
         spec.array = Some(Box::new(ArraySpec {
             indices: indices.parse().expect("indices"),
@@ -713,31 +713,24 @@ fn apply_scheduling_options(args: &ScriptArgs<'_>, spec: &mut JobSpec) {
             part_of: None,
         }));
     }
-    let after = option("after").into_iter().flat_map(|list| list.split(','));
-    spec.starts.after = after
-        .map(|dependency| {
-            let (job, when) = dependency.split_once(':').expect("a condition");
-            let condition = DependencyKind::ALL
-                .into_iter()
-                .find(|(name, _)| *name == when);
-            JobDependency {
-                job: JobId(job.parse().expect("a job")),
-                when: condition.expect("a condition").1,
-            }
-        })
-        .collect();
-    if option("unmet") == Some("hold") {
+    let list = |name: &str| {
+        args.option(name)
+            .into_iter()
+            .flat_map(|list| list.split(','))
+    };
+    spec.starts.after = list("after").map(parse_dependency).collect();
+    if args.option("unmet") == Some("hold") {
         spec.starts.unmet = UnmetDependencyAction::Hold;
     }
     spec.starts.one_at_a_time = args.flag("single");
     spec.starts.begin_ms = args.number("begin", 0);
-    spec.share_gpus = option("share").map(|answer| answer == "yes");
+    spec.share_gpus = args.option("share").map(|answer| answer == "yes");
     spec.starts.held = args.flag("hold");
-    spec.ends_with = option("ends_with").map(str::to_owned);
+    spec.ends_with = args.option("ends_with").map(str::to_owned);
     spec.restart.after_time_limit = args.flag("again").then_some(true);
-    spec.tasks.signal = option("signal").map(|_| TimeLimitSignal {
+    spec.tasks.signal = args.parsed("signal").map(|before_ms| TimeLimitSignal {
         signal: 10,
-        before_ms: args.number("signal", 0),
+        before_ms,
     });
     spec.checkpoint.watch = args.flag("watch").then(|| {
         Arc::new(CheckpointWatch {
@@ -748,15 +741,24 @@ fn apply_scheduling_options(args: &ScriptArgs<'_>, spec: &mut JobSpec) {
     let group = &mut spec.groups[0];
     group.resources.per_node = args.number("per_node", 0);
     group.resources.ports = args.number("ports", 0);
-    let nodes = option("nodes").into_iter().flat_map(|list| list.split(','));
-    group.nodes = nodes.map(str::to_owned).collect();
-    let within = option("within").map(|name| {
-        let level = TopologyScope::ALL
-            .into_iter()
-            .find(|(level, _)| *level == name);
-        level.expect("a layer").1
-    });
-    group.within = within;
+    group.nodes = list("nodes").map(str::to_owned).collect();
+    group.within = args
+        .option("within")
+        .map(|name| find_named(TopologyScope::ALL, name));
+}
+
+fn parse_dependency(text: &str) -> JobDependency {
+    let (job, when) = text.split_once(':').expect("JOB:CONDITION");
+    JobDependency {
+        job: JobId(job.parse().expect("a job")),
+        when: find_named(DependencyKind::ALL, when),
+    }
+}
+
+fn find_named<T>(table: impl IntoIterator<Item = (&'static str, T)>, name: &str) -> T {
+    let entry = table.into_iter().find(|(key, _)| *key == name);
+    let (_, value) = entry.unwrap_or_else(|| panic!("unknown name `{name}`"));
+    value
 }
 
 fn queue_command(args: &ScriptArgs<'_>) -> Command {
@@ -764,26 +766,20 @@ fn queue_command(args: &ScriptArgs<'_>) -> Command {
     if args.words.get(2) == Some(&"deleted") {
         return Command::DeleteQueue { name };
     }
-    let milligpu = |key| {
-        args.options
-            .get(key)
-            .map(|_| u64::from(args.milli(key, 0.0)))
-    };
-    let option = |key| args.options.get(key);
+    let milligpu = |key| args.parsed(key).map(|gpus: f64| (gpus * 1000.0) as u64);
     let change = QueueChange {
         quota_milligpu: milligpu("quota"),
-        weight: args.options.get("weight").map(|_| args.number("weight", 1)),
+        weight: args.parsed("weight"),
         limit_milligpu: milligpu("limit"),
-        time_limit_ms: option("time_limit").map(|ms| ms.parse().expect("milliseconds")),
-        max_priority: option("max_priority").map(|text| text.parse().expect("a priority")),
-        users: option("users").map(|list| list.split_terminator(',').map(str::to_owned).collect()),
-        idle_limit_ms: option("idle").map(|ms| ms.parse().expect("milliseconds")),
-        share_gpus: option("share").map(|scope| {
-            if *scope == "all" {
-                GpuSharing::All
-            } else {
-                GpuSharing::User
-            }
+        time_limit_ms: args.parsed("time_limit"),
+        max_priority: args.parsed("max_priority"),
+        users: args
+            .option("users")
+            .map(|list| list.split_terminator(',').map(str::to_owned).collect()),
+        idle_limit_ms: args.parsed("idle"),
+        share_gpus: args.option("share").map(|scope| match scope {
+            "all" => GpuSharing::All,
+            _ => GpuSharing::User,
         }),
         ..Default::default()
     };

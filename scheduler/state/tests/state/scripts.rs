@@ -9,14 +9,14 @@ use crate::script::LifecycleScript;
 /// Runs every block of a script and returns the file's text with the actual output filled in.
 fn run_script(text: &str) -> String {
     let mut script = LifecycleScript::new();
-    let mut out = String::new();
+    let mut rewritten = String::new();
     for block in text.trim_end().split("\n\n") {
         let input = block.split("----").next().unwrap_or_default();
         let mut output = String::new();
         let mut has_commands = false;
         for line in input.lines() {
-            out += line;
-            out.push('\n');
+            rewritten += line;
+            rewritten.push('\n');
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
@@ -24,12 +24,12 @@ fn run_script(text: &str) -> String {
             output += &script.run_line(line);
         }
         if has_commands {
-            out += "----\n";
-            out += &output;
+            rewritten += "----\n";
+            rewritten += &output;
         }
-        out.push('\n');
+        rewritten.push('\n');
     }
-    out.trim_end().to_owned() + "\n"
+    rewritten.trim_end().to_owned() + "\n"
 }
 
 #[test]
@@ -37,32 +37,31 @@ fn scripts_match_golden_output() {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let update = std::env::var_os("UPDATE_GOLDEN").is_some();
     let mut files: Vec<PathBuf> = fs::read_dir(&directory)
-        .expect("the directory of scripts")
-        .map(|entry| entry.expect("readable").path())
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|e| e == "txt"))
         .collect();
     files.sort();
     assert!(files.len() >= 9, "scripts are missing: {files:?}");
+
     for file in files {
-        let text = fs::read_to_string(&file).expect("readable");
+        let text = fs::read_to_string(&file).unwrap();
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         let actual = run_script(&text);
         if update {
-            fs::write(&file, actual).expect("writable");
+            fs::write(&file, actual).unwrap();
             continue;
         }
-        if let Some((line_number, (actual, expected))) = (1..)
-            .zip(actual.lines().zip(text.lines()))
-            .find(|(_, (a, b))| a != b)
-        {
-            panic!(
-                "{name}:{line_number}: expected\n  {expected}\nbut got\n  {actual}\n(UPDATE_GOLDEN=1 rewrites)"
+        for (line_number, (actual, expected)) in (1..).zip(actual.lines().zip(text.lines())) {
+            assert_eq!(
+                actual, expected,
+                "{name}:{line_number} differs (UPDATE_GOLDEN=1 rewrites it)"
             );
         }
         assert_eq!(
             actual.lines().count(),
             text.lines().count(),
-            "{name}: length"
+            "{name}: the number of lines differs"
         );
     }
 }

@@ -8,11 +8,15 @@ use std::sync::Arc;
 use berth_state::command::ServiceCommand;
 use berth_state::{Command, State, query};
 use berth_types::gateway::{KeyUpdate, KeyUsage, TokenCounts};
-use berth_types::{AccessKey, AttemptPhase, Epoch, JobId, ProbeStatus, ServiceName, ServiceSpec};
+use berth_types::{
+    AccessKey, AttemptPhase, Epoch, JobId, JobSpec, ProbeStatus, Rank, ServiceName, ServiceSpec,
+    TaskKey,
+};
 use proptest::prelude::*;
 
 use crate::script::LifecycleScript;
 
+/// Returns an unrestricted key, a restricted one, and a record of their usage.
 fn sample_keys() -> (AccessKey, AccessKey, KeyUsage) {
     let key = AccessKey {
         user: "ann".into(),
@@ -42,61 +46,43 @@ fn sample_keys() -> (AccessKey, AccessKey, KeyUsage) {
 }
 
 pub(crate) fn commands() -> [(&'static str, Command); 12] {
-    let attempt = (JobId(300), Epoch(2));
+    use ServiceCommand::{
+        ChangeKey, Expire, RecordKeyUsage, RecordRoleReadiness, Release, Replace, RollBack,
+        SetCanary,
+    };
+
+    let (job, epoch) = (JobId(300), Epoch(2));
     let (key, restricted, usage) = sample_keys();
-    let service = berth_types::JobSpec {
+    let service = JobSpec {
         service: Some(service_spec("0-8", true)),
         ..crate::make::job("chat", 1)
     };
+    let release = Release {
+        replica: job,
+        reason: "idle".into(),
+    };
+    let task = TaskKey {
+        job,
+        epoch,
+        rank: Rank(2),
+    };
+    let role_readiness = RecordRoleReadiness(task, ProbeStatus::NotReady("503".into()));
+    let serve = Command::Serve;
     [
         (
             "Serve replicas",
-            service_command(attempt, &["want", "", "7"]),
+            service_command((job, epoch), &["want", "", "7"]),
         ),
-        ("Serve readiness", service_command(attempt, &["ready"])),
-        (
-            "Serve expire",
-            Command::Serve(ServiceCommand::Expire(attempt.0)),
-        ),
-        ("Serve key", Command::Serve(ServiceCommand::ChangeKey(key))),
-        (
-            "Serve restricted key",
-            Command::Serve(ServiceCommand::ChangeKey(restricted)),
-        ),
-        (
-            "Serve key usage",
-            Command::Serve(ServiceCommand::RecordKeyUsage(vec![usage])),
-        ),
-        (
-            "Serve release",
-            Command::Serve(ServiceCommand::Release {
-                replica: attempt.0,
-                reason: "idle".into(),
-            }),
-        ),
-        (
-            "Serve canary",
-            Command::Serve(ServiceCommand::SetCanary(attempt.0, true)),
-        ),
-        (
-            "Serve roll back",
-            Command::Serve(ServiceCommand::RollBack(attempt.0, "500".into())),
-        ),
-        (
-            "Serve replace",
-            Command::Serve(ServiceCommand::Replace(attempt.0)),
-        ),
-        (
-            "Serve role readiness",
-            Command::Serve(ServiceCommand::RecordRoleReadiness(
-                berth_types::TaskKey {
-                    job: attempt.0,
-                    epoch: attempt.1,
-                    rank: berth_types::Rank(2),
-                },
-                ProbeStatus::NotReady("503".into()),
-            )),
-        ),
+        ("Serve readiness", service_command((job, epoch), &["ready"])),
+        ("Serve expire", serve(Expire(job))),
+        ("Serve key", serve(ChangeKey(key))),
+        ("Serve restricted key", serve(ChangeKey(restricted))),
+        ("Serve key usage", serve(RecordKeyUsage(vec![usage]))),
+        ("Serve release", serve(release)),
+        ("Serve canary", serve(SetCanary(job, true))),
+        ("Serve roll back", serve(RollBack(job, "500".into()))),
+        ("Serve replace", serve(Replace(job))),
+        ("Serve role readiness", serve(role_readiness)),
         (
             "SubmitJob service",
             Command::SubmitJob {
@@ -129,10 +115,9 @@ pub(crate) fn version_18_commands() -> [(&'static str, Command); 2] {
 
 pub(crate) fn service_spec(range: &str, in_place: bool) -> Arc<ServiceSpec> {
     let (min, max) = range.split_once('-').unwrap_or((range, range));
-    let [min_replicas, max_replicas] = [min, max].map(|count| count.parse().expect("a number"));
     Arc::new(ServiceSpec {
-        min_replicas,
-        max_replicas,
+        min_replicas: min.parse().expect("a replica count"),
+        max_replicas: max.parse().expect("a replica count"),
         in_place,
         ..ServiceSpec::default()
     })
@@ -144,12 +129,10 @@ pub(crate) fn service_command((job, epoch): (JobId, Epoch), words: &[&str]) -> C
         "unready" => ProbeStatus::NotReady("GET /health: 503".into()),
         "dead" => ProbeStatus::Dead("GET /health: no answer".into()),
         _ => {
-            let desired = words[2].parse().expect("a number");
-            let reason = "its load".into();
             return Command::Serve(ServiceCommand::SetReplicas {
                 job,
-                desired,
-                reason,
+                desired: words[2].parse().expect("a replica count"),
+                reason: "its load".into(),
             });
         }
     };
@@ -172,8 +155,15 @@ pub(crate) fn show_routes(state: &State) -> String {
     format!("requests go to {:?}\n", routed_replicas(state))
 }
 
+/// What happens to a replica once it runs.
+#[derive(Clone, Copy)]
+enum ReplicaOutcome {
+    Ready,
+    Fails,
+}
+
 /// Returns the script line that advances one replica that is not serving, if there is one.
-fn next_replica_step(state: &State, pick: usize, fails: bool) -> Option<String> {
+fn next_replica_step(state: &State, pick: usize, outcome: ReplicaOutcome) -> Option<String> {
     let replicas: Vec<_> = state
         .jobs
         .values()
@@ -183,8 +173,10 @@ fn next_replica_step(state: &State, pick: usize, fails: bool) -> Option<String> 
     Some(match job.attempt.as_ref().map(|attempt| &attempt.phase) {
         None => format!("start {} n{}:", job.id, pick % 2),
         Some(AttemptPhase::Stopping(_)) => format!("exit {} 143", job.id),
-        Some(AttemptPhase::Running) if fails => format!("exit {} 1", job.id),
-        Some(AttemptPhase::Running) => format!("ready {}", job.id),
+        Some(AttemptPhase::Running) => match outcome {
+            ReplicaOutcome::Ready => format!("ready {}", job.id),
+            ReplicaOutcome::Fails => format!("exit {} 1", job.id),
+        },
         Some(_) => format!("running {}", job.id),
     })
 }
@@ -193,7 +185,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn ready_replicas_are_kept_while_load_needs_them(steps in prop::collection::vec((0..40usize, 0..60usize), 1..150)) {
+    fn ready_replicas_are_kept_while_load_needs_them(
+        steps in prop::collection::vec((0..40usize, 0..60usize), 1..150),
+    ) {
         let mut script = LifecycleScript::new();
         let submit = "submit chat gpus=0 cpu=0.1 backoff=0 restarts=1 replicas=0-6";
         for line in ["node n0 services=yes", "node n1 services=yes", submit] {
@@ -203,19 +197,22 @@ proptest! {
             let (job, service) = state.scaled_version(state.services.keys().next()?)?;
             Some((job.id, service.desired as usize))
         };
+        // `kind` selects the action, weighted by the width of its range. `pick` selects the action's argument.
         for (kind, pick) in steps {
             let line = match (kind, scaling_target(&script.state)) {
                 (0 | 1, _) | (_, None) => Some(submit.to_owned()),
                 (2..=4, Some((job, _))) => Some(format!("want {job} {}", pick % 7)),
                 (5, Some((job, _))) => Some(format!("order {job} requeue")),
                 (6, _) => Some(["drain n0", "undrain n0"][pick % 2].to_owned()),
-                _ => next_replica_step(&script.state, pick, kind < 11),
+                (7..=10, _) => next_replica_step(&script.state, pick, ReplicaOutcome::Fails),
+                _ => next_replica_step(&script.state, pick, ReplicaOutcome::Ready),
             };
             let Some(line) = line else { continue };
             let before = routed_replicas(&script.state).len();
             script.run_line(&line);
             let desired = scaling_target(&script.state).map_or(0, |(_, desired)| desired);
-            prop_assert!(routed_replicas(&script.state).len() >= before.min(desired), "`{line}` with {before} of {desired}");
+            let after = routed_replicas(&script.state).len();
+            prop_assert!(after >= before.min(desired), "`{line}` left {after} of {before}, with {desired} desired");
         }
     }
 }

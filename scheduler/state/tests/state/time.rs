@@ -1,8 +1,7 @@
 //! Tests of skew between state time and client clocks, and of correcting state time.
 
 use berth_state::apply::{CommandResult, MIN_VALID_TIME_MS, Rejection, apply};
-use berth_state::{Command, LogEntry};
-use berth_state::{KEY_WINDOW_MS, State};
+use berth_state::{Command, KEY_WINDOW_MS, State};
 use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{Epoch, JobId, NodeId, Rank, TaskExit, TaskInventory, TaskKey};
 
@@ -13,7 +12,7 @@ const HOUR: u64 = 3_600_000;
 const DAY: u64 = 24 * HOUR;
 
 fn commit(state: &mut State, at_ms: u64, command: Command) -> CommandResult {
-    let entry: LogEntry = make::entry(at_ms, vec![command]);
+    let entry = make::entry(at_ms, vec![command]);
     let result = apply(state, 1, &entry).results.remove(0);
     state.check().expect("every invariant holds");
     result
@@ -76,32 +75,21 @@ fn idempotency_window_is_independent_of_clock_skew() {
         let key = make::key(NOW, 1);
         let resubmit = make::submit(key, make::job("j", 1));
         assert!(is_new(&commit(&mut state, start_ms, resubmit.clone())));
+        let duplicate = CommandResult::Submitted {
+            job: JobId(1),
+            duplicate: true,
+        };
+
         // Other jobs are submitted meanwhile, one per minute.
-        for minute in 1..10 {
+        for minute in 1..14 {
             let elapsed_ms = minute * 60_000;
-            assert!(is_new(&submit(
-                &mut state,
-                start_ms + elapsed_ms,
-                NOW + elapsed_ms
-            )));
-            let result = commit(&mut state, start_ms + elapsed_ms, resubmit.clone());
-            let job = JobId(1);
-            assert_eq!(
-                result,
-                CommandResult::Submitted {
-                    job,
-                    duplicate: true
-                }
-            );
+            let at_ms = start_ms + elapsed_ms;
+            assert!(is_new(&submit(&mut state, at_ms, NOW + elapsed_ms)));
+            if minute < 10 {
+                assert_eq!(commit(&mut state, at_ms, resubmit.clone()), duplicate);
+            }
         }
-        for minute in 10..14 {
-            let elapsed_ms = minute * 60_000;
-            assert!(is_new(&submit(
-                &mut state,
-                start_ms + elapsed_ms,
-                NOW + elapsed_ms
-            )));
-        }
+
         let late = commit(&mut state, start_ms + 2 * KEY_WINDOW_MS, resubmit);
         assert!(
             matches!(late, CommandResult::Rejected(Rejection::KeyExpired(_))),
@@ -117,14 +105,12 @@ fn state_time_recovers_from_jump_of_one_day() {
     let mut state = state_with_node(4);
     let mut spec = make::job("limited", 1);
     spec.time_limit_ms = 2 * DAY;
-    assert!(is_new(&commit(
-        &mut state,
-        NOW,
-        make::submit(make::key(NOW, 99), spec)
-    )));
+    let submission = make::submit(make::key(NOW, 99), spec);
+    assert!(is_new(&commit(&mut state, NOW, submission)));
     commit(&mut state, NOW, make::start(1, &[0]));
     let started = state.jobs[&JobId(1)].attempt.as_ref().unwrap().started_ms;
     assert_eq!(started, NOW);
+
     // Three seconds with a leader that is a day ahead.
     assert!(is_new(&submit(&mut state, NOW + DAY, NOW + DAY)));
     let refused = submit(&mut state, NOW + 3_000, NOW + 3_000);
@@ -133,15 +119,13 @@ fn state_time_recovers_from_jump_of_one_day() {
         CommandResult::Rejected(Rejection::KeyExpired(_))
     ));
 
-    commit(
-        &mut state,
-        NOW + 4_000,
-        Command::SetClusterVersion { version: 5 },
-    );
+    let upgrade = Command::SetClusterVersion { version: 5 };
+    commit(&mut state, NOW + 4_000, upgrade);
     let now_ms = NOW + 5_000;
     commit(&mut state, now_ms, Command::SetTime { now_ms });
     assert_eq!(state.time_ms, now_ms);
     assert!(is_new(&submit(&mut state, now_ms + 1, now_ms + 1)));
+
     // The jump does not count towards the job's time limit.
     let attempt = state.jobs[&JobId(1)].attempt.as_ref().unwrap();
     assert_eq!(attempt.started_ms, NOW);
@@ -154,10 +138,8 @@ fn state_time_recovers_from_jump_of_one_day() {
         early,
         CommandResult::Rejected(Rejection::NotExpired(JobId(1)))
     );
-    assert_eq!(
-        commit(&mut state, NOW + 2 * DAY, expire),
-        CommandResult::Done
-    );
+    let due = commit(&mut state, NOW + 2 * DAY, expire);
+    assert_eq!(due, CommandResult::Done);
 }
 
 #[test]
@@ -182,32 +164,20 @@ fn time_correction_preserves_remaining_backoff() {
             usage: None,
         };
         let tasks = vec![(key, TaskInventory::Ended(exit))];
-        commit(
-            &mut state,
-            NOW,
-            Command::RecordTasks {
-                node: NodeId(1),
-                tasks,
-            },
-        );
+        let node = NodeId(1);
+        commit(&mut state, NOW, Command::RecordTasks { node, tasks });
     }
+
     let backoff_left_ms = |state: &State| state.jobs[&JobId(1)].not_before_ms - state.time_ms;
     assert_eq!(backoff_left_ms(&state), 20_000);
     for now_ms in [NOW + DAY, NOW + HOUR, NOW - DAY, NOW] {
         commit(&mut state, 0, Command::SetTime { now_ms });
         assert_eq!((backoff_left_ms(&state), state.time_ms), (20_000, now_ms));
     }
-    let result = commit(
-        &mut state,
-        0,
-        Command::SetTime {
-            now_ms: MIN_VALID_TIME_MS - 1,
-        },
-    );
-    assert_eq!(
-        result,
-        CommandResult::Rejected(Rejection::BadTime(MIN_VALID_TIME_MS - 1))
-    );
+
+    let now_ms = MIN_VALID_TIME_MS - 1;
+    let result = commit(&mut state, 0, Command::SetTime { now_ms });
+    assert_eq!(result, CommandResult::Rejected(Rejection::BadTime(now_ms)));
 }
 
 #[test]
@@ -218,6 +188,7 @@ fn recorded_times_survive_master_outage_of_one_day() {
     commit(&mut state, NOW, make::submit(make::key(NOW, 99), spec));
     commit(&mut state, NOW, make::start(1, &[0]));
     assert!(is_new(&submit(&mut state, NOW + 1, NOW + 1)));
+
     let now_ms = NOW + 1 + DAY;
     commit(&mut state, 0, Command::SetTime { now_ms });
     let running = &state.jobs[&JobId(1)];
@@ -225,6 +196,7 @@ fn recorded_times_survive_master_outage_of_one_day() {
     assert_eq!((running.submitted_ms, waiting.submitted_ms), (NOW, NOW + 1));
     assert_eq!(running.attempt.as_ref().unwrap().started_ms, NOW);
     assert_eq!(running.deadline_ms(), Some(NOW + DAY + HOUR));
+
     // The jump turns out to be a clock error rather than an outage, and is reverted.
     assert!(is_new(&submit(&mut state, now_ms + 5, now_ms + 5)));
     commit(&mut state, 0, Command::SetTime { now_ms: NOW + 6 });

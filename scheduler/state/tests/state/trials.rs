@@ -36,19 +36,15 @@ fn advance_trial(serial: u64) -> Command {
     }
 }
 
-/// Applies the command built from the current rollout serial. Returns the kinds of its events, or `None` if it is
-/// rejected.
-fn commit(state: &mut State, command: impl FnOnce(u64) -> Command) -> Option<Vec<String>> {
-    let entry = make::entry(1_000_000, vec![command(state.rollout.serial)]);
-    let applied = apply(state, 1, &entry);
+/// Applies a command. Returns the kinds of its events, or `None` if it is rejected.
+fn commit(state: &mut State, command: Command) -> Option<Vec<String>> {
+    let applied = apply(state, 1, &make::entry(1_000_000, vec![command]));
     assert_eq!(state.check(), Ok(()));
-    (applied.results == [CommandResult::Done]).then(|| {
-        applied
-            .events
-            .iter()
-            .map(|event| event.kind.clone())
-            .collect()
-    })
+    if applied.results != [CommandResult::Done] {
+        return None;
+    }
+    let kinds = applied.events.iter().map(|event| event.kind.clone());
+    Some(kinds.collect())
 }
 
 /// Returns a state in which the shipped weights are live and candidate `a` is in shadow mode.
@@ -64,7 +60,7 @@ fn state_with_trial() -> State {
         PolicyChange::Load(artifact),
         PolicyChange::Try("a".into()),
     ] {
-        commit(&mut state, |_| change_policy(change)).expect("it is taken");
+        commit(&mut state, change_policy(change)).expect("the change is accepted");
     }
     state
 }
@@ -72,23 +68,23 @@ fn state_with_trial() -> State {
 #[test]
 fn candidate_goes_live_in_two_steps_and_can_be_rolled_back() {
     let mut state = state_with_trial();
-    assert_eq!(commit(&mut state, |serial| advance_trial(serial - 1)), None);
+    let advance = |state: &mut State| {
+        let serial = state.rollout.serial;
+        commit(state, advance_trial(serial))
+    };
+    let stale_serial = state.rollout.serial - 1;
+    assert_eq!(commit(&mut state, advance_trial(stale_serial)), None);
+
     for (kind, live_version) in [("policy.trial", SHIPPED_ARTIFACT), ("policy.changed", "a")] {
-        assert_eq!(
-            commit(&mut state, advance_trial),
-            Some(vec![kind.to_owned()])
-        );
-        assert_eq!(
-            (&*state.rollout.stage.artifact, &state.rollout.stage.mode),
-            (live_version, &PolicyMode::Live)
-        );
+        assert_eq!(advance(&mut state), Some(vec![kind.to_owned()]));
+        assert_eq!(&*state.rollout.stage.artifact, live_version);
+        assert_eq!(state.rollout.stage.mode, PolicyMode::Live);
     }
-    assert_eq!(commit(&mut state, advance_trial), None);
-    commit(&mut state, |_| change_policy(PolicyChange::RollBack));
-    assert_eq!(
-        (&*state.rollout.stage.artifact, &state.rollout.stage.mode),
-        (SHIPPED_ARTIFACT, &PolicyMode::Live)
-    );
+    assert_eq!(advance(&mut state), None);
+
+    commit(&mut state, change_policy(PolicyChange::RollBack));
+    assert_eq!(&*state.rollout.stage.artifact, SHIPPED_ARTIFACT);
+    assert_eq!(state.rollout.stage.mode, PolicyMode::Live);
 }
 
 #[test]
@@ -99,29 +95,23 @@ fn other_policy_changes_end_trial() {
         (PolicyChange::Mode(PolicyMode::Off), PolicyMode::Off),
     ] {
         let mut state = state_with_trial();
-        let events = commit(&mut state, |_| change_policy(change)).expect("it is taken");
+        let events = commit(&mut state, change_policy(change)).expect("the change is accepted");
         assert_eq!(events[0], "policy.dropped");
-        assert_eq!(
-            (&state.rollout.trial, &state.rollout.stage.mode),
-            (&None, &mode)
-        );
+        assert_eq!(state.rollout.trial, None);
+        assert_eq!(state.rollout.stage.mode, mode);
     }
 }
 
 #[test]
 fn mode_set_by_configuration_cannot_be_rolled_back() {
     let mut state = LifecycleScript::new().state;
-    let live = PolicyChange::Mode(PolicyMode::Live);
-    commit(&mut state, |_| {
-        Command::ChangePolicy(PolicyCommand {
-            change: live,
-            reason: String::new(),
-            user: String::new(),
-        })
-    });
-    assert_eq!(
-        commit(&mut state, |_| change_policy(PolicyChange::RollBack)),
-        None
-    );
+    let configured = PolicyCommand {
+        change: PolicyChange::Mode(PolicyMode::Live),
+        reason: String::new(),
+        user: String::new(),
+    };
+    commit(&mut state, Command::ChangePolicy(configured));
+    let roll_back = change_policy(PolicyChange::RollBack);
+    assert_eq!(commit(&mut state, roll_back), None);
     assert_eq!(state.rollout.stage.mode, PolicyMode::Live);
 }

@@ -88,7 +88,7 @@ fn usage_is_stored_with_attempt_and_reported() {
         "running 1",
         "+20000",
         "used 1",
-        "used 1@2",
+        "used 1@2", // Not the current attempt, so it does not count.
         "used 1",
     ] {
         script.run_line(line);
@@ -96,36 +96,19 @@ fn usage_is_stored_with_attempt_and_reported() {
     let state = &mut script.state;
     let now_ms = state.time_ms;
     let learned_state = Command::RecordNotes(vec![("pairs/1".into(), vec![7])]);
-    let finished = apply(
-        state,
-        1,
-        &make::entry(now_ms, vec![learned_state, exit_report(now_ms)]),
-    )
-    .finished;
-    let job = &finished[0].job;
-    let usage = *job.past[0].usage.clone().expect("it was measured");
-    assert_eq!(
-        (
-            usage.read_ms,
-            usage.utilisation(),
-            usage.gpu_mem_mean_bytes()
-        ),
-        (20_000, Some(0.3), Some(GIB))
-    );
-    assert_eq!(
-        (
-            usage.cpu_utilisation(),
-            usage.mem_peak_bytes,
-            usage.energy_mj
-        ),
-        (Some(0.25), GIB, 2_000_000)
-    );
-    assert_eq!(
-        query::goodput_report(state, 3_600_000, now_ms).rows[0].usage,
-        usage
-    );
-    assert_eq!(
-        decode_state(&encode_state(state)).expect("own bytes"),
-        *state
-    );
+    let entry = make::entry(now_ms, vec![learned_state, exit_report(now_ms)]);
+    let finished = apply(state, 1, &entry).finished;
+
+    let attempt = &finished[0].job.past[0];
+    let usage = *attempt.usage.clone().expect("the attempt has usage");
+    assert_eq!(usage.read_ms, 20_000);
+    assert_eq!(usage.utilisation(), Some(0.3));
+    assert_eq!(usage.gpu_mem_mean_bytes(), Some(GIB));
+    assert_eq!(usage.cpu_utilisation(), Some(0.25));
+    assert_eq!(usage.mem_peak_bytes, GIB);
+    assert_eq!(usage.energy_mj, 2_000_000);
+
+    let report = query::goodput_report(state, 3_600_000, now_ms);
+    assert_eq!(report.rows[0].usage, usage);
+    assert_eq!(decode_state(&encode_state(state)).unwrap(), *state);
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use berth_state::apply::{CommandResult, Rejection, apply};
 use berth_state::command::WorkflowSubmission;
-use berth_state::{Command, State, codec};
+use berth_state::{Command, Job, State, codec, query};
 use berth_types::{
-    ArraySpec, DependencyKind, IndexRanges, JobId, NamedDependency, ParameterAxis, WorkflowJob,
-    WorkflowSpec,
+    ArraySpec, CheckpointWatch, DependencyKind, IndexRanges, JobId, LauncherSpec, NamedDependency,
+    ParameterAxis, SubmitContext, TerminalSpec, WorkflowJob, WorkflowSpec,
 };
 
 use crate::make;
@@ -44,7 +44,7 @@ pub(crate) fn sample_command() -> (&'static str, Command) {
     let mut last = workflow_job("b", &["a", "old"]);
     let spec = Arc::make_mut(&mut last.spec);
     spec.dashboard = Some(1);
-    spec.launcher = Some(Arc::new(berth_types::LauncherSpec {
+    spec.launcher = Some(Arc::new(LauncherSpec {
         name: "l".into(),
         drops: vec!["d".into()],
         prepare: "p".into(),
@@ -54,33 +54,30 @@ pub(crate) fn sample_command() -> (&'static str, Command) {
         command: "c".into(),
         ssh: true,
     }));
-    spec.origin = Some(Arc::new(berth_types::SubmitContext {
+    spec.origin = Some(Arc::new(SubmitContext {
         directory: "/d".into(),
         umask: Some(0o77),
         input: Some("i".into()),
-        terminal: Some(berth_types::TerminalSpec {
+        terminal: Some(TerminalSpec {
             step: "s".into(),
             rows: 24,
             columns: 80,
         }),
     }));
-    spec.checkpoint.watch = Some(Arc::new(berth_types::CheckpointWatch {
+    spec.checkpoint.watch = Some(Arc::new(CheckpointWatch {
         pattern: "*.pt".into(),
         complete: "done".into(),
     }));
-    let Command::SubmitWorkflow(order) =
-        submit_workflow(1, vec![workflow_job("a", &[]), last], &[("old", 3)])
-    else {
-        unreachable!("that is what it makes");
-    };
-    let order = WorkflowSubmission { hash: 7, ..order };
-    ("SubmitWorkflow", Command::SubmitWorkflow(order))
+    let mut command = submit_workflow(1, vec![workflow_job("a", &[]), last], &[("old", 3)]);
+    if let Command::SubmitWorkflow(submission) = &mut command {
+        submission.hash = 7;
+    }
+    ("SubmitWorkflow", command)
 }
 
 fn commit(state: &mut State, command: Command) -> CommandResult {
-    let result = apply(state, 1, &make::entry(1_000, vec![command]))
-        .results
-        .remove(0);
+    let entry = make::entry(1_000, vec![command]);
+    let result = apply(state, 1, &entry).results.remove(0);
     assert_eq!(state.check(), Ok(()));
     result
 }
@@ -88,16 +85,16 @@ fn commit(state: &mut State, command: Command) -> CommandResult {
 fn state_with_one_job() -> State {
     let mut state = State::new();
     commit(&mut state, Command::SetClusterVersion { version: 8 });
-    commit(
-        &mut state,
-        make::submit(make::key(1_000, 99), make::job("old", 1)),
-    );
+    let submission = make::submit(make::key(1_000, 99), make::job("old", 1));
+    commit(&mut state, submission);
     state
 }
 
-fn submitted(job: u64, duplicate: bool) -> CommandResult {
-    let job = JobId(job);
-    CommandResult::Submitted { job, duplicate }
+fn submitted_as(job: u64) -> CommandResult {
+    CommandResult::Submitted {
+        job: JobId(job),
+        duplicate: false,
+    }
 }
 
 #[test]
@@ -113,37 +110,32 @@ fn job_ids_are_assigned_in_dependency_order() {
         workflow_job("prepare", &[]),
     ];
     let mut state = state_with_one_job();
-    assert_eq!(
-        commit(&mut state, submit_workflow(1, jobs.clone(), &[("old", 1)])),
-        submitted(2, false)
-    );
-    let dependencies = |job: &Arc<berth_state::Job>| {
+    let submission = submit_workflow(1, jobs.clone(), &[("old", 1)]);
+    assert_eq!(commit(&mut state, submission), submitted_as(2));
+
+    let dependencies_of = |job: &Arc<Job>| {
         let ids: Vec<u64> = job.waits_for.iter().map(|d| d.job.0).collect();
         (job.id.0, ids)
     };
-    let dependencies: Vec<_> = state.jobs.values().map(dependencies).collect();
+    let dependencies: Vec<_> = state.jobs.values().map(dependencies_of).collect();
     assert_eq!(
         dependencies,
         [(1, vec![]), (2, vec![]), (3, vec![2, 1]), (6, vec![3])]
     );
-    assert!(
-        state.jobs[&JobId(6)]
-            .spec
-            .starts
-            .workflow
-            .starts_with("night-")
-    );
+    let last = &state.jobs[&JobId(6)];
+    assert!(last.spec.starts.workflow.starts_with("night-"));
+
     // A retry is a duplicate even if its names now resolve to other jobs.
+    let retry = submit_workflow(1, jobs.clone(), &[]);
+    let duplicate = CommandResult::Submitted {
+        job: JobId(2),
+        duplicate: true,
+    };
+    assert_eq!(commit(&mut state, retry), duplicate);
+
+    let different = submit_workflow(1, jobs[1..].to_vec(), &[("old", 1)]);
     assert_eq!(
-        commit(&mut state, submit_workflow(1, jobs.clone(), &[])),
-        submitted(2, true)
-    );
-    let other = commit(
-        &mut state,
-        submit_workflow(1, jobs[1..].to_vec(), &[("old", 1)]),
-    );
-    assert_eq!(
-        other,
+        commit(&mut state, different),
         CommandResult::Rejected(Rejection::KeyReused(JobId(2)))
     );
     assert_eq!(state.next_job, 7);
@@ -162,10 +154,8 @@ fn rejected_workflow_changes_nothing() {
     ] {
         let mut state = state_with_one_job();
         let before = state.clone();
-        let result = commit(
-            &mut state,
-            submit_workflow(1, vec![workflow_job("a", &[]), last], existing),
-        );
+        let jobs = vec![workflow_job("a", &[]), last];
+        let result = commit(&mut state, submit_workflow(1, jobs, existing));
         let CommandResult::Rejected(rejection) = result else {
             panic!("{expected}: {result:?}");
         };
@@ -183,9 +173,11 @@ fn largest_workflow_fits_in_one_log_entry() {
     let entry = make::entry(1_000, vec![command.clone()]);
     let bytes = codec::encode_entry(&entry, codec::RecordLayout::Growing);
     assert_eq!(codec::decode_entry(&bytes).unwrap(), entry);
+
     let mut state = state_with_one_job();
-    assert_eq!(commit(&mut state, command), submitted(2, false));
+    assert_eq!(commit(&mut state, command), submitted_as(2));
     assert_eq!(state.jobs.len(), max_jobs + 1);
+
     jobs.push(workflow_job("more", &[]));
     let result = commit(&mut state, submit_workflow(2, jobs, &[]));
     assert!(matches!(
@@ -216,7 +208,7 @@ fn array_elements_store_parameters_from_version_8() {
             element.parameters.as_ref().map(|p| p["LR"].as_str()),
             expected
         );
-        let shown = berth_state::query::job_view(&state, element, None).parameters;
+        let shown = query::job_view(&state, element, None).parameters;
         assert_eq!(shown, BTreeMap::from([("LR".into(), "0.2".into())]));
     }
 }

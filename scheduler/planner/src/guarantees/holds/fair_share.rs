@@ -12,9 +12,10 @@ use berth_state::teams::{ResourceTotals, TeamQueueKey};
 use berth_state::{BackfillPhase, Job, PendingCursor, milligpu_of};
 use berth_types::{JobId, MILLI, TaskPlacement};
 
-use super::{CapacityHold, HoldScope, runtime_source_for};
+use super::{CapacityHold, runtime_source_for};
 use crate::capacity::shape::ShapeId;
 use crate::guarantees::overload::QueueOverload;
+use crate::index::request_key_of;
 use crate::queues::usage::usage_weight;
 use crate::round::SchedulingRound;
 use crate::teams::models::UsableModels;
@@ -67,9 +68,7 @@ impl<'a> SchedulingRound<'a> {
         }
         if let Some(shape) = self.contending_shape(job) {
             let models = self.usable_models(shape);
-            let group = state
-                .request_groups
-                .get(&crate::index::request_key_of(state, job));
+            let group = state.request_groups.get(&request_key_of(state, job));
             let milligpu = job.spec.min_milligpu() * group.map_or(1, |group| group.len() as u64);
             self.queues.skipped.push(SkippedHead {
                 job,
@@ -90,16 +89,12 @@ impl<'a> SchedulingRound<'a> {
         let state = &self.view.state;
         let team = job.spec.team();
         let other_team = waiting.spec.team();
-        let milligpu = job.spec.min_milligpu();
-        let Some(teams) = self
-            .queues
-            .teams
-            .as_ref()
-            .filter(|_| team != other_team && milligpu > 0)
-        else {
+        let Some(teams) = &self.queues.teams else {
             return false;
         };
-        if job.attempt.is_some()
+        if team == other_team
+            || job.spec.min_milligpu() == 0
+            || job.attempt.is_some()
             || job.replica.is_some()
             || state.priority_class(&job.spec) > state.priority_class(&waiting.spec)
         {
@@ -121,15 +116,17 @@ impl<'a> SchedulingRound<'a> {
         let state = &self.view.state;
         let queues = &self.queues;
         let milligpu = job.spec.min_milligpu();
-        let covers = |teams: &TeamAccounts<'_>| {
+        if milligpu == 0 || state.is_preemptible(&job.spec) == Some(true) {
+            return false;
+        }
+        let is_other_queue = queues.index_of(&job.spec) != queues.index_of(&other.spec);
+        if is_other_queue && queues.quota_covers(&job.spec, milligpu) {
+            return true;
+        }
+        queues.teams.as_ref().is_some_and(|teams| {
             diverging_ancestors(state, job.spec.team(), other.spec.team())
                 .any(|team| teams.quota_covers(team, milligpu, &is_usable))
-        };
-        milligpu > 0
-            && state.is_preemptible(&job.spec) != Some(true)
-            && (queues.index_of(&job.spec) != queues.index_of(&other.spec)
-                && queues.quota_covers(&job.spec, milligpu)
-                || queues.teams.as_ref().is_some_and(covers))
+        })
     }
 
     /// True if `job` must not delay `waiting`, which has a fair-share hold.
@@ -142,7 +139,8 @@ impl<'a> SchedulingRound<'a> {
         let state = &self.view.state;
         match deficit {
             ShareDeficit::Team(snapshot) => {
-                self.must_yield_to_team(job, waiting, &snapshot.0, &snapshot.1)
+                let (projected, models) = &**snapshot;
+                self.must_yield_to_team(job, waiting, projected, models)
             }
             ShareDeficit::User(overload) => {
                 overload.above_share.contains(job.spec.user.as_str())
@@ -153,8 +151,8 @@ impl<'a> SchedulingRound<'a> {
         }
     }
 
-    /// False if these tasks would leave fewer GPUs free than are held for other users. Small jobs would otherwise refill the fragments of
-    /// nodes without a hold, which then never become whole.
+    /// False if these tasks would leave fewer GPUs free than are held for other users. Small jobs would otherwise
+    /// refill the fragments of nodes without a hold, which then never become whole.
     pub(crate) fn leaves_held_gpus_free(&self, holds: &[usize], tasks: &[TaskPlacement]) -> bool {
         let user_holds = holds
             .iter()
@@ -179,49 +177,41 @@ impl<'a> SchedulingRound<'a> {
     }
 
     fn yields_to_users(&self, job: &Job) -> bool {
+        let pods = job.spec.pods.as_ref();
         job.attempt.is_none()
             && job.replica.is_none()
             && job.spec.min_milligpu() > 0
-            && !job
-                .spec
-                .pods
-                .as_ref()
-                .is_some_and(|pods| pods.completes_gang)
+            && !pods.is_some_and(|pods| pods.completes_gang)
             && !self.view.state.is_overdue(job, self.view.now_ms)
     }
 
     /// Creates enough holds for each underserved user to bring their usage level with that of `job`'s user.
     pub(super) fn hold_for_underserved_users(&mut self, job: &Job) {
         let state = &self.view.state;
-        let Some(job) = state
-            .job(job.id)
-            .filter(|job| state.request_groups.len() > 1 && self.yields_to_users(job))
-        else {
+        let Some(job) = state.job(job.id) else {
             return;
         };
+        if state.request_groups.len() <= 1 || !self.yields_to_users(job) {
+            return;
+        }
         let team_queue = state.team_queue_of(&job.spec);
         let overload = self.overload(team_queue);
         if !overload.above_share.contains(job.spec.user.as_str()) || self.is_team_behind(job) {
             return;
         }
+
         let target_usage =
             self.preemptions.usage.total(&job.spec) + usage_weight(job.spec.min_milligpu());
         for first in overload.underserved.iter().take(MAX_FAIR_SHARE_HOLDS) {
-            let (mut cursor, mut usage) = self
-                .holds
-                .fair_share
-                .users
-                .remove(&first.id)
-                .unwrap_or_else(|| {
-                    let groups = self
-                        .pending_in(team_queue)
-                        .into_iter()
-                        .flat_map(|pending| pending.groups_of_user(&first.spec.user));
-                    (
-                        PendingCursor::new(groups, None),
-                        self.preemptions.usage.total(&first.spec),
-                    )
-                });
+            let progress = self.holds.fair_share.users.remove(&first.id);
+            let (mut cursor, mut usage) = progress.unwrap_or_else(|| {
+                let groups = self
+                    .pending_in(team_queue)
+                    .into_iter()
+                    .flat_map(|pending| pending.groups_of_user(&first.spec.user));
+                let usage = self.preemptions.usage.total(&first.spec);
+                (PendingCursor::new(groups, None), usage)
+            });
             while usage < target_usage
                 && self.holds.fair_share.user_jobs_examined < MAX_FAIR_SHARE_HOLDS
                 && let Some((key, group)) = cursor.pop()
@@ -231,11 +221,8 @@ impl<'a> SchedulingRound<'a> {
                     cursor.advance(group);
                 } else if let Some(shape) = self.holdable_shape(waiting) {
                     self.holds.fair_share.user_jobs_examined += 1;
-                    if let Some(hold) = self.fair_share_hold(
-                        waiting,
-                        shape,
-                        ShareDeficit::User(Rc::clone(&overload)),
-                    ) {
+                    let deficit = ShareDeficit::User(Rc::clone(&overload));
+                    if let Some(hold) = self.fair_share_hold(waiting, shape, deficit) {
                         usage += usage_weight(hold.milligpu);
                         self.holds.all.push(hold);
                         cursor.advance(group);
@@ -257,42 +244,29 @@ impl<'a> SchedulingRound<'a> {
         {
             return;
         }
-        let Some(mut teams) = self
-            .holds
-            .fair_share
-            .teams
-            .take()
-            .or_else(|| self.queues.teams.clone())
-        else {
+        let projected = self.holds.fair_share.teams.take();
+        let Some(mut teams) = projected.or_else(|| self.queues.teams.clone()) else {
             return;
         };
         for index in 0..self.queues.skipped.len() {
-            let SkippedHead {
-                job: first, models, ..
-            } = &self.queues.skipped[index];
+            let head = &self.queues.skipped[index];
             // With weights by model, a team can be behind for one of its jobs and not for another.
             if state.teams.tree.weighted_models.is_empty()
-                && !self.must_yield_to_team(job, first, &teams, models)
+                && !self.must_yield_to_team(job, head.job, &teams, &head.models)
             {
                 continue;
             }
-            let team_queue = state.team_queue_of(&first.spec);
-            let mut cursor = self
-                .holds
-                .fair_share
-                .cursors
-                .remove(&team_queue)
-                .unwrap_or_else(|| {
-                    // The team's holds go to those of its users who are within their share.
-                    let overload = self.overload(team_queue);
-                    let groups = self.request_groups_of(team_queue).filter(|(key, _)| {
-                        !overload.above_share.contains(key.spec().user.as_str())
-                    });
-                    PendingCursor::new(groups, None)
-                });
-            while self.holds.fair_share.team_jobs_examined < MAX_FAIR_SHARE_HOLDS
-                && self.hold_next(job, &mut cursor, &mut teams).is_some()
-            {}
+            let team_queue = state.team_queue_of(&head.job.spec);
+            let existing = self.holds.fair_share.cursors.remove(&team_queue);
+            let mut cursor = existing.unwrap_or_else(|| {
+                // The team's holds go to those of its users who are within their share.
+                let overload = self.overload(team_queue);
+                let groups = self
+                    .request_groups_of(team_queue)
+                    .filter(|(key, _)| !overload.above_share.contains(key.spec().user.as_str()));
+                PendingCursor::new(groups, None)
+            });
+            self.hold_until_level(job, &mut cursor, &mut teams);
             self.holds.fair_share.cursors.insert(team_queue, cursor);
         }
         self.holds.fair_share.teams = Some(teams);
@@ -313,49 +287,54 @@ impl<'a> SchedulingRound<'a> {
         })
     }
 
-    /// Considers a team queue's next job for a hold. Returns `None` if there is none, or its team has caught up with
-    /// that of `job`.
-    fn hold_next(
+    /// Creates holds for a team queue's next jobs, until their team has caught up with that of `job`.
+    fn hold_until_level(
         &mut self,
         job: &Job,
         cursor: &mut PendingCursor<'a>,
         teams: &mut TeamAccounts<'a>,
-    ) -> Option<()> {
+    ) {
         let state = &self.view.state;
-        let waiting = state.job(cursor.peek()?.job)?;
-        let shape = self.shape_of(waiting);
-        let models = self.usable_models(shape);
-        if !self.must_yield_to_team(job, waiting, teams, &models) {
-            let is_by_model = !state.teams.tree.weighted_models.is_empty();
-            return is_by_model.then(|| _ = cursor.pop());
-        }
-        let (_, group) = cursor.pop()?;
-        if self.decided.contains(&waiting.id) || state.nominations.contains_key(&waiting.id) {
-            cursor.advance(group);
-            return Some(());
-        }
-        if teams.violation_at_min_size(waiting).is_some() || self.holdable_shape(waiting).is_none()
+        while self.holds.fair_share.team_jobs_examined < MAX_FAIR_SHARE_HOLDS
+            && let Some(key) = cursor.peek()
+            && let Some(waiting) = state.job(key.job)
         {
-            return Some(());
-        }
-        self.holds.fair_share.team_jobs_examined += 1;
-        if let Some(hold) = self.fair_share_hold(
-            waiting,
-            shape,
-            ShareDeficit::Team(Box::new((teams.clone(), models))),
-        ) {
-            teams.allocate(
-                &waiting.spec,
-                if hold.placements.is_empty() {
+            let shape = self.shape_of(waiting);
+            let models = self.usable_models(shape);
+            if !self.must_yield_to_team(job, waiting, teams, &models) {
+                if state.teams.tree.weighted_models.is_empty() {
+                    return;
+                }
+                // The team may still be behind on the models that its other requests can use.
+                cursor.pop();
+                continue;
+            }
+            let Some((_, group)) = cursor.pop() else {
+                return;
+            };
+            if self.decided.contains(&waiting.id) || state.nominations.contains_key(&waiting.id) {
+                cursor.advance(group);
+                continue;
+            }
+            if teams.violation_at_min_size(waiting).is_some()
+                || self.holdable_shape(waiting).is_none()
+            {
+                continue;
+            }
+
+            self.holds.fair_share.team_jobs_examined += 1;
+            let deficit = ShareDeficit::Team(Box::new((teams.clone(), models)));
+            if let Some(hold) = self.fair_share_hold(waiting, shape, deficit) {
+                let amount = if hold.placements.is_empty() {
                     self.min_allocation(waiting, shape)
                 } else {
                     ResourceTotals::placed(state, &waiting.spec, &hold.placements)
-                },
-            );
-            self.holds.all.push(hold);
-            cursor.advance(group);
+                };
+                teams.allocate(&waiting.spec, amount);
+                self.holds.all.push(hold);
+                cursor.advance(group);
+            }
         }
-        Some(())
     }
 
     /// Returns a job's shape if a hold would help it.
@@ -386,32 +365,23 @@ impl<'a> SchedulingRound<'a> {
         } else {
             self.backfill_phase(waiting)
         };
+        let wait = self.limit_wait(waiting, milligpu, runtime_source_for(phase));
         let mut hold = CapacityHold {
-            job: waiting,
-            shape,
-            scope: HoldScope::Limits,
-            nodes: Vec::new(),
-            placements: Vec::new(),
-            milligpu,
-            start_ms: self
-                .limit_wait(waiting, milligpu, runtime_source_for(phase))
-                .ends_ms,
-            phase,
+            start_ms: wait.ends_ms,
             deficit: Some(deficit),
+            ..CapacityHold::new(waiting, shape, milligpu, phase)
         };
+
         // No nodes stand idle for a job that waits for its queue's limit.
         let is_same_queue = |other: &&CapacityHold<'_>| {
             other.deficit.is_some() && other.job.spec.queue == waiting.spec.queue
         };
-        let held: u64 = self
-            .holds
-            .all
-            .iter()
-            .filter(is_same_queue)
-            .map(|other| other.milligpu)
-            .sum();
-        (held + milligpu > self.queues.headroom(&waiting.spec)
-            || self.find_hold_nodes(&mut hold).is_some())
-        .then_some(hold)
+        let in_queue = self.holds.all.iter().filter(is_same_queue);
+        let held: u64 = in_queue.map(|other| other.milligpu).sum();
+        if held + milligpu > self.queues.headroom(&waiting.spec) {
+            return Some(hold);
+        }
+        let has_nodes = self.find_hold_nodes(&mut hold);
+        has_nodes.then_some(hold)
     }
 }

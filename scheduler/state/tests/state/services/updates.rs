@@ -6,7 +6,7 @@ use berth_state::command::REQUESTS_SINCE;
 use berth_state::{Command, query};
 use berth_types::{AttemptEnd, JobId, JobSpec, QueueChange, ServiceProbe, ServiceSpec};
 
-use super::{next_replica_step, routed_replicas};
+use super::{ReplicaOutcome, next_replica_step, routed_replicas};
 use crate::make;
 use crate::script::LifecycleScript;
 
@@ -40,7 +40,7 @@ fn settle(script: &mut LifecycleScript, update: u64) -> Vec<(usize, usize)> {
             routed.range(..update).count(),
             routed.range(update..).count(),
         ));
-        let Some(mut line) = next_replica_step(&script.state, 0, false) else {
+        let Some(mut line) = next_replica_step(&script.state, 0, ReplicaOutcome::Ready) else {
             counts.dedup();
             return counts;
         };
@@ -62,7 +62,8 @@ fn start_service(spec: JobSpec) -> LifecycleScript {
 
 #[test]
 fn old_replicas_stop_only_as_new_ones_replace_their_capacity() {
-    for (old, new, expected) in [
+    // Old and new (replicas, CPUs per replica), then the successive counts of routed (old, new) replicas.
+    let cases = [
         (("4", 1), ("1", 4), &[(4, 0), (0, 1)][..]),
         (("5", 1), ("2", 1), &[(5, 0), (3, 1), (0, 2)]),
         (("2", 1), ("3", 1), &[(2, 0), (2, 1), (1, 2), (0, 3)]),
@@ -71,10 +72,11 @@ fn old_replicas_stop_only_as_new_ones_replace_their_capacity() {
             ("1-8", 1),
             &[(2, 0), (2, 1), (1, 2), (1, 3), (0, 4)],
         ),
-    ] {
-        let mut script = start_service(chat_spec(old.0, old.1, 1));
-        let update = submit(&mut script, chat_spec(new.0, new.1, 2));
-        assert_eq!(settle(&mut script, update), expected, "{old:?} {new:?}");
+    ];
+    for ((old, old_cpus), (new, new_cpus), expected) in cases {
+        let mut script = start_service(chat_spec(old, old_cpus, 1));
+        let update = submit(&mut script, chat_spec(new, new_cpus, 2));
+        assert_eq!(settle(&mut script, update), expected, "from {old} to {new}");
         assert!(script.state.job(JobId(1)).is_none());
     }
 }
@@ -84,12 +86,8 @@ fn cluster_version_17_keeps_old_update_behaviour() {
     let mut script = start_service(chat_spec("4", 1, 1));
     script.state.cluster_version = REQUESTS_SINCE;
     let update = submit(&mut script, chat_spec("1", 1, 1));
-    assert_eq!(
-        script.state.jobs[&JobId(update)]
-            .spec
-            .without_files_digest(),
-        None
-    );
+    let stored = &script.state.jobs[&JobId(update)].spec;
+    assert_eq!(stored.without_files_digest(), None);
     assert_eq!(settle(&mut script, update), [(1, 0), (0, 1)]);
 }
 
@@ -107,14 +105,12 @@ fn old_version_keeps_scaling_and_survives_failed_update() {
     let mut script = start_service(chat_spec("1-6", 1, 1));
     let update = submit(&mut script, chat_spec("1-2", 4, 2));
     script.run_line("want 1 5");
-    let desired = |script: &LifecycleScript, id| {
-        script.state.jobs[&JobId(id)]
-            .service
-            .as_ref()
-            .expect("a service")
-            .desired
+    let desired = |id| {
+        let service = script.state.jobs[&JobId(id)].service.as_ref();
+        service.expect("a service").desired
     };
-    assert_eq!((desired(&script, 1), desired(&script, update)), (5, 2));
+    assert_eq!((desired(1), desired(update)), (5, 2));
+
     let output = script.run_line("repeat 1 start 4 n0: ; running 4 ; dead 4 ; exit 4 137");
     assert!(output.contains("rolled back"), "{output}");
     settle(&mut script, 0);
@@ -143,6 +139,7 @@ fn update_that_fails_halfway_preserves_capacity() {
 #[test]
 fn replicas_survive_only_service_level_edits() {
     type SpecEdit = fn(&mut JobSpec);
+    // The new replica range, another edit, and the final count of (surviving, new) replicas.
     let edits: [(&str, SpecEdit, (usize, usize)); 11] = [
         ("4", |_| (), (2, 2)),
         ("1", |_| (), (1, 0)),
@@ -165,11 +162,8 @@ fn replicas_survive_only_service_level_edits() {
         let mut spec = chat_spec(replicas, 1, 1);
         edit(&mut spec);
         let update = submit(&mut script, spec.clone());
-        assert_eq!(
-            settle(&mut script, update).pop(),
-            Some(expected),
-            "row {row}"
-        );
+        let counts = settle(&mut script, update);
+        assert_eq!(counts.last(), Some(&expected), "row {row}");
         for job in script.state.jobs.values() {
             assert_eq!(
                 (&job.spec.service, job.spec.priority),
@@ -208,27 +202,16 @@ fn service_gets_queue_max_time_limit_not_default() {
             time_limit_ms: Some(maximum_ms),
             ..QueueChange::default()
         };
-        script.apply(
-            "queue",
-            vec![Command::SetQueue {
-                name: "default".into(),
-                change,
-            }],
-        );
-        submit(
-            &mut script,
-            JobSpec {
-                time_limit_ms: requested_ms,
-                ..chat_spec("1", 1, 1)
-            },
-        );
+        let name = "default".into();
+        script.apply("queue", vec![Command::SetQueue { name, change }]);
+        let mut service = chat_spec("1", 1, 1);
+        service.time_limit_ms = requested_ms;
+        submit(&mut script, service);
         submit(&mut script, make::job("train", 1));
-        let limits: Vec<_> = script
-            .state
-            .jobs
-            .values()
-            .map(|job| job.spec.time_limit_ms)
-            .collect();
+
+        let jobs = script.state.jobs.values();
+        let limits: Vec<_> = jobs.map(|job| job.spec.time_limit_ms).collect();
+        // The service, its replica and the training job.
         assert_eq!(limits, [expected_ms, 0, 60_000]);
     }
 }
