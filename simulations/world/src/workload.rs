@@ -132,7 +132,8 @@ impl ChaosWorkload {
 
     /// Looks up a task's behaviour. The first argument of its command is the index of the planned job.
     pub(crate) fn behaviour(&self, task: &LaunchTask) -> Option<&ProcessBehaviour> {
-        if task.rules.allocation && task.key.rank.0 > 0 || task.group.name == SERVER_ROLE {
+        let awaits_steps = task.rules.allocation && task.key.rank.0 > 0;
+        if awaits_steps || task.group.name == SERVER_ROLE {
             return Some(&IDLE_WORKER);
         }
         let number: usize = task.command.get(1)?.parse().ok()?;
@@ -146,12 +147,11 @@ pub(crate) fn draw_queue_quota(name: &str, jobs: &[PlannedJob], rng: &mut SimRng
     let is_in_queue = |job: &&PlannedJob| name == QUEUES[0] || job.spec.queue == name;
     let needs = jobs.iter().filter(is_in_queue).map(|job| {
         // Clients scale jobs that have standbys to one worker more.
-        let worker = job
-            .spec
-            .groups
-            .first()
-            .filter(|_| job.behaviour.has_imports);
-        job.spec.min_milligpu() + worker.map_or(0, |group| u64::from(group.resources.milligpu))
+        let extra_milligpu = match job.spec.groups.first() {
+            Some(group) if job.behaviour.has_imports => group.resources.milligpu,
+            _ => 0,
+        };
+        job.spec.min_milligpu() + u64::from(extra_milligpu)
     });
     let largest = needs.max().unwrap_or(0);
     let limit_milligpu = if rng.chance(500) {
@@ -216,7 +216,6 @@ pub(crate) fn gang_job(number: usize, workers: u32, milligpu: u32) -> PlannedJob
             milligpu,
             ..WorkerResources::default()
         },
-        node_labels: Default::default(),
         ..GroupSpec::default()
     };
     let spec = JobSpec {
@@ -228,14 +227,10 @@ pub(crate) fn gang_job(number: usize, workers: u32, milligpu: u32) -> PlannedJob
     let behaviour = ProcessBehaviour {
         run_ms: 5_000,
         ending: ExitPattern::Succeeds,
-        ignores_stop: false,
         stops_within_ms: 100,
         checkpoint_ms: Some(1_000),
         progress_ms: Some(500),
-        damaged_per_mille: 0,
-        straggle_ms: 0,
-        has_imports: false,
-        regroups: None,
+        ..IDLE_WORKER
     };
     PlannedJob {
         spec: Arc::new(spec),
@@ -275,19 +270,13 @@ fn draw_job(number: usize, nodes: &[NodeSpec], rng: &mut SimRng) -> PlannedJob {
             on_lost_node,
             ..RestartSpec::default()
         },
-        time_limit_ms: if matches!(behaviour.ending, ExitPattern::NeverExits) && rng.chance(600) {
-            rng.between(1_000, 8_000)
-        } else if matches!(behaviour.ending, ExitPattern::NeverExits) {
-            0
-        } else {
-            // Never reached, unless the masters measure run time with a wrong clock.
-            UNREACHABLE_LIMIT_MS
-        },
+        time_limit_ms: draw_time_limit_ms(behaviour.ending, rng),
         expected_ms: if rng.chance(500) { behaviour.run_ms } else { 0 },
         grace_ms: rng.pick(&[0, 300, 1_500]).unwrap_or(300),
         start_now: rng.chance(60),
         ..JobSpec::default()
     };
+
     if number % 3 == 2 && on_lost_node == LostNodePolicy::Restart {
         spec.groups.iter_mut().for_each(|group| group.gang = false);
         spec.speculation = Some(true);
@@ -309,6 +298,17 @@ fn draw_job(number: usize, nodes: &[NodeSpec], rng: &mut SimRng) -> PlannedJob {
     }
 }
 
+fn draw_time_limit_ms(ending: ExitPattern, rng: &mut SimRng) -> u64 {
+    if ending != ExitPattern::NeverExits {
+        // Never reached, unless the masters measure run time with a wrong clock.
+        UNREACHABLE_LIMIT_MS
+    } else if rng.chance(600) {
+        rng.between(1_000, 8_000)
+    } else {
+        0
+    }
+}
+
 /// Enables optional features depending on the job's number: checkpoint copies, sidecar groups, per-task ports, one task
 /// per node, CPUs proportional to GPUs and others.
 fn vary_spec(number: usize, spec: &mut JobSpec) {
@@ -317,12 +317,12 @@ fn vary_spec(number: usize, spec: &mut JobSpec) {
     spec.borrow = (number % 4 != 1).then_some(true);
     // Grace periods short enough for checkpoint requests to expire, and zero.
     spec.checkpoint.grace_ms = [None, Some(200), None, Some(200), Some(0)][number % 5];
-    for group in spec
-        .groups
-        .iter_mut()
-        .filter(|group| group.max_workers == group.min_workers + 4 && number.is_multiple_of(2))
-    {
-        group.sizes = (group.min_workers..=group.max_workers).step_by(2).collect();
+    for group in &mut spec.groups {
+        if number % 2 == 1 {
+            group.resources.cpus_by_gpus = group.resources.milligpu > 0;
+        } else if group.max_workers == group.min_workers + 4 {
+            group.sizes = (group.min_workers..=group.max_workers).step_by(2).collect();
+        }
     }
     if number % 3 == 1 {
         spec.checkpoint.copies = Some(1 + number as u32 % 2);
@@ -339,9 +339,6 @@ fn vary_spec(number: usize, spec: &mut JobSpec) {
         && number % 5 == 3
     {
         group.resources.counted = [("fpga".to_owned(), 9)].into_iter().collect();
-    }
-    for group in spec.groups.iter_mut().filter(|_| number % 2 == 1) {
-        group.resources.cpus_by_gpus = group.resources.milligpu > 0;
     }
 }
 
@@ -400,11 +397,8 @@ fn draw_behaviour(rng: &mut SimRng) -> ProcessBehaviour {
     let ending = match rng.between(0, 99) {
         0..=59 => ExitPattern::Succeeds,
         60..=67 => ExitPattern::AlwaysFails(code),
-        68..=79 => ExitPattern::FailsUntil(u32::try_from(rng.between(1, 2)).expect("small"), code),
-        80..=86 => ExitPattern::FailsUntil(
-            u32::try_from(rng.between(1, 3)).expect("small"),
-            REQUEUE_CODE,
-        ),
+        68..=79 => ExitPattern::FailsUntil(rng.between(1, 2) as u32, code),
+        80..=86 => ExitPattern::FailsUntil(rng.between(1, 3) as u32, REQUEUE_CODE),
         87..=94 => ExitPattern::NeverExits,
         _ => ExitPattern::NoProgram,
     };
@@ -435,41 +429,39 @@ fn shrink(groups: &mut Vec<GroupSpec>) {
     }
 }
 
+struct FreeResources {
+    milligpu: u32,
+    millicpu: u32,
+    mem_bytes: u64,
+}
+
 /// True if the minimum workers of all groups fit the idle cluster at once. Groups are placed one after another, so a
 /// job whose groups fit only when interleaved counts as not fitting.
 fn groups_fit(groups: &[GroupSpec], nodes: &[NodeSpec]) -> bool {
-    let mut free: Vec<(u32, u32, u64)> = nodes
-        .iter()
-        .map(|node| {
-            (
-                node.gpus.len() as u32 * MILLI,
-                node.millicpu,
-                node.mem_bytes,
-            )
-        })
-        .collect();
-    groups.iter().all(|group| {
-        (0..group.min_workers).all(|_| {
-            let fitting = nodes
-                .iter()
-                .zip(&mut free)
-                .find(|(node, free)| worker_fits(group, node, **free));
-            fitting.is_some_and(|(_, free)| {
-                free.0 -= group.resources.milligpu;
-                free.1 -= group.resources.millicpu;
-                free.2 -= group.resources.mem_bytes;
-                true
-            })
-        })
-    })
-}
-
-fn worker_fits(group: &GroupSpec, node: &NodeSpec, free: (u32, u32, u64)) -> bool {
-    let request = &group.resources;
-    free.0 >= request.milligpu
-        && free.1 >= request.millicpu
-        && free.2 >= request.mem_bytes
-        && group.constraints().accepts_node(node)
+    let capacity = |node: &NodeSpec| FreeResources {
+        milligpu: node.gpus.len() as u32 * MILLI,
+        millicpu: node.millicpu,
+        mem_bytes: node.mem_bytes,
+    };
+    let mut free_by_node: Vec<_> = nodes.iter().map(capacity).collect();
+    for group in groups {
+        let request = &group.resources;
+        for _ in 0..group.min_workers {
+            let fitting = nodes.iter().zip(&mut free_by_node).find(|(node, free)| {
+                free.milligpu >= request.milligpu
+                    && free.millicpu >= request.millicpu
+                    && free.mem_bytes >= request.mem_bytes
+                    && group.constraints().accepts_node(node)
+            });
+            let Some((_, free)) = fitting else {
+                return false;
+            };
+            free.milligpu -= request.milligpu;
+            free.millicpu -= request.millicpu;
+            free.mem_bytes -= request.mem_bytes;
+        }
+    }
+    true
 }
 
 #[cfg(test)]

@@ -10,12 +10,12 @@
 //!     '-----------------------------'<----------------'  (on_stop follows each end, too)
 //! ```
 //!
-//! - **Event-driven** ([`RoundSchedule::OnEvent`](super::RoundSchedule)): `advance` is called when the job is due, before every
-//!   `on_stop` and `on_speed`, and before rounds if the job publishes a training record. It ends at the very
-//!   millisecond that `due_ms` named last.
-//! - **Fixed rounds** ([`RoundSchedule::Every`](super::RoundSchedule)): `advance` is called for every running job at the end of each
-//!   round, and in between only if its GPUs change speed or die, whatever `due_ms` says. A job that ends inside the round says when ([`SimJobExit::at_ms`]),
-//!   and its GPUs stay held until the round's end.
+//! - **Event-driven** ([`RoundSchedule::OnEvent`](super::RoundSchedule)): `advance` is called when the job is due,
+//!   before every `on_stop` and `on_speed`, and before rounds if the job publishes a training record. The job ends
+//!   exactly at its latest `due_ms`.
+//! - **Fixed rounds** ([`RoundSchedule::Every`](super::RoundSchedule)): `advance` is called for every running job at
+//!   the end of each round, and in between only if its GPUs change speed or fail; `due_ms` is ignored. A job that ends
+//!   inside the round reports when ([`SimJobExit::at_ms`]), and holds its GPUs until the round's end.
 //!
 //! Behaviours never read a clock. All their randomness comes from a seed that their
 //! [`JobModel`] was given. They tell the scheduler about the job only through a [`JobEstimate`].
@@ -27,6 +27,7 @@ use berth_planner::estimate::JobEstimate;
 use berth_types::{GoodputLedger, NodeId};
 
 use super::isolated::SoloRun;
+use super::restart_cost::AttemptHandover;
 use super::trace::{RecordedEnd, TraceJob};
 
 /// An immutable description of a job, shared across runs.
@@ -36,8 +37,7 @@ pub trait JobModel: Debug + Send + Sync {
 
     /// The job's best run if it could switch among `choices` at any time and at no cost. `None` if it cannot be
     /// reconfigured while it runs.
-    fn solo_run(&self, job: &TraceJob, choices: &[SimAllocation]) -> Option<SoloRun> {
-        let _ = (job, choices);
+    fn solo_run(&self, _job: &TraceJob, _choices: &[SimAllocation]) -> Option<SoloRun> {
         None
     }
 }
@@ -50,14 +50,10 @@ pub trait JobBehaviour: Debug + Send {
 
     /// Called right after `on_start` if the attempt immediately follows the previous one, which may be cheaper than a
     /// cold start.
-    fn on_handover(&mut self, handover: super::AttemptHandover, now_ms: u64) {
-        let _ = (handover, now_ms);
-    }
+    fn on_handover(&mut self, _handover: AttemptHandover, _now_ms: u64) {}
 
     /// Called right after `on_start`, with the time that the nodes need to fetch datasets.
-    fn on_fetch(&mut self, fetch_ms: u64) {
-        let _ = fetch_ms;
-    }
+    fn on_fetch(&mut self, _fetch_ms: u64) {}
 
     /// When the attempt must next be advanced: at its end, or earlier if its estimate changes. `None` if it would run
     /// for ever. Queried after `on_start`, `advance` and `on_speed`.
@@ -72,9 +68,7 @@ pub trait JobBehaviour: Debug + Send {
 
     /// Sets the fraction of full speed at which the GPUs run, right after `advance(now_ms)`. A degraded GPU, a
     /// co-located job or a straggler lowers it below 1.
-    fn on_speed(&mut self, factor: f64, now_ms: u64) {
-        let _ = (factor, now_ms);
-    }
+    fn on_speed(&mut self, _factor: f64, _now_ms: u64) {}
 
     /// When the attempt's next periodic checkpoint completes, if it has any. May be queried at any time.
     fn next_checkpoint_ms(&self) -> Option<u64> {
@@ -89,14 +83,12 @@ pub trait JobBehaviour: Debug + Send {
 
     /// The progress that the job's tasks have reported by `now_ms`, if they report any. Queried when an attempt starts,
     /// and before a round once the next report is due.
-    fn progress_report(&self, now_ms: u64) -> Option<SimProgressReport> {
-        let _ = now_ms;
+    fn progress_report(&self, _now_ms: u64) -> Option<SimProgressReport> {
         None
     }
 
     /// A service's request totals. Queried once, when the job or the run ends.
-    fn request_counts(&mut self, now_ms: u64) -> Option<SimRequestCounts> {
-        let _ = now_ms;
+    fn request_counts(&mut self, _now_ms: u64) -> Option<SimRequestCounts> {
         None
     }
 }
@@ -155,8 +147,10 @@ pub struct AllocatedNode {
 impl SimAllocation {
     /// Speed of the slowest GPU, which a gang runs at; 1 without GPUs.
     pub fn speed(&self) -> f64 {
-        let speeds = self.nodes.iter().filter(|node| node.gpus > 0);
-        let slowest = speeds.map(|node| node.speed).fold(f64::INFINITY, f64::min);
+        let with_gpus = self.nodes.iter().filter(|node| node.gpus > 0);
+        let slowest = with_gpus
+            .map(|node| node.speed)
+            .fold(f64::INFINITY, f64::min);
         if slowest.is_finite() { slowest } else { 1.0 }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_planner::policy::POOL_LABEL;
-use berth_types::{NodeSpec, QueueQuota, SiteConfig, TopologyLayer};
+use berth_types::{MILLI, NodeSpec, QueueQuota, SiteConfig, TopologyLayer};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SimCluster {
@@ -53,10 +53,8 @@ pub struct SimGpuModel {
 impl SimCluster {
     /// The initial nodes' GPUs, in thousandths.
     pub fn milligpu(&self) -> u64 {
-        self.nodes
-            .iter()
-            .map(|node| node.gpus.len() as u64 * u64::from(berth_types::MILLI))
-            .sum()
+        let gpus: usize = self.nodes.iter().map(|node| node.gpus.len()).sum();
+        gpus as u64 * u64::from(MILLI)
     }
 
     /// How fast rigid jobs run on this GPU model, see [`SimGpuModel::speed`].
@@ -89,8 +87,8 @@ impl SimCluster {
             let first = domains.next();
             domains.any(|domain| Some(domain) != first)
         };
-        let layers = self.oversubscription.iter();
-        layers
+        self.oversubscription
+            .iter()
             .filter(|(layer, _)| spans_switches(**layer))
             .map(|(_, ratio)| ratio)
             .product()

@@ -9,7 +9,10 @@ use berth_state::apply::{ApplyOutput, CommandResult, apply};
 use berth_state::command::{
     CLUSTER_VERSION, Command, GUARANTEES_SINCE, LogEntry, PlanBundle, ProposalTag,
 };
-use berth_types::{JobId, JobSpec, NodeId, NodeSpec, TaskExit, TaskInventory, TaskKey, TaskPhase};
+use berth_types::{
+    Attempt, AttemptPhase, JobId, JobSpec, NodeId, NodeSpec, TaskExit, TaskInventory, TaskKey,
+    TaskPhase, TaskRecord,
+};
 
 use super::run_digest::RunDigest;
 use super::{GuaranteeMode, SimSettings, WorkloadSimError};
@@ -103,6 +106,21 @@ impl DirectLog {
         }
     }
 
+    fn attempt(&self, job: JobId) -> Option<&Attempt> {
+        self.state.job(job)?.attempt.as_deref()
+    }
+
+    /// The tasks of the job's current attempt, if it has one.
+    pub(super) fn tasks(&self, job: JobId) -> &[TaskRecord] {
+        self.attempt(job)
+            .map_or(&[], |attempt| attempt.tasks.as_slice())
+    }
+
+    pub(super) fn is_stopping(&self, job: JobId) -> bool {
+        self.attempt(job)
+            .is_some_and(|attempt| matches!(attempt.phase, AttemptPhase::Stopping(_)))
+    }
+
     /// Appends one report per node that gives `status` to all live tasks of the job's attempt.
     pub(super) fn report_tasks(
         &self,
@@ -110,7 +128,7 @@ impl DirectLog {
         status: &TaskInventory,
         commands: &mut Vec<Command>,
     ) {
-        let Some(attempt) = self.state.job(job).and_then(|job| job.attempt.as_ref()) else {
+        let Some(attempt) = self.attempt(job) else {
             return;
         };
         let first = commands.len();
@@ -128,7 +146,7 @@ impl DirectLog {
                 .iter_mut()
                 .rev()
                 .find_map(|command| match command {
-                    Command::RecordTasks { node: n, tasks } if *n == node => Some(tasks),
+                    Command::RecordTasks { node: other, tasks } if *other == node => Some(tasks),
                     _ => None,
                 });
             match existing {
@@ -156,7 +174,7 @@ pub(super) fn exit_report(code: i32, at_ms: u64) -> TaskInventory {
 /// The submission of the trace's `number`th job at `now_ms`.
 pub(super) fn submit_command(number: u64, spec: Arc<JobSpec>, now_ms: u64) -> Command {
     // The idempotency key is laid out as a UUIDv7: timestamp, version, variant, then the job's number.
-    let key = u128::from(now_ms) << 80 | 7 << 76 | 0b10 << 62 | u128::from(number);
+    let key = (u128::from(now_ms) << 80) | (7 << 76) | (0b10 << 62) | u128::from(number);
     Command::SubmitJob {
         key,
         hash: u128::from(number),

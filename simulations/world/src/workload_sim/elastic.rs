@@ -11,6 +11,7 @@ use berth_planner::estimate::{JobEstimate, JobSpeed, RuntimeEstimate, WorkerConf
 use berth_types::GoodputLedger;
 
 use super::behaviour::{JobBehaviour, JobModel, SimAllocation, SimJobExit, SimStopReason};
+use super::restart_cost::AttemptHandover;
 use super::settings::JobOverhead;
 use super::trace::{RecordedEnd, TraceJob};
 use super::work_progress::WorkTracker;
@@ -95,9 +96,9 @@ impl ElasticProfile {
     /// The relative throughput on an allocation, which its slowest GPU model determines.
     fn allocation_rate(&self, allocation: &SimAllocation) -> f64 {
         let workers = allocation.workers.iter().sum();
-        let mut nodes: Vec<_> = allocation.nodes.iter().map(|node| node.node).collect();
-        nodes.dedup();
-        let nodes = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
+        let mut node_ids: Vec<_> = allocation.nodes.iter().map(|node| node.node).collect();
+        node_ids.dedup();
+        let nodes = u32::try_from(node_ids.len()).unwrap_or(u32::MAX);
         let rate = |model: &str| {
             self.rate_with_slowdown(allocation.network_slowdown, model, workers, nodes)
         };
@@ -111,12 +112,11 @@ impl ElasticProfile {
 
 impl JobSpeed for ElasticProfile {
     fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
-        let WorkerConfiguration {
-            gpu_model,
-            nodes,
-            workers,
-        } = *configuration;
-        self.rate(gpu_model, workers, nodes)
+        self.rate(
+            configuration.gpu_model,
+            configuration.workers,
+            configuration.nodes,
+        )
     }
 
     fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
@@ -132,36 +132,28 @@ pub struct ElasticModel(pub Arc<ElasticProfile>);
 impl JobModel for ElasticModel {
     fn instantiate(&self, job: &TraceJob) -> Box<dyn JobBehaviour> {
         let elastic = &self.0;
-        let estimate = elastic.is_known.then(|| {
-            let max_workers: u32 = job.spec.groups.iter().map(|group| group.max_workers).sum();
+        let mut estimate = JobEstimate {
+            checkpoints_on_stop: !elastic.overhead.eviction_loses_work,
+            is_resize_safe: true,
+            ..JobEstimate::default()
+        };
+        if elastic.is_known {
             let min_workers: u32 = job.spec.groups.iter().map(|group| group.min_workers).sum();
             let rate = elastic
                 .rate(&elastic.reference, min_workers, 1)
                 .unwrap_or(1.0);
-            Arc::new(JobEstimate {
-                duration: Some(RuntimeEstimate {
-                    median_ms: (elastic.work_ms as f64 / rate) as u64,
-                    log_sd: 0.0,
-                }),
-                speed: Some(Arc::<ElasticProfile>::clone(elastic)),
-                restart_ms: elastic.overhead.restart_ms,
-                checkpoints_on_stop: !elastic.overhead.eviction_loses_work,
-                is_resize_safe: true,
-                max_workers,
-                ..JobEstimate::default()
-            })
-        });
-        let estimate = estimate.or_else(|| {
-            Some(Arc::new(JobEstimate {
-                checkpoints_on_stop: !elastic.overhead.eviction_loses_work,
-                is_resize_safe: true,
-                ..JobEstimate::default()
-            }))
-        });
+            estimate.duration = Some(RuntimeEstimate {
+                median_ms: (elastic.work_ms as f64 / rate) as u64,
+                log_sd: 0.0,
+            });
+            estimate.speed = Some(Arc::<ElasticProfile>::clone(elastic));
+            estimate.restart_ms = elastic.overhead.restart_ms;
+            estimate.max_workers = job.spec.groups.iter().map(|group| group.max_workers).sum();
+        }
         Box::new(ElasticJob {
             work_progress: WorkTracker::new(elastic.work_ms, elastic.end, elastic.overhead),
             elastic: Arc::clone(elastic),
-            estimate,
+            estimate: Some(Arc::new(estimate)),
         })
     }
 }
@@ -180,7 +172,7 @@ impl JobBehaviour for ElasticJob {
             .start(self.elastic.allocation_rate(allocation), now_ms);
     }
 
-    fn on_handover(&mut self, handover: super::AttemptHandover, now_ms: u64) {
+    fn on_handover(&mut self, handover: AttemptHandover, now_ms: u64) {
         self.work_progress.apply_handover(handover, now_ms);
     }
 
@@ -224,13 +216,14 @@ mod tests {
             overlap: 2.0,
         };
         assert_eq!(steps.seconds(1, 1), 3.0);
-        assert!((steps.seconds(2, 1) - 5.0).abs() < 1e-12, "3-4-5");
-        assert!((steps.seconds(2, 2) - 153f64.sqrt()).abs() < 1e-12);
+        // With an overlap of 2, computation and synchronisation add in quadrature.
+        assert!((steps.seconds(2, 1) - f64::hypot(3.0, 4.0)).abs() < 1e-12);
+        assert!((steps.seconds(2, 2) - f64::hypot(3.0, 12.0)).abs() < 1e-12);
         assert!(steps.seconds(4, 1) > steps.seconds(2, 1));
         let no_overlap = StepTimeModel {
             overlap: 1.0,
             ..steps
         };
-        assert_eq!(no_overlap.seconds(3, 1), 8.0, "3 + 4 + 1");
+        assert_eq!(no_overlap.seconds(3, 1), 3.0 + 4.0 + 1.0);
     }
 }

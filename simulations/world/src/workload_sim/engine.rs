@@ -18,8 +18,7 @@ mod telemetry;
 mod usage;
 mod warm_start;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use berth_planner::Planner;
@@ -28,11 +27,11 @@ use berth_planner::policy::Policy;
 use berth_types::{GoodputLedger, JobId, TimeClass};
 use thiserror::Error;
 
-use super::behaviour::{JobBehaviour, SimStopReason};
+use super::behaviour::{JobBehaviour, SimJobExit, SimProgressReport, SimStopReason};
 use super::checks::{EngineSnapshot, InvariantCheckers};
 use super::direct_log::DirectLog;
 use super::outcome::{PackingSample, SimJobOutcome, SimOutcome, TimelineSpan};
-use super::settings::{RoundSchedule, SimSettings};
+use super::settings::{GuaranteeMode, RoundSchedule, SimSettings};
 use crate::event_queue::EventQueue;
 use faults::{FaultEvent, FaultState};
 use gpu_health::SimGpuHealth;
@@ -114,6 +113,12 @@ pub enum WorkloadSimError {
     },
 }
 
+impl WorkloadSimError {
+    fn violation(at_ms: u64, detail: String) -> Self {
+        Self::InvariantViolated { at_ms, detail }
+    }
+}
+
 /// Runs a workload until every job has ended or nothing more can happen.
 ///
 /// `on_progress` is called periodically and may stop the run, which leaves the remaining jobs unfinished in the
@@ -162,6 +167,20 @@ struct SimJob {
     /// The latest attempt, if the next one may take over from it without a cold start.
     previous: Option<Box<handover::PreviousAttempt>>,
     outcome: SimJobOutcome,
+}
+
+impl SimJob {
+    fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
+        self.behaviour.as_mut()?.advance(now_ms)
+    }
+
+    fn due_ms(&self) -> Option<u64> {
+        self.behaviour.as_ref()?.due_ms()
+    }
+
+    fn progress_report(&self, now_ms: u64) -> Option<SimProgressReport> {
+        self.behaviour.as_ref()?.progress_report(now_ms)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -261,6 +280,13 @@ impl<'a> SimEngine<'a> {
             let key = pair[1].key.clone();
             return Err(WorkloadSimError::UnsortedTrace { key });
         }
+
+        let smallest_gpu_bytes = if settings.speeds.is_empty() {
+            None
+        } else {
+            let gpus = settings.cluster.all_nodes().flat_map(|node| &node.gpus);
+            gpus.map(|gpu| gpu.mem_bytes).min()
+        };
         let jobs = trace_jobs.iter().map(|job| SimJob {
             behaviour: None,
             attempt: None,
@@ -284,7 +310,7 @@ impl<'a> SimEngine<'a> {
             log: DirectLog::new(settings),
             estimates: JobEstimates::new(),
             planner: Planner::new()
-                .audited(settings.checks || settings.guarantees == super::GuaranteeMode::Checked),
+                .audited(settings.checks || settings.guarantees == GuaranteeMode::Checked),
             jobs: jobs.collect(),
             events: EventQueue::default(),
             arrived: 0,
@@ -293,13 +319,7 @@ impl<'a> SimEngine<'a> {
             next_report_ms: BTreeMap::new(),
             training_jobs: BTreeSet::new(),
             gauges: BTreeMap::new(),
-            smallest_gpu_bytes: settings
-                .cluster
-                .all_nodes()
-                .flat_map(|node| &node.gpus)
-                .map(|gpu| gpu.mem_bytes)
-                .min()
-                .filter(|_| !settings.speeds.is_empty()),
+            smallest_gpu_bytes,
             has_warm_started: false,
             round_ms: None,
             wake_ms: None,
@@ -332,18 +352,12 @@ impl<'a> SimEngine<'a> {
         if self.finished == self.jobs.len() || (is_idle && !self.has_due_job()) {
             return None;
         }
-        let arrival_ms = self
-            .settings
-            .trace
-            .jobs
-            .get(self.arrived)
-            .map(|job| job.submit_ms);
-        let warm_start_ms = self.pending_warm_start().map(|start| start.at_ms);
+        let next_arrival = self.settings.trace.jobs.get(self.arrived);
         let times = [
-            arrival_ms,
+            next_arrival.map(|job| job.submit_ms),
             self.events.next_ms(),
             self.round_ms,
-            warm_start_ms,
+            self.pending_warm_start().map(|start| start.at_ms),
             self.next_health_review_ms(),
         ];
         let next_ms = times.into_iter().flatten().min()?;
@@ -352,27 +366,24 @@ impl<'a> SimEngine<'a> {
 
     /// True if some job that runs will end, or change, by itself.
     fn has_due_job(&self) -> bool {
-        let mut behaviours = self
-            .running
+        self.running
             .iter()
-            .filter_map(|&job| self.jobs[job].behaviour.as_ref());
-        behaviours.any(|b| b.due_ms().is_some())
+            .any(|&job| self.jobs[job].due_ms().is_some())
     }
 
     /// Stops the attempts that are still running, so that the ledger is complete.
     fn finish(&mut self) -> Result<(), WorkloadSimError> {
-        let now_ms = match self.settings.until_ms {
-            Some(until_ms) if self.finished < self.jobs.len() && !self.outcome.stopped_early => {
-                until_ms
-            }
-            _ => self.events.now_ms(),
-        };
-        let now_ms = now_ms.max(self.events.now_ms());
+        let has_unfinished = self.finished < self.jobs.len();
+        let mut now_ms = self.events.now_ms();
+        if let Some(until_ms) = self.settings.until_ms
+            && has_unfinished
+            && !self.outcome.stopped_early
+        {
+            now_ms = now_ms.max(until_ms);
+        }
         self.meter.on_time(now_ms);
         for index in self.running.clone() {
-            if let Some(behaviour) = &mut self.jobs[index].behaviour {
-                let _ = behaviour.advance(now_ms);
-            }
+            self.jobs[index].advance(now_ms);
             self.end_attempt(index, now_ms, now_ms, SimStopReason::Unfinished)?;
         }
         for entry in &mut self.jobs {
@@ -381,7 +392,7 @@ impl<'a> SimEngine<'a> {
             }
         }
         self.outcome.end_ms = now_ms;
-        if self.finished < self.jobs.len() {
+        if has_unfinished {
             self.pools.on_time(now_ms);
             self.outcome.nodes = self.pools.usage(&self.settings.cluster);
         }
@@ -412,6 +423,7 @@ impl<'a> SimEngine<'a> {
             .as_mut()
             .map_or(reason, |previous| previous.end(reason, now_ms));
         let spent = behaviour.on_stop(now_ms, reason);
+
         let elapsed_ms = now_ms - attempt.since_ms;
         if spent.total() != elapsed_ms {
             return Err(WorkloadSimError::InconsistentModel {
@@ -420,13 +432,9 @@ impl<'a> SimEngine<'a> {
                 detail: format!("accounts for {} ms of {elapsed_ms} ms", spent.total()),
             });
         }
-        let is_lossless = self
-            .log
-            .state
-            .job(job_id(index))
-            .is_some_and(|job| job.was_stopped_at_checkpoint());
-        if is_lossless
-            && self.settings.guarantees == super::GuaranteeMode::Checked
+        let record = self.log.state.job(job_id(index));
+        if record.is_some_and(|job| job.was_stopped_at_checkpoint())
+            && self.settings.guarantees == GuaranteeMode::Checked
             && spent[TimeClass::Rework] > berth_state::CHECKPOINT_FRESH_MS
         {
             let detail = format!(
@@ -434,15 +442,14 @@ impl<'a> SimEngine<'a> {
                 entry.outcome.key,
                 spent[TimeClass::Rework]
             );
-            return Err(WorkloadSimError::InvariantViolated {
-                at_ms: now_ms,
-                detail,
-            });
+            return Err(WorkloadSimError::violation(now_ms, detail));
         }
+
         let ledger = spent.scaled_by(attempt.milligpu);
         entry.outcome.ledger.add(&ledger);
-        let was_free = entry.outcome.restarts > 0 && spent[TimeClass::Startup] == 0;
-        entry.outcome.free_restarts += u32::from(was_free);
+        if entry.outcome.restarts > 0 && spent[TimeClass::Startup] == 0 {
+            entry.outcome.free_restarts += 1;
+        }
         self.ledger.add(&ledger);
         entry.outcome.placed_ms += ended_ms - attempt.since_ms;
         if self.settings.timeline {
@@ -469,19 +476,13 @@ impl<'a> SimEngine<'a> {
                 .map(|running| (running.since_ms, running.milligpu))
                 .collect(),
         };
-        let result = checks.on_instant(&snapshot);
-        result.map_err(|detail| WorkloadSimError::InvariantViolated {
-            at_ms: now_ms,
-            detail,
-        })
+        checks
+            .on_instant(&snapshot)
+            .map_err(|detail| WorkloadSimError::violation(now_ms, detail))
     }
 
     fn add_to_timeline(&mut self, index: usize, start_ms: u64, end_ms: u64) {
-        let job = self.log.state.job(job_id(index));
-        let Some(attempt) = job.and_then(|job| job.attempt.as_ref()) else {
-            return;
-        };
-        for task in &attempt.tasks {
+        for task in self.log.tasks(job_id(index)) {
             let node = self.nodes.index(task.placement.node);
             let spans = task.placement.gpus.iter().map(|share| TimelineSpan {
                 job: index,
@@ -497,11 +498,9 @@ impl<'a> SimEngine<'a> {
 
     /// Passes a job's new estimate, if it has one, to the scheduler.
     fn update_estimate(&mut self, index: usize) {
-        let estimate = self.jobs[index]
-            .behaviour
-            .as_mut()
-            .and_then(|b| b.take_estimate());
-        if let Some(estimate) = estimate {
+        if let Some(behaviour) = &mut self.jobs[index].behaviour
+            && let Some(estimate) = behaviour.take_estimate()
+        {
             if estimate.history.is_some() && self.running.contains(&index) {
                 self.training_jobs.insert(index);
             }
@@ -511,12 +510,8 @@ impl<'a> SimEngine<'a> {
 
     fn into_outcome(mut self) -> SimOutcome {
         self.outcome.jobs = self.jobs.into_iter().map(|entry| entry.outcome).collect();
-        self.outcome.unfinished = self
-            .outcome
-            .jobs
-            .iter()
-            .filter(|job| job.outcome.is_none())
-            .count() as u64;
+        let unfinished = self.outcome.jobs.iter().filter(|job| job.outcome.is_none());
+        self.outcome.unfinished = unfinished.count() as u64;
         self.outcome.hash = self.log.hash();
         self.outcome.fragmentation = self.meter.series.fragmentation();
         self.outcome.series = self.meter.series;

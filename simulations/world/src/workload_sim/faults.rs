@@ -155,13 +155,14 @@ impl FaultConfig {
     }
 }
 
+/// Each value forms the upper bits of a random stream's id.
 #[derive(Clone, Copy, Debug)]
 enum FaultStream {
-    Lifecycle,
-    Slowdown,
-    Straggler,
-    Pool,
-    GpuFailure,
+    Lifecycle = 0x10,
+    Slowdown = 0x11,
+    Straggler = 0x12,
+    Pool = 0x13,
+    GpuFailure = 0x14,
 }
 
 /// The random stream that decides whether a pool's node requests are granted.
@@ -170,14 +171,7 @@ pub(super) fn pool_rng(seed: u64, pool: usize) -> SimRng {
 }
 
 fn stream_id(kind: FaultStream, index: usize) -> u64 {
-    let kind: u64 = match kind {
-        FaultStream::Lifecycle => 0x10,
-        FaultStream::Slowdown => 0x11,
-        FaultStream::Straggler => 0x12,
-        FaultStream::Pool => 0x13,
-        FaultStream::GpuFailure => 0x14,
-    };
-    kind << 40 | index as u64
+    ((kind as u64) << 40) | index as u64
 }
 
 /// Draws the times of one node's faults.
@@ -205,15 +199,16 @@ impl NodeFaultSchedule {
     /// Replays `outages`, if given, instead of drawing node failures.
     pub(super) fn with_outages(mut self, outages: Option<&Vec<(u64, u64)>>) -> Self {
         self.recorded = outages.cloned();
-        self.recorded
-            .iter_mut()
-            .for_each(|outages| outages.sort_unstable_by(|a, b| b.cmp(a)));
+        if let Some(recorded) = &mut self.recorded {
+            recorded.sort_unstable_by(|a, b| b.cmp(a));
+        }
         self
     }
 
     /// Time until the node's next failure. `None` if there is none.
     pub(super) fn fails_in_ms(&mut self, now_ms: u64) -> Option<u64> {
         if let Some(outages) = &mut self.recorded {
+            // Discard the outages that are already over.
             while outages.pop_if(|(_, until_ms)| *until_ms < now_ms).is_some() {}
             return outages
                 .last()
@@ -237,6 +232,7 @@ impl NodeFaultSchedule {
     /// Time that a repair takes.
     pub(super) fn repair_ms(&mut self, now_ms: u64) -> u64 {
         if let Some(outages) = &mut self.recorded {
+            // Overlapping outages merge into one.
             let mut back_ms = now_ms + 1;
             while let Some((_, until_ms)) = outages.pop_if(|(from_ms, _)| *from_ms <= back_ms) {
                 back_ms = back_ms.max(until_ms);
@@ -249,11 +245,8 @@ impl NodeFaultSchedule {
     /// The delay and duration of a GPU's next slowdown. `None` if slowdowns are disabled.
     pub(super) fn next_slowdown(&mut self) -> Option<(u64, u64)> {
         let faults = &self.faults;
-        draw_episode(
-            &mut self.slowdown_rng,
-            faults.degrades_every_ms,
-            faults.degraded_ms,
-        )
+        let rng = &mut self.slowdown_rng;
+        draw_episode(rng, faults.degrades_every_ms, faults.degraded_ms)
     }
 
     /// The delay and duration of a GPU's next failure. `None` if GPU failures are disabled.
@@ -266,10 +259,11 @@ impl NodeFaultSchedule {
 
 /// Draws a delay and a duration with these means. `None` if `every_ms` is 0.
 fn draw_episode(rng: &mut SimRng, every_ms: u64, duration_ms: u64) -> Option<(u64, u64)> {
-    (every_ms > 0).then(|| {
-        let in_ms = exponential(rng, every_ms).max(1);
-        (in_ms, exponential(rng, duration_ms).max(1))
-    })
+    if every_ms == 0 {
+        return None;
+    }
+    let in_ms = exponential(rng, every_ms).max(1);
+    Some((in_ms, exponential(rng, duration_ms).max(1)))
 }
 
 /// An exponential time with this mean, by comparing uniform numbers alone, so that it is the same on every machine
@@ -288,6 +282,7 @@ fn exponential(rng: &mut SimRng, mean_ms: u64) -> u64 {
             last = next;
             run_length += 1;
         }
+        // A descending run from `x` has odd length with probability e^-x, so this accepts `first` with that density.
         if run_length % 2 == 1 {
             let fraction = (u128::from(first) * u128::from(mean_ms)) >> 64;
             let fraction = u64::try_from(fraction).unwrap_or(u64::MAX);

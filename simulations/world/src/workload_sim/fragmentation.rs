@@ -5,6 +5,7 @@
 //! weighted by its number of workers. CPUs, memory and GPU models are ignored, so this is a lower bound on the paper's
 //! measure.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_types::MILLI;
@@ -33,7 +34,7 @@ impl RequestHistogram {
             }
         }
         let mut sizes: Vec<(u32, u64)> = counts.into_iter().collect();
-        sizes.sort_by_key(|&(milligpu, count)| (std::cmp::Reverse(count), milligpu));
+        sizes.sort_by_key(|&(milligpu, count)| (Reverse(count), milligpu));
         sizes.truncate(MAX_REQUEST_SIZES);
         let workers = sizes.iter().map(|(_, count)| count).sum();
         Self { sizes, workers }
@@ -55,6 +56,7 @@ impl RequestHistogram {
             let stranded = if milligpu < MILLI {
                 free_below(milligpu)
             } else if whole_gpus * u64::from(MILLI) < u64::from(milligpu) {
+                // The request does not fit on this node at all.
                 total_free
             } else {
                 free_below(MILLI)
@@ -76,11 +78,8 @@ mod tests {
             workers: 4,
         };
         assert_eq!(histogram.stranded(&[1_000, 1_000]), 0, "fits both kinds");
-        assert_eq!(
-            histogram.stranded(&[1_000, 400]),
-            3 * 400 + 1_400,
-            "400 is too little for a half, everything for two whole ones"
-        );
+        // The three half-GPU workers cannot use the 400. The two-GPU worker can use nothing.
+        assert_eq!(histogram.stranded(&[1_000, 400]), 3 * 400 + 1_400);
         assert_eq!(histogram.stranded(&[0, 0]), 0);
     }
 }

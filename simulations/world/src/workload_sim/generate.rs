@@ -31,6 +31,8 @@ const ARRIVALS_BY_HOUR: [u32; 24] = [
 ];
 /// Arrival rate by weekday from Monday, in percent of the mean. From the same Venus jobs.
 const ARRIVALS_BY_DAY: [u32; 7] = [103, 109, 120, 119, 98, 76, 76];
+const MIN_RUN_MS: u64 = 1_000;
+const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 const WEEK_HOURS: u64 = 168;
 /// Mean number of jobs per session.
@@ -174,8 +176,7 @@ impl JobGenerator {
         let family = self.draw_family(user);
         let continue_per_mille = (1_000.0 - 1_000.0 / SESSION_JOBS) as u32;
         for _ in 0..max_jobs {
-            let job = self.draw_job(at_ms.round() as u64, user as u64, &family);
-            jobs.push(job);
+            jobs.push(self.draw_job(at_ms.round() as u64, user as u64, &family));
             at_ms += exponential(&mut self.arrival_rng) * SESSION_GAP_MS;
             if !self.arrival_rng.chance(continue_per_mille) {
                 break;
@@ -242,7 +243,7 @@ impl JobGenerator {
             family: family.id,
             milligpu: family.milligpu,
             max_milligpu: family.max_milligpu.max(family.milligpu),
-            run_ms: (run_ms as u64).clamp(1_000, self.max_run_ms.max(1_000)),
+            run_ms: (run_ms as u64).clamp(MIN_RUN_MS, self.max_run_ms.max(MIN_RUN_MS)),
             end,
             expected_ms: user_estimate_ms(&mut self.job_rng, typical_ms.max(run_ms)),
         }
@@ -255,11 +256,12 @@ fn user_estimate_ms(rng: &mut SimRng, run_ms: f64) -> u64 {
     if rng.chance(NO_ESTIMATE_PER_MILLE) {
         return 0;
     }
-    let minutes = run_ms * factor / 60_000.0;
-    let round = ESTIMATE_MINUTES
-        .iter()
-        .find(|round| **round as f64 >= minutes);
-    round.or(ESTIMATE_MINUTES.last()).copied().unwrap_or(0) * 60_000
+    let minutes = run_ms * factor / MINUTE_MS as f64;
+    let [.., longest] = ESTIMATE_MINUTES;
+    let rounded = ESTIMATE_MINUTES
+        .into_iter()
+        .find(|&round| round as f64 >= minutes);
+    rounded.unwrap_or(longest) * MINUTE_MS
 }
 
 /// Rescales waiting times by the daily and weekly arrival cycles.
@@ -287,14 +289,16 @@ impl ArrivalClock {
 
 /// The arrival rate relative to the mean, `hour` hours after 00:00 on a Monday.
 fn intensity(hour: u64) -> f64 {
-    let week_hour = hour % WEEK_HOURS;
-    let by_hour = ARRIVALS_BY_HOUR[usize::try_from(week_hour % 24).unwrap_or(0)];
-    let by_day = ARRIVALS_BY_DAY[usize::try_from(week_hour / 24).unwrap_or(0)];
+    let week_hour = (hour % WEEK_HOURS) as usize;
+    let by_hour = ARRIVALS_BY_HOUR[week_hour % 24];
+    let by_day = ARRIVALS_BY_DAY[week_hour / 24];
     f64::from(by_hour * by_day) / 10_000.0
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     fn large_workload(like: PublishedTrace, seed: u64) -> Vec<GeneratedJob> {
@@ -327,6 +331,7 @@ mod tests {
         assert_ne!(jobs, short(8, 0));
         assert_eq!(jobs.len(), 500);
         assert!(jobs.is_sorted_by_key(|job| job.submit_ms));
+
         let mut elastic = short(7, 500);
         let is_elastic = |job: &&GeneratedJob| job.max_milligpu > job.milligpu;
         let count = elastic.iter().filter(is_elastic).count();
@@ -334,7 +339,7 @@ mod tests {
         for job in &mut elastic {
             job.max_milligpu = job.milligpu;
         }
-        assert_eq!(elastic, jobs, "nothing else changes");
+        assert_eq!(elastic, jobs, "elasticity must affect only `max_milligpu`");
     }
 
     #[test]
@@ -346,15 +351,9 @@ mod tests {
             let mut runs: Vec<u64> = jobs.iter().map(|job| job.run_ms / 1_000).collect();
             runs.sort_unstable();
             let median = runs[runs.len() / 2] as f64;
-            let gpus = jobs
-                .iter()
-                .map(|job| f64::from(job.milligpu) / 1_000.0)
-                .sum::<f64>()
-                / count;
-            let completed = jobs
-                .iter()
-                .filter(|job| job.end == RecordedEnd::Completed)
-                .count() as f64;
+            let milligpu: f64 = jobs.iter().map(|job| f64::from(job.milligpu)).sum();
+            let completed = jobs.iter().filter(|job| job.end == RecordedEnd::Completed);
+            let [completed_share, ..] = expected.count_shares;
             let near = |actual: f64, expected: f64, factor: f64| {
                 assert!(
                     actual < expected * factor && expected < actual * factor,
@@ -362,8 +361,8 @@ mod tests {
                 );
             };
             near(median, expected.median_run_s, 1.5);
-            near(gpus, expected.mean_gpus, 1.5);
-            near(completed / count, expected.count_shares[0], 1.05);
+            near(milligpu / 1_000.0 / count, expected.mean_gpus, 1.5);
+            near(completed.count() as f64 / count, completed_share, 1.05);
         }
     }
 
@@ -373,7 +372,7 @@ mod tests {
         let mut by_hour = [0u64; 24];
         let mut hourly = vec![0f64; 24 * 60];
         for job in &jobs {
-            let hour = usize::try_from(job.submit_ms / HOUR_MS).expect("in range");
+            let hour = (job.submit_ms / HOUR_MS) as usize;
             by_hour[hour % 24] += 1;
             if let Some(count) = hourly.get_mut(hour) {
                 *count += 1.0;
@@ -391,21 +390,22 @@ mod tests {
     #[test]
     fn users_repeat_themselves() {
         let jobs = large_workload(PublishedTrace::Philly, 3);
-        let families = 1 + jobs
-            .iter()
-            .map(|job| job.family)
-            .max()
-            .expect("there are jobs");
+        let families = 1 + jobs.iter().map(|job| job.family).max().unwrap();
         let per_family = jobs.len() as u64 / families;
         assert!(
             (10..60).contains(&per_family),
             "{per_family} jobs per family"
         );
-        let mut last: std::collections::BTreeMap<u64, u64> = Default::default();
-        let repeats = jobs
-            .iter()
-            .filter(|job| last.insert(job.user, job.family) == Some(job.family));
-        let share = repeats.count() as f64 / jobs.len() as f64;
+
+        let mut last_family = BTreeMap::new();
+        let mut repeats = 0.0;
+        for job in &jobs {
+            let previous = last_family.insert(job.user, job.family);
+            if previous == Some(job.family) {
+                repeats += 1.0;
+            }
+        }
+        let share = repeats / jobs.len() as f64;
         assert!(share > 0.8, "{share:.2} follow a job of their family");
     }
 }

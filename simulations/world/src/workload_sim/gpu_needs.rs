@@ -10,6 +10,8 @@ use crate::rng::SimRng;
 const UTILISATION_DECILES: [f64; 11] = [
     1.0, 20.0, 40.0, 54.0, 68.0, 82.0, 91.0, 96.0, 99.0, 100.0, 100.0,
 ];
+/// Multiplier of the hash that turns names into a seed.
+const HASH_MULTIPLIER: u64 = 257;
 
 /// A job's usage of GPUs that it does not share, as fractions from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -30,33 +32,34 @@ pub fn job_family(spec: &JobSpec) -> &str {
 }
 
 impl GpuNeeds {
-    /// Looks up a job's usage. For an unlisted family it is drawn from a seed made of the user and the family's
-    /// letters, with an assumed memory usage of 10 to 90 %.
+    /// Looks up a job's usage. For an unlisted family it is drawn, seeded by the user and the family's letters.
     pub fn for_job(&self, spec: &JobSpec) -> GpuNeed {
-        self.0.get(job_family(spec)).copied().unwrap_or_else(|| {
-            let letters = spec
-                .user
-                .bytes()
-                .chain(job_family(spec).bytes().filter(u8::is_ascii_alphabetic));
-            let mut rng = SimRng::new(
-                letters.fold(0, |seed: u64, byte| {
-                    seed.wrapping_mul(257) ^ u64::from(byte)
-                }),
-                0,
-            );
-            let decile = rng.between(0, 9) as usize;
-            let fraction = rng.between(0, 100) as f64 / 100.0;
-            GpuNeed {
-                utilisation: (UTILISATION_DECILES[decile] * (1.0 - fraction)
-                    + UTILISATION_DECILES[decile + 1] * fraction)
-                    / 100.0,
-                memory: rng.between(10, 90) as f64 / 100.0,
-            }
-        })
+        let family = job_family(spec);
+        if let Some(&need) = self.0.get(family) {
+            return need;
+        }
+        let letters = family.bytes().filter(u8::is_ascii_alphabetic);
+        let mut seed = 0u64;
+        for byte in spec.user.bytes().chain(letters) {
+            seed = seed.wrapping_mul(HASH_MULTIPLIER) ^ u64::from(byte);
+        }
+        GpuNeed::draw(&mut SimRng::new(seed, 0))
     }
 }
 
 impl GpuNeed {
+    /// Draws a utilisation between two adjacent deciles, and an assumed memory usage of 10 to 90 %.
+    fn draw(rng: &mut SimRng) -> Self {
+        let decile = rng.between(0, 9) as usize;
+        let fraction = rng.between(0, 100) as f64 / 100.0;
+        let low = UTILISATION_DECILES[decile];
+        let high = UTILISATION_DECILES[decile + 1];
+        Self {
+            utilisation: (low * (1.0 - fraction) + high * fraction) / 100.0,
+            memory: rng.between(10, 90) as f64 / 100.0,
+        }
+    }
+
     /// The fraction of its speed that a job keeps when its kernels are time-sliced with `other`'s.
     pub(super) fn speed_beside(self, other: GpuNeed) -> f64 {
         1.0 / (self.utilisation + other.utilisation).max(1.0)

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use berth_types::{GoodputLedger, JobSpec, MILLI, NodeId, NodeSpec};
+use berth_types::{FinalOutcome, GoodputLedger, JobSpec, MILLI, NodeId, NodeSpec};
 
 use super::behaviour::{AllocatedNode, SimAllocation, SimStopReason};
 use super::outcome::{SimJobOutcome, SimOutcome};
@@ -32,10 +32,8 @@ pub struct SoloRun {
 /// Runs each job of the trace alone on the cluster. Jobs that never end, or fit nowhere, count as unfinished.
 pub fn run_solo(settings: &SimSettings) -> SimOutcome {
     let kinds = node_kinds(settings);
-    let jobs = settings.trace.jobs.iter();
-    let jobs: Vec<SimJobOutcome> = jobs
-        .map(|job| solo_outcome(job, settings, &kinds))
-        .collect();
+    let run_alone = |job| solo_outcome(job, settings, &kinds);
+    let jobs: Vec<SimJobOutcome> = settings.trace.jobs.iter().map(run_alone).collect();
     let first_ms = jobs.iter().map(|job| job.submit_ms).min().unwrap_or(0);
     let last_ms = jobs.iter().filter_map(|job| job.end_ms).max().unwrap_or(0);
     let span_ms = last_ms.saturating_sub(first_ms);
@@ -55,12 +53,12 @@ fn solo_outcome(job: &TraceJob, settings: &SimSettings, kinds: &[NodeKind<'_>]) 
         JobTruth::Rigid(_) => None,
         JobTruth::Model(model) => model.solo_run(job, &choices),
     };
-    let fixed_runs = || {
+    let best = reconfiguring.or_else(|| {
         choices
             .iter()
             .filter_map(|allocation| run_on(job, settings, allocation))
-    };
-    let best = reconfiguring.or_else(|| fixed_runs().min_by_key(|run| run.run_ms));
+            .min_by_key(|run| run.run_ms)
+    });
     let mut outcome = SimJobOutcome {
         key: job.key.clone(),
         submit_ms: job.submit_ms,
@@ -71,9 +69,9 @@ fn solo_outcome(job: &TraceJob, settings: &SimSettings, kinds: &[NodeKind<'_>]) 
         outcome.end_ms = Some(job.submit_ms.saturating_add(best.run_ms));
         outcome.placed_ms = best.run_ms;
         outcome.outcome = Some(match best.end {
-            RecordedEnd::Completed => berth_types::FinalOutcome::Completed,
-            RecordedEnd::Failed => berth_types::FinalOutcome::Failed { code: 1 },
-            RecordedEnd::Cancelled => berth_types::FinalOutcome::Cancelled,
+            RecordedEnd::Completed => FinalOutcome::Completed,
+            RecordedEnd::Failed => FinalOutcome::Failed { code: 1 },
+            RecordedEnd::Cancelled => FinalOutcome::Cancelled,
         });
         outcome.ledger = best.ledger;
         outcome.gpu_models = best.gpu_models;
@@ -146,38 +144,37 @@ fn candidate_allocations(spec: &JobSpec, kinds: &[NodeKind<'_>]) -> Vec<SimAlloc
                 .iter()
                 .all(|group| group.constraints().accepts_node(node))
         };
-        let nodes = kind.nodes.iter().filter(|(_, node)| is_allowed(node));
-        let nodes: Vec<NodeId> = nodes.map(|(id, _)| *id).collect();
+        let allowed = kind.nodes.iter().filter(|(_, node)| is_allowed(node));
+        let nodes: Vec<NodeId> = allowed.map(|(id, _)| *id).collect();
         if nodes.is_empty() {
             continue;
         }
-        choices.extend(
-            candidate_sizes(spec, kind)
-                .filter_map(|size| packed_allocation(spec, kind, &nodes, size)),
-        );
+        for workers in candidate_sizes(spec, kind) {
+            if let Some(allocation) = packed_allocation(spec, kind, &nodes, workers) {
+                choices.push(allocation);
+            }
+        }
     }
     choices
 }
 
-/// The worker counts to try for an elastic single-group job. Any other job yields only `None`, meaning its minimum
-/// size.
-fn candidate_sizes(spec: &JobSpec, kind: &NodeKind<'_>) -> impl Iterator<Item = Option<u32>> {
-    let (min, max, per_node) = match spec.groups.as_slice() {
-        [group] if group.max_workers > group.min_workers => {
-            let gpus = group.resources.milligpu / MILLI;
-            let per_node = kind.gpus_per_node.checked_div(gpus).unwrap_or(1).max(1);
-            (group.min_workers, group.max_workers, per_node)
-        }
-        _ => (0, 0, 1),
+/// The sizes to try, each as a worker count per group. Only an elastic single-group job can exceed its minimum.
+fn candidate_sizes(spec: &JobSpec, kind: &NodeKind<'_>) -> Vec<Vec<u32>> {
+    let group = match spec.groups.as_slice() {
+        [group] if group.max_workers > group.min_workers => group,
+        groups => return vec![groups.iter().map(|group| group.min_workers).collect()],
     };
-    let partial_node = (0..31)
-        .map(|power| 1u32 << power)
-        .take_while(move |size| *size < per_node);
-    let whole_nodes =
-        (1..=kind.nodes.len() as u32).map(move |nodes| nodes.saturating_mul(per_node));
-    let sizes = partial_node.chain(whole_nodes).chain([min, max]);
-    let sizes = sizes.filter(move |size| *size > 0 && (min..=max).contains(size));
-    sizes.map(Some).chain((max == 0).then_some(None))
+    let gpus = group.resources.milligpu / MILLI;
+    let per_node = kind.gpus_per_node.checked_div(gpus).unwrap_or(1).max(1);
+    let powers_of_two = (0..31).map(|power| 1u32 << power);
+    let whole_nodes = (1..=kind.nodes.len() as u32).map(|nodes| nodes.saturating_mul(per_node));
+    powers_of_two
+        .take_while(|size| *size < per_node)
+        .chain(whole_nodes)
+        .chain([group.min_workers, group.max_workers])
+        .filter(|size| (group.min_workers.max(1)..=group.max_workers).contains(size))
+        .map(|size| vec![size])
+        .collect()
 }
 
 /// Packs the workers onto as few of `nodes` as possible. `None` if their GPUs do not fit.
@@ -185,48 +182,40 @@ fn packed_allocation(
     spec: &JobSpec,
     kind: &NodeKind<'_>,
     nodes: &[NodeId],
-    size: Option<u32>,
+    workers: Vec<u32>,
 ) -> Option<SimAllocation> {
-    let counts = spec
-        .groups
-        .iter()
-        .map(|group| size.unwrap_or(group.min_workers));
-    let workers: Vec<u32> = counts.collect();
-    let groups = || spec.groups.iter().zip(&workers);
-    let milligpu: u64 = groups()
+    let groups = spec.groups.iter().zip(&workers);
+    let milligpu: u64 = groups
         .map(|(group, count)| u64::from(group.resources.milligpu) * u64::from(*count))
         .sum();
     let per_node = u64::from(kind.gpus_per_node) * u64::from(MILLI);
-    let needed = milligpu.checked_div(per_node).unwrap_or(0);
-    let needed = needed + u64::from(needed * per_node < milligpu);
-    let needed = usize::try_from(needed.max(1)).ok()?;
-    let total_workers: u32 = workers.iter().sum();
-    let mut workers_left = total_workers;
+    let needed = match per_node {
+        0 => 1,
+        _ => usize::try_from(milligpu.div_ceil(per_node).max(1)).ok()?,
+    };
+
+    let mut workers_left: u32 = workers.iter().sum();
     let mut gpus_left = milligpu.div_ceil(u64::from(MILLI)) as u32;
-    let allocated = nodes
-        .get(..needed)?
-        .iter()
-        .enumerate()
-        .map(|(index, node)| {
-            let gpus = gpus_left.min(kind.gpus_per_node);
-            gpus_left -= gpus;
-            let node_workers = workers_left.div_ceil((needed - index) as u32);
-            workers_left -= node_workers;
-            AllocatedNode {
-                node: *node,
-                gpu_model: if gpus > 0 {
-                    Arc::clone(&kind.gpu_model)
-                } else {
-                    "".into()
-                },
-                speed: kind.speed,
-                workers: node_workers,
-                gpus,
-            }
+    let mut allocated = Vec::new();
+    for (index, node) in nodes.get(..needed)?.iter().enumerate() {
+        let gpus = gpus_left.min(kind.gpus_per_node);
+        gpus_left -= gpus;
+        let node_workers = workers_left.div_ceil((needed - index) as u32);
+        workers_left -= node_workers;
+        allocated.push(AllocatedNode {
+            node: *node,
+            gpu_model: if gpus > 0 {
+                Arc::clone(&kind.gpu_model)
+            } else {
+                "".into()
+            },
+            speed: kind.speed,
+            workers: node_workers,
+            gpus,
         });
-    let nodes = allocated.collect();
+    }
     Some(SimAllocation {
-        nodes,
+        nodes: allocated,
         workers,
         milligpu,
         network_slowdown: 1.0,

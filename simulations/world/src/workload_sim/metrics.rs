@@ -1,6 +1,6 @@
 //! The summary metrics of a run, named as in its JSON report.
 
-use berth_types::TimeClass;
+use berth_types::{FinalOutcome, TimeClass};
 
 use super::outcome::{SimJobOutcome, SimOutcome};
 
@@ -48,7 +48,11 @@ pub struct SimMetrics {
 
 /// Whether the job has ended other than by rejection.
 pub(super) fn is_completed(job: &SimJobOutcome) -> bool {
-    job.end_ms.is_some() && job.outcome != Some(berth_types::FinalOutcome::Rejected)
+    job.end_ms.is_some() && job.outcome != Some(FinalOutcome::Rejected)
+}
+
+fn completion_time_ms(job: &SimJobOutcome) -> u64 {
+    job.end_ms.unwrap_or(0).saturating_sub(job.submit_ms)
 }
 
 pub(super) fn from_outcome(outcome: &SimOutcome, policy: &str, trace: &str) -> SimMetrics {
@@ -57,15 +61,11 @@ pub(super) fn from_outcome(outcome: &SimOutcome, policy: &str, trace: &str) -> S
         .iter()
         .filter(|job| is_completed(job))
         .collect();
-    let mut jct_ms: Vec<u64> = completed
-        .iter()
-        .map(|job| job.end_ms.unwrap_or(0).saturating_sub(job.submit_ms))
-        .collect();
+    let mut jct_ms: Vec<u64> = completed.iter().copied().map(completion_time_ms).collect();
     jct_ms.sort_unstable();
-    let queued_ms = completed.iter().map(|job| {
-        let jct_ms = job.end_ms.unwrap_or(0).saturating_sub(job.submit_ms);
-        jct_ms.saturating_sub(job.placed_ms)
-    });
+    let queued_ms = completed
+        .iter()
+        .map(|job| completion_time_ms(job).saturating_sub(job.placed_ms));
     let ledger = outcome.ledger();
     let restarts: u64 = outcome.jobs.iter().map(|job| u64::from(job.restarts)).sum();
     let first_ms = outcome.jobs.iter().map(|job| job.submit_ms).min();
@@ -92,10 +92,9 @@ pub(super) fn from_outcome(outcome: &SimOutcome, policy: &str, trace: &str) -> S
     }
 }
 
-fn mean(values: impl Iterator<Item = u64>) -> f64 {
-    let (count, sum) = values.fold((0u64, 0u128), |(count, sum), value| {
-        (count + 1, sum + u128::from(value))
-    });
+fn mean(values: impl ExactSizeIterator<Item = u64>) -> f64 {
+    let count = values.len();
+    let sum: u128 = values.map(u128::from).sum();
     ratio(sum as f64, count as f64)
 }
 
@@ -116,11 +115,8 @@ mod tests {
     fn percentile_takes_value_at_floor_pn() {
         let sorted: Vec<u64> = (0..160).collect();
         assert_eq!(percentile(&sorted, 50), 80.0);
-        assert_eq!(
-            percentile(&sorted, 99),
-            158.0,
-            "the second largest of 160, as published"
-        );
+        // The second largest of 160, as in published results.
+        assert_eq!(percentile(&sorted, 99), 158.0);
         assert_eq!(percentile(&[], 50), 0.0);
     }
 
@@ -133,12 +129,9 @@ mod tests {
         };
         let outcome = SimOutcome {
             jobs: vec![
-                job(Some(4_000), Some(berth_types::FinalOutcome::Completed)),
-                job(
-                    Some(6_000),
-                    Some(berth_types::FinalOutcome::Failed { code: 1 }),
-                ),
-                job(Some(9_000), Some(berth_types::FinalOutcome::Rejected)),
+                job(Some(4_000), Some(FinalOutcome::Completed)),
+                job(Some(6_000), Some(FinalOutcome::Failed { code: 1 })),
+                job(Some(9_000), Some(FinalOutcome::Rejected)),
                 job(None, None),
             ],
             ..SimOutcome::default()

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! trace --SubmitJob-->  +--------------+ --view--> policy --Proposal--> planner --ApplyPlan--+
-//! faults --MarkNode..-> | scheduler's |                                                     |
+//! faults --MarkNode..-> | scheduler's  |                                                     |
 //!  +-----RecordTasks--> | state, apply | <---------------------------------------------------+
 //!  |                    +--------------+ --starts, evictions-->  behaviours (one per job)
 //!  +------------------------------------ ends, at their own time ------+

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use berth_types::{GoodputLedger, PolicyStats};
+use berth_types::{FinalOutcome, GoodputLedger, PolicyStats};
 
-use super::behaviour::SimAllocation;
-use super::behaviour::SimRequestCounts;
+use super::behaviour::{SimAllocation, SimRequestCounts};
 use super::metrics::{self, SimMetrics};
 use super::series::OccupancySeries;
 use super::warnings::GpuWarningLog;
@@ -20,7 +19,7 @@ pub struct SimJobOutcome {
     /// When the job's work ended. With fixed rounds, its GPUs stay allocated until the round's end. `None` if the job
     /// is unfinished.
     pub end_ms: Option<u64>,
-    pub outcome: Option<berth_types::FinalOutcome>,
+    pub outcome: Option<FinalOutcome>,
     /// The job's allocated GPU time, by class.
     pub ledger: GoodputLedger,
     /// Total duration of the job's attempts, up to `end_ms`.
@@ -43,9 +42,8 @@ impl SimJobOutcome {
             self.first_start_ms = Some(now_ms);
         }
         for node in &allocation.nodes {
-            let models = &mut self.gpu_models;
-            if node.gpus > 0 && !models.contains(&node.gpu_model) {
-                models.push(node.gpu_model.clone());
+            if node.gpus > 0 && !self.gpu_models.contains(&node.gpu_model) {
+                self.gpu_models.push(node.gpu_model.clone());
             }
         }
     }
@@ -153,11 +151,12 @@ impl SimOutcome {
     /// `percent` of it. `None` if there are none. This follows the evaluation of FGD (ATC'23).
     pub fn gpu_allocation_at(&self, percent: u64, capacity_milligpu: u64) -> Option<f64> {
         let share = |milligpu: u64| 100.0 * milligpu as f64 / capacity_milligpu as f64;
-        let matching = self
+        let shares: Vec<f64> = self
             .packing
             .iter()
-            .filter(|p| share(p.arrived_milligpu).round() == percent as f64);
-        let shares: Vec<f64> = matching.map(|p| share(p.allocated_milligpu)).collect();
+            .filter(|sample| share(sample.arrived_milligpu).round() == percent as f64)
+            .map(|sample| share(sample.allocated_milligpu))
+            .collect();
         (!shares.is_empty()).then(|| shares.iter().sum::<f64>() / shares.len() as f64)
     }
 }

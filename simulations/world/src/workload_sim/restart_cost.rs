@@ -50,15 +50,14 @@ impl AttemptHandover {
         // Existing workers keep training while the new ones start.
         let new_share = f64::from(after.saturating_sub(before)) / f64::from(after.max(1));
         let idle_ms = |start_ms: u64| (new_share * start_ms as f64) as u64;
-        let ms = match self.mechanism {
+        let has_standbys = self.can_overlap || !self.adds_nodes;
+        let cost_ms = match self.mechanism {
             RestartMechanism::InPlace if self.keeps_nodes && after < before => REGROUP_MS,
             RestartMechanism::InPlace if self.keeps_nodes && after > before => {
                 let start_ms = if self.adds_nodes { cold_ms } else { warm_ms };
                 REGROUP_MS + state_bytes / DIRECT_BYTES_PER_MS + idle_ms(start_ms)
             }
-            RestartMechanism::Standby | RestartMechanism::InPlace
-                if self.can_overlap || !self.adds_nodes =>
-            {
+            RestartMechanism::Standby | RestartMechanism::InPlace if has_standbys => {
                 let fetch_ms = if self.adds_nodes { idle_ms(cold_ms) } else { 0 };
                 warm_ms.max(state_bytes / CHECKPOINT_BYTES_PER_MS) + fetch_ms
             }
@@ -66,7 +65,7 @@ impl AttemptHandover {
         };
         ResizeCost {
             direction: after.cmp(&before),
-            cost_ms: ms.min(cold_ms),
+            cost_ms: cost_ms.min(cold_ms),
             at_ms,
         }
     }
@@ -74,11 +73,25 @@ impl AttemptHandover {
 
 #[cfg(test)]
 mod tests {
+    use super::RestartMechanism::{InPlace, Standby};
     use super::*;
 
     #[test]
     fn cost_depends_on_mechanism_and_state_size() {
-        let ms = |mechanism, workers, adds_nodes, can_overlap, bytes| {
+        const COLD_MS: u64 = 30_000;
+        // (mechanism, workers before and after, adds nodes, can overlap, state bytes, expected cost)
+        let cases = [
+            (InPlace, (4, 2), false, false, 0, 200),
+            (InPlace, (2, 4), false, true, 0, 200 + 3_000),
+            // 200 to regroup, 1,000 for the transfer, and half a cold start.
+            (InPlace, (2, 4), true, true, 300_000_000, 16_200),
+            (Standby, (4, 2), false, false, 0, 6_000),
+            (Standby, (4, 2), false, false, 2_000_000_000, 10_000),
+            // Without overlap, the new nodes have no time for imports.
+            (Standby, (2, 2), true, false, 0, COLD_MS),
+            (Standby, (2, 2), true, true, u64::MAX / 2, COLD_MS),
+        ];
+        for (mechanism, workers, adds_nodes, can_overlap, bytes, expected_ms) in cases {
             let handover = AttemptHandover {
                 mechanism,
                 workers,
@@ -86,39 +99,8 @@ mod tests {
                 adds_nodes,
                 can_overlap,
             };
-            handover.cost(30_000, bytes, 0).cost_ms
-        };
-        assert_eq!(ms(RestartMechanism::InPlace, (4, 2), false, false, 0), 200);
-        assert_eq!(
-            ms(RestartMechanism::InPlace, (2, 4), false, true, 0),
-            200 + 3_000
-        );
-        assert_eq!(
-            ms(RestartMechanism::InPlace, (2, 4), true, true, 300_000_000),
-            200 + 1_000 + 15_000
-        );
-        assert_eq!(
-            ms(RestartMechanism::Standby, (4, 2), false, false, 0),
-            6_000
-        );
-        assert_eq!(
-            ms(
-                RestartMechanism::Standby,
-                (4, 2),
-                false,
-                false,
-                2_000_000_000
-            ),
-            10_000
-        );
-        assert_eq!(
-            ms(RestartMechanism::Standby, (2, 2), true, false, 0),
-            30_000,
-            "no time for imports"
-        );
-        assert_eq!(
-            ms(RestartMechanism::Standby, (2, 2), true, true, u64::MAX / 2),
-            30_000
-        );
+            let cost_ms = handover.cost(COLD_MS, bytes, 0).cost_ms;
+            assert_eq!(cost_ms, expected_ms, "{handover:?} with {bytes} bytes");
+        }
     }
 }

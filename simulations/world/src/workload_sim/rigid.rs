@@ -6,8 +6,9 @@ use berth_planner::estimate::{JobEstimate, JobSpeed, RuntimeEstimate};
 use berth_types::GoodputLedger;
 
 use super::behaviour::{JobBehaviour, SimAllocation, SimJobExit, SimProgressReport, SimStopReason};
-use super::scaling::{RigidSpeedModel, ScalingModel, speedup_with_slowdown};
-use super::settings::{RuntimeVisibility, SimSettings};
+use super::restart_cost::AttemptHandover;
+use super::scaling::{RigidSpeedModel, ScalingModel, doubling_speedup, speedup_with_slowdown};
+use super::settings::{GuaranteeMode, RuntimeVisibility, SimSettings};
 use super::trace::{RecordedRun, TraceJob};
 use super::work_progress::WorkTracker;
 
@@ -41,10 +42,10 @@ impl RigidJob {
             })
         });
         let speed = speed_model.clone().map(|model| model as Arc<dyn JobSpeed>);
-        let has_estimate = duration.is_some()
-            || overhead.restart_ms > 0
-            || speed.is_some()
-            || settings.guarantees != super::GuaranteeMode::Off && !overhead.eviction_loses_work;
+        let saves_on_request =
+            settings.guarantees != GuaranteeMode::Off && !overhead.eviction_loses_work;
+        let has_estimate =
+            duration.is_some() || overhead.restart_ms > 0 || speed.is_some() || saves_on_request;
         let estimate = has_estimate.then(|| {
             Arc::new(JobEstimate {
                 duration,
@@ -69,21 +70,22 @@ impl RigidJob {
 impl JobBehaviour for RigidJob {
     fn on_start(&mut self, allocation: &SimAllocation, now_ms: u64) {
         let workers = allocation.workers.iter().sum();
-        let speedup = self.speed_model.as_ref().map_or(1.0, |model| {
+        let speedup = if let Some(min_workers) = self.min_workers {
+            doubling_speedup(min_workers, workers)
+        } else if let Some(model) = &self.speed_model {
             speedup_with_slowdown(&model.spec, workers, allocation.network_slowdown)
-        });
-        let speedup = self.min_workers.map_or(speedup, |min_workers| {
-            super::scaling::doubling_speedup(min_workers, workers)
-        });
+        } else {
+            1.0
+        };
         self.work_progress
             .start(allocation.speed() * speedup, now_ms);
     }
 
-    fn on_handover(&mut self, handover: super::AttemptHandover, now_ms: u64) {
-        let change = Some(self.work_progress.apply_handover(handover, now_ms));
+    fn on_handover(&mut self, handover: AttemptHandover, now_ms: u64) {
+        let resize = self.work_progress.apply_handover(handover, now_ms);
         self.estimate = self.initial_estimate.as_deref().map(|initial| {
             Arc::new(JobEstimate {
-                last_resize: change,
+                last_resize: Some(resize),
                 ..initial.clone()
             })
         });

@@ -10,6 +10,25 @@ use berth_types::{Epoch, JobId, TaskInventory, TaskKey};
 
 use crate::StableHasher;
 
+// The first word of each event's hash. Changing a value changes the digests.
+const SUBMIT: u64 = 1;
+const EVICT: u64 = 2;
+const START: u64 = 3;
+const TASK: u64 = 4;
+const REJECT: u64 = 5;
+const CANCEL: u64 = 6;
+const EXPIRE: u64 = 7;
+const NODE_LOST: u64 = 8;
+const SCALE: u64 = 9;
+const CHANGE: u64 = 10;
+const WORKFLOW: u64 = 11;
+
+enum TaskTransition {
+    Started = 0,
+    Ended = 1,
+    Failed = 2,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct RunDigest {
     hasher: StableHasher,
@@ -32,27 +51,29 @@ impl RunDigest {
         self.record_command(command);
     }
 
+    /// Ignores cluster set-up and bookkeeping, which are not part of the digest.
     fn record_command(&mut self, command: &Command) {
         match command {
             Command::SubmitJob { spec, .. } => {
-                self.record(&[1, StableHasher::hash_bytes(spec.name.as_bytes())]);
+                self.record(&[SUBMIT, StableHasher::hash_bytes(spec.name.as_bytes())]);
             }
             Command::ApplyPlan { bundles, .. } => {
                 bundles.iter().for_each(|bundle| self.on_bundle(bundle));
             }
             Command::RecordTasks { node, tasks } => {
-                tasks
-                    .iter()
-                    .for_each(|(key, status)| self.on_task(node.0.into(), *key, status));
+                for (key, status) in tasks {
+                    self.on_task(node.0.into(), *key, status);
+                }
             }
-            Command::RejectJob { job, .. } => self.record(&[5, job.0]),
-            Command::CancelJob { job, .. } => self.record(&[6, job.0]),
-            Command::ExpireAttempt { job, epoch } => self.record(&[7, job.0, u64::from(epoch.0)]),
-            Command::MarkNodeLost { node, .. } => self.record(&[8, u64::from(node.0)]),
-            Command::ScaleJob { job, .. } => self.record(&[9, job.0]),
-            Command::SubmitWorkflow(order) => self.record(&[11, order.workflow.jobs.len() as u64]),
-            Command::ChangeJob(order) => self.record(&[10, order.job.0]),
-            // Cluster set-up and bookkeeping are not part of the digest.
+            Command::RejectJob { job, .. } => self.record(&[REJECT, job.0]),
+            Command::CancelJob { job, .. } => self.record(&[CANCEL, job.0]),
+            Command::ExpireAttempt { job, epoch } => self.record(&[EXPIRE, job.0, epoch.0.into()]),
+            Command::MarkNodeLost { node, .. } => self.record(&[NODE_LOST, node.0.into()]),
+            Command::ScaleJob { job, .. } => self.record(&[SCALE, job.0]),
+            Command::SubmitWorkflow(order) => {
+                self.record(&[WORKFLOW, order.workflow.jobs.len() as u64])
+            }
+            Command::ChangeJob(order) => self.record(&[CHANGE, order.job.0]),
             Command::Bootstrap { .. }
             | Command::ChangeSecret(_)
             | Command::RecordSupply(_)
@@ -111,35 +132,42 @@ impl RunDigest {
     fn on_bundle(&mut self, bundle: &PlanBundle) {
         for eviction in &bundle.evictions {
             self.evicted.insert((eviction.job, eviction.epoch));
-            self.record(&[2, eviction.job.0, u64::from(eviction.epoch.0)]);
+            self.record(&[EVICT, eviction.job.0, u64::from(eviction.epoch.0)]);
         }
         // In a bundle with evictions, starts are only nominations and happen later.
-        for start in bundle.starts.iter().filter(|_| bundle.evictions.is_empty()) {
+        if !bundle.evictions.is_empty() {
+            return;
+        }
+        for start in &bundle.starts {
             let port = u64::from(start.master_port);
-            let mut words = vec![3, start.job.0, u64::from(start.epoch.0), port];
+            let mut words = vec![START, start.job.0, u64::from(start.epoch.0), port];
             for task in &start.placements {
                 words.push(u64::from(task.node.0));
-                let shares = task.gpus.iter();
-                words.extend(shares.map(|s| u64::from(s.gpu) << 32 | u64::from(s.milligpu)));
+                for share in &task.gpus {
+                    words.push((u64::from(share.gpu) << 32) | u64::from(share.milligpu));
+                }
             }
             self.record(&words);
         }
     }
 
     fn on_task(&mut self, node: u64, key: TaskKey, status: &TaskInventory) {
-        let code = match status {
+        let was_evicted = || self.evicted.contains(&(key.job, key.epoch));
+        let (seen, transition) = match status {
             TaskInventory::Preparing => return,
-            TaskInventory::Running { .. } if self.started.insert(key) => 0,
-            TaskInventory::Ended(exit) if self.ended.insert(key) => {
-                let evicted = self.evicted.contains(&(key.job, key.epoch));
-                1 + u64::from(!evicted && exit.code != 0)
+            TaskInventory::Running { .. } => (&mut self.started, TaskTransition::Started),
+            TaskInventory::Ended(exit) if exit.code != 0 && !was_evicted() => {
+                (&mut self.ended, TaskTransition::Failed)
             }
-            // Agents repeat their reports.
-            TaskInventory::Running { .. } | TaskInventory::Ended(_) => return,
+            TaskInventory::Ended(_) => (&mut self.ended, TaskTransition::Ended),
         };
-        let epoch = u64::from(key.epoch.0);
-        let rank = u64::from(key.rank.0);
-        self.record(&[4, node, key.job.0, epoch, rank, code]);
+        // Agents repeat their reports.
+        let is_new = seen.insert(key);
+        if is_new {
+            let epoch = u64::from(key.epoch.0);
+            let rank = u64::from(key.rank.0);
+            self.record(&[TASK, node, key.job.0, epoch, rank, transition as u64]);
+        }
     }
 
     fn record(&mut self, words: &[u64]) {

@@ -11,6 +11,7 @@ use super::cluster::SimCluster;
 const SYNC_OVERHEAD: f64 = 0.03;
 /// Extra step time for each worker beyond two, in the same unit.
 const PER_WORKER_OVERHEAD: f64 = 0.0285;
+const SPEEDUP_PER_DOUBLING: f64 = 1.6;
 
 /// How a recorded job's speed changes with more workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,7 +28,8 @@ pub enum ScalingModel {
 
 /// The speed-up over `min_workers` under [`ScalingModel::Doubling`].
 pub(super) fn doubling_speedup(min_workers: u32, workers: u32) -> f64 {
-    1.6f64.powf((f64::from(workers.max(1)) / f64::from(min_workers.max(1))).log2())
+    let doublings = (f64::from(workers.max(1)) / f64::from(min_workers.max(1))).log2();
+    SPEEDUP_PER_DOUBLING.powf(doublings)
 }
 
 /// The throughput of data-parallel workers with a fixed batch each, relative to one: 1.94 for 2, 6.7 for 8, 11.2 for

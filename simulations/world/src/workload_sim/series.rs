@@ -82,10 +82,11 @@ impl OccupancySeries {
 
     /// Records that `level` has held since the previous call. The first call sets the start time.
     pub(super) fn on_time(&mut self, now_ms: u64, level: &OccupancyLevel) {
-        let begin_ms = *self.begin_ms.get_or_insert_with(|| {
+        let Some(begin_ms) = self.begin_ms else {
+            self.begin_ms = Some(now_ms);
             self.now_ms = now_ms;
-            now_ms
-        });
+            return;
+        };
         self.total.add(level, now_ms.saturating_sub(self.now_ms));
         while self.now_ms < now_ms {
             let index = (self.now_ms - begin_ms) / self.width_ms;
@@ -109,8 +110,8 @@ impl OccupancySeries {
         let merged = self.buckets.chunks(2).map(|pair| {
             let mut sum = OccupancyIntegral::default();
             for bucket in pair {
-                for (sum, part) in sum.0.iter_mut().zip(bucket.0) {
-                    *sum += part;
+                for (total, part) in sum.0.iter_mut().zip(bucket.0) {
+                    *total += part;
                 }
             }
             sum
@@ -120,16 +121,17 @@ impl OccupancySeries {
 
     /// Allocated plus free capacity, in thousandths of GPUs times milliseconds.
     pub(super) fn capacity(&self) -> u128 {
-        self.total.0[2] + self.total.0[3]
+        let OccupancyIntegral([_, _, used, free, _]) = self.total;
+        used + free
     }
 
     /// Share of the free GPU time that was stranded.
     pub(super) fn fragmentation(&self) -> f64 {
-        let free = self.total.0[3];
+        let OccupancyIntegral([.., free, stranded]) = self.total;
         if free == 0 {
             return 0.0;
         }
-        self.total.0[4] as f64 / self.scale as f64 / free as f64
+        stranded as f64 / self.scale as f64 / free as f64
     }
 
     /// The width of a bucket.
@@ -174,9 +176,8 @@ mod tests {
         let points = series.points();
         assert!(points.len() <= MAX_POINTS, "{} points", points.len());
         assert_eq!(series.width_ms(), 2_000);
-        assert_eq!(
-            (points[0].at_ms, points[0].waiting, points[1].waiting),
-            (500, 3.0, 2.0)
-        );
+        assert_eq!(points[0].at_ms, 500);
+        assert_eq!(points[0].waiting, 3.0, "one second at 4 and one at 2");
+        assert_eq!(points[1].waiting, 2.0);
     }
 }

@@ -30,18 +30,20 @@ pub struct ServiceProfile {
 impl ServiceProfile {
     /// Requests per second at a time after the submission.
     pub fn load_at(&self, since_submit_ms: u64) -> f64 {
-        let next = self
-            .load
-            .partition_point(|&(from, _)| from <= since_submit_ms);
-        next.checked_sub(1).map_or(0.0, |index| self.load[index].1)
+        let past = &self.load[..self.changes_until(since_submit_ms)];
+        past.last().map_or(0.0, |&(_, load)| load)
     }
 
     /// When the load changes next.
     fn next_change_ms(&self, since_submit_ms: u64) -> Option<u64> {
-        let next = self
-            .load
-            .partition_point(|&(from, _)| from <= since_submit_ms);
-        self.load.get(next).map(|&(from, _)| from)
+        let next = self.load.get(self.changes_until(since_submit_ms));
+        next.map(|&(from_ms, _)| from_ms)
+    }
+
+    /// The number of entries of `load` that have taken effect.
+    fn changes_until(&self, since_submit_ms: u64) -> usize {
+        self.load
+            .partition_point(|&(from_ms, _)| from_ms <= since_submit_ms)
     }
 
     /// Counts the requests between two times since submission, if at most `limit` per second can be served.
@@ -125,8 +127,12 @@ impl ServiceJob {
         self.submit_ms.saturating_add(self.service.lifetime_ms)
     }
 
+    fn current_load(&self) -> f64 {
+        self.service.load_at(self.at_ms - self.submit_ms)
+    }
+
     fn update_estimate(&mut self) {
-        let load = self.service.load_at(self.at_ms - self.submit_ms);
+        let load = self.current_load();
         let worker_rps = self.service.worker_rps;
         let workers = (load / worker_rps).ceil().max(1.0);
         self.estimate = Some(Arc::new(JobEstimate {
@@ -143,27 +149,26 @@ impl ServiceJob {
     /// Counts requests up to `now_ms`, or to the end of the service's lifetime.
     fn count_requests(&mut self, now_ms: u64) {
         let now_ms = now_ms.min(self.end_ms()).max(self.at_ms);
-        let before = self.service.load_at(self.at_ms - self.submit_ms);
+        let load_before = self.current_load();
         let cold_until_ms = if self.is_running {
             self.ready_ms.clamp(self.at_ms, now_ms)
         } else {
             now_ms
         };
-        let limit = self.capacity_rps * self.speed_factor;
-        for (from_ms, to_ms, limit) in [
-            (self.at_ms, cold_until_ms, 0.0),
-            (cold_until_ms, now_ms, limit),
-        ] {
-            let from_ms = from_ms - self.submit_ms;
-            let to_ms = to_ms - self.submit_ms;
-            let part = self.service.requests(from_ms, to_ms, limit);
-            self.counts.received += part.received;
-            self.counts.served += part.served;
-        }
-        self.at_ms = now_ms;
-        if self.service.load_at(now_ms - self.submit_ms) != before {
+        self.serve_until(cold_until_ms, 0.0);
+        self.serve_until(now_ms, self.capacity_rps * self.speed_factor);
+        if self.current_load() != load_before {
             self.update_estimate();
         }
+    }
+
+    fn serve_until(&mut self, until_ms: u64, limit_rps: f64) {
+        let from_ms = self.at_ms - self.submit_ms;
+        let to_ms = until_ms - self.submit_ms;
+        let counts = self.service.requests(from_ms, to_ms, limit_rps);
+        self.counts.received += counts.received;
+        self.counts.served += counts.served;
+        self.at_ms = until_ms;
     }
 }
 

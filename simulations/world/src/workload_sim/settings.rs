@@ -6,7 +6,10 @@ use std::sync::Arc;
 use berth_planner::PlanLimits;
 use berth_types::{GpuSharing, JobSpec, PolicyChange, QueueChange, TaskPlacement};
 
-use super::{FamilySpeeds, FaultConfig, GpuNeeds, ScalingModel, SimCluster, WorkloadTrace};
+use super::{
+    FamilySpeeds, FaultConfig, GpuNeeds, RestartMechanism, ScalingModel, SimCluster, WorkloadTrace,
+    job_family,
+};
 
 /// Everything that defines a run except the policy, which is passed separately.
 #[derive(Clone, Debug)]
@@ -22,7 +25,7 @@ pub struct SimSettings {
     pub overheads: FamilyOverheads,
     /// How rigid jobs speed up if they accept extra workers.
     pub scaling: ScalingModel,
-    pub mechanism: super::RestartMechanism,
+    pub mechanism: RestartMechanism,
     pub faults: FaultConfig,
     /// Checks all invariants after every round, and fails the run on a violation. Meant for tests, since it scans the
     /// whole state.
@@ -107,7 +110,7 @@ impl SimSettings {
             runtime_visibility: RuntimeVisibility::default(),
             overheads: FamilyOverheads::default(),
             scaling: ScalingModel::default(),
-            mechanism: super::RestartMechanism::default(),
+            mechanism: RestartMechanism::default(),
             faults: FaultConfig::default(),
             checks: false,
             guarantees: GuaranteeMode::default(),
@@ -148,7 +151,7 @@ impl Default for RoundSchedule {
     }
 }
 
-/// What policies are told of how long rigid jobs run, as [`JobEstimate::duration`](berth_planner::estimate::JobEstimate).
+/// What policies are told of rigid jobs' runtimes, as [`JobEstimate::duration`](berth_planner::estimate::JobEstimate).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RuntimeVisibility {
     /// Nothing but what the spec says.
@@ -198,10 +201,8 @@ impl JobOverhead {
 impl FamilyOverheads {
     /// The overhead of a job's family, adjusted for the job's checkpoint labels.
     pub fn for_job(&self, spec: &JobSpec) -> JobOverhead {
-        let mut overhead = *self
-            .by_family
-            .get(super::job_family(spec))
-            .unwrap_or(&self.default);
+        let family = job_family(spec);
+        let mut overhead = *self.by_family.get(family).unwrap_or(&self.default);
         overhead.eviction_loses_work |= spec.labels.contains_key(OWN_SCHEDULE_LABEL);
         if spec.labels.contains_key(NO_CHECKPOINTS_LABEL) {
             overhead.checkpoint_every_ms = u64::MAX;

@@ -23,14 +23,16 @@ pub(super) fn for_replay(site: &SiteConfig, trace: &WorkloadTrace) -> SiteConfig
         team.groups = vec![name.clone()];
         team.qos = Vec::new();
         remove_admission_limits(&mut team.limits);
-        team.budget
-            .iter_mut()
-            .for_each(|budget| budget.is_strict &= has_time_limits);
+        if !has_time_limits && let Some(budget) = &mut team.budget {
+            budget.is_strict = false;
+        }
         for member in team.overrides.values_mut() {
             remove_admission_limits(&mut member.limits);
-            (member.qos, member.queues) = Default::default();
+            member.qos = Default::default();
+            member.queues = Default::default();
         }
     }
+
     for qos in site.qos.values_mut() {
         remove_admission_limits(&mut qos.limits);
         qos.per_team.remove("submitted");
@@ -41,6 +43,7 @@ pub(super) fn for_replay(site: &SiteConfig, trace: &WorkloadTrace) -> SiteConfig
             site.qos.insert(name.to_owned(), Default::default());
         }
     }
+
     for queue in site.queues.values_mut() {
         let limits = std::mem::take(&mut queue.limits);
         queue.limits = QueueLimits {
@@ -64,24 +67,24 @@ pub(super) fn for_replay(site: &SiteConfig, trace: &WorkloadTrace) -> SiteConfig
 /// Adapts a job for replay: it keeps the nodes and defaults that its original cluster filled in, and becomes a member
 /// of the team that it names.
 pub(super) fn as_replayed(spec: &Arc<JobSpec>, has_site: bool) -> Arc<JobSpec> {
-    let account = Some(spec.accounting_field(|accounting| &accounting.account))
-        .filter(|name| has_site && !name.is_empty());
-    if spec.requested.is_none() && spec.authorization.is_none() && account.is_none() {
+    let team = spec.accounting_field(|accounting| &accounting.account);
+    let has_team = has_site && !team.is_empty();
+    if spec.requested.is_none() && spec.authorization.is_none() && !has_team {
         return Arc::clone(spec);
     }
-    Arc::new(JobSpec {
-        priority: if has_site {
-            spec.base_priority()
-        } else {
-            spec.priority
-        },
+    let mut replayed = JobSpec {
         requested: None,
-        authorization: account.map(|team| {
-            Arc::new(JobAuthorization {
-                groups: vec![team.to_owned()],
-                ..JobAuthorization::default()
-            })
-        }),
+        authorization: None,
         ..JobSpec::clone(spec)
-    })
+    };
+    if has_site {
+        replayed.priority = spec.base_priority();
+    }
+    if has_team {
+        replayed.authorization = Some(Arc::new(JobAuthorization {
+            groups: vec![team.to_owned()],
+            ..JobAuthorization::default()
+        }));
+    }
+    Arc::new(replayed)
 }

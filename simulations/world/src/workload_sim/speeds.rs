@@ -9,6 +9,8 @@ use super::job_family;
 use crate::math::{exp, normal};
 use crate::rng::SimRng;
 
+const RNG_STREAM: u64 = 0x15 << 40;
+
 /// True speeds, which policies can only learn by measuring. Unlisted families run at the speed of the
 /// [`SimGpuModel`](super::SimGpuModel).
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -36,15 +38,12 @@ impl FamilySpeeds {
         let by_model = self.by_family.get(job_family(spec))?;
         let mut allocation = allocation.clone();
         for node in &mut allocation.nodes {
-            let mut models = by_model.iter().zip(0u64..);
-            if let Some(((_, speed), model_index)) =
-                models.find(|((model, _), _)| ***model == *node.gpu_model)
-            {
-                let mut rng = SimRng::new(
-                    seed ^ model_index.rotate_left(48),
-                    0x15 << 40 | index as u64,
-                );
-                node.speed = speed * exp(self.job_sd * normal(&mut rng));
+            let model: &str = &node.gpu_model;
+            if let Some(position) = by_model.keys().position(|name| name == model) {
+                // The draw depends only on the job and the model, so every attempt gets the same speed.
+                let model_seed = seed ^ (position as u64).rotate_left(48);
+                let mut rng = SimRng::new(model_seed, RNG_STREAM | index as u64);
+                node.speed = by_model[model] * exp(self.job_sd * normal(&mut rng));
             }
         }
         Some(allocation)

@@ -61,69 +61,46 @@ pub struct WarningScore {
 impl GpuWarningLog {
     /// Scores the failure forecasts of a run of `run_ms` on `gpus` GPUs.
     pub fn score_failures(&self, gpus: usize, run_ms: u64) -> WarningScore {
-        let is_match = |warning: &SimGpuWarning, incident: &GpuIncident| {
+        let is_timely = |warning: &SimGpuWarning, incident: &GpuIncident| {
             let since_ms = incident.from_ms.saturating_sub(MAX_LEAD_MS);
             (since_ms..incident.from_ms).contains(&warning.at_ms)
         };
-        let lead =
-            |warning: &SimGpuWarning, incident: &GpuIncident| incident.from_ms - warning.at_ms;
-        score(
-            &self.of_kind(false),
-            &self.failures,
-            is_match,
-            lead,
-            gpus,
-            run_ms,
-        )
+        let warnings = self.raised.iter().filter(|warning| !warning.is_slow);
+        score(warnings.collect(), &self.failures, is_timely, gpus, run_ms)
     }
 
     /// Scores the slowdown warnings of a run of `run_ms` on `gpus` GPUs.
     pub fn score_slowdowns(&self, gpus: usize, run_ms: u64) -> WarningScore {
-        let is_match = |warning: &SimGpuWarning, incident: &GpuIncident| {
+        let is_timely = |warning: &SimGpuWarning, incident: &GpuIncident| {
             // Moving averages lag, so allow an hour after the slowdown ends.
             (incident.from_ms..incident.until_ms + HOUR_MS).contains(&warning.at_ms)
         };
-        let lead =
-            |warning: &SimGpuWarning, incident: &GpuIncident| warning.at_ms - incident.from_ms;
-        score(
-            &self.of_kind(true),
-            &self.slowdowns,
-            is_match,
-            lead,
-            gpus,
-            run_ms,
-        )
-    }
-
-    fn of_kind(&self, is_slow: bool) -> Vec<SimGpuWarning> {
-        let matching = self
-            .raised
-            .iter()
-            .filter(|warning| warning.is_slow == is_slow);
-        matching.copied().collect()
+        let warnings = self.raised.iter().filter(|warning| warning.is_slow);
+        score(warnings.collect(), &self.slowdowns, is_timely, gpus, run_ms)
     }
 }
 
+/// A warning matches an incident if it names the same GPU and `is_timely` holds.
 fn score(
-    raised: &[SimGpuWarning],
+    raised: Vec<&SimGpuWarning>,
     incidents: &[GpuIncident],
-    is_match: impl Fn(&SimGpuWarning, &GpuIncident) -> bool,
-    lead: impl Fn(&SimGpuWarning, &GpuIncident) -> u64,
+    is_timely: impl Fn(&SimGpuWarning, &GpuIncident) -> bool,
     gpus: usize,
     run_ms: u64,
 ) -> WarningScore {
     let is_match = |warning: &SimGpuWarning, incident: &GpuIncident| {
-        (warning.node, warning.gpu) == (incident.node, incident.gpu) && is_match(warning, incident)
+        warning.node == incident.node && warning.gpu == incident.gpu && is_timely(warning, incident)
     };
     let correct = raised
         .iter()
-        .filter(|warning| incidents.iter().any(|i| is_match(warning, i)));
-    let correct = correct.count();
-    let first = |incident: &GpuIncident| raised.iter().find(|warning| is_match(warning, incident));
-    let mut lead_ms: Vec<u64> = incidents
-        .iter()
-        .filter_map(|incident| Some(lead(first(incident)?, incident)))
-        .collect();
+        .filter(|warning| incidents.iter().any(|incident| is_match(warning, incident)))
+        .count();
+    let mut lead_ms = Vec::new();
+    for incident in incidents {
+        if let Some(first) = raised.iter().find(|warning| is_match(warning, incident)) {
+            lead_ms.push(first.at_ms.abs_diff(incident.from_ms));
+        }
+    }
     lead_ms.sort_unstable();
     let gpu_years = gpus as f64 * run_ms as f64 / YEAR_MS;
     WarningScore {

@@ -9,6 +9,7 @@ use berth_planner::estimate::ResizeCost;
 use berth_types::{GoodputLedger, TimeClass};
 
 use super::behaviour::{SimJobExit, SimProgressReport, SimStopReason};
+use super::restart_cost::{AttemptHandover, DEFAULT_STATE_BYTES};
 use super::settings::JobOverhead;
 use super::trace::RecordedEnd;
 
@@ -104,20 +105,19 @@ impl WorkTracker {
                 }
                 continue;
             }
-            let cycles = match self.attempt.since_save_ms {
-                0 => time_ms / every_ms.saturating_add(self.overhead.save_ms),
-                _ => 0,
-            };
-            if cycles > 1 {
+
+            let cycles = time_ms / every_ms.saturating_add(self.overhead.save_ms);
+            if self.attempt.since_save_ms == 0 && cycles > 1 {
                 // Skip whole cycles at once, except the last, which may end the job and then needs no checkpoint.
-                let cycles = cycles - 1;
-                self.attempt.segment_ms += cycles * every_ms;
-                self.attempt.spent[TimeClass::Productive] += cycles * every_ms;
-                self.attempt.spent[TimeClass::Checkpoint] += cycles * self.overhead.save_ms;
-                time_ms -= cycles * (every_ms + self.overhead.save_ms);
+                let skipped = cycles - 1;
+                self.attempt.segment_ms += skipped * every_ms;
+                self.attempt.spent[TimeClass::Productive] += skipped * every_ms;
+                self.attempt.spent[TimeClass::Checkpoint] += skipped * self.overhead.save_ms;
+                time_ms -= skipped * (every_ms + self.overhead.save_ms);
                 self.on_checkpoint();
                 continue;
             }
+
             let working_ms = (every_ms - self.attempt.since_save_ms).min(time_ms);
             self.attempt.segment_ms += working_ms;
             self.attempt.since_save_ms += working_ms;
@@ -136,6 +136,7 @@ impl WorkTracker {
         self.attempt.since_save_ms = 0;
         self.checkpointed_ms = self.done_ms();
     }
+
     /// Starts an attempt on GPUs of this speed.
     pub(super) fn start(&mut self, speed: f64, now_ms: u64) {
         let startup_left_ms = if self.started_before {
@@ -155,18 +156,10 @@ impl WorkTracker {
     }
 
     /// Replaces the new attempt's start-up time by the cost of `handover`.
-    pub(super) fn apply_handover(
-        &mut self,
-        handover: super::AttemptHandover,
-        now_ms: u64,
-    ) -> ResizeCost {
-        let change = handover.cost(
-            self.attempt.startup_left_ms,
-            super::DEFAULT_STATE_BYTES,
-            now_ms,
-        );
-        self.attempt.startup_left_ms = change.cost_ms;
-        change
+    pub(super) fn apply_handover(&mut self, handover: AttemptHandover, now_ms: u64) -> ResizeCost {
+        let resize = handover.cost(self.attempt.startup_left_ms, DEFAULT_STATE_BYTES, now_ms);
+        self.attempt.startup_left_ms = resize.cost_ms;
+        resize
     }
 
     /// Extends the new attempt's start-up time.
@@ -179,6 +172,7 @@ impl WorkTracker {
         let remaining_ms = self.remaining_ms()?;
         let attempt = &self.attempt;
         let every_ms = self.overhead.checkpoint_every_ms;
+        // Subtracting 1 leaves out a checkpoint that would fall at the very end.
         let checkpoints = match every_ms {
             0 => 0,
             _ if attempt.save_left_ms > 0 => remaining_ms.saturating_sub(1) / every_ms,
@@ -210,12 +204,13 @@ impl WorkTracker {
 
     /// Simulates up to `now_ms`. Returns the exit if the job has ended by then.
     pub(super) fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
-        let ended = |at_ms, end| Some(SimJobExit { at_ms, end });
+        let end = self.end;
         if let Some(at_ms) = self.attempt.ended_ms {
             self.attempt.spent[TimeClass::Idle] += now_ms - self.attempt.at_ms;
             self.attempt.at_ms = now_ms;
-            return ended(at_ms, self.end);
+            return Some(SimJobExit { at_ms, end });
         }
+
         let due_ms = self.due_ms();
         let until_ms = due_ms.unwrap_or(u64::MAX).min(now_ms);
         let time_ms = until_ms.saturating_sub(self.attempt.at_ms);
@@ -224,10 +219,11 @@ impl WorkTracker {
         self.attempt.spent[TimeClass::Startup] += starting_ms;
         self.work(time_ms - starting_ms);
         self.attempt.at_ms = now_ms;
+
         let at_ms = due_ms.filter(|&due_ms| due_ms <= now_ms)?;
         self.attempt.spent[TimeClass::Idle] += now_ms - at_ms;
         self.attempt.ended_ms = Some(at_ms);
-        ended(at_ms, self.end)
+        Some(SimJobExit { at_ms, end })
     }
 
     /// The progress reported by `now_ms`. An idealised job that checkpoints continuously reports none.
@@ -254,14 +250,11 @@ impl WorkTracker {
     /// Ends the attempt at the time that it was advanced to, and returns how its time was spent.
     pub(super) fn stop(&mut self, reason: SimStopReason) -> GoodputLedger {
         let lost_as = match reason {
-            SimStopReason::Ended => (self.end == RecordedEnd::Failed).then_some(TimeClass::Failed),
+            SimStopReason::Ended if self.end == RecordedEnd::Failed => Some(TimeClass::Failed),
             SimStopReason::TimedOut => Some(TimeClass::Failed),
-            SimStopReason::Unfinished => None,
-            SimStopReason::Evicted => self
-                .overhead
-                .eviction_loses_work
-                .then_some(TimeClass::Rework),
+            SimStopReason::Evicted if self.overhead.eviction_loses_work => Some(TimeClass::Rework),
             SimStopReason::NodeLost => Some(TimeClass::Rework),
+            SimStopReason::Ended | SimStopReason::Evicted | SimStopReason::Unfinished => None,
         };
         let mut spent = self.attempt.spent;
         match lost_as {
@@ -276,8 +269,7 @@ impl WorkTracker {
 
     /// Runs at this fraction of full speed from now on.
     pub(super) fn set_speed_factor(&mut self, factor: f64) {
-        let done_ms = self.done_ms();
-        self.attempt.segment_base_ms = done_ms;
+        self.attempt.segment_base_ms = self.done_ms();
         self.attempt.segment_ms = 0;
         self.attempt.speed = self.attempt.full_speed * factor;
     }
@@ -303,16 +295,14 @@ mod tests {
 
     #[test]
     fn overheads_extend_run_without_a_final_checkpoint() {
-        let mut job = tracker(
-            300,
-            JobOverhead {
-                first_start_ms: 7,
-                restart_ms: 50,
-                checkpoint_every_ms: 100,
-                save_ms: 5,
-                eviction_loses_work: true,
-            },
-        );
+        let overhead = JobOverhead {
+            first_start_ms: 7,
+            restart_ms: 50,
+            checkpoint_every_ms: 100,
+            save_ms: 5,
+            eviction_loses_work: true,
+        };
+        let mut job = tracker(300, overhead);
         job.start(1.0, 1_000);
         assert_eq!(job.due_ms(), Some(1_000 + 7 + 300 + 2 * 5));
         assert_eq!(job.advance(1_000 + 7 + 100 + 5 + 60), None);
@@ -326,12 +316,10 @@ mod tests {
                 (TimeClass::Checkpoint, 5),
             ])
         );
+
+        // The remaining 200 ms of work take 100 ms at twice the speed, with no checkpoint in between.
         job.start(2.0, 2_000);
-        assert_eq!(
-            job.due_ms(),
-            Some(2_000 + 50 + 100),
-            "200 left at twice the speed, and no save in between"
-        );
+        assert_eq!(job.due_ms(), Some(2_000 + 50 + 100));
         assert_eq!(job.advance(2_060), None);
         job.set_speed_factor(0.25);
         assert_eq!(job.due_ms(), Some(2_060 + 360 + 3 * 5));
@@ -357,14 +345,15 @@ mod tests {
             let due_ms = at_once.due_ms();
             let stop_ms = rng.between(0, 600);
             let ended = at_once.advance(stop_ms);
+
             let mut now_ms = 0;
             while now_ms < stop_ms {
-                assert!(
-                    stepwise.due_ms() == due_ms || due_ms.is_some_and(|due_ms| due_ms <= now_ms)
-                );
+                let has_ended = due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+                assert!(has_ended || stepwise.due_ms() == due_ms);
                 now_ms = (now_ms + rng.between(1, 90)).min(stop_ms);
                 stepwise.advance(now_ms);
             }
+
             assert_eq!(stepwise.advance(stop_ms), ended);
             assert_eq!(
                 ended.map(|ended| ended.at_ms),

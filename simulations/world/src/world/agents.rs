@@ -4,17 +4,23 @@ use berth_agent_core::{
     AgentConfig, AgentCore, AgentEffect, AgentInput, DamagedCheckpoint, PrepareError, PreparedTask,
 };
 use berth_agent_protocol::LaunchTask;
-use berth_types::{CheckpointCopyOrder, CheckpointKey, CheckpointRecord, HealthCheck, JobId, Rank};
+use berth_types::{
+    CheckpointCopyOrder, CheckpointKey, CheckpointRecord, Epoch, HealthCheck, JobId, Rank,
+};
 
-use super::{ChaosEvent, ChaosSim, EPOCH_MS, PowerCycle};
+use super::{ChaosEvent, ChaosSim, EPOCH_MS};
 use crate::client::{AdminOperation, CallPurpose};
 use crate::digest::StableHasher;
 use crate::event_log::Actor;
 use crate::machine::{AgentInstance, SimKeeper, SimMachine};
-use crate::report::ChaosViolation;
 use crate::stream::StreamFrame;
 
 const AGENT_TICK_MS: u64 = 100;
+/// Time from power-on until the agent and the keeper run.
+const BOOT_MS: u64 = 100;
+const FENCED_RETRY_MS: u64 = 500;
+/// Probability that a power failure also destroys the disk.
+const DISK_LOSS_PER_MILLE: u32 = 500;
 
 /// The keeper executes a request well within this time.
 pub(crate) const KEEPER_DELAY_BOUND_MS: u64 = 100;
@@ -32,19 +38,16 @@ impl ChaosSim<'_> {
     }
 
     pub(crate) fn on_machine_starts(&mut self, index: usize) {
-        if !self.can_boot(index) {
+        if !self.can_boot(index) || self.machines[index].has_power {
             return;
         }
         // An operator who declares a machine dead keeps it off.
-        if !self.machines[index].has_power && self.is_being_fenced(index) {
-            return self
-                .calendar
-                .schedule_in(500, ChaosEvent::MachineStarts(index));
-        }
-        let machine = &mut self.machines[index];
-        if machine.has_power {
+        if self.is_being_fenced(index) {
+            self.calendar
+                .schedule_in(FENCED_RETRY_MS, ChaosEvent::MachineStarts(index));
             return;
         }
+        let machine = &mut self.machines[index];
         machine.has_power = true;
         machine.boot += 1;
         machine.keeper.incarnation = self.rng.machine.bits() | 1;
@@ -55,13 +58,9 @@ impl ChaosSim<'_> {
             [boot, 0, 0, 0],
         );
         self.calendar
-            .schedule_in(100, ChaosEvent::AgentStarts(index));
-        let keeper = PowerCycle {
-            machine: index,
-            boot,
-        };
-        self.calendar
-            .schedule_in(100, ChaosEvent::KeeperLease(keeper));
+            .schedule_in(BOOT_MS, ChaosEvent::AgentStarts(index));
+        let lease_check = ChaosEvent::KeeperLease(self.power_cycle(index));
+        self.calendar.schedule_in(BOOT_MS, lease_check);
     }
 
     /// Starts a graceful shutdown: the machine powers off once its agent has vacated it.
@@ -79,11 +78,8 @@ impl ChaosSim<'_> {
         let continues = self.healing.is_none();
         self.machines[index].is_shutting_down = continues;
         self.step_agent(index, AgentInput::Shutdown(continues));
-        if self.machines[index]
-            .agent
-            .as_ref()
-            .is_some_and(AgentCore::is_vacated)
-        {
+        let agent = self.machines[index].agent.as_ref();
+        if agent.is_some_and(AgentCore::is_vacated) {
             self.switch_off(index);
         }
     }
@@ -108,8 +104,7 @@ impl ChaosSim<'_> {
         let session = machine.session.take();
         self.log_event(Actor::Machine(index), "loses power", [0; 4]);
         self.replace_keeper(index);
-        if self.rng.machine.chance(500) {
-            // The disk is gone, too.
+        if self.rng.machine.chance(DISK_LOSS_PER_MILLE) {
             self.machines[index].keeper = SimKeeper::default();
             self.machines[index].copies.clear();
         }
@@ -130,10 +125,10 @@ impl ChaosSim<'_> {
         machine.dialing = false;
         machine.session = None;
         let clock = EPOCH_MS + now + machine.skew_ms;
-        let config = AgentConfig::default();
-        let agent = AgentCore::new(config, machine.fence, clock);
+        let agent = AgentCore::new(AgentConfig::default(), machine.fence, clock);
         machine.agent = Some(agent.with_known_masters(machine.masters.clone()));
         machine.load_masters();
+
         let state = AgentInput::KeeperState {
             incarnation: machine.keeper.incarnation,
             tasks: machine.keeper.all_records(),
@@ -155,9 +150,10 @@ impl ChaosSim<'_> {
     /// Kills the agent's process. The keeper and the tasks survive.
     pub(crate) fn crash_agent(&mut self, index: usize) {
         let machine = &mut self.machines[index];
-        if machine.agent.take().is_none() {
+        if machine.agent.is_none() {
             return;
         }
+        machine.agent = None;
         let session = machine.session.take();
         self.log_event(Actor::Machine(index), "loses its agent", [0; 4]);
         if let Some(session) = session {
@@ -191,6 +187,7 @@ impl ChaosSim<'_> {
         let is_directive = matches!(input, AgentInput::Directive { .. });
         let mut effects = Vec::new();
         agent.step(clock, input, &mut effects);
+
         let refused = effects
             .iter()
             .any(|effect| matches!(effect, AgentEffect::Rejected { .. }));
@@ -198,14 +195,13 @@ impl ChaosSim<'_> {
             let silence_ms = now - machine.last_directive_ms;
             // The effects of a long silence may still be in flight when two directives arrive back to back.
             let is_back_to_back = silence_ms < KEEPER_DELAY_BOUND_MS;
-            machine.silence_ms = silence_ms.max(if is_back_to_back {
-                machine.silence_ms
-            } else {
-                0
-            });
+            if !is_back_to_back || silence_ms > machine.silence_ms {
+                machine.silence_ms = silence_ms;
+            }
             machine.last_directive_ms = now;
         }
-        let held = agent.task_count() as u64;
+
+        let tasks = agent.task_count() as u64;
         let dial = agent.wants_connection() && !machine.dialing;
         machine.dialing |= dial;
         let agent_id = self.current_agent(index);
@@ -213,7 +209,7 @@ impl ChaosSim<'_> {
             now,
             Actor::Machine(index),
             effects.len() as u64,
-            (held << 1) | u64::from(is_directive),
+            (tasks << 1) | u64::from(is_directive),
         );
         if dial {
             let pause = self.rng.machine.between(0, 100);
@@ -258,33 +254,25 @@ impl ChaosSim<'_> {
                 path,
                 save_ms,
                 ..
-            } => {
-                let record = CheckpointRecord {
-                    epoch,
-                    step,
-                    path,
-                    bytes: 1_000,
-                    manifest_sha256: format!("{job}-{epoch}-{step}"),
-                    save_ms,
-                };
-                self.verify_checkpoint(agent, job, record);
-            }
+            } => self.verify_checkpoint(agent, job, epoch, step, path, save_ms),
             AgentEffect::SendToTask { key, message } => self.send_to_task(machine, key, &message),
             // Simulated checkpoints are not sharded.
             AgentEffect::PruneCheckpoints { .. } | AgentEffect::JoinCheckpoint { .. } => {}
             AgentEffect::CopyCheckpoint(order) => self.copy_checkpoint(agent, order),
             AgentEffect::DropCopies(keys) => self.drop_copies(agent, &keys),
+            // Simulated agents have no GPU driver and no hooks, and do not offer reboots.
             AgentEffect::PollGpus { .. }
             | AgentEffect::KillProcess { .. }
-            | AgentEffect::RunHook(_) => {} // No GPU driver and no hooks.
-            AgentEffect::CheckDriver { .. } | AgentEffect::Reboot => {} // Simulated agents do not offer reboots.
+            | AgentEffect::RunHook(_)
+            | AgentEffect::CheckDriver { .. }
+            | AgentEffect::Reboot => {}
             AgentEffect::ShowStacks { .. }
             | AgentEffect::SendLimitSignal { .. }
-            | AgentEffect::Revoke(_) => {}
-            AgentEffect::StartStandby { key, .. } => self.start_standby(agent, key),
-            AgentEffect::EndStandby { .. }
+            | AgentEffect::Revoke(_)
+            | AgentEffect::EndStandby { .. }
             | AgentEffect::DeliverSignal { .. }
             | AgentEffect::LogStopCause { .. } => {}
+            AgentEffect::StartStandby { key, .. } => self.start_standby(agent, key),
             AgentEffect::Probe(probe) => self.run_probe(agent, &probe),
             AgentEffect::RunCheck { check } => self.run_check(check, agent),
             AgentEffect::Disconnect { session } => self.on_disconnect(machine, session),
@@ -307,12 +295,16 @@ impl ChaosSim<'_> {
         self.log_text(Actor::Machine(machine), text, [session, 0, 0, 0], reason);
     }
 
+    /// Closes the stream from the agent's side. The agent tries another master first.
     fn on_disconnect(&mut self, index: usize, session: u64) {
         let machine = &mut self.machines[index];
         if machine.session == Some(session) {
             machine.session = None;
         }
-        self.close_from_agent(index, session);
+        if let Some(stream) = self.streams.open.get(&session) {
+            machine.on_connection_lost(stream.host);
+        }
+        self.agent_end_lost(session, false);
     }
 
     /// Copies a checkpoint, which succeeds if any of its holders has power.
@@ -341,29 +333,34 @@ impl ChaosSim<'_> {
         self.schedule_agent_input(agent, 1, AgentInput::CopyStore(remaining));
     }
 
-    /// Closes the stream from the agent's side. The agent tries another master first.
-    fn close_from_agent(&mut self, machine: usize, session: u64) {
-        if let Some(stream) = self.streams.open.get(&session) {
-            self.machines[machine].on_connection_lost(stream.host);
-        }
-        self.agent_end_lost(session, false);
-    }
-
     /// Health checks always pass on simulated machines.
-    fn run_check(&mut self, check: HealthCheck, machine: AgentInstance) {
-        let input = Box::new(AgentInput::Checked {
+    fn run_check(&mut self, check: HealthCheck, agent: AgentInstance) {
+        let input = AgentInput::Checked {
             check,
             passed: true,
             text: "sound".to_owned(),
-        });
-        self.calendar
-            .schedule_in(1, ChaosEvent::AgentReceives { machine, input });
+        };
+        self.schedule_agent_input(agent, 1, input);
     }
 
     /// Verification always succeeds, because no file corruption is simulated here.
-    fn verify_checkpoint(&mut self, agent: AgentInstance, job: JobId, record: CheckpointRecord) {
-        let epoch = record.epoch;
-        let step = record.step;
+    fn verify_checkpoint(
+        &mut self,
+        agent: AgentInstance,
+        job: JobId,
+        epoch: Epoch,
+        step: u64,
+        path: String,
+        save_ms: u64,
+    ) {
+        let record = CheckpointRecord {
+            epoch,
+            step,
+            path,
+            bytes: 1_000,
+            manifest_sha256: format!("{job}-{epoch}-{step}"),
+            save_ms,
+        };
         let delay = self.rng.machine.between(5, 50);
         let input = AgentInput::CheckpointVerified {
             job,
@@ -376,17 +373,15 @@ impl ChaosSim<'_> {
 
     /// Sends a request to the keeper with a random delay, preserving order.
     fn send_to_keeper(&mut self, agent: AgentInstance, effect: AgentEffect) {
-        let socket = self.machines[agent.machine].agent_socket;
-        let pipe = &mut self.machines[agent.machine].keeper_delivery_ms;
-        let arrival_ms =
-            self.calendar.now_ms() + self.rng.machine.between(0, self.options.local.order_ms);
-        *pipe = arrival_ms.max(*pipe);
+        let arrival_ms = self.now() + self.rng.machine.between(0, self.options.local.order_ms);
+        let machine = &mut self.machines[agent.machine];
+        machine.keeper_delivery_ms = arrival_ms.max(machine.keeper_delivery_ms);
         let event = ChaosEvent::KeeperReceives {
             machine: agent,
-            socket,
+            socket: machine.agent_socket,
             order: Box::new(effect),
         };
-        self.calendar.schedule_at(*pipe, event);
+        self.calendar.schedule_at(machine.keeper_delivery_ms, event);
     }
 
     /// Delivers `input` after the delay, unless the agent has stopped or restarted.
@@ -402,25 +397,22 @@ impl ChaosSim<'_> {
     }
 
     fn prepare(&mut self, launch: &LaunchTask) -> Result<PreparedTask, PrepareError> {
-        let injects_faults = self.healing.is_none();
-        if injects_faults && launch.key.rank == Rank(0) {
-            let rate = self.options.spawn_fault_per_mille;
-            if self.rng.machine.chance(rate) {
-                let port = launch.master_port;
-                return Err(PrepareError::PortInUse { port });
-            }
+        let may_fail = self.healing.is_none() && launch.key.rank == Rank(0);
+        if may_fail && self.rng.machine.chance(self.options.spawn_fault_per_mille) {
+            let port = launch.master_port;
+            return Err(PrepareError::PortInUse { port });
         }
-        let rate = self
-            .workload
-            .behaviour(launch)
-            .map_or(0, |behaviour| behaviour.damaged_per_mille);
+
+        let behaviour = self.workload.behaviour(launch);
+        let damaged_per_mille = behaviour.map_or(0, |behaviour| behaviour.damaged_per_mille);
         let mut prepared = PreparedTask {
             checkpoint_dir: format!("/checkpoints/{}/{}", launch.key.job, launch.key.epoch),
             ..PreparedTask::default()
         };
         for record in launch.resume_from.iter() {
+            // Damage follows from the manifest's hash, so every rank finds the same checkpoints damaged.
             let digest = StableHasher::hash_bytes(record.manifest_sha256.as_bytes());
-            if digest % 1_000 >= u64::from(rate) {
+            if digest % 1_000 >= u64::from(damaged_per_mille) {
                 prepared.resume = Some(record.clone());
                 break;
             }
@@ -430,19 +422,15 @@ impl ChaosSim<'_> {
                 reason: "simulated damage".into(),
             });
         }
-        let ordered = launch
-            .resume_from
-            .windows(2)
-            .all(|pair| (pair[0].epoch, pair[0].step) > (pair[1].epoch, pair[1].step));
-        let older = launch
-            .resume_from
-            .iter()
-            .all(|record| record.epoch < launch.key.epoch);
-        self.record_verdict(ChaosViolation::ensure(
-            ordered && older,
+
+        let records = &launch.resume_from;
+        let is_newest_first = records.is_sorted_by(|a, b| (a.epoch, a.step) > (b.epoch, b.step));
+        let are_older = records.iter().all(|record| record.epoch < launch.key.epoch);
+        self.ensure(
+            is_newest_first && are_older,
             "a job resumes from its newest checkpoint",
-            || format!("{:?} was handed {:?}", launch.key, launch.resume_from),
-        ));
+            || format!("{:?} was handed {records:?}", launch.key),
+        );
         Ok(prepared)
     }
 }

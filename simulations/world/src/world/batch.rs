@@ -4,25 +4,27 @@
 use std::sync::Arc;
 
 use berth_api::Request;
+use berth_state::script_payload;
 use berth_types::{
     BatchSpec, DependencyKind, DependencyUpdate, Epoch, GroupSpec, JobAccounting, JobAmendment,
-    JobChange, JobDependency, JobSpec, JobUpdate, NodeReservation, NodeSpec, PendingJobUpdate,
-    SecretValue, SignalTarget, SlurmLayout, StepExit, StepRecord,
+    JobChange, JobDependency, JobId, JobSpec, JobUpdate, NodeReservation, NodeSpec,
+    PendingJobUpdate, SecretValue, SignalTarget, SlurmLayout, StepExit, StepRecord,
 };
 
-use super::ChaosSim;
+use super::{ChaosSim, EPOCH_MS};
 use crate::rng::SimRng;
-use crate::workload::{ChaosWorkload, ProcessBehaviour, QUEUES};
+use crate::workload::{ChaosWorkload, QUEUES};
+
+const RNG_STREAM: u64 = 33;
 
 /// For a fifth of the seeds, turns some jobs into batch scripts and gives others several queues.
 pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec], seed: u64) {
     if seed % 5 != 2 || nodes.len() < 2 {
         return;
     }
-    let mut rng = SimRng::new(seed, 33);
-    nodes
-        .iter_mut()
-        .for_each(|node| node.admission.abilities.scripts = true);
+    for node in nodes {
+        node.admission.abilities.scripts = true;
+    }
     for job in workload.jobs.iter_mut().step_by(2) {
         let other_queues = QUEUES[1..3].iter().map(ToString::to_string).collect();
         Arc::make_mut(&mut job.spec).accounting = Some(Arc::new(JobAccounting {
@@ -30,12 +32,9 @@ pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec
             ..JobAccounting::default()
         }));
     }
-    for (number, job) in workload
-        .jobs
-        .iter_mut()
-        .enumerate()
-        .filter(|(number, _)| number % 4 == 3)
-    {
+
+    let mut rng = SimRng::new(seed, RNG_STREAM);
+    for (number, job) in workload.jobs.iter_mut().enumerate().skip(3).step_by(4) {
         let layout = SlurmLayout {
             nodes: rng.pick(&[0, 1, 2]).unwrap_or(0),
             tasks: rng.pick(&[2, 3]).unwrap_or(2),
@@ -46,6 +45,8 @@ pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec
             layout: Some(Arc::new(layout)),
             ..GroupSpec::default()
         };
+        // All scripts share their first piece, and some their second.
+        let piece = |id: usize| SecretValue(format!("\0piece {id}").into());
         let mut spec = JobSpec {
             name: job.spec.name.clone(),
             user: job.spec.user.clone(),
@@ -53,22 +54,15 @@ pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec
             restart: job.spec.restart.clone(),
             grace_ms: job.spec.grace_ms,
             batch: Some(Arc::new(BatchSpec {
-                payload: berth_state::script_payload::join(
-                    [3, number % 3]
-                        .map(|piece| SecretValue(format!("\0piece {piece}").into()))
-                        .into(),
-                ),
+                payload: script_payload::join([piece(3), piece(number % 3)].into()),
                 ..BatchSpec::default()
             })),
             ..JobSpec::default()
         };
         spec.tasks.allocation = true;
         job.spec = Arc::new(spec);
-        job.behaviour = ProcessBehaviour {
-            has_imports: false,
-            regroups: None,
-            ..job.behaviour
-        };
+        job.behaviour.has_imports = false;
+        job.behaviour.regroups = None;
         job.fits = true;
     }
 }
@@ -86,38 +80,49 @@ fn draw_maintenance(name: String, now_ms: u64, rng: &mut SimRng) -> Request {
     }))
 }
 
+/// Draws an update that makes a pending job depend on the last two of the `earlier` ones.
+fn draw_revision(earlier: &[JobId], now_ms: u64, rng: &mut SimRng) -> Option<PendingJobUpdate> {
+    let dependencies = earlier.iter().rev().take(2).map(|&job| JobDependency {
+        job,
+        when: DependencyKind::Any,
+    });
+    Some(PendingJobUpdate {
+        after: Some(DependencyUpdate {
+            jobs: dependencies.collect(),
+            one_of: rng.pick(&[false, true])?,
+            delay_ms: 0,
+        }),
+        begin_ms: rng.pick(&[0, now_ms + 1_000]),
+        account: rng.pick(&[None, Some("vision")])?.map(str::to_owned),
+        ..PendingJobUpdate::default()
+    })
+}
+
 impl ChaosSim<'_> {
     /// Draws a request that a Slurm command would make about the client's latest script, which may have ended or
     /// restarted.
     pub(super) fn draw_batch_request(&mut self, client: usize) -> Option<Request> {
-        let is_script = |job: &_| {
-            self.checkers
-                .submissions
-                .jobs
-                .get(job)
-                .is_some_and(|submitted| self.workload.jobs[submitted.planned].spec.batch.is_some())
-        };
-        let scripts: Vec<_> = self.clients[client]
-            .jobs
-            .iter()
-            .copied()
-            .filter(is_script)
-            .collect();
-        let job = *scripts.last()?;
-        let now_ms = super::EPOCH_MS + self.now();
+        let mut scripts = Vec::new();
+        for job in &self.clients[client].jobs {
+            if let Some(submitted) = self.checkers.submissions.jobs.get(job)
+                && self.workload.jobs[submitted.planned].spec.batch.is_some()
+            {
+                scripts.push(*job);
+            }
+        }
+        let (&job, earlier) = scripts.split_last()?;
+
+        let now_ms = EPOCH_MS + self.now();
         let rng = &mut self.rng.client;
         let key = format!("step{}", rng.between(0, 3));
         let name = format!("window{}", rng.between(0, 1));
         let change = match rng.between(0, 11) {
-            0..=2 => {
-                let epoch = Epoch(rng.pick(&[1, 1, 2])?);
-                JobChange::BeginStep(Box::new(StepRecord {
-                    key,
-                    epoch,
-                    workers: vec![0],
-                    ..StepRecord::default()
-                }))
-            }
+            0..=2 => JobChange::BeginStep(Box::new(StepRecord {
+                key,
+                epoch: Epoch(rng.pick(&[1, 1, 2])?),
+                workers: vec![0],
+                ..StepRecord::default()
+            })),
             3 => JobChange::EndStep(key, StepExit::default()),
             4 | 5 => JobChange::Signal(10, rng.pick(&[SignalTarget::Steps, SignalTarget::Script])?),
             6 => JobChange::Update(Box::new(JobUpdate::new(
@@ -130,29 +135,9 @@ impl ChaosSim<'_> {
                     ..PendingJobUpdate::default()
                 },
             ))),
-            10 | 11 => JobChange::Revise(Box::new(PendingJobUpdate {
-                after: Some(DependencyUpdate {
-                    jobs: scripts
-                        .iter()
-                        .rev()
-                        .skip(1)
-                        .take(2)
-                        .map(|job| JobDependency {
-                            job: *job,
-                            when: DependencyKind::Any,
-                        })
-                        .collect(),
-                    one_of: rng.pick(&[false, true])?,
-                    delay_ms: 0,
-                }),
-                begin_ms: rng.pick(&[0, now_ms + 1_000]),
-                account: rng.pick(&[None, Some("vision")])?.map(str::to_owned),
-                ..PendingJobUpdate::default()
-            })),
             7 => return Some(Request::DeleteWindow(name)),
-            _ => {
-                return Some(draw_maintenance(name, now_ms, rng));
-            }
+            8 | 9 => return Some(draw_maintenance(name, now_ms, rng)),
+            _ => JobChange::Revise(Box::new(draw_revision(earlier, now_ms, rng)?)),
         };
         Some(Request::ChangeJob {
             job,

@@ -10,15 +10,17 @@ use berth_types::{ErrorKind, HealthOrder, JobDependency, JobFilter, JobId, JobSp
 use super::{ChaosEvent, ChaosSim, EPOCH_MS};
 use crate::client::{AdminOperation, CallPurpose, SimClientCall};
 use crate::event_log::Actor;
-use crate::master_host::{ClusterKind, WaitingClient};
-use crate::network::NetworkEndpoint;
+use crate::master_host::WaitingClient;
+use crate::network::NetworkEndpoint::{Client, Master};
 use crate::report::ChaosViolation;
 use crate::workload::dependency_condition;
 
 pub(super) const CORRECT_RESPONSES: &str = "calls get the answer that they deserve";
+pub(super) const NO_JOB_LOST: &str = "an acknowledged job is never lost";
 
 /// Time after which a client retries on another master.
 const CALL_TIMEOUT_MS: u64 = 2_500;
+const MAX_HEALED_THINK_MS: u64 = 200;
 /// An id that no run reaches.
 const UNKNOWN_JOB: JobId = JobId(1_000_000);
 
@@ -40,7 +42,7 @@ impl ChaosSim<'_> {
         }
         let mut mean_ms = self.clients[client].think_ms;
         if self.healing.is_some() {
-            mean_ms = mean_ms.min(200);
+            mean_ms = mean_ms.min(MAX_HEALED_THINK_MS);
         }
         let pause = self.rng.client.between(1, 2 * mean_ms);
         self.calendar
@@ -53,22 +55,20 @@ impl ChaosSim<'_> {
             let request = operation_request(&operation);
             return Some((CallPurpose::Operate(operation), request));
         }
-        if let Some(call) = self
+        // Clients with a special role choose their own calls.
+        let role_call = self
             .next_bridge_call(client)
             .or_else(|| self.next_step_call(client))
-        {
-            return call;
-        }
-        if let Some(call) = self
-            .next_sender_call(client)
-            .or_else(|| self.next_service_call(client))
-        {
+            .or_else(|| self.next_sender_call(client))
+            .or_else(|| self.next_service_call(client));
+        if let Some(call) = role_call {
             return call;
         }
         if self.clients[client].submits_only {
             let planned = self.clients[client].unsubmitted.pop_front()?;
             return Some(self.submission(client, planned));
         }
+
         let healed = self.healing.is_some();
         let submit = healed || self.rng.client.chance(500);
         if submit && let Some(workflow) = self.next_workflow(client) {
@@ -140,14 +140,16 @@ impl ChaosSim<'_> {
                     .unwrap_or(Request::ListNodes),
             ),
             (87..=90, _) => {
-                let (since_seq, limit) = (0, 100);
-                (CallPurpose::Look, Request::Events { since_seq, limit })
+                let request = Request::Events {
+                    since_seq: 0,
+                    limit: 100,
+                };
+                (CallPurpose::Look, request)
             }
             (91..=92, _) => (CallPurpose::Look, Request::Snapshot),
             _ => {
-                let finished = roll.is_multiple_of(2);
                 let filter = JobFilter {
-                    finished,
+                    finished: roll.is_multiple_of(2),
                     limit: 5,
                     ..JobFilter::default()
                 };
@@ -190,12 +192,7 @@ impl ChaosSim<'_> {
 
     /// Sends or resends the client's current call to a random master.
     fn send_call(&mut self, client: usize) {
-        let hosts: Vec<usize> = self
-            .hosts
-            .iter()
-            .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
-            .map(|host| host.number)
-            .collect();
+        let hosts = self.member_hosts();
         let host = self.rng.client.pick(&hosts).unwrap_or(0);
         self.counts.calls += 1;
         let call_number = self.counts.calls;
@@ -209,22 +206,18 @@ impl ChaosSim<'_> {
             client,
             call: call_number,
         };
-        let link = (
-            NetworkEndpoint::Client(client),
-            NetworkEndpoint::Master(host),
-        );
-        let arrivals = self.network.send(link.0, link.1, &mut self.rng.network);
+        let [arrival, ..] = self
+            .network
+            .send(Client(client), Master(host), &mut self.rng.network);
         self.calendar
             .schedule_in(CALL_TIMEOUT_MS, ChaosEvent::CallTimesOut(caller));
-        if let Some(delay) = arrivals[0] {
-            self.calendar.schedule_in(
-                delay,
-                ChaosEvent::CallArrives {
-                    host,
-                    caller,
-                    request,
-                },
-            );
+        if let Some(delay) = arrival {
+            let event = ChaosEvent::CallArrives {
+                host,
+                caller,
+                request,
+            };
+            self.calendar.schedule_in(delay, event);
         }
     }
 
@@ -246,18 +239,14 @@ impl ChaosSim<'_> {
 
     /// Sends a replica's response back to the caller.
     pub(crate) fn reply(&mut self, index: usize, id: u64, response: Response) {
-        let caller = self.hosts[index].calls.remove(&id);
-        let verdict = ChaosViolation::ensure(caller.is_some(), "a call is answered once", || {
-            format!("host {index} answered request {id} again: {response:?}")
-        });
-        self.record_verdict(verdict);
-        let Some(caller) = caller else { return };
-        let link = (
-            NetworkEndpoint::Master(index),
-            NetworkEndpoint::Client(caller.client),
-        );
-        let arrivals = self.network.send(link.0, link.1, &mut self.rng.network);
-        if let Some(delay) = arrivals[0] {
+        let Some(caller) = self.hosts[index].calls.remove(&id) else {
+            let detail = format!("host {index} answered request {id} again: {response:?}");
+            self.record_violation("a call is answered once", detail);
+            return;
+        };
+        let rng = &mut self.rng.network;
+        let [arrival, ..] = self.network.send(Master(index), Client(caller.client), rng);
+        if let Some(delay) = arrival {
             let response = Box::new(response);
             self.calendar
                 .schedule_in(delay, ChaosEvent::ReplyArrives { caller, response });
@@ -288,17 +277,7 @@ impl ChaosSim<'_> {
             _ => false,
         };
         if should_retry {
-            let call = self.counts.calls + 1;
-            self.counts.calls = call;
-            let client = caller.client;
-            if let Some(pending) = self.clients[client].call.as_mut() {
-                pending.number = call;
-            }
-            let pause = self.rng.client.between(50, 500);
-            self.calendar.schedule_in(
-                pause,
-                ChaosEvent::CallTimesOut(WaitingClient { client, call }),
-            );
+            self.retry_later(caller.client);
             return;
         }
         let Some(call) = self.clients[caller.client].call.take() else {
@@ -307,6 +286,18 @@ impl ChaosSim<'_> {
         let verdict = self.check_response(caller.client, call, response);
         self.record_verdict(verdict);
         self.schedule_next_action(caller.client);
+    }
+
+    /// Renumbers the client's call, which invalidates its timeout, and resends it after a pause.
+    fn retry_later(&mut self, client: usize) {
+        self.counts.calls += 1;
+        let call = self.counts.calls;
+        if let Some(pending) = &mut self.clients[client].call {
+            pending.number = call;
+        }
+        let pause = self.rng.client.between(50, 500);
+        let timeout = ChaosEvent::CallTimesOut(WaitingClient { client, call });
+        self.calendar.schedule_in(pause, timeout);
     }
 
     fn should_fit(&self, client: usize) -> bool {
@@ -380,10 +371,7 @@ impl ChaosSim<'_> {
                 if error.kind == ErrorKind::NotFound =>
             {
                 let detail = format!("{:?} was answered {response:?}", call.purpose);
-                Err(ChaosViolation::new(
-                    "an acknowledged job is never lost",
-                    detail,
-                ))
+                Err(ChaosViolation::new(NO_JOB_LOST, detail))
             }
             (_, _) => violation("wrongly", &response),
         }

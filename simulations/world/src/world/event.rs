@@ -1,9 +1,9 @@
 //! The events of the chaos simulation.
 
-use berth_agent_core::AgentInput;
+use berth_agent_core::{AgentEffect, AgentInput};
 use berth_api::{Request, Response};
 use berth_planner::Plan;
-use berth_replica::PeerMessage;
+use berth_replica::{PeerMessage, PreparedRead};
 use berth_state::FinishedJob;
 use berth_types::{MasterId, TaskKey};
 use bytes::Bytes;
@@ -71,7 +71,7 @@ pub(crate) enum ChaosEvent {
     /// A job history lookup completes.
     HistoryAnswers {
         host: HostBoot,
-        read: Box<berth_replica::PreparedRead>,
+        read: Box<PreparedRead>,
         jobs: Vec<FinishedJob>,
     },
     /// A master fetches history that it lacks.
@@ -113,7 +113,7 @@ pub(crate) enum ChaosEvent {
     KeeperReceives {
         machine: AgentInstance,
         socket: u64,
-        order: Box<berth_agent_core::AgentEffect>,
+        order: Box<AgentEffect>,
     },
     /// An agent has connected to a new keeper and receives its state.
     KeeperConnected {
@@ -160,8 +160,14 @@ pub(crate) enum ProcessEvent {
     Ends { version: u64 },
     /// A process of an elastic job polls for a new generation.
     Polls,
-    /// The process reports a checkpoint, or else its progress.
-    Reports { checkpoint: bool },
+    /// The process sends a periodic report.
+    Reports(ProcessReport),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ProcessReport {
+    Checkpoint,
+    Progress,
 }
 
 /// The end of a lasting fault.

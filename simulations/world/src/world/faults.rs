@@ -7,12 +7,13 @@ use berth_api::Response;
 use berth_replica::{Bootstrap, Input};
 use berth_types::ErrorKind;
 
+use super::clients::CORRECT_RESPONSES;
 use super::setup::master_id;
 use super::{ChaosEvent, ChaosSim, FaultRecovery};
 use crate::client::AdminOperation;
 use crate::event_log::Actor;
 use crate::master_host::{ClusterKind, CrashPoint, MasterHost};
-use crate::network::NetworkEndpoint;
+use crate::network::NetworkEndpoint::{self, Client, Machine, Master};
 use crate::options::FaultKind;
 use crate::report::ChaosViolation;
 use crate::workload;
@@ -52,13 +53,20 @@ impl ChaosSim<'_> {
     }
 
     /// The hosts that currently belong to the real cluster.
-    pub(super) fn member_hosts(&self) -> Vec<usize> {
-        let is_member = |host: &&MasterHost| host.cluster == ClusterKind::Real && !host.removed;
+    pub(super) fn members(&self) -> impl Iterator<Item = &MasterHost> {
         self.hosts
             .iter()
-            .filter(is_member)
-            .map(|host| host.number)
-            .collect()
+            .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
+    }
+
+    pub(super) fn member_hosts(&self) -> Vec<usize> {
+        self.members().map(|host| host.number).collect()
+    }
+
+    fn other_member_hosts(&self, host: usize) -> Vec<usize> {
+        let mut others = self.member_hosts();
+        others.retain(|&other| other != host);
+        others
     }
 
     /// Injects a fault at a random target. Returns false if there was nothing to inject it into.
@@ -70,88 +78,80 @@ impl ChaosSim<'_> {
         // The variant reuses the duration's randomness, because another draw would change every regression seed's run.
         let is_rare_variant = duration_ms.is_multiple_of(RARE_VARIANT_ONE_IN);
         match (kind, host) {
-            (FaultKind::MasterCrash, Some(host)) => self.inject_master_crash(host, duration_ms),
-            (FaultKind::LeaderCrash, _) => self
-                .leader()
-                .is_some_and(|host| self.inject_master_crash(host, duration_ms)),
-            (FaultKind::MasterUpgrade, Some(host)) => self.upgrade_master(host),
-            (FaultKind::KeeperLoss, _) => self.lose_keeper(machine),
-            (FaultKind::GpuLoss, _) => {
-                let lost = 1 + self.rng.fault.index(MAX_LOST_GPUS);
-                self.change_gpus(machine, lost)
-                    && self.recover_after(duration_ms, FaultRecovery::GpusReturn(machine))
-            }
             (FaultKind::DiskError, Some(host)) => {
                 self.step_master(host, Input::PersistFailed("injected".to_owned()));
-                true
             }
             (FaultKind::DiskCrawl, Some(host)) => {
                 let disk = &mut self.hosts[host].disk;
                 disk.is_slow = true;
                 disk.stall_ms = if is_rare_variant { duration_ms } else { 0 };
-                self.recover_after(duration_ms, FaultRecovery::DiskRecovers(host))
+                self.recover_after(duration_ms, FaultRecovery::DiskRecovers(host));
             }
             (FaultKind::AgentCrash, _) => self.inject_agent_crash(machine, AGENT_CRASH_DOWNTIME_MS),
-            (FaultKind::MachineLoss, _) if is_rare_variant => self.shut_down(machine),
-            (FaultKind::MachineLoss, _) => {
-                self.switch_off(machine);
-                true
-            }
+            (FaultKind::MachineLoss, _) if !is_rare_variant => self.switch_off(machine),
             (FaultKind::MasterIsolated, Some(host)) => {
                 self.isolate_master(host);
-                self.recover_after(duration_ms, FaultRecovery::ReconnectMaster(host))
+                self.recover_after(duration_ms, FaultRecovery::ReconnectMaster(host));
             }
-            (FaultKind::OneWayCut, Some(host)) => self.cut_one_way(host, &members, duration_ms),
-            (FaultKind::MastersSplit, Some(host)) => {
-                self.split_masters(host, &members, duration_ms)
-            }
+            (FaultKind::MastersSplit, Some(host)) => self.split_masters(host, duration_ms),
             (FaultKind::MachineIsolated, _) => self.cut_fully(machine, &members),
             (FaultKind::MachineCutPartly, _) => self.cut_partly(machine, &members, duration_ms),
-            (FaultKind::StreamReset, _) => self.reset_stream(machine),
             (FaultKind::Storm, _) => self.begin_storm(duration_ms),
-            (FaultKind::Drain, _) => self.inject_drain(machine, duration_ms),
-            (FaultKind::MasterReplaced, Some(host)) => self.replace_master(host),
-            (FaultKind::Impostor, _) => self.add_impostor(duration_ms),
-            (FaultKind::OperatorFence, _) => self.fence_dead_machine(),
             (FaultKind::QueueRules, _) => self.change_queue_quota(),
             (FaultKind::WrongClock, Some(host)) => self.shift_clocks(host, &members, duration_ms),
-            (FaultKind::MastersResized, Some(_)) => self.resize_masters(),
             (FaultKind::PoolResized, _) => self.resize_pool(),
-            (FaultKind::OperationInterrupted, _) => self.arm_interruption(),
-            (FaultKind::BackupRestored, _) => self.back_up_or_lose_masters(),
-            (_, None) => false,
-        }
-    }
 
-    fn begin_storm(&mut self, duration_ms: u64) -> bool {
-        let loss = self.rng.fault.in_range(STORM_LOSS_PER_MILLE);
-        self.network.storm_per_mille = u32::try_from(loss).unwrap_or(0);
-        self.recover_after(duration_ms, FaultRecovery::StormEnds)
-    }
-
-    fn shift_clocks(&mut self, host: usize, members: &[usize], duration_ms: u64) -> bool {
-        const HOUR_MS: i64 = 3_600_000;
-        let offsets = [
-            -24 * HOUR_MS,
-            -HOUR_MS,
-            -30_000,
-            30_000,
-            HOUR_MS,
-            24 * HOUR_MS,
-        ];
-        let offset_ms = self.rng.fault.pick(&offsets).unwrap_or(HOUR_MS);
-        let affects_all = self.rng.fault.chance(ALL_CLOCKS_PER_MILLE);
-        let affected = members
-            .iter()
-            .filter(|member| affects_all || **member == host);
-        for member in affected.copied() {
-            self.set_clock(member, offset_ms);
-            self.recover_after(duration_ms, FaultRecovery::ResetClock(member));
+            // The remaining faults may find nothing to act on.
+            (FaultKind::MasterCrash, Some(host)) => {
+                return self.inject_master_crash(host, duration_ms);
+            }
+            (FaultKind::LeaderCrash, _) => match self.leader() {
+                Some(leader) => return self.inject_master_crash(leader, duration_ms),
+                None => return false,
+            },
+            (FaultKind::MasterUpgrade, Some(host)) => return self.upgrade_master(host),
+            (FaultKind::KeeperLoss, _) => return self.lose_keeper(machine),
+            (FaultKind::GpuLoss, _) => return self.lose_gpus(machine, duration_ms),
+            (FaultKind::MachineLoss, _) => return self.shut_down(machine),
+            (FaultKind::OneWayCut, Some(host)) => return self.cut_one_way(host, duration_ms),
+            (FaultKind::StreamReset, _) => return self.reset_stream(machine),
+            (FaultKind::Drain, _) => return self.inject_drain(machine, duration_ms),
+            (FaultKind::MasterReplaced, Some(host)) => return self.replace_master(host),
+            (FaultKind::Impostor, _) => return self.add_impostor(duration_ms),
+            (FaultKind::OperatorFence, _) => return self.fence_dead_machine(),
+            (FaultKind::MastersResized, Some(_)) => return self.resize_masters(),
+            (FaultKind::BackupRestored, _) => return self.back_up_or_lose_masters(),
+            (FaultKind::OperationInterrupted, _) => {
+                // This fault is counted only when the interruption happens.
+                self.interruption_armed = true;
+                return false;
+            }
+            (_, None) => return false,
         }
         true
     }
 
-    fn change_queue_quota(&mut self) -> bool {
+    fn begin_storm(&mut self, duration_ms: u64) {
+        let loss = self.rng.fault.in_range(STORM_LOSS_PER_MILLE);
+        self.network.storm_per_mille = u32::try_from(loss).unwrap_or(0);
+        self.recover_after(duration_ms, FaultRecovery::StormEnds);
+    }
+
+    fn shift_clocks(&mut self, host: usize, members: &[usize], duration_ms: u64) {
+        const HOUR_MS: i64 = 3_600_000;
+        const DAY_MS: i64 = 24 * HOUR_MS;
+        let offsets = [-DAY_MS, -HOUR_MS, -30_000, 30_000, HOUR_MS, DAY_MS];
+        let offset_ms = self.rng.fault.pick(&offsets).unwrap_or(HOUR_MS);
+        let affects_all = self.rng.fault.chance(ALL_CLOCKS_PER_MILLE);
+        for &member in members {
+            if affects_all || member == host {
+                self.set_clock(member, offset_ms);
+                self.recover_after(duration_ms, FaultRecovery::ResetClock(member));
+            }
+        }
+    }
+
+    fn change_queue_quota(&mut self) {
         self.change_teams(true);
         let rng = &mut self.rng.fault;
         let name = rng.pick(&workload::QUEUES[..3]).unwrap_or("default");
@@ -160,23 +160,16 @@ impl ChaosSim<'_> {
             keeps_queue.then(|| workload::draw_queue_quota(name, &self.workload.jobs, rng).into());
         let name = name.to_owned();
         self.enqueue_operation(AdminOperation::SetQueue { name, change });
-        true
     }
 
-    fn cut_one_way(&mut self, host: usize, members: &[usize], duration_ms: u64) -> bool {
-        let others: Vec<usize> = members
-            .iter()
-            .copied()
-            .filter(|member| *member != host)
-            .collect();
+    fn cut_one_way(&mut self, host: usize, duration_ms: u64) -> bool {
+        let others = self.other_member_hosts(host);
         let Some(other) = self.rng.fault.pick(&others) else {
             return false;
         };
-        self.network.cut(
-            NetworkEndpoint::Master(host),
-            NetworkEndpoint::Master(other),
-        );
-        self.recover_after(duration_ms, FaultRecovery::ReconnectMaster(host))
+        self.network.cut(Master(host), Master(other));
+        self.recover_after(duration_ms, FaultRecovery::ReconnectMaster(host));
+        true
     }
 
     fn reset_stream(&mut self, machine: usize) -> bool {
@@ -191,11 +184,9 @@ impl ChaosSim<'_> {
         true
     }
 
-    /// Schedules the end of a fault. Always returns true, for `inject_fault` to pass on.
-    fn recover_after(&mut self, delay_ms: u64, recovery: FaultRecovery) -> bool {
+    fn recover_after(&mut self, delay_ms: u64, recovery: FaultRecovery) {
         self.calendar
             .schedule_in(delay_ms, ChaosEvent::FaultEnds(recovery));
-        true
     }
 
     /// Crashes a master now, or in the middle of its next step or flush.
@@ -203,24 +194,19 @@ impl ChaosSim<'_> {
         if !self.hosts[host].is_up() {
             return false;
         }
-        let crash_point = match self.rng.fault.between(0, 2) {
-            0 => Some(CrashPoint::MidStep),
-            1 => Some(CrashPoint::MidFlush),
-            _ => None,
-        };
-        match crash_point {
-            Some(crash_point) => self.hosts[host].pending_crash = Some((crash_point, pause_ms)),
-            None => self.on_master_dies(self.current_boot(host), pause_ms),
+        match self.rng.fault.between(0, 2) {
+            0 => self.hosts[host].pending_crash = Some((CrashPoint::MidStep, pause_ms)),
+            1 => self.hosts[host].pending_crash = Some((CrashPoint::MidFlush, pause_ms)),
+            _ => self.on_master_dies(self.current_boot(host), pause_ms),
         }
         true
     }
 
-    fn inject_agent_crash(&mut self, index: usize, downtime_ms: RangeInclusive<u64>) -> bool {
+    fn inject_agent_crash(&mut self, index: usize, downtime_ms: RangeInclusive<u64>) {
         self.crash_agent(index);
         let pause = self.rng.fault.in_range(downtime_ms);
         self.calendar
             .schedule_in(pause, ChaosEvent::AgentStarts(index));
-        true
     }
 
     /// Restarts a master gracefully. A leader hands over first.
@@ -239,17 +225,19 @@ impl ChaosSim<'_> {
         true
     }
 
-    /// Restarts the agent with `lost` GPUs missing; 0 restores all of them.
-    pub(crate) fn change_gpus(&mut self, index: usize, lost: usize) -> bool {
+    /// Restarts the agent with some GPUs missing, unless it has none or has already lost some.
+    fn lose_gpus(&mut self, index: usize, duration_ms: u64) -> bool {
+        let lost = 1 + self.rng.fault.index(MAX_LOST_GPUS);
         let machine = &mut self.machines[index];
         let mut spec = (*machine.full_spec).clone();
-        let remaining = spec.gpus.len().saturating_sub(lost);
-        if lost > 0 && (spec.gpus.is_empty() || machine.spec.gpus.len() != spec.gpus.len()) {
+        if spec.gpus.is_empty() || machine.spec.gpus.len() != spec.gpus.len() {
             return false;
         }
-        spec.gpus.truncate(remaining);
+        spec.gpus.truncate(spec.gpus.len().saturating_sub(lost));
         machine.spec = Arc::new(spec);
-        self.inject_agent_crash(index, GPU_CHANGE_DOWNTIME_MS)
+        self.inject_agent_crash(index, GPU_CHANGE_DOWNTIME_MS);
+        self.recover_after(duration_ms, FaultRecovery::GpusReturn(index));
+        true
     }
 
     pub(super) fn cut_both(&mut self, one: NetworkEndpoint, other: NetworkEndpoint) {
@@ -258,64 +246,51 @@ impl ChaosSim<'_> {
     }
 
     pub(super) fn isolate_master(&mut self, host: usize) {
-        let endpoint = NetworkEndpoint::Master(host);
+        let endpoint = Master(host);
         for other in 0..self.hosts.len() {
-            self.cut_both(endpoint, NetworkEndpoint::Master(other));
+            self.cut_both(endpoint, Master(other));
         }
         for machine in 0..self.machines.len() {
-            self.cut_both(endpoint, NetworkEndpoint::Machine(machine));
+            self.cut_both(endpoint, Machine(machine));
         }
         if self.rng.fault.chance(CUT_CLIENTS_PER_MILLE) {
             for client in 0..self.clients.len() {
-                self.cut_both(endpoint, NetworkEndpoint::Client(client));
+                self.cut_both(endpoint, Client(client));
             }
         }
     }
 
-    fn split_masters(&mut self, host: usize, members: &[usize], duration_ms: u64) -> bool {
-        let mut others: Vec<usize> = members
-            .iter()
-            .copied()
-            .filter(|member| *member != host)
-            .collect();
+    fn split_masters(&mut self, host: usize, duration_ms: u64) {
+        let mut others = self.other_member_hosts(host);
         self.rng.fault.shuffle(&mut others);
-        let half = others.len() / 2;
-        let mut side = vec![host];
-        side.extend(others.iter().take(half));
-        for member in &side {
-            for other in others.iter().skip(half) {
-                self.cut_both(
-                    NetworkEndpoint::Master(*member),
-                    NetworkEndpoint::Master(*other),
-                );
+        let (same_side, other_side) = others.split_at(others.len() / 2);
+        for &member in std::iter::once(&host).chain(same_side) {
+            for &other in other_side {
+                self.cut_both(Master(member), Master(other));
             }
-            self.recover_after(duration_ms, FaultRecovery::ReconnectMaster(*member));
+            self.recover_after(duration_ms, FaultRecovery::ReconnectMaster(member));
         }
-        true
     }
 
-    fn cut_fully(&mut self, machine: usize, members: &[usize]) -> bool {
+    fn cut_fully(&mut self, machine: usize, members: &[usize]) {
         for host in members {
-            self.cut_both(
-                NetworkEndpoint::Machine(machine),
-                NetworkEndpoint::Master(*host),
-            );
+            self.cut_both(Machine(machine), Master(*host));
         }
         let duration_ms = self.rng.fault.in_range(MACHINE_ISOLATION_MS);
-        self.recover_after(duration_ms, FaultRecovery::ReconnectMachine(machine))
+        self.recover_after(duration_ms, FaultRecovery::ReconnectMachine(machine));
     }
 
-    fn cut_partly(&mut self, machine: usize, members: &[usize], duration_ms: u64) -> bool {
-        let endpoint = NetworkEndpoint::Machine(machine);
+    fn cut_partly(&mut self, machine: usize, members: &[usize], duration_ms: u64) {
+        let endpoint = Machine(machine);
         for host in members {
             match self.rng.fault.between(0, 3) {
-                0 => self.cut_both(endpoint, NetworkEndpoint::Master(*host)),
-                1 => self.network.cut(endpoint, NetworkEndpoint::Master(*host)),
-                2 => self.network.cut(NetworkEndpoint::Master(*host), endpoint),
+                0 => self.cut_both(endpoint, Master(*host)),
+                1 => self.network.cut(endpoint, Master(*host)),
+                2 => self.network.cut(Master(*host), endpoint),
                 _ => {}
             }
         }
-        self.recover_after(duration_ms, FaultRecovery::ReconnectMachine(machine))
+        self.recover_after(duration_ms, FaultRecovery::ReconnectMachine(machine));
     }
 
     fn inject_drain(&mut self, machine: usize, duration_ms: u64) -> bool {
@@ -333,7 +308,8 @@ impl ChaosSim<'_> {
             drain: true,
             evict,
         });
-        self.recover_after(duration_ms, FaultRecovery::Undrain(machine))
+        self.recover_after(duration_ms, FaultRecovery::Undrain(machine));
+        true
     }
 
     pub(crate) fn enqueue_operation(&mut self, operation: AdminOperation) {
@@ -341,23 +317,22 @@ impl ChaosSim<'_> {
         self.clients[operator].operations.push_back(operation);
     }
 
+    /// Starts a master of a foreign cluster, and points the registered agents at it.
     fn add_impostor(&mut self, duration_ms: u64) -> bool {
         let registered = self
             .machines
             .iter()
             .filter(|machine| machine.fence.cluster_id != 0);
         let victims: Vec<usize> = registered.map(|machine| machine.number).collect();
-        if victims.is_empty()
-            || self
-                .hosts
-                .iter()
-                .any(|host| host.cluster == ClusterKind::Impostor && !host.removed)
-        {
+        let is_impostor =
+            |host: &MasterHost| host.cluster == ClusterKind::Impostor && !host.removed;
+        if victims.is_empty() || self.hosts.iter().any(is_impostor) {
             return false;
         }
+
         let index = self.hosts.len();
         let bootstrap = Bootstrap {
-            cluster_id: self.options.seed.wrapping_add(IMPOSTOR_ID_OFFSET) | 1 << 63,
+            cluster_id: self.options.seed.wrapping_add(IMPOSTOR_ID_OFFSET) | (1 << 63),
             masters: vec![(master_id(index), MasterHost::address(index))],
         };
         let host = self.add_host(ClusterKind::Impostor, Some(bootstrap));
@@ -373,20 +348,15 @@ impl ChaosSim<'_> {
                 self.machines[victim].on_redirect(host, Some(host));
             }
         }
-        self.recover_after(duration_ms, FaultRecovery::ImpostorLeaves(host))
+        self.recover_after(duration_ms, FaultRecovery::ImpostorLeaves(host));
+        true
     }
 
     fn fence_dead_machine(&mut self) -> bool {
-        let lost = |name: &str| {
-            self.latest
-                .state
-                .node_named(name)
-                .is_some_and(|node| node.lost)
-        };
-        let dead = self
-            .machines
-            .iter()
-            .find(|machine| !machine.has_power && lost(&machine.spec.name));
+        let dead = self.machines.iter().find(|machine| {
+            let node = self.latest.state.node_named(&machine.spec.name);
+            !machine.has_power && node.is_some_and(|node| node.lost)
+        });
         let Some(dead) = dead else { return false };
         let name = dead.spec.name.clone();
         let machine = dead.number;
@@ -396,17 +366,14 @@ impl ChaosSim<'_> {
 
     pub(crate) fn recover(&mut self, recovery: FaultRecovery) {
         match recovery {
-            FaultRecovery::ReconnectMaster(host) => {
-                self.network.heal(NetworkEndpoint::Master(host))
-            }
-            FaultRecovery::ReconnectMachine(machine) => {
-                self.network.heal(NetworkEndpoint::Machine(machine))
-            }
+            FaultRecovery::ReconnectMaster(host) => self.network.heal(Master(host)),
+            FaultRecovery::ReconnectMachine(machine) => self.network.heal(Machine(machine)),
             FaultRecovery::StormEnds => self.network.storm_per_mille = 0,
             FaultRecovery::ResetClock(host) => self.set_clock(host, 0),
             FaultRecovery::DiskRecovers(host) => self.hosts[host].disk.is_slow = false,
             FaultRecovery::GpusReturn(machine) => {
-                self.change_gpus(machine, 0);
+                self.machines[machine].spec = Arc::clone(&self.machines[machine].full_spec);
+                self.inject_agent_crash(machine, GPU_CHANGE_DOWNTIME_MS);
             }
             FaultRecovery::Undrain(machine) => {
                 let name = self.machines[machine].spec.name.clone();
@@ -442,12 +409,8 @@ impl ChaosSim<'_> {
             Response::Error(error) => error.reason.as_str(),
             _ => "",
         };
-        self.log_text(
-            operator,
-            "is answered",
-            [0; 4],
-            &format!("{operation:?}: {response:?}"),
-        );
+        let text = format!("{operation:?}: {response:?}");
+        self.log_text(operator, "is answered", [0; 4], &text);
         let is_expected = match &operation {
             AdminOperation::Add { .. } => done,
             AdminOperation::Remove { .. } => done || reason == "NO_SUCH_MASTER",
@@ -478,10 +441,8 @@ impl ChaosSim<'_> {
                 done || (change.is_none() && reason == "QUEUE_NOT_FOUND")
             }
         };
-        ChaosViolation::ensure(
-            is_expected,
-            "calls get the answer that they deserve",
-            || format!("{operation:?} was answered {response:?}"),
-        )
+        ChaosViolation::ensure(is_expected, CORRECT_RESPONSES, || {
+            format!("{operation:?} was answered {response:?}")
+        })
     }
 }

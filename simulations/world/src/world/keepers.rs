@@ -1,17 +1,20 @@
 //! Simulated keepers and task processes: agents' requests, exits, progress, checkpoints, and the lease of a node
 //! without an agent.
 
-use berth_agent_core::{AgentEffect, AgentInput, StopSignal, TaskMessage};
-use berth_types::{TaskKey, TaskProgress};
+use std::sync::Arc;
 
+use berth_agent_core::{AgentEffect, AgentInput, StopSignal, TaskMessage};
+use berth_types::{Rank, TaskExit, TaskKey, TaskProgress};
+
+use super::event::ProcessReport;
+use super::resizing::POLL_INTERVAL_MS;
 use super::{ChaosEvent, ChaosSim, EPOCH_MS, PowerCycle, ProcessEvent};
 use crate::event_log::Actor;
-use crate::machine::{
-    ActualExit, AgentInstance, MachineTime, SimKeeper, SimProcess, SimSpawnResult,
-};
+use crate::machine::{ActualExit, AgentInstance, MachineTime, SimKeeper, SimSpawnResult};
 use crate::workload::STEP_MS;
 
 const LEASE_CHECK_MS: u64 = 250;
+const SAMPLES_PER_STEP: u64 = 32;
 
 impl ChaosSim<'_> {
     fn clock(&self, machine: usize) -> MachineTime {
@@ -24,6 +27,11 @@ impl ChaosSim<'_> {
             virtual_ms,
             local_ms: EPOCH_MS + virtual_ms + skew,
         }
+    }
+
+    pub(super) fn power_cycle(&self, machine: usize) -> PowerCycle {
+        let boot = self.machines[machine].boot;
+        PowerCycle { machine, boot }
     }
 
     /// True if the machine is on and has not rebooted since `boot`.
@@ -60,18 +68,14 @@ impl ChaosSim<'_> {
                 if started {
                     self.on_spawned(agent.machine, key);
                 }
-                let input = match answer {
-                    SimSpawnResult::Running(pid, at_ms) => AgentInput::Spawned { key, pid, at_ms },
-                    SimSpawnResult::Ended(exit) => {
-                        let machine = &mut self.machines[agent.machine];
-                        machine
-                            .exits
-                            .entry(key)
-                            .or_insert(exit_without_process(exit.code));
-                        AgentInput::TaskExited { key, exit }
+                match answer {
+                    SimSpawnResult::Running(pid, at_ms) => {
+                        self.send_to_agent(agent.machine, AgentInput::Spawned { key, pid, at_ms });
                     }
-                };
-                self.send_to_agent(agent.machine, input);
+                    SimSpawnResult::Ended(exit) => {
+                        self.report_stored_exit(agent.machine, key, exit)
+                    }
+                }
             }
             AgentEffect::Signal {
                 key,
@@ -80,11 +84,7 @@ impl ChaosSim<'_> {
             } => self.signal(agent.machine, key, signal, by_node),
             AgentEffect::PersistExit { key, exit } => {
                 if let Some(exit) = machine.keeper.persist_exit(key, exit) {
-                    machine
-                        .exits
-                        .entry(key)
-                        .or_insert(exit_without_process(exit.code));
-                    self.send_to_agent(agent.machine, AgentInput::TaskExited { key, exit });
+                    self.report_stored_exit(agent.machine, key, exit);
                 }
             }
             AgentEffect::Forget { key } => {
@@ -102,10 +102,17 @@ impl ChaosSim<'_> {
         }
     }
 
+    /// Reports an exit from the keeper's records, for a task that may never have had a process.
+    fn report_stored_exit(&mut self, index: usize, key: TaskKey, exit: TaskExit) {
+        let exits = &mut self.machines[index].exits;
+        exits.entry(key).or_insert(exit_without_process(exit.code));
+        self.send_to_agent(index, AgentInput::TaskExited { key, exit });
+    }
+
     pub(super) fn on_process_event(&mut self, boot: PowerCycle, key: TaskKey, event: ProcessEvent) {
         match event {
             ProcessEvent::Ends { version } => self.on_process_ends(boot, key, version),
-            ProcessEvent::Reports { checkpoint } => self.on_process_report(boot, key, checkpoint),
+            ProcessEvent::Reports(report) => self.on_process_report(boot, key, report),
             ProcessEvent::Polls => self.on_process_poll(boot, key),
         }
     }
@@ -126,39 +133,33 @@ impl ChaosSim<'_> {
         let verdict = self.checkers.on_spawn(&self.machines, index, key);
         self.record_verdict(self.check_role_order(index, key));
         self.record_verdict(verdict);
+
+        let boot = self.power_cycle(index);
         let machine = &mut self.machines[index];
         machine.spawned.insert(key);
-        let boot = PowerCycle {
-            machine: index,
-            boot: machine.boot,
-        };
         let Some(process) = machine.keeper.processes.get(&key) else {
             return;
         };
-        let behaviour = process.behaviour;
+        let now = self.calendar.now_ms();
+        let mut schedule = |at_ms, event| {
+            self.calendar
+                .schedule_at(at_ms, ChaosEvent::Process(boot, key, event));
+        };
         if let Some(ends_ms) = process.ends_ms {
-            let machine = boot;
             let version = process.version;
-            self.calendar.schedule_at(
-                ends_ms,
-                ChaosEvent::Process(machine, key, ProcessEvent::Ends { version }),
-            );
+            schedule(ends_ms, ProcessEvent::Ends { version });
         }
-        if behaviour.has_imports {
-            self.calendar.schedule_in(
-                super::resizing::POLL_INTERVAL_MS,
-                ChaosEvent::Process(boot, key, ProcessEvent::Polls),
-            );
+        if process.behaviour.has_imports {
+            schedule(now + POLL_INTERVAL_MS, ProcessEvent::Polls);
         }
-        let reports = [
-            (behaviour.checkpoint_ms, true),
-            (behaviour.progress_ms, false),
-        ];
-        for (period, checkpoint) in reports {
-            if let (0, Some(period)) = (key.rank.0, period) {
-                let event = ChaosEvent::Process(boot, key, ProcessEvent::Reports { checkpoint });
-                self.calendar.schedule_in(period, event);
-            }
+        if key.rank != Rank(0) {
+            return;
+        }
+        if let Some(ms) = process.behaviour.checkpoint_ms {
+            schedule(now + ms, ProcessEvent::Reports(ProcessReport::Checkpoint));
+        }
+        if let Some(ms) = process.behaviour.progress_ms {
+            schedule(now + ms, ProcessEvent::Reports(ProcessReport::Progress));
         }
     }
 
@@ -178,9 +179,9 @@ impl ChaosSim<'_> {
             "signals task {}.{}.{}, kill {}",
             [key.job.0, key.epoch.0.into(), key.rank.0.into(), kill],
         );
-        let machine = &self.machines[index];
+
         let verdict = self.checkers.tombstones.on_signal(
-            machine,
+            &self.machines[index],
             key,
             by_lease,
             now.virtual_ms,
@@ -191,14 +192,9 @@ impl ChaosSim<'_> {
             self.record_verdict(self.check_drained(key));
         }
         if let Some((version, ends_ms)) = changed {
-            let machine = PowerCycle {
-                machine: index,
-                boot: self.machines[index].boot,
-            };
-            self.calendar.schedule_at(
-                ends_ms,
-                ChaosEvent::Process(machine, key, ProcessEvent::Ends { version }),
-            );
+            let boot = self.power_cycle(index);
+            let event = ChaosEvent::Process(boot, key, ProcessEvent::Ends { version });
+            self.calendar.schedule_at(ends_ms, event);
         }
     }
 
@@ -229,7 +225,7 @@ impl ChaosSim<'_> {
         self.send_to_agent(boot.machine, AgentInput::TaskExited { key, exit });
     }
 
-    pub(crate) fn on_process_report(&mut self, boot: PowerCycle, key: TaskKey, checkpoint: bool) {
+    fn on_process_report(&mut self, boot: PowerCycle, key: TaskKey, report: ProcessReport) {
         let now = self.now();
         if !self.has_power(boot) {
             return;
@@ -237,52 +233,48 @@ impl ChaosSim<'_> {
         let Some(process) = self.machines[boot.machine].keeper.processes.get(&key) else {
             return;
         };
-        let step = process.step(now);
         let behaviour = process.behaviour;
-        let period = if checkpoint {
-            behaviour.checkpoint_ms
-        } else {
-            behaviour.progress_ms
+        let period_ms = match report {
+            ProcessReport::Checkpoint => {
+                let checkpoint = process.checkpoint(now);
+                let input = AgentInput::CheckpointReported { key, checkpoint };
+                self.send_to_agent(boot.machine, input);
+                behaviour.checkpoint_ms
+            }
+            ProcessReport::Progress => {
+                let step = process.step(now);
+                let progress = TaskProgress {
+                    step,
+                    samples: step * SAMPLES_PER_STEP,
+                    step_us: Some(STEP_MS * 1_000),
+                    ..TaskProgress::default()
+                };
+                self.report_metrics(boot.machine, key, step);
+                self.send_to_agent(boot.machine, AgentInput::Progress { key, progress });
+                behaviour.progress_ms
+            }
         };
-        let input = if checkpoint {
-            let checkpoint = process.checkpoint(now);
-            AgentInput::CheckpointReported { key, checkpoint }
-        } else {
-            let progress = TaskProgress {
-                step,
-                samples: step * 32,
-                step_us: Some(STEP_MS * 1_000),
-                ..TaskProgress::default()
-            };
-            self.report_metrics(boot.machine, key, step);
-            AgentInput::Progress { key, progress }
-        };
-        self.send_to_agent(boot.machine, input);
-        if let Some(period) = period {
-            let machine = boot;
-            self.calendar.schedule_in(
-                period,
-                ChaosEvent::Process(machine, key, ProcessEvent::Reports { checkpoint }),
-            );
+        if let Some(period_ms) = period_ms {
+            let event = ChaosEvent::Process(boot, key, ProcessEvent::Reports(report));
+            self.calendar.schedule_in(period_ms, event);
         }
     }
 
     /// Delivers a message to a task. The task responds only to a checkpoint request, if it supports them.
     pub(crate) fn send_to_task(&mut self, index: usize, key: TaskKey, message: &TaskMessage) {
-        if let TaskMessage::Generation { order: request, .. } = message
-            && let Some(process) = self.machines[index].keeper.processes.get_mut(&key)
-        {
-            process.membership.announced = Some(std::sync::Arc::clone(request));
-        }
-        if !matches!(message, TaskMessage::SaveCheckpoint { .. }) {
+        let Some(process) = self.machines[index].keeper.processes.get_mut(&key) else {
             return;
-        }
-        let process = self.machines[index].keeper.processes.get(&key);
-        let can_checkpoint =
-            |process: &&SimProcess| key.rank.0 == 0 && process.behaviour.saves_on_request();
-        if let Some(process) = process.filter(can_checkpoint) {
-            let checkpoint = process.checkpoint(self.now());
-            self.send_to_agent(index, AgentInput::CheckpointReported { key, checkpoint });
+        };
+        let can_checkpoint = key.rank == Rank(0) && process.behaviour.saves_on_request();
+        match message {
+            TaskMessage::Generation { order, .. } => {
+                process.membership.announced = Some(Arc::clone(order));
+            }
+            TaskMessage::SaveCheckpoint { .. } if can_checkpoint => {
+                let checkpoint = process.checkpoint(self.calendar.now_ms());
+                self.send_to_agent(index, AgentInput::CheckpointReported { key, checkpoint });
+            }
+            _ => {}
         }
     }
 

@@ -4,9 +4,11 @@
 //! the same index, and no resource is allocated.
 
 use berth_state::codec::encode_state;
+use berth_state::{FinishedJob, Job, State};
 use berth_types::{JobId, JobState};
 
-use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, pool};
+use super::clients::NO_JOB_LOST;
+use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, FaultRecovery, pool};
 use crate::checkers::duplicates::{
     DuplicateTaskChecker, LeaderContact, RECONCILE_MS, RECONCILE_UNDER_FAULTS_MS,
 };
@@ -14,9 +16,10 @@ use crate::checkers::{invariants, leaks};
 use crate::client::AdminOperation;
 use crate::digest::StableHasher;
 use crate::event_log::Actor;
+use crate::machine::SimMachine;
 use crate::master_host::ClusterKind;
 use crate::report::ChaosViolation;
-use crate::workload::ExitPattern;
+use crate::workload::{ExitPattern, PlannedJob};
 
 /// Maximum time without a leader.
 const LEADER_WITHIN_MS: u64 = 8_000;
@@ -84,22 +87,19 @@ impl ChaosSim<'_> {
         }
     }
 
+    fn registered_since_ms(&self, machine: &SimMachine) -> Option<u64> {
+        let stream = self.streams.open.get(&machine.session?)?;
+        stream.registered_since_ms
+    }
+
     fn check_duplicate_tasks(&mut self) {
-        let contact = |session: Option<u64>| {
-            let stream = session.and_then(|id| self.streams.open.get(&id));
-            LeaderContact {
-                since_ms: stream.and_then(|stream| stream.registered_since_ms),
-            }
+        let contact = |machine: &SimMachine| LeaderContact {
+            since_ms: self.registered_since_ms(machine),
         };
-        let contacts: Vec<LeaderContact> = self
-            .machines
-            .iter()
-            .map(|machine| contact(machine.session))
-            .collect();
-        let healed = self.healing.as_ref().map(|healing| healing.since_ms);
+        let contacts: Vec<LeaderContact> = self.machines.iter().map(contact).collect();
         let now = self.now();
-        let bound = match healed {
-            Some(since) if now > since + LEADER_WITHIN_MS => RECONCILE_MS,
+        let bound = match &self.healing {
+            Some(healing) if now > healing.since_ms + LEADER_WITHIN_MS => RECONCILE_MS,
             _ => RECONCILE_UNDER_FAULTS_MS,
         };
         let state = &self.latest.state;
@@ -144,6 +144,7 @@ impl ChaosSim<'_> {
         self.network.rates.loss_per_mille = 0;
         self.network.rates.duplicate_per_mille = 0;
         self.network.rates.late_per_mille = 0;
+
         for index in 0..self.hosts.len() {
             let host = &mut self.hosts[index];
             host.disk.is_slow = false;
@@ -155,20 +156,21 @@ impl ChaosSim<'_> {
             self.on_disk_flushed(self.current_boot(index));
             let host = &self.hosts[index];
             if host.cluster == ClusterKind::Impostor && !host.removed {
-                self.recover(super::FaultRecovery::ImpostorLeaves(index));
+                self.recover(FaultRecovery::ImpostorLeaves(index));
             } else {
                 self.calendar
                     .schedule_in(10, ChaosEvent::MasterStarts(index));
             }
         }
+
         for index in 0..self.machines.len() {
             self.calendar
                 .schedule_in(10, ChaosEvent::MachineStarts(index));
             self.calendar
                 .schedule_in(20, ChaosEvent::AgentStarts(index));
-            self.recover(super::FaultRecovery::Undrain(index));
+            self.recover(FaultRecovery::Undrain(index));
             if self.machines[index].spec != self.machines[index].full_spec {
-                self.change_gpus(index, 0);
+                self.recover(FaultRecovery::GpusReturn(index));
             }
         }
         self.healing = Some(LivenessPhase {
@@ -183,7 +185,7 @@ impl ChaosSim<'_> {
 
     fn check_liveness(&mut self) {
         let now = self.now();
-        let Some(healing) = self.healing.clone() else {
+        let Some(healing) = &mut self.healing else {
             return;
         };
         let elapsed_ms = now - healing.since_ms;
@@ -191,25 +193,23 @@ impl ChaosSim<'_> {
             .hosts
             .iter()
             .any(|host| host.cluster == ClusterKind::Real && host.leader_term.is_some());
-        if let (true, Some(healing)) = (has_leader, self.healing.as_mut()) {
+        if has_leader {
             healing.leader_seen_ms = now;
         }
         // Leaders may still hand over, when they are being replaced.
-        let leaderless = if has_leader {
-            0
-        } else {
-            now - healing.leader_seen_ms
-        };
-        self.record_verdict(ChaosViolation::ensure(
-            leaderless < LEADER_WITHIN_MS,
-            "a healed cluster has a leader soon",
-            || format!("none for {leaderless} ms: {}", self.describe_unfinished()),
-        ));
+        let leaderless_ms = now - healing.leader_seen_ms;
+        if leaderless_ms >= LEADER_WITHIN_MS {
+            let unfinished = self.describe_unfinished();
+            let detail = format!("none for {leaderless_ms} ms: {unfinished}");
+            self.record_violation("a healed cluster has a leader soon", detail);
+        }
+
         self.check_agents_connected(elapsed_ms);
         self.repeat_undrains();
         self.lift_quarantines();
         self.check_progress();
         self.cancel_endless_jobs(elapsed_ms);
+
         let is_idle =
             self.clients.iter().all(|client| client.is_idle()) && self.latest.state.jobs.is_empty();
         if is_idle
@@ -225,27 +225,21 @@ impl ChaosSim<'_> {
     }
 
     fn check_agents_connected(&mut self, elapsed_ms: u64) {
-        let contact = |session: Option<u64>| {
-            let stream = session.and_then(|id| self.streams.open.get(&id));
-            stream.is_some_and(|stream| stream.registered_since_ms.is_some())
-        };
         let away: Vec<usize> = self
             .machines
             .iter()
-            .filter(|machine| !contact(machine.session) && !pool::is_member(&machine.spec.name))
+            .filter(|machine| !pool::is_member(&machine.spec.name))
+            .filter(|machine| self.registered_since_ms(machine).is_none())
             .map(|machine| machine.number)
             .collect();
-        let lost: Vec<String> = self
-            .latest
-            .state
-            .nodes
-            .values()
+        let nodes = self.latest.state.nodes.values();
+        let lost: Vec<String> = nodes
             .filter(|node| node.lost && !pool::is_member(node.name()))
             .map(|node| node.spec.name.clone())
             .collect();
         let is_kept_off =
             |index: &usize| !self.machines[*index].has_power && self.is_being_fenced(*index);
-        let is_connected = away.is_empty() && lost.is_empty() || away.iter().any(is_kept_off);
+        let is_connected = (away.is_empty() && lost.is_empty()) || away.iter().any(is_kept_off);
         let now = self.now();
         let Some(healing) = self.healing.as_mut() else {
             return;
@@ -255,15 +249,12 @@ impl ChaosSim<'_> {
         }
         // Agents disconnect briefly if the leader is replaced later.
         let disconnected_ms = now - healing.connected_ms;
-        self.record_verdict(ChaosViolation::ensure(
-            elapsed_ms < AGENTS_WITHIN_MS || disconnected_ms < REDIRECTED_WITHIN_MS,
-            "healed nodes are soon in service",
-            || {
-                format!(
-                    "after {elapsed_ms} ms machines {away:?} are away and {lost:?} count as lost"
-                )
-            },
-        ));
+        if elapsed_ms >= AGENTS_WITHIN_MS && disconnected_ms >= REDIRECTED_WITHIN_MS {
+            let detail = format!(
+                "after {elapsed_ms} ms machines {away:?} are away and {lost:?} count as lost"
+            );
+            self.record_violation("healed nodes are soon in service", detail);
+        }
     }
 
     fn check_progress(&mut self) {
@@ -292,21 +283,19 @@ impl ChaosSim<'_> {
         }
         let stalled_ms = now - healing.progressed_ms;
         let elapsed_ms = now - healing.since_ms;
-        let is_in_time = stalled_ms < MAX_STALL_MS && elapsed_ms < END_WITHIN_MS;
-        if !is_in_time {
+        if stalled_ms >= MAX_STALL_MS || elapsed_ms >= END_WITHIN_MS {
             let text = self.describe_unfinished();
-            self.record_verdict(Err(ChaosViolation::new(
+            self.record_violation(
                 "a healed cluster makes progress",
                 format!("nothing moved for {stalled_ms} ms, {elapsed_ms} ms after healing: {text}"),
-            )));
+            );
         }
     }
 
     /// Undrains nodes again, because a drain request that timed out can still be applied after the request that undid
     /// it.
     fn repeat_undrains(&mut self) {
-        let operator = self.operator();
-        if !self.clients[operator].is_idle() {
+        if !self.clients[self.operator()].is_idle() {
             return;
         }
         let draining = self
@@ -326,8 +315,7 @@ impl ChaosSim<'_> {
 
     /// Has the operator return quarantined nodes and GPUs, because the cool-down after job failures outlasts a run.
     fn lift_quarantines(&mut self) {
-        let operator = self.operator();
-        if !self.clients[operator].is_idle() {
+        if !self.clients[self.operator()].is_idle() {
             return;
         }
         let state = &self.latest.state;
@@ -341,16 +329,11 @@ impl ChaosSim<'_> {
                 .filter(|node| !(node.lost && pool::is_member(node.name())))?;
             Some((node.spec.name.clone(), gpu))
         });
+        let teams = &state.teams.config.teams;
         if let Some((name, gpu)) = quarantined {
             self.enqueue_operation(AdminOperation::Return { name, gpu });
-        } else if state
-            .teams
-            .config
-            .teams
-            .values()
-            .any(|team| team.budget.is_some())
-        {
-            // Unlike `berth`, this operator names no revision, so a delayed call can bring back an earlier configuration.
+        } else if teams.values().any(|team| team.budget.is_some()) {
+            // Unlike `berth`, this operator names no revision, so a delayed call can restore an earlier configuration.
             self.change_teams(false);
         }
     }
@@ -358,31 +341,8 @@ impl ChaosSim<'_> {
     /// Describes everything that keeps the run from ending.
     fn describe_unfinished(&self) -> String {
         let state = &self.latest.state;
-        let mut lines: Vec<String> = state
-            .jobs
-            .values()
-            .map(|job| {
-                let phase = job
-                    .attempt
-                    .as_ref()
-                    .map(|attempt| (attempt.epoch, &attempt.phase));
-                let nodes: Vec<_> = job
-                    .attempt
-                    .iter()
-                    .flat_map(|attempt| &attempt.tasks)
-                    .map(|task| (task.placement.rank.0, task.placement.node.0, task.phase))
-                    .collect();
-                let reason = berth_planner::explain_job(state, job, None, state.time_ms);
-                format!(
-                    "job {} ({}) is {:?} {phase:?} {nodes:?}, fencing {:?}, because {:?}",
-                    job.id,
-                    job.spec.name,
-                    job.state(),
-                    job.fencing,
-                    reason
-                )
-            })
-            .collect();
+        let jobs = state.jobs.values();
+        let mut lines: Vec<String> = jobs.map(|job| describe_job(state, job)).collect();
         for (index, client) in self.clients.iter().enumerate() {
             if !client.is_idle() {
                 let purpose = client.call.as_ref().map(|call| &call.purpose);
@@ -393,11 +353,7 @@ impl ChaosSim<'_> {
                 ));
             }
         }
-        for host in self
-            .hosts
-            .iter()
-            .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
-        {
+        for host in self.members() {
             let status = host.replica.as_ref().map(|replica| replica.status());
             lines.push(format!(
                 "master {} applied {} leads {:?} gap {:?} {status:?}",
@@ -415,6 +371,16 @@ impl ChaosSim<'_> {
         lines.join("; ")
     }
 
+    fn is_endless(&self, job: &Job) -> bool {
+        if job.service.is_some() || job.is_orphaned() {
+            return true;
+        }
+        self.planned_job(&job.spec.name).is_some_and(|plan| {
+            let never_exits = plan.behaviour.ending == ExitPattern::NeverExits;
+            (never_exits && plan.spec.time_limit_ms == 0) || (!plan.fits && job.is_pending())
+        })
+    }
+
     /// Cancels jobs that would never end by themselves, after giving them time to run.
     fn cancel_endless_jobs(&mut self, elapsed_ms: u64) {
         if elapsed_ms < CANCEL_AFTER_MS {
@@ -425,16 +391,7 @@ impl ChaosSim<'_> {
             .state
             .jobs
             .values()
-            .filter(|job| {
-                let plan = self.planned_job(&job.spec.name);
-                job.service.is_some()
-                    || job.is_orphaned()
-                    || plan.is_some_and(|plan| {
-                        let forever = plan.behaviour.ending == ExitPattern::NeverExits
-                            && plan.spec.time_limit_ms == 0;
-                        forever || (!plan.fits && job.is_pending())
-                    })
-            })
+            .filter(|job| self.is_endless(job))
             .map(|job| (job.id, job.state()))
             .collect();
         for (job, state) in endless {
@@ -453,7 +410,7 @@ impl ChaosSim<'_> {
         }
     }
 
-    pub(crate) fn planned_job(&self, name: &str) -> Option<&crate::workload::PlannedJob> {
+    pub(crate) fn planned_job(&self, name: &str) -> Option<&PlannedJob> {
         let index = name.strip_prefix("job-")?.parse::<usize>().ok()?;
         self.workload.jobs.get(index)
     }
@@ -461,9 +418,7 @@ impl ChaosSim<'_> {
     /// True if all masters are up, have applied the same index and have the full history.
     fn masters_agree(&self) -> bool {
         let newest = self.latest.index;
-        self.hosts
-            .iter()
-            .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
+        self.members()
             .all(|host| host.is_up() && host.applied == newest && host.history_gap.is_none())
     }
 
@@ -492,7 +447,7 @@ impl ChaosSim<'_> {
         let submissions = &self.checkers.submissions;
         for (job, submitted) in &submissions.jobs {
             let done = self.checkers.finished.get(*job);
-            ChaosViolation::ensure(done.is_some(), "an acknowledged job is never lost", || {
+            ChaosViolation::ensure(done.is_some(), NO_JOB_LOST, || {
                 format!("job {job} (key {:032x}) is nowhere", submitted.key)
             })?;
             let name = &self.workload.jobs[submitted.planned].spec.name;
@@ -501,14 +456,10 @@ impl ChaosSim<'_> {
                 format!("job {job} should be {name}")
             })?;
         }
-        for host in self
-            .hosts
-            .iter()
-            .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
-        {
+        for host in self.members() {
             let stored = host.disk.history().len() as u64;
             let total = self.latest.state.finished;
-            ChaosViolation::ensure(stored == total, "an acknowledged job is never lost", || {
+            ChaosViolation::ensure(stored == total, NO_JOB_LOST, || {
                 format!(
                     "master {} has {stored} of {total} finished jobs in its history",
                     host.id
@@ -516,8 +467,25 @@ impl ChaosSim<'_> {
             })?;
         }
         let cancel_asked = |job| submissions.was_cancel_requested(job);
-        let plan_of =
-            |done: &berth_state::FinishedJob| self.planned_job(&done.job.spec.name).cloned();
+        let plan_of = |done: &FinishedJob| self.planned_job(&done.job.spec.name).cloned();
         self.checkers.finished.check_outcomes(plan_of, cancel_asked)
     }
+}
+
+fn describe_job(state: &State, job: &Job) -> String {
+    let attempt = job.attempt.as_ref();
+    let phase = attempt.map(|attempt| (attempt.epoch, &attempt.phase));
+    let tasks: Vec<_> = attempt
+        .iter()
+        .flat_map(|attempt| &attempt.tasks)
+        .map(|task| (task.placement.rank.0, task.placement.node.0, task.phase))
+        .collect();
+    let reason = berth_planner::explain_job(state, job, None, state.time_ms);
+    format!(
+        "job {} ({}) is {:?} {phase:?} {tasks:?}, fencing {:?}, because {reason:?}",
+        job.id,
+        job.spec.name,
+        job.state(),
+        job.fencing
+    )
 }

@@ -1,5 +1,6 @@
 //! Simulated masters: starts, crashes, and execution of the replica's effects.
 
+use berth_planner::Plan;
 use berth_planner::policy::ClusterSnapshot;
 use berth_replica::{Effect, HistoryLookup, Input, PreparedRead, Replica};
 use berth_state::FinishedJob;
@@ -13,8 +14,10 @@ use crate::event_log::Actor;
 use crate::garbage_policy::GarbagePolicy;
 use crate::master_host::{ClusterKind, CrashPoint, MasterHost};
 use crate::pairing::PairingPolicy;
-use crate::report::ChaosViolation;
-use crate::stream::{AgentStream, StreamFrame};
+use crate::stream::StreamFrame;
+
+/// The background planner gets to run in one of this many rounds.
+const BACKGROUND_PASS_ROUNDS: u64 = 3;
 
 impl ChaosSim<'_> {
     pub(crate) fn current_boot(&self, host: usize) -> HostBoot {
@@ -30,7 +33,6 @@ impl ChaosSim<'_> {
     }
 
     pub(crate) fn on_master_starts(&mut self, index: usize) {
-        let now = self.now();
         let seed = self.rng.master.bits();
         let proposer = self.rng.master.bits();
         let host = &mut self.hosts[index];
@@ -57,48 +59,43 @@ impl ChaosSim<'_> {
             "starts for the {}. time, log ends at {}",
             [boot, last_index, 0, 0],
         );
-        match Replica::new(config, recovered) {
-            Ok((replica, effects)) => {
-                let host = &mut self.hosts[index];
-                host.applied = 0;
-                host.history_gap = missing_history(host, replica.state().finished);
-                let has_gap = host.history_gap.is_some();
-                host.replica = Some(replica);
-                let master = HostBoot { host: index, boot };
-                self.calendar
-                    .schedule_at(now, ChaosEvent::MasterTick(master));
-                if has_gap {
-                    self.calendar
-                        .schedule_at(now + 100, ChaosEvent::HistoryFetch(master));
-                }
-                self.check_applied(index);
-                self.execute_effects(index, effects);
-            }
-            Err(error) => {
-                let verdict = ChaosViolation::new("a master starts from its own disk", error);
-                self.record_verdict(Err(verdict));
-            }
+
+        let (replica, effects) = match Replica::new(config, recovered) {
+            Ok(started) => started,
+            Err(error) => return self.record_violation("a master starts from its own disk", error),
+        };
+        let host = &mut self.hosts[index];
+        host.applied = 0;
+        host.history_gap = missing_history(host, replica.state().finished);
+        host.replica = Some(replica);
+        let master = HostBoot { host: index, boot };
+        self.calendar.schedule_in(0, ChaosEvent::MasterTick(master));
+        if host.history_gap.is_some() {
+            self.calendar
+                .schedule_in(100, ChaosEvent::HistoryFetch(master));
         }
+        self.check_applied(index);
+        self.execute_effects(index, effects);
     }
 
     /// Kills the master's process. Unflushed writes may be lost.
     pub(crate) fn crash_master(&mut self, index: usize) {
         let host = &mut self.hosts[index];
-        if host.replica.take().is_none() {
+        if host.replica.is_none() {
             return;
         }
+        host.replica = None;
         let lost = host.disk.crash(&mut self.rng.disk);
         host.leader_term = None;
         host.calls.clear();
         self.counts.lost_writes += lost as u64;
         host.sessions.clear();
-        let session_on_host =
-            |(session, stream): (&u64, &AgentStream)| (stream.host == index).then_some(*session);
         let sessions: Vec<u64> = self
             .streams
             .open
             .iter()
-            .filter_map(session_on_host)
+            .filter(|(_, stream)| stream.host == index)
+            .map(|(session, _)| *session)
             .collect();
         self.log_event(
             Actor::Master(index),
@@ -142,6 +139,7 @@ impl ChaosSim<'_> {
         let applied = replica.applied();
         self.log
             .record_hash_only(now, Actor::Master(index), effects.len() as u64, applied);
+
         // Record new entries first, because they are in the log before they can be applied.
         for effect in &effects {
             if let Effect::Persist(batch) = effect {
@@ -178,8 +176,8 @@ impl ChaosSim<'_> {
         let is_latest = applied > self.latest.index;
         if is_latest {
             self.latest.index = applied;
-            let before = std::mem::replace(&mut self.latest.state, replica.state().clone());
-            self.maybe_interrupt_operation(&before);
+            let old_state = std::mem::replace(&mut self.latest.state, replica.state().clone());
+            self.maybe_interrupt_operation(&old_state);
         }
         self.record_verdict(verdict);
         if is_latest {
@@ -190,23 +188,22 @@ impl ChaosSim<'_> {
 
     /// Executes effects. Their order is random between classes and preserved within a class.
     pub(crate) fn execute_effects(&mut self, index: usize, mut effects: Vec<Effect>) {
+        let mut crash = None;
         if effects.len() > 1 {
+            // XOR with a random salt permutes the classes, which fit in four bits. The sort is stable.
             let salt = self.rng.master.bits();
             effects.sort_by_key(|effect| (effect_class(effect) ^ salt) & 0x0f);
-        }
-        let crash_point = self.hosts[index].pending_crash;
-        let mut until_crash = match crash_point {
-            Some((CrashPoint::MidStep, _)) if effects.len() > 1 => {
-                1 + self.rng.master.index(effects.len() - 1)
+            if let Some((CrashPoint::MidStep, pause_ms)) = self.hosts[index].pending_crash {
+                let crash_position = 1 + self.rng.master.index(effects.len() - 1);
+                crash = Some((crash_position, pause_ms));
             }
-            _ => usize::MAX,
-        };
-        for effect in effects {
-            if until_crash == 0 {
-                let pause_ms = crash_point.map_or(0, |(_, pause_ms)| pause_ms);
+        }
+        for (position, effect) in effects.into_iter().enumerate() {
+            if let Some((crash_position, pause_ms)) = crash
+                && position >= crash_position
+            {
                 self.on_master_dies(self.current_boot(index), pause_ms);
             }
-            until_crash = until_crash.saturating_sub(1);
             if self.hosts[index].is_up() {
                 self.on_master_effect(index, effect);
             }
@@ -228,13 +225,15 @@ impl ChaosSim<'_> {
             Effect::Persist(batch) => {
                 let host = &mut self.hosts[host_index];
                 let flush = host.disk.persist(batch, &mut self.rng.disk);
-                if let (Some(flush), Some((CrashPoint::MidFlush, pause_ms))) =
-                    (flush, host.pending_crash)
+                if let Some(flush_ms) = flush
+                    && let Some((CrashPoint::MidFlush, pause_ms)) = host.pending_crash
                 {
-                    let host = master;
-                    let delay = self.rng.disk.between(0, flush);
-                    self.calendar
-                        .schedule_in(delay, ChaosEvent::MasterDies { host, pause_ms });
+                    let delay = self.rng.disk.between(0, flush_ms);
+                    let crash = ChaosEvent::MasterDies {
+                        host: master,
+                        pause_ms,
+                    };
+                    self.calendar.schedule_in(delay, crash);
                 }
                 self.schedule_flush(master, flush);
             }
@@ -315,11 +314,9 @@ impl ChaosSim<'_> {
     fn on_stopped(&mut self, index: usize, reason: &str) {
         self.log_text(Actor::Master(index), "stopped for good", [0; 4], reason);
         let expected = reason.contains("injected") || self.hosts[index].removed;
-        self.record_verdict(ChaosViolation::ensure(
-            expected,
-            "a master stops only when its disk fails",
-            || format!("master on host {index} stopped: {reason}"),
-        ));
+        self.ensure(expected, "a master stops only when its disk fails", || {
+            format!("master on host {index} stopped: {reason}")
+        });
         self.crash_master(index);
         let pause = self.rng.master.between(500, 3_000);
         self.calendar
@@ -340,25 +337,25 @@ impl ChaosSim<'_> {
             self.calendar.schedule_in(rates.latency_max_ms + 100, event);
             return;
         }
+
         let mut plan = if !is_healed && rng.chance(rates.garbage_per_mille) {
             berth_planner::decide(&mut GarbagePolicy, view, &limits)
         } else {
-            let host = &mut self.hosts[host.host];
-            let plan = host
-                .planner
-                .decide(&mut PairingPolicy(host.policy.as_mut()), view, &limits);
-            if round.is_multiple_of(3)
-                && let Some(request) = host.planner.background_request(view)
+            let master = &mut self.hosts[host.host];
+            let planner = &mut master.planner;
+            let plan = planner.decide(&mut PairingPolicy(master.policy.as_mut()), view, &limits);
+            if round.is_multiple_of(BACKGROUND_PASS_ROUNDS)
+                && let Some(request) = planner.background_request(view)
             {
-                host.planner
-                    .accept_background_result(host.background_planner.run_pass(request, &limits));
+                let result = master.background_planner.run_pass(request, &limits);
+                planner.accept_background_result(result);
             }
             plan
         };
-        let verdict = crate::guarantees::check(view, &plan);
-        self.record_verdict(verdict.map_err(|detail| {
-            ChaosViolation::new("every plan keeps the scheduling guarantees", detail)
-        }));
+        if let Err(detail) = crate::guarantees::check(view, &plan) {
+            self.record_violation("every plan keeps the scheduling guarantees", detail);
+        }
+
         let delay = self.rng.master.between(0, rates.latency_max_ms);
         self.set_pool_target(&mut plan);
         let plan = Some(Box::new(plan));
@@ -370,7 +367,7 @@ impl ChaosSim<'_> {
         &mut self,
         host: HostBoot,
         round: u64,
-        plan: Option<Box<berth_planner::Plan>>,
+        plan: Option<Box<Plan>>,
     ) {
         if self.is_master_running(host) {
             self.step_master(host.host, Input::PolicyAnswer { round, plan });
@@ -384,13 +381,12 @@ impl ChaosSim<'_> {
     }
 
     fn append_history(&mut self, master: HostBoot, jobs: Vec<FinishedJob>) {
-        let is_real = self.hosts[master.host].cluster == ClusterKind::Real;
         if let Some(replay) = self.replay.as_mut()
             && master.host == 0
         {
             replay.on_finished(&jobs);
         }
-        if is_real {
+        if self.hosts[master.host].cluster == ClusterKind::Real {
             for job in &jobs {
                 let verdict = self.checkers.finished.on_finished(job, &self.machines);
                 self.record_verdict(verdict);

@@ -1,14 +1,11 @@
 //! The chaos simulation's state and event loop. Each event is dispatched to one of these modules:
 //!
-//! ```text
-//! calendar --event--> masters.rs (replica steps, effects)   peers.rs (messages between masters, history)
-//!                     streams.rs (agents' connections)      agents.rs (agent steps, keeper, processes)
-//!                     clients.rs (calls and oracle)         faults.rs (faults)   liveness.rs (phase 2)
-//!                     discovery.rs (who knows the masters)   workflows.rs (jobs that are submitted together)
-//!                     services.rs (services and their gateway), notifications.rs (messages and figures), pods.rs (bridges)
-//!                     steps.rs (steps in running jobs)
-//!                     operations.rs (changes of masters, interruptions)   pool.rs (a provider)   restore.rs (backups)
-//! ```
+//! | area | modules |
+//! | --- | --- |
+//! | masters | `masters` (replicas), `peers` (messages, history), `operations` (membership), `restore` (backups) |
+//! | nodes | `agents`, `keepers` (processes), `streams` (connections), `discovery` (of masters), `pool` (a provider) |
+//! | clients | `clients` (calls and their checks), `workflows`, `services`, `notifications`, `pods`, `steps` |
+//! | phases | `faults` (injection), then `liveness` (healing and final checks) |
 
 pub(crate) mod agents;
 mod batch;
@@ -38,10 +35,11 @@ mod teams;
 mod workflows;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use berth_replica::ReplicaConfig;
 use berth_state::State;
-use berth_types::MasterId;
+use berth_types::{Epoch, JobId, MasterId};
 
 use crate::ChaosPolicyFactory;
 use crate::checkers::Checkers;
@@ -52,7 +50,7 @@ use crate::machine::SimMachine;
 use crate::master_host::{ClusterKind, MasterHost};
 use crate::network::SimNetwork;
 use crate::options::{FaultKind, SeedOptions};
-use crate::report::{ChaosViolation, SeedReport};
+use crate::report::{ChaosJobCounts, ChaosViolation, SeedReport};
 use crate::rng::SimRng;
 use crate::stream::AgentStreams;
 use crate::workload::ChaosWorkload;
@@ -118,7 +116,7 @@ pub(crate) struct ChaosSim<'p> {
     /// The highest log index that any master of the real cluster has applied, and the state there.
     pub(crate) latest: AppliedState,
     /// Attempts of which a task has passed a readiness probe.
-    passed_probes: std::collections::BTreeSet<(berth_types::JobId, berth_types::Epoch)>,
+    passed_probes: BTreeSet<(JobId, Epoch)>,
     /// Nodes that injected faults have drained.
     pub(crate) drained: BTreeSet<String>,
     /// The change of masters that is in progress.
@@ -150,8 +148,7 @@ impl ChaosSim<'_> {
 
     /// Adds a line to the log.
     pub(crate) fn log_event(&mut self, actor: Actor, template: &'static str, numbers: [u64; 4]) {
-        let now = self.now();
-        self.log.record(now, actor, template, numbers);
+        self.log.record(self.now(), actor, template, numbers);
     }
 
     /// Adds a line with free text to the log.
@@ -168,20 +165,31 @@ impl ChaosSim<'_> {
 
     /// Records an invariant violation, if there is one. The first violation ends the run.
     pub(crate) fn record_verdict(&mut self, verdict: Result<(), ChaosViolation>) {
-        if let (Err(violation), None) = (verdict, &self.violation) {
+        if self.violation.is_none()
+            && let Err(violation) = verdict
+        {
             let text = violation.to_string();
             self.log_text(Actor::World, "PROMISE BROKEN", [0; 4], &text);
             self.violation = Some(violation);
         }
     }
 
+    /// Records a violation of `invariant` unless `holds` is true.
+    fn ensure(&mut self, holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) {
+        self.record_verdict(ChaosViolation::ensure(holds, invariant, detail));
+    }
+
+    fn record_violation(&mut self, invariant: &'static str, detail: impl Display) {
+        self.record_verdict(Err(ChaosViolation::new(invariant, detail)));
+    }
+
     /// Runs to the end and reports.
     pub(crate) fn run(mut self) -> SeedReport {
-        while self.violation.is_none() && !self.done {
-            match self.calendar.pop(u64::MAX) {
-                Some(event) => self.on_event(event),
-                None => break,
-            }
+        while self.violation.is_none()
+            && !self.done
+            && let Some(event) = self.calendar.pop(u64::MAX)
+        {
+            self.on_event(event);
         }
         self.into_report()
     }
@@ -253,14 +261,14 @@ impl ChaosSim<'_> {
     }
 
     fn into_report(self) -> SeedReport {
-        let state = &self.latest.state;
-        let jobs = crate::report::ChaosJobCounts {
+        let [completed, failed, cancelled, timed_out] = self.latest.state.finished_by_class;
+        let jobs = ChaosJobCounts {
             planned: self.workload.jobs.len() as u64,
             acknowledged: self.counts.acknowledged,
-            completed: state.finished_by_class[0],
-            failed: state.finished_by_class[1],
-            cancelled: state.finished_by_class[2],
-            timed_out: state.finished_by_class[3],
+            completed,
+            failed,
+            cancelled,
+            timed_out,
             spawned: self.counts.spawned,
             restarts: self.checkers.restarts(),
             regroups: self.counts.regroups,

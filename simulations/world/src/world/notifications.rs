@@ -10,6 +10,7 @@ use berth_types::TaskKey;
 use berth_types::metric_series::{MetricReport, MetricValue};
 use berth_types::notifications::{Notification, NotificationChange, NotifySettings};
 
+use super::clients::CORRECT_RESPONSES;
 use super::{ChaosEvent, ChaosSim};
 use crate::checkers::CheckResult;
 use crate::client::{CallPurpose, SimClient};
@@ -49,60 +50,51 @@ impl ChaosSim<'_> {
     /// The sender's next call, if any. The outer `None` means that the client is not the sender.
     pub(super) fn next_sender_call(
         &mut self,
-        number: usize,
+        client: usize,
     ) -> Option<Option<(CallPurpose, Request)>> {
-        self.sender.client.filter(|client| *client == number)?;
-        let order = match self.sender.sent.pop() {
-            _ if self.healing.is_some() && self.latest.state.jobs.is_empty() => return Some(None),
-            Some(id) => NotificationChange::Settle {
+        if self.sender.client != Some(client) {
+            return None;
+        }
+        let unacknowledged = self.sender.sent.pop();
+        if self.healing.is_some() && self.latest.state.jobs.is_empty() {
+            return Some(None);
+        }
+        let request = match unacknowledged {
+            Some(id) => Request::OrderMessages(NotificationChange::Settle {
                 id,
                 error: String::new(),
-            },
-            None if self.sender.first_job.is_some() => {
-                return Some(Some((
-                    CallPurpose::Send,
-                    Request::ListMessages { after: 0 },
-                )));
-            }
-            None => NotificationChange::Subscribe {
+            }),
+            None if self.sender.first_job.is_some() => Request::ListMessages { after: 0 },
+            None => Request::OrderMessages(NotificationChange::Subscribe {
                 user: USER.to_owned(),
                 notify: Some(Arc::new(NotifySettings {
                     to: vec![USER.to_owned()],
                     ..NotifySettings::default()
                 })),
-            },
+            }),
         };
-        Some(Some((CallPurpose::Send, Request::OrderMessages(order))))
+        Some(Some((CallPurpose::Send, request)))
     }
 
     pub(super) fn on_sender_response(&mut self, response: Response) -> CheckResult {
+        let sender = &mut self.sender;
         match response {
             Response::Done(_) => {
-                _ = self
-                    .sender
-                    .first_job
-                    .get_or_insert(self.latest.state.next_job)
+                sender.first_job.get_or_insert(self.latest.state.next_job);
             }
             Response::Error(error) if error.reason == "CLUSTER_NOT_UPGRADED" => {}
             Response::Messages(messages) => {
                 for message in messages {
-                    let first = self
-                        .sender
-                        .seen
-                        .entry(message.id)
-                        .or_insert(message.clone());
+                    let first = sender.seen.entry(message.id).or_insert(message.clone());
                     ChaosViolation::ensure(*first == message, "an id means one message", || {
                         format!("{first:?} and {message:?}")
                     })?;
-                    self.sender.sent.push(message.id);
+                    sender.sent.push(message.id);
                 }
             }
             other => {
                 let detail = format!("the sender was answered {other:?}");
-                return Err(ChaosViolation::new(
-                    super::clients::CORRECT_RESPONSES,
-                    detail,
-                ));
+                return Err(ChaosViolation::new(CORRECT_RESPONSES, detail));
             }
         }
         Ok(())
@@ -112,18 +104,16 @@ impl ChaosSim<'_> {
         if self.sender.client.is_some() {
             let points = [("third".to_owned(), vec![(step, metric_value(step))])].into();
             let rank = key.rank.0;
-            self.send_to_agent(
-                machine,
-                AgentInput::Metrics(key, MetricReport { rank, points }),
-            );
+            let report = MetricReport { rank, points };
+            self.send_to_agent(machine, AgentInput::Metrics(key, report));
         }
     }
 
     /// Checks notifications and recorded metrics once all jobs have ended.
     pub(super) fn check_notifications(&self) -> CheckResult {
         let waiting = self.latest.state.outbox.waiting.values().map(Arc::as_ref);
-        let waiting = waiting.filter(|message| !self.sender.seen.contains_key(&message.id));
-        let messages: Vec<_> = self.sender.seen.values().chain(waiting).collect();
+        let unseen = waiting.filter(|message| !self.sender.seen.contains_key(&message.id));
+        let messages: Vec<_> = self.sender.seen.values().chain(unseen).collect();
         for job in self.checkers.finished.all().map(|done| &done.job) {
             let count = messages
                 .iter()
@@ -132,17 +122,19 @@ impl ChaosSim<'_> {
             let is_allowed = job.spec.user == USER && job.parent().is_none();
             let is_required =
                 is_allowed && self.sender.first_job.is_some_and(|first| first <= job.id.0);
-            let is_correct = (usize::from(is_required)..=usize::from(is_allowed)).contains(&count);
+            let is_correct = match count {
+                0 => !is_required,
+                1 => is_allowed,
+                _ => false,
+            };
             ChaosViolation::ensure(is_correct, "an end is told once", || {
                 format!("job {} has {count} messages", job.id)
             })?;
-            for series in job
-                .metrics
-                .iter()
-                .flat_map(|metrics| metrics.series.values())
-            {
+
+            let metrics = job.metrics.iter();
+            for series in metrics.flat_map(|metrics| metrics.series.values()) {
                 let points = series.points();
-                let is_correct = points.is_sorted_by(|point, next| point.0 < next.0)
+                let is_correct = points.is_sorted_by(|(step, _), (next_step, _)| step < next_step)
                     && points
                         .iter()
                         .all(|(step, value)| *value == metric_value(*step));

@@ -10,11 +10,17 @@ use crate::client::AdminOperation;
 use crate::event_log::Actor;
 use crate::master_host::{ClusterKind, MasterHost};
 use crate::options::FaultKind;
-use crate::report::ChaosViolation;
 
 pub(super) const OPERATIONS_FINISH: &str = "any leader finishes an operation that another began";
 /// Counted from healing. Allows for the call being queued behind the operator's other calls.
 const FINISHED_WITHIN_MS: u64 = 55_000;
+/// Probability that a master is replaced because it lost its disk.
+const DISK_LOSS_PER_MILLE: u32 = 400;
+/// Probability that an armed interruption follows a given step.
+const INTERRUPT_PER_MILLE: u32 = 500;
+/// Probability that an interrupted leader crashes, rather than steps down.
+const CRASH_PER_MILLE: u32 = 500;
+const CRASH_DOWNTIME_MS: u64 = 2_000;
 
 /// The leaving and the joining host of a membership change.
 #[derive(Clone, Copy, Debug)]
@@ -28,11 +34,10 @@ pub(super) struct MemberChange {
 impl ChaosSim<'_> {
     /// The host that serves in the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
-        let leaders = self
-            .member_hosts()
-            .into_iter()
-            .filter(|host| self.hosts[*host].leader_term.is_some());
-        leaders.max_by_key(|host| self.hosts[*host].leader_term)
+        self.members()
+            .filter(|host| host.leader_term.is_some())
+            .max_by_key(|host| host.leader_term)
+            .map(|host| host.number)
     }
 
     pub(super) fn replace_master(&mut self, old: usize) -> bool {
@@ -41,8 +46,7 @@ impl ChaosSim<'_> {
         {
             return false;
         }
-        if self.rng.fault.chance(400) && self.can_lose(old) {
-            // The master is being replaced because it lost its disk.
+        if self.rng.fault.chance(DISK_LOSS_PER_MILLE) && self.can_lose(old) {
             self.destroy_master(old);
         }
         self.join_master(Some(old));
@@ -50,10 +54,13 @@ impl ChaosSim<'_> {
     }
 
     pub(super) fn resize_masters(&mut self) -> bool {
-        let Some(leader) = self.leader().filter(|_| self.member_change.is_none()) else {
+        if self.member_change.is_some() {
+            return false;
+        }
+        let Some(leader) = self.leader() else {
             return false;
         };
-        if self.member_hosts().len() > self.options.masters {
+        if self.members().count() > self.options.masters {
             self.member_change = Some(MemberChange {
                 old: Some(leader),
                 new: None,
@@ -76,12 +83,8 @@ impl ChaosSim<'_> {
             new: Some(new),
             needs_operator: self.latest.state.cluster_version < RELEASE_0_5,
         };
-        self.log_text(
-            Actor::World,
-            "changes hosts",
-            [0; 4],
-            &format!("{change:?}"),
-        );
+        let text = format!("{change:?}");
+        self.log_text(Actor::World, "changes hosts", [0; 4], &text);
         self.member_change = Some(change);
         self.calendar
             .schedule_in(100, ChaosEvent::MasterStarts(new));
@@ -100,8 +103,8 @@ impl ChaosSim<'_> {
     /// True if every master but `old` has durably recorded that the latest membership change is committed. Until then,
     /// destroying a master could lose the quorum.
     fn can_lose(&self, old: usize) -> bool {
-        let mut others = self.member_hosts().into_iter().filter(|host| *host != old);
-        others.all(|host| self.hosts[host].disk.durable_commit() >= self.member_change_index)
+        let mut others = self.members().filter(|host| host.number != old);
+        others.all(|host| host.disk.durable_commit() >= self.member_change_index)
     }
 
     /// Retires the old host once the change is complete, which a healed cluster must achieve by itself.
@@ -109,55 +112,38 @@ impl ChaosSim<'_> {
         let Some(change) = self.member_change else {
             return;
         };
-        let is_in_time = self
-            .healing
-            .as_ref()
-            .is_none_or(|healing| self.now() < healing.since_ms + FINISHED_WITHIN_MS);
-        self.record_verdict(ChaosViolation::ensure(
-            is_in_time,
-            OPERATIONS_FINISH,
-            || format!("{change:?}"),
-        ));
-        let Some(leader) = self
-            .leader()
-            .and_then(|host| self.hosts[host].replica.as_ref())
-        else {
+        if let Some(healing) = &self.healing
+            && self.now() >= healing.since_ms + FINISHED_WITHIN_MS
+        {
+            self.record_violation(OPERATIONS_FINISH, format!("{change:?}"));
+        }
+
+        let Some(leader) = self.leader() else { return };
+        let Some(replica) = &self.hosts[leader].replica else {
             return;
         };
-        let members = leader.status().membership;
-        if change
-            .new
-            .is_some_and(|new| !members.voters.contains(&master_id(new).0))
+        let members = replica.status().membership;
+        if let Some(new) = change.new
+            && !members.voters.contains(&master_id(new).0)
         {
             return;
         }
-        match change
-            .old
-            .map(master_id)
-            .filter(|id| members.contains(id.0))
-        {
-            Some(id) if change.needs_operator => {
-                self.enqueue_operation(AdminOperation::Remove { id });
-                self.member_change = Some(MemberChange {
-                    needs_operator: false,
-                    ..change
-                });
-            }
-            Some(_) => {}
-            None => {
-                if let Some(old) = change.old {
-                    self.destroy_master(old);
+        if let Some(old) = change.old {
+            let id = master_id(old);
+            if members.contains(id.0) {
+                if change.needs_operator {
+                    self.enqueue_operation(AdminOperation::Remove { id });
+                    self.member_change = Some(MemberChange {
+                        needs_operator: false,
+                        ..change
+                    });
                 }
-                self.member_change = None;
-                self.member_change_index = self.latest.index;
+                return;
             }
+            self.destroy_master(old);
         }
-    }
-
-    /// Returns false, because the fault is counted only when the interruption happens.
-    pub(super) fn arm_interruption(&mut self) -> bool {
-        self.interruption_armed = true;
-        false
+        self.member_change = None;
+        self.member_change_index = self.latest.index;
     }
 
     /// May schedule an interruption if an operation has taken a step since `before`.
@@ -168,7 +154,7 @@ impl ChaosSim<'_> {
                 || before.masters != after.masters
                 || before.nominations.len() < after.nominations.len()
         };
-        if self.interruption_armed && has_stepped() && self.rng.fault.chance(500) {
+        if self.interruption_armed && has_stepped() && self.rng.fault.chance(INTERRUPT_PER_MILLE) {
             self.interruption_armed = false;
             self.calendar.schedule_in(
                 self.rng.fault.between(0, 500),
@@ -178,15 +164,16 @@ impl ChaosSim<'_> {
     }
 
     pub(super) fn interrupt_leader(&mut self) {
-        let Some(leader) = self.leader().filter(|_| self.healing.is_none()) else {
+        if self.healing.is_some() {
             return;
-        };
+        }
+        let Some(leader) = self.leader() else { return };
         *self
             .fault_counts
             .entry(FaultKind::OperationInterrupted)
             .or_default() += 1;
-        if self.rng.fault.chance(500) {
-            self.on_master_dies(self.current_boot(leader), 2_000);
+        if self.rng.fault.chance(CRASH_PER_MILLE) {
+            self.on_master_dies(self.current_boot(leader), CRASH_DOWNTIME_MS);
         } else {
             self.upgrade_master(leader);
         }

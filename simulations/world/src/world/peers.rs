@@ -1,27 +1,31 @@
 //! Messages between masters, and the fetching of missing job history from peers.
 
-use berth_replica::{Input, PeerMessage};
+use berth_replica::{Input, PeerMessage, PreparedRead};
 use berth_state::FinishedJob;
 use berth_types::MasterId;
 
+use super::masters::missing_history;
 use super::{ChaosEvent, ChaosSim, HostBoot};
 use crate::event_log::Actor;
 use crate::master_host::{ClusterKind, MasterHost};
-use crate::network::NetworkEndpoint;
-use crate::report::ChaosViolation;
+use crate::network::NetworkEndpoint::Master;
+
+/// Time until the sender notices that a snapshot was lost.
+const SNAPSHOT_TIMEOUT_MS: u64 = 500;
+/// Probability that the sender notices the loss of any other message.
+const LOSS_NOTICED_PER_MILLE: u32 = 300;
+const HISTORY_RETRY_MS: u64 = 200;
 
 impl ChaosSim<'_> {
     /// Sends a message between masters, if the sender knows where the receiver is.
     pub(crate) fn send_peer(&mut self, from: usize, to: MasterId, message: PeerMessage) {
         let sender = self.current_boot(from);
-        let realm = self.hosts[from].cluster;
-        let id = self.hosts[from].id;
         let Some(host) = self.resolve_peer(from, to) else {
             self.calendar
                 .schedule_in(1, ChaosEvent::PeerUnreachable { sender, to });
             return;
         };
-        if realm == ClusterKind::Impostor {
+        if self.hosts[from].cluster == ClusterKind::Impostor {
             return;
         }
         let message = self.encode_and_decode(message);
@@ -29,26 +33,26 @@ impl ChaosSim<'_> {
             PeerMessage::Raft(raft) => raft.snapshot_data().is_some(),
             _ => false,
         };
-        let link = (NetworkEndpoint::Master(from), NetworkEndpoint::Master(host));
-        let arrivals = self.network.send(link.0, link.1, &mut self.rng.network);
-        let transfer_ms = if is_snapshot {
-            self.rng.network.between(10, 300)
-        } else {
-            0
-        };
+
+        let arrivals = self
+            .network
+            .send(Master(from), Master(host), &mut self.rng.network);
+        let [first_arrival, ..] = arrivals;
+        let mut transfer_ms = 0;
         if is_snapshot {
-            let ok = arrivals[0].is_some();
-            let delay = arrivals[0].unwrap_or(500) + transfer_ms;
+            transfer_ms = self.rng.network.between(10, 300);
+            let ok = first_arrival.is_some();
+            let delay = first_arrival.unwrap_or(SNAPSHOT_TIMEOUT_MS) + transfer_ms;
             self.calendar
                 .schedule_in(delay, ChaosEvent::SnapshotSent { sender, to, ok });
-        } else if arrivals[0].is_none() && self.rng.network.chance(300) {
+        } else if first_arrival.is_none() && self.rng.network.chance(LOSS_NOTICED_PER_MILLE) {
             self.calendar
                 .schedule_in(50, ChaosEvent::PeerUnreachable { sender, to });
         }
         for delay in arrivals.into_iter().flatten() {
             let event = ChaosEvent::PeerArrives {
                 host,
-                from: id,
+                from: self.hosts[from].id,
                 report_to: is_snapshot.then_some(sender),
                 message: Box::new(message.clone()),
             };
@@ -74,26 +78,17 @@ impl ChaosSim<'_> {
             return message;
         }
         let bytes = message.encode();
-        match PeerMessage::decode(bytes.clone()) {
-            Ok(decoded) if decoded == message => decoded,
+        let detail = match PeerMessage::decode(bytes.clone()) {
+            Ok(decoded) if decoded == message => return decoded,
             // While 0.1.0 masters may be present, fields that they do not know are omitted.
-            Ok(decoded) if message.has_fixed_layout() && decoded.encode() == bytes => decoded,
-            Ok(other) => {
-                let text = format!("{message:?} became {other:?}");
-                self.record_verdict(Err(ChaosViolation::new(
-                    "a message means the same after the wire",
-                    text,
-                )));
-                message
+            Ok(decoded) if message.has_fixed_layout() && decoded.encode() == bytes => {
+                return decoded;
             }
-            Err(error) => {
-                self.record_verdict(Err(ChaosViolation::new(
-                    "a message means the same after the wire",
-                    error,
-                )));
-                message
-            }
-        }
+            Ok(other) => format!("{message:?} became {other:?}"),
+            Err(error) => error.to_string(),
+        };
+        self.record_violation("a message means the same after the wire", detail);
+        message
     }
 
     pub(crate) fn on_peer_arrives(
@@ -105,15 +100,12 @@ impl ChaosSim<'_> {
     ) {
         if !self.hosts[host].is_up() {
             if let Some(sender) = report_to.filter(|sender| self.is_master_running(*sender)) {
-                let to = self.hosts[host].id;
-                self.calendar.schedule_in(
-                    1,
-                    ChaosEvent::SnapshotSent {
-                        sender,
-                        to,
-                        ok: false,
-                    },
-                );
+                let failure = ChaosEvent::SnapshotSent {
+                    sender,
+                    to: self.hosts[host].id,
+                    ok: false,
+                };
+                self.calendar.schedule_in(1, failure);
             }
             return;
         }
@@ -152,7 +144,7 @@ impl ChaosSim<'_> {
     pub(crate) fn on_history_answers(
         &mut self,
         host: HostBoot,
-        read: &berth_replica::PreparedRead,
+        read: &PreparedRead,
         jobs: &[FinishedJob],
     ) {
         if !self.is_master_running(host) {
@@ -162,10 +154,26 @@ impl ChaosSim<'_> {
             // The requested jobs may be in the part that is still being fetched; the caller's deadline bounds this.
             return;
         }
-        self.execute_effects(
-            host.host,
-            vec![read.origin.reply(read.answer_from_history(jobs))],
-        );
+        let reply = read.origin.reply(read.answer_from_history(jobs));
+        self.execute_effects(host.host, vec![reply]);
+    }
+
+    /// The finished jobs up to sequence number `through` that the host lacks and a reachable peer has.
+    fn fetch_from_peers(&self, host: usize, through: u64) -> Vec<FinishedJob> {
+        let reachable = self.hosts.iter().filter(|peer| {
+            peer.cluster == ClusterKind::Real
+                && peer.is_up()
+                && self
+                    .network
+                    .are_connected(Master(host), Master(peer.number))
+        });
+        let peer_histories: Vec<_> = reachable.map(|peer| peer.disk.history()).collect();
+        let history = self.hosts[host].disk.history();
+        (1..=through)
+            .filter(|seq| !history.contains_key(seq))
+            .filter_map(|seq| peer_histories.iter().find_map(|peer| peer.get(&seq)))
+            .map(|job| (*job).clone())
+            .collect()
     }
 
     pub(crate) fn on_history_fetch(&mut self, master: HostBoot) {
@@ -175,21 +183,7 @@ impl ChaosSim<'_> {
         let Some(through) = self.hosts[master.host].history_gap else {
             return;
         };
-        let endpoint = NetworkEndpoint::Master(master.host);
-        let mut found: Vec<FinishedJob> = Vec::new();
-        let history = self.hosts[master.host].disk.history();
-        for seq in (1..=through).filter(|seq| !history.contains_key(seq)) {
-            let fetched = self.hosts.iter().find_map(|host| {
-                let reachable = host.cluster == ClusterKind::Real
-                    && host.is_up()
-                    && self
-                        .network
-                        .are_connected(endpoint, NetworkEndpoint::Master(host.number));
-                reachable.then(|| host.disk.history().get(&seq).map(|job| (*job).clone()))?
-            });
-            found.extend(fetched);
-        }
-        drop(history);
+        let found = self.fetch_from_peers(master.host, through);
         if !found.is_empty() {
             let flush = self.hosts[master.host]
                 .disk
@@ -197,10 +191,10 @@ impl ChaosSim<'_> {
             self.schedule_flush(master, flush);
         }
         let host = &mut self.hosts[master.host];
-        host.history_gap = super::masters::missing_history(host, through);
+        host.history_gap = missing_history(host, through);
         if host.history_gap.is_some() {
             self.calendar
-                .schedule_in(200, ChaosEvent::HistoryFetch(master));
+                .schedule_in(HISTORY_RETRY_MS, ChaosEvent::HistoryFetch(master));
         }
     }
 }

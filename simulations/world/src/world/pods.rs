@@ -9,8 +9,9 @@ use berth_api::{Request, Response};
 use berth_pods::{ApiCall, ApiVerb, Bridge, BridgeSettings, CallOutcome, ObjectKind};
 use berth_types::pods::OwnerResult;
 use berth_types::{AttemptEnd, AttemptPhase, ErrorKind};
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::clients::CORRECT_RESPONSES;
 use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, EPOCH_MS};
 use crate::checkers::CheckResult;
 use crate::client::{CallPurpose, SimClient};
@@ -24,6 +25,9 @@ use crate::workload::QUEUES;
 
 const GANGS: usize = 6;
 const START_TIMEOUT_MS: u64 = 8_000;
+const MAX_GANG_SIZE: usize = 3;
+const WRITE_DELAY_MS: u64 = 4_000;
+const RNG_STREAM: u64 = 34;
 
 #[derive(Default)]
 struct BridgeProcess {
@@ -38,12 +42,19 @@ struct BridgeProcess {
     writes: Vec<ApiCall>,
 }
 
+/// A write on its way from a bridge to Kubernetes.
+struct PendingWrite {
+    arrives_ms: u64,
+    bridge: usize,
+    incarnation: u64,
+    call: ApiCall,
+}
+
 #[derive(Default)]
 pub(crate) struct PodModel {
     kubernetes: FakeKubernetes,
     bridges: Vec<BridgeProcess>,
-    /// Writes in flight, each with its arrival time and its bridge's index and incarnation.
-    writes: Vec<(u64, (usize, u64), ApiCall)>,
+    writes: Vec<PendingWrite>,
     /// Pods that were placed on a node while it was lost. An operator may have given them up.
     cut_off: BTreeSet<String>,
 }
@@ -86,18 +97,16 @@ impl BridgeProcess {
         let Some(watch_position) = &mut self.watch_position else {
             for kind in ObjectKind::ALL {
                 self.bridge.begin_list(kind);
-                kubernetes
-                    .list(kind)
-                    .for_each(|(_, object)| self.bridge.on_object(kind, object, true));
+                for (_, object) in kubernetes.list(kind) {
+                    self.bridge.on_object(kind, object, true);
+                }
                 self.bridge.end_list(kind);
             }
             self.watch_position = Some(kubernetes.watch_log.len());
             return;
         };
-        for (kind, object, exists) in kubernetes.watch_log[*watch_position..]
-            .iter()
-            .take(max_events)
-        {
+        let unseen = &kubernetes.watch_log[*watch_position..];
+        for (kind, object, exists) in unseen.iter().take(max_events) {
             self.bridge.on_object(*kind, object, *exists);
             *watch_position += 1;
         }
@@ -115,11 +124,11 @@ impl ChaosSim<'_> {
         if self.options.seed % 7 != 3 || gpus == 0 {
             return;
         }
-        let mut rng = SimRng::new(self.options.seed, 34);
+        let mut rng = SimRng::new(self.options.seed, RNG_STREAM);
         let kubernetes = &mut self.pods.kubernetes;
-        self.machines
-            .iter()
-            .for_each(|machine| kubernetes.add_node(&machine.full_spec));
+        for machine in &self.machines {
+            kubernetes.add_node(&machine.full_spec);
+        }
         for namespace in QUEUES.into_iter().cycle().take(GANGS) {
             // A queue's limit is only guaranteed to fit its largest native job.
             let native = self
@@ -128,9 +137,12 @@ impl ChaosSim<'_> {
                 .iter()
                 .filter(|job| job.spec.queue == namespace);
             let largest = native.map(|job| job.spec.min_milligpu() / 1_000).max();
-            let max_size = gpus.min(largest.unwrap_or(0) as usize).min(3);
+            let max_size = gpus.min(largest.unwrap_or(0) as usize).min(MAX_GANG_SIZE);
             let size = 1 + rng.index(max_size.max(1));
-            kubernetes.gangs.extend((max_size > 0).then(|| SimPodGang {
+            if max_size == 0 {
+                continue;
+            }
+            kubernetes.gangs.push(SimPodGang {
                 namespace,
                 size,
                 has_launcher: size > 1 && rng.chance(500),
@@ -138,8 +150,9 @@ impl ChaosSim<'_> {
                 work_left_ms: rng.between(500, 8_000),
                 waited_ms: 0,
                 is_done: false,
-            }));
+            });
         }
+
         for think_ms in [100, 1_000] {
             let client = self.clients.len();
             self.calendar
@@ -168,30 +181,36 @@ impl ChaosSim<'_> {
         if is_healed && (index > 0 || is_over) {
             return Some(None);
         }
+
         let process = &mut self.pods.bridges[index];
         let rng = &mut self.rng.client;
         let mut draw_fault = |per_mille| !is_healed && rng.chance(per_mille);
-        if draw_fault(15) {
+        let is_killed = draw_fault(15);
+        if is_killed {
             *process = BridgeProcess::new(client, process.incarnation + 1);
         }
         if !matches!(process.calls.front(), Some(Request::ReportPods(_))) {
-            let delayed = process.writes.drain(..).map(|write| {
-                (
-                    now + if draw_fault(200) { 4_000 } else { 0 },
-                    (index, process.incarnation),
-                    write,
-                )
-            });
-            self.pods.writes.extend(delayed);
+            for call in process.writes.drain(..) {
+                let delay_ms = if draw_fault(200) { WRITE_DELAY_MS } else { 0 };
+                self.pods.writes.push(PendingWrite {
+                    arrives_ms: now + delay_ms,
+                    bridge: index,
+                    incarnation: process.incarnation,
+                    call,
+                });
+            }
         }
-        let request = process.calls.pop_front().unwrap_or_else(|| {
-            process.watch_position = process.watch_position.filter(|_| !draw_fault(20));
-            process.watch(
-                &self.pods.kubernetes,
-                if draw_fault(600) { 1 } else { usize::MAX },
-            );
-            Request::ListPods(process.bridge.query())
-        });
+        if let Some(request) = process.calls.pop_front() {
+            return Some(Some((CallPurpose::Bridge(index), request)));
+        }
+
+        let watch_expires = process.watch_position.is_some() && draw_fault(20);
+        if watch_expires {
+            process.watch_position = None;
+        }
+        let max_events = if draw_fault(600) { 1 } else { usize::MAX };
+        process.watch(&self.pods.kubernetes, max_events);
+        let request = Request::ListPods(process.bridge.query());
         Some(Some((CallPurpose::Bridge(index), request)))
     }
 
@@ -218,12 +237,9 @@ impl ChaosSim<'_> {
             (Response::Pods(work), _) => {
                 let decision = process.bridge.decide(now_ms, *work);
                 process.writes = decision.writes;
-                process.calls.extend(
-                    decision
-                        .reports
-                        .into_iter()
-                        .map(|report| Request::ReportPods(report.into())),
-                );
+                for report in decision.reports {
+                    process.calls.push_back(Request::ReportPods(report.into()));
+                }
                 for spec in decision.submissions {
                     let key = self.draw_key();
                     let spec = Arc::new(spec);
@@ -242,10 +258,8 @@ impl ChaosSim<'_> {
                 process.bridge.on_rejected(spec, &error)
             }
             (other, _) => {
-                return Err(ChaosViolation::new(
-                    super::clients::CORRECT_RESPONSES,
-                    format!("a bridge was answered {other:?}"),
-                ));
+                let detail = format!("a bridge was answered {other:?}");
+                return Err(ChaosViolation::new(CORRECT_RESPONSES, detail));
             }
         }
         Ok(())
@@ -257,40 +271,17 @@ impl ChaosSim<'_> {
         }
         let now = self.now();
         let state = &self.latest.state;
-        let cut_off = state
-            .pods
-            .iter()
-            .filter(|(_, id)| state.jobs[*id].fencing.is_some());
-        self.pods
-            .cut_off
-            .extend(cut_off.map(|(uid, _)| uid.clone()));
-        for (_, (index, incarnation), write) in
-            Vec::from_iter(self.pods.writes.extract_if(.., |write| write.0 <= now))
-        {
-            let outcome = self.pods.kubernetes.apply_write(&write);
-            self.log_text(
-                Actor::World,
-                "bridge {} writes",
-                [index as u64, 0, 0, 0],
-                &format!("{:?} {}: {outcome:?}", write.verb, write.name.1),
-            );
-            if write.verb == ApiVerb::Bind && outcome == CallOutcome::Done {
-                self.check_binding(&write)?;
+        for (uid, id) in state.pods.iter() {
+            if state.jobs[id].fencing.is_some() {
+                self.pods.cut_off.insert(uid.clone());
             }
-            if write.verb == ApiVerb::Delete && outcome == CallOutcome::Done {
-                self.check_deletion(&write.pod_uid)?;
-            }
-            let is_lost = self.healing.is_none() && self.rng.client.chance(100);
-            if let Some(process) = self
-                .pods
-                .bridges
-                .get_mut(index)
-                .filter(|process| process.incarnation == incarnation)
-            {
-                process
-                    .bridge
-                    .on_outcome(write, if is_lost { CallOutcome::Lost } else { outcome });
-            }
+        }
+        let writes = &mut self.pods.writes;
+        let arrived: Vec<_> = writes
+            .extract_if(.., |write| write.arrives_ms <= now)
+            .collect();
+        for write in arrived {
+            self.deliver_write(write)?;
         }
         self.check_owner_results()?;
         self.disturb_pods();
@@ -299,15 +290,33 @@ impl ChaosSim<'_> {
         self.run_kubelets()
     }
 
+    /// Applies and checks a write, and tells its bridge the outcome unless that has restarted.
+    fn deliver_write(&mut self, write: PendingWrite) -> CheckResult {
+        let call = write.call;
+        let outcome = self.pods.kubernetes.apply_write(&call);
+        let (_, name) = &call.name;
+        let text = format!("{:?} {name}: {outcome:?}", call.verb);
+        let numbers = [write.bridge as u64, 0, 0, 0];
+        self.log_text(Actor::World, "bridge {} writes", numbers, &text);
+        match (&call.verb, &outcome) {
+            (ApiVerb::Bind, CallOutcome::Done) => self.check_binding(&call)?,
+            (ApiVerb::Delete, CallOutcome::Done) => self.check_deletion(&call.pod_uid)?,
+            _ => {}
+        }
+
+        let is_lost = self.healing.is_none() && self.rng.client.chance(100);
+        let reported = if is_lost { CallOutcome::Lost } else { outcome };
+        let process = &mut self.pods.bridges[write.bridge];
+        if process.incarnation == write.incarnation {
+            process.bridge.on_outcome(call, reported);
+        }
+        Ok(())
+    }
+
     /// Checks the recorded owner results. A simulated owner never fails or aborts, whatever happens to its pods.
     fn check_owner_results(&self) -> CheckResult {
-        let mut jobs = self
-            .latest
-            .state
-            .jobs
-            .values()
-            .flat_map(|job| &job.spec.pods);
-        jobs.try_for_each(|pods| {
+        let jobs = self.latest.state.jobs.values();
+        for pods in jobs.flat_map(|job| &job.spec.pods) {
             let mut gangs = self.pods.kubernetes.gangs.iter().enumerate();
             let is_correct = match pods.owner_result {
                 Some(OwnerResult::Succeeded) => gangs.any(|(index, gang)| {
@@ -318,8 +327,9 @@ impl ChaosSim<'_> {
             };
             ChaosViolation::ensure(is_correct, "a workload's result is its owner's", || {
                 format!("{pods:?}")
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
     fn check_binding(&self, write: &ApiCall) -> CheckResult {
@@ -371,31 +381,30 @@ impl ChaosSim<'_> {
         let kubernetes = &mut self.pods.kubernetes;
         let rng = &mut self.rng.client;
         let is_healed = self.healing.is_some();
-        let pod = rng.pick(&Vec::from_iter(
-            kubernetes
-                .list(ObjectKind::Pod)
-                .map(|(name, _)| name.clone()),
-        ));
-        if let Some(name) = pod
+        let pods: Vec<String> = kubernetes
+            .list(ObjectKind::Pod)
+            .map(|(name, _)| name.clone())
+            .collect();
+        if let Some(name) = rng.pick(&pods)
             && !is_healed
             && rng.chance(30)
         {
             kubernetes.delete(ObjectKind::Pod, &name);
         }
+
         let nodes = kubernetes
             .list(ObjectKind::Node)
             .map(|(name, node)| (name.clone(), node["spec"]["unschedulable"] == true));
         for (name, is_cordoned) in Vec::from_iter(nodes) {
-            if if is_healed {
+            let toggle_per_mille = if is_cordoned { 150 } else { 30 };
+            let toggles = if is_healed {
                 is_cordoned
             } else {
-                rng.chance(if is_cordoned { 150 } else { 30 })
-            } {
-                kubernetes.patch(
-                    ObjectKind::Node,
-                    &name,
-                    &json!({ "spec": { "unschedulable": !is_cordoned } }),
-                );
+                rng.chance(toggle_per_mille)
+            };
+            if toggles {
+                let patch = json!({ "spec": { "unschedulable": !is_cordoned } });
+                kubernetes.patch(ObjectKind::Node, &name, &patch);
             }
         }
     }
@@ -403,40 +412,33 @@ impl ChaosSim<'_> {
     /// Backdates grace periods, because a run is shorter than the bridge's deadlines. A pod goes from overdue to stuck
     /// once every bridge has seen it overdue.
     fn stall_terminations(&mut self) {
-        let seen = self
-            .pods
-            .bridges
-            .iter()
-            .map(|process| process.watch_position)
-            .min()
-            .flatten();
-        let pods = self
-            .pods
-            .kubernetes
-            .list(ObjectKind::Pod)
-            .filter(|_| self.healing.is_none());
-        let stalled: Vec<_> = pods
-            .filter_map(|(name, pod)| {
-                let grace_ends = match pod["metadata"]["deletionTimestamp"].as_str()? {
-                    STUCK_DELETION_TIME => None,
-                    OVERDUE_DELETION_TIME => (str_or_empty(&pod["metadata"]["resourceVersion"])
-                        .parse::<usize>()
-                        .ok()
-                        < seen)
-                        .then_some(STUCK_DELETION_TIME),
-                    _ => self.rng.client.chance(20).then_some(OVERDUE_DELETION_TIME),
-                };
-                Some((
-                    name.clone(),
-                    json!({ "metadata": { "deletionTimestamp": grace_ends? } }),
-                ))
-            })
-            .collect();
-        for (name, patch) in stalled {
+        if self.healing.is_some() {
+            return;
+        }
+        // A resource version is a position in the change log.
+        let is_seen_by_all = |pod: &Value| {
+            let version = str_or_empty(&pod["metadata"]["resourceVersion"]);
+            let position: usize = version.parse().unwrap_or(0);
+            let mut bridges = self.pods.bridges.iter();
+            bridges.all(|process| process.watch_position.is_some_and(|next| position < next))
+        };
+        let mut stalled = Vec::new();
+        for (name, pod) in self.pods.kubernetes.list(ObjectKind::Pod) {
+            let grace_ends = match pod["metadata"]["deletionTimestamp"].as_str() {
+                Some(OVERDUE_DELETION_TIME) if is_seen_by_all(pod) => STUCK_DELETION_TIME,
+                Some(OVERDUE_DELETION_TIME | STUCK_DELETION_TIME) | None => continue,
+                Some(_) if self.rng.client.chance(20) => OVERDUE_DELETION_TIME,
+                Some(_) => continue,
+            };
+            stalled.push((name.clone(), grace_ends));
+        }
+        for (name, grace_ends) in stalled {
+            let patch = json!({ "metadata": { "deletionTimestamp": grace_ends } });
             self.pods.kubernetes.patch(ObjectKind::Pod, &name, &patch);
         }
     }
 
+    /// Starts, fails and removes bound pods, and checks that none shares its GPU.
     fn run_kubelets(&mut self) -> CheckResult {
         let kubernetes = &mut self.pods.kubernetes;
         let mut used = BTreeSet::new();
@@ -452,44 +454,52 @@ impl ChaosSim<'_> {
             else {
                 continue;
             };
-            let gpu = kubernetes
-                .gpu_of(&pod)
-                .filter(|gpu| gpu.0 == node)
-                .map(|gpu| gpu.1);
-            let is_running = pod["status"]["phase"] == "Running";
             let grace_ends = str_or_empty(&pod["metadata"]["deletionTimestamp"]);
-            let may_stop = !grace_ends.is_empty()
-                && (![OVERDUE_DELETION_TIME, STUCK_DELETION_TIME].contains(&grace_ends)
-                    || self.healing.is_some());
-            if !machine.has_power || may_stop && self.rng.client.chance(200) {
+            let is_stalled = self.healing.is_none()
+                && matches!(grace_ends, OVERDUE_DELETION_TIME | STUCK_DELETION_TIME);
+            let may_stop = !grace_ends.is_empty() && !is_stalled;
+            if !machine.has_power || (may_stop && self.rng.client.chance(200)) {
                 kubernetes.remove(ObjectKind::Pod, &name);
-            } else if gpu.is_some() || is_running {
-                let mut native = machine
-                    .keeper
-                    .processes
-                    .values()
-                    .flat_map(|process| &process.launch.gpus);
-                let is_exclusive = gpu.is_some_and(|gpu| {
-                    used.insert((machine.number, gpu)) && native.all(|share| share.gpu != gpu)
-                });
-                ChaosViolation::ensure(is_exclusive, "a pod has its GPU to itself", || {
-                    format!("{pod} has {gpu:?}")
-                })?;
-                let mut draw_fault =
-                    |per_mille| self.healing.is_none() && self.rng.client.chance(per_mille);
-                let status = match is_running {
-                    true if draw_fault(10) => json!({ "phase": "Failed" }),
-                    // A pending pod stays pending, as if its image pull never finished.
-                    _ if is_running || pod["status"]["phase"] == "Pending" => continue,
-                    _ if draw_fault(30) => json!({ "phase": "Pending" }),
-                    _ if draw_fault(40) => {
-                        json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError" })
-                    }
-                    _ => json!({ "phase": "Running" }),
-                };
+                continue;
+            }
+
+            let phase = str_or_empty(&pod["status"]["phase"]);
+            let gpu = match kubernetes.gpu_of(&pod) {
+                Some((gpu_node, gpu)) if gpu_node == node => Some(gpu),
+                _ => None,
+            };
+            if gpu.is_none() && phase != "Running" {
+                continue;
+            }
+            let processes = machine.keeper.processes.values();
+            let mut native = processes.flat_map(|process| &process.launch.gpus);
+            let is_exclusive = gpu.is_some_and(|gpu| {
+                let is_only_pod = used.insert((machine.number, gpu));
+                is_only_pod && native.all(|share| share.gpu != gpu)
+            });
+            ChaosViolation::ensure(is_exclusive, "a pod has its GPU to itself", || {
+                format!("{pod} has {gpu:?}")
+            })?;
+
+            let draw_fault =
+                |per_mille| self.healing.is_none() && self.rng.client.chance(per_mille);
+            if let Some(status) = next_status(phase, draw_fault) {
                 kubernetes.patch(ObjectKind::Pod, &name, &json!({ "status": status }));
             }
         }
         Ok(())
     }
+}
+
+/// The status that a kubelet gives a pod in this phase, if it changes.
+fn next_status(phase: &str, mut draw_fault: impl FnMut(u32) -> bool) -> Option<Value> {
+    let status = match phase {
+        "Running" if draw_fault(10) => json!({ "phase": "Failed" }),
+        // A pending pod stays pending, as if its image pull never finished.
+        "Running" | "Pending" => return None,
+        _ if draw_fault(30) => json!({ "phase": "Pending" }),
+        _ if draw_fault(40) => json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError" }),
+        _ => json!({ "phase": "Running" }),
+    };
+    Some(status)
 }

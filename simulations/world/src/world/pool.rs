@@ -13,11 +13,13 @@ use crate::event_log::Actor;
 use crate::machine::{SimKeeper, SimMachine};
 use crate::master_host::ClusterKind;
 use crate::options::FaultKind;
-use crate::report::ChaosViolation;
 
 const POOL_NAME: &str = "burst";
 const MAX_NODES: u32 = 3;
 const BOOT_MS: u64 = 2_000;
+const CALL_SUCCEEDS_PER_MILLE: u32 = 850;
+const BOOTS_PER_MILLE: u32 = 800;
+const MAX_CALL_MS: u64 = 1_500;
 /// Counted from healing. Covers a boot timeout, a new leader's wait and the back-off after failed calls.
 const SETTLED_WITHIN_MS: u64 = 300_000;
 
@@ -26,7 +28,7 @@ pub(super) struct PoolModel {
     target: u32,
     /// The instances that exist, by machine, and whether they can boot.
     instances: BTreeMap<usize, bool>,
-    /// Results of provider commands, and when they end.
+    /// Provider commands in progress, as `(end time, caller, result)`.
     results: Vec<(u64, HostBoot, Input)>,
 }
 
@@ -37,12 +39,8 @@ pub(super) fn is_member(node: &str) -> bool {
 impl ChaosSim<'_> {
     /// Adds the pool's machines, which are copies of the first machine and stay off until launched.
     pub(super) fn add_pool(&mut self) {
-        if !self
-            .options
-            .faults
-            .iter()
-            .any(|(kind, _)| *kind == FaultKind::PoolResized)
-        {
+        let mut faults = self.options.faults.iter();
+        if !faults.any(|(kind, _)| *kind == FaultKind::PoolResized) {
             return;
         }
         let node = Arc::clone(&self.machines[0].full_spec);
@@ -68,9 +66,8 @@ impl ChaosSim<'_> {
         });
     }
 
-    pub(super) fn resize_pool(&mut self) -> bool {
+    pub(super) fn resize_pool(&mut self) {
         self.pool.target = self.rng.fault.pick(&[0, 0, 1, MAX_NODES]).unwrap_or(0);
-        true
     }
 
     /// Stands in for the autoscaler.
@@ -101,14 +98,14 @@ impl ChaosSim<'_> {
             return;
         }
         let is_healed = self.healing.is_some();
-        let mut ok = is_healed || self.rng.fault.chance(850);
+        let mut ok = is_healed || self.rng.fault.chance(CALL_SUCCEEDS_PER_MILLE);
         let machine = self
             .machines
             .iter()
             .position(|machine| machine.spec.name == node);
         match (request, machine) {
             (ProviderRequest::Bring, Some(machine)) => {
-                let boots = is_healed || self.rng.fault.chance(800);
+                let boots = is_healed || self.rng.fault.chance(BOOTS_PER_MILLE);
                 self.pool.instances.entry(machine).or_insert(boots);
                 self.calendar
                     .schedule_in(BOOT_MS, ChaosEvent::MachineStarts(machine));
@@ -119,29 +116,25 @@ impl ChaosSim<'_> {
             }
             (ProviderRequest::TakeAway, _) => {}
         }
+
         self.log_text(
             Actor::Master(caller.host),
             "calls the provider",
             [0; 4],
             &format!("{request:?} {node}: {ok}"),
         );
-        let ends_ms = self.now() + self.rng.fault.between(0, 1_500);
+        let ends_ms = self.now() + self.rng.fault.between(0, MAX_CALL_MS);
         self.pool
             .results
             .push((ends_ms, caller, Input::Provided { node, request, ok }));
     }
 
     fn delete_instance(&mut self, machine: usize, name: &str) {
-        let is_idle = self
-            .latest
-            .state
-            .node_named(name)
-            .is_none_or(|node| node.is_idle());
-        self.record_verdict(ChaosViolation::ensure(
-            is_idle,
-            "only an idle instance is deleted",
-            || name.to_owned(),
-        ));
+        if let Some(node) = self.latest.state.node_named(name)
+            && !node.is_idle()
+        {
+            self.record_violation("only an idle instance is deleted", name);
+        }
         self.pool.instances.remove(&machine);
         self.lose_machine(machine);
         self.machines[machine].keeper = SimKeeper::default();
@@ -154,16 +147,14 @@ impl ChaosSim<'_> {
         let is_kept = |machine: &usize| {
             let node = state.node_named(&self.machines[*machine].spec.name);
             node.is_some_and(|node| {
-                !node.lost
-                    && node
-                        .drain
-                        .as_ref()
-                        .is_none_or(|drain| drain.reason != SCALE_DOWN_REASON)
+                let drain = node.drain.as_ref();
+                !node.lost && drain.is_none_or(|drain| drain.reason != SCALE_DOWN_REASON)
             })
         };
         state.operations.instances.is_empty() && self.pool.instances.keys().all(is_kept)
     }
 
+    /// Delivers the provider's results, and checks that the pool settles after healing.
     pub(super) fn poll_pool(&mut self) {
         let now = self.now();
         let ended = self
@@ -175,22 +166,17 @@ impl ChaosSim<'_> {
                 self.step_master(caller.host, result);
             }
         }
-        if self
-            .healing
-            .as_ref()
-            .is_some_and(|healing| now > healing.since_ms + SETTLED_WITHIN_MS)
+
+        if let Some(healing) = &self.healing
+            && now > healing.since_ms + SETTLED_WITHIN_MS
             && self.latest.state.jobs.is_empty()
+            && !self.is_pool_settled()
         {
-            self.record_verdict(ChaosViolation::ensure(
-                self.is_pool_settled(),
-                OPERATIONS_FINISH,
-                || {
-                    format!(
-                        "machines {:?} exist, and the log has {:?}",
-                        self.pool.instances, self.latest.state.operations
-                    )
-                },
-            ));
+            let detail = format!(
+                "machines {:?} exist, and the log has {:?}",
+                self.pool.instances, self.latest.state.operations
+            );
+            self.record_violation(OPERATIONS_FINISH, detail);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Recovery times with the daemons' default timeouts, in virtual time. The scenarios of `berth-tests` with the same names check the
-//! outcomes on real processes, where a busy machine could miss any bound.
+//! Recovery times with the daemons' default timeouts, in virtual time. The scenarios of `berth-tests` with the same
+//! names check the outcomes on real processes, where a busy machine could miss any bound.
 
 use std::sync::Arc;
 
@@ -9,13 +9,16 @@ use berth_replica::ReplicaConfig;
 use berth_types::{JobId, JobState, LostNodePolicy, QueueChange};
 use rand_chacha::ChaCha8Rng;
 
+use super::replay::fault_free_options;
 use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim};
 use crate::client::{CallPurpose, SimClient};
-use crate::network::NetworkEndpoint;
+use crate::network::NetworkEndpoint::{Machine, Master};
 use crate::rng::SimRng;
 use crate::workload::{ChaosWorkload, ExitPattern, PlannedJob, gang_job, node_spec};
 use crate::{FaultKind, MaxLatencies, SeedOptions};
 
+const MASTERS: usize = 3;
+const MACHINES: usize = 2;
 /// Maximum time from a leader failure to the next accepted write.
 const FAILOVER_BOUND_MS: u64 = 2_000;
 /// Maximum time from a fault, or its end, to the expected state.
@@ -49,22 +52,18 @@ fn fifo_policy(_: u64) -> Box<dyn Policy> {
     Box::new(FifoPolicy)
 }
 
-/// Idle clusters of three masters and two nodes with two GPUs each.
+/// One idle cluster per seed. Each node has two GPUs.
 fn clusters() -> impl Iterator<Item = ChaosSim<'static>> {
     (1..=4).map(|seed| {
-        let mut options = super::replay::fault_free_options(seed, 3, &MaxLatencies::default());
+        let mut options = fault_free_options(seed, MASTERS, &MaxLatencies::default());
         options.tick_ms = ReplicaConfig::default().tick_ms;
         options.network.delay_max_ms = 2;
         options.disk.flush_max_ms = 5;
-        let mut sim = ChaosSim::empty(
-            options,
-            ChaosWorkload { jobs: Vec::new() },
-            &fifo_policy,
-            false,
-        );
+        let workload = ChaosWorkload { jobs: Vec::new() };
+        let mut sim = ChaosSim::empty(options, workload, &fifo_policy, false);
         sim.replica_config = ReplicaConfig::default();
         sim.add_masters();
-        let nodes = (0..2).map(|number| node_spec(number, 2, "a100", 20));
+        let nodes = (0..MACHINES).map(|number| node_spec(number, 2, "a100", 20));
         sim.add_machines(nodes.collect(), &mut SimRng::new(seed, 2));
         sim.clients.push(SimClient {
             submits_only: true,
@@ -80,7 +79,7 @@ fn clusters() -> impl Iterator<Item = ChaosSim<'static>> {
 impl ChaosSim<'_> {
     #[track_caller]
     fn expect_within(&mut self, bound_ms: u64, is_done: impl Fn(&Self) -> bool) {
-        assert!(!is_done(self), "there is nothing to wait for");
+        assert!(!is_done(self), "the awaited condition already holds");
         let deadline_ms = self.now() + bound_ms;
         while !is_done(self) {
             let Some(event) = self.calendar.pop(deadline_ms) else {
@@ -114,13 +113,9 @@ impl ChaosSim<'_> {
     fn start(&mut self, customise: impl FnOnce(&mut PlannedJob)) -> (JobId, usize) {
         let job = self.submit(customise);
         self.expect_within(RECOVERY_BOUND_MS, |sim| sim.is_running(job, 1));
-        let has_task = |machine: &usize| {
-            self.machines[*machine]
-                .spawned
-                .iter()
-                .any(|key| key.job == job)
-        };
-        (job, (0..2).find(has_task).expect("it runs"))
+        let mut machines = self.machines.iter();
+        let machine = machines.position(|machine| machine.spawned.iter().any(|key| key.job == job));
+        (job, machine.expect("a running job has a task"))
     }
 
     fn is_running(&self, job: JobId, epoch: u32) -> bool {
@@ -138,16 +133,13 @@ impl ChaosSim<'_> {
     }
 
     fn has_completed(&self) -> bool {
-        self.latest.state.finished_by_class[0] == 1
-            && self.latest.state.nodes.values().all(|node| node.is_idle())
+        let [completed, ..] = self.latest.state.finished_by_class;
+        completed == 1 && self.latest.state.nodes.values().all(|node| node.is_idle())
     }
 
     fn isolate_machine(&mut self, machine: usize) {
         for host in self.member_hosts() {
-            self.cut_both(
-                NetworkEndpoint::Machine(machine),
-                NetworkEndpoint::Master(host),
-            );
+            self.cut_both(Machine(machine), Master(host));
         }
         self.expect_within(RECOVERY_BOUND_MS, |sim| sim.is_lost(machine));
     }
@@ -233,11 +225,11 @@ fn adopted() {
 fn power_cut() {
     for mut sim in clusters() {
         let (job, _) = sim.start(|_| ());
-        (0..3).for_each(|host| sim.crash_master(host));
-        (0..2).for_each(|machine| sim.lose_machine(machine));
+        (0..MASTERS).for_each(|host| sim.crash_master(host));
+        (0..MACHINES).for_each(|machine| sim.lose_machine(machine));
         sim.run_for(1_000);
-        (0..3).for_each(|host| sim.on_master_starts(host));
-        (0..2).for_each(|machine| sim.on_machine_starts(machine));
+        (0..MASTERS).for_each(|host| sim.on_master_starts(host));
+        (0..MACHINES).for_each(|machine| sim.on_machine_starts(machine));
         sim.expect_within(RECOVERY_BOUND_MS, |sim| sim.is_running(job, 2));
     }
 }
@@ -291,39 +283,25 @@ fn operations_finish_although_leaders_change_between_their_steps() {
         BackupRestored, MasterReplaced, MastersResized, OperationInterrupted, PoolResized,
     };
     for kind in [MasterReplaced, MastersResized, PoolResized, BackupRestored] {
-        let reports = [1, 9].map(|seed| {
-            let faults = vec![(kind, 5_000), (OperationInterrupted, 1_000)];
-            crate::run_options(
-                SeedOptions {
-                    masters: 3,
-                    machines: 2,
-                    jobs: 6,
-                    safety_ms: 30_000,
-                    tick_ms: 50,
-                    faults,
-                    ..SeedOptions::from_seed(seed)
-                },
-                &fifo_policy,
-                false,
-            )
-        });
-        for report in &reports {
-            assert_eq!(
-                report.violation,
-                None,
-                "{kind}, seed {}:\n{}",
-                report.seed,
-                report.lines.join("\n")
-            );
+        let mut injected = Vec::new();
+        for seed in [1, 9] {
+            let options = SeedOptions {
+                masters: MASTERS,
+                machines: MACHINES,
+                jobs: 6,
+                safety_ms: 30_000,
+                tick_ms: 50,
+                faults: vec![(kind, 5_000), (OperationInterrupted, 1_000)],
+                ..SeedOptions::from_seed(seed)
+            };
+            let report = crate::run_options(options, &fifo_policy, false);
+            let log = report.lines.join("\n");
+            assert_eq!(report.violation, None, "{kind}, seed {seed}:\n{log}");
+            injected.extend(report.faults.into_keys());
         }
-        let was_injected = |kind| {
-            reports
-                .iter()
-                .any(|report| report.faults.contains_key(&kind))
-        };
-        assert!(
-            was_injected(kind) && (kind == BackupRestored || was_injected(OperationInterrupted)),
-            "{kind}"
-        );
+        assert!(injected.contains(&kind), "{kind} was never injected");
+        if kind != BackupRestored {
+            assert!(injected.contains(&OperationInterrupted), "{kind}");
+        }
     }
 }

@@ -47,11 +47,10 @@ impl TrainingApplication {
 
     /// Progress at which an epoch (from 0) begins.
     pub fn epoch_start(&self, epoch: usize) -> f64 {
-        epoch
-            .checked_sub(1)
-            .and_then(|previous| self.epochs.get(previous))
-            .copied()
-            .unwrap_or(0.0)
+        if epoch == 0 {
+            return 0.0;
+        }
+        self.epochs.get(epoch - 1).copied().unwrap_or(0.0)
     }
 
     /// Gradient statistics in `epoch`, interpolated between the nearest measured batch sizes.
@@ -66,12 +65,12 @@ impl TrainingApplication {
         let Some(high) = self.noise.get(above) else {
             return self.noise.last().and_then(point).map(|(_, noise)| noise);
         };
-        let (x1, high) = point(high)?;
-        if x1 == batch || above == 0 {
+        let (high_batch, high) = point(high)?;
+        if high_batch == batch || above == 0 {
             return Some(high);
         }
-        let (x0, low) = point(&self.noise[above - 1])?;
-        let fraction = (batch - x0) / (x1 - x0);
+        let (low_batch, low) = point(&self.noise[above - 1])?;
+        let fraction = (batch - low_batch) / (high_batch - low_batch);
         let lerp = |a: f64, b: f64| a + (b - a) * fraction;
         Some(GradientNoise {
             squared_norm: lerp(low.squared_norm, high.squared_norm),
@@ -103,7 +102,7 @@ mod tests {
 
     fn application() -> TrainingApplication {
         TrainingApplication {
-            name: "made up".into(),
+            name: "synthetic".into(),
             epochs: vec![10.0, 30.0],
             noise: vec![
                 (100, vec![noise(1.0), noise(2.0)]),

@@ -54,18 +54,19 @@ impl AdaptiveSpeedEstimate {
         noise: Option<GradientNoise>,
         epoch: usize,
     ) -> Self {
-        let profiles = job.application.profiles.iter();
-        let models = profiles.zip(by_model);
-        let models = models.map(|(profile, observed)| learned_model(job, profile, observed));
-        let first = job.application.profiles.first();
-        let pooled = pooled.fitted.zip(first.map(|profile| BatchLimits {
+        let profiles = &job.application.profiles;
+        let models = profiles
+            .iter()
+            .zip(by_model)
+            .map(|(profile, observed)| learned_model(job, profile, observed));
+        let pooled_limits = profiles.first().map(|profile| BatchLimits {
             max_global: job.application.max_batch(),
             ..scheduler_limits(job, profile)
-        }));
+        });
         Self {
             learned: SpeedModel {
                 models: models.collect(),
-                any_gpu: pooled,
+                any_gpu: pooled.fitted.zip(pooled_limits),
                 noise,
                 requested_batch: job.requested_batch,
             },
@@ -93,9 +94,7 @@ impl JobSpeed for AdaptiveSpeedEstimate {
         let placement = packed(profile.gpus_per_node, configuration.workers);
         let batch = requested_batch(&self.job, profile, &placement)?;
         let time = profile.curve(&placement)?.at(batch.samples)?;
-        let compute_s = time.step_s - time.synchronise_s;
-        let iteration_s = time.step_s + f64::from(batch.accumulated) * compute_s;
-        Some(1.0 / (iteration_s * application.slowdown.max(f64::MIN_POSITIVE)))
+        Some(1.0 / (time.iteration_s(batch) * application.slowdown.max(f64::MIN_POSITIVE)))
     }
 }
 
@@ -107,14 +106,11 @@ fn true_goodput(
 ) -> Option<f64> {
     let application = &job.application;
     let profile = &application.profiles[application.profile_index(configuration.gpu_model)?];
-    let nodes = configuration.nodes.max(1);
     let workers = configuration.workers;
-    let placement = spread_evenly(nodes, workers);
+    let placement = spread_evenly(configuration.nodes.max(1), workers);
     let curve = profile.curve(&placement)?;
     let goodput = |batch: LocalBatch| {
-        let time = curve.at(batch.samples)?;
-        let compute_s = time.step_s - time.synchronise_s;
-        let iteration_s = time.step_s + f64::from(batch.accumulated) * compute_s;
+        let iteration_s = curve.at(batch.samples)?.iteration_s(batch);
         Some(application.goodput(iteration_s, workers, batch, epoch))
     };
     if job.tuning == BatchTuning::Fixed {
@@ -155,23 +151,23 @@ pub(super) fn best_solo_run(job: &AdaptiveModel, choices: &[SimAllocation]) -> O
         let feasible = choices
             .iter()
             .filter_map(|allocation| Some((allocation, speed(allocation)?)));
-        let (allocation, goodput) = feasible.max_by(|a, b| a.1.total_cmp(&b.1))?;
-        let work = application.epoch_start(epoch + 1) - application.epoch_start(epoch);
+        let (allocation, goodput) = feasible.max_by(|(_, a), (_, b)| a.total_cmp(b))?;
         if goodput <= 0.0 {
             return None;
         }
+
+        let work = application.epoch_start(epoch + 1) - application.epoch_start(epoch);
         let useful_ms = (work / goodput * 1000.0).ceil() as u64;
         solo.run_ms += useful_ms;
         solo.ledger[TimeClass::Productive] += allocation.milligpu * useful_ms;
         if epoch == 0 {
             solo.ledger[TimeClass::Startup] += allocation.milligpu * application.restart_ms;
         }
-        let model = allocation
-            .nodes
-            .first()
-            .map(|node| Arc::clone(&node.gpu_model));
-        solo.gpu_models
-            .extend(model.filter(|model| !solo.gpu_models.contains(model)));
+        if let Some(node) = allocation.nodes.first()
+            && !solo.gpu_models.contains(&node.gpu_model)
+        {
+            solo.gpu_models.push(Arc::clone(&node.gpu_model));
+        }
     }
     Some(solo)
 }
@@ -260,6 +256,7 @@ fn scheduler_limits(job: &AdaptiveModel, profile: &ThroughputProfile) -> BatchLi
     }
 }
 
+/// Splits geometrically spaced global batch sizes, from the smallest to the largest allowed, among the workers.
 fn candidate_batches(limits: &BatchLimits, workers: u32) -> impl Iterator<Item = LocalBatch> {
     const CANDIDATES: u32 = 50;
     let limits = *limits;
@@ -267,28 +264,24 @@ fn candidate_batches(limits: &BatchLimits, workers: u32) -> impl Iterator<Item =
     let max = f64::from(limits.max_global);
     (0..CANDIDATES).map(move |i| {
         let fraction = f64::from(i) / f64::from(CANDIDATES - 1);
-        split_batch(
-            min * (max / min).powf(fraction),
-            workers,
-            limits.initial,
-            limits.max_local,
-        )
+        let global = min * (max / min).powf(fraction);
+        split_batch(global, workers, limits.initial, limits.max_local)
     })
 }
 
 /// Workers spread evenly over nodes.
 fn spread_evenly(nodes: u32, workers: u32) -> Vec<u32> {
+    let base = workers / nodes;
     let rest = workers % nodes;
     (0..nodes)
-        .map(|node| workers / nodes + u32::from(node < rest))
+        .map(|node| if node < rest { base + 1 } else { base })
         .collect()
 }
 
 /// Workers on as few nodes as hold them.
 fn packed(gpus_per_node: u32, workers: u32) -> Vec<u32> {
     let per_node = gpus_per_node.max(1);
-    let full_nodes = std::iter::repeat_n(per_node, (workers / per_node) as usize);
-    full_nodes
-        .chain((!workers.is_multiple_of(per_node)).then_some(workers % per_node))
+    (0..workers.div_ceil(per_node))
+        .map(|node| per_node.min(workers - node * per_node))
         .collect()
 }

@@ -12,28 +12,27 @@ const MAX_ENTRIES: usize = 100_000;
 /// An observation with its floats as bits, so that it can be ordered.
 type ObservationKey = (u32, u32, u32, u64, u64);
 
+fn observation_key(step: &StepObservation) -> ObservationKey {
+    let step_bits = step.step_s.to_bits();
+    let sync_bits = step.synchronise_s.to_bits();
+    (step.nodes, step.workers, step.samples, step_bits, sync_bits)
+}
+
 /// Caches the results of [`fit_throughput`]. Clones share the cache, which affects only speed and never results.
 #[derive(Clone, Debug, Default)]
 pub struct FitCache(Arc<Mutex<BTreeMap<Vec<ObservationKey>, Option<ThroughputModel>>>>);
 
 impl FitCache {
+    /// Returns the cached fit, or computes it without holding the lock.
     pub fn fit(&self, observations: &[StepObservation]) -> Option<ThroughputModel> {
-        let to_key = |o: &StepObservation| {
-            let times = (o.step_s.to_bits(), o.synchronise_s.to_bits());
-            (o.nodes, o.workers, o.samples, times.0, times.1)
-        };
-        let key: Vec<ObservationKey> = observations.iter().map(to_key).collect();
-        let cached = self
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&key)
-            .copied();
-        if let Some(cached) = cached {
+        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let key: Vec<ObservationKey> = observations.iter().map(observation_key).collect();
+        if let Some(&cached) = lock().get(&key) {
             return cached;
         }
+
         let fitted = fit_throughput(observations);
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock();
         if cache.len() >= MAX_ENTRIES {
             cache.clear();
         }

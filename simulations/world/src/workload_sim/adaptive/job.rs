@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use berth_planner::estimate::{JobEstimate, JobSpeed, TrainingHistory};
+use berth_planner::estimate::{JobEstimate, JobSpeed, ResizeCost, TrainingHistory};
 use berth_planner::goodput::{GradientNoise, LocalBatch, ObservedThroughput, StepObservation};
 use berth_types::{GoodputLedger, TimeClass};
 
@@ -16,7 +16,8 @@ use super::estimate::{
     AdaptiveSpeedEstimate, all_observations, learned_model, requested_batch, tuned_batch,
 };
 use super::model::{AdaptiveModel, BatchTuning, SpeedKnowledge};
-use super::profile::{StepTimeCurve, ThroughputProfile};
+use super::profile::StepTimeCurve;
+use crate::workload_sim::AttemptHandover;
 use crate::workload_sim::behaviour::{JobBehaviour, SimAllocation, SimJobExit, SimStopReason};
 use crate::workload_sim::trace::RecordedEnd;
 
@@ -53,6 +54,7 @@ pub(super) struct AdaptiveJob {
     spent: GoodputLedger,
     /// Productive time in the current epoch and attempt.
     epoch_ms: u64,
+    /// `None` until the first start.
     restarts: Option<u32>,
     /// The largest global batch size used so far.
     max_batch: u32,
@@ -61,7 +63,7 @@ pub(super) struct AdaptiveJob {
     noise: Option<GradientNoise>,
     speed: Option<Arc<dyn JobSpeed>>,
     estimate_changed: bool,
-    change: Option<berth_planner::estimate::ResizeCost>,
+    last_resize: Option<ResizeCost>,
 }
 
 impl AdaptiveJob {
@@ -96,12 +98,8 @@ impl AdaptiveJob {
             speed: None,
             estimate_changed: true,
             spec,
-            change: None,
+            last_resize: None,
         }
-    }
-
-    fn profile(&self, current: &ProfiledPlacement) -> &Arc<ThroughputProfile> {
-        &self.spec.application.profiles[current.model]
     }
 
     /// Chooses the batch size for the current placement.
@@ -109,7 +107,7 @@ impl AdaptiveJob {
         let Some(current) = &self.current else {
             return;
         };
-        let profile = self.profile(current);
+        let profile = &self.spec.application.profiles[current.model];
         let observed = match self.spec.tuning {
             BatchTuning::Pooled => &self.pooled,
             BatchTuning::PerModel | BatchTuning::Fixed => &self.by_model[current.model],
@@ -135,8 +133,7 @@ impl AdaptiveJob {
         time.step_s += time.synchronise_s * (current.network_slowdown - 1.0);
         time.synchronise_s *= current.network_slowdown;
         let workers = current.gpus_per_node.iter().sum();
-        let compute_s = time.step_s - time.synchronise_s;
-        let iteration_s = time.step_s + f64::from(self.batch.accumulated) * compute_s;
+        let iteration_s = time.iteration_s(self.batch);
         let application = &self.spec.application;
         let noise = application.noise_at(self.batch.global(workers), self.epoch)?;
         let goodput = application.goodput(iteration_s, workers, self.batch, self.epoch);
@@ -154,7 +151,8 @@ impl AdaptiveJob {
     fn observe(&mut self, observation: StepObservation, noise: GradientNoise) {
         let global = self.batch.global(observation.workers) as u32;
         self.max_batch = self.max_batch.max(global);
-        let mut changed = self.noise.replace(noise) != Some(noise);
+        let mut changed = self.noise != Some(noise);
+        self.noise = Some(noise);
         if let Some(current) = &self.current {
             let observed = match self.spec.tuning {
                 BatchTuning::Pooled => &mut self.pooled,
@@ -218,10 +216,13 @@ impl AdaptiveJob {
         let application = &self.spec.application;
         let initial_batch = f64::from(application.initial_batch());
         let models = application.profiles.iter().zip(&self.by_model);
-        let total = application.epochs.last().map(|total| total * initial_batch);
+        let total = match self.spec.knowledge {
+            SpeedKnowledge::Oracle => application.epochs.last(),
+            SpeedKnowledge::Learned | SpeedKnowledge::Seeded => None,
+        };
         TrainingHistory {
             progress: self.progress * initial_batch,
-            total: total.filter(|_| self.spec.knowledge == SpeedKnowledge::Oracle),
+            total: total.map(|total| total * initial_batch),
             at_ms: self.at_ms,
             noise: self.noise,
             models: models
@@ -267,12 +268,18 @@ impl JobBehaviour for AdaptiveJob {
             gpus_per_node,
             network_slowdown: allocation.network_slowdown,
         });
-        let same = |(old, new): (&ProfiledPlacement, &ProfiledPlacement)| {
-            (old.model, &old.gpus_per_node, old.network_slowdown)
-                == (new.model, &new.gpus_per_node, new.network_slowdown)
-        };
-        let stayed = self.current.as_ref().zip(next.as_ref()).is_some_and(same);
-        let is_free_move = self.spec.free_moves && stayed && self.at_ms == now_ms && !self.ended;
+
+        let keeps_shape = self
+            .current
+            .as_ref()
+            .zip(next.as_ref())
+            .is_some_and(|(old, new)| {
+                old.model == new.model
+                    && old.gpus_per_node == new.gpus_per_node
+                    && old.network_slowdown == new.network_slowdown
+            });
+        let is_free_move =
+            self.spec.free_moves && keeps_shape && self.at_ms == now_ms && !self.ended;
         if !is_free_move || self.restarts.is_none() {
             self.current = next;
             self.loading_ms = application.restart_ms;
@@ -286,11 +293,11 @@ impl JobBehaviour for AdaptiveJob {
         self.estimate_changed = true;
     }
 
-    fn on_handover(&mut self, handover: crate::workload_sim::AttemptHandover, now_ms: u64) {
+    fn on_handover(&mut self, handover: AttemptHandover, now_ms: u64) {
         if self.loading_ms > 0 {
-            let change = handover.cost(self.loading_ms, self.spec.application.state_bytes, now_ms);
-            self.loading_ms = change.cost_ms;
-            self.change = Some(change);
+            let resize = handover.cost(self.loading_ms, self.spec.application.state_bytes, now_ms);
+            self.loading_ms = resize.cost_ms;
+            self.last_resize = Some(resize);
         }
     }
 
@@ -331,9 +338,8 @@ impl JobBehaviour for AdaptiveJob {
         if reason == SimStopReason::NodeLost {
             self.current = None;
             self.progress = self.spec.application.epoch_start(self.epoch);
-            let productive = TimeClass::Productive;
-            let rework = TimeClass::Rework;
-            self.spent.move_time(productive, rework, self.epoch_ms);
+            self.spent
+                .move_time(TimeClass::Productive, TimeClass::Rework, self.epoch_ms);
         }
         self.at_ms = now_ms;
         self.estimate_changed = true;
@@ -345,30 +351,30 @@ impl JobBehaviour for AdaptiveJob {
     }
 
     fn take_estimate(&mut self) -> Option<Arc<JobEstimate>> {
-        if !std::mem::take(&mut self.estimate_changed) {
+        if !self.estimate_changed {
             return None;
         }
-        let spec = &self.spec;
-        let speed = self.speed.get_or_insert_with(|| {
-            let by_model = &self.by_model;
-            let pooled = &self.pooled;
-            Arc::new(AdaptiveSpeedEstimate::new(
-                spec, by_model, pooled, self.noise, self.epoch,
-            ))
-        });
-        let speed = Some(Arc::clone(speed));
-        let training_record = self.training_record();
+        self.estimate_changed = false;
+        if self.speed.is_none() {
+            self.speed = Some(Arc::new(AdaptiveSpeedEstimate::new(
+                &self.spec,
+                &self.by_model,
+                &self.pooled,
+                self.noise,
+                self.epoch,
+            )));
+        }
         Some(Arc::new(JobEstimate {
             duration: None,
-            speed,
+            speed: self.speed.clone(),
             restart_ms: self.spec.application.estimated_restart_ms,
             checkpoints_on_stop: true,
             is_resize_safe: true,
             max_workers: self.worker_limit(),
             restarts: self.restarts.unwrap_or(0),
-            last_resize: self.change,
+            last_resize: self.last_resize,
             is_starting: self.running && self.loading_ms > 0,
-            history: Some(Arc::new(training_record)),
+            history: Some(Arc::new(self.training_record())),
         }))
     }
 }

@@ -1,7 +1,7 @@
 //! Adaptive-batch training jobs: goodput with the gradient noise scale, from measured profiles.
 //!
-//! An [`TrainingApplication`] is data: epochs, gradient noise by batch, and a [`ThroughputProfile`] for each GPU model. [`AdaptiveModel`] is the
-//! [`JobModel`](super::JobModel) of a job that trains it. Start reading at `job.rs`.
+//! A [`TrainingApplication`] is data: epochs, gradient noise by batch, and a [`ThroughputProfile`] for each GPU model.
+//! [`AdaptiveModel`] is the [`JobModel`](super::JobModel) of a job that trains it. Start reading at `job.rs`.
 
 mod application;
 mod estimate;

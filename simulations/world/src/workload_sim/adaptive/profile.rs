@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_planner::goodput::LocalBatch;
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct MeasuredStepTime {
     /// Duration of a step with one micro-batch, including synchronisation.
@@ -17,6 +19,7 @@ pub struct MeasuredStepTime {
 /// Step time as a piecewise linear function of a worker's micro-batch size.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StepTimeCurve {
+    /// `(micro-batch size, time)`, in ascending order of size.
     points: Vec<(f64, MeasuredStepTime)>,
 }
 
@@ -45,12 +48,12 @@ pub struct ThroughputProfile {
 impl StepTimeCurve {
     /// Builds a curve from unordered points. The last one for a batch size wins.
     pub fn new(mut points: Vec<(u32, MeasuredStepTime)>) -> Self {
-        points.sort_by_key(|point| point.0);
+        points.sort_by_key(|&(samples, _)| samples);
         let mut curve = Self::default();
         for (samples, time) in points {
             let samples = f64::from(samples);
             match curve.points.last_mut() {
-                Some(last) if last.0 == samples => last.1 = time,
+                Some((last_samples, last_time)) if *last_samples == samples => *last_time = time,
                 _ => curve.points.push((samples, time)),
             }
         }
@@ -59,21 +62,24 @@ impl StepTimeCurve {
 
     /// The smallest and largest micro-batch on the curve. `None` if it is empty.
     pub fn batch_range(&self) -> Option<(u32, u32)> {
-        let first = self.points.first()?;
-        let last = self.points.last()?;
-        Some((first.0 as u32, last.0 as u32))
+        let &(smallest, _) = self.points.first()?;
+        Some((smallest as u32, self.max_batch()?))
+    }
+
+    fn max_batch(&self) -> Option<u32> {
+        self.points.last().map(|&(samples, _)| samples as u32)
     }
 
     /// The step time at this micro-batch size. `None` outside the curve's range.
     pub fn at(&self, samples: u32) -> Option<MeasuredStepTime> {
         let samples = f64::from(samples);
-        let above = self.points.partition_point(|point| point.0 < samples);
-        let (x1, high) = *self.points.get(above)?;
-        if x1 == samples {
+        let above = self.points.partition_point(|&(size, _)| size < samples);
+        let (high_size, high) = *self.points.get(above)?;
+        if high_size == samples {
             return Some(high);
         }
-        let (x0, low) = *self.points.get(above.checked_sub(1)?)?;
-        Some(low.lerp(high, (samples - x0) / (x1 - x0)))
+        let (low_size, low) = *self.points.get(above.checked_sub(1)?)?;
+        Some(low.lerp(high, (samples - low_size) / (high_size - low_size)))
     }
 
     /// Interpolates linearly towards `other`, over the range that both curves cover.
@@ -81,16 +87,19 @@ impl StepTimeCurve {
         let both = self.points.iter().chain(&other.points);
         let points = both.filter_map(|(samples, _)| {
             let samples = *samples as u32;
-            Some((
-                samples,
-                self.at(samples)?.lerp(other.at(samples)?, fraction),
-            ))
+            let time = self.at(samples)?.lerp(other.at(samples)?, fraction);
+            Some((samples, time))
         });
         StepTimeCurve::new(points.collect())
     }
 }
 
 impl MeasuredStepTime {
+    /// Duration of an optimiser step. Accumulated micro-batches skip the synchronisation.
+    pub(super) fn iteration_s(self, batch: LocalBatch) -> f64 {
+        self.step_s + f64::from(batch.accumulated) * (self.step_s - self.synchronise_s)
+    }
+
     fn lerp(self, other: MeasuredStepTime, fraction: f64) -> MeasuredStepTime {
         let mix = |a: f64, b: f64| a + (b - a) * fraction;
         MeasuredStepTime {
@@ -103,28 +112,16 @@ impl MeasuredStepTime {
 impl ThroughputProfile {
     /// Normalises GPU counts per node: drops zeros, and folds them onto at most `max_nodes` nodes.
     pub fn folded(&self, placement: &[u32]) -> Vec<u8> {
-        let gpus: u32 = placement.iter().sum();
-        let nodes = placement.iter().filter(|&&gpus| gpus > 0).count() as u32;
-        let per_node = if nodes > self.max_nodes && self.max_nodes > 0 {
-            gpus.div_ceil(self.max_nodes)
-        } else {
-            0
-        };
         let clamp = |gpus: u32| u8::try_from(gpus).unwrap_or(u8::MAX);
-        if per_node == 0 {
-            return placement
-                .iter()
-                .filter(|&&g| g > 0)
-                .map(|&g| clamp(g))
-                .collect();
+        let used = placement.iter().copied().filter(|&gpus| gpus > 0);
+        if self.max_nodes == 0 || used.clone().count() <= self.max_nodes as usize {
+            return used.map(clamp).collect();
         }
-        let mut remaining = gpus;
-        std::iter::from_fn(|| {
-            let on_node = per_node.min(remaining);
-            remaining -= on_node;
-            (on_node > 0).then(|| clamp(on_node))
-        })
-        .collect()
+        let gpus: u32 = used.sum();
+        let per_node = gpus.div_ceil(self.max_nodes);
+        (0..gpus.div_ceil(per_node))
+            .map(|node| clamp(per_node.min(gpus - node * per_node)))
+            .collect()
     }
 
     /// The curve of a placement; `None` if it is beyond everything that was measured.
@@ -133,28 +130,21 @@ impl ThroughputProfile {
         if let Some(curve) = self.placements.get(&smallest_rotation(&folded)) {
             return Some(Arc::clone(curve));
         }
-        let nodes = folded.len() as u32;
-        let gpus = folded.iter().map(|&gpus| u32::from(gpus)).sum();
-        self.curve_for_size(nodes, gpus)
+        self.curve_for_size(folded.len() as u32, total_gpus(&folded))
     }
 
     /// The curve for `gpus` on `nodes`. If it is unknown, interpolates over GPUs first and then over nodes.
     fn curve_for_size(&self, nodes: u32, gpus: u32) -> Option<Arc<StepTimeCurve>> {
-        if let Some(curve) = self.by_size.get(&(nodes, gpus)) {
-            return Some(Arc::clone(curve));
-        }
         if let Some(curve) = self.interpolate_gpus(nodes, gpus) {
             return Some(curve);
         }
-        let below = (1..nodes)
-            .rev()
-            .find_map(|n| Some((n, self.interpolate_gpus(n, gpus)?)));
+        let curve_on = |count: u32| Some((count, self.interpolate_gpus(count, gpus)?));
         let max_nodes = self.by_size.keys().map(|(nodes, _)| *nodes).max()?;
-        let above =
-            (nodes + 1..=max_nodes).find_map(|n| Some((n, self.interpolate_gpus(n, gpus)?)));
+        let below = (1..nodes).rev().find_map(curve_on);
+        let above = (nodes + 1..=max_nodes).find_map(curve_on);
         match (below, above) {
-            (Some((n0, low)), Some((n1, high))) => {
-                let fraction = f64::from(nodes - n0) / f64::from(n1 - n0);
+            (Some((low_nodes, low)), Some((high_nodes, high))) => {
+                let fraction = f64::from(nodes - low_nodes) / f64::from(high_nodes - low_nodes);
                 Some(Arc::new(low.lerp(&high, fraction)))
             }
             (lower, upper) => lower.or(upper).map(|(_, curve)| curve),
@@ -165,38 +155,37 @@ impl ThroughputProfile {
         if let Some(curve) = self.by_size.get(&(nodes, gpus)) {
             return Some(Arc::clone(curve));
         }
-        let (low, low_curve) = self.by_size.range((nodes, 0)..(nodes, gpus)).next_back()?;
-        let (high, high_curve) = self
+        let (&(_, low_gpus), low) = self.by_size.range((nodes, 0)..(nodes, gpus)).next_back()?;
+        let (&(_, high_gpus), high) = self
             .by_size
             .range((nodes, gpus)..=(nodes, u32::MAX))
             .next()?;
-        let fraction = f64::from(gpus - low.1) / f64::from(high.1 - low.1);
-        Some(Arc::new(low_curve.lerp(high_curve, fraction)))
+        let fraction = f64::from(gpus - low_gpus) / f64::from(high_gpus - low_gpus);
+        Some(Arc::new(low.lerp(high, fraction)))
     }
 
     /// Largest micro-batch on this placement.
     pub fn max_batch_on(&self, placement: &[u32]) -> Option<u32> {
         let folded = self.folded(placement);
         if let Some(curve) = self.placements.get(&smallest_rotation(&folded)) {
-            return Some(curve.batch_range()?.1);
+            return curve.max_batch();
         }
-        let nodes = folded.len() as u32;
-        let gpus: u32 = folded.iter().map(|&gpus| u32::from(gpus)).sum();
-        let larger = self
-            .max_batch_by_size
+        let min_nodes = folded.len() as u32;
+        let min_gpus = total_gpus(&folded);
+        self.max_batch_by_size
             .iter()
-            .filter(|(n, g, _)| *n >= nodes && *g >= gpus);
-        let max_batch = larger.map(|(.., samples)| *samples).max();
-        max_batch.or_else(|| Some(self.curve(placement)?.batch_range()?.1))
+            .filter(|(nodes, gpus, _)| *nodes >= min_nodes && *gpus >= min_gpus)
+            .map(|(.., samples)| *samples)
+            .max()
+            .or_else(|| self.curve(placement)?.max_batch())
     }
 
     /// The largest micro-batch measured on any placement of `workers` workers.
     pub fn max_batch_for_workers(&self, workers: u32) -> Option<u32> {
-        let matching = self.placements.iter().filter(|(placement, _)| {
-            placement.iter().map(|&gpus| u32::from(gpus)).sum::<u32>() == workers
-        });
-        matching
-            .filter_map(|(_, curve)| Some(curve.batch_range()?.1))
+        self.placements
+            .iter()
+            .filter(|(placement, _)| total_gpus(placement) == workers)
+            .filter_map(|(_, curve)| curve.max_batch())
             .max()
     }
 
@@ -205,18 +194,19 @@ impl ThroughputProfile {
         let Some(curve) = self.placements.get([1].as_slice()) else {
             return 0.0;
         };
-        let max_batch = curve.points.last().map_or(0.0, |point| point.0);
-        let longest = curve
-            .points
-            .iter()
-            .map(|point| point.1.step_s)
-            .fold(0.0, f64::max);
+        let max_batch = curve.max_batch().map_or(0.0, f64::from);
+        let step_times = curve.points.iter().map(|(_, time)| time.step_s);
+        let longest = step_times.fold(0.0, f64::max);
         if longest > 0.0 {
             max_batch / longest
         } else {
             0.0
         }
     }
+}
+
+fn total_gpus(placement: &[u8]) -> u32 {
+    placement.iter().copied().map(u32::from).sum()
 }
 
 /// The canonical form of a placement: its lexicographically smallest rotation.
@@ -270,7 +260,7 @@ mod tests {
     fn curve_interpolates_but_does_not_extrapolate() {
         let curve = curve(1.0);
         assert_eq!(curve.at(32), Some(time(3.0)));
-        assert!((curve.at(48).expect("between").step_s - 4.5).abs() < 1e-12);
+        assert!((curve.at(48).unwrap().step_s - 4.5).abs() < 1e-12);
         assert_eq!((curve.at(31), curve.at(65)), (None, None));
         assert_eq!(curve.batch_range(), Some((32, 64)));
     }
@@ -288,8 +278,8 @@ mod tests {
     fn unmeasured_placements_are_interpolated() {
         let profile = profile();
         // With 16 GPUs, the factor is 3 on four nodes and 5 (interpolated) on six, so it is 4 on five.
-        let five = profile.curve(&[4, 3, 3, 3, 3]).expect("between");
-        assert!((five.at(32).expect("known").step_s - 3.0 * 4.0).abs() < 1e-9);
+        let five_nodes = profile.curve(&[4, 3, 3, 3, 3]).unwrap();
+        assert!((five_nodes.at(32).unwrap().step_s - 3.0 * 4.0).abs() < 1e-9);
         assert_eq!(profile.max_batch_on(&[4, 3, 3, 3, 3]), Some(48));
         assert_eq!(profile.curve(&[4; 30]), None);
     }

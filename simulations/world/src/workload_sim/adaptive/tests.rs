@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use berth_planner::estimate::WorkerConfiguration;
+use berth_planner::estimate::{JobEstimate, WorkerConfiguration};
 use berth_planner::goodput::GradientNoise;
-use berth_types::{GoodputLedger, JobSpec, NodeId, TimeClass};
+use berth_types::TimeClass::{Idle, Productive, Rework, Startup};
+use berth_types::{GoodputLedger, JobSpec, NodeId};
 
 use super::*;
 use crate::workload_sim::behaviour::{
@@ -42,7 +43,7 @@ fn application() -> Arc<TrainingApplication> {
         variance: 0.0,
     };
     Arc::new(TrainingApplication {
-        name: "made up".into(),
+        name: "synthetic".into(),
         epochs: vec![100.0, 300.0],
         noise: vec![(16, vec![noiseless; 2]), (256, vec![noiseless; 2])],
         restart_ms: 30_000,
@@ -75,106 +76,109 @@ fn new_job(adaptive: AdaptiveModel) -> Box<dyn JobBehaviour> {
     model.instantiate(&job)
 }
 
-fn allocation(nodes: &[(u32, u32)]) -> SimAllocation {
-    let node = |&(node, gpus): &(u32, u32)| AllocatedNode {
-        node: NodeId(node),
-        gpu_model: "t4".into(),
-        speed: 1.0,
-        workers: gpus,
-        gpus,
-    };
+fn gpus_on(node: NodeId, gpus: u32) -> SimAllocation {
     SimAllocation {
-        workers: vec![nodes.iter().map(|node| node.1).sum()],
-        nodes: nodes.iter().map(node).collect(),
-        milligpu: nodes.iter().map(|node| u64::from(node.1) * 1000).sum(),
+        workers: vec![gpus],
+        nodes: vec![AllocatedNode {
+            node,
+            gpu_model: "t4".into(),
+            speed: 1.0,
+            workers: gpus,
+            gpus,
+        }],
+        milligpu: u64::from(gpus) * 1000,
         network_slowdown: 1.0,
     }
 }
 
-fn ledger(useful_ms: u64, restart_ms: u64, lost_ms: u64, idle_ms: u64) -> GoodputLedger {
-    GoodputLedger::from([
-        (TimeClass::Productive, useful_ms),
-        (TimeClass::Startup, restart_ms),
-        (TimeClass::Rework, lost_ms),
-        (TimeClass::Idle, idle_ms),
-    ])
+fn configuration(nodes: u32, workers: u32) -> WorkerConfiguration<'static> {
+    WorkerConfiguration {
+        gpu_model: "t4",
+        nodes,
+        workers,
+    }
+}
+
+fn goodput(estimate: &JobEstimate, nodes: u32, workers: u32) -> Option<f64> {
+    let speed = estimate.speed.as_ref().unwrap();
+    speed.goodput(&configuration(nodes, workers))
 }
 
 #[test]
 fn job_finishes_inside_a_fixed_round() {
     let mut job = new_job(adaptive());
-    job.on_start(&allocation(&[(1, 1)]), 60_000);
-    assert!(job.take_estimate().expect("news").is_starting);
+    job.on_start(&gpus_on(NodeId(1), 1), 60_000);
+    assert!(job.take_estimate().unwrap().is_starting);
     for round in 2..=6 {
         assert_eq!(job.advance(round * 60_000), None);
     }
     // 30 s of loading and 300 s of training end at 390 s; the round ends at 420 s.
-    let ended = job.advance(420_000).expect("over");
+    let ended = job.advance(420_000).unwrap();
     assert_eq!(ended.at_ms, 390_000);
     assert_eq!(
         job.on_stop(420_000, SimStopReason::Ended),
-        ledger(300_000, 30_000, 0, 30_000)
+        GoodputLedger::from([(Productive, 300_000), (Startup, 30_000), (Idle, 30_000)])
     );
 }
 
 #[test]
 fn event_driven_job_finishes_at_the_same_time() {
     let mut job = new_job(adaptive());
-    job.on_start(&allocation(&[(1, 1)]), 60_000);
+    job.on_start(&gpus_on(NodeId(1), 1), 60_000);
     let mut due = Vec::new();
     let ended = loop {
-        let at_ms = job.due_ms().expect("it goes on");
+        let at_ms = job.due_ms().unwrap();
         due.push(at_ms);
         if let Some(ended) = job.advance(at_ms) {
             break ended;
         }
     };
-    assert_eq!(
-        (ended.at_ms, due),
-        (390_000, vec![90_000, 190_000, 390_000])
-    );
+    assert_eq!(ended.at_ms, 390_000);
+    assert_eq!(due, [90_000, 190_000, 390_000]);
 }
 
 #[test]
 fn reshaping_costs_a_restart_but_moving_does_not() {
     let mut job = new_job(adaptive());
-    job.on_start(&allocation(&[(1, 1)]), 0);
+    job.on_start(&gpus_on(NodeId(1), 1), 0);
     job.advance(60_000);
     assert_eq!(
         job.on_stop(60_000, SimStopReason::Evicted),
-        ledger(30_000, 30_000, 0, 0)
+        GoodputLedger::from([(Productive, 30_000), (Startup, 30_000)])
     );
-    job.on_start(&allocation(&[(2, 1)]), 60_000);
-    let estimate = job.take_estimate().expect("news");
+
+    // Move to another node.
+    job.on_start(&gpus_on(NodeId(2), 1), 60_000);
+    let estimate = job.take_estimate().unwrap();
     assert_eq!((estimate.is_starting, estimate.restarts), (false, 0));
     job.advance(120_000);
     assert_eq!(
         job.on_stop(120_000, SimStopReason::Evicted),
-        ledger(60_000, 0, 0, 0)
+        GoodputLedger::from([(Productive, 60_000)])
     );
-    job.on_start(&allocation(&[(2, 2)]), 120_000);
-    let estimate = job.take_estimate().expect("news");
+
+    // Grow to two GPUs.
+    job.on_start(&gpus_on(NodeId(2), 2), 120_000);
+    let estimate = job.take_estimate().unwrap();
     assert_eq!((estimate.is_starting, estimate.restarts), (true, 1));
+
+    // Resume in the same shape after a pause.
     job.on_stop(120_000, SimStopReason::Evicted);
-    job.on_start(&allocation(&[(2, 2)]), 180_000);
-    assert_eq!(
-        job.take_estimate().expect("news").restarts,
-        2,
-        "coming back costs a start"
-    );
+    job.on_start(&gpus_on(NodeId(2), 2), 180_000);
+    assert_eq!(job.take_estimate().unwrap().restarts, 2);
 }
 
 #[test]
 fn node_loss_rolls_back_to_epoch_start() {
     let mut job = new_job(adaptive());
-    job.on_start(&allocation(&[(1, 1)]), 0);
+    job.on_start(&gpus_on(NodeId(1), 1), 0);
     job.advance(180_000);
     // 150 s of training: the first epoch, and 50 s of the second.
     assert_eq!(
         job.on_stop(180_000, SimStopReason::NodeLost),
-        ledger(100_000, 30_000, 50_000, 0)
+        GoodputLedger::from([(Productive, 100_000), (Startup, 30_000), (Rework, 50_000)])
     );
-    job.on_start(&allocation(&[(1, 1)]), 180_000);
+    job.on_start(&gpus_on(NodeId(1), 1), 180_000);
     assert_eq!(job.due_ms(), Some(210_000));
     job.advance(210_000);
     assert_eq!(job.due_ms(), Some(410_000));
@@ -183,28 +187,16 @@ fn node_loss_rolls_back_to_epoch_start() {
 #[test]
 fn observed_speed_is_published() {
     let mut job = new_job(adaptive());
-    let configuration = |nodes, workers| WorkerConfiguration {
-        gpu_model: "t4",
-        nodes,
-        workers,
-    };
-    let goodput = |job: &mut Box<dyn JobBehaviour>, configuration: &WorkerConfiguration<'_>| {
-        let estimate = job.take_estimate().expect("news");
-        (
-            estimate.max_workers,
-            estimate
-                .speed
-                .as_ref()
-                .and_then(|speed| speed.goodput(configuration)),
-        )
-    };
-    assert_eq!(goodput(&mut job, &configuration(1, 1)), (1, None));
-    job.on_start(&allocation(&[(1, 1)]), 0);
+    let initial = job.take_estimate().unwrap();
+    assert_eq!(initial.max_workers, 1);
+    assert_eq!(goodput(&initial, 1, 1), None);
+
+    job.on_start(&gpus_on(NodeId(1), 1), 0);
     job.advance(60_000);
-    let (max_workers, single_worker) = goodput(&mut job, &configuration(1, 1));
-    assert_eq!(max_workers, 2);
+    let observed = job.take_estimate().unwrap();
+    assert_eq!(observed.max_workers, 2);
     // Sixteen samples in half a second, and no batch is better; the slowdown is not part of the profile.
-    assert!((single_worker.expect("seen") / 32.0 - 1.0).abs() < 0.03);
+    assert!((goodput(&observed, 1, 1).unwrap() / 32.0 - 1.0).abs() < 0.03);
 }
 
 #[test]
@@ -213,20 +205,11 @@ fn oracle_speed_is_known_before_the_start() {
         knowledge: SpeedKnowledge::Oracle,
         ..adaptive()
     };
-    let estimate = new_job(oracle).take_estimate().expect("news");
-    let goodput = |nodes, workers| {
-        let speed = estimate.speed.as_ref().expect("published");
-        speed.goodput(&WorkerConfiguration {
-            gpu_model: "t4",
-            nodes,
-            workers,
-        })
-    };
-    assert!(
-        (goodput(1, 2).expect("measured") / goodput(1, 1).expect("measured") - 2.0).abs() < 1e-9
-    );
-    assert_eq!(goodput(1, 1), goodput(2, 2));
-    assert_eq!(goodput(1, 3), None);
+    let estimate = new_job(oracle).take_estimate().unwrap();
+    let speedup = goodput(&estimate, 1, 2).unwrap() / goodput(&estimate, 1, 1).unwrap();
+    assert!((speedup - 2.0).abs() < 1e-9);
+    assert_eq!(goodput(&estimate, 1, 1), goodput(&estimate, 2, 2));
+    assert_eq!(goodput(&estimate, 1, 3), None);
     assert_eq!(estimate.max_workers, 16);
 }
 
@@ -236,13 +219,9 @@ fn fixed_tuning_uses_the_requested_batch() {
         tuning: BatchTuning::Fixed,
         ..adaptive()
     };
-    let estimate = new_job(fixed).take_estimate().expect("news");
-    let speed = estimate.speed.as_ref().expect("published");
+    let estimate = new_job(fixed).take_estimate().unwrap();
+    let speed = estimate.speed.as_ref().unwrap();
     // Two workers take 32 samples each: 0.25 s per step, times a slowdown of 2.
-    let steps = speed.steps_per_s(&WorkerConfiguration {
-        gpu_model: "t4",
-        nodes: 1,
-        workers: 2,
-    });
-    assert!((steps.expect("measured") - 2.0).abs() < 1e-9);
+    let steps = speed.steps_per_s(&configuration(1, 2));
+    assert!((steps.unwrap() - 2.0).abs() < 1e-9);
 }

@@ -15,18 +15,19 @@ struct AllocatedTotals {
     mem_bytes: u64,
 }
 
-pub(super) fn check(state: &State) -> InvariantResult {
+fn totals_by_node(state: &State) -> BTreeMap<NodeId, AllocatedTotals> {
     let mut nodes: BTreeMap<NodeId, AllocatedTotals> = BTreeMap::new();
     for job in state.jobs.values() {
+        // GPUs shared by a pair of jobs count once, for the job with the lower id.
+        let partner = state.sharing_partner(job);
+        let counts_gpus = partner.is_none_or(|other| other.id >= job.id);
         let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
         for task in tasks.filter(|task| !matches!(task.phase, TaskPhase::Ended { .. })) {
             let totals = nodes.entry(task.placement.node).or_default();
-            // GPUs shared by a pair of jobs count once.
-            let is_second = state
-                .sharing_partner(job)
-                .is_some_and(|other| other.id < job.id);
-            for share in task.placement.gpus.iter().filter(|_| !is_second) {
-                *totals.gpus.entry(share.gpu).or_insert(0) += u64::from(share.milligpu);
+            if counts_gpus {
+                for share in &task.placement.gpus {
+                    *totals.gpus.entry(share.gpu).or_insert(0) += u64::from(share.milligpu);
+                }
             }
             if let Some(group) = job.spec.groups.get(usize::from(task.placement.group)) {
                 totals.millicpu += u64::from(group.resources.millicpu);
@@ -34,25 +35,26 @@ pub(super) fn check(state: &State) -> InvariantResult {
             }
         }
     }
-    for (id, totals) in nodes {
+    nodes
+}
+
+pub(super) fn check(state: &State) -> InvariantResult {
+    for (id, totals) in totals_by_node(state) {
         let Some(node) = state.nodes.get(&id) else {
             return Err(format!("ROOM: tasks sit on node {id}, which there is not"));
         };
         let spec = &node.spec;
-        if let Some((gpu, milli)) = totals
-            .gpus
-            .iter()
-            .find(|&(gpu, milli)| *milli > u64::from(MILLI) || usize::from(*gpu) >= spec.gpus.len())
-        {
-            return Err(format!(
-                "ROOM: {milli} thousandths of GPU {gpu} of node {id} are given"
-            ));
+        for (&gpu, &milli) in &totals.gpus {
+            if milli > u64::from(MILLI) || usize::from(gpu) >= spec.gpus.len() {
+                return Err(format!(
+                    "ROOM: {milli} thousandths of GPU {gpu} of node {id} are given"
+                ));
+            }
         }
         if totals.millicpu > u64::from(spec.millicpu) || totals.mem_bytes > spec.mem_bytes {
-            let cpu = totals.millicpu;
-            let mem = totals.mem_bytes;
             return Err(format!(
-                "ROOM: {cpu} milli-CPUs and {mem} bytes of node {id} are given"
+                "ROOM: {} milli-CPUs and {} bytes of node {id} are given",
+                totals.millicpu, totals.mem_bytes
             ));
         }
     }
@@ -65,6 +67,7 @@ mod tests {
 
     fn check_after(change: impl FnOnce(&mut State)) -> Result<(), String> {
         let mut state = state();
+        // Each task is `(node, [(GPU, thousandths)])`. Together, these jobs fill GPU 0 of node 1.
         add_running_job(&mut state, 1, &[(1, &[(0, 600)])]);
         add_running_job(&mut state, 2, &[(1, &[(0, 400)]), (2, &[(1, 1_000)])]);
         change(&mut state);
@@ -74,12 +77,8 @@ mod tests {
     #[test]
     fn gpu_may_be_full_but_not_oversubscribed() {
         assert_eq!(check_after(|_| {}), Ok(()));
-        let excess = check_after(|state| add_running_job(state, 3, &[(1, &[(0, 1)])]));
-        assert!(
-            excess
-                .unwrap_err()
-                .contains("1001 thousandths of GPU 0 of node 1")
-        );
+        let error = check_after(|state| add_running_job(state, 3, &[(1, &[(0, 1)])])).unwrap_err();
+        assert!(error.contains("1001 thousandths of GPU 0 of node 1"));
     }
 
     #[test]

@@ -24,10 +24,13 @@ impl GpuTimeChecker {
 
     pub(super) fn check(&mut self, engine: &EngineSnapshot<'_>) -> InvariantResult {
         self.milligpu = in_use(engine.state);
-        let running = engine.running.iter().map(|&(since_ms, milligpu)| {
-            u128::from(milligpu) * u128::from(self.now_ms.saturating_sub(since_ms))
-        });
-        let running: u128 = running.sum();
+        let running: u128 = engine
+            .running
+            .iter()
+            .map(|&(since_ms, milligpu)| {
+                u128::from(milligpu) * u128::from(self.now_ms.saturating_sub(since_ms))
+            })
+            .sum();
         let accounted = u128::from(engine.ledger.total()) + running;
         if accounted == self.milligpu_ms {
             return Ok(());
@@ -53,45 +56,35 @@ mod tests {
 
     use super::*;
 
-    fn snapshot<'a>(
-        state: &'a State,
-        ledger: GoodputLedger,
-        running: &[(u64, u64)],
-    ) -> EngineSnapshot<'a> {
-        EngineSnapshot {
-            state,
-            arrived: 0,
-            finished: 0,
-            ledger,
-            running: running.to_vec(),
-        }
+    fn productive(milligpu_ms: u64) -> GoodputLedger {
+        GoodputLedger::from([(TimeClass::Productive, milligpu_ms)])
     }
 
-    /// Allocates 600 thousandths of a GPU from time 10 to 20, and 200 from 20 to 25.
+    /// Allocates 600 thousandths of a GPU from time 10 to 20, and 200 from 20 to 25. Then checks that against `ledger`
+    /// and the `running` attempts, each given as `(start, thousandths)`.
     fn check_scenario(ledger: GoodputLedger, running: &[(u64, u64)]) -> InvariantResult {
         let mut state = State::new();
         let mut node = Node::new(NodeId(1), Arc::new(NodeSpec::default()), 1, 0);
         let mut checker = GpuTimeChecker::default();
-        let mut observe =
-            |checker: &mut GpuTimeChecker, now_ms, milligpu, ledger, running: &[_]| {
-                checker.on_time(now_ms);
-                node.gpus = vec![GpuUse {
-                    milligpu,
-                    reserved: 500,
-                    ..GpuUse::default()
-                }];
-                state.nodes.insert(node.id, Arc::new(node.clone()));
-                checker.check(&snapshot(&state, ledger, running))
-            };
-        observe(&mut checker, 10, 600, GoodputLedger::default(), &[])?;
-        observe(
-            &mut checker,
-            20,
-            200,
-            GoodputLedger::from([(TimeClass::Productive, 6_000)]),
-            &[],
-        )?;
-        observe(&mut checker, 25, 0, ledger, running)
+        let mut observe = |now_ms, milligpu, ledger, running: &[(u64, u64)]| {
+            checker.on_time(now_ms);
+            node.gpus = vec![GpuUse {
+                milligpu,
+                reserved: 500,
+                ..GpuUse::default()
+            }];
+            state.nodes.insert(node.id, Arc::new(node.clone()));
+            checker.check(&EngineSnapshot {
+                state: &state,
+                arrived: 0,
+                finished: 0,
+                ledger,
+                running: running.to_vec(),
+            })
+        };
+        observe(10, 600, GoodputLedger::default(), &[])?;
+        observe(20, 200, productive(6_000), &[])?;
+        observe(25, 0, ledger, running)
     }
 
     #[test]
@@ -109,14 +102,10 @@ mod tests {
     #[test]
     fn off_by_one_gpu_time_is_detected() {
         for useful in [6_999, 7_001] {
-            let ledger = GoodputLedger::from([(TimeClass::Productive, useful)]);
-            let result = check_scenario(ledger, &[]);
+            let result = check_scenario(productive(useful), &[]);
             assert!(result.unwrap_err().starts_with("CONSERVATION"));
         }
-        let late = check_scenario(
-            GoodputLedger::from([(TimeClass::Productive, 6_000)]),
-            &[(21, 200)],
-        );
+        let late = check_scenario(productive(6_000), &[(21, 200)]);
         assert!(late.unwrap_err().contains("800 still open"));
     }
 }

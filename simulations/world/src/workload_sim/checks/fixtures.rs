@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_state::Job;
 pub(super) use berth_state::State;
+use berth_state::{Job, Node};
 use berth_types::{
     Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, NodeId, NodeSpec,
     Rank, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
@@ -27,7 +27,7 @@ pub(super) fn state() -> State {
             ..NodeSpec::default()
         };
         let id = NodeId(number);
-        let node = berth_state::Node::new(id, Arc::new(spec), 1, 0);
+        let node = Node::new(id, Arc::new(spec), 1, 0);
         state.nodes.insert(id, Arc::new(node));
     }
     state
@@ -45,7 +45,6 @@ pub(super) fn job(id: u64, workers: u32) -> Job {
             millicpu: 1_000,
             ..WorkerResources::default()
         },
-        node_labels: Default::default(),
         ..GroupSpec::default()
     };
     let spec = JobSpec {

@@ -18,35 +18,26 @@ impl SimEngine<'_> {
         now_ms: u64,
         commands: &mut Vec<Command>,
     ) -> bool {
-        let Some(job) = self
-            .log
-            .state
-            .job(id)
-            .filter(|job| job.is_checkpoint_requested())
-        else {
-            return true;
+        let job = match self.log.state.job(id) {
+            Some(job) if job.is_checkpoint_requested() => job,
+            _ => return true,
         };
         let index = job_index(id);
-        let entry = &self.jobs[job_index(id)];
-        if !self
-            .estimates
-            .get(&id)
-            .is_some_and(|estimate| estimate.checkpoints_on_stop)
-        {
-            self.events.schedule_at(
-                now_ms + CHECKPOINT_TIMEOUT_MS,
-                WorkloadEvent::CheckpointTimeout {
-                    job: index,
-                    starts: entry.starts,
-                },
-            );
+        let entry = &self.jobs[index];
+        let estimate = self.estimates.get(&id);
+        let saves_on_request = estimate.is_some_and(|estimate| estimate.checkpoints_on_stop);
+        if !saves_on_request {
+            let timeout = WorkloadEvent::CheckpointTimeout {
+                job: index,
+                starts: entry.starts,
+            };
+            self.events
+                .schedule_at(now_ms + CHECKPOINT_TIMEOUT_MS, timeout);
             self.schedule_periodic_checkpoint(index, now_ms);
             return false;
         }
-        let report = entry
-            .behaviour
-            .as_ref()
-            .and_then(|behaviour| behaviour.progress_report(now_ms));
+
+        let report = entry.progress_report(now_ms);
         let record = CheckpointRecord {
             epoch: job.epoch,
             step: report.map_or(now_ms, |report| report.step),
@@ -68,20 +59,16 @@ impl SimEngine<'_> {
     pub(super) fn schedule_periodic_checkpoint(&mut self, index: usize, now_ms: u64) {
         let entry = &self.jobs[index];
         // A job that never ends must not keep the run going.
-        let finite = entry
-            .behaviour
-            .as_ref()
-            .filter(|behaviour| behaviour.due_ms().is_some());
-        if let Some(report) = finite.and_then(|behaviour| behaviour.progress_report(now_ms))
+        if entry.due_ms().is_some()
+            && let Some(report) = entry.progress_report(now_ms)
             && entry.attempt.is_some()
         {
-            self.events.schedule_at(
-                report.next_ms.max(now_ms + 1),
-                WorkloadEvent::PeriodicCheckpoint {
-                    job: index,
-                    starts: entry.starts,
-                },
-            );
+            let event = WorkloadEvent::PeriodicCheckpoint {
+                job: index,
+                starts: entry.starts,
+            };
+            self.events
+                .schedule_at(report.next_ms.max(now_ms + 1), event);
         }
     }
 
@@ -96,25 +83,22 @@ impl SimEngine<'_> {
         Ok(())
     }
 
+    /// Abandons an eviction whose checkpoint request has timed out.
     pub(super) fn withdraw_eviction(
         &mut self,
         index: usize,
         now_ms: u64,
     ) -> Result<(), WorkloadSimError> {
-        let Some(job) = self
-            .log
-            .state
-            .job(job_id(index))
-            .filter(|job| job.is_checkpoint_requested())
-        else {
-            return Ok(());
-        };
-        let command = Command::WithdrawEviction {
-            job: job.id,
-            epoch: job.epoch,
-        };
-        self.log.commit(now_ms, vec![command])?;
-        self.request_round(now_ms);
+        if let Some(job) = self.log.state.job(job_id(index))
+            && job.is_checkpoint_requested()
+        {
+            let command = Command::WithdrawEviction {
+                job: job.id,
+                epoch: job.epoch,
+            };
+            self.log.commit(now_ms, vec![command])?;
+            self.request_round(now_ms);
+        }
         Ok(())
     }
 }

@@ -8,8 +8,15 @@ use berth_types::{InputUpdate, JobSpec, NodeId};
 use super::{SimEngine, WorkloadSimError};
 use crate::workload_sim::behaviour::SimAllocation;
 
-/// Each node's cached sources and the times at which their fetches complete, least recently used first.
-pub(super) type DatasetCaches = BTreeMap<NodeId, Vec<(String, u64)>>;
+#[derive(Debug)]
+pub(super) struct CachedDataset {
+    source: String,
+    /// When the fetch completes.
+    fetched_ms: u64,
+}
+
+/// Each node's datasets, least recently used first.
+pub(super) type DatasetCaches = BTreeMap<NodeId, Vec<CachedDataset>>;
 
 impl SimEngine<'_> {
     /// Fetches the datasets missing on an attempt's nodes. Returns the slowest node's delay in milliseconds.
@@ -24,27 +31,32 @@ impl SimEngine<'_> {
         };
         let mut all_ready_ms = now_ms;
         let mut commands = Vec::new();
-        for node in allocation
-            .nodes
-            .iter()
-            .filter_map(|allocated| self.log.state.nodes.get(&allocated.node))
-        {
+        for allocated in &allocation.nodes {
+            let Some(node) = self.log.state.nodes.get(&allocated.node) else {
+                continue;
+            };
             let cache = self.dataset_caches.entry(node.id).or_default();
             let mut ready_ms = now_ms;
             for source in spec.dataset_sources() {
-                let cached = cache.iter().position(|(stored, _)| stored == source);
-                self.outcome.fetches += u64::from(cached.is_none());
-                let fetched_ms =
-                    cached.map_or(ready_ms + datasets.fetch_ms, |index| cache.remove(index).1);
-                cache.push((source.clone(), fetched_ms));
-                ready_ms = ready_ms.max(fetched_ms);
+                let dataset = match cache.iter().position(|cached| cached.source == *source) {
+                    Some(index) => cache.remove(index),
+                    None => {
+                        // A node fetches the job's datasets one after another.
+                        self.outcome.fetches += 1;
+                        CachedDataset {
+                            source: source.clone(),
+                            fetched_ms: ready_ms + datasets.fetch_ms,
+                        }
+                    }
+                };
+                ready_ms = ready_ms.max(dataset.fetched_ms);
+                cache.push(dataset);
             }
             cache.drain(..cache.len().saturating_sub(datasets.capacity));
             all_ready_ms = all_ready_ms.max(ready_ms);
-            let sources = cache.iter().map(|(source, _)| source.clone()).collect();
             commands.push(Command::RecordSupply(InputUpdate::Datasets {
                 node: node.name().to_owned(),
-                sources,
+                sources: cache.iter().map(|cached| cached.source.clone()).collect(),
             }));
         }
         if datasets.is_reported {

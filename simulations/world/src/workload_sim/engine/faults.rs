@@ -11,7 +11,9 @@ use super::{SimEngine, WorkloadEvent, WorkloadSimError, job_id};
 use crate::workload_sim::behaviour::SimStopReason;
 use crate::workload_sim::direct_log::{self, EXIT_STOPPED};
 use crate::workload_sim::faults::NodeFaultSchedule;
-use crate::workload_sim::{job_family, warnings};
+use crate::workload_sim::job_family;
+use crate::workload_sim::site::for_replay;
+use crate::workload_sim::warnings::GpuIncident;
 
 /// After this many consecutive fault events without a job starting or ending, and with nothing else scheduled, the run
 /// ends: the pending jobs would wait for ever.
@@ -95,12 +97,7 @@ impl SimEngine<'_> {
             }
             if is_cold {
                 self.pools.set_power(index, PowerState::Booting);
-                let version = self.pools.version(index);
-                let boots = WorkloadEvent::Fault(FaultEvent::NodeBoots {
-                    node: index,
-                    version,
-                });
-                self.events.schedule_at(boots_ms, boots);
+                self.schedule_boot(index, boots_ms);
             } else {
                 self.boot(index, 0)?;
             }
@@ -122,16 +119,10 @@ impl SimEngine<'_> {
 
     /// Applies the site configuration. Existing queues keep their quota and GPU sharing mode.
     pub(super) fn set_site(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
-        let Some(site) = self
-            .settings
-            .cluster
-            .site
-            .as_ref()
-            .filter(|_| self.has_site())
-        else {
-            return Ok(());
+        let mut site = match &self.settings.cluster.site {
+            Some(site) if self.has_site() => for_replay(site, &self.settings.trace),
+            _ => return Ok(()),
         };
-        let mut site = crate::workload_sim::site::for_replay(site, &self.settings.trace);
         for (name, existing) in berth_state::query::site_config(&self.log.state).queues {
             let queue = site.queues.entry(name).or_insert_with(|| existing.clone());
             queue.quota = existing.quota;
@@ -143,7 +134,6 @@ impl SimEngine<'_> {
     }
 
     fn set_rollout(&mut self) -> Result<(), WorkloadSimError> {
-        let changes = self.settings.rollout.iter();
         let command = |change: &PolicyChange| {
             Command::ChangePolicy(PolicyCommand {
                 change: change.clone(),
@@ -151,7 +141,7 @@ impl SimEngine<'_> {
                 user: String::new(),
             })
         };
-        let commands: Vec<Command> = changes.map(command).collect();
+        let commands: Vec<Command> = self.settings.rollout.iter().map(command).collect();
         if !commands.is_empty() {
             self.log.commit(0, commands)?;
         }
@@ -159,30 +149,24 @@ impl SimEngine<'_> {
     }
 
     fn set_queues(&mut self) -> Result<(), WorkloadSimError> {
-        let queues = self.settings.cluster.queues.iter();
-        let rules = queues.map(|(name, rules)| (name, QueueChange::from(*rules)));
-        let sharing = self.settings.share_gpus.iter().map(|(name, mode)| {
-            (
-                name,
-                QueueChange {
-                    share_gpus: Some(*mode),
-                    ..QueueChange::default()
-                },
-            )
-        });
-        let extra = self
-            .settings
-            .queue_settings
-            .iter()
-            .map(|(name, change)| (name, change.clone()));
-        let commands: Vec<Command> = rules
-            .chain(extra)
-            .chain(sharing)
-            .map(|(name, change)| Command::SetQueue {
-                name: name.clone(),
-                change,
-            })
-            .collect();
+        let set_queue = |name: &str, change| Command::SetQueue {
+            name: name.to_owned(),
+            change,
+        };
+        let mut commands = Vec::new();
+        for (name, quota) in &self.settings.cluster.queues {
+            commands.push(set_queue(name, QueueChange::from(*quota)));
+        }
+        for (name, change) in &self.settings.queue_settings {
+            commands.push(set_queue(name, change.clone()));
+        }
+        for (name, mode) in &self.settings.share_gpus {
+            let change = QueueChange {
+                share_gpus: Some(*mode),
+                ..QueueChange::default()
+            };
+            commands.push(set_queue(name, change));
+        }
         if !commands.is_empty() {
             self.log.commit(0, commands)?;
         }
@@ -198,16 +182,12 @@ impl SimEngine<'_> {
         match event {
             // The node has been released since this event was scheduled.
             FaultEvent::NodeBoots { node, version } | FaultEvent::NodeFails { node, version }
-                if !self.pools.is_current(node, version) =>
-            {
-                Ok(())
-            }
+                if !self.pools.is_current(node, version) => {}
             FaultEvent::NodeBoots { node, .. } => {
                 self.boot(node, now_ms)?;
                 self.request_round(now_ms);
-                Ok(())
             }
-            FaultEvent::NodeFails { node, .. } => self.fail_node(node, now_ms),
+            FaultEvent::NodeFails { node, .. } => self.fail_node(node, now_ms)?,
             FaultEvent::GpuSlows {
                 node,
                 gpu,
@@ -215,46 +195,51 @@ impl SimEngine<'_> {
             } => {
                 let per_mille = self.faults.schedules[node].faults.degraded_per_mille;
                 self.set_gpu_speed(node, gpu, f64::from(per_mille) / 1_000.0, now_ms)?;
-                let recovers = WorkloadEvent::Fault(FaultEvent::GpuRecovers { node, gpu });
                 let until_ms = now_ms.saturating_add(duration_ms);
-                self.events.schedule_at(until_ms, recovers);
-                self.outcome.warnings.slowdowns.push(warnings::GpuIncident {
+                self.schedule_fault(until_ms, FaultEvent::GpuRecovers { node, gpu });
+                self.outcome.warnings.slowdowns.push(GpuIncident {
                     node,
                     gpu,
                     from_ms: now_ms,
                     until_ms,
                 });
                 self.schedule_slowdown(node, gpu, until_ms);
-                Ok(())
             }
-            FaultEvent::GpuRecovers { node, gpu } => self.set_gpu_speed(node, gpu, 1.0, now_ms),
+            FaultEvent::GpuRecovers { node, gpu } => self.set_gpu_speed(node, gpu, 1.0, now_ms)?,
             FaultEvent::GpuFails {
                 node,
                 gpu,
                 duration_ms,
             } => {
                 let repaired_ms = now_ms.saturating_add(duration_ms);
-                let repaired = WorkloadEvent::Fault(FaultEvent::GpuRepaired { node, gpu });
-                self.events.schedule_at(repaired_ms, repaired);
+                self.schedule_fault(repaired_ms, FaultEvent::GpuRepaired { node, gpu });
                 self.schedule_gpu_failure(node, gpu, repaired_ms);
-                self.outcome.warnings.failures.push(warnings::GpuIncident {
+                self.outcome.warnings.failures.push(GpuIncident {
                     node,
                     gpu,
                     from_ms: now_ms,
                     until_ms: repaired_ms,
                 });
-                match self.nodes.id(node) {
-                    Some(node) => self.break_gpu(node, gpu, now_ms),
-                    None => Ok(()),
+                if let Some(id) = self.nodes.id(node) {
+                    self.break_gpu(id, gpu, now_ms)?;
                 }
             }
             FaultEvent::GpuRepaired { node, gpu } => {
-                if let Some(node) = self.nodes.id(node) {
-                    self.repair_gpu(node, gpu);
+                if let Some(id) = self.nodes.id(node) {
+                    self.repair_gpu(id, gpu);
                 }
-                Ok(())
             }
         }
+        Ok(())
+    }
+
+    fn schedule_fault(&mut self, at_ms: u64, fault: FaultEvent) {
+        self.events.schedule_at(at_ms, WorkloadEvent::Fault(fault));
+    }
+
+    pub(super) fn schedule_boot(&mut self, node: usize, at_ms: u64) {
+        let version = self.pools.version(node);
+        self.schedule_fault(at_ms, FaultEvent::NodeBoots { node, version });
     }
 
     fn boot(&mut self, index: usize, now_ms: u64) -> Result<(), WorkloadSimError> {
@@ -267,12 +252,11 @@ impl SimEngine<'_> {
         self.meter.update(&self.log.state, &touched);
         self.pools.set_power(index, PowerState::On);
         if let Some(in_ms) = self.faults.schedules[index].fails_in_ms(now_ms) {
-            let version = self.pools.version(index);
-            let fails = WorkloadEvent::Fault(FaultEvent::NodeFails {
+            let failure = FaultEvent::NodeFails {
                 node: index,
-                version,
-            });
-            self.events.schedule_at(now_ms.saturating_add(in_ms), fails);
+                version: self.pools.version(index),
+            };
+            self.schedule_fault(now_ms.saturating_add(in_ms), failure);
         }
         if incarnation == 1 {
             let gpus = cluster.node(index).map_or(0, |node| node.gpus.len());
@@ -286,25 +270,24 @@ impl SimEngine<'_> {
 
     fn schedule_slowdown(&mut self, node: usize, gpu: u16, from_ms: u64) {
         if let Some((in_ms, duration_ms)) = self.faults.schedules[node].next_slowdown() {
-            let slows = WorkloadEvent::Fault(FaultEvent::GpuSlows {
+            let slowdown = FaultEvent::GpuSlows {
                 node,
                 gpu,
                 duration_ms,
-            });
-            self.events
-                .schedule_at(from_ms.saturating_add(in_ms), slows);
+            };
+            self.schedule_fault(from_ms.saturating_add(in_ms), slowdown);
         }
     }
 
     fn schedule_gpu_failure(&mut self, node: usize, gpu: u16, from_ms: u64) {
         if let Some((in_ms, duration_ms)) = self.faults.schedules[node].next_gpu_failure() {
-            let breaks = WorkloadEvent::Fault(FaultEvent::GpuFails {
+            let failure = FaultEvent::GpuFails {
                 node,
                 gpu,
                 duration_ms,
-            });
+            };
             let at_ms = from_ms.saturating_add(in_ms);
-            self.events.schedule_at(at_ms, breaks);
+            self.schedule_fault(at_ms, failure);
             self.sensors.set_next_failure(node, gpu, at_ms);
         }
     }
@@ -316,18 +299,13 @@ impl SimEngine<'_> {
         let repair_ms = schedule.repair_ms(now_ms);
         let boots_ms = now_ms.saturating_add(schedule.boots_in_ms(repair_ms));
         self.pools.set_power(index, PowerState::Broken);
-        let version = self.pools.version(index);
-        let boots = WorkloadEvent::Fault(FaultEvent::NodeBoots {
-            node: index,
-            version,
-        });
-        self.events.schedule_at(boots_ms, boots);
+        self.schedule_boot(index, boots_ms);
         let Some(node) = self.nodes.id(index) else {
             return Ok(());
         };
+
         for job in self.jobs_on(node) {
-            let behaviour = &mut self.jobs[job].behaviour;
-            if let Some(ended) = behaviour.as_mut().and_then(|b| b.advance(now_ms)) {
+            if let Some(ended) = self.jobs[job].advance(now_ms) {
                 self.end_job(job, ended, now_ms)?;
             }
         }
@@ -335,28 +313,41 @@ impl SimEngine<'_> {
         for &job in &victims {
             self.end_attempt(job, now_ms, now_ms, SimStopReason::NodeLost)?;
         }
-        let lost = vec![
-            Command::MarkNodeLost {
-                node,
-                reason: "power failure".to_owned(),
-            },
-            Command::FenceNode {
-                node,
-                by_operator: true,
-            },
-        ];
-        let applied = self.log.commit(now_ms, lost)?;
-        self.on_applied(&applied, now_ms, None)?;
+        self.fence_node(node, "power failure", now_ms)?;
+        self.report_lost_attempts(&victims, now_ms)
+    }
+
+    /// Marks a node as lost, and fences it at once.
+    pub(super) fn fence_node(
+        &mut self,
+        node: NodeId,
+        reason: &str,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        let lost = Command::MarkNodeLost {
+            node,
+            reason: reason.to_owned(),
+        };
+        let fence = Command::FenceNode {
+            node,
+            by_operator: true,
+        };
+        self.commit(now_ms, vec![lost, fence])
+    }
+
+    /// Reports the exits of the remaining tasks of jobs that a failure has hit, and requests a round.
+    pub(super) fn report_lost_attempts(
+        &mut self,
+        victims: &[usize],
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        let exit = direct_log::exit_report(EXIT_STOPPED, now_ms);
         let mut commands = Vec::new();
-        for &job in &victims {
-            let exit = direct_log::exit_report(EXIT_STOPPED, now_ms);
+        for &job in victims {
             self.log.report_tasks(job_id(job), &exit, &mut commands);
         }
-        if !commands.is_empty() {
-            let applied = self.log.commit(now_ms, commands)?;
-            self.on_applied(&applied, now_ms, None)?;
-        }
-        for job in victims {
+        self.commit_if_any(now_ms, commands)?;
+        for &job in victims {
             self.update_estimate(job);
         }
         self.request_round(now_ms);
@@ -391,9 +382,8 @@ impl SimEngine<'_> {
 
     /// Marks the jobs on `nodes`, whose co-located jobs may have changed, for a speed update.
     pub(super) fn invalidate_speeds(&mut self, nodes: &BTreeSet<NodeId>) {
-        if self.gauges.is_empty()
-            && (!self.faults.speeds_vary || self.settings.faults.interference.is_off())
-        {
+        let can_interfere = self.faults.speeds_vary && !self.settings.faults.interference.is_off();
+        if self.gauges.is_empty() && !can_interfere {
             return;
         }
         for &node in nodes {
@@ -441,11 +431,14 @@ impl SimEngine<'_> {
         let faults = &self.settings.faults;
         let starts = self.jobs[index].starts;
         let mut factor = faults.straggler_factor(self.settings.seed, index, starts);
-        let job = self.log.state.job(job_id(index));
-        let Some(job) = job else { return factor };
+        let Some(job) = self.log.state.job(job_id(index)) else {
+            return factor;
+        };
+        let tasks = self.log.tasks(job.id);
+
         // Each co-located job, with the model of the first GPU that is shared with it.
         let mut neighbours: BTreeMap<JobId, &str> = BTreeMap::new();
-        for task in job.attempt.iter().flat_map(|attempt| &attempt.tasks) {
+        for task in tasks {
             let node = task.placement.node;
             for share in &task.placement.gpus {
                 if let Some(gpu_speed) = self.faults.slow_gpus.get(&(node, share.gpu)) {
@@ -461,12 +454,11 @@ impl SimEngine<'_> {
             }
         }
         if let Some(other) = self.log.state.sharing_partner(job) {
-            let first = job.attempt.iter().flat_map(|attempt| attempt.tasks.first());
-            let mut models = first.filter_map(|task| {
+            let first_model = tasks.first().and_then(|task| {
                 self.nodes
                     .model(task.placement.node, task.placement.gpus.first()?.gpu)
             });
-            neighbours.insert(other.id, models.next().map_or("", |(model, _)| model));
+            neighbours.insert(other.id, first_model.map_or("", |(model, _)| model));
             if faults.interference.is_off() {
                 let needs = &self.settings.gpu_needs;
                 factor *= needs
@@ -474,15 +466,13 @@ impl SimEngine<'_> {
                     .speed_beside(needs.for_job(&other.spec));
             }
         }
+
         let family = job_family(&job.spec);
         for (id, gpu_model) in neighbours {
-            let Some(neighbour) = self.log.state.job(id) else {
-                continue;
-            };
-            let neighbour = self::job_family(&neighbour.spec);
-            factor *= faults
-                .interference
-                .speed_factor(gpu_model, family, neighbour);
+            if let Some(neighbour) = self.log.state.job(id) {
+                let other = job_family(&neighbour.spec);
+                factor *= faults.interference.speed_factor(gpu_model, family, other);
+            }
         }
         factor
     }
@@ -491,10 +481,9 @@ impl SimEngine<'_> {
         let record = self.log.state.nodes.get(&node);
         let jobs = record.iter().flat_map(|record| record.jobs.keys().copied());
         let uses_gpu = |job: &JobId| {
-            let job = self.log.state.job(*job);
-            let tasks = job.iter().flat_map(|job| job.attempt.iter());
-            tasks.flat_map(|attempt| &attempt.tasks).any(|task| {
-                task.placement.node == node && task.placement.gpus.iter().any(|s| s.gpu == gpu)
+            self.log.tasks(*job).iter().any(|task| {
+                task.placement.node == node
+                    && task.placement.gpus.iter().any(|share| share.gpu == gpu)
             })
         };
         jobs.filter(|job| *job != except && uses_gpu(job)).collect()

@@ -5,23 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_state::command::Command;
-use berth_state::health;
-use berth_state::health::{GpuContext, GpuTelemetry, HealthMonitor, HealthRecords};
+use berth_state::health::{
+    self, GpuContext, GpuTelemetry, HealthMonitor, HealthRecords, HealthRules,
+};
 use berth_types::{
     GpuCondition, GpuDigest, HealthEvidence, HealthFinding, HealthStage, NodeId, TaskPhase,
 };
 
-use crate::workload_sim::TelemetryMode;
-use berth_state::health::HealthRules;
-
 use super::{SimEngine, WorkloadSimError, job_id};
+use crate::workload_sim::TelemetryMode;
 use crate::workload_sim::behaviour::SimStopReason;
-use crate::workload_sim::direct_log::{self, EXIT_STOPPED};
 use crate::workload_sim::readings::FULL_MHZ;
 
 const MIN_REVIEW_INTERVAL_MS: u64 = 60_000;
 /// Temperature at which a simulated GPU throttles.
 const SLOWDOWN_C: u64 = 87;
+const NORMAL_C: u64 = 61;
 /// `nvmlClocksEventReasonHwThermalSlowdown`.
 const THERMAL_SLOWDOWN: u64 = 0x40;
 /// Consecutive readings after which a symptom counts as sustained.
@@ -54,10 +53,7 @@ impl SimEngine<'_> {
             // A GPU in use, or a node that is away, is reviewed later.
             self.health.due_ms = None;
             for (node, gpu) in due {
-                let applied = self
-                    .log
-                    .commit(now_ms, vec![Command::ReviewHealth { node, gpu }])?;
-                self.on_applied(&applied, now_ms, None)?;
+                self.commit(now_ms, vec![Command::ReviewHealth { node, gpu }])?;
                 self.run_health_test(node, gpu, now_ms)?;
                 self.request_round(now_ms);
             }
@@ -79,14 +75,13 @@ impl SimEngine<'_> {
     ) -> Result<(), WorkloadSimError> {
         let health = self.log.state.health.get(&node);
         let record = health.and_then(|health| health.record(gpu));
-        let Some(record) = record.filter(|r| r.stage == HealthStage::Testing) else {
+        let Some(record) = record.filter(|record| record.stage == HealthStage::Testing) else {
             return Ok(());
         };
-        let number = record.tests;
         let passed = gpu.is_none_or(|gpu| !self.health.broken.contains(&(node, gpu)));
         let text = if passed { "sound" } else { "still broken" };
         let evidence = HealthEvidence::Checked {
-            number,
+            number: record.tests,
             passed,
             text: text.to_owned(),
         };
@@ -133,15 +128,14 @@ impl SimEngine<'_> {
         self.health.broken.insert((node, gpu));
         let count = self.health.xid_counts.entry((node, gpu)).or_default();
         *count += 1;
-        let kinds = FATAL_XIDS.len() as u64;
-        let xid = FATAL_XIDS[(*count + u64::from(gpu)).rem_euclid(kinds) as usize];
+        let xid = FATAL_XIDS[(*count as usize + usize::from(gpu)) % FATAL_XIDS.len()];
+
         let mut victims = Vec::new();
         for index in self.jobs_on(node) {
             if !self.uses_gpu(index, node, gpu) {
                 continue;
             }
-            let behaviour = &mut self.jobs[index].behaviour;
-            match behaviour.as_mut().and_then(|b| b.advance(now_ms)) {
+            match self.jobs[index].advance(now_ms) {
                 Some(ended) => self.end_job(index, ended, now_ms)?,
                 None => victims.push(index),
             }
@@ -149,24 +143,13 @@ impl SimEngine<'_> {
         for &index in &victims {
             self.end_attempt(index, now_ms, now_ms, SimStopReason::NodeLost)?;
         }
-        let at_ms = now_ms;
-        let evidence = HealthEvidence::Xid { xid, at_ms };
-        let gpu = Some(gpu);
-        self.record_findings(node, vec![HealthFinding { gpu, evidence }], now_ms)?;
-        let mut commands = Vec::new();
-        for &index in &victims {
-            let exit = direct_log::exit_report(EXIT_STOPPED, now_ms);
-            self.log.report_tasks(job_id(index), &exit, &mut commands);
-        }
-        if !commands.is_empty() {
-            let applied = self.log.commit(now_ms, commands)?;
-            self.on_applied(&applied, now_ms, None)?;
-        }
-        for index in victims {
-            self.update_estimate(index);
-        }
-        self.request_round(now_ms);
-        Ok(())
+
+        let finding = HealthFinding {
+            gpu: Some(gpu),
+            evidence: HealthEvidence::Xid { xid, at_ms: now_ms },
+        };
+        self.record_findings(node, vec![finding], now_ms)?;
+        self.report_lost_attempts(&victims, now_ms)
     }
 
     pub(super) fn repair_gpu(&mut self, node: NodeId, gpu: u16) {
@@ -185,13 +168,14 @@ impl SimEngine<'_> {
             return Ok(());
         }
         let slow = speed < 1.0;
+        let monitor = self.health.monitors.entry(node).or_default();
         let mut findings = Vec::new();
         for reading in 0..SUSTAINED_READINGS {
             let digest = GpuDigest {
                 gpu,
                 at_ms: now_ms.saturating_add(reading),
                 condition: GpuCondition::Answering,
-                temp_c: Some(if slow { SLOWDOWN_C + 2 } else { 61 }),
+                temp_c: Some(if slow { SLOWDOWN_C + 2 } else { NORMAL_C }),
                 slowdown_temp_c: Some(SLOWDOWN_C),
                 throttle: Some(if slow { THERMAL_SLOWDOWN } else { 0 }),
                 sm_mhz: Some((speed.min(1.0) * FULL_MHZ) as u64),
@@ -199,19 +183,15 @@ impl SimEngine<'_> {
                 xids: Some(*self.health.xid_counts.get(&(node, gpu)).unwrap_or(&0)),
                 ..GpuDigest::default()
             };
-            let monitor = self.health.monitors.entry(node).or_default();
             findings.extend(monitor.observe(&[digest], &GpuContext::default()));
         }
-        let monitor = self.health.monitors.entry(node).or_default();
         let newest: Vec<GpuDigest> = monitor.newest().cloned().collect();
         self.health.telemetry.insert(node, Arc::new(newest));
         self.record_findings(node, findings, now_ms)
     }
 
     fn uses_gpu(&self, index: usize, node: NodeId, gpu: u16) -> bool {
-        let job = self.log.state.job(job_id(index));
-        let tasks = job.iter().flat_map(|job| job.attempt.iter());
-        tasks.flat_map(|attempt| &attempt.tasks).any(|task| {
+        self.log.tasks(job_id(index)).iter().any(|task| {
             !matches!(task.phase, TaskPhase::Ended { .. })
                 && task.placement.node == node
                 && task.placement.gpus.iter().any(|share| share.gpu == gpu)

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use berth_types::NodeId;
 
-use crate::workload_sim::behaviour::{SimAllocation, SimStopReason};
+use crate::workload_sim::behaviour::{AllocatedNode, SimAllocation, SimStopReason};
 use crate::workload_sim::{AttemptHandover, RestartMechanism};
 
 /// What is remembered of an attempt to price the next one's start.
@@ -25,38 +25,40 @@ impl PreviousAttempt {
         allocation: &SimAllocation,
         mechanism: RestartMechanism,
     ) -> Option<Box<Self>> {
-        (mechanism != RestartMechanism::Cold).then(|| {
-            Box::new(Self {
-                mechanism,
-                nodes: allocation.nodes.iter().map(|node| node.node).collect(),
-                workers: allocation.workers.iter().sum(),
-                ended_ms: None,
-                can_overlap: false,
-            })
-        })
+        if mechanism == RestartMechanism::Cold {
+            return None;
+        }
+        Some(Box::new(Self {
+            mechanism,
+            nodes: allocation.nodes.iter().map(|node| node.node).collect(),
+            workers: allocation.workers.iter().sum(),
+            ended_ms: None,
+            can_overlap: false,
+        }))
     }
 
     /// Records the attempt's end and returns the effective stop reason. A multi-node job that regroups in place loses
     /// no state with a node.
     pub(super) fn end(&mut self, reason: SimStopReason, now_ms: u64) -> SimStopReason {
         self.ended_ms = Some(now_ms);
+        let can_regroup = self.mechanism == RestartMechanism::InPlace && self.nodes.len() > 1;
         match reason {
-            SimStopReason::NodeLost
-                if self.mechanism == RestartMechanism::InPlace && self.nodes.len() > 1 =>
-            {
-                SimStopReason::Evicted
-            }
+            SimStopReason::NodeLost if can_regroup => SimStopReason::Evicted,
             _ => reason,
         }
     }
 
+    /// Describes the transition to `allocation`. `None` unless this attempt ended at `now_ms`.
     pub(super) fn handover_to(
         &self,
         allocation: &SimAllocation,
         now_ms: u64,
     ) -> Option<AttemptHandover> {
-        let is_reused = |node: &crate::workload_sim::AllocatedNode| self.nodes.contains(&node.node);
-        (self.ended_ms == Some(now_ms)).then(|| AttemptHandover {
+        if self.ended_ms != Some(now_ms) {
+            return None;
+        }
+        let is_reused = |node: &AllocatedNode| self.nodes.contains(&node.node);
+        Some(AttemptHandover {
             mechanism: self.mechanism,
             workers: (self.workers, allocation.workers.iter().sum()),
             keeps_nodes: allocation.nodes.iter().any(is_reused),

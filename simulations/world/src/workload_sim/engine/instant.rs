@@ -3,13 +3,14 @@
 use berth_planner::policy::Policy;
 use berth_state::apply::ApplyOutput;
 use berth_state::command::Command;
-use berth_types::{JobId, TaskInventory};
+use berth_types::{GroupSpec, JobId};
 
 use super::handover::PreviousAttempt;
 use super::{RunningAttempt, SimEngine, WorkloadEvent, WorkloadSimError, job_id};
 use crate::workload_sim::behaviour::{SimAllocation, SimJobExit, SimStopReason};
 use crate::workload_sim::direct_log::{self, EXIT_STOPPED};
 use crate::workload_sim::settings::RoundSchedule;
+use crate::workload_sim::site::as_replayed;
 use crate::workload_sim::trace::RecordedEnd;
 
 /// Exit code of a job that is recorded as failed.
@@ -28,16 +29,15 @@ impl SimEngine<'_> {
             checks.on_time(at_ms);
         }
         let is_round = self.round_ms.is_some_and(|round_ms| round_ms <= at_ms);
-        if is_round && matches!(self.settings.rounds, RoundSchedule::Every { .. }) {
+        if is_round && self.has_fixed_rounds() {
             self.advance_all(at_ms)?;
         }
         while let Some(event) = self.events.pop(at_ms) {
             self.on_event(event, at_ms)?;
         }
         let wants_packing = self.submit_arrivals(at_ms)?;
-        if let Some(start) = self
-            .pending_warm_start()
-            .filter(|start| start.at_ms <= at_ms)
+        if let Some(start) = self.pending_warm_start()
+            && start.at_ms <= at_ms
         {
             self.apply_warm_start(start, at_ms)?;
         }
@@ -130,7 +130,7 @@ impl SimEngine<'_> {
             return Ok(());
         }
         let entry = &self.jobs[index];
-        if let Some(due_ms) = entry.behaviour.as_ref().and_then(|b| b.due_ms()) {
+        if let Some(due_ms) = entry.due_ms() {
             if due_ms < now_ms {
                 return Err(WorkloadSimError::InconsistentModel {
                     at_ms: now_ms,
@@ -180,9 +180,7 @@ impl SimEngine<'_> {
 
     /// Stops a job that has reached its time limit.
     fn expire(&mut self, index: usize, now_ms: u64) -> Result<(), WorkloadSimError> {
-        if let Some(behaviour) = &mut self.jobs[index].behaviour
-            && let Some(ended) = behaviour.advance(now_ms)
-        {
+        if let Some(ended) = self.jobs[index].advance(now_ms) {
             return self.end_job(index, ended, now_ms);
         }
         let job = job_id(index);
@@ -190,16 +188,33 @@ impl SimEngine<'_> {
             return Ok(());
         };
         let mut commands = vec![Command::ExpireAttempt { job, epoch }];
-        self.log.report_tasks(
-            job,
-            &direct_log::exit_report(EXIT_STOPPED, now_ms),
-            &mut commands,
-        );
+        let exit = direct_log::exit_report(EXIT_STOPPED, now_ms);
+        self.log.report_tasks(job, &exit, &mut commands);
         self.end_attempt(index, now_ms, now_ms, SimStopReason::TimedOut)?;
-        let applied = self.log.commit(now_ms, commands)?;
-        self.on_applied(&applied, now_ms, None)?;
+        self.commit(now_ms, commands)?;
         self.request_round(now_ms);
         Ok(())
+    }
+
+    /// Commits `commands` as one log entry, and updates the engine from the result.
+    pub(super) fn commit(
+        &mut self,
+        now_ms: u64,
+        commands: Vec<Command>,
+    ) -> Result<(), WorkloadSimError> {
+        let applied = self.log.commit(now_ms, commands)?;
+        self.on_applied(&applied, now_ms, None)
+    }
+
+    pub(super) fn commit_if_any(
+        &mut self,
+        now_ms: u64,
+        commands: Vec<Command>,
+    ) -> Result<(), WorkloadSimError> {
+        if commands.is_empty() {
+            return Ok(());
+        }
+        self.commit(now_ms, commands)
     }
 
     /// Updates the engine after a log entry: records finished jobs, and re-measures the nodes that it touched.
@@ -210,11 +225,9 @@ impl SimEngine<'_> {
         ended_ms: Option<u64>,
     ) -> Result<(), WorkloadSimError> {
         if let Some(checks) = &mut self.checks {
-            let result = checks.on_applied(applied);
-            result.map_err(|detail| WorkloadSimError::InvariantViolated {
-                at_ms: now_ms,
-                detail,
-            })?;
+            checks
+                .on_applied(applied)
+                .map_err(|detail| WorkloadSimError::violation(now_ms, detail))?;
         }
         for finished in &applied.finished {
             let index = direct_log::job_index(finished.job.id);
@@ -246,24 +259,22 @@ impl SimEngine<'_> {
         let commands: Vec<Command> = due
             .zip(from..)
             .map(|(job, index)| {
-                let spec = crate::workload_sim::site::as_replayed(&job.spec, self.has_site());
+                let spec = as_replayed(&job.spec, self.has_site());
                 direct_log::submit_command(index as u64, spec, now_ms)
             })
             .collect();
         if commands.is_empty() {
             return Ok(false);
         }
+
         self.arrived += commands.len();
         self.faults.idle_faults = 0;
         let applied = match self.log.commit(now_ms, commands) {
             Ok(applied) => applied,
             Err(WorkloadSimError::Refused { reason, .. }) => {
                 // Find the first job that the state did not accept.
-                let index = usize::try_from(self.log.state.next_job).unwrap_or(usize::MAX);
-                let key = trace
-                    .jobs
-                    .get(index.wrapping_sub(1))
-                    .map(|job| job.key.clone());
+                let index = direct_log::job_index(JobId(self.log.state.next_job));
+                let key = trace.jobs.get(index).map(|job| job.key.clone());
                 return Err(WorkloadSimError::InvalidJob {
                     key: key.unwrap_or_default(),
                     reason,
@@ -271,6 +282,7 @@ impl SimEngine<'_> {
             }
             Err(other) => return Err(other),
         };
+
         let mut wants_packing = false;
         for index in from..self.arrived {
             let job = &trace.jobs[index];
@@ -312,6 +324,7 @@ impl SimEngine<'_> {
             .adjust(allocation, spec, self.settings.seed, index);
         let allocation = adjusted.as_ref().unwrap_or(allocation);
         let fetch_ms = self.fetch_datasets(spec, allocation, now_ms)?;
+
         let entry = &mut self.jobs[index];
         entry.version += 1;
         entry.starts += 1;
@@ -331,29 +344,25 @@ impl SimEngine<'_> {
             let at_ms = now_ms.saturating_add(spec.time_limit_ms);
             self.events.schedule_at(at_ms, event);
         }
+
         if let Some(behaviour) = &mut entry.behaviour {
             behaviour.on_start(allocation, now_ms);
-            let previous = std::mem::replace(
-                &mut entry.previous,
-                PreviousAttempt::new(allocation, self.settings.mechanism),
-            );
-            if let Some(handover) =
-                previous.and_then(|previous| previous.handover_to(allocation, now_ms))
+            if let Some(previous) = &entry.previous
+                && let Some(handover) = previous.handover_to(allocation, now_ms)
             {
                 behaviour.on_handover(handover, now_ms);
             }
+            entry.previous = PreviousAttempt::new(allocation, self.settings.mechanism);
             behaviour.on_fetch(fetch_ms);
             if behaviour.progress_report(now_ms).is_some() {
                 self.next_report_ms.insert(index, now_ms);
             }
         }
+
         self.start_gauge(index, now_ms);
         self.on_attempt_start(index);
-        if self
-            .log
-            .state
-            .job(job)
-            .is_some_and(|job| job.ignores_checkpoint_requests())
+        if let Some(record) = self.log.state.job(job)
+            && record.ignores_checkpoint_requests()
         {
             self.schedule_periodic_checkpoint(index, now_ms);
         }
@@ -369,9 +378,7 @@ impl SimEngine<'_> {
         commands: &mut Vec<Command>,
     ) -> Result<(), WorkloadSimError> {
         let index = direct_log::job_index(job);
-        if let Some(behaviour) = &mut self.jobs[index].behaviour {
-            let _ = behaviour.advance(now_ms);
-        }
+        self.jobs[index].advance(now_ms);
         let exit = direct_log::exit_report(EXIT_STOPPED, now_ms);
         self.log.report_tasks(job, &exit, commands);
         self.outcome.evictions += 1;
@@ -381,12 +388,7 @@ impl SimEngine<'_> {
     }
 }
 
-/// The status that every task of a started job reports.
-pub(super) fn running_report(now_ms: u64) -> TaskInventory {
-    TaskInventory::Running { since_ms: now_ms }
-}
-
-fn requested_milligpu(groups: &[berth_types::GroupSpec]) -> u64 {
+fn requested_milligpu(groups: &[GroupSpec]) -> u64 {
     groups
         .iter()
         .map(|group| u64::from(group.min_workers) * u64::from(group.resources.milligpu))

@@ -114,17 +114,15 @@ impl NodeDirectory {
             if let Some(count) = workers.get_mut(usize::from(task.group)) {
                 *count += 1;
             }
-            let gpus = task
-                .gpus
-                .first()
-                .and_then(|share| self.model(task.node, share.gpu));
-            let (model, speed) = match gpus {
+            let first_gpu = task.gpus.first();
+            let (model, speed) = match first_gpu.and_then(|share| self.model(task.node, share.gpu))
+            {
                 Some((model, speed)) => (model, *speed),
                 None => (&self.no_model, 1.0),
             };
             let slot = nodes
                 .iter()
-                .rposition(|n| n.node == task.node && n.gpu_model == *model)
+                .rposition(|part| part.node == task.node && part.gpu_model == *model)
                 .unwrap_or_else(|| {
                     nodes.push(AllocatedNode {
                         node: task.node,
@@ -138,8 +136,11 @@ impl NodeDirectory {
             nodes[slot].workers += 1;
             for share in &task.gpus {
                 milligpu += u64::from(share.milligpu);
+                // Tasks with fractions of the same GPU count it once.
                 let is_new = share.milligpu == MILLI || seen.insert((task.node, share.gpu));
-                nodes[slot].gpus += u32::from(is_new);
+                if is_new {
+                    nodes[slot].gpus += 1;
+                }
                 if let Some((_, speed)) = self.model(task.node, share.gpu) {
                     nodes[slot].speed = nodes[slot].speed.min(*speed);
                 }
@@ -161,12 +162,19 @@ impl NodeDirectory {
     }
 }
 
+/// One node's contribution to the [`OccupancyLevel`].
+#[derive(Clone, Copy, Debug, Default)]
+struct NodeOccupancy {
+    used: u64,
+    free: u64,
+    stranded: u64,
+}
+
 /// Tracks the cluster's current occupancy and integrates it over time.
 #[derive(Debug)]
 pub(super) struct OccupancyMeter {
     demand: RequestHistogram,
-    /// Used, free and stranded GPU capacity, by node.
-    nodes: Vec<(u64, u64, u64)>,
+    nodes: Vec<NodeOccupancy>,
     level: OccupancyLevel,
     pub(super) series: OccupancySeries,
 }
@@ -199,11 +207,12 @@ impl OccupancyMeter {
     fn update_node(&mut self, node: &Node) {
         let index = direct_log::node_index(node.id);
         if self.nodes.len() <= index {
-            self.nodes.resize(index + 1, (0, 0, 0));
+            self.nodes.resize(index + 1, NodeOccupancy::default());
         }
-        let used: u64 = node.gpus.iter().map(|gpu| u64::from(gpu.milligpu)).sum();
-        let mut free = 0;
-        let mut stranded = 0;
+        let mut after = NodeOccupancy {
+            used: node.gpus.iter().map(|gpu| u64::from(gpu.milligpu)).sum(),
+            ..NodeOccupancy::default()
+        };
         if node.is_schedulable() {
             // Avoid a heap allocation for nodes with up to 16 GPUs.
             let mut inline = [0; 16];
@@ -221,14 +230,15 @@ impl OccupancyMeter {
                 spilled = free_per_gpu.collect();
                 &spilled[..]
             };
-            free = free_gpus.iter().map(|&milli| u64::from(milli)).sum();
-            stranded = self.demand.stranded(free_gpus);
+            after.free = free_gpus.iter().map(|&milli| u64::from(milli)).sum();
+            after.stranded = self.demand.stranded(free_gpus);
         }
-        let before = std::mem::replace(&mut self.nodes[index], (used, free, stranded));
+
+        let before = std::mem::replace(&mut self.nodes[index], after);
         let level = &mut self.level;
-        level.used_milligpu = level.used_milligpu + used - before.0;
-        level.free_milligpu = level.free_milligpu + free - before.1;
-        level.stranded = level.stranded + stranded - before.2;
+        level.used_milligpu = level.used_milligpu + after.used - before.used;
+        level.free_milligpu = level.free_milligpu + after.free - before.free;
+        level.stranded = level.stranded + after.stranded - before.stranded;
     }
 
     pub(super) fn used_milligpu(&self) -> u64 {

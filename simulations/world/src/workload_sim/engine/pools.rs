@@ -4,11 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_planner::policy::NodePool;
-use berth_state::command::Command;
 use berth_types::{NodeId, NodeSpec};
 
-use super::faults::FaultEvent;
-use super::{SimEngine, WorkloadEvent, WorkloadSimError};
+use super::{SimEngine, WorkloadSimError};
 use crate::rng::SimRng;
 use crate::workload_sim::SimCluster;
 use crate::workload_sim::direct_log;
@@ -68,8 +66,8 @@ impl SimPools {
                 .filter(|&n| pool_of[n] == Some(pool))
                 .collect();
             let first = members.first().and_then(|&index| cluster.node(index));
-            let mut template =
-                (*direct_log::with_defaults(&first.cloned().unwrap_or_default())).clone();
+            let spec = direct_log::with_defaults(&first.cloned().unwrap_or_default());
+            let mut template = Arc::unwrap_or_clone(spec);
             template.name.clear();
             SimPool {
                 members,
@@ -105,19 +103,24 @@ impl SimPools {
         let is_provisioned = power != PowerState::Off;
         self.power[node] = power;
         self.cached = None;
-        let Some(state) = self.pool_of[node].map(|pool| &mut self.states[pool]) else {
-            self.unpooled.peak_nodes += u32::from(is_provisioned && !was_provisioned);
+        if is_provisioned == was_provisioned {
             return;
-        };
-        state.provisioned =
-            state.provisioned + u32::from(is_provisioned) - u32::from(was_provisioned);
-        state.usage.peak_nodes = state.usage.peak_nodes.max(state.provisioned);
+        }
+        match self.pool_of[node] {
+            Some(pool) if is_provisioned => {
+                let state = &mut self.states[pool];
+                state.provisioned += 1;
+                state.usage.peak_nodes = state.usage.peak_nodes.max(state.provisioned);
+            }
+            Some(pool) => self.states[pool].provisioned -= 1,
+            None if is_provisioned => self.unpooled.peak_nodes += 1,
+            None => {}
+        }
     }
 
-    /// Invalidates a node's scheduled events, and returns the version for new ones.
-    pub(super) fn bump_version(&mut self, node: usize) -> u32 {
+    /// Invalidates a node's scheduled events.
+    fn bump_version(&mut self, node: usize) {
         self.versions[node] = self.versions[node].wrapping_add(1);
-        self.versions[node]
     }
 
     /// Whether an event that carries `version` is still valid.
@@ -131,7 +134,8 @@ impl SimPools {
 
     /// Accumulates node usage up to `now_ms`.
     pub(super) fn on_time(&mut self, now_ms: u64) {
-        let elapsed_ms = now_ms - self.counted_ms.replace(now_ms).unwrap_or(now_ms);
+        let elapsed_ms = now_ms - self.counted_ms.unwrap_or(now_ms);
+        self.counted_ms = Some(now_ms);
         for state in &mut self.states {
             state.usage.node_ms += u64::from(state.provisioned) * elapsed_ms;
         }
@@ -140,13 +144,17 @@ impl SimPools {
 
     /// Node time and cost so far by pool, followed by the unpooled nodes.
     pub(super) fn usage(&self, cluster: &SimCluster) -> Vec<PoolUsage> {
-        let pools = self.states.iter().zip(&cluster.pools);
-        let pools = pools.map(|(state, config)| PoolUsage {
-            cost: state.usage.node_ms as f64 / HOUR_MS * config.price_per_hour,
-            ..state.usage.clone()
-        });
-        let unpooled = (self.unpooled.peak_nodes > 0).then(|| self.unpooled.clone());
-        pools.chain(unpooled).collect()
+        let mut usage = Vec::with_capacity(self.states.len() + 1);
+        for (state, config) in self.states.iter().zip(&cluster.pools) {
+            usage.push(PoolUsage {
+                cost: state.usage.node_ms as f64 / HOUR_MS * config.price_per_hour,
+                ..state.usage.clone()
+            });
+        }
+        if self.unpooled.peak_nodes > 0 {
+            usage.push(self.unpooled.clone());
+        }
+        usage
     }
 
     /// The pools as policies see them.
@@ -212,8 +220,7 @@ impl SimEngine<'_> {
 
     /// Requests nodes until the pool reaches `target` or a request is denied.
     fn grow(&mut self, pool: usize, target: u32, now_ms: u64) -> bool {
-        let settings = self.settings;
-        let config = &settings.cluster.pools[pool];
+        let config = &self.settings.cluster.pools[pool];
         let mut changed = false;
         while self.pools.states[pool].provisioned < target {
             let state = &mut self.pools.states[pool];
@@ -238,10 +245,8 @@ impl SimEngine<'_> {
             };
             self.pools.states[pool].usage.granted += 1;
             self.pools.set_power(node, PowerState::Booting);
-            let version = self.pools.bump_version(node);
-            let boots = WorkloadEvent::Fault(FaultEvent::NodeBoots { node, version });
-            let boots_ms = now_ms.saturating_add(config.boot_ms);
-            self.events.schedule_at(boots_ms, boots);
+            self.pools.bump_version(node);
+            self.schedule_boot(node, now_ms.saturating_add(config.boot_ms));
             changed = true;
         }
         changed
@@ -256,11 +261,8 @@ impl SimEngine<'_> {
         keep: &BTreeSet<NodeId>,
         now_ms: u64,
     ) -> Result<bool, WorkloadSimError> {
-        let protected: BTreeSet<NodeId> = self
-            .log
-            .state
-            .nominations
-            .values()
+        let nominations = self.log.state.nominations.values();
+        let protected: BTreeSet<NodeId> = nominations
             .flat_map(|nomination| nomination.placements.iter().map(|p| p.node))
             .chain(keep.iter().copied())
             .collect();
@@ -275,30 +277,19 @@ impl SimEngine<'_> {
             let members = members.iter().rev().copied();
             members.filter(move |&node| power_of[node] == power)
         };
-        let idle = in_state(PowerState::On).filter(|&node| is_idle(node));
-        let spare = idle
+        let spare: Vec<usize> = in_state(PowerState::On)
+            .filter(|&node| is_idle(node))
             .chain(in_state(PowerState::Booting))
-            .chain(in_state(PowerState::Broken));
-        let spare: Vec<usize> = spare.take(count as usize).collect();
+            .chain(in_state(PowerState::Broken))
+            .take(count as usize)
+            .collect();
+
         for &node in &spare {
             let was_on = self.pools.power[node] == PowerState::On;
             self.pools.set_power(node, PowerState::Off);
             self.pools.bump_version(node);
-            if let Some(node) = self.nodes.id(node)
-                && was_on
-            {
-                let commands = vec![
-                    Command::MarkNodeLost {
-                        node,
-                        reason: "its pool got smaller".to_owned(),
-                    },
-                    Command::FenceNode {
-                        node,
-                        by_operator: true,
-                    },
-                ];
-                let applied = self.log.commit(now_ms, commands)?;
-                self.on_applied(&applied, now_ms, None)?;
+            if was_on && let Some(id) = self.nodes.id(node) {
+                self.fence_node(id, "its pool got smaller", now_ms)?;
             }
         }
         Ok(!spare.is_empty())

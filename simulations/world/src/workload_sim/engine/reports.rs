@@ -2,7 +2,7 @@
 //! would lose.
 
 use berth_state::command::Command;
-use berth_types::{AttemptPhase, CheckpointRecord, JobId, JobProgress};
+use berth_types::{CheckpointRecord, JobId, JobProgress};
 
 use super::{SimEngine, WorkloadSimError, job_id};
 
@@ -26,16 +26,14 @@ impl SimEngine<'_> {
         let mut progress = Vec::new();
         let mut commands = Vec::new();
         let mut checkpointed = Vec::new();
-        for (&index, next_ms) in self
-            .next_report_ms
-            .iter_mut()
-            .filter(|(_, at_ms)| **at_ms <= now_ms)
-        {
-            let behaviour = self.jobs[index].behaviour.as_ref();
-            let (Some(report), Some(job)) = (
-                behaviour.and_then(|behaviour| behaviour.progress_report(now_ms)),
-                self.log.state.job(job_id(index)),
-            ) else {
+        for (&index, next_ms) in &mut self.next_report_ms {
+            if *next_ms > now_ms {
+                continue;
+            }
+            let Some(report) = self.jobs[index].progress_report(now_ms) else {
+                continue;
+            };
+            let Some(job) = self.log.state.job(job_id(index)) else {
                 continue;
             };
             *next_ms = report.next_ms.max(now_ms + 1);
@@ -46,8 +44,9 @@ impl SimEngine<'_> {
                 ..JobProgress::default()
             };
             progress.push((job.id, job.epoch, newest));
-            let recorded = job.checkpoints.first().map_or(0, |recorded| recorded.step);
-            if report.checkpoint_step > recorded {
+
+            let recorded_step = job.checkpoints.first().map_or(0, |record| record.step);
+            if report.checkpoint_step > recorded_step {
                 checkpointed.push(job.id);
                 commands.push(Command::RecordCheckpoint {
                     job: job.id,
@@ -67,8 +66,7 @@ impl SimEngine<'_> {
             return Ok(());
         }
         commands.insert(0, Command::RecordProgress { progress });
-        let applied = self.log.commit(now_ms, commands)?;
-        self.on_applied(&applied, now_ms, None)?;
+        self.commit(now_ms, commands)?;
         self.evict_checkpointed(&checkpointed, now_ms)
     }
 
@@ -80,15 +78,10 @@ impl SimEngine<'_> {
     ) -> Result<(), WorkloadSimError> {
         let mut commands = Vec::new();
         for &job in checkpointed {
-            let attempt = self.log.state.job(job).and_then(|job| job.attempt.as_ref());
-            if attempt.is_some_and(|a| matches!(a.phase, AttemptPhase::Stopping(_))) {
+            if self.log.is_stopping(job) {
                 self.stop_evicted(job, now_ms, &mut commands)?;
             }
         }
-        if commands.is_empty() {
-            return Ok(());
-        }
-        let applied = self.log.commit(now_ms, commands)?;
-        self.on_applied(&applied, now_ms, None)
+        self.commit_if_any(now_ms, commands)
     }
 }

@@ -2,10 +2,11 @@
 
 use berth_planner::Plan;
 use berth_planner::policy::{ClusterSnapshot, GuardVerdict, Policy, Proposal};
-use berth_state::command::Command;
+use berth_state::command::{Command, JobStart, PlanBundle};
+use berth_types::TaskInventory;
 
-use super::instant::running_report;
 use super::{SimEngine, WorkloadSimError};
+use crate::workload_sim::direct_log::job_index;
 use crate::workload_sim::settings::{GuaranteeMode, RoundSchedule};
 
 /// Limit on the evicting rounds in one instant, so that two jobs that evict each other cannot stop time. The next round
@@ -13,6 +14,8 @@ use crate::workload_sim::settings::{GuaranteeMode, RoundSchedule};
 const MAX_EVICTING_ROUNDS: u32 = 64;
 /// The run ends after this many consecutive rounds that change nothing while no event is expected.
 const MAX_IDLE_ROUNDS: u32 = 1_000;
+/// 2^64 divided by the golden ratio, which spreads consecutive round numbers over all bits of a seed.
+const SEED_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl SimEngine<'_> {
     /// Runs the scheduling rounds of one instant.
@@ -31,6 +34,7 @@ impl SimEngine<'_> {
                 }
                 break;
             }
+
             let use_policy = evicting_rounds < MAX_EVICTING_ROUNDS;
             self.report_due_usage(now_ms)?;
             self.record_progress(now_ms)?;
@@ -47,7 +51,8 @@ impl SimEngine<'_> {
                 self.idle_rounds = 0;
             }
             self.check_invariants(now_ms)?;
-            if let RoundSchedule::Every { .. } = self.settings.rounds {
+
+            if self.has_fixed_rounds() {
                 if evictions > 0 {
                     // The policy runs once per fixed round. This pass only starts the jobs that it nominated.
                     let plan = self.plan(now_ms, None)?;
@@ -56,9 +61,10 @@ impl SimEngine<'_> {
                 }
                 break;
             }
+            let has_more_to_start = truncated && use_policy && changed;
             if evictions > 0 {
                 evicting_rounds += 1;
-            } else if !truncated || !use_policy || !changed {
+            } else if !has_more_to_start {
                 self.wake_at(self.wake_ms);
                 break;
             }
@@ -87,15 +93,15 @@ impl SimEngine<'_> {
     /// Whether a leader would run a round now.
     fn has_work(&self, now_ms: u64) -> bool {
         let state = &self.log.state;
-        let is_woken = || self.wake_ms.is_some_and(|wake_ms| wake_ms <= now_ms);
+        let is_woken = self.wake_ms.is_some_and(|wake_ms| wake_ms <= now_ms);
         match self.settings.rounds {
             // An idle cluster may have to shrink.
             RoundSchedule::OnEvent { .. } => {
                 self.pools.is_elastic
                     || !state.pending.is_empty()
                     || !state.nominations.is_empty()
-                    || self.settings.limits.lend_idle_gpus && !state.resizable.is_empty()
-                    || !state.active.is_empty() && is_woken()
+                    || (self.settings.limits.lend_idle_gpus && !state.resizable.is_empty())
+                    || (is_woken && !state.active.is_empty())
             }
             RoundSchedule::Every { .. } => !state.jobs.is_empty(),
         }
@@ -103,19 +109,19 @@ impl SimEngine<'_> {
 
     /// Schedules a round at `wake_ms`, unless too many have changed nothing and no other event is expected.
     pub(super) fn wake_at(&mut self, wake_ms: Option<u64>) {
-        if let Some(wake_ms) = wake_ms {
-            let expects_events = self.arrived < self.jobs.len() || self.has_due_job();
-            self.idle_rounds = if expects_events {
-                0
-            } else {
-                self.idle_rounds + 1
-            };
-            if self.idle_rounds > MAX_IDLE_ROUNDS {
-                return;
-            }
-            let round_ms = self.round_ms.get_or_insert(wake_ms);
-            *round_ms = wake_ms.min(*round_ms);
+        let Some(wake_ms) = wake_ms else { return };
+        if self.expects_events() {
+            self.idle_rounds = 0;
+        } else {
+            self.idle_rounds += 1;
         }
+        if self.idle_rounds <= MAX_IDLE_ROUNDS {
+            self.round_ms = Some(self.round_ms.unwrap_or(wake_ms).min(wake_ms));
+        }
+    }
+
+    fn expects_events(&self) -> bool {
+        self.arrived < self.jobs.len() || self.has_due_job()
     }
 
     /// Schedules the next fixed round, as long as unfinished jobs can still make progress.
@@ -126,8 +132,7 @@ impl SimEngine<'_> {
         if self.log.state.jobs.is_empty() {
             return;
         }
-        let expects_events = self.arrived < self.jobs.len() || self.has_due_job();
-        if !expects_events {
+        if !self.expects_events() {
             if self.log.state.pending.is_empty() {
                 return;
             }
@@ -149,7 +154,7 @@ impl SimEngine<'_> {
         let round = self.outcome.rounds;
         let view = ClusterSnapshot {
             round,
-            seed: self.settings.seed ^ round.wrapping_mul(0x9e37_79b9_7f4a_7c15),
+            seed: self.settings.seed ^ round.wrapping_mul(SEED_MULTIPLIER),
             now_ms,
             state: self.log.state.clone(),
             estimates: self.estimates.clone(),
@@ -165,12 +170,8 @@ impl SimEngine<'_> {
             None => self.planner.plan(&view, &Proposal::default(), limits),
         };
         if self.settings.checks || self.settings.guarantees == GuaranteeMode::Checked {
-            crate::guarantees::check(&view, &plan).map_err(|detail| {
-                WorkloadSimError::InvariantViolated {
-                    at_ms: now_ms,
-                    detail,
-                }
-            })?;
+            crate::guarantees::check(&view, &plan)
+                .map_err(|detail| WorkloadSimError::violation(now_ms, detail))?;
         }
         Ok(plan)
     }
@@ -185,9 +186,9 @@ impl SimEngine<'_> {
             .into_iter()
             .map(|(job, reason)| Command::RejectJob { job, reason })
             .collect();
-        let rejects = commands.len();
-        commands
-            .extend((!plan.queue_moves.is_empty()).then_some(Command::MoveJobs(plan.queue_moves)));
+        if !plan.queue_moves.is_empty() {
+            commands.push(Command::MoveJobs(plan.queue_moves));
+        }
         if !plan.fifo_starts.is_empty() {
             commands.push(Command::RecordTurns(plan.fifo_starts));
         }
@@ -199,47 +200,59 @@ impl SimEngine<'_> {
         if !plan.bundles.is_empty() {
             commands.push(self.log.plan_command(plan.bundles.clone()));
         }
-        let applied = self.log.commit(now_ms, commands)?;
-        self.on_applied(&applied, now_ms, None)?;
-        let mut commands = Vec::with_capacity(plan.bundles.len() + rejects);
+        self.commit(now_ms, commands)?;
+
+        let mut reports = Vec::with_capacity(plan.bundles.len());
         for bundle in &plan.bundles {
-            let is_restart = |start: &berth_state::command::JobStart| {
-                bundle
-                    .evictions
-                    .iter()
-                    .any(|eviction| eviction.job == start.job)
-            };
-            let can_overlap = bundle.starts.iter().all(is_restart);
-            for eviction in &bundle.evictions {
-                if let Some(previous) = &mut self.jobs
-                    [crate::workload_sim::direct_log::job_index(eviction.job)]
-                .previous
-                {
-                    previous.can_overlap = can_overlap;
-                }
-                if self.request_checkpoint(eviction.job, now_ms, &mut commands) {
-                    self.stop_evicted(eviction.job, now_ms, &mut commands)?;
-                }
-            }
-            if !bundle.evictions.is_empty() {
-                continue;
-            }
-            for start in &bundle.starts {
-                let groups = self.log.state.job(start.job).map(|job| &job.spec.groups);
-                let groups = groups.map_or(&[][..], Vec::as_slice);
-                let allocation =
-                    self.nodes
-                        .allocation(&self.settings.cluster, groups, &start.placements);
-                self.log
-                    .report_tasks(start.job, &running_report(now_ms), &mut commands);
-                self.start_attempt(start.job, &allocation, now_ms)?;
+            // In a bundle with evictions, starts are only nominations and happen later.
+            if bundle.evictions.is_empty() {
+                self.start_jobs(bundle, now_ms, &mut reports)?;
+            } else {
+                self.evict_jobs(bundle, now_ms, &mut reports)?;
             }
         }
-        if !commands.is_empty() {
-            let applied = self.log.commit(now_ms, commands)?;
-            self.on_applied(&applied, now_ms, None)?;
-        }
+        self.commit_if_any(now_ms, reports)?;
         self.update_speeds(now_ms)?;
         Ok(true)
+    }
+
+    fn start_jobs(
+        &mut self,
+        bundle: &PlanBundle,
+        now_ms: u64,
+        reports: &mut Vec<Command>,
+    ) -> Result<(), WorkloadSimError> {
+        let running = TaskInventory::Running { since_ms: now_ms };
+        for start in &bundle.starts {
+            let job = self.log.state.job(start.job);
+            let groups = job.map_or(&[][..], |job| job.spec.groups.as_slice());
+            let allocation =
+                self.nodes
+                    .allocation(&self.settings.cluster, groups, &start.placements);
+            self.log.report_tasks(start.job, &running, reports);
+            self.start_attempt(start.job, &allocation, now_ms)?;
+        }
+        Ok(())
+    }
+
+    fn evict_jobs(
+        &mut self,
+        bundle: &PlanBundle,
+        now_ms: u64,
+        reports: &mut Vec<Command>,
+    ) -> Result<(), WorkloadSimError> {
+        let evictions = &bundle.evictions;
+        let is_restart = |start: &JobStart| evictions.iter().any(|victim| victim.job == start.job);
+        let can_overlap = bundle.starts.iter().all(is_restart);
+        for eviction in evictions {
+            if let Some(previous) = &mut self.jobs[job_index(eviction.job)].previous {
+                previous.can_overlap = can_overlap;
+            }
+            let stops_now = self.request_checkpoint(eviction.job, now_ms, reports);
+            if stops_now {
+                self.stop_evicted(eviction.job, now_ms, reports)?;
+            }
+        }
+        Ok(())
     }
 }

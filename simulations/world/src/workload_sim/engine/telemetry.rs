@@ -7,7 +7,7 @@ use std::sync::Arc;
 use berth_state::command::Command;
 use berth_state::health::GpuContext;
 use berth_types::{
-    AttemptPhase, CheckpointRecord, GpuDigest, HealthEvidence, HealthFinding, NodeId, TaskPlacement,
+    CheckpointRecord, GpuDigest, HealthEvidence, HealthFinding, NodeId, TaskPlacement,
 };
 
 use super::{SimEngine, WorkloadEvent, WorkloadSimError, job_id};
@@ -45,10 +45,10 @@ impl SimEngine<'_> {
             self.faults.idle_faults += 1;
         }
         for index in 0..self.settings.cluster.all_nodes().count() {
-            let id = self.nodes.id(index);
-            let record = id.and_then(|id| self.log.state.nodes.get(&id));
-            if let Some(node) = record.filter(|node| !node.lost).map(|node| node.id) {
-                self.read_node(index, node, now_ms)?;
+            if let Some(id) = self.nodes.id(index)
+                && self.log.state.nodes.get(&id).is_some_and(|node| !node.lost)
+            {
+                self.read_node(index, id, now_ms)?;
             }
         }
         Ok(())
@@ -76,6 +76,7 @@ impl SimEngine<'_> {
         });
         let mut readings = model.read(now_ms, &truths);
         self.fill_usage(node, &context, &mut readings.digests);
+
         let xids = readings.xids.into_iter().map(|(gpu, xid)| HealthFinding {
             gpu: Some(gpu),
             evidence: HealthEvidence::Xid { xid, at_ms: now_ms },
@@ -88,8 +89,11 @@ impl SimEngine<'_> {
         if self.settings.faults.telemetry == TelemetryMode::WithoutForecasts {
             findings.retain(|finding| !finding.evidence.is_trend());
         }
+
         for finding in &findings {
-            if let (Some(gpu), true) = (finding.gpu, finding.evidence.is_trend()) {
+            if let Some(gpu) = finding.gpu
+                && finding.evidence.is_trend()
+            {
                 self.outcome.warnings.raised.push(SimGpuWarning {
                     node: index,
                     gpu,
@@ -130,18 +134,11 @@ impl SimEngine<'_> {
             task.node == node && task.gpus.iter().any(|share| health.is_blocked(share.gpu))
         };
         for index in self.jobs_on(node) {
-            let job = self.log.state.job(job_id(index));
-            let mut tasks = job
-                .iter()
-                .flat_map(|job| &job.attempt)
-                .flat_map(|a| &a.tasks);
+            let tasks = self.log.tasks(job_id(index));
             let entry = &self.jobs[index];
-            let checkpoint_ms = entry
-                .behaviour
-                .as_ref()
-                .and_then(|behaviour| behaviour.next_checkpoint_ms());
-            if let Some(checkpoint_ms) = checkpoint_ms
-                && tasks.any(|task| uses_blocked_gpu(&task.placement))
+            if let Some(behaviour) = &entry.behaviour
+                && let Some(checkpoint_ms) = behaviour.next_checkpoint_ms()
+                && tasks.iter().any(|task| uses_blocked_gpu(&task.placement))
             {
                 let starts = entry.starts;
                 let event = WorkloadEvent::EvacuationCheckpoint { job: index, starts };
@@ -156,8 +153,7 @@ impl SimEngine<'_> {
         index: usize,
         now_ms: u64,
     ) -> Result<(), WorkloadSimError> {
-        let behaviour = &mut self.jobs[index].behaviour;
-        if let Some(ended) = behaviour.as_mut().and_then(|b| b.advance(now_ms)) {
+        if let Some(ended) = self.jobs[index].advance(now_ms) {
             return self.end_job(index, ended, now_ms);
         }
         let job = job_id(index);
@@ -177,17 +173,14 @@ impl SimEngine<'_> {
             record,
             trains_on: false,
         }];
-        let applied = self.log.commit(now_ms, commands)?;
-        self.on_applied(&applied, now_ms, None)?;
-        let attempt = self.log.state.job(job).and_then(|job| job.attempt.as_ref());
-        if !attempt.is_some_and(|a| matches!(a.phase, AttemptPhase::Stopping(_))) {
-            return Ok(());
+        self.commit(now_ms, commands)?;
+
+        if self.log.is_stopping(job) {
+            let mut exits = Vec::new();
+            self.stop_evicted(job, now_ms, &mut exits)?;
+            self.commit(now_ms, exits)?;
+            self.request_round(now_ms);
         }
-        let mut exits = Vec::new();
-        self.stop_evicted(job, now_ms, &mut exits)?;
-        let applied = self.log.commit(now_ms, exits)?;
-        self.on_applied(&applied, now_ms, None)?;
-        self.request_round(now_ms);
         Ok(())
     }
 }

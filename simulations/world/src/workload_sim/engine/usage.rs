@@ -1,11 +1,8 @@
 //! Simulates the agents' GPU usage reports, for jobs that may share GPUs or whose speed depends on the GPU model. No
 //! policy needs them for other jobs, and omitting them is faster.
 
-use std::sync::Arc;
-
-use berth_state::Job;
 use berth_state::command::Command;
-use berth_types::{GpuSharing, MeasuredUsage, UsageReport};
+use berth_types::{Epoch, GpuSharing, JobId, MeasuredUsage, UsageReport};
 
 use super::{SimEngine, WorkloadSimError, job_id};
 use crate::workload_sim::GpuNeed;
@@ -25,21 +22,12 @@ pub(super) struct UsageGauge {
 
 impl SimEngine<'_> {
     pub(super) fn start_gauge(&mut self, index: usize, now_ms: u64) {
-        let job = self.log.state.job(job_id(index));
-        let is_tracked = |job: &&Arc<Job>| {
-            !self.settings.speeds.is_empty() || self.log.state.sharing_mode(job) != GpuSharing::Off
+        let Some(job) = self.log.state.job(job_id(index)) else {
+            return;
         };
-        if let Some(job) = job.filter(is_tracked) {
-            let need = self.settings.gpu_needs.for_job(&job.spec);
-            self.gauges.insert(
-                index,
-                UsageGauge {
-                    need,
-                    colocated: None,
-                    changed_ms: now_ms,
-                    reported_ms: now_ms,
-                },
-            );
+        if !self.settings.speeds.is_empty() || self.log.state.sharing_mode(job) != GpuSharing::Off {
+            let gauge = UsageGauge::new(self.settings.gpu_needs.for_job(&job.spec), None, now_ms);
+            self.gauges.insert(index, gauge);
             self.faults.speeds_vary = true;
         }
     }
@@ -50,40 +38,28 @@ impl SimEngine<'_> {
         index: usize,
         now_ms: u64,
     ) -> Result<(), WorkloadSimError> {
-        let (state, Some(gauge)) = (&self.log.state, self.gauges.get(&index).copied()) else {
+        let Some(&gauge) = self.gauges.get(&index) else {
             return Ok(());
         };
+        let state = &self.log.state;
         let neighbour = state
             .job(job_id(index))
             .and_then(|job| state.sharing_partner(job));
         let colocated = neighbour.map(|other| self.settings.gpu_needs.for_job(&other.spec));
         if colocated != gauge.colocated {
             self.report_usage(&[index], now_ms)?;
-            self.gauges.insert(
-                index,
-                UsageGauge {
-                    colocated,
-                    changed_ms: now_ms,
-                    reported_ms: now_ms,
-                    ..gauge
-                },
-            );
+            self.gauges
+                .insert(index, UsageGauge::new(gauge.need, colocated, now_ms));
         }
         Ok(())
     }
 
     /// Reports the usage of the jobs that are due, and makes their progress reports due too.
     pub(super) fn report_due_usage(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
-        let is_due = |gauge: &UsageGauge| {
-            now_ms
-                >= gauge.reported_ms
-                    + (gauge.reported_ms - gauge.changed_ms)
-                        .clamp(MIN_REPORT_INTERVAL_MS, MAX_REPORT_INTERVAL_MS)
-        };
         let due: Vec<_> = self
             .gauges
             .iter()
-            .filter(|(_, gauge)| is_due(gauge))
+            .filter(|(_, gauge)| gauge.due_ms() <= now_ms)
             .map(|(index, _)| *index)
             .collect();
         for index in &due {
@@ -99,42 +75,60 @@ impl SimEngine<'_> {
         jobs: &[usize],
         now_ms: u64,
     ) -> Result<(), WorkloadSimError> {
-        let state = &self.log.state;
-        let report = |index: &usize| {
-            let gauge = self
-                .gauges
-                .get_mut(index)
-                .filter(|gauge| gauge.reported_ms < now_ms)?;
-            let job = state.job(job_id(*index))?;
-            let attempt = job.attempt.as_ref()?;
-            let first = &attempt.tasks.first()?.placement;
-            let mem_bytes = state
-                .nodes
-                .get(&first.node)?
-                .spec
-                .gpus
-                .get(usize::from(first.gpus.first()?.gpu))?
-                .mem_bytes;
-            let reference_bytes = self.smallest_gpu_bytes.unwrap_or(mem_bytes);
-            let gpus = attempt.tasks.len() * first.gpus.len();
-            let read_ms =
-                (now_ms - std::mem::replace(&mut gauge.reported_ms, now_ms)) * gpus as u64;
-            let usage = MeasuredUsage {
-                busy_gpus: gpus as u32,
-                ..gauge.usage(read_ms, reference_bytes, mem_bytes)
-            };
-            Some((job.id, job.epoch, UsageReport { usage, idle_ms: 0 }))
-        };
-        let reports: Vec<_> = jobs.iter().filter_map(report).collect();
+        let reports: Vec<_> = jobs
+            .iter()
+            .filter_map(|&index| self.take_usage_report(index, now_ms))
+            .collect();
         if !reports.is_empty() {
             self.log
                 .commit(now_ms, vec![Command::RecordUsage(reports)])?;
         }
         Ok(())
     }
+
+    /// A job's usage since its previous report. `None` if it has no gauge or GPU, or no time has passed.
+    fn take_usage_report(
+        &mut self,
+        index: usize,
+        now_ms: u64,
+    ) -> Option<(JobId, Epoch, UsageReport)> {
+        let gauge = self.gauges.get_mut(&index)?;
+        if gauge.reported_ms >= now_ms {
+            return None;
+        }
+        let job = self.log.state.job(job_id(index))?;
+        let tasks = self.log.tasks(job.id);
+        let first = &tasks.first()?.placement;
+        let node = self.log.state.nodes.get(&first.node)?;
+        let gpu = node.spec.gpus.get(usize::from(first.gpus.first()?.gpu))?;
+        let reference_bytes = self.smallest_gpu_bytes.unwrap_or(gpu.mem_bytes);
+
+        let gpus = tasks.len() * first.gpus.len();
+        let read_ms = (now_ms - gauge.reported_ms) * gpus as u64;
+        gauge.reported_ms = now_ms;
+        let usage = MeasuredUsage {
+            busy_gpus: gpus as u32,
+            ..gauge.usage(read_ms, reference_bytes, gpu.mem_bytes)
+        };
+        Some((job.id, job.epoch, UsageReport { usage, idle_ms: 0 }))
+    }
 }
 
 impl UsageGauge {
+    fn new(need: GpuNeed, colocated: Option<GpuNeed>, now_ms: u64) -> Self {
+        Self {
+            need,
+            colocated,
+            changed_ms: now_ms,
+            reported_ms: now_ms,
+        }
+    }
+
+    fn due_ms(&self) -> u64 {
+        let stable_ms = self.reported_ms - self.changed_ms;
+        self.reported_ms + stable_ms.clamp(MIN_REPORT_INTERVAL_MS, MAX_REPORT_INTERVAL_MS)
+    }
+
     /// The usage over `read_ms`. The job needs its fraction of `reference_bytes`, on GPUs that have `total_bytes`.
     fn usage(&self, read_ms: u64, reference_bytes: u64, total_bytes: u64) -> MeasuredUsage {
         let busy = (self.need.utilisation + self.colocated.map_or(0.0, |other| other.utilisation))

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use berth_planner::policy::{
     BackfillMode, ClusterSnapshot, PolicyAction, Proposal, ProposedBundle,
 };
+use berth_planner::{Plan, PlanLimits};
 use berth_state::command::Command;
 use berth_types::{NodeDrain, NodeId};
 
@@ -15,10 +16,10 @@ use crate::workload_sim::settings::WarmStart;
 impl<'a> SimEngine<'a> {
     /// The configured warm start, unless it has been applied.
     pub(super) fn pending_warm_start(&self) -> Option<&'a WarmStart> {
-        self.settings
-            .warm_start
-            .as_ref()
-            .filter(|_| !self.has_warm_started)
+        if self.has_warm_started {
+            return None;
+        }
+        self.settings.warm_start.as_ref()
     }
 
     /// Places the running jobs, drains the listed nodes and requests the first round.
@@ -28,6 +29,15 @@ impl<'a> SimEngine<'a> {
         now_ms: u64,
     ) -> Result<(), WorkloadSimError> {
         self.has_warm_started = true;
+        let plan = self.plan_warm_start(start, now_ms);
+        self.apply_plan(plan, now_ms)?;
+        self.set_site(now_ms)?;
+        self.drain_nodes(&start.drained, now_ms)?;
+        self.request_round(now_ms);
+        Ok(())
+    }
+
+    fn plan_warm_start(&mut self, start: &WarmStart, now_ms: u64) -> Plan {
         let bundles = start.running.iter().map(|(index, slots)| ProposedBundle {
             actions: vec![PolicyAction::Start {
                 job: job_id(*index),
@@ -51,20 +61,19 @@ impl<'a> SimEngine<'a> {
             pools: self.pools.snapshot(&self.settings.cluster),
             telemetry: Default::default(),
         };
-        let limits = berth_planner::PlanLimits {
+        let limits = PlanLimits {
             max_starts: usize::MAX,
             ..self.settings.limits.clone()
         };
-        let plan = berth_planner::plan(&view, &proposal, &limits);
-        drop(view);
-        self.apply_plan(plan, now_ms)?;
-        self.set_site(now_ms)?;
-        let state = &self.log.state;
-        let drained = start
-            .drained
+        berth_planner::plan(&view, &proposal, &limits)
+    }
+
+    fn drain_nodes(&mut self, names: &[String], now_ms: u64) -> Result<(), WorkloadSimError> {
+        let drained: BTreeSet<NodeId> = names
             .iter()
-            .filter_map(|name| state.node_named(name));
-        let drained: BTreeSet<NodeId> = drained.map(|node| node.id).collect();
+            .filter_map(|name| self.log.state.node_named(name))
+            .map(|node| node.id)
+            .collect();
         let commands: Vec<Command> = drained
             .iter()
             .map(|&node| Command::SetDrain {
@@ -76,11 +85,9 @@ impl<'a> SimEngine<'a> {
             })
             .collect();
         if !commands.is_empty() {
-            let applied = self.log.commit(now_ms, commands)?;
-            self.on_applied(&applied, now_ms, None)?;
+            self.commit(now_ms, commands)?;
             self.meter.update(&self.log.state, &drained);
         }
-        self.request_round(now_ms);
         Ok(())
     }
 }

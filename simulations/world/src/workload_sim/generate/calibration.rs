@@ -55,44 +55,46 @@ impl PublishedTrace {
 
     /// The trace's row in Acme's `cluster_summary.csv`. PAI's outcome shares are not published, so Helios' are used.
     pub fn stats(self) -> PublishedStats {
-        let row = |mean_run_s, median_run_s, mean_gpus, median_gpus, count_shares, time_shares| {
-            PublishedStats {
-                mean_run_s,
-                median_run_s,
-                mean_gpus,
-                median_gpus,
-                count_shares,
-                time_shares,
-            }
-        };
-        let helios = ([0.624, 0.221, 0.155], [0.513, 0.394, 0.093]);
         match self {
-            Self::Helios => row(6_651.7, 206.0, 3.716, 1.0, helios.0, helios.1),
-            Self::Philly => row(
-                18_006.1,
-                874.0,
-                1.928,
-                1.0,
-                [0.604, 0.090, 0.306],
-                [0.321, 0.294, 0.385],
-            ),
-            Self::Pai => row(4_787.1, 480.7, 0.683, 0.5, helios.0, helios.1),
-            Self::Seren => row(
-                1_414.3,
-                122.0,
-                5.68,
-                1.0,
-                [0.497, 0.075, 0.428],
-                [0.212, 0.664, 0.124],
-            ),
-            Self::Kalos => row(
-                1_259.7,
-                124.0,
-                26.77,
-                1.0,
-                [0.541, 0.062, 0.397],
-                [0.313, 0.607, 0.080],
-            ),
+            Self::Helios => PublishedStats {
+                mean_run_s: 6_651.7,
+                median_run_s: 206.0,
+                mean_gpus: 3.716,
+                median_gpus: 1.0,
+                count_shares: [0.624, 0.221, 0.155],
+                time_shares: [0.513, 0.394, 0.093],
+            },
+            Self::Philly => PublishedStats {
+                mean_run_s: 18_006.1,
+                median_run_s: 874.0,
+                mean_gpus: 1.928,
+                median_gpus: 1.0,
+                count_shares: [0.604, 0.090, 0.306],
+                time_shares: [0.321, 0.294, 0.385],
+            },
+            Self::Pai => PublishedStats {
+                mean_run_s: 4_787.1,
+                median_run_s: 480.7,
+                mean_gpus: 0.683,
+                median_gpus: 0.5,
+                ..Self::Helios.stats()
+            },
+            Self::Seren => PublishedStats {
+                mean_run_s: 1_414.3,
+                median_run_s: 122.0,
+                mean_gpus: 5.68,
+                median_gpus: 1.0,
+                count_shares: [0.497, 0.075, 0.428],
+                time_shares: [0.212, 0.664, 0.124],
+            },
+            Self::Kalos => PublishedStats {
+                mean_run_s: 1_259.7,
+                median_run_s: 124.0,
+                mean_gpus: 26.77,
+                median_gpus: 1.0,
+                count_shares: [0.541, 0.062, 0.397],
+                time_shares: [0.313, 0.607, 0.080],
+            },
         }
     }
 }
@@ -181,54 +183,48 @@ fn fit_sizes(stats: &PublishedStats, max_milligpu: u32) -> Vec<(u32, f64)> {
     let smallest = if median < 1_000 { 250 } else { 1_000 };
     let doubled = |size: &u32| size.checked_mul(2).filter(|size| *size <= max_milligpu);
     let sizes: Vec<u32> = std::iter::successors(Some(smallest), doubled).collect();
-    let weights = |ratio: f64| {
-        let mut weight = 1.0;
-        let mut others = 0.0;
-        let mut weights = Vec::new();
-        for size in &sizes {
-            if *size == median {
-                weights.push(0.0);
-                continue;
-            }
-            weights.push(weight);
-            others += weight;
+
+    let mean_gpus = |ratio: f64| -> f64 {
+        size_shares(&sizes, median, ratio)
+            .into_iter()
+            .map(|(size, share)| f64::from(size) / 1_000.0 * share)
+            .sum()
+    };
+    let ratio = bisect(0.001, 8.0, |ratio| mean_gpus(ratio) < stats.mean_gpus);
+
+    let mut distribution = Vec::new();
+    let mut cumulative = 0.0;
+    for (size, share) in size_shares(&sizes, median, ratio) {
+        cumulative += share;
+        distribution.push((size, cumulative));
+    }
+    distribution
+}
+
+/// Pairs each size with its probability. Apart from the median, each is `ratio` times as likely as the one before.
+fn size_shares(sizes: &[u32], median: u32, ratio: f64) -> Vec<(u32, f64)> {
+    let mut shares = Vec::new();
+    let mut weight = 1.0;
+    let mut total_weight = 0.0;
+    for &size in sizes {
+        if size == median {
+            shares.push((size, MEDIAN_SIZE_SHARE));
+        } else {
+            shares.push((size, weight));
+            total_weight += weight;
             weight *= ratio;
         }
-        let scale = if others > 0.0 {
-            (1.0 - MEDIAN_SIZE_SHARE) / others
-        } else {
-            0.0
-        };
-        let shares = sizes.iter().zip(weights).map(|(size, weight)| {
-            if *size == median {
-                MEDIAN_SIZE_SHARE
-            } else {
-                weight * scale
-            }
-        });
-        shares.collect::<Vec<f64>>()
-    };
-    let mean = |ratio: f64| {
-        let shares = weights(ratio);
-        let gpus = sizes
-            .iter()
-            .zip(shares)
-            .map(|(size, share)| f64::from(*size) / 1_000.0 * share);
-        gpus.sum::<f64>()
-    };
-    let ratio = bisect(0.001, 8.0, |ratio| mean(ratio) < stats.mean_gpus);
-    let mut cumulative = 0.0;
-    let shares = sizes.iter().zip(weights(ratio)).map(|(size, share)| {
-        cumulative += share;
-        (*size, cumulative)
-    });
-    shares.collect()
+    }
+    for (size, share) in &mut shares {
+        if *size != median {
+            *share *= (1.0 - MEDIAN_SIZE_SHARE) / total_weight;
+        }
+    }
+    shares
 }
 
 /// Finds the point where `is_low` changes from true to false.
-fn bisect(low: f64, high: f64, is_low: impl Fn(f64) -> bool) -> f64 {
-    let mut low = low;
-    let mut high = high;
+fn bisect(mut low: f64, mut high: f64, is_low: impl Fn(f64) -> bool) -> f64 {
     for _ in 0..BISECTION_STEPS {
         let middle = 0.5 * (low + high);
         if is_low(middle) {

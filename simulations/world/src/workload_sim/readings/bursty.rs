@@ -1,13 +1,16 @@
 //! A telemetry model in which failing GPUs have ever more frequent bursts of errors, and healthy ones have bursts too.
 //! It is held out for evaluating forecasts: nothing is fitted to it.
 
+use std::ops::Range;
+
 use super::{
     ErrorCounters, FULL_MHZ, GpuDefect, GpuTruth, HOUR_MS, READ_INTERVAL_MS, SimGpuGauges,
-    SimReadings, TelemetryModel, XID_CONTAINED_ECC, XID_NVLINK,
+    SimReadings, TelemetryModel, XID_CONTAINED_ECC, XID_NVLINK, YEAR_HOURS,
 };
 use crate::math::{exp, exponential, ln, normal, uniform};
 use crate::rng::SimRng;
 
+const RNG_STREAM: u64 = 0x31 << 40;
 /// Probability that a failure has no precursors.
 const SUDDEN_PER_MILLE: u32 = 500;
 /// Probability that a degrading GPU has two defects.
@@ -19,7 +22,7 @@ const MAX_LEAD_H: f64 = 336.0;
 const ONSET_QUIET_H: f64 = 12.0;
 const FINAL_QUIET_H: f64 = 1.0;
 /// Rate of defects that clear by themselves, per GPU.
-const TRANSIENTS_PER_HOUR: f64 = 0.2 / 8_766.0;
+const TRANSIENTS_PER_HOUR: f64 = 0.2 / YEAR_HOURS;
 /// Mean duration of a transient defect, in hours.
 const TRANSIENT_H: f64 = 6.0;
 /// Probability that a GPU has permanent but harmless memory errors.
@@ -30,6 +33,12 @@ const NOISY_PER_MILLE: u32 = 50;
 const BURST_PER_MILLE: u32 = 2;
 /// Mean hours between driver reloads.
 const DRIVER_RELOAD_H: f64 = 1_440.0;
+/// Mean error counts in a burst of severity 1.
+const BURST_ECC_ERRORS: f64 = 150.0;
+const BURST_REMAPPED_ROWS: f64 = 0.3;
+const BURST_NVLINK_ERRORS: f64 = 60_000.0;
+const BURST_PCIE_REPLAYS: f64 = 2_000.0;
+const BURST_XIDS: f64 = 0.05;
 
 /// Generates bursty telemetry for one node's GPUs.
 #[derive(Debug)]
@@ -38,7 +47,7 @@ pub(in crate::workload_sim) struct BurstyDegradation {
     gpus: Vec<BurstyGpu>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct BurstyGpu {
     counters: ErrorCounters,
     /// Harmless corrected memory errors per hour.
@@ -51,38 +60,16 @@ struct BurstyGpu {
     fails_ms: Option<u64>,
     defects: Vec<GpuDefect>,
     /// When the defects begin and end.
-    defect_span_ms: (u64, u64),
+    defect_span_ms: Range<u64>,
     next_burst_ms: u64,
 }
 
 impl BurstyDegradation {
     pub(in crate::workload_sim) fn new(seed: u64, node: u64, gpus: usize) -> Self {
-        let mut rng = SimRng::new(seed, 0x31 << 40 | node);
-        let gpus = (0..gpus).map(|slot| {
-            // Air that has passed other GPUs is warmer.
-            let slot_offset_c = 1.2 * slot as f64;
-            let log_uniform = |rng: &mut SimRng| 2.0 * exp(uniform(rng) * ln(25.0));
-            BurstyGpu {
-                counters: ErrorCounters::default(),
-                benign_ecc_rate: if rng.chance(WEAK_PER_MILLE) {
-                    log_uniform(&mut rng)
-                } else {
-                    0.0
-                },
-                benign_replay_rate: if rng.chance(NOISY_PER_MILLE) {
-                    20.0
-                } else {
-                    0.0
-                },
-                slot_offset_c,
-                job: None,
-                fails_ms: None,
-                defects: Vec::new(),
-                defect_span_ms: (0, 0),
-                next_burst_ms: 0,
-            }
-        });
-        let gpus = gpus.collect();
+        let mut rng = SimRng::new(seed, RNG_STREAM | node);
+        let gpus = (0..gpus)
+            .map(|slot| BurstyGpu::new(&mut rng, slot))
+            .collect();
         Self { rng, gpus }
     }
 }
@@ -93,7 +80,9 @@ impl TelemetryModel for BurstyDegradation {
         for ((gpu, truth), index) in self.gpus.iter_mut().zip(truths).zip(0..) {
             gpu.update_defects(&mut self.rng, truth, now_ms);
             let (gauges, xid) = gpu.advance(&mut self.rng, now_ms, truth);
-            readings.xids.extend(xid.map(|xid| (index, xid)));
+            if let Some(xid) = xid {
+                readings.xids.push((index, xid));
+            }
             let digest = gpu
                 .counters
                 .digest(index, now_ms, truth.job.is_some(), gauges);
@@ -104,6 +93,23 @@ impl TelemetryModel for BurstyDegradation {
 }
 
 impl BurstyGpu {
+    fn new(rng: &mut SimRng, slot: usize) -> Self {
+        let mut gpu = Self {
+            // Air that has passed other GPUs is warmer.
+            slot_offset_c: 1.2 * slot as f64,
+            ..Self::default()
+        };
+        if rng.chance(WEAK_PER_MILLE) {
+            // Log-uniform from 2 to 50.
+            gpu.benign_ecc_rate = 2.0 * exp(uniform(rng) * ln(25.0));
+        }
+        if rng.chance(NOISY_PER_MILLE) {
+            gpu.benign_replay_rate = 20.0;
+        }
+        gpu
+    }
+
+    /// Starts and ends defects. A changed failure time means that the GPU was replaced or repaired.
     fn update_defects(&mut self, rng: &mut SimRng, truth: &GpuTruth, now_ms: u64) {
         if truth.fails_ms != self.fails_ms {
             self.fails_ms = truth.fails_ms;
@@ -114,26 +120,26 @@ impl BurstyGpu {
             {
                 let lead_h = MIN_LEAD_H * exp(uniform(rng) * ln(MAX_LEAD_H / MIN_LEAD_H));
                 let since_ms = fails_ms.saturating_sub((lead_h * HOUR_MS) as u64);
-                self.add_defects(rng, (since_ms, fails_ms));
+                self.add_defects(rng, since_ms..fails_ms);
             }
         }
         let is_healthy = self.defects.is_empty();
         if is_healthy && uniform(rng) < TRANSIENTS_PER_HOUR * READ_INTERVAL_MS as f64 / HOUR_MS {
             let heals_ms = now_ms + (TRANSIENT_H * exponential(rng) * HOUR_MS) as u64;
-            self.add_defects(rng, (now_ms, heals_ms));
+            self.add_defects(rng, now_ms..heals_ms);
         }
-        if now_ms >= self.defect_span_ms.1 {
+        if now_ms >= self.defect_span_ms.end {
             self.defects.clear();
         }
     }
 
-    fn add_defects(&mut self, rng: &mut SimRng, defect_span_ms: (u64, u64)) {
+    fn add_defects(&mut self, rng: &mut SimRng, span_ms: Range<u64>) {
         self.defects = vec![GpuDefect::draw(rng)];
         if rng.chance(SECOND_DEFECT_PER_MILLE) {
             self.defects.push(GpuDefect::draw(rng));
         }
-        self.defect_span_ms = defect_span_ms;
-        self.next_burst_ms = defect_span_ms.0;
+        self.next_burst_ms = span_ms.start;
+        self.defect_span_ms = span_ms;
     }
 
     /// The severity of this reading's interval: 0 between bursts, and heavy-tailed during one.
@@ -141,14 +147,15 @@ impl BurstyGpu {
         if self.defects.is_empty() || now_ms < self.next_burst_ms {
             return 0.0;
         }
-        let (since_ms, until_ms) = self.defect_span_ms;
-        let span_ms = until_ms.saturating_sub(since_ms).max(1) as f64;
-        let progress = now_ms.saturating_sub(since_ms) as f64 / span_ms;
+        let Range { start, end } = self.defect_span_ms;
+        let span_ms = end.saturating_sub(start).max(1) as f64;
+        let progress = now_ms.saturating_sub(start) as f64 / span_ms;
         let quiet_h = ONSET_QUIET_H + progress * (FINAL_QUIET_H - ONSET_QUIET_H);
         self.next_burst_ms = now_ms + (quiet_h * exponential(rng) * HOUR_MS) as u64;
         exp(normal(rng))
     }
 
+    /// Simulates one reading's interval. Returns the gauges and any XID raised.
     fn advance(
         &mut self,
         rng: &mut SimRng,
@@ -158,54 +165,49 @@ impl BurstyGpu {
         let hours = READ_INTERVAL_MS as f64 / HOUR_MS;
         let severity = self.draw_severity(rng, now_ms);
         let has = |defect: GpuDefect| self.defects.contains(&defect);
-        let memory = has(GpuDefect::Memory);
-        let link = has(GpuDefect::Link);
-        let bus = has(GpuDefect::Bus);
-        let heat = has(GpuDefect::Heat);
-        let firmware = has(GpuDefect::Firmware);
-        let severity_if = |present: bool| if present { severity } else { 0.0 };
+        let level = |defect| if has(defect) { severity } else { 0.0 };
+        let if_busy = |value: f64| if truth.job.is_some() { value } else { 0.0 };
+        // Stochastic rounding preserves means below 1.
         let dither = uniform(rng);
         let round = |mean: f64| (mean + dither) as u64;
+
         let counters = &mut self.counters;
         if uniform(rng) * DRIVER_RELOAD_H < hours {
             // A driver reload resets the counters, except for remapped rows, which the GPU stores.
-            let rows = counters.remapped_rows;
             *counters = ErrorCounters {
-                remapped_rows: rows,
+                remapped_rows: counters.remapped_rows,
                 ..ErrorCounters::default()
             };
         }
-        counters.ecc_corrected += round(hours * self.benign_ecc_rate + 150.0 * severity_if(memory));
-        counters.remapped_rows += round(0.3 * severity_if(memory));
-        counters.nvlink_errors += round(60_000.0 * severity_if(link));
-        let replay_rate = if truth.job.is_some() {
-            self.benign_replay_rate
-        } else {
-            0.0
-        };
-        counters.pcie_replays += round(hours * replay_rate + 2_000.0 * severity_if(bus));
+        counters.ecc_corrected +=
+            round(hours * self.benign_ecc_rate + BURST_ECC_ERRORS * level(GpuDefect::Memory));
+        counters.remapped_rows += round(BURST_REMAPPED_ROWS * level(GpuDefect::Memory));
+        counters.nvlink_errors += round(BURST_NVLINK_ERRORS * level(GpuDefect::Link));
+        let benign_replays = hours * if_busy(self.benign_replay_rate);
+        counters.pcie_replays += round(benign_replays + BURST_PCIE_REPLAYS * level(GpuDefect::Bus));
         let is_new_job = truth.job.is_some() && truth.job != self.job;
         self.job = truth.job;
         if is_new_job && rng.chance(BURST_PER_MILLE) {
             counters.ecc_corrected += round(1_000.0 * exp(normal(rng)));
         }
-        let xid = match (uniform(rng) < 0.05 * severity, memory, link) {
-            (true, true, _) => Some(XID_CONTAINED_ECC),
-            (true, false, true) => Some(XID_NVLINK),
-            _ => None,
-        };
-        let load_c = if truth.job.is_some() {
-            28.0 + self.slot_offset_c
+
+        let raises_xid = uniform(rng) < BURST_XIDS * severity;
+        let xid = if raises_xid && has(GpuDefect::Memory) {
+            Some(XID_CONTAINED_ECC)
+        } else if raises_xid && has(GpuDefect::Link) {
+            Some(XID_NVLINK)
         } else {
-            0.0
+            None
         };
+
+        let load_c = if_busy(28.0 + self.slot_offset_c);
         // The hall is warmer in the afternoon.
         let hour = (now_ms as f64 / HOUR_MS) % 24.0;
         let ambient_c = 3.0 - 0.5 * (hour - 15.0).abs();
         let gauges = SimGpuGauges {
-            temp_c: 36.0 + load_c + ambient_c + normal(rng) + 12.0 * severity_if(heat),
+            temp_c: 36.0 + load_c + ambient_c + normal(rng) + 12.0 * level(GpuDefect::Heat),
             mhz: FULL_MHZ * truth.speed * (1.0 + 0.015 * normal(rng)),
-            poll_ms: 3.0 * exp(0.3 * normal(rng)) + 300.0 * severity_if(firmware),
+            poll_ms: 3.0 * exp(0.3 * normal(rng)) + 300.0 * level(GpuDefect::Firmware),
         };
         (gauges, xid)
     }

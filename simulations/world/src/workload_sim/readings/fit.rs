@@ -14,6 +14,7 @@ use super::{GpuTruth, GradualDegradation, HOUR_MS, READ_INTERVAL_MS, TelemetryMo
 use crate::math::{exp, exponential, ln};
 use crate::rng::SimRng;
 
+const RNG_STREAM: u64 = 0x32 << 40;
 const TRAINING_SEED: u64 = 1;
 /// Seed of the set that the threshold is chosen on.
 const VALIDATION_SEED: u64 = 2;
@@ -147,11 +148,16 @@ fn fit_threshold(weights: &ForecastWeights, on_progress: &mut dyn FnMut(u64)) ->
     let mut highest: BTreeMap<(u64, bool, u64), f64> = BTreeMap::new();
     simulate_fleet(VALIDATION_SEED, on_progress, &mut |reading| {
         let left_ms = reading.fails_ms - reading.now_ms;
-        let key = match left_ms <= MAX_LEAD_MS {
-            true if left_ms < MIN_LEAD_MS => return,
-            true => (reading.gpu, true, reading.fails_ms),
-            false => (reading.gpu, false, reading.now_ms / DAY_MS),
+        if left_ms < MIN_LEAD_MS {
+            return;
+        }
+        let fails = left_ms <= MAX_LEAD_MS;
+        let failure_or_day = if fails {
+            reading.fails_ms
+        } else {
+            reading.now_ms / DAY_MS
         };
+        let key = (reading.gpu, fails, failure_or_day);
         let score = weights.logit(reading.features);
         let peak = highest.entry(key).or_insert(score);
         *peak = peak.max(score);
@@ -160,7 +166,8 @@ fn fit_threshold(weights: &ForecastWeights, on_progress: &mut dyn FnMut(u64)) ->
         .into_iter()
         .map(|((_, fails, _), score)| (score, fails))
         .collect();
-    ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
+    ranked.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+
     let mut true_alarms = 0.0;
     let mut false_alarms = 0.0;
     let mut threshold = f64::MAX;
@@ -209,7 +216,7 @@ impl AgeingNode {
             nvlink_group: 0,
             numa: 0,
         };
-        let mut rng = SimRng::new(seed, 0x32 << 40 | node);
+        let mut rng = SimRng::new(seed, RNG_STREAM | node);
         let fails_ms = (0..GPUS_PER_NODE)
             .map(|_| draw_lifetime_ms(&mut rng))
             .collect();
@@ -227,8 +234,7 @@ impl AgeingNode {
     fn simulate(mut self, node: u64, visit: &mut dyn FnMut(LabelledReading<'_>)) {
         let mut model = GradualDegradation::new(self.rng.bits(), node, GPUS_PER_NODE);
         let mut trends = GpuTrends::default();
-        let mut now_ms = READ_INTERVAL_MS;
-        while now_ms < SIMULATED_MS {
+        for now_ms in (READ_INTERVAL_MS..SIMULATED_MS).step_by(READ_INTERVAL_MS as usize) {
             self.advance(now_ms);
             let job = self.is_busy.then_some(self.job);
             let truth = |fails_ms: &u64| GpuTruth {
@@ -245,6 +251,7 @@ impl AgeingNode {
                 }
                 xids.push((now_ms, xid));
             }
+
             let used = (0..).zip(&truths).filter_map(|(gpu, truth)| {
                 let job = JobId(truth.job?);
                 Some((gpu, [job].into()))
@@ -265,7 +272,6 @@ impl AgeingNode {
                     });
                 }
             }
-            now_ms += READ_INTERVAL_MS;
         }
     }
 

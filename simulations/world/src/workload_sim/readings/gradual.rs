@@ -2,11 +2,12 @@
 
 use super::{
     ErrorCounters, FULL_MHZ, GpuDefect, GpuTruth, HOUR_MS, READ_INTERVAL_MS, SimGpuGauges,
-    SimReadings, TelemetryModel, XID_CONTAINED_ECC, XID_NVLINK,
+    SimReadings, TelemetryModel, XID_CONTAINED_ECC, XID_NVLINK, YEAR_HOURS,
 };
 use crate::math::{poisson, uniform};
 use crate::rng::SimRng;
 
+const RNG_STREAM: u64 = 0x30 << 40;
 /// Probability that a failure has no precursors.
 const SUDDEN_PER_MILLE: u32 = 400;
 /// Range of the time from the first symptom to the failure, in hours.
@@ -16,17 +17,22 @@ const MAX_LEAD_H: f64 = 96.0;
 const WEAK_PER_MILLE: u32 = 30;
 const WEAK_ERRORS: f64 = 5.0;
 /// Rate of harmless error bursts per GPU, and the mean number of errors in one.
-const BURSTS_PER_HOUR: f64 = 2.0 / 8_766.0;
+const BURSTS_PER_HOUR: f64 = 2.0 / YEAR_HOURS;
 const BURST_ERRORS: f64 = 2_000.0;
 /// Maximum temperature difference between positions in a chassis.
 const MAX_SLOT_OFFSET_C: f64 = 6.0;
 /// Rate, per GPU, of defects that progress part of the way to a failure and then clear.
-const TRANSIENTS_PER_HOUR: f64 = 0.2 / 8_766.0;
+const TRANSIENTS_PER_HOUR: f64 = 0.2 / YEAR_HOURS;
 /// Warm spells of a whole node: their probability per reading, length in readings, and temperature rise.
 const WARM_PER_MILLE: u32 = 3;
 const MIN_WARM_READINGS: u64 = 4;
 const MAX_WARM_READINGS: u64 = 24;
 const WARM_C: f64 = 9.0;
+/// Errors per hour at severity 1, just before the failure.
+const PEAK_ECC_RATE: f64 = 600.0;
+const PEAK_REMAP_RATE: f64 = 0.3;
+const PEAK_NVLINK_RATE: f64 = 200_000.0;
+const PEAK_REPLAY_RATE: f64 = 5_000.0;
 
 /// Generates gradually degrading telemetry for one node's GPUs.
 #[derive(Debug)]
@@ -57,7 +63,7 @@ struct DefectEpisode {
 
 impl GradualDegradation {
     pub(in crate::workload_sim) fn new(seed: u64, node: u64, gpus: usize) -> Self {
-        let mut rng = SimRng::new(seed, 0x30 << 40 | node);
+        let mut rng = SimRng::new(seed, RNG_STREAM | node);
         let gpus = (0..gpus).map(|_| GradualGpu {
             counters: ErrorCounters::default(),
             is_weak: rng.chance(WEAK_PER_MILLE),
@@ -77,10 +83,11 @@ impl GradualDegradation {
 impl TelemetryModel for GradualDegradation {
     fn read(&mut self, now_ms: u64, truths: &[GpuTruth]) -> SimReadings {
         let rng = &mut self.rng;
-        self.warm_readings = match self.warm_readings {
-            0 if rng.chance(WARM_PER_MILLE) => rng.between(MIN_WARM_READINGS, MAX_WARM_READINGS),
-            left => left.saturating_sub(1),
-        };
+        if self.warm_readings > 0 {
+            self.warm_readings -= 1;
+        } else if rng.chance(WARM_PER_MILLE) {
+            self.warm_readings = rng.between(MIN_WARM_READINGS, MAX_WARM_READINGS);
+        }
         let warm_c = if self.warm_readings > 0 { WARM_C } else { 0.0 };
         let mut readings = SimReadings::default();
         for ((gpu, truth), index) in self.gpus.iter_mut().zip(truths).zip(0..) {
@@ -112,13 +119,17 @@ impl GradualGpu {
         if truth.fails_ms != self.fails_ms {
             self.fails_ms = truth.fails_ms;
             self.counters = ErrorCounters::default();
-            let foreseeable = truth.fails_ms.filter(|_| !rng.chance(SUDDEN_PER_MILLE));
-            self.episode = foreseeable.map(|until_ms| DefectEpisode {
-                defect: GpuDefect::draw(rng),
-                since_ms: until_ms.saturating_sub(lead_ms(rng)),
-                until_ms,
-                peak_severity: 1.0,
-            });
+            self.episode = None;
+            if let Some(until_ms) = truth.fails_ms
+                && !rng.chance(SUDDEN_PER_MILLE)
+            {
+                self.episode = Some(DefectEpisode {
+                    defect: GpuDefect::draw(rng),
+                    since_ms: until_ms.saturating_sub(lead_ms(rng)),
+                    until_ms,
+                    peak_severity: 1.0,
+                });
+            }
         }
         let is_over = self.episode.is_none_or(|episode| now_ms > episode.until_ms);
         if is_over && uniform(rng) < TRANSIENTS_PER_HOUR * READ_INTERVAL_MS as f64 / HOUR_MS {
@@ -155,17 +166,20 @@ impl GradualGpu {
         let severity = self.severity_at(now_ms);
         let weak = if self.is_weak { WEAK_ERRORS } else { 0.0 };
         let counters = &mut self.counters;
-        counters.ecc_corrected +=
-            poisson(rng, hours * (weak + 600.0 * severity(GpuDefect::Memory)));
-        counters.remapped_rows += poisson(rng, hours * 0.3 * severity(GpuDefect::Memory));
-        counters.nvlink_errors += poisson(rng, hours * 200_000.0 * severity(GpuDefect::Link));
+        let ecc_rate = weak + PEAK_ECC_RATE * severity(GpuDefect::Memory);
+        counters.ecc_corrected += poisson(rng, hours * ecc_rate);
+        counters.remapped_rows +=
+            poisson(rng, hours * PEAK_REMAP_RATE * severity(GpuDefect::Memory));
+        counters.nvlink_errors +=
+            poisson(rng, hours * PEAK_NVLINK_RATE * severity(GpuDefect::Link));
         let is_busy = truth.job.is_some();
         let baseline = if is_busy { 0.5 } else { 0.0 };
-        counters.pcie_replays +=
-            poisson(rng, hours * (baseline + 5_000.0 * severity(GpuDefect::Bus)));
+        let replay_rate = baseline + PEAK_REPLAY_RATE * severity(GpuDefect::Bus);
+        counters.pcie_replays += poisson(rng, hours * replay_rate);
         if uniform(rng) < hours * BURSTS_PER_HOUR {
             counters.ecc_corrected += poisson(rng, BURST_ERRORS);
         }
+
         let load_c = if is_busy {
             30.0 + self.slot_offset_c
         } else {

@@ -10,12 +10,16 @@
 //! | progression | errors rise with the square of time | ever more frequent bursts |
 //! | error counts | Poisson | heavy tails |
 //! | one failing GPU has | one defect | one, at times two |
-//! | harmless | single bursts; weak cells; warm aisles; defects that stop half-way | defects that heal; bursts with new jobs; hot slots; noisy risers; driver reloads |
 //!
-//! Sources: most uncorrected memory errors are not preceded by corrected ones, and
-//! corrected ones come in storms (Wu et al., "Removing Obstacles before Breaking Through the Memory Wall", ATC 2024); errors
-//! stay with few cards and follow heat and load (Nie et al., DSN 2018, on Titan); links that fail show checksum errors and
-//! retries first (Cui et al., "Characterizing GPU Resilience", 2025, on Delta). The run's settings give the failure rate.
+//! Both include harmless anomalies. The gradual model has single bursts, weak cells, warm aisles and defects that stop
+//! half-way. The bursty one has defects that heal, bursts with new jobs, hot slots, noisy risers and driver reloads.
+//!
+//! The run's settings give the failure rate. Sources for the rest:
+//!
+//! - Most uncorrected memory errors are not preceded by corrected ones, and corrected ones come in storms (Wu et al.,
+//!   "Removing Obstacles before Breaking Through the Memory Wall", ATC 2024).
+//! - Errors are concentrated on few cards and follow heat and load (Nie et al., DSN 2018, on Titan).
+//! - Failing links show checksum errors and retries first (Cui et al., "Characterizing GPU Resilience", 2025, Delta).
 
 mod bursty;
 pub mod fit;
@@ -32,6 +36,7 @@ pub(super) use gradual::GradualDegradation;
 /// Interval between a node's readings. Real masters get one every five seconds, but trends take hours.
 pub(super) const READ_INTERVAL_MS: u64 = 1_800_000;
 pub(super) const HOUR_MS: f64 = 3_600_000.0;
+const YEAR_HOURS: f64 = 8_766.0;
 /// SM clock of a healthy GPU under load.
 pub(super) const FULL_MHZ: f64 = 1_980.0;
 /// Temperature at which a GPU throttles.
