@@ -1,7 +1,7 @@
 //! Checks the invariants of the replicated state against its records, one invariant per file.
 //!
-//! Runs in tests and simulations after every entry, and every minute in production, where a violation stops scheduling and
-//! raises an alarm but leaves running jobs alone.
+//! Runs in tests and simulations after every entry, and every minute in production, where a violation stops scheduling
+//! and raises an alarm but leaves running jobs alone.
 
 mod capacity;
 mod certificates;
@@ -35,9 +35,10 @@ mod speculation;
 mod steps;
 mod teams;
 
+use berth_types::{Epoch, TaskPhase, TaskRecord};
 use thiserror::Error;
 
-use crate::State;
+use crate::{Job, State};
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{code}: {text}")]
@@ -93,23 +94,43 @@ impl State {
         copies::check(self, &mut report);
         rollout::check(self, &mut report);
         speculation::check(self, &mut report);
-        if report.0.is_empty() {
+        if report.violations.is_empty() {
             Ok(())
         } else {
-            Err(report.0)
+            Err(report.violations)
         }
     }
 }
 
 #[derive(Default)]
-struct ViolationReport(Vec<InvariantViolation>);
+struct ViolationReport {
+    violations: Vec<InvariantViolation>,
+}
 
 impl ViolationReport {
     /// Records a violation unless `holds` is true.
     fn expect(&mut self, holds: bool, code: &'static str, text: impl FnOnce() -> String) {
-        if !holds && self.0.len() < MAX_VIOLATIONS {
-            let text = text();
-            self.0.push(InvariantViolation { code, text });
+        if !holds {
+            self.add(code, text);
         }
+    }
+
+    fn add(&mut self, code: &'static str, text: impl FnOnce() -> String) {
+        if self.violations.len() < MAX_VIOLATIONS {
+            let text = text();
+            self.violations.push(InvariantViolation { code, text });
+        }
+    }
+}
+
+fn is_live(task: &TaskRecord) -> bool {
+    !matches!(task.phase, TaskPhase::Ended { .. })
+}
+
+/// The epoch of a job's attempt, or else of its orphan.
+fn current_epoch(job: &Job) -> Option<Epoch> {
+    match &job.attempt {
+        Some(attempt) => Some(attempt.epoch),
+        None => job.is_orphaned().then_some(job.epoch),
     }
 }

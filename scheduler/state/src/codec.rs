@@ -15,13 +15,14 @@ mod fixed;
 use std::sync::Arc;
 
 pub use berth_codec::RecordLayout;
+use berth_types::{GroupSpec, JobSpec, StartRules, WorkflowSpec};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
-use crate::command::{Command, LogEntry, ProposalTag};
+use crate::command::{Command, LogEntry, ProposalTag, RELEASE_0_3};
 use crate::{FinishedJob, State};
 
 /// The first cluster version at which every master reads extensible records.
@@ -106,23 +107,18 @@ pub fn encode_entry(entry: &LogEntry, layout: RecordLayout) -> Bytes {
     if layout == RecordLayout::Fixed {
         return fixed::encode_entry(entry);
     }
-    let bytes = berth_codec::extend(layout, &entry.header(), vec![ENTRY_VERSION]);
-    let commands = entry.commands.iter();
-    let bytes = commands.fold(bytes, |bytes, command| {
-        berth_codec::extend(layout, command, bytes)
-    });
+    let mut bytes = berth_codec::extend(layout, &entry.header(), vec![ENTRY_VERSION]);
+    for command in &entry.commands {
+        bytes = berth_codec::extend(layout, command, bytes);
+    }
     // The log's tail stays in memory, and a vector that has grown is up to twice as large as its content.
     Bytes::copy_from_slice(&bytes)
 }
 
 /// Returns an upper bound on a command's size in an entry.
 pub fn command_bytes(command: &Command) -> usize {
-    berth_codec::extend(
-        RecordLayout::Growing,
-        command,
-        Vec::with_capacity(TYPICAL_COMMAND_BYTES),
-    )
-    .len()
+    let buffer = Vec::with_capacity(TYPICAL_COMMAND_BYTES);
+    berth_codec::extend(RecordLayout::Growing, command, buffer).len()
 }
 
 pub fn decode_entry(bytes: &[u8]) -> Result<LogEntry, CodecError> {
@@ -139,14 +135,15 @@ pub fn decode_entry(bytes: &[u8]) -> Result<LogEntry, CodecError> {
         RecordLayout::Growing => strip_version(bytes, RECORD, ENTRY_VERSION)?,
     };
     let (header, mut rest) = decode_prefix::<EntryHeader>(layout, body, RECORD)?;
-    let count = header.commands;
-    if usize::try_from(count).map_or(true, |count| count > MAX_COMMANDS) {
-        return Err(CodecError::TooManyCommands(count));
+    let count = header.commands as usize;
+    if count > MAX_COMMANDS {
+        return Err(CodecError::TooManyCommands(header.commands));
     }
+
     // A command takes at least two bytes, which bounds the allocation that a corrupt count can cause.
-    let capacity = usize::try_from(count).unwrap_or(0).min(rest.len() / 2);
-    let mut commands = Vec::with_capacity(capacity);
+    let mut commands = Vec::with_capacity(count.min(rest.len() / 2));
     for _ in 0..count {
+        // Peek at the variant's number, to tell a newer binary's command from damage.
         let (number, _) = decode_prefix::<u32>(layout, rest, RECORD)?;
         if number >= COMMAND_COUNT {
             return Err(CodecError::UnknownCommand(number));
@@ -216,7 +213,8 @@ pub fn decode_finished(bytes: &[u8]) -> Result<FinishedJob, CodecError> {
     }
 }
 
-/// Fields within a spec that 0.4.0 lacked. Unless set, they must not change the hash of a submission that is repeated after an upgrade.
+/// Fields within a spec that 0.4.0 lacked. Unless set, they must not change the hash of a submission that is repeated
+/// after an upgrade.
 const FIELDS_SINCE_0_5: &[&str] = &[
     "slice_milligpu",
     "files_digest",
@@ -226,7 +224,7 @@ const FIELDS_SINCE_0_5: &[&str] = &[
 
 /// Returns the first 16 bytes of the SHA-256 of a spec's encoding, which tell whether a repeated key carries the same
 /// payload. Masters of 0.1.0 compute the same hash for any spec that they support.
-pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
+pub fn spec_hash(spec: &JobSpec) -> u128 {
     // Sealing a script payload twice gives different bytes, so it is left out.
     let bare = spec
         .without_payload()
@@ -236,7 +234,7 @@ pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
     let legacy = legacy.as_ref().unwrap_or(spec);
     let (mut bytes, is_complete) = berth_codec::to_fixed_layout(legacy);
     if !is_complete {
-        bytes = if legacy.min_cluster_version() < berth_types::job_rules::RELEASE_0_3 {
+        bytes = if legacy.min_cluster_version() < RELEASE_0_3 {
             encode_spec_v7(legacy, bytes)
         } else {
             berth_codec::extend_for_hash(legacy, FIELDS_SINCE_0_5, bytes)
@@ -251,86 +249,94 @@ struct AsRecord<T> {
     all: T,
 }
 
-fn start_rules_v7(s: &berth_types::StartRules) -> impl Serialize {
-    let fields = (
-        &s.after,
-        s.unmet,
-        s.one_at_a_time,
-        s.begin_ms,
-        s.held,
-        &s.workflow,
-    );
+fn as_record<T>(fields: T) -> AsRecord<T> {
     AsRecord { all: fields }
 }
 
+fn start_rules_v7(rules: &StartRules) -> impl Serialize {
+    as_record((
+        &rules.after,
+        rules.unmet,
+        rules.one_at_a_time,
+        rules.begin_ms,
+        rules.held,
+        &rules.workflow,
+    ))
+}
+
+fn group_v7(group: &GroupSpec) -> impl Serialize {
+    let resources = as_record((
+        group.resources.milligpu,
+        group.resources.millicpu,
+        group.resources.mem_bytes,
+        &group.resources.gpu_types,
+        group.resources.gpu_mem_bytes,
+        group.resources.ports,
+    ));
+    let abilities = group.needs.abilities;
+    let abilities = as_record((abilities.files, abilities.images, abilities.datasets));
+    let workers = (
+        &group.name,
+        &group.command,
+        group.min_workers,
+        group.max_workers,
+        group.gang,
+        resources,
+    );
+    let constraints = (
+        &group.node_labels,
+        &group.nodes,
+        &group.exclude_nodes,
+        group.within,
+        as_record((&group.needs.user, abilities)),
+    );
+    as_record((workers, constraints))
+}
+
 /// Encodes only the fields of cluster version 7, so that a submission that is retried across an upgrade keeps its hash.
-fn encode_spec_v7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
-    let c = &s.checkpoint;
-    let fields = (&c.dir, c.keep, c.every_ms, c.grace_ms, c.copies);
-    let checkpoint = AsRecord { all: fields };
-    let r = &s.restart;
-    let first = (r.max_restarts, r.backoff_ms, r.on_lost_node);
-    let fields = (first, r.hang_timeout_ms, r.cure_slow, r.after_time_limit);
-    let restart = AsRecord { all: fields };
-    let groups = s.groups.iter().map(|g| {
-        let r = &g.resources;
-        let fields = (
-            r.milligpu,
-            r.millicpu,
-            r.mem_bytes,
-            &r.gpu_types,
-            r.gpu_mem_bytes,
-            r.ports,
-        );
-        let a = g.needs.abilities;
-        let abilities = AsRecord {
-            all: (a.files, a.images, a.datasets),
-        };
-        let first = (
-            &g.name,
-            &g.command,
-            g.min_workers,
-            g.max_workers,
-            g.gang,
-            AsRecord { all: fields },
-        );
-        let fields = (
-            first,
-            (
-                &g.node_labels,
-                &g.nodes,
-                &g.exclude_nodes,
-                g.within,
-                AsRecord {
-                    all: (&g.needs.user, abilities),
-                },
-            ),
-        );
-        AsRecord { all: fields }
-    });
-    let array = s.array.as_deref().map(|a| AsRecord {
-        all: (&a.indices, a.limit, &a.axes),
-    });
-    let starts = start_rules_v7(&s.starts);
+fn encode_spec_v7(spec: &JobSpec, bytes: Vec<u8>) -> Vec<u8> {
+    let checkpoint = as_record((
+        &spec.checkpoint.dir,
+        spec.checkpoint.keep,
+        spec.checkpoint.every_ms,
+        spec.checkpoint.grace_ms,
+        spec.checkpoint.copies,
+    ));
+    let rules = &spec.restart;
+    let restart = as_record((
+        (rules.max_restarts, rules.backoff_ms, rules.on_lost_node),
+        rules.hang_timeout_ms,
+        rules.cure_slow,
+        rules.after_time_limit,
+    ));
+    let groups: Vec<_> = spec.groups.iter().map(group_v7).collect();
+    let array = spec.array.as_deref();
+    let array = array.map(|array| as_record((&array.indices, array.limit, &array.axes)));
+    let starts = start_rules_v7(&spec.starts);
     let fields = (
         (
-            &s.name,
-            &s.user,
-            &s.queue,
-            s.priority,
-            Vec::from_iter(groups),
-            &s.env,
+            &spec.name,
+            &spec.user,
+            &spec.queue,
+            spec.priority,
+            groups,
+            &spec.env,
         ),
-        (&s.work_dir, checkpoint, restart, s.time_limit_ms),
-        (s.expected_ms, s.grace_ms, s.start_now, &s.labels),
-        (s.speculation, array, starts, &s.ends_with),
-        (s.tasks, &s.setup),
+        (&spec.work_dir, checkpoint, restart, spec.time_limit_ms),
+        (
+            spec.expected_ms,
+            spec.grace_ms,
+            spec.start_now,
+            &spec.labels,
+        ),
+        (spec.speculation, array, starts, &spec.ends_with),
+        (spec.tasks, &spec.setup),
     );
-    berth_codec::extend(RecordLayout::Growing, &AsRecord { all: fields }, bytes)
+    berth_codec::extend(RecordLayout::Growing, &as_record(fields), bytes)
 }
 
 /// Hashes a workflow, to tell whether a repeated key carries the same payload.
-pub fn workflow_hash(workflow: &berth_types::WorkflowSpec) -> u128 {
+pub fn workflow_hash(workflow: &WorkflowSpec) -> u128 {
     // Files may have changed since the first try, for example by the workflow's own jobs.
     let mut workflow = workflow.clone();
     for job in &mut workflow.jobs {
@@ -338,11 +344,8 @@ pub fn workflow_hash(workflow: &berth_types::WorkflowSpec) -> u128 {
             job.spec = Arc::new(spec);
         }
     }
-    short_hash(&berth_codec::extend_for_hash(
-        &workflow,
-        FIELDS_SINCE_0_5,
-        Vec::new(),
-    ))
+    let bytes = berth_codec::extend_for_hash(&workflow, FIELDS_SINCE_0_5, Vec::new());
+    short_hash(&bytes)
 }
 
 pub(crate) fn short_hash(bytes: &[u8]) -> u128 {
@@ -364,11 +367,8 @@ fn decode<T: DeserializeOwned>(
     record: &'static str,
     version: u8,
 ) -> Result<T, CodecError> {
-    let (value, rest) = decode_prefix(
-        RecordLayout::Growing,
-        strip_version(bytes, record, version)?,
-        record,
-    )?;
+    let body = strip_version(bytes, record, version)?;
+    let (value, rest) = decode_prefix(RecordLayout::Growing, body, record)?;
     expect_end(rest, record)?;
     Ok(value)
 }

@@ -6,13 +6,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::gateway::{KeyUpdate, KeyUsage};
+use berth_types::metric_series::PointsByMetric;
+use berth_types::notifications::NotificationChange;
+use berth_types::orphan::TaskDescription;
+use berth_types::pods::PodReport;
+use berth_types::secret::SealedScript;
 use berth_types::{
-    CertIdentity, CertificateGrant, CheckpointKey, CheckpointRecord, Epoch, HealthEvidence,
-    HealthFinding, HealthOrder, HealthSymptom, InputUpdate, JobChange, JobId, JobProgress, JobSpec,
-    MasterId, MasterInfo, NodeDrain, NodeId, NodeSpec, PolicyChange, QueueChange, Rank,
-    SecretChange, TaskInventory, TaskKey, TaskPlacement, UsageReport, WorkflowSpec,
+    AccessKey, CertIdentity, CertificateGrant, CheckpointKey, CheckpointRecord, Epoch,
+    HealthEvidence, HealthFinding, HealthOrder, HealthSymptom, InputUpdate, JobChange, JobId,
+    JobProgress, JobSpec, MasterId, MasterInfo, NodeChange, NodeDrain, NodeId, NodeReservation,
+    NodeSpec, PolicyChange, ProbeStatus, QueueChange, Rank, SecretChange, SiteConfig,
+    TaskInventory, TaskKey, TaskPlacement, UsageReport, WorkflowSpec,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::operations::OperationStep;
 
 /// Identifies who proposed an entry, so that the proposer finds the callers that wait for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -252,17 +261,17 @@ pub enum Command {
     /// Changes a service, a replica or an API key.
     Serve(ServiceCommand),
     /// Records the metrics that the latest attempts of jobs have reported.
-    RecordFigures(Vec<(JobId, Epoch, berth_types::metric_series::PointsByMetric)>),
+    RecordFigures(Vec<(JobId, Epoch, PointsByMetric)>),
     /// Changes notification subscriptions or the outbox.
-    OrderMessages(berth_types::notifications::NotificationChange),
+    OrderMessages(NotificationChange),
     /// The next step of an attempt that regroups.
     Regroup(RegroupCommand),
     /// Creates a node reservation, or replaces the one with the same name.
-    SetWindow(Arc<berth_types::NodeReservation>),
+    SetWindow(Arc<NodeReservation>),
     /// Deletes the node reservation with this name.
     DeleteWindow(String),
     /// Records what a bridge has observed in Kubernetes.
-    RecordPods(Box<berth_types::pods::PodReport>),
+    RecordPods(Box<PodReport>),
     /// Records the FIFO start of these pending jobs: they would run now but for later submissions.
     RecordTurns(Vec<JobId>),
     /// Cancels an eviction, because the attempt has not written the requested checkpoint in time.
@@ -271,18 +280,18 @@ pub enum Command {
         epoch: Epoch,
     },
     /// Replaces a job's script with the same script sealed under another key.
-    ResealScript(berth_types::secret::SealedScript),
+    ResealScript(SealedScript),
     /// Records tasks of a node that started after the backup from which the cluster was restored.
-    RecordOrphans(NodeId, Vec<berth_types::orphan::TaskDescription>),
+    RecordOrphans(NodeId, Vec<TaskDescription>),
     /// Moves each of these pending jobs to another of the queues that it names.
     MoveJobs(Vec<(JobId, String)>),
     OrderNode(NodeId, NodeCommand),
     /// Replaces all queues, teams and QOS, if they still have this revision.
-    ApplyConfig(Arc<berth_types::SiteConfig>, Option<u64>),
+    ApplyConfig(Arc<SiteConfig>, Option<u64>),
     /// Moves expired repeating reservations on to their next occurrence.
     RenewWindows,
     /// A step of an operation that any leader must be able to finish.
-    RecordOperation(crate::operations::OperationStep),
+    RecordOperation(OperationStep),
     /// Records that other jobs backfill ahead of these pending jobs by predicted runtimes. Each job comes with its
     /// predicted wait in milliseconds.
     OpenBackfillWindows(Vec<(JobId, u64)>),
@@ -292,7 +301,7 @@ pub enum Command {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeCommand {
     /// A change that an operator has requested.
-    Change(berth_types::NodeChange),
+    Change(NodeChange),
     /// The node stops accepting work, so that it can reboot.
     DrainForReboot,
     /// The node is idle, and its agent is told to reboot.
@@ -350,18 +359,18 @@ pub enum ServiceCommand {
         /// The replica.
         job: JobId,
         epoch: Epoch,
-        readiness: berth_types::ProbeStatus,
+        readiness: ProbeStatus,
     },
     /// A service has reached its time limit.
     Expire(JobId),
     /// Adds or deletes an API key.
-    ChangeKey(berth_types::AccessKey),
+    ChangeKey(AccessKey),
     /// A replica gets a successor, and is cancelled once that is ready.
     Replace(JobId),
     /// Records the probe result of a role's task, or that its start timeout has expired.
-    RecordRoleReadiness(TaskKey, berth_types::ProbeStatus),
+    RecordRoleReadiness(TaskKey, ProbeStatus),
     /// Requests and tokens that gateways have counted by API key.
-    RecordKeyUsage(Vec<berth_types::gateway::KeyUsage>),
+    RecordKeyUsage(Vec<KeyUsage>),
     /// An idle replica is cancelled, and its service has one fewer, unless that is below its minimum.
     Release {
         replica: JobId,
@@ -373,8 +382,9 @@ pub enum ServiceCommand {
     /// Rolls back a new version whose requests fail, for this reason. The previous version keeps serving.
     RollBack(JobId, String),
     /// Changes an API key's scope or expiry.
-    UpdateKey(berth_types::gateway::KeyUpdate),
-    /// A replica has failed its liveness probe, and runs on only for its requests in flight. It gets a successor meanwhile.
+    UpdateKey(KeyUpdate),
+    /// A replica has failed its liveness probe, and runs on only for its requests in flight. It gets a successor
+    /// meanwhile.
     RecordUnresponsive(JobId, Epoch),
 }
 
@@ -469,12 +479,9 @@ pub enum StragglerEvent {
     Hung,
 }
 
-fn config_since(config: &berth_types::SiteConfig) -> u32 {
-    if config
-        .queues
-        .values()
-        .any(|queue| queue.limits.needs_release_0_5())
-    {
+fn config_since(config: &SiteConfig) -> u32 {
+    let mut queues = config.queues.values();
+    if queues.any(|queue| queue.limits.needs_release_0_5()) {
         RELEASE_0_5
     } else {
         REQUESTS_SINCE
@@ -485,43 +492,25 @@ impl Command {
     /// Returns the first cluster version at which the command may be proposed. Older binaries cannot apply it.
     pub fn since(&self) -> u32 {
         match self {
-            Command::Bootstrap { .. } => 0,
-            Command::RecordOperation(_) | Command::OpenBackfillWindows(_) => RELEASE_0_5,
+            // The version of these commands depends on their contents.
             Command::ApplyConfig(config, _) => config_since(config),
-            Command::RenewWindows => REQUESTS_SINCE,
-            Command::RecordPods(report) if report.min_cluster_version() > RELEASE_0_3 => {
-                report.min_cluster_version()
-            }
+            Command::RecordPods(report) => report.min_cluster_version().max(RELEASE_0_3),
             Command::SetWindow(reservation) if reservation.repeat_ms > 0 => REQUESTS_SINCE,
-            Command::MoveJobs(_) | Command::OrderNode(..) => REQUESTS_SINCE,
-            Command::RecordHealth { findings, .. } if findings.iter().any(needs_version_17) => {
-                REQUESTS_SINCE
+            Command::RecordHealth { findings, .. } => {
+                findings.iter().map(finding_since).max().unwrap_or(2)
             }
             Command::Serve(command) => command.since(),
-            Command::ResealScript(_) | Command::RecordOrphans(..) => GUARANTEES_SINCE,
-            Command::RecordTurns(_) | Command::WithdrawEviction { .. } => GUARANTEES_SINCE,
-            Command::Regroup(_)
-            | Command::RecordPods(_)
-            | Command::SetWindow(_)
-            | Command::DeleteWindow(_)
-            | Command::RecordFigures(_)
-            | Command::OrderMessages(_)
-            | Command::RecordFreshStart { .. }
-            | Command::RecordUsage(_)
-            | Command::RecordNotes(_)
-            | Command::AdvanceTrial { .. } => RELEASE_0_3,
             Command::IssueCertificate { identity, .. }
             | Command::RevokeCertificates { identity } => identity.role.min_cluster_version(),
-            Command::SubmitJob { spec, .. } if spec.min_cluster_version() > 1 => {
-                spec.min_cluster_version()
-            }
-            Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
+            Command::SubmitJob { spec, .. } => spec.min_cluster_version().max(1),
             Command::ChangeJob(command) => command.change.min_cluster_version(),
             Command::SubmitWorkflow(command) => command.workflow.min_cluster_version(),
             Command::SetQueue { change, .. } => change.min_cluster_version(),
             Command::ChangePolicy(command) => command.change.min_cluster_version(),
-            Command::SubmitJob { .. }
-            | Command::CancelJob { .. }
+
+            // The others, in the order of the list at `CLUSTER_VERSION`.
+            Command::Bootstrap { .. } => 0,
+            Command::CancelJob { .. }
             | Command::ApplyPlan { .. }
             | Command::RegisterNode { .. }
             | Command::MarkNodeLost { .. }
@@ -535,21 +524,31 @@ impl Command {
             | Command::RejectJob { .. }
             | Command::SetMaster { .. }
             | Command::SetClusterVersion { .. } => 1,
-            // Version 3 lengthened the cooldown of a GPU that is forecast to fail.
-            Command::RecordHealth { findings, .. }
-                if findings.iter().any(|finding| finding.evidence.is_trend()) =>
-            {
-                3
-            }
-            Command::RecordHealth { findings, .. } if findings.iter().any(needs_version_3) => 3,
-            Command::RecordHealth { .. }
-            | Command::OrderHealth { .. }
-            | Command::ReviewHealth { .. } => 2,
-            Command::DeleteQueue { .. } | Command::ScaleJob { .. } => 3,
-            Command::Speculate { .. } => 3,
-            Command::RecordPace { .. } | Command::RecordStraggling { .. } => 3,
-            Command::RecordCopy { .. } | Command::DemotePolicy { .. } => 3,
+            Command::OrderHealth { .. } | Command::ReviewHealth { .. } => 2,
+            Command::DeleteQueue { .. }
+            | Command::ScaleJob { .. }
+            | Command::Speculate { .. }
+            | Command::RecordPace { .. }
+            | Command::RecordStraggling { .. }
+            | Command::RecordCopy { .. }
+            | Command::DemotePolicy { .. } => 3,
             Command::SetTime { .. } => 5,
+            Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
+            Command::Regroup(_)
+            | Command::SetWindow(_)
+            | Command::DeleteWindow(_)
+            | Command::RecordFigures(_)
+            | Command::OrderMessages(_)
+            | Command::RecordFreshStart { .. }
+            | Command::RecordUsage(_)
+            | Command::RecordNotes(_)
+            | Command::AdvanceTrial { .. } => RELEASE_0_3,
+            Command::ResealScript(_)
+            | Command::RecordOrphans(..)
+            | Command::RecordTurns(_)
+            | Command::WithdrawEviction { .. } => GUARANTEES_SINCE,
+            Command::RenewWindows | Command::MoveJobs(_) | Command::OrderNode(..) => REQUESTS_SINCE,
+            Command::RecordOperation(_) | Command::OpenBackfillWindows(_) => RELEASE_0_5,
         }
     }
 }
@@ -570,25 +569,24 @@ impl ServiceCommand {
     }
 }
 
-fn needs_version_17(finding: &HealthFinding) -> bool {
-    matches!(
-        finding.evidence,
-        HealthEvidence::Warning { .. } | HealthEvidence::DriverError { .. }
-    )
-}
-
-fn needs_version_3(finding: &HealthFinding) -> bool {
+fn finding_since(finding: &HealthFinding) -> u32 {
     match &finding.evidence {
-        HealthEvidence::Sign { sign, .. } => *sign == HealthSymptom::SlowsJobs,
-        HealthEvidence::Occupied { .. } => true,
-        _ => false,
+        HealthEvidence::Warning { .. } | HealthEvidence::DriverError { .. } => REQUESTS_SINCE,
+        HealthEvidence::Sign {
+            sign: HealthSymptom::SlowsJobs,
+            ..
+        }
+        | HealthEvidence::Occupied { .. } => 3,
+        // Version 3 lengthened the cooldown of a GPU that is forecast to fail.
+        evidence if evidence.is_trend() => 3,
+        _ => 2,
     }
 }
 
 /// The atomic unit of a plan: evictions and the starts that they serve.
 ///
-/// If there are evictions, the starts' GPUs are held in a [`NominatedPlacement`](crate::NominatedPlacement) until they are
-/// vacated; the planner starts the jobs then.
+/// If there are evictions, the starts' GPUs are held in a [`NominatedPlacement`](crate::NominatedPlacement) until they
+/// are vacated; the planner starts the jobs then.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Bundle")]
 pub struct PlanBundle {

@@ -9,12 +9,13 @@ mod error;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::{AttemptPhase, JobId, JobSpec, TaskPlacement};
+use berth_types::{JobId, JobSpec, TaskPlacement};
 
-use super::{CommandResult, MAX_NOMINATIONS, Rejection, transition::Transition};
+use super::transition::{Transition, is_ended, is_stopping};
+use super::{CommandResult, MAX_NOMINATIONS, Rejection};
 use crate::command::{Eviction, JobStart, PlanBundle};
 use crate::{Job, ResourceClaim, State, milligpu_of};
-use capacity::BundleCapacity;
+use capacity::{BundleCapacity, CapacitySource};
 pub use error::PlanError;
 
 impl Transition<'_> {
@@ -51,9 +52,9 @@ impl Transition<'_> {
         check_bundle(self.state, bundle)?;
         for eviction in &bundle.evictions {
             let start = bundle.starts.iter().find(|start| start.job == eviction.job);
-            match start.filter(|_| !eviction.keeps.is_empty()) {
-                Some(start) => self.resize_in_place(eviction, start),
-                None => self.evict(eviction),
+            match start {
+                Some(start) if !eviction.keeps.is_empty() => self.resize_in_place(eviction, start),
+                _ => self.evict(eviction),
             }
         }
         for start in &bundle.starts {
@@ -81,15 +82,10 @@ fn trim_surplus_gpus(state: &State, start: &JobStart) -> Option<JobStart> {
         let Some(gpus) = spec.uneven_gpus(group) else {
             continue;
         };
-        let placements = trimmed
-            .get_or_insert_with(|| start.clone())
-            .placements
-            .iter_mut();
-        for (placement, gpus) in placements
-            .filter(|placement| placement.group == index)
-            .zip(gpus)
-        {
-            placement.gpus.truncate(gpus as usize);
+        let placements = &mut trimmed.get_or_insert_with(|| start.clone()).placements;
+        let in_group = placements.iter_mut().filter(|task| task.group == index);
+        for (placement, count) in in_group.zip(gpus) {
+            placement.gpus.truncate(count as usize);
         }
     }
     trimmed
@@ -105,11 +101,12 @@ fn check_bundle(state: &State, bundle: &PlanBundle) -> Result<(), PlanError> {
         }
         check_kept_tasks(state, job, eviction, bundle)?;
         capacity.free_queue(job);
-        let tasks = job.attempt.iter().flat_map(|a| a.tasks.iter());
-        for task in tasks.filter(|t| !capacity::is_ended(t.phase)) {
+        let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+        for task in tasks.filter(|task| !is_ended(task)) {
             capacity.free(ResourceClaim::new(job, &task.placement));
         }
     }
+
     let nominates = !bundle.evictions.is_empty();
     if nominates && state.nominations.len() + bundle.starts.len() > MAX_NOMINATIONS {
         return Err(PlanError::TooManyReservations(MAX_NOMINATIONS));
@@ -120,35 +117,51 @@ fn check_bundle(state: &State, bundle: &PlanBundle) -> Result<(), PlanError> {
             return Err(PlanError::StartedTwice(start.job));
         }
         let job = check_startable(state, start, evicted.contains(&start.job))?;
-        check_shape(job.id, state.next_spec(job), &start.placements)?;
-        let nominated = uses_nomination(state, job, start, nominates)?;
-        if !nominated {
-            capacity.free_nomination(job);
+        check_start(state, &mut capacity, bundle, job, start)?;
+    }
+    Ok(())
+}
+
+/// Checks the placements of one of a bundle's starts, and takes them from `capacity`.
+fn check_start(
+    state: &State,
+    capacity: &mut BundleCapacity<'_>,
+    bundle: &PlanBundle,
+    job: &Job,
+    start: &JobStart,
+) -> Result<(), PlanError> {
+    let spec = state.next_spec(job);
+    check_shape(job.id, spec, &start.placements)?;
+    let nominates = !bundle.evictions.is_empty();
+    let source = capacity_source(state, job, start, nominates)?;
+    let is_nominated = source == CapacitySource::Nomination;
+    if !is_nominated {
+        capacity.free_nomination(job);
+    }
+    capacity.take_queue(job, milligpu_of(&start.placements), source)?;
+    if !is_nominated {
+        capacity.take_team(job, &start.placements)?;
+    }
+
+    capacity.check_topology(spec, start)?;
+    capacity::check_spread(spec, start)?;
+    if let Some(host) = start.shared_with {
+        // GPU sharing cannot be nominated, since its preconditions might no longer hold at the start.
+        let is_plain = !nominates && !is_nominated && bundle.starts.len() == 1;
+        let host = if is_plain { state.job(host) } else { None };
+        capacity.share_gpus(job, host, start)?;
+    }
+    for placement in &start.placements {
+        capacity.check_node(job, placement)?;
+        capacity.take(job, placement, source)?;
+        // Reservations do not apply to a running job that moves or shrinks, since it was there first.
+        if !is_nominated && job.attempt.is_none() {
+            check_node_reservations(state, job, placement)?;
         }
-        capacity.take_queue(job, milligpu_of(&start.placements), nominated)?;
-        if !nominated {
-            capacity.take_team(job, &start.placements)?;
-        }
-        capacity.check_topology(state.next_spec(job), start)?;
-        capacity::check_spread(state.next_spec(job), start)?;
-        if let Some(host) = start.shared_with {
-            // GPU sharing cannot be nominated, since its preconditions might no longer hold at the start.
-            let is_plain = !nominates && !nominated && bundle.starts.len() == 1;
-            let host = state.job(host).filter(|_| is_plain);
-            capacity.share_gpus(job, host, start)?;
-        }
-        for placement in &start.placements {
-            capacity.check_node(job, placement)?;
-            capacity.take(job, placement, nominated)?;
-            // Reservations do not apply to a running job that moves or shrinks, since it was there first.
-            if !nominated && job.attempt.is_none() {
-                check_node_reservations(state, job, placement)?;
-            }
-        }
-        if !nominates {
-            capacity.take_port(start)?;
-            capacity.check_ports(state.next_spec(job), start)?;
-        }
+    }
+    if !nominates {
+        capacity.take_port(start)?;
+        capacity.check_ports(spec, start)?;
     }
     Ok(())
 }
@@ -162,9 +175,9 @@ pub fn check_extra_task(
     let mut capacity = BundleCapacity::new(state);
     capacity.check_node(job, placement)?;
     check_node_reservations(state, job, placement)?;
-    capacity.take_queue(job, placement.milligpu(), false)?;
+    capacity.take_queue(job, placement.milligpu(), CapacitySource::Free)?;
     capacity.check_team_for_copy(job, placement)?;
-    capacity.take(job, placement, false)
+    capacity.take(job, placement, CapacitySource::Free)
 }
 
 /// Checks that no reservation excludes the job from the placement's node.
@@ -173,21 +186,15 @@ fn check_node_reservations(
     job: &Job,
     placement: &TaskPlacement,
 ) -> Result<(), PlanError> {
-    let mut excluding = state
-        .node_reservations
-        .values()
-        .filter(|reservation| state.is_excluded_by(reservation, &job.spec, state.time_ms));
-    let node = placement.node;
-    if excluding.any(|reservation| {
-        state
-            .nodes
-            .get(&node)
-            .is_some_and(|node| reservation.covers(node.name()))
-    }) {
-        Err(PlanError::NodeUnavailable(node))
-    } else {
-        Ok(())
+    for reservation in state.node_reservations.values() {
+        if state.is_excluded_by(reservation, &job.spec, state.time_ms)
+            && let Some(node) = state.nodes.get(&placement.node)
+            && reservation.covers(node.name())
+        {
+            return Err(PlanError::NodeUnavailable(placement.node));
+        }
     }
+    Ok(())
 }
 
 /// Checks that a running job's joining tasks fit on their nominated placements.
@@ -197,10 +204,10 @@ pub(super) fn check_nominated_tasks(
     placements: &[TaskPlacement],
 ) -> Result<(), PlanError> {
     let mut capacity = BundleCapacity::new(state);
-    capacity.take_queue(job, milligpu_of(placements), true)?;
+    capacity.take_queue(job, milligpu_of(placements), CapacitySource::Nomination)?;
     placements.iter().try_for_each(|placement| {
         capacity.check_node(job, placement)?;
-        capacity.take(job, placement, true)
+        capacity.take(job, placement, CapacitySource::Nomination)
     })
 }
 
@@ -223,40 +230,36 @@ fn check_kept_tasks(
     };
     let workers = attempt.workers().map(|task| &task.placement);
     let kept = Vec::from_iter(workers.filter(|placement| eviction.keeps.contains(&placement.rank)));
-    let stays = |(old, new): (&&TaskPlacement, &TaskPlacement)| {
-        (old.node, &old.gpus) == (new.node, &new.gpus)
-    };
-    let members = generation
-        .members
-        .iter()
-        .filter(|rank| eviction.keeps.contains(rank))
-        .count();
-    let is_valid = job.can_regroup(start.placements.len() > kept.len())
-        && kept
-            .iter()
-            .map(|placement| &placement.rank)
-            .eq(&eviction.keeps)
-        && generation.members.first() == eviction.keeps.first()
-        && kept.len() <= start.placements.len()
-        && kept.iter().zip(&start.placements).all(stays)
-        && (members == generation.members.len()
-            || members >= state.next_spec(job).min_workers() as usize);
-    is_valid.then_some(()).ok_or(error)
+    let kept_ranks = kept.iter().map(|placement| &placement.rank);
+    let has_valid_ranks =
+        kept_ranks.eq(&eviction.keeps) && generation.members.first() == eviction.keeps.first();
+
+    let mut pairs = kept.iter().zip(&start.placements);
+    let stays_in_place = kept.len() <= start.placements.len()
+        && pairs.all(|(old, new)| old.node == new.node && old.gpus == new.gpus);
+
+    let members = generation.members.iter();
+    let kept_members = members.filter(|rank| eviction.keeps.contains(rank)).count();
+    let keeps_enough = kept_members == generation.members.len()
+        || kept_members >= state.next_spec(job).min_workers() as usize;
+
+    let grows = start.placements.len() > kept.len();
+    if job.can_regroup(grows) && has_valid_ranks && stays_in_place && keeps_enough {
+        Ok(())
+    } else {
+        Err(error)
+    }
 }
 
 fn check_eviction<'a>(state: &'a State, eviction: &Eviction) -> Result<&'a Arc<Job>, PlanError> {
     let job = eviction.job;
     let record = state.jobs.get(&job).ok_or(PlanError::NoSuchJob(job))?;
-    let attempt = record
-        .attempt
-        .as_ref()
-        .filter(|a| a.epoch == eviction.epoch);
     let epoch = eviction.epoch;
-    let attempt = attempt.ok_or(PlanError::NotCurrent { job, epoch })?;
-    if matches!(attempt.phase, AttemptPhase::Stopping(_))
-        || state.has_result(record)
-        || record.is_checkpoint_requested()
-    {
+    let attempt = match record.attempt.as_deref() {
+        Some(attempt) if attempt.epoch == epoch => attempt,
+        _ => return Err(PlanError::NotCurrent { job, epoch }),
+    };
+    if is_stopping(attempt) || state.has_result(record) || record.is_checkpoint_requested() {
         return Err(PlanError::AlreadyStopping(job));
     }
     let is_late =
@@ -278,7 +281,8 @@ fn check_startable<'a>(
 ) -> Result<&'a Arc<Job>, PlanError> {
     let job = start.job;
     let record = state.jobs.get(&job).ok_or(PlanError::NoSuchJob(job))?;
-    if !record.is_pending() && !evicted || record.misses_deadline(state.time_ms) {
+    let needs_placement = record.is_pending() || evicted;
+    if !needs_placement || record.misses_deadline(state.time_ms) {
         return Err(PlanError::NotPending(job));
     }
     if state.next_epoch(record) != Some(start.epoch) {
@@ -323,22 +327,22 @@ pub(super) fn check_shape(
     Ok(())
 }
 
-/// True if the start uses the job's nominated placement. A nominated job must start exactly there, once it is vacated,
-/// unless it [may bypass](State::may_bypass) the nomination.
-fn uses_nomination(
+/// Decides whether a start uses the job's nominated placement. A nominated job must start exactly there, once it is
+/// vacated, unless it [may bypass](State::may_bypass) the nomination.
+fn capacity_source(
     state: &State,
     job: &Job,
     start: &JobStart,
     nominates: bool,
-) -> Result<bool, PlanError> {
+) -> Result<CapacitySource, PlanError> {
     let Some(nomination) = state.nominations.get(&job.id) else {
-        return Ok(false);
+        return Ok(CapacitySource::Free);
     };
     if nominates {
         return Err(PlanError::AlreadyReserved(job.id));
     }
     if state.may_bypass(nomination) {
-        return Ok(false);
+        return Ok(CapacitySource::Free);
     }
     if nomination.placements != start.placements {
         return Err(PlanError::ReservedElsewhere(job.id));
@@ -349,5 +353,5 @@ fn uses_nomination(
             by: *evicted,
         });
     }
-    Ok(true)
+    Ok(CapacitySource::Nomination)
 }

@@ -271,13 +271,13 @@ impl Rejection {
             Self::KeyMalformed(_) => "generate a UUIDv7 for each submission",
             Self::KeyReused(_) => "generate a new key for a job that differs in any way",
             Self::KeyExpired(_) => {
-                "a new key too old? Then this machine's clock is slow: set it (`timedatectl`). For an earlier submission, look for \
-                 its job with `berth jobs` before you submit with a new key"
+                "a new key too old? Then this machine's clock is slow: set it (`timedatectl`). For an earlier \
+                 submission, look for its job with `berth jobs` before you submit with a new key"
             }
             Self::KeyFromFuture(_) => {
                 "set the clock of this machine (`timedatectl`), or those of the masters (`berth masters` shows them)"
             }
-            Self::ScriptChunkGone => "submit it again",
+            Self::ScriptChunkGone | Self::RunsOnce(_) => "submit it again",
             Self::QueueFull(_) => "wait until jobs have finished",
             Self::NoSuchJob(_) => "see `berth jobs` for known ids",
             Self::NotAService(_) => "`berth services` lists them",
@@ -296,7 +296,6 @@ impl Rejection {
             Self::NotRunning(_) => "see `berth why`",
             Self::ElementNotEligible(_) => "change the whole array, or cancel the element",
             Self::Orphaned(_) => "wait, or cancel it",
-            Self::RunsOnce(_) => "submit it again",
             Self::HeldByAdmin(_) => "ask an admin to release it",
             _ => return None,
         })
@@ -305,8 +304,7 @@ impl Rejection {
     fn cluster_hint(&self) -> Option<&'static str> {
         Some(match self {
             Self::BadMaster(_) => "see `berth masters` for known ids",
-            Self::NoSuchApiKey => "`berth key list` shows yours",
-            Self::BadApiKey(_) => "`berth key list` shows yours",
+            Self::NoSuchApiKey | Self::BadApiKey(_) => "`berth key list` shows yours",
             Self::NoSuchNode(_) => "see `berth nodes` for known names",
             Self::NoSuchGpu { .. } => "see `berth node NAME` for its GPUs",
             Self::NodeNotLost(_) => {
@@ -334,7 +332,8 @@ impl Rejection {
             }
             Self::CertificateRevoked(_) => "join again with a new token from an admin",
             Self::MasterIrrevocable => {
-                "every master holds the authority's key: remove it with `berth masters remove`, then replace the authority as docs/operate/security.md says"
+                "every master holds the authority's key: remove it with `berth masters remove`, then replace the \
+                 authority as docs/operate/security.md says"
             }
             Self::TooManyIdentities(..) => "wait until some have expired",
             _ => return None,

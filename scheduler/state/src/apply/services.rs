@@ -15,7 +15,7 @@ use super::Rejection;
 use super::attempts::lifecycle::by_user;
 use super::transition::{Transition, truncate_reason};
 use crate::command::{RELEASE_0_5, ServiceCommand};
-use crate::{Job, JobKind, ServiceStatus};
+use crate::{Job, JobKind, ReplicaStatus, ServiceStatus};
 
 pub(super) use replicas::next_backoff_ms;
 
@@ -40,11 +40,8 @@ impl Transition<'_> {
             }
             ServiceCommand::Expire(job) => {
                 self.require_job(*job)?;
-                self.stop_service(
-                    *job,
-                    FinalOutcome::TimedOut,
-                    "its time limit was reached".to_owned(),
-                );
+                let reason = "its time limit was reached".to_owned();
+                self.stop_service(*job, FinalOutcome::TimedOut, reason);
                 Ok(())
             }
             ServiceCommand::ChangeKey(key) => self.change_key(key),
@@ -65,7 +62,8 @@ impl Transition<'_> {
             ServiceCommand::SetCanary(job, is_canary) => {
                 self.require_job(*job)?;
                 let service = self.service_mut(*job).ok_or(Rejection::NotAService(*job))?;
-                service.is_canary = *is_canary && (service.is_canary || !service.has_been_ready());
+                let may_be_canary = service.is_canary || !service.has_been_ready();
+                service.is_canary = *is_canary && may_be_canary;
                 Ok(())
             }
             ServiceCommand::RollBack(job, reason) => {
@@ -82,15 +80,18 @@ impl Transition<'_> {
         self.state.job_mut(id)?.service.as_deref_mut()
     }
 
+    fn replica_mut(&mut self, id: JobId) -> Option<&mut ReplicaStatus> {
+        self.state.job_mut(id)?.replica.as_deref_mut()
+    }
+
     /// Marks a service, or a replica's service, for reconciliation. Does nothing for other jobs.
     pub(super) fn mark_service_due(&mut self, id: JobId) {
-        if self.state.services.is_empty() {
-            return;
+        if !self.state.services.is_empty()
+            && let Some(job) = self.state.job(id)
+            && JobKind::from_spec(&job.spec) == JobKind::Service
+        {
+            self.services_due.insert(ServiceName::from_spec(&job.spec));
         }
-        let spec = self.state.job(id).map(|job| &job.spec);
-        let spec = spec.filter(|spec| JobKind::from_spec(spec) == JobKind::Service);
-        self.services_due
-            .extend(spec.map(|spec| ServiceName::from_spec(spec)));
     }
 
     /// Marks every service for reconciliation after a node has changed, since replicas may have to leave it.
@@ -101,14 +102,14 @@ impl Transition<'_> {
 
     fn set_replicas(&mut self, id: JobId, desired: u32, reason: &str) -> Result<(), Rejection> {
         let job = self.require_job(id)?;
-        let (Some(spec), Some(service)) = (&job.spec.service, &job.service) else {
+        let (Some(spec), Some(_)) = (&job.spec.service, &job.service) else {
             return Err(Rejection::NotAService(id));
         };
         let desired = desired.max(spec.min_replicas).min(spec.max_replicas);
-        let before = service.desired;
-        self.change_desired(id, (before, desired), reason);
+        self.change_desired(id, desired, reason);
         // The next version takes over with the count that the load needs by then.
-        if let Some((old, new)) = self.pending_update(id).filter(|(old, _)| old.id == id)
+        if let Some((old, new)) = self.pending_update(id)
+            && old.id == id
             && let Some(next) = self.service_mut(new.id)
         {
             next.desired = coverage::inherited_count(&old.spec, desired.max(1), &new.spec);
@@ -124,15 +125,13 @@ impl Transition<'_> {
         (old.id != new.id).then(|| (Arc::clone(old), Arc::clone(new)))
     }
 
-    fn change_desired(&mut self, id: JobId, (before, desired): (u32, u32), reason: &str) {
+    fn change_desired(&mut self, id: JobId, desired: u32, reason: &str) {
         if let Some(service) = self.service_mut(id)
-            && desired != before
+            && desired != service.desired
         {
-            service.desired = desired;
-            let text = format!(
-                "goes from {before} to {desired} replicas: {}",
-                truncate_reason(reason)
-            );
+            let before = std::mem::replace(&mut service.desired, desired);
+            let reason = truncate_reason(reason);
+            let text = format!("goes from {before} to {desired} replicas: {reason}");
             self.job_event("service.scaled", id, &text);
         }
     }
@@ -161,6 +160,7 @@ impl Transition<'_> {
         if !errors.is_empty() {
             return Err(Rejection::BadSpec(errors));
         }
+
         self.change_spec(id, Arc::new(spec));
         self.job_event("job.scaled", id, &text);
         self.set_replicas(id, desired, "its range was changed")?;
@@ -177,24 +177,20 @@ impl Transition<'_> {
 
     pub(super) fn replace_all_replicas(&mut self, id: JobId, user: &str) {
         let replicas = self.service_mut(id).map(|service| service.replicas.clone());
-        for replica in replicas.into_iter().flatten() {
+        for replica in replicas.unwrap_or_default() {
             self.replace_replica(replica);
         }
-        self.job_event(
-            "job.requeued",
-            id,
-            &format!("gets new replicas{}", by_user(user)),
-        );
+        let text = format!("gets new replicas{}", by_user(user));
+        self.job_event("job.requeued", id, &text);
     }
 
     /// Marks a started replica as outdated: it gets a successor, and is cancelled once that is ready.
     fn replace_replica(&mut self, replica: JobId) {
         self.mark_service_due(replica);
-        let job = self
-            .state
-            .job_mut(replica)
-            .filter(|job| job.attempt.is_some());
-        if let Some(status) = job.and_then(|job| job.replica.as_mut()) {
+        if let Some(job) = self.state.job_mut(replica)
+            && job.attempt.is_some()
+            && let Some(status) = &mut job.replica
+        {
             status.is_outdated = true;
         }
     }
@@ -208,35 +204,25 @@ impl Transition<'_> {
         }
     }
 
+    /// Scales a service down by this replica, if it is serving and the service can spare it.
     fn release_replica(&mut self, replica: JobId, reason: &str) -> Result<(), Rejection> {
         let job = self.require_job(replica)?;
-        let status = job
-            .replica
-            .as_ref()
-            .ok_or(Rejection::NotAService(replica))?;
+        let Some(status) = &job.replica else {
+            return Err(Rejection::NotAService(replica));
+        };
         let id = status.service;
-        let is_serving = job.is_serving();
-        let job = self.require_job(id)?;
+        let version = self.require_job(id)?;
         // The minimum of a version that is being replaced does not hold up its successor.
-        let newest = self
-            .state
-            .service_versions(&ServiceName::from_spec(&job.spec))
-            .pop();
+        let name = ServiceName::from_spec(&version.spec);
+        let newest = self.state.service_versions(&name).pop();
         let is_superseded = self.state.cluster_version >= RELEASE_0_5
             && newest.is_some_and(|(newest, _)| newest.id != id);
-        let releasable =
-            job.service
-                .as_ref()
-                .zip(job.spec.service.as_ref())
-                .filter(|(service, spec)| {
-                    is_serving && (is_superseded || service.desired > spec.min_replicas)
-                });
-        if let Some((service, _)) = releasable {
-            self.change_desired(
-                id,
-                (service.desired, service.desired.saturating_sub(1)),
-                reason,
-            );
+        if job.is_serving()
+            && let (Some(service), Some(spec)) = (&version.service, &version.spec.service)
+            && (is_superseded || service.desired > spec.min_replicas)
+        {
+            let desired = service.desired.saturating_sub(1);
+            self.change_desired(id, desired, reason);
             self.cancel_job(replica, "its service")?;
         }
         Ok(())

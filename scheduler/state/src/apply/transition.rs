@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::{ClusterEvent, JobId, NodeId};
+use berth_types::{
+    Attempt, AttemptPhase, ClusterEvent, Epoch, JobId, NodeId, Rank, ServiceName, TaskPhase,
+    TaskRecord,
+};
 
-use super::{ApplyOutput, CommandResult};
-use crate::{FinishedJob, MAX_EVENTS, State};
+use super::{ApplyOutput, CommandResult, Rejection};
+use crate::{FinishedJob, Job, MAX_EVENTS, State};
 
 /// The length limit for stored free text, such as an agent's or an operator's reason.
 const MAX_REASON_BYTES: usize = 512;
@@ -21,7 +24,7 @@ pub(super) struct Transition<'a> {
     /// Arrays whose elements have started or ended.
     pub(super) arrays_due: BTreeSet<JobId>,
     /// Services whose replicas must be reconciled.
-    pub(super) services_due: BTreeSet<berth_types::ServiceName>,
+    pub(super) services_due: BTreeSet<ServiceName>,
     events: Vec<Arc<ClusterEvent>>,
 }
 
@@ -52,6 +55,23 @@ impl<'a> Transition<'a> {
     /// Returns the state time in milliseconds.
     pub(super) fn now(&self) -> u64 {
         self.state.time_ms
+    }
+
+    /// Looks up an unfinished job. The rejection distinguishes unknown ids from finished jobs.
+    pub(super) fn require_job(&self, id: JobId) -> Result<&Arc<Job>, Rejection> {
+        match self.state.job(id) {
+            Some(job) => Ok(job),
+            None if self.state.was_issued(id) => Err(Rejection::AlreadyFinished(id)),
+            None => Err(Rejection::NoSuchJob(id)),
+        }
+    }
+
+    pub(super) fn attempt_of(&self, job: JobId) -> Option<&Attempt> {
+        self.state.job(job)?.attempt.as_deref()
+    }
+
+    pub(super) fn attempt_of_mut(&mut self, job: JobId) -> Option<&mut Attempt> {
+        self.state.job_mut(job)?.attempt.as_deref_mut()
     }
 
     /// Returns a node's name for messages, or its id if the node is unknown.
@@ -103,14 +123,34 @@ impl<'a> Transition<'a> {
     }
 }
 
+/// Returns a job's attempt, provided that `epoch` is still the current one.
+pub(super) fn require_attempt(job: &Job, epoch: Epoch) -> Result<&Attempt, Rejection> {
+    match job.attempt.as_deref() {
+        Some(attempt) if attempt.epoch == epoch => Ok(attempt),
+        _ => Err(Rejection::StaleEpoch { job: job.id, epoch }),
+    }
+}
+
+pub(super) fn task_of(job: &Job, rank: Rank) -> Option<&TaskRecord> {
+    job.attempt.as_ref()?.tasks.get(rank.0 as usize)
+}
+
+pub(super) fn is_running(attempt: &Attempt) -> bool {
+    attempt.phase == AttemptPhase::Running
+}
+
+pub(super) fn is_stopping(attempt: &Attempt) -> bool {
+    matches!(attempt.phase, AttemptPhase::Stopping(_))
+}
+
+pub(super) fn is_ended(task: &TaskRecord) -> bool {
+    matches!(task.phase, TaskPhase::Ended { .. })
+}
+
 /// Truncates external free text, to bound the size of the state.
 pub(super) fn truncate_reason(text: &str) -> String {
     if text.len() <= MAX_REASON_BYTES {
         return text.to_owned();
     }
-    let cut = (0..=MAX_REASON_BYTES)
-        .rev()
-        .find(|i| text.is_char_boundary(*i))
-        .unwrap_or(0);
-    format!("{}…", &text[..cut])
+    format!("{}…", &text[..text.floor_char_boundary(MAX_REASON_BYTES)])
 }

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{AttemptPhase, MILLI, NodeId, TaskPhase, TaskRecord};
+use berth_types::{AttemptPhase, MILLI, NodeId};
 
-use super::ViolationReport;
+use super::{ViolationReport, is_live};
 use crate::{ResourceClaim, State};
 
 #[derive(Default)]
@@ -19,76 +19,67 @@ struct CommittedUsage {
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let shared = shared_gpus(state);
-    let max_milligpu =
-        |node: NodeId, gpu: usize| MILLI * (1 + u32::from(shared.contains(&(node, gpu))));
+    let max_milligpu = |node: NodeId, gpu: usize| {
+        if shared.contains(&(node, gpu)) {
+            2 * MILLI
+        } else {
+            MILLI
+        }
+    };
     for (id, node) in &state.nodes {
-        for (gpu, used) in node.gpus.iter().enumerate() {
-            report.expect(
-                used.milligpu <= max_milligpu(*id, gpu),
-                "GPU_OVERCOMMIT",
-                || {
-                    format!(
-                        "GPU {gpu} of node {id} is used for {} thousandths",
-                        used.milligpu
-                    )
-                },
-            );
+        for (gpu, used) in node.gpus.iter().map(|gpu| gpu.milligpu).enumerate() {
+            report.expect(used <= max_milligpu(*id, gpu), "GPU_OVERCOMMIT", || {
+                format!("GPU {gpu} of node {id} is used for {used} thousandths")
+            });
         }
     }
+
     for (id, committed) in committed_usage(state) {
         let Some(node) = state.nodes.get(&id) else {
-            report.expect(false, "NODE_UNKNOWN", || {
+            report.add("NODE_UNKNOWN", || {
                 format!("something is placed on node {id}")
             });
             continue;
         };
         for (gpu, milligpu) in committed.gpus {
             let exists = usize::from(gpu) < node.spec.gpus.len();
-            report.expect(
-                exists && milligpu <= u64::from(max_milligpu(id, gpu.into())),
-                "GPU_PROMISED",
-                || format!("{milligpu} thousandths of GPU {gpu} of node {id} are promised"),
-            );
+            let fits = milligpu <= u64::from(max_milligpu(id, gpu.into()));
+            report.expect(exists && fits, "GPU_PROMISED", || {
+                format!("{milligpu} thousandths of GPU {gpu} of node {id} are promised")
+            });
         }
         let capacity = u64::from(node.spec.millicpu);
         report.expect(committed.millicpu <= capacity, "CPU_OVERCOMMIT", || {
-            format!(
-                "{} of {capacity} thousandths of CPUs of node {id}",
-                committed.millicpu
-            )
+            let used = committed.millicpu;
+            format!("{used} of {capacity} thousandths of CPUs of node {id}")
         });
         let capacity = node.spec.mem_bytes;
         report.expect(committed.mem_bytes <= capacity, "MEM_OVERCOMMIT", || {
-            format!(
-                "{} of {capacity} bytes of memory of node {id}",
-                committed.mem_bytes
-            )
+            let used = committed.mem_bytes;
+            format!("{used} of {capacity} bytes of memory of node {id}")
         });
     }
 }
 
 /// GPUs that both jobs of a pair hold.
 fn shared_gpus(state: &State) -> BTreeSet<(NodeId, usize)> {
-    let pairs = state.active_jobs().filter_map(|job| {
-        let other = state.sharing_partner(job)?;
-        Some(
-            job.attempt
-                .as_ref()?
-                .tasks
-                .iter()
-                .zip(&other.attempt.as_ref()?.tasks),
-        )
-    });
-    let is_live = |task: &TaskRecord| !matches!(task.phase, TaskPhase::Ended { .. });
-    let live_pairs = pairs
-        .flatten()
-        .filter(|(a, b)| a.placement == b.placement && is_live(a) && is_live(b));
-    live_pairs
-        .flat_map(|(task, _)| {
-            let gpus = task.placement.gpus.iter();
-            gpus.map(|share| (task.placement.node, usize::from(share.gpu)))
-        })
-        .collect()
+    let mut shared = BTreeSet::new();
+    for job in state.active_jobs() {
+        let partner = state
+            .sharing_partner(job)
+            .and_then(|other| other.attempt.as_ref());
+        let (Some(attempt), Some(partner)) = (&job.attempt, partner) else {
+            continue;
+        };
+        for (task, other) in attempt.tasks.iter().zip(&partner.tasks) {
+            if task.placement == other.placement && is_live(task) && is_live(other) {
+                for share in &task.placement.gpus {
+                    shared.insert((task.placement.node, usize::from(share.gpu)));
+                }
+            }
+        }
+    }
+    shared
 }
 
 fn committed_usage(state: &State) -> BTreeMap<NodeId, CommittedUsage> {
@@ -102,13 +93,11 @@ fn committed_usage(state: &State) -> BTreeMap<NodeId, CommittedUsage> {
         }
     };
     for job in state.jobs.values() {
-        let attempt = job
-            .attempt
-            .iter()
-            .filter(|_| !job.is_checkpoint_requested());
-        let not_stopping = attempt.filter(|a| !matches!(a.phase, AttemptPhase::Stopping(_)));
-        for task in not_stopping.flat_map(|a| a.workers()) {
-            if !matches!(task.phase, TaskPhase::Ended { .. }) {
+        if let Some(attempt) = &job.attempt
+            && !matches!(attempt.phase, AttemptPhase::Stopping(_))
+            && !job.is_checkpoint_requested()
+        {
+            for task in attempt.workers().filter(|task| is_live(task)) {
                 add(ResourceClaim::new(job, &task.placement));
             }
         }

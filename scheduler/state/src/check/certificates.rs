@@ -8,31 +8,27 @@ use crate::apply::{MAX_CERTIFICATES, MAX_REVOCATIONS, MAX_TOKENS};
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let records = &state.certificates;
-    let sizes = (
-        records.newest.len(),
-        records.tokens.len(),
-        records.revoked.len(),
-    );
-    let bounded =
-        sizes.0 <= MAX_CERTIFICATES && sizes.1 <= MAX_TOKENS && sizes.2 <= MAX_REVOCATIONS;
-    report.expect(bounded, "CERTIFICATES_TOO_MANY", || {
-        format!(
-            "{} certificates, {} tokens, {} revocations",
-            sizes.0, sizes.1, sizes.2
-        )
+    let certificates = records.newest.len();
+    let tokens = records.tokens.len();
+    let revocations = records.revoked.len();
+    let is_bounded =
+        certificates <= MAX_CERTIFICATES && tokens <= MAX_TOKENS && revocations <= MAX_REVOCATIONS;
+    report.expect(is_bounded, "CERTIFICATES_TOO_MANY", || {
+        format!("{certificates} certificates, {tokens} tokens, {revocations} revocations")
     });
+
     let mut seen = BTreeSet::new();
     for (identity, certificate) in &records.newest {
         let serial = certificate.serial;
-        let was_issued = serial > 0 && serial <= records.issued && seen.insert(serial);
-        report.expect(was_issued, "CERTIFICATE_SERIAL", || {
+        let was_issued = (1..=records.issued).contains(&serial);
+        let is_unique = seen.insert(serial);
+        report.expect(was_issued && is_unique, "CERTIFICATE_SERIAL", || {
             format!("certificate {serial} of {identity} was not given, or twice")
         });
-        report.expect(
-            identity.validation_error().is_none(),
-            "CERTIFICATE_NAME",
-            || format!("a certificate for {identity:?}"),
-        );
+        let is_valid = identity.validation_error().is_none();
+        report.expect(is_valid, "CERTIFICATE_NAME", || {
+            format!("a certificate for {identity:?}")
+        });
     }
     for (id, token) in &records.tokens {
         report.expect((1..=token.uses).contains(&token.used), "TOKEN_USES", || {
@@ -43,11 +39,9 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         });
     }
     for (identity, revocation) in &records.revoked {
-        report.expect(revocation.through <= records.issued, "REVOCATION", || {
-            format!(
-                "certificates of {identity} up to {} are revoked",
-                revocation.through
-            )
+        let through = revocation.through;
+        report.expect(through <= records.issued, "REVOCATION", || {
+            format!("certificates of {identity} up to {through} are revoked")
         });
     }
 }

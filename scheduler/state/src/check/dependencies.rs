@@ -1,7 +1,5 @@
 //! Checks the element counts of arrays, the dependency indexes, and that no job starts before its dependencies are met.
 
-use berth_types::JobId;
-
 use super::ViolationReport;
 use crate::{Job, State};
 
@@ -20,9 +18,9 @@ pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport
         });
         if let (Some(progress), Some(spec)) = (&job.array, &job.spec.array) {
             let elements = elements(state, job);
-            let live = u32::try_from(elements.len()).unwrap_or(u32::MAX);
+            let live = elements.len();
             let placed = elements.iter().filter(|job| job.attempt.is_some()).count();
-            let counts_match = (progress.live, progress.placed as usize) == (live, placed);
+            let counts_match = progress.live as usize == live && progress.placed as usize == placed;
             report.expect(counts_match, "ARRAY_COUNT", || {
                 format!(
                     "array {id} counts {progress:?}, and has {live} jobs, {placed} of them placed"
@@ -38,6 +36,6 @@ pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport
 }
 
 fn elements<'a>(state: &'a State, array: &Job) -> Vec<&'a Job> {
-    let ids = JobId(array.id.0 + 1)..=array.last_element();
+    let ids = array.element_at(0)..=array.last_element();
     state.jobs.range(ids).map(|(_, job)| &**job).collect()
 }

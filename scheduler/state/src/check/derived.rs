@@ -4,8 +4,14 @@ use super::ViolationReport;
 use crate::State;
 
 pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport) {
+    check_indexes(state, derived, report);
+    check_counters(state, derived, report);
+    check_nodes(state, derived, report);
+}
+
+fn check_indexes(state: &State, derived: &State, report: &mut ViolationReport) {
     if let Some(name) = state.index.first_difference(&derived.index) {
-        report.expect(false, "INDEXES", || {
+        report.add("INDEXES", || {
             format!("the index of {name} is not what the records say")
         });
     }
@@ -17,36 +23,30 @@ pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport
     report.expect(derived.overtaken == state.overtaken, "PASSED_INDEX", || {
         format!("{:?} are not {:?}", state.overtaken, derived.overtaken)
     });
-    report.expect(
-        derived.request_groups == state.request_groups,
-        "PENDING_LINES",
-        || {
-            let actual = state.request_groups.len();
-            let expected = derived.request_groups.len();
-            format!("{actual} lines of pending jobs are not the {expected} that there should be")
-        },
-    );
+    let groups_match = derived.request_groups == state.request_groups;
+    report.expect(groups_match, "PENDING_LINES", || {
+        let actual = state.request_groups.len();
+        let expected = derived.request_groups.len();
+        format!("{actual} lines of pending jobs are not the {expected} that there should be")
+    });
     report.expect(derived.active == state.active, "ACTIVE_INDEX", || {
         let actual = state.active.len();
         let expected = derived.active.len();
         format!("{actual} jobs in the active index, {expected} have an attempt")
     });
-    report.expect(
-        derived.resizable == state.resizable,
-        "RESIZABLE_INDEX",
-        || format!("{:?} are not {:?}", state.resizable, derived.resizable),
-    );
-    for (job, expected) in state.jobs.values().zip(derived.jobs.values()) {
-        report.expect(
-            job.task_counts == expected.task_counts,
-            "TASK_COUNT",
-            || {
-                let id = job.id;
-                let actual = job.task_counts;
-                let expected = expected.task_counts;
-                format!("job {id} counts its tasks as {actual:?} but should as {expected:?}")
-            },
-        );
+    let resizable_match = derived.resizable == state.resizable;
+    report.expect(resizable_match, "RESIZABLE_INDEX", || {
+        format!("{:?} are not {:?}", state.resizable, derived.resizable)
+    });
+}
+
+fn check_counters(state: &State, derived: &State, report: &mut ViolationReport) {
+    for ((id, job), rebuilt) in state.jobs.iter().zip(derived.jobs.values()) {
+        let actual = job.task_counts;
+        let expected = rebuilt.task_counts;
+        report.expect(actual == expected, "TASK_COUNT", || {
+            format!("job {id} counts its tasks as {actual:?} but should as {expected:?}")
+        });
     }
     report.expect(derived.queues == state.queues, "QUEUE_USE", || {
         let actual = &state.queues;
@@ -57,6 +57,9 @@ pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport
     report.expect(overlap.is_none(), "PENDING_AND_ACTIVE", || {
         format!("{overlap:?}")
     });
+}
+
+fn check_nodes(state: &State, derived: &State, report: &mut ViolationReport) {
     report.expect(derived.shapes == state.shapes, "SHAPE_INDEX", || {
         "the count of nodes by shape is not what the nodes are".to_owned()
     });

@@ -7,15 +7,12 @@ use crate::State;
 use crate::apply::MAX_SECRETS;
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
-    let waiting = state
-        .jobs
-        .values()
-        .filter(|job| job.spec.unpinned_image().is_some());
-    report.expect(
-        waiting.map(|job| &job.id).eq(&state.importing),
-        "IMPORT_INDEX",
-        || "the index of imports is not the jobs that wait for an image".to_owned(),
-    );
+    let jobs = state.jobs.values();
+    let waiting = jobs.filter(|job| job.spec.unpinned_image().is_some());
+    let is_indexed = waiting.map(|job| &job.id).eq(&state.importing);
+    report.expect(is_indexed, "IMPORT_INDEX", || {
+        "the index of imports is not the jobs that wait for an image".to_owned()
+    });
     for job in &state.importing {
         let is_placed = state.active.contains(job) || state.nominations.contains_key(job);
         report.expect(!is_placed, "PLACED_WITHOUT_IMAGE", || format!("job {job}"));

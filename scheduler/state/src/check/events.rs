@@ -8,14 +8,11 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
     report.expect(count <= MAX_EVENTS, "EVENTS_TOO_MANY", || {
         format!("{count} events")
     });
-    let first = state.next_event.checked_sub(count as u64);
-    let expected = first.unwrap_or(0)..;
-    let gap = state
-        .events
-        .iter()
-        .zip(expected)
-        .find(|(event, seq)| event.seq != *seq);
-    report.expect(first.is_some() && gap.is_none(), "EVENT_GAP", || {
+    // The events must be numbered consecutively, up to just before `next_event`.
+    let first_seq = state.next_event.checked_sub(count as u64);
+    let mut numbered = state.events.iter().zip(first_seq.unwrap_or(0)..);
+    let gap = numbered.find(|(event, expected)| event.seq != *expected);
+    report.expect(first_seq.is_some() && gap.is_none(), "EVENT_GAP", || {
         format!("next event is {}, found {gap:?}", state.next_event)
     });
 }

@@ -2,28 +2,28 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::{LostNodePolicy, NodeId, TaskPhase};
+use berth_types::{LostNodePolicy, NodeId};
 
-use super::ViolationReport;
+use super::{ViolationReport, is_live};
 use crate::{Job, State};
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for (id, job) in &state.jobs {
         let lost = lost_nodes(state, job);
         let fencing = job.fencing.as_ref();
-        let nodes = fencing.map(|f| &f.nodes);
-        report.expect(
-            nodes == Some(&lost).filter(|l| !l.is_empty()),
-            "FENCING_NODES",
-            || format!("job {id} waits for {nodes:?}, but its lost nodes are {lost:?}"),
-        );
+        let nodes = fencing.map(|wait| &wait.nodes);
+        let expected = if lost.is_empty() { None } else { Some(&lost) };
+        report.expect(nodes == expected, "FENCING_NODES", || {
+            format!("job {id} waits for {nodes:?}, but its lost nodes are {lost:?}")
+        });
+
         let rule = job.spec.restart.on_lost_node;
         let by_cost = state.absences.waits.contains_key(id);
         let matches_rule = match (fencing, rule) {
             (None, _) => !by_cost,
-            (Some(f), LostNodePolicy::Restart) => !f.operator_only && by_cost,
-            (Some(f), LostNodePolicy::Fence) => !f.operator_only && !by_cost,
-            (Some(f), LostNodePolicy::Wait) => f.operator_only && !by_cost,
+            (Some(wait), LostNodePolicy::Restart) => !wait.operator_only && by_cost,
+            (Some(wait), LostNodePolicy::Fence) => !wait.operator_only && !by_cost,
+            (Some(wait), LostNodePolicy::Wait) => wait.operator_only && !by_cost,
         };
         report.expect(matches_rule, "FENCING_RULE", || {
             format!("job {id} with rule {rule:?} waits: {fencing:?}, for the cost: {by_cost}")
@@ -38,8 +38,10 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
 
 /// Lost nodes that hold tasks of the job.
 fn lost_nodes(state: &State, job: &Job) -> BTreeSet<NodeId> {
-    let tasks = job.attempt.iter().flat_map(|a| a.tasks.iter());
-    let live = tasks.filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-    let is_lost = |id: &NodeId| state.nodes.get(id).is_some_and(|n| n.lost);
-    live.map(|t| t.placement.node).filter(is_lost).collect()
+    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    tasks
+        .filter(|task| is_live(task))
+        .map(|task| task.placement.node)
+        .filter(|id| state.nodes.get(id).is_some_and(|node| node.lost))
+        .collect()
 }

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::{AttemptPhase, TaskPhase};
+use berth_types::{AttemptPhase, Generation};
 
-use super::ViolationReport;
+use super::{ViolationReport, is_live};
 use crate::State;
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
@@ -17,37 +17,33 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
             0
         };
         report.expect(job.borrowed_milligpu() == surplus, "LOAN", || {
-            format!(
-                "job {id} has {:?}, and {surplus} beyond its fewest",
-                job.borrowed
-            )
+            let borrowed = &job.borrowed;
+            format!("job {id} has {borrowed:?}, and {surplus} beyond its fewest")
         });
+
         let (Some(attempt), Some(generation)) = (&job.attempt, job.generation()) else {
             continue;
         };
-        let ranks: Vec<_> = generation
-            .members
-            .iter()
-            .chain(&generation.joining)
-            .chain(&generation.leaving)
-            .collect();
-        let is_valid = BTreeSet::from_iter(&ranks).len() == ranks.len()
-            && ranks
-                .iter()
-                .all(|rank| (rank.0 as usize) < attempt.tasks.len())
-            && (generation.newcomers as usize) < generation.members.len()
-            && (generation.is_forming
-                || (generation.newcomers == 0 && generation.leaving.is_empty()));
+        let is_valid = is_well_formed(generation, attempt.tasks.len());
         report.expect(is_valid, "GENERATION", || {
             format!("job {id} has {generation:?}")
         });
         let is_training = attempt.phase == AttemptPhase::Running
             && !generation.is_final
             && !generation.is_forming;
-        let has_ended = |phase| matches!(phase, TaskPhase::Ended { .. });
-        let has_gap = is_training && attempt.workers().any(|task| has_ended(task.phase));
+        let has_gap = is_training && !attempt.workers().all(is_live);
         report.expect(!has_gap, "GENERATION_GAP", || {
             format!("job {id} trains on with a worker that is gone: {generation:?}")
         });
     }
+}
+
+fn is_well_formed(generation: &Generation, task_count: usize) -> bool {
+    let changing = generation.joining.iter().chain(&generation.leaving);
+    let ranks: Vec<_> = generation.members.iter().chain(changing).collect();
+    let are_unique = BTreeSet::from_iter(&ranks).len() == ranks.len();
+    let are_tasks = ranks.iter().all(|rank| (rank.0 as usize) < task_count);
+    let has_state_holder = (generation.newcomers as usize) < generation.members.len();
+    let is_settled = generation.newcomers == 0 && generation.leaving.is_empty();
+    are_unique && are_tasks && has_state_holder && (generation.is_forming || is_settled)
 }

@@ -19,10 +19,9 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         report.expect(failures <= MAX_FAILURES, "HEALTH_BOUND", || {
             format!("{failures} failures are kept of node {id}")
         });
-        for record in std::iter::once(&health.machine).chain(health.gpus.values()) {
-            let violation = record.violation();
-            report.expect(violation.is_none(), "HEALTH_RECORD", || {
-                format!("health of node {id}: {}", violation.unwrap_or_default())
+        for violation in health.records().filter_map(|record| record.violation()) {
+            report.add("HEALTH_RECORD", || {
+                format!("health of node {id}: {violation}")
             });
         }
     }

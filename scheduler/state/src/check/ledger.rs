@@ -1,18 +1,18 @@
 //! Checks that the ledger balances to the GPU-millisecond: a job's time classes sum to its allocated time, counted task
 //! by task, and the cluster's hourly rows sum to the jobs' accounts.
 
-use berth_types::{GoodputLedger, JobId, TaskPhase};
+use berth_types::JobId;
 
-use super::ViolationReport;
+use super::{ViolationReport, is_live};
 use crate::ledger::JobAccount;
 use crate::{Job, State};
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
-    let mut jobs = state.hours.finished;
+    let mut by_job = state.hours.finished;
     for (id, account) in &state.accounts {
-        jobs.add(&account.ledger);
+        by_job.add(&account.ledger);
         let Some(job) = state.jobs.get(id) else {
-            report.expect(false, "LEDGER_JOB", || {
+            report.add("LEDGER_JOB", || {
                 format!("job {id} is over and has an account")
             });
             continue;
@@ -32,15 +32,19 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
             format!("the tasks of job {id} held {tasks} milli-GPU-ms, its classes sum to {classes}")
         });
     }
+
     let lacks_account = |id: &&JobId| state.keeps_ledger() && !state.accounts.contains_key(*id);
     let missing = state.active.iter().find(lacks_account);
     report.expect(missing.is_none(), "LEDGER_MISSING", || {
         format!("job {missing:?} holds GPUs that no account tells of")
     });
-    let mut hours: GoodputLedger = state.hours.before;
-    state.hours.rows.values().for_each(|row| hours.add(row));
-    report.expect(hours == jobs, "LEDGER_HOURS", || {
-        format!("the hours say {hours:?}, the jobs {jobs:?}")
+
+    let mut by_hour = state.hours.before;
+    for row in state.hours.rows.values() {
+        by_hour.add(row);
+    }
+    report.expect(by_hour == by_job, "LEDGER_HOURS", || {
+        format!("the hours say {by_hour:?}, the jobs {by_job:?}")
     });
 }
 
@@ -51,14 +55,10 @@ fn gpu_time_by_task(state: &State, job: &Job, account: &JobAccount) -> u64 {
     };
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
     let copies = state.speculations_of(job.id).map(|(_, copy)| &copy.task);
-    let live = tasks
+    let held_ms = allocation.until_ms.saturating_sub(allocation.since_ms);
+    tasks
         .chain(copies)
-        .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }));
-    live.fold(account.released, |sum, task| {
-        let time = allocation
-            .until_ms
-            .saturating_sub(allocation.since_ms)
-            .wrapping_mul(task.placement.milligpu());
-        sum.wrapping_add(time)
-    })
+        .filter(|task| is_live(task))
+        .map(|task| held_ms.wrapping_mul(task.placement.milligpu()))
+        .fold(account.released, u64::wrapping_add)
 }

@@ -12,10 +12,10 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         format!("{nodes} nodes have {names} names")
     });
     for (id, reboot) in &state.reboots {
-        let is_drained = state.nodes.get(id).map(|node| node.drain.is_some());
-        let holds =
-            is_drained.is_some_and(|drained| drained || reboot.stage == RebootStage::Requested);
-        report.expect(holds, "REBOOT_IN_SERVICE", || {
+        let node = state.nodes.get(id);
+        let may_take_work = reboot.stage == RebootStage::Requested;
+        let is_valid = node.is_some_and(|node| may_take_work || node.drain.is_some());
+        report.expect(is_valid, "REBOOT_IN_SERVICE", || {
             format!("node {id} is unknown or takes work, and is {reboot:?}")
         });
     }

@@ -15,13 +15,12 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
             continue;
         };
         let port = attempt.master_port;
-        // Workers that regroup meet at a port of their own choice.
-        report.expect(
-            port != 0 || attempt.tasks.len() == 1 || attempt.generation.is_some(),
-            "PORT_MISSING",
-            || format!("the gang of job {id} has no port"),
-        );
         if port == 0 {
+            // Workers that regroup meet at a port of their own choice.
+            let needs_port = attempt.tasks.len() > 1 && attempt.generation.is_none();
+            report.expect(!needs_port, "PORT_MISSING", || {
+                format!("the gang of job {id} has no port")
+            });
             continue;
         }
         let other = leases.insert((first.placement.node, port), *id);

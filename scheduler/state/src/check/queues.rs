@@ -11,18 +11,16 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
     report.expect(has_default, "QUEUE_DEFAULT", || {
         "there are queues, but not the one of all other jobs".to_owned()
     });
-    report.expect(
-        state.queues.len() <= MAX_QUEUES + 1,
-        "QUEUES_TOO_MANY",
-        || format!("{} queues", state.queues.len()),
-    );
+    // `default` may come on top of the configured queues.
+    let count = state.queues.len();
+    report.expect(count <= MAX_QUEUES + 1, "QUEUES_TOO_MANY", || {
+        format!("{count} queues")
+    });
     for (name, queue) in &state.queues {
         let limit = queue.quota.limit_milligpu.max(queue.grandfathered_milligpu);
-        report.expect(queue.used_milligpu <= limit, "QUEUE_LIMIT", || {
-            format!(
-                "queue {name} holds {} thousandths of GPUs, its limit is {limit}",
-                queue.used_milligpu
-            )
+        let used = queue.used_milligpu;
+        report.expect(used <= limit, "QUEUE_LIMIT", || {
+            format!("queue {name} holds {used} thousandths of GPUs, its limit is {limit}")
         });
         let errors = queue.quota.validate(name);
         report.expect(errors.is_empty(), "QUEUE_RULES", || {

@@ -5,8 +5,8 @@ use crate::State;
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for (id, job) in &state.jobs {
-        let holds = job.readiness.keys().all(|rank| job.is_probed(*rank));
-        report.expect(holds, "ROLE_READINESS", || {
+        let are_probed = job.readiness.keys().all(|rank| job.is_probed(*rank));
+        report.expect(are_probed, "ROLE_READINESS", || {
             format!("job {id} has the readiness of a task without a check")
         });
     }

@@ -4,29 +4,24 @@
 use berth_types::MAX_ARTIFACT_BYTES;
 
 use super::ViolationReport;
-use crate::State;
 use crate::apply::{MAX_ARTIFACTS, MAX_STAGES};
+use crate::{MAX_ENDED_USAGE, State};
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let rollout = &*state.rollout;
     let trial = rollout.trial.iter().map(|trial| &trial.stage);
     for stage in rollout.before.iter().chain([&rollout.stage]).chain(trial) {
-        report.expect(
-            rollout.has_artifact(&stage.artifact),
-            "POLICY_ARTIFACT",
-            || {
-                format!(
-                    "there is no artifact {} of the learned policy",
-                    stage.artifact
-                )
-            },
-        );
+        let artifact = &stage.artifact;
+        report.expect(rollout.has_artifact(artifact), "POLICY_ARTIFACT", || {
+            format!("there is no artifact {artifact} of the learned policy")
+        });
         report.expect(stage.mode.validate().is_empty(), "POLICY_MODE", || {
             format!("the learned policy's mode {:?} does not hold", stage.mode)
         });
     }
+
     let is_within_limits =
-        state.learned_state.is_valid() && state.ended_usage.len() <= crate::MAX_ENDED_USAGE;
+        state.learned_state.is_valid() && state.ended_usage.len() <= MAX_ENDED_USAGE;
     report.expect(is_within_limits, "POLICY_NOTES", || {
         "what is kept for policies is too much, or miscounted".to_owned()
     });

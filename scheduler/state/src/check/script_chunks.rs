@@ -14,16 +14,10 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for hash in payloads.flat_map(script_payload::hashes) {
         *counts.entry(hash).or_default() += 1;
     }
-    let stored = state
-        .script_chunks
-        .by_hash
-        .iter()
-        .map(|(hash, (jobs, _))| (hash, jobs));
-    report.expect(stored.eq(&counts), "SCRIPT_PIECES", || {
-        format!(
-            "{} pieces are stored, and jobs have {}",
-            state.script_chunks.by_hash.len(),
-            counts.len()
-        )
+    let chunks = &state.script_chunks.by_hash;
+    let stored_counts = chunks.iter().map(|(hash, (count, _))| (hash, count));
+    report.expect(stored_counts.eq(&counts), "SCRIPT_PIECES", || {
+        let stored = chunks.len();
+        format!("{stored} pieces are stored, and jobs have {}", counts.len())
     });
 }

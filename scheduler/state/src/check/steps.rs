@@ -2,7 +2,7 @@
 
 use berth_types::slurm_job::SCRIPT_STEP;
 
-use super::ViolationReport;
+use super::{ViolationReport, current_epoch};
 use crate::State;
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
@@ -11,18 +11,15 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
             .steps()
             .map(|step| step.number)
             .filter(|number| *number != SCRIPT_STEP);
-        report.expect(
-            numbers.is_sorted_by(|previous, next| previous < next),
-            "STEP_NUMBER",
-            || format!("job {id} has a step's number twice"),
-        );
-        let epoch = job.attempt.as_ref().map(|attempt| attempt.epoch);
-        let epoch = epoch.or(job.is_orphaned().then_some(job.epoch));
+        let are_ascending = numbers.is_sorted_by(|previous, next| previous < next);
+        report.expect(are_ascending, "STEP_NUMBER", || {
+            format!("job {id} has a step's number twice")
+        });
+
         let mut running = job.steps().filter(|step| step.ended_ms.is_none());
-        report.expect(
-            running.all(|step| Some(step.epoch) == epoch),
-            "STEP_OUTLIVES",
-            || format!("a step of job {id} outlives its attempt"),
-        );
+        let are_current = running.all(|step| Some(step.epoch) == current_epoch(job));
+        report.expect(are_current, "STEP_OUTLIVES", || {
+            format!("a step of job {id} outlives its attempt")
+        });
     }
 }

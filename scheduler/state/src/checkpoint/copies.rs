@@ -22,27 +22,22 @@ pub fn choose_copy_node(
         .iter()
         .filter_map(|id| rack_of(state, *id))
         .collect();
-    let candidates = state
+    let owner = state.job(checkpoint.job).map(|job| &job.spec.user);
+    // The user who runs an agent can read the copies on its node.
+    let is_trusted = |node: &Node| {
+        let users = &node.spec.admission.users;
+        users.is_empty() || owner.is_some_and(|owner| users.contains(owner))
+    };
+    state
         .copy_stores
         .keys()
         .filter_map(|id| state.nodes.get(id))
-        .filter(|node| {
-            // The user who runs an agent can read the copies on its node.
-            let users = &node.spec.admission.users;
-            users.is_empty()
-                || state
-                    .job(checkpoint.job)
-                    .is_some_and(|job| users.contains(&job.spec.user))
-        });
-    candidates
-        .filter(|node| node.is_schedulable() && !holders.contains(&node.id) && can_take(node.id))
+        .filter(|node| is_trusted(node) && node.is_schedulable())
+        .filter(|node| !holders.contains(&node.id) && can_take(node.id))
         .max_by_key(|node| {
             let is_other_rack = !racks.contains(node.spec.rack.as_str());
-            (
-                is_other_rack,
-                rendezvous_weight(checkpoint.job, node.id),
-                node.id,
-            )
+            let weight = rendezvous_weight(checkpoint.job, node.id);
+            (is_other_rack, weight, node.id)
         })
         .map(|node| node.id)
 }
@@ -58,9 +53,8 @@ pub fn reachable_checkpoints<'a>(
         let Some(copies) = state.checkpoint_copies.get(&record.key(job.id)) else {
             return true;
         };
-        !job.spec.checkpoint.dir.is_empty()
-            || copies.holders().next().is_none()
-            || !copies.holders().all(is_lost)
+        let is_node_local = job.spec.checkpoint.dir.is_empty() && copies.holders().next().is_some();
+        !is_node_local || !copies.holders().all(is_lost)
     };
     job.checkpoints.iter().filter(is_reachable)
 }

@@ -102,11 +102,12 @@ mod tests {
     #[test]
     fn rate_moves_from_published_prior_to_observed() {
         let young = FailureRates::new([].iter(), 0);
-        assert!((1.0 / young.cluster_per_s / 86_400.0 - 264.0).abs() < 0.5);
+        let days_between_failures = |rates: FailureRates| 1.0 / rates.cluster_per_s / 86_400.0;
+        assert!((days_between_failures(young) - 264.0).abs() < 0.5);
         // Each of 1000 nodes fails every 10 days.
         let nodes = vec![observed(100, 10); 1000];
         let rates = FailureRates::new(nodes.iter(), 0);
-        assert!((rates.cluster_per_s * 10.0 * 86_400.0 - 1.0).abs() < 0.01);
+        assert!((10.0 / days_between_failures(rates) - 1.0).abs() < 0.01);
     }
 
     #[test]
@@ -116,7 +117,7 @@ mod tests {
         let rates = FailureRates::new(nodes.iter(), 0);
         let good = rates.node_per_s(&nodes[0]);
         let bad = rates.node_per_s(&nodes[99]);
-        assert!(bad > 4.0 * good, "{bad} and {good}");
+        assert!(bad > 4.0 * good, "{bad} should be far above {good}");
         assert!(rates.node_per_s(&NodeReliability::default()) > good);
     }
 

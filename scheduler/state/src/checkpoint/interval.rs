@@ -1,10 +1,15 @@
 //! Computes the optimal checkpoint interval.
 //!
-//! Failures come at random at a constant rate, also while a checkpoint is written or read back, and then the work since the
-//! last whole one is done again. That is the complete model of Daly, "A higher order estimate of the optimum checkpoint
-//! interval for restart dumps", Future Generation Computer Systems 22(3), 2006. Its condition for the optimum is solved
-//! numerically here: the first-order √(2 · save / rate) of Young (1974) is off where saving takes long against the time
-//! between failures, and Daly's own series stops there.
+//! Failures come at random at a constant rate, also while a checkpoint is written or read back, and then the work since
+//! the last whole one is done again. That is the complete model of Daly, "A higher order estimate of the optimum
+//! checkpoint interval for restart dumps", Future Generation Computer Systems 22(3), 2006. Its condition for the
+//! optimum is solved numerically here: the first-order √(2 · save / rate) of Young (1974) is off where saving takes
+//! long against the time between failures, and Daly's own series stops there.
+
+/// Relative precision of the interval.
+const PRECISION: f64 = 1e-9;
+/// Newton's method needs about five.
+const MAX_ITERATIONS: usize = 50;
 
 /// The costs of checkpoints and failures for one job.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -41,9 +46,12 @@ impl CheckpointCosts {
         // With x = rate · work and c = rate · save: -ln(1 - x) - x = c. The left side is convex and grows, and both
         // bounds lie right of its root, so that Newton's steps come down to it.
         let cost = rate * self.save_s.max(0.0);
-        let mut x = (2.0 * cost).sqrt().min(-(-1.0 - cost).exp_m1());
+        let young_bound = (2.0 * cost).sqrt();
+        let exponential_bound = -(-1.0 - cost).exp_m1();
+        let mut x = young_bound.min(exponential_bound);
         for _ in 0..MAX_ITERATIONS {
-            let step = (-(-x).ln_1p() - x - cost) * (1.0 - x) / x;
+            let residual = -(-x).ln_1p() - x - cost;
+            let step = residual * (1.0 - x) / x;
             if step.is_nan() || step <= x * PRECISION {
                 break;
             }
@@ -52,11 +60,6 @@ impl CheckpointCosts {
         x / rate
     }
 }
-
-/// Relative precision of the interval.
-const PRECISION: f64 = 1e-9;
-/// Newton's method needs about five.
-const MAX_ITERATIONS: usize = 50;
 
 #[cfg(test)]
 mod tests {
@@ -75,6 +78,7 @@ mod tests {
     /// Daly, figures 3 to 5.
     #[test]
     fn interval_matches_published_optima() {
+        // The mean time between failures, and the optimal interval.
         for (hours, minutes) in [(24.0, 117.0), (6.0, 57.0), (0.25, 9.1)] {
             let best = costs(5.0 * MINUTE, hours * 60.0 * MINUTE).optimal_interval_s() / MINUTE;
             assert!(

@@ -20,13 +20,13 @@ pub fn interval_ms(state: &State, rates: &FailureRates, job: &Job, attempt: &Att
     if let Some(pinned_ms) = job.spec.checkpoint.every_ms {
         return pinned_ms;
     }
-    let saves = job.checkpoints.iter().map(|c| c.save_ms as f64 / 1000.0);
-    let count = job.checkpoints.len();
-    if count == 0 {
+    if job.checkpoints.is_empty() {
         return INITIAL_INTERVAL_MS;
     }
+    let saves_s = job.checkpoints.iter().map(|c| c.save_ms as f64 / 1000.0);
+    let mean_save_s = saves_s.sum::<f64>() / job.checkpoints.len() as f64;
     let costs = CheckpointCosts {
-        save_s: (saves.sum::<f64>() / count as f64).max(MIN_SAVE_S),
+        save_s: mean_save_s.max(MIN_SAVE_S),
         // The restore time does not affect the optimum.
         restore_s: 0.0,
         failures_per_s: node_failure_rate(state, rates, attempt)

@@ -21,8 +21,11 @@ use crate::{CertificateRegistry, FinishedJob, Job, PolicyRollout, State};
 const FIXED: RecordLayout = RecordLayout::Fixed;
 
 pub(super) const ENTRY_VERSION: u8 = 1;
-/// Version 1 lacks certificates, 2 lacks health, and 3 lacks numbered parts.
 pub(super) const STATE_VERSIONS: RangeInclusive<u8> = 1..=4;
+// The first state versions with certificates, health records and numbered parts.
+const CERTIFICATES_SINCE: u8 = 2;
+const HEALTH_SINCE: u8 = 3;
+const PARTS_SINCE: u8 = 4;
 /// Version 1 lacks the ledger, and is still written for jobs that have none.
 pub(super) const FINISHED_VERSIONS: RangeInclusive<u8> = 1..=2;
 
@@ -70,14 +73,16 @@ pub(super) fn upgrade_command(command: &mut Command) {
 
 pub(super) fn encode_state(state: &State) -> Bytes {
     let mut legacy = state.clone();
-    let changed = |job: &Arc<Job>| Some((job.id, with_spec(job, job.spec.to_legacy_labels()?)));
-    let changed: Vec<_> = state.jobs.values().filter_map(changed).collect();
-    let next = |(id, spec): (&_, &Arc<JobSpec>)| Some((*id, Arc::new(spec.to_legacy_labels()?)));
-    let next: Vec<_> = state.next_specs.iter().filter_map(next).collect();
-    for (id, job) in changed {
-        legacy.jobs.insert(id, job);
+    for job in state.jobs.values() {
+        if let Some(spec) = job.spec.to_legacy_labels() {
+            legacy.jobs.insert(job.id, with_spec(job, spec));
+        }
     }
-    legacy.next_specs.extend(next);
+    for (id, spec) in &state.next_specs {
+        if let Some(spec) = spec.to_legacy_labels() {
+            legacy.next_specs.insert(*id, Arc::new(spec));
+        }
+    }
     let version = vec![*STATE_VERSIONS.end()];
     extend(FIXED, &(&legacy, encode_parts(&legacy)), version).into()
 }
@@ -96,14 +101,14 @@ pub(super) fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
     };
     // The fields that the first formats lack come last, so they are appended empty.
     let mut padded = body.to_vec();
-    if *version < 2 {
+    if *version < CERTIFICATES_SINCE {
         padded = extend(FIXED, &CertificateRegistry::default(), padded);
     }
-    if *version < 3 {
+    if *version < HEALTH_SINCE {
         padded = extend(FIXED, &0u32, padded);
     }
     let (mut state, rest) = decode_prefix::<State>(FIXED, &padded, RECORD)?;
-    if *version < 4 {
+    if *version < PARTS_SINCE {
         let (health, rest) = decode_prefix(FIXED, rest, RECORD)?;
         expect_end(rest, RECORD)?;
         state.health = health;
@@ -114,9 +119,9 @@ pub(super) fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
             restore_part(&mut state, part)?;
         }
     }
-    let has_labels = |spec: &JobSpec| !spec.labels.is_empty();
+
     let jobs = state.jobs.clone();
-    for job in jobs.values().filter(|job| has_labels(&job.spec)) {
+    for job in jobs.values().filter(|job| !job.spec.labels.is_empty()) {
         let mut spec = (*job.spec).clone();
         spec.migrate_legacy_labels();
         state.jobs.insert(job.id, with_spec(job, spec));
@@ -173,7 +178,6 @@ const SPECULATIONS: u32 = 8;
 
 /// Encodes every part that is not empty.
 fn encode_parts(state: &State) -> Vec<StatePart> {
-    let mut parts = Vec::new();
     fn push_map<K: Ord + Clone + Serialize, V: Clone + Serialize>(
         parts: &mut Vec<StatePart>,
         number: u32,
@@ -183,6 +187,8 @@ fn encode_parts(state: &State) -> Vec<StatePart> {
             parts.push((number, to_vec(FIXED, &StandaloneMap(map.clone()))));
         }
     }
+
+    let mut parts = Vec::new();
     push_map(&mut parts, HEALTH, &state.health);
     push_map(&mut parts, ACCOUNTS, &state.accounts);
     if state.hours != Default::default() {
@@ -208,21 +214,27 @@ fn encode_parts(state: &State) -> Vec<StatePart> {
 fn restore_part(state: &mut State, (number, bytes): StatePart) -> Result<(), CodecError> {
     match number {
         HEALTH => state.health = decode_part(&bytes)?,
-        ACCOUNTS => state.accounts = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
+        ACCOUNTS => state.accounts = decode_map(&bytes)?,
         HOURS => state.hours = decode_part(&bytes)?,
-        QUEUES => state.queues = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
-        NEXT_SPECS => state.next_specs = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
-        NODE_RELIABILITY => state.node_reliability = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
+        QUEUES => state.queues = decode_map(&bytes)?,
+        NEXT_SPECS => state.next_specs = decode_map(&bytes)?,
+        NODE_RELIABILITY => state.node_reliability = decode_map(&bytes)?,
         COPIES => {
-            let (copies, stores): (StandaloneMap<_, _>, StandaloneMap<_, _>) = decode_part(&bytes)?;
-            state.checkpoint_copies = copies.0;
-            state.copy_stores = stores.0;
+            let (StandaloneMap(copies), StandaloneMap(stores)) = decode_part(&bytes)?;
+            state.checkpoint_copies = copies;
+            state.copy_stores = stores;
         }
         ROLLOUT => state.rollout = Arc::new(decode_part(&bytes)?),
-        SPECULATIONS => state.speculations = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
+        SPECULATIONS => state.speculations = decode_map(&bytes)?,
         unknown => return Err(CodecError::UnknownPart(unknown)),
     }
     Ok(())
+}
+
+fn decode_map<K: Ord + Clone + DeserializeOwned, V: Clone + DeserializeOwned>(
+    bytes: &[u8],
+) -> Result<OrdMap<K, V>, CodecError> {
+    decode_part::<StandaloneMap<K, V>>(bytes).map(|StandaloneMap(map)| map)
 }
 
 fn decode_part<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_types::{GpuInfo, GpuOutage, JobId, NodeId};
 
 use super::record::NodeHealth;
-use super::xid::{self, XidClass};
+use super::xid;
+use super::xid::XidClass::{Contained, Link, Unlisted};
 use crate::State;
 
 /// XIDs count towards a forecast for this long.
@@ -25,9 +26,7 @@ impl<'a> GpuContext<'a> {
     pub fn for_node(state: &'a State, node: NodeId) -> Self {
         let mut jobs: BTreeMap<u16, BTreeSet<JobId>> = BTreeMap::new();
         let node_record = state.nodes.get(&node);
-        let ids = node_record
-            .iter()
-            .flat_map(|node_record| node_record.jobs.keys());
+        let ids = node_record.iter().flat_map(|node| node.jobs.keys());
         for job in ids.filter_map(|id| state.job(*id)) {
             let tasks = state.tasks_on(job, node);
             for share in tasks.flat_map(|task| &task.placement.gpus) {
@@ -36,7 +35,7 @@ impl<'a> GpuContext<'a> {
         }
         Self {
             record: state.health.get(&node).map(AsRef::as_ref),
-            gpus: node_record.map_or(&[], |node_record| &node_record.spec.gpus),
+            gpus: node_record.map_or(&[], |node| &node.spec.gpus),
             jobs,
         }
     }
@@ -56,17 +55,13 @@ impl<'a> GpuContext<'a> {
         let Some(record) = self.record.and_then(|record| record.gpus.get(&gpu)) else {
             return 0;
         };
-        let counts = |at_ms: u64, number: u32| {
-            let recent = at_ms.saturating_add(XID_WINDOW_MS) > now_ms && at_ms > record.strike_ms;
-            let class = xid::class(number);
-            recent
-                && matches!(
-                    class,
-                    XidClass::Contained | XidClass::Link | XidClass::Unlisted
-                )
-        };
-        let xids = record.xids.iter();
-        xids.filter(|(at_ms, number)| counts(*at_ms, *number))
+        let is_recent =
+            |at_ms: u64| at_ms.saturating_add(XID_WINDOW_MS) > now_ms && at_ms > record.strike_ms;
+        record
+            .xids
+            .iter()
+            .filter(|(at_ms, _)| is_recent(*at_ms))
+            .filter(|(_, number)| matches!(xid::class(*number), Contained | Link | Unlisted))
             .count()
     }
 

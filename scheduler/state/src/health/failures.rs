@@ -57,34 +57,32 @@ pub(crate) fn failures_blamed_on(state: &State, node: NodeId) -> Option<Vec<JobI
     let is_recent = |failure: &&TaskFailure| failure.at_ms.saturating_add(WINDOW_MS) > now_ms;
     let keeps_failures = state.cluster_version >= FAILURES_KEPT_SINCE;
     // Failures from before the node was last out of service no longer count.
-    let since_ms = health
-        .record(None)
-        .filter(|_| keeps_failures)
-        .map_or(0, |h| h.since_ms);
+    let is_counted =
+        |failure: &&TaskFailure| !keeps_failures || failure.at_ms >= health.machine.since_ms;
     let on_node = health.failures.iter().filter(is_recent);
-    let counted = on_node.clone().filter(|f| f.at_ms >= since_ms);
-    let counted: Vec<&TaskFailure> = counted.collect();
+    let counted: Vec<&TaskFailure> = on_node.clone().filter(is_counted).collect();
     let jobs: Vec<JobId> = counted.iter().map(|failure| failure.job).collect();
     if !keeps_failures && on_node.filter(|f| f.not_started).count() >= MIN_FAILED_JOBS {
         return Some(jobs);
     }
+
     // This runs for every failed task, so the cheap tests come first and each scan stops early.
     if jobs.len() < MIN_FAILED_JOBS {
         return None;
     }
     let others = state.health.iter().filter(|(other, _)| **other != node);
-    let mut elsewhere = others
+    let elsewhere = others
         .flat_map(|(_, other)| &other.failures)
         .filter(is_recent);
-    let too_many = jobs
-        .len()
-        .div_ceil(if keeps_failures { OUTLIER_FACTOR } else { 1 });
-    let is_blamed = elsewhere.nth(too_many - 1).is_none()
-        && state
-            .nodes
-            .values()
-            .any(|other| other.id != node && other.is_schedulable())
-        && (state.cluster_version < SEVERAL_USERS_SINCE || implicates_node(state, node, &counted));
+    let factor = if keeps_failures { OUTLIER_FACTOR } else { 1 };
+    let too_many = jobs.len().div_ceil(factor);
+    let is_outlier = elsewhere.take(too_many).count() < too_many;
+    let mut other_nodes = state.nodes.values().filter(|other| other.id != node);
+    if !is_outlier || !other_nodes.any(|other| other.is_schedulable()) {
+        return None;
+    }
+    let is_blamed =
+        state.cluster_version < SEVERAL_USERS_SINCE || implicates_node(state, node, &counted);
     is_blamed.then_some(jobs)
 }
 
@@ -93,18 +91,15 @@ fn implicates_node(state: &State, node: NodeId, failures: &[&TaskFailure]) -> bo
     let Some(first) = failures.first() else {
         return false;
     };
-    if failures
-        .iter()
-        .any(|f| f.succeeded_elsewhere || f.user != first.user)
-    {
+    let has_several_users = failures.iter().any(|failure| failure.user != first.user);
+    if has_several_users || failures.iter().any(|failure| failure.succeeded_elsewhere) {
         return true;
     }
     // Look for the same program running elsewhere since before the first failure here.
     let runs_well = |job: &Job| {
-        let attempt = job.attempt.as_ref();
-        let attempt = attempt.filter(|a| a.phase == AttemptPhase::Running);
-        attempt.is_some_and(|attempt| {
-            attempt.started_ms <= first.at_ms
+        job.attempt.as_ref().is_some_and(|attempt| {
+            attempt.phase == AttemptPhase::Running
+                && attempt.started_ms <= first.at_ms
                 && attempt.tasks.iter().all(|task| task.placement.node != node)
                 && job.spec.user == first.user
                 && program_of(&job.spec) == first.program
@@ -131,9 +126,9 @@ pub(crate) fn blame_reason(state: &State, jobs: &[JobId]) -> String {
         return format!("tasks of {count} jobs failed here in a row");
     }
     // The text is stored for long, so it lists only the newest jobs, which matter most.
-    let shown = jobs.iter().rev().take(MAX_NAMED_JOBS).rev();
-    let mut names: Vec<String> = shown.map(ToString::to_string).collect();
-    let last = match count.saturating_sub(MAX_NAMED_JOBS) {
+    let omitted = count.saturating_sub(MAX_NAMED_JOBS);
+    let mut names: Vec<String> = jobs[omitted..].iter().map(ToString::to_string).collect();
+    let last = match omitted {
         0 => names.pop().unwrap_or_default(),
         more => format!("{more} more"),
     };

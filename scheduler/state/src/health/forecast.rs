@@ -2,13 +2,13 @@
 //! readings.
 //!
 //! ```text
-//!  readings --> trend --> features --> model --> "will probably fail soon": what runs there moves at its next checkpoint
+//!  readings --> trend --> features --> model --> "will probably fail soon": its jobs move at their next checkpoint
 //!                 ^
 //!  GPUs under the same load --> "slower than its peers": the same
 //! ```
 //!
-//! Most failures give no warning, so this avoids only some and is no substitute for checkpoints. A GPU that is out of service is not
-//! watched, and its trend begins anew when it is back.
+//! Most failures give no warning, so this avoids only some and is no substitute for checkpoints. A GPU that is out of
+//! service is not watched, and its trend begins anew when it is back.
 //!
 //! - `trend`: the decaying statistics of one GPU;
 //! - [`model`]: the weights of the features, and their source.
@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use berth_types::{GpuCondition, GpuDigest, HealthEvidence, HealthFinding, HealthSymptom};
 
 use super::context::GpuContext;
-use model::{FEATURES, FITTED, ForecastWeights};
+use model::{FEATURES, FITTED};
 pub use trend::ForecastFeatures;
 use trend::{GpuTrend, PeerMedians};
 
@@ -120,8 +120,12 @@ impl GpuTrends {
         let mut temps = Vec::new();
         let mut clocks = Vec::new();
         for peer in peers {
-            temps.extend(peer.temp_c);
-            clocks.extend(peer.sm_mhz);
+            if let Some(temp_c) = peer.temp_c {
+                temps.push(temp_c);
+            }
+            if let Some(sm_mhz) = peer.sm_mhz {
+                clocks.push(sm_mhz);
+            }
         }
         Some(PeerMedians {
             temp_c: median(&mut temps)?,
@@ -139,28 +143,21 @@ fn median(values: &mut [u64]) -> Option<f64> {
 }
 
 fn failure_evidence(features: &ForecastFeatures) -> Option<HealthEvidence> {
-    let weights: &ForecastWeights = &FITTED;
-    let logit = weights.logit(features);
-    if logit < weights.threshold {
+    let logit = FITTED.logit(features);
+    if logit < FITTED.threshold {
         return None;
     }
-    let mut contributions: Vec<(f64, usize)> = weights
-        .contributions(features)
+    let contributions = FITTED.contributions(features);
+    let mut ranking: Vec<usize> = (0..FEATURES.len()).collect();
+    ranking.sort_by(|a, b| contributions[*b].total_cmp(&contributions[*a]));
+    let named = ranking
         .into_iter()
-        .zip(0..)
-        .collect();
-    contributions.sort_by(|left, right| right.0.total_cmp(&left.0));
-    let named = contributions
-        .iter()
         .take(MAX_NAMED_FEATURES)
-        .filter(|(contribution, _)| *contribution >= MIN_NAMED_CONTRIBUTION);
-    let named = named.map(|(_, index)| {
-        format!(
-            "{:.0} {}",
-            features[*index].ceil(),
-            FEATURES[*index].description
-        )
-    });
+        .filter(|index| contributions[*index] >= MIN_NAMED_CONTRIBUTION)
+        .map(|index| {
+            let value = features[index].ceil();
+            format!("{value:.0} {}", FEATURES[index].description)
+        });
     let per_mille: f64 = 1_000.0 / (1.0 + (-logit).exp());
     Some(HealthEvidence::Forecast {
         per_mille: per_mille.round() as u32,
@@ -216,7 +213,7 @@ mod tests {
     fn worsening_memory_is_forecast_but_harmless_errors_are_not() {
         let context = GpuContext::default();
         let worse = |minute: u64| memory_readings(minute * minute / 60, minute / 120);
-        let (_, finding) = first_finding(&context, 24, worse).expect("it is plain to see");
+        let (_, finding) = first_finding(&context, 24, worse).expect("a failure is forecast");
         let HealthEvidence::Forecast { per_mille, text } = finding.evidence else {
             panic!("{finding:?}")
         };
@@ -224,16 +221,13 @@ mod tests {
             per_mille > 0 && text.contains("memory"),
             "{per_mille} {text}"
         );
+
         let trickle = |minute: u64| memory_readings(minute / 10, 3);
         assert_eq!(first_finding(&context, 24 * 7, trickle), None);
         let burst = |minute: u64| memory_readings(if minute > 100 { 3_000 } else { 0 }, 0);
         assert_eq!(first_finding(&context, 24, burst), None);
-        let new_driver = |minute: u64| memory_readings(1_000_000 / minute, 0);
-        assert_eq!(
-            first_finding(&context, 24, new_driver),
-            None,
-            "counters begin anew"
-        );
+        let counter_resets = |minute: u64| memory_readings(1_000_000 / minute, 0);
+        assert_eq!(first_finding(&context, 24, counter_resets), None);
     }
 
     #[test]
@@ -265,24 +259,20 @@ mod tests {
                 vec![reading(1_980), reading(1_980), reading(mhz), reading(1_965)]
             }
         };
-        let (minute, finding) =
-            first_finding(&with_jobs([1; 4]), 6, read(1_400)).expect("it is slow");
+
+        let one_job = with_jobs([1; 4]);
+        let (minute, finding) = first_finding(&one_job, 6, read(1_400)).expect("GPU 2 is reported");
         assert_eq!(finding.gpu, Some(2));
         assert!((30..120).contains(&minute), "after {minute} minutes");
-        let sign = matches!(
-            finding.evidence,
-            HealthEvidence::Sign {
-                sign: HealthSymptom::SlowerThanPeers,
-                ..
-            }
-        );
-        assert!(sign, "{finding:?}");
-        assert_eq!(
-            first_finding(&with_jobs([1; 4]), 24, read(1_800)),
-            None,
-            "scatter"
-        );
+        let HealthEvidence::Sign { sign, .. } = finding.evidence else {
+            panic!("expected a sign, got {finding:?}")
+        };
+        assert_eq!(sign, HealthSymptom::SlowerThanPeers);
+
+        // A small deficit is normal variation.
+        assert_eq!(first_finding(&one_job, 24, read(1_800)), None);
+        // A GPU that runs another job has no peers.
         let alone = with_jobs([1, 1, 2, 1]);
-        assert_eq!(first_finding(&alone, 24, read(1_400)), None, "other work");
+        assert_eq!(first_finding(&alone, 24, read(1_400)), None);
     }
 }

@@ -12,8 +12,8 @@
 //!
 //! A GPU that a foreign process occupies is quarantined for as long as that lasts, and healthy right after.
 //!
-//! A GPU is taken out of service alone, and the rest of its node keeps working. A whole node goes only for faults that are not a
-//! GPU's: tasks of several jobs that fail there, losses of contact, errors that concern the machine.
+//! A GPU is taken out of service alone, and the rest of its node keeps working. A whole node goes only for faults that
+//! are not a GPU's: tasks of several jobs that fail there, losses of contact, errors that concern the machine.
 //!
 //! - `xid`: what NVIDIA's error numbers mean for the GPU, the machine and the job;
 //! - `record`: the replicated record and its rules, in integers;
@@ -71,11 +71,9 @@ pub fn due_reviews(state: &State, now_ms: u64) -> Vec<(NodeId, Option<u16>)> {
             due.push((*id, None));
         }
         for (gpu, record) in &health.gpus {
-            let idle = node
-                .gpus
-                .get(usize::from(*gpu))
-                .is_none_or(|used| used.milligpu == 0);
-            if record.is_due(now_ms) && idle {
+            let usage = node.gpus.get(usize::from(*gpu));
+            let is_idle = usage.is_none_or(|used| used.milligpu == 0);
+            if record.is_due(now_ms) && is_idle {
                 due.push((*id, Some(*gpu)));
             }
         }
@@ -85,8 +83,7 @@ pub fn due_reviews(state: &State, now_ms: u64) -> Vec<(NodeId, Option<u16>)> {
 
 /// Returns when the next record's timer expires, regardless of whether its node is lost or its GPU is in use.
 pub fn next_due_ms(state: &State) -> Option<u64> {
-    let records = unhealthy_nodes(state)
-        .flat_map(|(_, health)| std::iter::once(&health.machine).chain(health.gpus.values()));
+    let records = unhealthy_nodes(state).flat_map(|(_, health)| health.records());
     records.filter_map(HealthRecord::due_ms).min()
 }
 
@@ -95,10 +92,12 @@ pub fn views(state: &State, node: NodeId, now_ms: u64) -> Vec<HealthView> {
     let Some(health) = state.health.get(&node) else {
         return Vec::new();
     };
-    let machine = (!health.machine.is_blank()).then_some((None, &health.machine));
-    let gpus = health.gpus.iter().map(|(gpu, record)| (Some(*gpu), record));
-    let records = machine.into_iter().chain(gpus);
-    records
-        .map(|(gpu, record)| record.view(gpu, now_ms))
-        .collect()
+    let mut views = Vec::new();
+    if !health.machine.is_blank() {
+        views.push(health.machine.view(None, now_ms));
+    }
+    for (gpu, record) in &health.gpus {
+        views.push(record.view(Some(*gpu), now_ms));
+    }
+    views
 }

@@ -21,13 +21,16 @@ pub(super) const HARDWARE_SLOWDOWN: u64 = 0x8 | 0x40 | 0x80;
 
 /// Returns a GPU's speed as a fraction of its maximum: 1 unless hardware throttles it for heat or power.
 pub fn throttled_speed(digest: &GpuDigest) -> f64 {
-    let bits = digest.throttle.unwrap_or(0);
     match (digest.sm_mhz, digest.max_sm_mhz) {
-        (Some(mhz), Some(max_mhz @ 1..)) if bits & HARDWARE_SLOWDOWN != 0 => {
+        (Some(mhz), Some(max_mhz @ 1..)) if is_throttled(digest) => {
             (mhz as f64 / max_mhz as f64).min(1.0)
         }
         _ => 1.0,
     }
+}
+
+fn is_throttled(digest: &GpuDigest) -> bool {
+    digest.throttle.unwrap_or(0) & HARDWARE_SLOWDOWN != 0
 }
 
 /// The minimum time between two reports of the same sign.
@@ -44,6 +47,20 @@ const PCIE_REPLAYS_PER_S: u64 = 20;
 const NVLINK_ERRORS_PER_S: u64 = 20;
 /// A poll that takes this long is slow; most take a few milliseconds.
 const SLOW_POLL_US: u64 = 1_000_000;
+
+type DescribedSymptom = (HealthSymptom, String);
+
+/// The health points that one report of a symptom adds.
+fn points(symptom: HealthSymptom) -> u32 {
+    match symptom {
+        HealthSymptom::RowsFailed | HealthSymptom::DrainAdvised => OUT_OF_SERVICE_POINTS,
+        HealthSymptom::UncorrectedErrors | HealthSymptom::NvlinkDown => 500,
+        HealthSymptom::RowsPending | HealthSymptom::PcieWidth => 300,
+        HealthSymptom::Hot | HealthSymptom::SlowToAnswer => 100,
+        // High error rates, and hardware slowdown.
+        _ => 200,
+    }
+}
 
 /// Monitors the GPUs of one node.
 #[derive(Clone, Debug, Default)]
@@ -83,41 +100,14 @@ impl HealthMonitor {
         let mut findings = Vec::new();
         for digest in digests {
             let history = self.gpus.entry(digest.gpu).or_default();
-            let observed = outage(digest);
-            let recorded = context.outage(digest.gpu);
-            match (observed, &digest.occupied) {
-                (Some(GpuOutage::Unresponsive), Some(reason)) if recorded != observed => {
-                    let text = reason.clone();
-                    findings.push(finding(digest.gpu, HealthEvidence::DriverError { text }));
-                }
-                (Some(outage), _) if recorded != Some(outage) => {
-                    findings.push(finding(digest.gpu, HealthEvidence::Out(outage)));
-                }
-                (Some(_), _) => {}
-                (None, Some(reason)) if context.is_usable(digest.gpu) => {
-                    let text = reason.clone();
-                    findings.push(finding(digest.gpu, HealthEvidence::Occupied { text }));
-                }
-                (None, Some(_)) if recorded == Some(GpuOutage::Occupied) => {
-                    history.free_since_ms = None
-                }
-                // An agent that has just started, or that probes anew, has not detected foreign processes yet.
-                (None, None)
-                    if recorded == Some(GpuOutage::Occupied)
-                        && !history.has_stayed_free(digest) => {}
-                (None, _) if recorded.is_some() && digest.condition == GpuCondition::Answering => {
-                    findings.push(finding(digest.gpu, HealthEvidence::Back));
-                }
-                (None, _) => {}
+            if let Some(evidence) = history.outage_change(digest, context) {
+                findings.push(finding(digest.gpu, evidence));
             }
-            if observed.is_none() {
-                let last = self
-                    .trends
-                    .last_reading(digest.gpu)
-                    .cloned()
-                    .unwrap_or_default();
-                let signs = history.signs(&last, digest);
-                findings.extend(signs.into_iter().map(|e| finding(digest.gpu, e)));
+            if outage(digest).is_none() {
+                let last = self.trends.last_reading(digest.gpu).cloned();
+                for evidence in history.due_signs(&last.unwrap_or_default(), digest) {
+                    findings.push(finding(digest.gpu, evidence));
+                }
             }
         }
         self.trends.observe(digests, context);
@@ -149,78 +139,106 @@ fn finding(gpu: u16, evidence: HealthEvidence) -> HealthFinding {
     }
 }
 
+/// Returns the error counters that have grown too fast since the `last` reading.
+fn counter_signs(last: &GpuDigest, reading: &GpuDigest) -> Vec<DescribedSymptom> {
+    // Without an earlier reading nothing has grown.
+    let increase = |value: Option<u64>, before: Option<u64>| match (value, before) {
+        (Some(value), Some(before)) => value.saturating_sub(before),
+        _ => 0,
+    };
+    let elapsed_s = reading.at_ms.saturating_sub(last.at_ms).max(1_000) / 1_000;
+    let per_second = |value, before| increase(value, before) / elapsed_s;
+
+    let mut signs = Vec::new();
+    let uncorrected = increase(reading.ecc_uncorrected, last.ecc_uncorrected);
+    if uncorrected > 0 {
+        let text = format!("{uncorrected} more memory errors that were not corrected");
+        signs.push((HealthSymptom::UncorrectedErrors, text));
+    }
+    let corrected = per_second(reading.ecc_corrected, last.ecc_corrected);
+    if corrected >= CORRECTED_ERRORS_PER_S {
+        let text = format!("{corrected} memory errors corrected a second");
+        signs.push((HealthSymptom::CorrectedErrors, text));
+    }
+    let replays = per_second(reading.pcie_replays, last.pcie_replays);
+    if replays >= PCIE_REPLAYS_PER_S {
+        let text = format!("{replays} PCIe packets sent again a second");
+        signs.push((HealthSymptom::PcieReplays, text));
+    }
+    let link_errors = per_second(reading.nvlink_errors, last.nvlink_errors);
+    if link_errors >= NVLINK_ERRORS_PER_S {
+        let text = format!("{link_errors} NVLink errors a second");
+        signs.push((HealthSymptom::NvlinkErrors, text));
+    }
+    signs
+}
+
 impl SignHistory {
-    fn has_stayed_free(&mut self, reading: &GpuDigest) -> bool {
-        let since_ms = *self.free_since_ms.get_or_insert(reading.at_ms);
-        let is_long = reading.at_ms.saturating_sub(since_ms) >= FREE_FOR_MS;
-        self.free_since_ms.take_if(|_| is_long);
-        is_long
+    /// Reports the beginning or the end of an outage, if the reading differs from the GPU's record.
+    fn outage_change(
+        &mut self,
+        reading: &GpuDigest,
+        context: &GpuContext<'_>,
+    ) -> Option<HealthEvidence> {
+        let recorded = context.outage(reading.gpu);
+        match (outage(reading), &reading.occupied) {
+            (Some(observed), _) if recorded == Some(observed) => return None,
+            (Some(GpuOutage::Unresponsive), Some(text)) => {
+                return Some(HealthEvidence::DriverError { text: text.clone() });
+            }
+            (Some(observed), _) => return Some(HealthEvidence::Out(observed)),
+            (None, Some(text)) if context.is_usable(reading.gpu) => {
+                return Some(HealthEvidence::Occupied { text: text.clone() });
+            }
+            (None, _) => {}
+        }
+
+        if recorded == Some(GpuOutage::Occupied) {
+            if reading.occupied.is_some() {
+                self.free_since_ms = None;
+                return None;
+            }
+            // An agent that has just started, or that probes anew, has not detected foreign processes yet.
+            let since_ms = *self.free_since_ms.get_or_insert(reading.at_ms);
+            if reading.at_ms.saturating_sub(since_ms) < FREE_FOR_MS {
+                return None;
+            }
+            self.free_since_ms = None;
+        }
+        let is_back = recorded.is_some() && reading.condition == GpuCondition::Answering;
+        is_back.then_some(HealthEvidence::Back)
     }
 
-    fn signs(&mut self, last: &GpuDigest, reading: &GpuDigest) -> Vec<HealthEvidence> {
-        let mut signs: Vec<(HealthSymptom, u32, String)> = Vec::new();
-        // Without an earlier reading nothing has grown.
-        let increase = |value: Option<u64>, before: Option<u64>| match (value, before) {
-            (Some(value), Some(before)) => value.saturating_sub(before),
-            _ => 0,
-        };
-        let elapsed_s = reading.at_ms.saturating_sub(last.at_ms).max(1_000) / 1_000;
-        let per_second = |value, before| increase(value, before) / elapsed_s;
-        let errors = increase(reading.ecc_uncorrected, last.ecc_uncorrected);
-        if errors > 0 {
-            let text = format!("{errors} more memory errors that were not corrected");
-            signs.push((HealthSymptom::UncorrectedErrors, 500, text));
-        }
-        let errors = per_second(reading.ecc_corrected, last.ecc_corrected);
-        if errors >= CORRECTED_ERRORS_PER_S {
-            let text = format!("{errors} memory errors corrected a second");
-            signs.push((HealthSymptom::CorrectedErrors, 200, text));
-        }
-        let errors = per_second(reading.pcie_replays, last.pcie_replays);
-        if errors >= PCIE_REPLAYS_PER_S {
-            let text = format!("{errors} PCIe packets sent again a second");
-            signs.push((HealthSymptom::PcieReplays, 200, text));
-        }
-        let errors = per_second(reading.nvlink_errors, last.nvlink_errors);
-        if errors >= NVLINK_ERRORS_PER_S {
-            let text = format!("{errors} NVLink errors a second");
-            signs.push((HealthSymptom::NvlinkErrors, 200, text));
-        }
+    /// Returns a reading's signs, except those that were reported within `REPORT_INTERVAL_MS`.
+    fn due_signs(&mut self, last: &GpuDigest, reading: &GpuDigest) -> Vec<HealthEvidence> {
+        let mut signs = counter_signs(last, reading);
         signs.extend(self.persistent_signs(reading));
-        let mut should_report = |sign: HealthSymptom| {
-            let before = self.reported_ms.get(&sign).copied();
-            let is_due = before
-                .is_none_or(|at_ms| reading.at_ms >= at_ms.saturating_add(REPORT_INTERVAL_MS));
-            if is_due {
+        let mut evidence = Vec::new();
+        for (sign, text) in signs {
+            let reported_ms = self.reported_ms.get(&sign);
+            if reported_ms.is_none_or(|ms| reading.at_ms >= ms.saturating_add(REPORT_INTERVAL_MS)) {
                 self.reported_ms.insert(sign, reading.at_ms);
+                let points = points(sign);
+                evidence.push(HealthEvidence::Sign { sign, points, text });
             }
-            is_due
-        };
-        signs.retain(|(sign, _, _)| should_report(*sign));
-        let evidence = signs.into_iter();
+        }
         evidence
-            .map(|(sign, points, text)| HealthEvidence::Sign { sign, points, text })
-            .collect()
     }
 
     /// Returns the conditions that have held for `MIN_STREAK` readings.
-    fn persistent_signs(&mut self, reading: &GpuDigest) -> Vec<(HealthSymptom, u32, String)> {
+    fn persistent_signs(&mut self, reading: &GpuDigest) -> Vec<DescribedSymptom> {
         let mut signs = Vec::new();
         if reading.rows_failed == Some(1) {
             let text = "no rows of memory are left to replace a bad one";
-            signs.push((HealthSymptom::RowsFailed, 1_000, text.to_owned()));
+            signs.push((HealthSymptom::RowsFailed, text.to_owned()));
         }
         if reading.rows_pending == Some(1) {
             let text = "a row of memory is replaced at the next reset";
-            signs.push((HealthSymptom::RowsPending, 300, text.to_owned()));
+            signs.push((HealthSymptom::RowsPending, text.to_owned()));
         }
         if advice(reading) == GpuRecoveryAction::Drain {
             let text = "its driver advises to give it nothing new, and then to reset it";
-            signs.push((
-                HealthSymptom::DrainAdvised,
-                OUT_OF_SERVICE_POINTS,
-                text.to_owned(),
-            ));
+            signs.push((HealthSymptom::DrainAdvised, text.to_owned()));
         }
         self.max_lanes = self.max_lanes.max(reading.pcie_width.unwrap_or(0));
         // An idle card may give up lanes to save power.
@@ -229,38 +247,36 @@ impl SignHistory {
             && width < self.max_lanes
         {
             let text = format!("{width} of {} PCIe lanes in use", self.max_lanes);
-            signs.push((HealthSymptom::PcieWidth, 300, text));
+            signs.push((HealthSymptom::PcieWidth, text));
         }
         if let (Some(up), Some(links)) = (reading.nvlinks_up, reading.nvlinks)
             && up < links
         {
             let text = format!("{} of {links} NVLinks are down", links - up);
-            signs.push((HealthSymptom::NvlinkDown, 500, text));
+            signs.push((HealthSymptom::NvlinkDown, text));
         }
         if let (Some(temp), Some(limit)) = (reading.temp_c, reading.slowdown_temp_c)
             && temp >= limit
         {
             let text = format!("{temp} °C; it slows down from {limit} °C on");
-            signs.push((HealthSymptom::Hot, 100, text));
+            signs.push((HealthSymptom::Hot, text));
         }
-        if reading
-            .throttle
-            .is_some_and(|bits| bits & HARDWARE_SLOWDOWN != 0)
-        {
+        if is_throttled(reading) {
             let text = "hardware holds its clocks down".to_owned();
-            signs.push((HealthSymptom::Slowed, 200, text));
+            signs.push((HealthSymptom::Slowed, text));
         }
         if reading.took_us.is_some_and(|us| us >= SLOW_POLL_US) {
             let text = "looking at it takes more than a second".to_owned();
-            signs.push((HealthSymptom::SlowToAnswer, 100, text));
+            signs.push((HealthSymptom::SlowToAnswer, text));
         }
-        let present: Vec<HealthSymptom> = signs.iter().map(|(sign, _, _)| *sign).collect();
+
+        let present: Vec<HealthSymptom> = signs.iter().map(|(sign, _)| *sign).collect();
         self.streaks.retain(|sign, _| present.contains(sign));
-        signs.retain(|(sign, _, _)| {
-            let streak = self.streaks.entry(*sign).or_insert(0);
+        for sign in present {
+            let streak = self.streaks.entry(sign).or_insert(0);
             *streak = streak.saturating_add(1);
-            *streak >= MIN_STREAK
-        });
+        }
+        signs.retain(|(sign, _)| self.streaks[sign] >= MIN_STREAK);
         signs
     }
 }

@@ -14,14 +14,20 @@ use super::failures::TaskFailure;
 use super::xid::{self, XidClass};
 use crate::TimeShift;
 
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+
 /// The score from which a GPU or a node is suspect.
 pub const SUSPECT_POINTS: u32 = 300;
 /// The score from which a GPU or a node is taken out of service.
 pub const OUT_OF_SERVICE_POINTS: u32 = 1_000;
 /// The score below which a suspicion is cleared.
 const CLEARED_POINTS: u32 = 150;
+const UNLISTED_XID_POINTS: u32 = 100;
+const CONTAINED_XID_POINTS: u32 = 400;
+const LINK_XID_POINTS: u32 = 500;
 /// Points halve in this time.
-const HALF_LIFE_MS: u64 = 6 * 3_600_000;
+const HALF_LIFE_MS: u64 = 6 * HOUR_MS;
 /// The number of recent pieces of evidence that a record keeps.
 const MAX_EVIDENCE: usize = 8;
 /// The number of recent stage changes that a record keeps.
@@ -50,22 +56,22 @@ pub struct CooldownPolicy {
 /// A GPU seldom recovers by itself, so its cooldown is longer than a node's.
 const GPU_COOLDOWN: CooldownPolicy = CooldownPolicy {
     first_ms: 300_000,
-    max_ms: 24 * 3_600_000,
-    strike_expiry_ms: 24 * 3_600_000,
+    max_ms: DAY_MS,
+    strike_expiry_ms: DAY_MS,
 };
 
 /// A node often fails because of a full disk, or a mount that comes back.
 const NODE_COOLDOWN: CooldownPolicy = CooldownPolicy {
     first_ms: 60_000,
-    max_ms: 6 * 3_600_000,
-    strike_expiry_ms: 6 * 3_600_000,
+    max_ms: 6 * HOUR_MS,
+    strike_expiry_ms: 6 * HOUR_MS,
 };
 
 /// The cooldown of a GPU that is slow or forecast to fail. It is long, since such a GPU would pass a test.
 const FORECAST_COOLDOWN: CooldownPolicy = CooldownPolicy {
-    first_ms: 24 * 3_600_000,
-    max_ms: 8 * 24 * 3_600_000,
-    strike_expiry_ms: 24 * 3_600_000,
+    first_ms: DAY_MS,
+    max_ms: 8 * DAY_MS,
+    strike_expiry_ms: DAY_MS,
 };
 
 /// The health records of a node and its GPUs.
@@ -144,23 +150,27 @@ impl NodeHealth {
         }
     }
 
+    /// The machine's record, then those of its GPUs.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &HealthRecord> {
+        std::iter::once(&self.machine).chain(self.gpus.values())
+    }
+
     /// Applies a correction of state time. XIDs keep their times, which come from the node's clock.
     pub(crate) fn shift(&mut self, shift: TimeShift) {
         for health in std::iter::once(&mut self.machine).chain(self.gpus.values_mut()) {
-            let timestamps = [
-                &mut health.since_ms,
-                &mut health.score_ms,
-                &mut health.strike_ms,
-                &mut health.until_ms,
-                &mut health.blamed_ms,
-                &mut health.warned_ms,
-            ];
-            timestamps.into_iter().for_each(|ms| shift.apply(ms));
-            let notes = health.evidence.iter_mut().chain(&mut health.changes);
-            notes.for_each(|note| shift.apply(&mut note.at_ms));
+            shift.apply(&mut health.since_ms);
+            shift.apply(&mut health.score_ms);
+            shift.apply(&mut health.strike_ms);
+            shift.apply(&mut health.until_ms);
+            shift.apply(&mut health.blamed_ms);
+            shift.apply(&mut health.warned_ms);
+            for entry in health.evidence.iter_mut().chain(&mut health.changes) {
+                shift.apply(&mut entry.at_ms);
+            }
         }
-        let failures = self.failures.iter_mut();
-        failures.for_each(|failure| shift.apply(&mut failure.at_ms));
+        for failure in &mut self.failures {
+            shift.apply(&mut failure.at_ms);
+        }
     }
 
     pub(crate) fn record_mut(&mut self, gpu: Option<u16>) -> &mut HealthRecord {
@@ -224,8 +234,8 @@ impl HealthRecord {
                 text,
             } => self.on_test_result(*number, *passed, text, cooldown, now_ms),
         };
-        if evidence.is_trend() && self.stage == HealthStage::Leaving && effect != HealthEffect::None
-        {
+        let began_leaving = self.stage == HealthStage::Leaving && effect != HealthEffect::None;
+        if began_leaving && evidence.is_trend() {
             let duration_ms = cooldown_ms(self.strikes, FORECAST_COOLDOWN);
             self.until_ms = now_ms.saturating_add(duration_ms);
         }
@@ -241,8 +251,8 @@ impl HealthRecord {
     ) -> HealthEffect {
         let is_duplicate = self.xids.contains(&(at_ms, xid));
         let is_full = self.xids.len() >= MAX_EVIDENCE;
-        if is_duplicate || (is_full && self.xids.first().is_some_and(|(oldest, _)| at_ms < *oldest))
-        {
+        let is_oldest = self.xids.first().is_some_and(|(oldest, _)| at_ms < *oldest);
+        if is_duplicate || (is_full && is_oldest) {
             return HealthEffect::None;
         }
         if is_full {
@@ -250,18 +260,19 @@ impl HealthRecord {
         }
         self.xids.push((at_ms, xid));
         self.xids.sort_unstable();
+
         let name = xid::name(xid);
         self.log_evidence(&name, now_ms);
         match xid::class(xid) {
             XidClass::Harmless | XidClass::Application => HealthEffect::None,
-            XidClass::Unlisted => self.add_points(100, &name, cooldown, now_ms),
+            XidClass::Unlisted => self.add_points(UNLISTED_XID_POINTS, &name, cooldown, now_ms),
             XidClass::Contained => {
                 self.blamed_ms = now_ms;
-                self.add_points(400, &name, cooldown, now_ms)
+                self.add_points(CONTAINED_XID_POINTS, &name, cooldown, now_ms)
             }
             XidClass::Link => {
                 self.blamed_ms = now_ms;
-                self.add_points(500, &name, cooldown, now_ms)
+                self.add_points(LINK_XID_POINTS, &name, cooldown, now_ms)
             }
             XidClass::ResetGpu => {
                 self.blamed_ms = now_ms;
@@ -291,29 +302,22 @@ impl HealthRecord {
         if self.outage == Some(outage) {
             return HealthEffect::None;
         }
-        let (text, fatal) = match outage {
+        let text = match outage {
             GpuOutage::Occupied => return self.on_occupied("is occupied", now_ms),
-            GpuOutage::Unresponsive => {
-                ("does not answer: its driver hangs or is not loaded", false)
-            }
-            GpuOutage::Lost if version < LOST_SINCE => {
-                ("is gone: its driver no longer lists it", true)
-            }
-            GpuOutage::Lost => (
-                "is lost: its driver cannot open it, or no longer lists it",
-                true,
-            ),
-            GpuOutage::ResetRequired => ("needs a reset, says its driver", true),
-            GpuOutage::RestartRequired => ("needs a restart of its machine, says its driver", true),
+            GpuOutage::Unresponsive => "does not answer: its driver hangs or is not loaded",
+            GpuOutage::Lost if version < LOST_SINCE => "is gone: its driver no longer lists it",
+            GpuOutage::Lost => "is lost: its driver cannot open it, or no longer lists it",
+            GpuOutage::ResetRequired => "needs a reset, says its driver",
+            GpuOutage::RestartRequired => "needs a restart of its machine, says its driver",
         };
         self.log_evidence(text, now_ms);
         self.quarantine(text, cooldown, now_ms);
         self.outage = Some(outage);
-        if fatal {
-            self.blamed_ms = now_ms;
-            return HealthEffect::Fatal(text.to_owned());
+        if outage == GpuOutage::Unresponsive {
+            return HealthEffect::Changed(text.to_owned());
         }
-        HealthEffect::Changed(text.to_owned())
+        self.blamed_ms = now_ms;
+        HealthEffect::Fatal(text.to_owned())
     }
 
     fn on_driver_error(
@@ -333,7 +337,7 @@ impl HealthRecord {
 
     /// However many warnings come, and however often, they weigh as one.
     fn on_warning(&mut self, text: &str, now_ms: u64) -> HealthEffect {
-        self.evidence.retain(|note| note.text != text);
+        self.evidence.retain(|entry| entry.text != text);
         self.log_evidence(text, now_ms);
         self.score = self.score(now_ms).max(SUSPECT_POINTS);
         self.score_ms = now_ms;
@@ -540,12 +544,12 @@ impl HealthRecord {
     }
 
     pub fn latest_evidence(&self) -> &str {
-        self.evidence.last().map_or("", |note| note.text.as_str())
+        self.evidence.last().map_or("", |entry| entry.text.as_str())
     }
 
     /// Describes the latest change of stage.
     pub fn reason(&self) -> &str {
-        self.changes.last().map_or("", |note| note.text.as_str())
+        self.changes.last().map_or("", |entry| entry.text.as_str())
     }
 
     /// Describes the latest change of stage and, for a quarantine, how it will end.
@@ -578,7 +582,7 @@ impl HealthRecord {
 
     pub(super) fn view(&self, gpu: Option<u16>, now_ms: u64) -> HealthView {
         let cooldown = cooldown_policy(gpu);
-        let newest_first = |notes: &[HealthLogEntry]| notes.iter().rev().cloned().collect();
+        let newest_first = |log: &[HealthLogEntry]| log.iter().rev().cloned().collect();
         let has_no_timer = self.stage.is_usable() || self.until_ms == UNTIL_RETURNED;
         let by_hand = !self.stage.is_usable() && has_no_timer && !self.is_occupied();
         HealthView {
@@ -629,15 +633,10 @@ fn cooldown_ms(strikes: u32, cooldown: CooldownPolicy) -> u64 {
     (cooldown.first_ms << doublings).min(cooldown.max_ms)
 }
 
-fn push_bounded(notes: &mut Vec<HealthLogEntry>, max_len: usize, text: &str, at_ms: u64) {
-    if notes.len() >= max_len {
-        notes.remove(0);
+fn push_bounded(log: &mut Vec<HealthLogEntry>, max_len: usize, text: &str, at_ms: u64) {
+    if log.len() >= max_len {
+        log.remove(0);
     }
-    let end = (0..=MAX_EVIDENCE_BYTES.min(text.len()))
-        .rfind(|index| text.is_char_boundary(*index))
-        .unwrap_or(0);
-    notes.push(HealthLogEntry {
-        at_ms,
-        text: text[..end].to_owned(),
-    });
+    let text = text[..text.floor_char_boundary(MAX_EVIDENCE_BYTES)].to_owned();
+    log.push(HealthLogEntry { at_ms, text });
 }

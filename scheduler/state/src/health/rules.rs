@@ -1,7 +1,7 @@
 //! Decides which evidence may take hardware out of service.
 //!
-//! Hard evidence always does: a fatal Xid, a lost GPU, uncorrected memory errors, a failed row remapping, the driver's advice to drain.
-//! Healthy machines show the other signs too, so those only warn, unless the operator says otherwise.
+//! Hard evidence always does: a fatal Xid, a lost GPU, uncorrected memory errors, a failed row remapping, the driver's
+//! advice to drain. Healthy machines show the other signs too, so those only warn, unless the operator says otherwise.
 
 use std::collections::BTreeSet;
 
@@ -68,8 +68,10 @@ impl HealthRules {
         };
         if self.quarantine_on.contains(name) {
             Some(evidence)
+        } else if self.ignore.contains(name) {
+            None
         } else {
-            (!self.ignore.contains(name)).then_some(HealthEvidence::Warning { text })
+            Some(HealthEvidence::Warning { text })
         }
     }
 }
@@ -98,10 +100,8 @@ mod tests {
             Some(HealthEvidence::Warning { text })
         );
         assert_eq!(rules.classify(sign(HealthSymptom::PcieReplays)), None);
-        assert_eq!(
-            rules.classify(sign(HealthSymptom::Hot)),
-            Some(sign(HealthSymptom::Hot))
-        );
+        let hot = sign(HealthSymptom::Hot);
+        assert_eq!(rules.classify(hot.clone()), Some(hot));
     }
 
     #[test]

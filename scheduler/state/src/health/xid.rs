@@ -13,6 +13,10 @@
 //! | `RESTART_VM`, `UPDATE_SWFW`, `CHECK_MECHANICALS` | [`DrainMachine`] |
 //! | `IGNORE`, or informational | [`Harmless`] |
 
+use XidClass::{
+    Application, Contained, DrainMachine, Harmless, Link, ResetGpu, RestartMachine, Unlisted,
+};
+
 /// The response that an XID requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum XidClass {
@@ -26,18 +30,14 @@ pub enum XidClass {
     Link,
     /// The GPU has to be reset: it is quarantined, and what runs there restarts elsewhere.
     ResetGpu,
-    /// The GPU comes back with a restart of the machine only: it is quarantined like one that has to be reset, and the rest
-    /// of the machine goes on.
+    /// The GPU comes back with a restart of the machine only: it is quarantined like one that has to be reset, and the
+    /// rest of the machine goes on.
     RestartMachine,
     /// The machine needs an operator's attention, and takes no new work.
     DrainMachine,
     /// Not in the catalogue.
     Unlisted,
 }
-
-use XidClass::{
-    Application, Contained, DrainMachine, Harmless, Link, ResetGpu, RestartMachine, Unlisted,
-};
 
 /// The first and last number, class and description of each range of XIDs, in ascending order.
 pub const CATALOGUE: &[(u32, u32, XidClass, &str)] = &[
@@ -128,8 +128,8 @@ mod tests {
 
     #[test]
     fn catalogue_is_sorted_without_overlaps() {
-        for pair in CATALOGUE.windows(2) {
-            assert!(pair[0].1 < pair[1].0, "{pair:?}");
+        for ((_, last, ..), (next, ..)) in CATALOGUE.iter().zip(&CATALOGUE[1..]) {
+            assert!(last < next, "XID {next} is listed after {last}");
         }
         assert!(CATALOGUE.iter().all(|(first, last, _, _)| first <= last));
     }

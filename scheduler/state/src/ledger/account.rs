@@ -4,8 +4,8 @@
 //! placed --> Assembling --every rank runs--> Silent --first step done--> Working
 //!            assembly                        startup                     work: open until its fate is known
 //! ```
-//! Work is productive once a checkpoint or the job's completion preserves it. Until then it is open, and its sum is what stopping the
-//! job would throw away. These events settle it:
+//! Work is productive once a checkpoint or the job's completion preserves it. Until then it is open, and its sum is
+//! what stopping the job would throw away. These events settle it:
 //!
 //! | what happens | open work becomes |
 //! | --- | --- |
@@ -14,9 +14,9 @@
 //! | the next attempt starts | rework |
 //! | the job is over otherwise | failed |
 //!
-//! Nothing here needs an entry of its own in the log: the account only changes when something happens to the job, and what
-//! lies between follows from time. A job that never reports progress counts as working from the moment that every rank
-//! runs.
+//! Nothing here needs an entry of its own in the log: the account only changes when something happens to the job, and
+//! what lies between follows from time. A job that never reports progress counts as working from the moment that every
+//! rank runs.
 
 use berth_types::{CheckpointRecord, GoodputLedger, JobProgress, TimeClass};
 use serde::{Deserialize, Serialize};
@@ -126,7 +126,10 @@ impl JobAccount {
         progress: Option<&JobProgress>,
     ) -> Vec<SettledTime> {
         let mut settled = self.accrue(now_ms);
-        let Some(end_ms) = self.open.end_ms().filter(|_| record.step > self.safe_step) else {
+        if record.step <= self.safe_step {
+            return settled;
+        }
+        let Some(end_ms) = self.open.end_ms() else {
             return settled;
         };
         // Progress from an earlier attempt says nothing about this one.
@@ -137,6 +140,7 @@ impl JobAccount {
         };
         let done_ms = done_ms.clamp(self.safe_ms, end_ms.max(self.safe_ms));
         let saved_ms = done_ms.saturating_add(record.save_ms).min(end_ms);
+
         settled.extend(self.settle_range(0, done_ms, TimeClass::Productive));
         settled.extend(self.settle_range(done_ms, saved_ms, TimeClass::Checkpoint));
         self.safe_step = record.step;
@@ -195,10 +199,9 @@ impl JobAccount {
         let idle = self.open.take(ended_ms, now_ms, milligpu);
         settled.extend(self.settle(idle, TimeClass::Idle));
         if let Some(allocation) = &mut self.allocation {
-            let time = now_ms
-                .saturating_sub(allocation.since_ms)
-                .wrapping_mul(milligpu);
-            self.released = self.released.wrapping_add(time);
+            let elapsed_ms = now_ms.saturating_sub(allocation.since_ms);
+            let gpu_time = elapsed_ms.wrapping_mul(milligpu);
+            self.released = self.released.wrapping_add(gpu_time);
             allocation.milligpu = allocation.milligpu.saturating_sub(milligpu);
         }
         settled
@@ -209,10 +212,9 @@ impl JobAccount {
     pub fn join(&mut self, now_ms: u64, milligpu: u64) -> Vec<SettledTime> {
         let settled = self.accrue(now_ms);
         if let Some(allocation) = &mut self.allocation {
-            let before = now_ms
-                .saturating_sub(allocation.since_ms)
-                .wrapping_mul(milligpu);
-            self.released = self.released.wrapping_sub(before);
+            let elapsed_ms = now_ms.saturating_sub(allocation.since_ms);
+            let excess = elapsed_ms.wrapping_mul(milligpu);
+            self.released = self.released.wrapping_sub(excess);
             allocation.milligpu = allocation.milligpu.saturating_add(milligpu);
         }
         settled
@@ -282,10 +284,10 @@ impl JobAccount {
     }
 
     fn settle(&mut self, work: Vec<GpuTimeSpan>, class: TimeClass) -> Vec<SettledTime> {
-        for work in &work {
-            self.ledger[class] = self.ledger[class].wrapping_add(work.amount);
+        for span in &work {
+            self.ledger[class] = self.ledger[class].wrapping_add(span.amount);
         }
-        work.into_iter().map(|work| (class, work)).collect()
+        work.into_iter().map(|span| (class, span)).collect()
     }
 
     /// Returns all accounted time, including open work.
@@ -295,12 +297,14 @@ impl JobAccount {
 
     /// Returns the open work, which stopping the job would throw away.
     pub fn unsaved(&self, now_ms: u64) -> u64 {
-        let allocation = self
-            .allocation
-            .filter(|_| self.stage != AttemptStage::Assembling);
-        let newest = allocation.and_then(|mut allocation| allocation.accrue(now_ms));
-        let newest = newest.map_or(0, |work| work.amount);
-        self.open.sum().wrapping_add(newest)
+        // The allocation is copied, so this accrues nothing in the account.
+        if self.stage != AttemptStage::Assembling
+            && let Some(mut allocation) = self.allocation
+            && let Some(newest) = allocation.accrue(now_ms)
+        {
+            return self.open.sum().wrapping_add(newest.amount);
+        }
+        self.open.sum()
     }
 
     /// Returns the time that a restart would cost: the work since the last checkpoint, plus another startup.

@@ -6,21 +6,23 @@
 //! a member is lost --------enough are left---------------------------------> forming
 //!                  --------too few: a plan places more--> joining --Admit--> forming
 //! ```
-//! A generation forms only after the one before has settled. Any failure while one forms ends the attempt, and the next one starts
-//! from the checkpoint. A newcomer that fails before it is a member costs nothing.
+//! A generation forms only after the one before has settled. Any failure while one forms ends the attempt, and the next
+//! one starts from the checkpoint. A newcomer that fails before it is a member costs nothing.
 
 use std::sync::Arc;
 
+use berth_types::units::pluralise;
 use berth_types::{
-    AttemptEnd, AttemptPhase, Generation, JobId, Rank, TaskExit, TaskPhase, TaskPlacement,
-    TaskRecord, TimeClass,
+    Attempt, AttemptEnd, Generation, JobId, Rank, TaskExit, TaskPhase, TaskPlacement, TaskRecord,
+    TimeClass,
 };
 
 use super::completion::{EXIT_REQUEUE, MAX_NODE_FAULTS};
 use crate::apply::Rejection;
 use crate::apply::plan::check_nominated_tasks;
-use crate::apply::scale::workers_text;
-use crate::apply::transition::{Transition, truncate_reason};
+use crate::apply::transition::{
+    Transition, is_ended, is_running, require_attempt, task_of, truncate_reason,
+};
 use crate::command::{Eviction, JobStart, RegroupCommand, RegroupStep};
 use crate::{Job, ResourceClaim, TaskCounts, milligpu_of};
 
@@ -30,11 +32,10 @@ impl Transition<'_> {
         let epoch = order.epoch;
         let stale = Rejection::StaleEpoch { job: id, epoch };
         let job = self.require_job(id)?;
-        let is_current = job.attempt.as_ref().is_some_and(|attempt| {
-            attempt.epoch == epoch && attempt.phase == AttemptPhase::Running
-        });
+        let attempt = require_attempt(job, epoch)?;
         let current = job.generation();
-        if !is_current || current.map_or(0, |generation| generation.number) != order.generation {
+        let number = current.map_or(0, |generation| generation.number);
+        if !is_running(attempt) || number != order.generation {
             return Err(stale);
         }
         match (&order.step, current) {
@@ -56,16 +57,18 @@ impl Transition<'_> {
         Ok(())
     }
 
+    fn job_and_generation(&self, id: JobId) -> Option<(&Arc<Job>, &Generation)> {
+        let job = self.state.job(id)?;
+        Some((job, job.generation()?))
+    }
+
     fn open_generation(&mut self, id: JobId, survives: bool) {
         let since_ms = self.now();
-        if let Some(attempt) = self.state.job_mut(id).and_then(|job| job.attempt.as_mut()) {
+        if let Some(attempt) = self.attempt_of_mut(id) {
+            let ranks = attempt.tasks.iter().map(|task| task.placement.rank);
             attempt.generation = Some(Box::new(Generation {
                 number: 1,
-                members: attempt
-                    .tasks
-                    .iter()
-                    .map(|task| task.placement.rank)
-                    .collect(),
+                members: ranks.collect(),
                 survives,
                 since_ms,
                 ..Generation::default()
@@ -91,11 +94,10 @@ impl Transition<'_> {
     /// Removes the workers that a plan does not keep, and makes the job's next spec current.
     pub(in crate::apply) fn resize_in_place(&mut self, eviction: &Eviction, start: &JobStart) {
         let id = eviction.job;
-        let old = self.state.job(id).and_then(|job| job.attempt.as_ref());
         let text = format!(
             "goes from {} to {} in place: {}",
-            old.map_or(0, |attempt| attempt.size()),
-            worker_count_text(start.placements.len()),
+            self.attempt_of(id).map_or(0, Attempt::size),
+            pluralise(start.placements.len(), "worker"),
             truncate_reason(&eviction.reason)
         );
         self.job_event("job.regrouping", id, &text);
@@ -174,11 +176,7 @@ impl Transition<'_> {
     }
 
     fn admit_newcomers(&mut self, id: JobId) {
-        let Some((job, current)) = self
-            .state
-            .job(id)
-            .and_then(|job| Some((job, job.generation()?)))
-        else {
+        let Some((job, current)) = self.job_and_generation(id) else {
             return;
         };
         let per_worker = job.sole_gang().map_or(0, |group| group.resources.milligpu);
@@ -193,16 +191,18 @@ impl Transition<'_> {
     }
 
     fn settle_generation(&mut self, id: JobId, pause_ms: u64) {
-        let attempt = self.state.job(id).and_then(|job| job.attempt.as_ref());
-        let is_final = attempt.is_some_and(|attempt| attempt.workers().any(is_ended));
+        let is_final = self
+            .attempt_of(id)
+            .is_some_and(|attempt| attempt.workers().any(is_ended));
         if is_final {
             self.drop_join_nomination(id);
         }
         let mut text = String::new();
         self.update_generation(id, |generation| {
-            if generation.loss.take().is_none() {
+            if generation.loss.is_none() {
                 generation.pause_ms = Some(pause_ms);
             }
+            generation.loss = None;
             generation.is_forming = false;
             generation.newcomers = 0;
             generation.leaving.clear();
@@ -212,7 +212,7 @@ impl Transition<'_> {
             }
             text = format!(
                 "trains with {} as generation {}, after a pause of {pause_ms} ms",
-                worker_count_text(generation.members.len()),
+                pluralise(generation.members.len(), "worker"),
                 generation.number
             );
         });
@@ -237,7 +237,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Ends an attempt in the middle of a change. If that began with a loss, the loss is the cause, and is charged once.
+    /// Ends an attempt in the middle of a change. If that began with a loss, the loss is the cause, and is
+    /// charged once.
     fn fall_back_to_restart(&mut self, id: JobId, end: AttemptEnd) {
         let Some(job) = self.state.job_mut(id) else {
             return;
@@ -245,8 +246,11 @@ impl Transition<'_> {
         let loss = job
             .generation()
             .and_then(|generation| generation.loss.clone());
+        // Undo `charge_member_loss`, since the end of the attempt is charged too.
         match &loss {
-            Some(end) if is_job_failure(job, end) => job.restarts = job.restarts.saturating_sub(1),
+            Some(loss) if is_job_failure(job, loss) => {
+                job.restarts = job.restarts.saturating_sub(1)
+            }
             Some(_) => job.node_faults = job.node_faults.saturating_sub(1),
             None if matches!(end, AttemptEnd::NodeLost { .. }) => {}
             None => job.failed_regroups = job.failed_regroups.saturating_add(1),
@@ -272,35 +276,24 @@ impl Transition<'_> {
     }
 
     pub(in crate::apply) fn drop_join_nomination(&mut self, id: JobId) {
-        if self
-            .state
-            .nominations
-            .get(&id)
-            .is_some_and(|nomination| nomination.joins)
-        {
+        let nomination = self.state.nominations.get(&id);
+        if nomination.is_some_and(|nomination| nomination.joins) {
             self.drop_nomination(id);
         }
     }
 
     /// Tries to continue without a failed task. Returns false if the caller must handle the failure.
     pub(super) fn regroup_without(&mut self, id: JobId, rank: Rank, end: &AttemptEnd) -> bool {
-        let Some((job, current)) = self
-            .state
-            .job(id)
-            .and_then(|job| Some((job, job.generation()?)))
-        else {
+        let Some((job, current)) = self.job_and_generation(id) else {
             return false;
         };
-        let task = job
-            .attempt
-            .as_ref()
-            .and_then(|attempt| attempt.tasks.get(rank.0 as usize));
-        if current.has_removed(rank) || (current.survives && current.leaving.contains(&rank)) {
+        if is_expendable(current, rank) {
             return true;
         }
-        if !task.is_some_and(is_ended) {
+        if !task_of(job, rank).is_some_and(is_ended) {
             return false;
         }
+
         let reason = self.loss_reason(job, rank, end);
         if current.joining.contains(&rank) {
             match end {
@@ -317,6 +310,7 @@ impl Transition<'_> {
             }
             return is_changing;
         }
+
         if current.loss.is_none() {
             self.charge_member_loss(id, end);
         }
@@ -351,14 +345,11 @@ impl Transition<'_> {
 
     /// Handles a task of a regrouping attempt that has exited 0.
     pub(super) fn on_member_completed(&mut self, id: JobId, rank: Rank) {
-        let Some((job, current)) = self
-            .state
-            .job(id)
-            .and_then(|job| Some((job, job.generation()?)))
-        else {
+        let Some((job, current)) = self.job_and_generation(id) else {
             return;
         };
-        if !is_running(job) || current.is_final || current.position(rank).is_none() {
+        let is_training = job.attempt.as_deref().is_some_and(is_running) && !current.is_final;
+        if !is_training || current.position(rank).is_none() {
             return;
         }
         let reason = format!("task {rank} has ended before it has trained");
@@ -369,14 +360,14 @@ impl Transition<'_> {
         if current.loss.is_some() {
             return self.fall_back_to_restart(id, AttemptEnd::Evicted { reason });
         }
-        let is_holder = current.holds_state(rank);
+
+        let holds_state = current.holds_state(rank);
         self.drop_join_nomination(id);
         self.update_generation(id, |generation| {
             generation.joining.clear();
-            if is_holder {
-                generation
-                    .members
-                    .truncate(generation.members.len() - generation.newcomers as usize);
+            if holds_state {
+                let established = generation.members.len() - generation.newcomers as usize;
+                generation.members.truncate(established);
                 generation.newcomers = 0;
                 generation.is_forming = false;
                 generation.is_final = true;
@@ -387,14 +378,10 @@ impl Transition<'_> {
 
     /// After task changes, forms a new generation if enough members survived a loss, and releases vacated placements.
     pub(super) fn advance_generation(&mut self, id: JobId) {
-        let Some((job, current)) = self
-            .state
-            .job(id)
-            .and_then(|job| Some((job, job.generation()?)))
-        else {
+        let Some((job, current)) = self.job_and_generation(id) else {
             return;
         };
-        if !is_running(job) {
+        if !job.attempt.as_deref().is_some_and(is_running) {
             return;
         }
         let epoch = job.epoch;
@@ -436,17 +423,7 @@ fn is_job_failure(job: &Job, end: &AttemptEnd) -> bool {
     *code == EXIT_REQUEUE || !(job.has_failed_warm() && reason.contains(TaskExit::WARM_START))
 }
 
-fn is_running(job: &Job) -> bool {
-    job.attempt
-        .as_ref()
-        .is_some_and(|attempt| attempt.phase == AttemptPhase::Running)
-}
-
-fn is_ended(task: &TaskRecord) -> bool {
-    matches!(task.phase, TaskPhase::Ended { .. })
-}
-
-fn worker_count_text(count: usize) -> String {
-    let count = u32::try_from(count).unwrap_or(u32::MAX);
-    workers_text(&(count..=count))
+/// True if a task was removed from the generation, or is leaving one that survives losses.
+pub(super) fn is_expendable(generation: &Generation, rank: Rank) -> bool {
+    generation.has_removed(rank) || (generation.survives && generation.leaving.contains(&rank))
 }

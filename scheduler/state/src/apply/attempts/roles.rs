@@ -1,9 +1,12 @@
 //! Records the readiness of roles, and starts the roles that waited for them.
 
-use berth_types::{AttemptEnd, AttemptPhase, JobId, ProbeStatus, TaskKey, TaskPhase};
+use berth_types::{AttemptEnd, JobId, ProbeStatus, TaskKey, TaskPhase};
 
+use super::tasks::NO_EXIT_CODE;
 use crate::apply::Rejection;
-use crate::apply::transition::{Transition, truncate_reason};
+use crate::apply::transition::{
+    Transition, is_ended, is_stopping, require_attempt, truncate_reason,
+};
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_role_readiness(
@@ -11,25 +14,19 @@ impl Transition<'_> {
         key: TaskKey,
         readiness: &ProbeStatus,
     ) -> Result<(), Rejection> {
-        let id = key.job;
-        let epoch = key.epoch;
-        let rank = key.rank;
+        let TaskKey { job: id, rank, .. } = key;
         let job = self.require_job(id)?;
-        let attempt = job
-            .attempt
-            .as_ref()
-            .filter(|attempt| attempt.epoch == epoch);
-        let attempt = attempt.ok_or(Rejection::StaleEpoch { job: id, epoch })?;
-        let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
-        let live = job
-            .task_and_group(rank)
-            .filter(|(task, _)| !is_stopping && !matches!(task.phase, TaskPhase::Ended { .. }));
-        let Some((task, group)) = live else {
+        let attempt = require_attempt(job, key.epoch)?;
+        let Some((task, group)) = job.task_and_group(rank) else {
             return Ok(());
         };
-        let index = task.placement.group;
+        if is_stopping(attempt) || is_ended(task) {
+            return Ok(());
+        }
+
+        let group_index = task.placement.group;
         let name = group.name.clone();
-        let unready = match readiness {
+        let unready_reason = match readiness {
             ProbeStatus::Dead(cause) => {
                 let reason = truncate_reason(&format!("group {name}: {cause}"));
                 self.job_event("job.hung", id, &format!("is stopped: {reason}"));
@@ -41,11 +38,12 @@ impl Transition<'_> {
             ProbeStatus::Ready(_) => None,
             ProbeStatus::NotReady(reason) => Some(truncate_reason(reason)),
         };
-        let is_ready = self.state.job_mut(id).is_some_and(|job| {
-            job.readiness.insert(rank, unready);
-            job.unready_tasks(index).next().is_none()
-        });
-        if is_ready {
+
+        let Some(job) = self.state.job_mut(id) else {
+            return Ok(());
+        };
+        job.readiness.insert(rank, unready_reason);
+        if job.unready_tasks(group_index).next().is_none() {
             self.job_event("job.role_ready", id, &format!("has its group {name} ready"));
             self.wake_waiting_roles(id);
         }
@@ -59,26 +57,19 @@ impl Transition<'_> {
         let Some(job) = self.state.job(id) else {
             return;
         };
-        let Some((task, group)) = job
-            .task_and_group(rank)
-            .filter(|(_, group)| job.spec.is_awaited(group))
-        else {
+        let Some((task, group)) = job.task_and_group(rank) else {
             return;
         };
+        if !job.spec.is_awaited(group) {
+            return;
+        }
         if job.is_probed(rank) && !job.was_ready(rank) {
             let reason = format!(
                 "group {} exited 0 before it was ready; a server must stay in the foreground",
                 group.name
             );
-            self.fail_attempt(
-                id,
-                rank,
-                AttemptEnd::Failed {
-                    rank,
-                    code: -1,
-                    reason,
-                },
-            );
+            let code = NO_EXIT_CODE;
+            self.fail_attempt(id, rank, AttemptEnd::Failed { rank, code, reason });
         } else if job.unready_tasks(task.placement.group).next().is_none() {
             self.wake_waiting_roles(id);
         }
@@ -86,12 +77,11 @@ impl Transition<'_> {
 
     fn wake_waiting_roles(&mut self, id: JobId) {
         if let Some(attempt) = self.state.job(id).and_then(|job| job.attempt.as_ref()) {
-            let waiting = attempt
-                .tasks
-                .iter()
-                .filter(|task| task.phase == TaskPhase::Assigned);
-            self.touched_nodes
-                .extend(waiting.map(|task| task.placement.node));
+            for task in &attempt.tasks {
+                if task.phase == TaskPhase::Assigned {
+                    self.touched_nodes.insert(task.placement.node);
+                }
+            }
         }
     }
 }

@@ -21,10 +21,10 @@ use berth_types::{
     TaskInventory, TaskKey, TaskPhase, TaskPlacement, TaskRecord,
 };
 
-use super::tasks::TASK_REPLACEMENT_SINCE;
+use super::tasks::{NO_EXIT_CODE, TASK_REPLACEMENT_SINCE};
+use crate::apply::Rejection;
 use crate::apply::plan::check_extra_task;
-use crate::apply::transition::truncate_reason;
-use crate::apply::{Rejection, transition::Transition};
+use crate::apply::transition::{Transition, require_attempt, task_of, truncate_reason};
 use crate::command::{SpeculationChange, SpeculationCommand};
 use crate::{CopyRole, Job, ResourceClaim, SpeculativeCopy, State};
 
@@ -34,37 +34,22 @@ impl Transition<'_> {
         order: &SpeculationCommand,
     ) -> Result<(), Rejection> {
         let job = order.job;
-        let epoch = order.epoch;
-        let reason = &order.reason;
         let record = self.require_job(job)?;
-        let attempt = record.attempt.as_ref().filter(|a| a.epoch == epoch);
-        let attempt = attempt.ok_or(Rejection::StaleEpoch { job, epoch })?;
+        let attempt = require_attempt(record, order.epoch)?;
+        let reject = |rank, why| Rejection::NoSpeculation { job, rank, why };
         match &order.change {
             SpeculationChange::JobStart(placement) => {
-                let rank = placement.rank;
-                let stake =
-                    check_speculation(self.state, record, attempt, placement).map_err(|cause| {
-                        Rejection::NoSpeculation {
-                            job,
-                            rank,
-                            why: cause,
-                        }
-                    })?;
+                let role = check_speculation(self.state, record, attempt, placement)
+                    .map_err(|why| reject(placement.rank, why))?;
                 check_extra_task(self.state, record, placement)?;
-                self.start_speculation(job, placement, stake, reason);
+                self.start_speculation(job, placement, role, &order.reason);
             }
             SpeculationChange::Stop(rank) => {
                 let copy = self.state.speculation(job, *rank);
                 if !copy.is_some_and(|copy| copy.is_live() && copy.role == CopyRole::Race) {
-                    let rank = *rank;
-                    let cause = "it has no copy that could be stopped";
-                    return Err(Rejection::NoSpeculation {
-                        job,
-                        rank,
-                        why: cause,
-                    });
+                    return Err(reject(*rank, "it has no copy that could be stopped"));
                 }
-                self.cancel_speculation(job, *rank, &truncate_reason(reason));
+                self.cancel_speculation(job, *rank, &truncate_reason(&order.reason));
             }
         }
         Ok(())
@@ -74,10 +59,10 @@ impl Transition<'_> {
         &mut self,
         job: JobId,
         placement: &TaskPlacement,
-        stake: CopyRole,
+        role: CopyRole,
         reason: &str,
     ) {
-        let now = self.now();
+        let rank = placement.rank;
         let Some(record) = self.state.jobs.get(&job) else {
             return;
         };
@@ -90,33 +75,32 @@ impl Transition<'_> {
             ports.extend(node.free_ports(0).take(port_count));
             node.ports.extend(ports.iter().map(|port| (*port, job)));
         }
-        let previous = self
-            .state
-            .speculation(job, placement.rank)
-            .filter(|_| self.state.cluster_version >= USAGE_SINCE);
-        let nodes_before = previous.map_or_else(Vec::new, |copy| {
-            [&copy.nodes_before[..], &[copy.task.placement.node]].concat()
-        });
+
+        let mut nodes_before = Vec::new();
+        if self.state.cluster_version >= USAGE_SINCE
+            && let Some(previous) = self.state.speculation(job, rank)
+        {
+            nodes_before.clone_from(&previous.nodes_before);
+            nodes_before.push(previous.task.placement.node);
+        }
         let copy = SpeculativeCopy {
             task: TaskRecord {
                 placement: placement.clone(),
                 phase: TaskPhase::Assigned,
             },
-            since_ms: now,
-            role: stake,
+            since_ms: self.now(),
+            role,
             ports,
             nodes_before,
         };
-        self.state
-            .speculations
-            .insert((job, placement.rank), Arc::new(copy));
+        self.state.speculations.insert((job, rank), Arc::new(copy));
         self.state.adjust_queue_usage(job, placement.milligpu(), 0);
         self.update_account(job, |account, now| account.join(now, placement.milligpu()));
         self.touched_nodes.insert(placement.node);
-        let rank = placement.rank;
+
         let name = self.node_name(placement.node);
         let reason = truncate_reason(reason);
-        if stake == CopyRole::Alone {
+        if role == CopyRole::Alone {
             if let Some(job) = self.state.job_mut(job) {
                 job.lost.remove(&rank);
             }
@@ -159,7 +143,7 @@ impl Transition<'_> {
         let now = self.now();
         // A copy that its node stopped may exit 0, which is not a success.
         let code = match exit.code {
-            0 if exit.node_fault => -1,
+            0 if exit.node_fault => NO_EXIT_CODE,
             code => code,
         };
         let Some(copy) = self
@@ -171,30 +155,18 @@ impl Transition<'_> {
         let at_ms = exit.at_ms.max(copy.since_ms).min(now);
         copy.task.phase = TaskPhase::Ended { code, at_ms };
         let copy = copy.clone();
+        self.release_copy(job, &copy, at_ms);
         let placement = &copy.task.placement;
-        if let Some(record) = self.state.jobs.get(&job) {
-            let claim = ResourceClaim::new(record, placement);
-            if let Some(node) = self.state.nodes.get_mut(&placement.node).map(Arc::make_mut) {
-                node.free_task(job, claim);
-                copy.ports
-                    .iter()
-                    .for_each(|port| _ = node.ports.remove(port));
-            }
-        }
-        self.touched_nodes.insert(placement.node);
-        self.state.adjust_queue_usage(job, 0, placement.milligpu());
-        self.update_account(job, |account, now| {
-            account.release(now, at_ms, placement.milligpu())
-        });
         if !copy.has_won() && !self.is_replacement(job, rank, copy.since_ms) {
             self.account_duplicate_work(job, copy.since_ms, at_ms, placement.milligpu());
         }
+
         let name = self.node_name(placement.node);
         let elapsed = seconds_text(at_ms.saturating_sub(copy.since_ms));
         match (copy.role, code) {
             (CopyRole::None, _) => {}
-            (stake, 0) => {
-                let original = match stake {
+            (role, 0) => {
+                let original = match role {
                     CopyRole::Race => "; the original is stopped",
                     CopyRole::Alone | CopyRole::None => "",
                 };
@@ -202,7 +174,10 @@ impl Transition<'_> {
                     "has the result of task {rank} from its copy on node {name}, after {elapsed}{original}"
                 );
                 self.job_event("job.copy_won", job, &text);
-                self.touch_original(job, rank);
+                if let Some(task) = self.original_task(job, rank) {
+                    let node = task.placement.node;
+                    self.touched_nodes.insert(node);
+                }
             }
             (CopyRole::Race, code) => {
                 let text = format!(
@@ -223,10 +198,27 @@ impl Transition<'_> {
         }
     }
 
+    /// Releases the resources of a copy that ended at `at_ms`.
+    fn release_copy(&mut self, job: JobId, copy: &SpeculativeCopy, at_ms: u64) {
+        let placement = &copy.task.placement;
+        if let Some(record) = self.state.jobs.get(&job)
+            && let Some(node) = self.state.nodes.get_mut(&placement.node).map(Arc::make_mut)
+        {
+            node.free_task(job, ResourceClaim::new(record, placement));
+            for port in &copy.ports {
+                node.ports.remove(port);
+            }
+        }
+        self.touched_nodes.insert(placement.node);
+        let milligpu = placement.milligpu();
+        self.state.adjust_queue_usage(job, 0, milligpu);
+        self.update_account(job, |account, now| account.release(now, at_ms, milligpu));
+    }
+
     /// Ends the job's copies on a lost node.
     pub(in crate::apply) fn lose_speculations(&mut self, job: JobId, node: NodeId) {
         let exit = TaskExit {
-            code: -1,
+            code: NO_EXIT_CODE,
             at_ms: self.now(),
             reason: "its node was lost".to_owned(),
             node_fault: true,
@@ -248,9 +240,7 @@ impl Transition<'_> {
         if !has_won && !copy.is_needed() {
             return false;
         }
-        let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
-        let attempt = self.state.job(job).and_then(|job| job.attempt.as_ref());
-        if let Some(task) = attempt.and_then(|attempt| attempt.tasks.get(index))
+        if let Some(task) = self.original_task(job, rank)
             && let TaskPhase::Ended { at_ms, .. } = task.phase
         {
             let milligpu = task.placement.milligpu();
@@ -268,20 +258,13 @@ impl Transition<'_> {
 
     /// Handles an original task that has exited 0.
     pub(in crate::apply) fn on_original_completed(&mut self, job: JobId, rank: Rank) {
-        if self
-            .state
-            .speculation(job, rank)
-            .is_some_and(SpeculativeCopy::has_won)
-        {
+        let Some(copy) = self.state.speculation(job, rank) else {
+            return;
+        };
+        if copy.has_won() {
             // The copy had already won, and the original exited cleanly when it was stopped.
             self.defer_to_speculation(job, rank);
-            return;
-        }
-        if self
-            .state
-            .speculation(job, rank)
-            .is_some_and(SpeculativeCopy::is_needed)
-        {
+        } else if copy.is_needed() {
             self.cancel_speculation(job, rank, "the original was first");
         }
     }
@@ -305,11 +288,8 @@ impl Transition<'_> {
         is_affected: impl Fn(&TaskPlacement) -> bool,
     ) {
         for rank in self.live_speculations(job, is_affected) {
-            if self
-                .state
-                .speculation(job, rank)
-                .is_some_and(SpeculativeCopy::is_needed)
-            {
+            let copy = self.state.speculation(job, rank);
+            if copy.is_some_and(SpeculativeCopy::is_needed) {
                 self.cancel_speculation(job, rank, reason);
             }
         }
@@ -321,15 +301,14 @@ impl Transition<'_> {
         let Some(copy) = self.speculation_mut(job, rank) else {
             return;
         };
-        let stake = std::mem::replace(&mut copy.role, CopyRole::None);
+        let role = std::mem::replace(&mut copy.role, CopyRole::None);
         let node = copy.task.placement.node;
-        let elapsed = now.saturating_sub(copy.since_ms);
+        let elapsed = seconds_text(now.saturating_sub(copy.since_ms));
         self.touched_nodes.insert(node);
         let name = self.node_name(node);
-        let elapsed = seconds_text(elapsed);
         let text = format!("stops the copy of task {rank} on node {name} after {elapsed}: {cause}");
         self.job_event("job.copy_over", job, &text);
-        if stake == CopyRole::Alone {
+        if role == CopyRole::Alone {
             let reason = cause.to_owned();
             self.fail_attempt(job, rank, AttemptEnd::Evicted { reason });
         }
@@ -361,8 +340,7 @@ impl Transition<'_> {
     }
 
     fn original_task(&self, job: JobId, rank: Rank) -> Option<&TaskRecord> {
-        let attempt = self.state.job(job)?.attempt.as_ref()?;
-        attempt.tasks.get(usize::try_from(rank.0).ok()?)
+        task_of(self.state.job(job)?, rank)
     }
 
     /// True if the original was gone before its copy began.
@@ -370,13 +348,6 @@ impl Transition<'_> {
         let phase = self.original_task(job, rank).map(|task| task.phase);
         self.state.cluster_version >= TASK_REPLACEMENT_SINCE
             && matches!(phase, Some(TaskPhase::Ended { at_ms, .. }) if at_ms <= since_ms)
-    }
-
-    fn touch_original(&mut self, job: JobId, rank: Rank) {
-        let node = self
-            .original_task(job, rank)
-            .map(|task| task.placement.node);
-        self.touched_nodes.extend(node);
     }
 }
 
@@ -387,54 +358,45 @@ fn check_speculation(
     attempt: &Attempt,
     placement: &TaskPlacement,
 ) -> Result<CopyRole, &'static str> {
-    let require = |require: bool, reason| if require { Ok(()) } else { Err(reason) };
-    let index = usize::try_from(placement.rank.0).unwrap_or(usize::MAX);
-    let task = attempt.tasks.get(index).ok_or("there is no such task")?;
+    let task = task_of(job, placement.rank).ok_or("there is no such task")?;
     let group = job.spec.groups.get(usize::from(placement.group));
     let is_independent = group.is_some_and(|group| !group.gang);
     let is_lost = job.lost.contains(&placement.rank);
     let is_requested = is_lost || job.spec.speculation == Some(true);
     let may_duplicate = job.spec.restart.on_lost_node == LostNodePolicy::Restart;
-    require(
-        is_requested && may_duplicate,
-        "its job does not ask for copies",
-    )?;
-    require(
-        is_independent && task.placement.group == placement.group,
-        "it is of a gang",
-    )?;
+    if !is_requested || !may_duplicate {
+        return Err("its job does not ask for copies");
+    }
+    if !is_independent || task.placement.group != placement.group {
+        return Err("it is of a gang");
+    }
     let is_running = is_lost || matches!(task.phase, TaskPhase::Running { .. });
-    require(
-        is_running && attempt.phase == AttemptPhase::Running,
-        "it does not run",
-    )?;
+    if !is_running || attempt.phase != AttemptPhase::Running {
+        return Err("it does not run");
+    }
     let copy = state.speculation(job.id, placement.rank);
-    let is_first = copy.is_none_or(|copy| is_lost && !copy.is_live());
-    require(is_first, "it has had a copy")?;
-    require(
-        task.placement.node != placement.node,
-        "it is on that node itself",
-    )?;
+    if copy.is_some_and(|copy| !is_lost || copy.is_live()) {
+        return Err("it has had a copy");
+    }
+
+    if task.placement.node == placement.node {
+        return Err("it is on that node itself");
+    }
     // An agent that has a tombstone for this attempt starts no more of its tasks.
     let copies = state.speculations_of(job.id).map(|(_, copy)| &copy.task);
     let has_failed = |task: &TaskRecord| {
         let is_bad = matches!(task.phase, TaskPhase::Ended { code, .. } if code != 0);
         is_bad && task.placement.node == placement.node
     };
-    let failed = attempt.tasks.iter().chain(copies).any(has_failed);
     let was_there = copy.is_some_and(|copy| copy.nodes_before.contains(&placement.node));
-    require(
-        !failed && !was_there,
-        "a task of its attempt has failed on that node",
-    )?;
+    if was_there || attempt.tasks.iter().chain(copies).any(has_failed) {
+        return Err("a task of its attempt has failed on that node");
+    }
     let ports = group.map_or(0, |group| group.leased_ports() as usize);
     let node = state.nodes.get(&placement.node);
-    let has_ports =
-        node.is_none_or(|node| node.free_ports(0).nth(ports.saturating_sub(1)).is_some());
-    require(
-        ports == 0 || has_ports,
-        "that node has not enough free ports",
-    )?;
+    if node.is_some_and(|node| node.free_ports(0).take(ports).count() < ports) {
+        return Err("that node has not enough free ports");
+    }
     Ok(if is_lost {
         CopyRole::Alone
     } else {

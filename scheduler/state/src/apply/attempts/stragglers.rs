@@ -1,9 +1,10 @@
 //! Records the stragglers and hangs that the leader detects, as events. A persistent hang also ends the attempt, and
 //! the time since its last progress is accounted as hung.
 
-use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobId, TimeClass};
+use berth_types::{AttemptEnd, Epoch, JobId, TimeClass};
 
-use crate::apply::{Rejection, transition::Transition, transition::truncate_reason};
+use crate::apply::Rejection;
+use crate::apply::transition::{Transition, is_stopping, require_attempt, truncate_reason};
 use crate::command::{StragglerDelay, StragglerEvent};
 
 impl Transition<'_> {
@@ -15,13 +16,14 @@ impl Transition<'_> {
         text: &str,
     ) -> Result<(), Rejection> {
         let record = self.require_job(job)?;
-        let attempt = record.attempt.as_ref().filter(|a| a.epoch == epoch);
-        let attempt = attempt.ok_or(Rejection::StaleEpoch { job, epoch })?;
-        let started_ms = attempt.started_ms;
-        if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
+        let attempt = require_attempt(record, epoch)?;
+        if is_stopping(attempt) {
             return Ok(());
         }
-        let (kind, verb) = match event {
+        let started_ms = attempt.started_ms;
+        let progress_ms = record.progress.as_ref().map(|progress| progress.at_ms);
+
+        let (kind, prefix) = match event {
             StragglerEvent::Slow => ("job.slow", ""),
             StragglerEvent::Recovered => ("job.recovered", ""),
             StragglerEvent::Mitigated => ("job.cured", ""),
@@ -29,16 +31,15 @@ impl Transition<'_> {
             StragglerEvent::Hung => ("job.hung", "has hung for too long: "),
         };
         let reason = truncate_reason(text);
-        self.job_event(kind, job, &format!("{verb}{reason}"));
+        self.job_event(kind, job, &format!("{prefix}{reason}"));
+
         if event == StragglerEvent::Hung {
-            let newest = self
-                .state
-                .jobs
-                .get(&job)
-                .and_then(|job| job.progress.as_deref().copied());
-            if let Some(progress) = newest.filter(|progress| progress.at_ms >= started_ms) {
+            // Older progress belongs to an earlier attempt.
+            if let Some(progress_ms) = progress_ms
+                && progress_ms >= started_ms
+            {
                 self.update_account(job, |account, now| {
-                    account.reclassify(now, progress.at_ms, TimeClass::Hung)
+                    account.reclassify(now, progress_ms, TimeClass::Hung)
                 });
             }
             self.stop_attempt(job, AttemptEnd::Hung { reason });
@@ -51,19 +52,11 @@ impl Transition<'_> {
     pub(in crate::apply) fn record_straggling(
         &mut self,
         job: JobId,
-        straggling: StragglerDelay,
+        delay: StragglerDelay,
     ) -> Result<(), Rejection> {
-        let StragglerDelay {
-            epoch,
-            since_ms,
-            lost_ms,
-        } = straggling;
-        let attempt = self.require_job(job)?.attempt.as_ref();
-        if attempt.is_none_or(|attempt| attempt.epoch != epoch) {
-            return Err(Rejection::StaleEpoch { job, epoch });
-        }
+        require_attempt(self.require_job(job)?, delay.epoch)?;
         self.update_account(job, |account, now| {
-            account.on_straggling(now, since_ms, lost_ms)
+            account.on_straggling(now, delay.since_ms, delay.lost_ms)
         });
         Ok(())
     }

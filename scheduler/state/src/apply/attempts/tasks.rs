@@ -12,18 +12,21 @@ use std::sync::Arc;
 use berth_types::job_rules::RELEASE_0_5;
 use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{
-    AttemptEnd, AttemptPhase, JobId, LostNodePolicy, NodeId, Rank, TaskExit, TaskInventory,
-    TaskKey, TaskPhase,
+    AttemptEnd, AttemptPhase, GroupSpec, JobId, LostNodePolicy, NodeId, Rank, TaskExit,
+    TaskInventory, TaskKey, TaskPhase,
 };
 
 use super::completion::may_run_again;
 use super::fencing::lost_nodes;
 use super::lifecycle::will_run_again;
-use crate::apply::transition::truncate_reason;
-use crate::apply::{Rejection, transition::Transition};
+use super::regrouping::is_expendable;
+use crate::apply::Rejection;
+use crate::apply::transition::{Transition, is_ended, is_stopping, task_of, truncate_reason};
 use crate::ledger::JobAccount;
 use crate::{Job, JobKind, ResourceClaim, SpeculativeCopy, State};
 
+/// The code of a failure that has no non-zero exit code of its own.
+pub(in crate::apply) const NO_EXIT_CODE: i32 = -1;
 /// From this cluster version on, a task that its node stopped while out of contact counts as lost with the node, rather
 /// than as a failed start.
 const LEASE_STOP_SINCE: u32 = 5;
@@ -81,62 +84,67 @@ impl Transition<'_> {
                     since_ms: (*since_ms).max(started_ms).min(now),
                 });
                 // The signal before the time limit is timed anew for a role that has waited.
-                if self
-                    .state
-                    .job(key.job)
-                    .is_some_and(|job| job.spec.has_roles())
-                {
+                let job = self.state.job(key.job);
+                if job.is_some_and(|job| job.spec.has_roles()) {
                     self.touched_nodes.insert(node);
                 }
                 true
             }
             (TaskPhase::Assigned | TaskPhase::Running { .. }, TaskInventory::Ended(exit)) => {
-                let job = self.state.jobs.get(&key.job).map(AsRef::as_ref);
-                let lost = lost_nodes(job).first().copied();
-                let lost =
-                    lost.or_else(|| self.was_stopped_by_lease(node, phase, exit).then_some(node));
-                // Readers of the task's record treat code 0 as success.
-                let code = match exit.code {
-                    0 if exit.node_fault && self.state.cluster_version >= RELEASE_0_5 => -1,
-                    code => code,
-                };
-                self.end_task(key.job, key.rank, code, exit.at_ms);
-                if key.rank.0 == 0 {
-                    self.end_script(key.job, exit);
-                }
-                if let Some(usage) = exit.usage {
-                    let since_ms = match phase {
-                        TaskPhase::Running { since_ms } => Some(since_ms),
-                        _ => None,
-                    };
-                    self.record_host_usage(key.job, key.rank, since_ms, usage);
-                }
-                // A task that its node stopped may exit 0, which is not a success.
-                if exit.code == 0 && !exit.node_fault {
-                    self.on_original_completed(key.job, key.rank);
-                    self.on_member_completed(key.job, key.rank);
-                    self.on_role_task_completed(key);
-                    self.on_replica_task_done(key);
-                } else if !self.defer_to_speculation(key.job, key.rank) && !self.is_dismissed(key) {
-                    self.on_task_failed(key.job, key.rank, exit, lost);
-                }
+                self.record_task_exit(node, key, phase, exit);
                 true
             }
         }
     }
 
+    /// Ends an original task that was in `phase`, and handles its success or failure.
+    fn record_task_exit(&mut self, node: NodeId, key: TaskKey, phase: TaskPhase, exit: &TaskExit) {
+        let TaskKey { job, rank, .. } = key;
+        let record = self.state.jobs.get(&job).map(AsRef::as_ref);
+        let mut lost = lost_nodes(record).first().copied();
+        if lost.is_none() && self.was_stopped_by_lease(node, phase, exit) {
+            lost = Some(node);
+        }
+        // Readers of the task's record treat code 0 as success.
+        let code = match exit.code {
+            0 if exit.node_fault && self.state.cluster_version >= RELEASE_0_5 => NO_EXIT_CODE,
+            code => code,
+        };
+        self.end_task(job, rank, code, exit.at_ms);
+        if rank == Rank(0) {
+            self.end_script(job, exit);
+        }
+        if let Some(usage) = exit.usage {
+            let since_ms = match phase {
+                TaskPhase::Running { since_ms } => Some(since_ms),
+                _ => None,
+            };
+            self.record_host_usage(job, rank, since_ms, usage);
+        }
+
+        // A task that its node stopped may exit 0, which is not a success.
+        if exit.code == 0 && !exit.node_fault {
+            self.on_original_completed(job, rank);
+            self.on_member_completed(job, rank);
+            self.on_role_task_completed(key);
+            self.on_replica_task_done(key);
+            return;
+        }
+        let has_copy = self.defer_to_speculation(job, rank);
+        if !has_copy && !self.is_dismissed(key) {
+            self.on_task_failed(job, rank, exit, lost);
+        }
+    }
+
     /// True if the attempt no longer needs the task, so that its exit counts against neither the job nor the node.
     fn is_dismissed(&self, key: TaskKey) -> bool {
-        let generation = self.state.job(key.job).and_then(|job| job.generation());
-        let head = self
-            .state
-            .job(key.job)
-            .and_then(|job| job.head_of(key.rank));
+        let Some(job) = self.state.job(key.job) else {
+            return false;
+        };
+        let head = job.head_of(key.rank);
+        let generation = job.generation();
         head.is_some_and(|head| matches!(head.phase, TaskPhase::Ended { code: 0, .. }))
-            || generation.is_some_and(|generation| {
-                generation.has_removed(key.rank)
-                    || (generation.survives && generation.leaving.contains(&key.rank))
-            })
+            || generation.is_some_and(|generation| is_expendable(generation, key.rank))
     }
 
     /// True if the node stopped a running task because it had lost contact. The node may have returned since.
@@ -164,25 +172,24 @@ impl Transition<'_> {
 
     /// Ends a live task and releases its resources. `at_ms` comes from the node's clock, so it is clamped between the
     /// attempt's start and state time.
-    pub(in crate::apply) fn end_task(&mut self, job: JobId, rank: Rank, code: i32, at_ms: u64) {
+    pub(in crate::apply) fn end_task(&mut self, id: JobId, rank: Rank, code: i32, at_ms: u64) {
         let now = self.now();
         let mut ended_ms = now;
-        self.set_task_phase(job, rank, |started_ms| {
+        self.set_task_phase(id, rank, |started_ms| {
             ended_ms = at_ms.max(started_ms).min(now);
             let at_ms = ended_ms;
             TaskPhase::Ended { code, at_ms }
         });
+
         let state = &mut *self.state;
-        let Some(job) = state.jobs.get(&job) else {
+        let Some(job) = state.jobs.get(&id) else {
             return;
         };
-        let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
-        let Some(task) = job.attempt.as_ref().and_then(|a| a.tasks.get(index)) else {
+        let Some(task) = task_of(job, rank) else {
             return;
         };
         let claim = ResourceClaim::new(job, &task.placement);
         self.touched_nodes.insert(claim.node);
-        let id = job.id;
         let node = claim.node;
         let milligpu = task.placement.milligpu();
         let has_more_tasks = job.fencing.is_some() && state.tasks_on(job, node).next().is_some();
@@ -201,29 +208,28 @@ impl Transition<'_> {
     fn on_task_failed(&mut self, job: JobId, rank: Rank, exit: &TaskExit, lost: Option<NodeId>) {
         let reason = truncate_reason(&exit.reason);
         let code = exit.code;
-        let blamed = match lost {
-            Some(_) => None,
-            None => self.blame_hardware(job, rank, exit),
-        };
-        let end = match lost {
-            Some(node) => AttemptEnd::NodeLost { node },
-            None if let Some(end) = blamed => end,
-            None if exit.node_fault => AttemptEnd::NotStarted { reason },
-            None => AttemptEnd::Failed { rank, code, reason },
+        let end = if let Some(node) = lost {
+            AttemptEnd::NodeLost { node }
+        } else if let Some(end) = self.blame_hardware(job, rank, exit) {
+            end
+        } else if exit.node_fault {
+            AttemptEnd::NotStarted { reason }
+        } else {
+            AttemptEnd::Failed { rank, code, reason }
         };
         if matches!(end, AttemptEnd::Failed { .. }) {
             self.record_warm_failure(job, exit);
+            if self.state.cluster_version >= QUEUE_LIMITS_SINCE {
+                self.prefer_earliest_failure(job, &end, exit.at_ms);
+            }
         }
-        self.prefer_earliest_failure(job, &end, exit.at_ms);
         self.fail_attempt(job, rank, end);
     }
 
     /// Makes the earliest failure the attempt's cause. Other ranks fail moments after the first, and their reports may
     /// arrive sooner.
     fn prefer_earliest_failure(&mut self, id: JobId, end: &AttemptEnd, at_ms: u64) {
-        let is_enabled = self.state.cluster_version >= QUEUE_LIMITS_SINCE;
-        let is_failure = is_enabled && matches!(end, AttemptEnd::Failed { .. });
-        let Some(job) = self.state.job(id).filter(|_| is_failure) else {
+        let Some(job) = self.state.job(id) else {
             return;
         };
         let Some(attempt) = &job.attempt else {
@@ -233,13 +239,13 @@ impl Transition<'_> {
         else {
             return;
         };
-        let task = attempt.tasks.get(rank.0 as usize).map(|task| task.phase);
+        let phase = task_of(job, *rank).map(|task| task.phase);
         let is_earlier =
-            matches!(task, Some(TaskPhase::Ended { at_ms: first_ms, .. }) if at_ms < first_ms);
+            matches!(phase, Some(TaskPhase::Ended { at_ms: first_ms, .. }) if at_ms < first_ms);
         // A final failure did not wait for lost nodes, so the new cause must not change whether the job restarts.
         if is_earlier
             && may_run_again(job, recorded) == may_run_again(job, end)
-            && let Some(attempt) = self.state.job_mut(id).and_then(|job| job.attempt.as_mut())
+            && let Some(attempt) = self.attempt_of_mut(id)
         {
             attempt.phase = AttemptPhase::Stopping(end.clone());
         }
@@ -253,18 +259,15 @@ impl Transition<'_> {
         let Some(record) = self.state.jobs.get(&job) else {
             return;
         };
-        let stopping = record
-            .attempt
-            .as_ref()
-            .is_some_and(|a| matches!(a.phase, AttemptPhase::Stopping(_)));
-        if stopping {
+        if record.attempt.as_deref().is_some_and(is_stopping) {
             if let AttemptEnd::NodeLost { .. } = end {
                 self.blame_node(job, end);
             }
             return;
         }
         if is_essential_task(record, rank) {
-            if !self.regroup_without(job, rank, &end) {
+            let is_handled = self.regroup_without(job, rank, &end);
+            if !is_handled {
                 match self.excuse_checkpoint_failure(job, end) {
                     excused @ AttemptEnd::Evicted { .. } => self.stop_tasks(job, excused),
                     end => self.stop_attempt(job, end),
@@ -292,13 +295,9 @@ impl Transition<'_> {
         };
         let may_move =
             job.spec.restart.on_lost_node == LostNodePolicy::Restart || will_run_again(job);
-        let attempt = self.state.job_mut(id).and_then(|j| j.attempt.as_mut());
-        if let Some(attempt) = attempt
+        if let Some(attempt) = self.attempt_of_mut(id)
             && may_move
-            && matches!(
-                attempt.phase,
-                AttemptPhase::Stopping(AttemptEnd::Failed { .. })
-            )
+            && let AttemptPhase::Stopping(AttemptEnd::Failed { .. }) = attempt.phase
         {
             attempt.phase = AttemptPhase::Stopping(end);
         }
@@ -342,12 +341,10 @@ impl Transition<'_> {
         let text = format!("runs: every task of attempt {epoch} has started");
         self.job_event("job.running", job, &text);
         if had_faults {
-            let attempt = self
-                .state
-                .jobs
-                .get(&job)
-                .and_then(|job| job.attempt.as_ref());
-            let tasks = attempt.into_iter().flat_map(|attempt| &attempt.tasks);
+            let tasks = self
+                .attempt_of(job)
+                .into_iter()
+                .flat_map(|attempt| &attempt.tasks);
             let nodes: Vec<NodeId> = tasks.map(|task| task.placement.node).collect();
             self.exonerate_job(job, &nodes, true);
         }
@@ -360,25 +357,26 @@ impl Transition<'_> {
 fn early_end(state: &State, job: &Job) -> Option<AttemptEnd> {
     let attempt = job.attempt.as_ref()?;
     let has_live_tasks = job.task_counts.live() > 0 || state.has_live_copy(job.id);
-    if matches!(attempt.phase, AttemptPhase::Stopping(_)) || !has_live_tasks {
+    if is_stopping(attempt) || !has_live_tasks {
         return None;
     }
     if !job.spec.tasks.allocation {
         return end_of_group(state, job);
     }
-    let first = attempt.tasks.first()?;
-    matches!(first.phase, TaskPhase::Ended { .. })
-        .then(|| job.failure().unwrap_or(AttemptEnd::Completed))
+    is_ended(attempt.tasks.first()?).then(|| job.failure().unwrap_or(AttemptEnd::Completed))
 }
 
 /// The result of the groups that decide the job's end, once they have all ended. Other groups' results are ignored.
 pub(in crate::apply) fn end_of_group(state: &State, job: &Job) -> Option<AttemptEnd> {
-    let tasks = &job.attempt.as_ref().filter(|_| job.ends_early())?.tasks;
+    let attempt = job.attempt.as_ref()?;
+    if !job.ends_early() {
+        return None;
+    }
     let mut has_succeeded = true;
-    for task in tasks
-        .iter()
-        .filter(|task| job.ends_with_task(task.placement.rank))
-    {
+    for task in &attempt.tasks {
+        if !job.ends_with_task(task.placement.rank) {
+            continue;
+        }
         let TaskPhase::Ended { code, .. } = task.phase else {
             return None;
         };
@@ -388,14 +386,17 @@ pub(in crate::apply) fn end_of_group(state: &State, job: &Job) -> Option<Attempt
         }
         has_succeeded &= code == 0 || copy.is_some_and(SpeculativeCopy::has_won);
     }
-    let failure = job.failure().filter(|_| !has_succeeded);
-    Some(failure.unwrap_or(AttemptEnd::Completed))
+    match job.failure() {
+        Some(failure) if !has_succeeded => Some(failure),
+        _ => Some(AttemptEnd::Completed),
+    }
 }
 
 /// True if the attempt cannot go on without a task.
 fn is_essential_task(job: &Job, rank: Rank) -> bool {
-    // Other roles would not learn the address of a replacement, and a replacement would not wait for the groups that it starts after.
-    let is_needed = |group: &berth_types::GroupSpec| {
+    // Other roles would not learn the address of a replacement, and a replacement would not wait for the groups that it
+    // starts after.
+    let is_needed = |group: &GroupSpec| {
         group.gang
             || group.has_own_world()
             || group.ready().is_some()

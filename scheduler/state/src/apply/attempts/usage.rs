@@ -6,12 +6,11 @@ use berth_types::notifications::NotifyTrigger;
 use berth_types::units::exact_duration;
 use berth_types::unreleased::USAGE_SINCE;
 use berth_types::{
-    AttemptEnd, AttemptPhase, Epoch, HostUsage, JobId, MILLI, MeasuredUsage, Rank, TaskPhase,
-    UsageReport,
+    AttemptEnd, Epoch, HostUsage, JobId, MILLI, MeasuredUsage, Rank, TaskPhase, UsageReport,
 };
 
 use crate::apply::CommandResult;
-use crate::apply::transition::Transition;
+use crate::apply::transition::{Transition, is_running};
 use crate::{HoldCause, JobHold, MAX_ENDED_USAGE};
 
 impl Transition<'_> {
@@ -20,7 +19,7 @@ impl Transition<'_> {
         reports: &[(JobId, Epoch, UsageReport)],
     ) -> CommandResult {
         for (id, epoch, report) in reports {
-            let attempt = self.state.job(*id).and_then(|job| job.attempt.as_ref());
+            let attempt = self.attempt_of(*id);
             if attempt.is_some_and(|attempt| attempt.epoch == *epoch) {
                 self.add_usage(*id, &report.usage);
                 self.record_gpu_utilisation(*id, &report.usage);
@@ -39,38 +38,37 @@ impl Transition<'_> {
         since_ms: Option<u64>,
         host: HostUsage,
     ) {
-        let measure = || {
-            let job = self
-                .state
-                .job(id)
-                .filter(|_| self.state.cluster_version >= USAGE_SINCE)?;
-            let attempt = job.attempt.as_ref()?;
-            let task = attempt.tasks.get(rank.0 as usize)?;
-            let TaskPhase::Ended { at_ms, .. } = task.phase else {
-                return None;
-            };
-            let node = &self.state.nodes.get(&task.placement.node)?.spec;
-            let resources = &job
-                .spec
-                .groups
-                .get(usize::from(task.placement.group))?
-                .resources;
-            let millicpu = resources.usable_millicpu(node.millicpu, node.gpus.len());
-            Some((
-                at_ms.saturating_sub(since_ms.unwrap_or(attempt.started_ms)),
-                millicpu,
-            ))
-        };
-        if let Some((task_ms, millicpu)) = measure() {
-            let usage = MeasuredUsage {
-                task_ms,
-                cpu_ms: host.cpu_ms,
-                held_cpu_ms: task_ms.saturating_mul(millicpu.into()) / u64::from(MILLI),
-                mem_peak_bytes: host.mem_peak_bytes,
-                ..MeasuredUsage::default()
-            };
+        if self.state.cluster_version >= USAGE_SINCE
+            && let Some(usage) = self.ended_task_usage(id, rank, since_ms, host)
+        {
             self.add_usage(id, &usage);
         }
+    }
+
+    fn ended_task_usage(
+        &self,
+        id: JobId,
+        rank: Rank,
+        since_ms: Option<u64>,
+        host: HostUsage,
+    ) -> Option<MeasuredUsage> {
+        let job = self.state.job(id)?;
+        let (task, group) = job.task_and_group(rank)?;
+        let TaskPhase::Ended { at_ms, .. } = task.phase else {
+            return None;
+        };
+        let task_ms = at_ms.saturating_sub(since_ms.unwrap_or(job.attempt.as_ref()?.started_ms));
+        let node = &self.state.nodes.get(&task.placement.node)?.spec;
+        let millicpu = group
+            .resources
+            .usable_millicpu(node.millicpu, node.gpus.len());
+        Some(MeasuredUsage {
+            task_ms,
+            cpu_ms: host.cpu_ms,
+            held_cpu_ms: task_ms.saturating_mul(millicpu.into()) / u64::from(MILLI),
+            mem_peak_bytes: host.mem_peak_bytes,
+            ..MeasuredUsage::default()
+        })
     }
 
     fn add_usage(&mut self, id: JobId, usage: &MeasuredUsage) {
@@ -110,48 +108,48 @@ impl Transition<'_> {
             .state
             .limits_for(&job.spec)
             .map_or(("", 0), |(name, limits)| (name, limits.idle_limit_ms));
-        let is_running = job
-            .attempt
-            .as_ref()
-            .is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
-        let is_idle =
-            is_running && job.fencing.is_none() && limit_ms > 0 && idle_ms >= limit_ms / 2;
-        let warned_at_ms = job.idle_warned_ms.filter(|warned_ms| *warned_ms <= idle_ms);
-        if !is_idle && job.idle_warned_ms.is_none() {
+        let grace_ms = limit_ms / 2;
+        let is_active = job.attempt.as_deref().is_some_and(is_running) && job.fencing.is_none();
+        if !is_active || limit_ms == 0 || idle_ms < grace_ms {
+            if job.idle_warned_ms.is_some()
+                && let Some(job) = self.state.job_mut(id)
+            {
+                job.idle_warned_ms = None;
+            }
             return;
         }
-        let [idle, limit, left] =
-            [idle_ms - idle_ms % 1_000, limit_ms, limit_ms / 2].map(exact_duration);
+
+        let idle = exact_duration(idle_ms - idle_ms % 1_000);
+        let limit = exact_duration(limit_ms);
         let reason =
             format!("one of its GPUs has been idle for {idle}, and queue {queue} allows {limit}");
-        let must_evict =
-            is_idle && warned_at_ms.is_some_and(|warned_ms| idle_ms - warned_ms >= limit_ms / 2);
-        if let Some(job) = self.state.job_mut(id) {
-            job.idle_warned_ms = (is_idle && !must_evict).then(|| warned_at_ms.unwrap_or(idle_ms));
-            if must_evict {
-                // Without a hold, the job would only restart and idle again.
-                let cause = HoldCause::Idle;
-                let text = reason.clone();
-                job.set_hold(JobHold { cause, text });
+        let Some(job) = self.state.job_mut(id) else {
+            return;
+        };
+        // A warning at a longer idle time belongs to an earlier idle period.
+        match job.idle_warned_ms.filter(|warned_ms| *warned_ms <= idle_ms) {
+            None => {
+                job.idle_warned_ms = Some(idle_ms);
+                let left = exact_duration(grace_ms);
+                let text =
+                    format!("will be evicted in {left} unless it uses all its GPUs: {reason}");
+                self.job_event("job.idle", id, &text);
             }
-        }
-        if must_evict {
-            let text = format!("is evicted and held: {reason}");
-            self.job_event("job.evicted", id, &text);
-            self.notify_owner(
-                id,
-                &[NotifyTrigger::Failure, NotifyTrigger::Idle],
-                "job.held",
-                &text,
-            );
-            self.stop_attempt(id, AttemptEnd::Evicted { reason });
-            self.advance_attempt(id);
-        } else if is_idle && warned_at_ms.is_none() {
-            self.job_event(
-                "job.idle",
-                id,
-                &format!("will be evicted in {left} unless it uses all its GPUs: {reason}"),
-            );
+            Some(warned_ms) if idle_ms - warned_ms >= grace_ms => {
+                job.idle_warned_ms = None;
+                // Without a hold, the job would only restart and idle again.
+                job.set_hold(JobHold {
+                    cause: HoldCause::Idle,
+                    text: reason.clone(),
+                });
+                let text = format!("is evicted and held: {reason}");
+                self.job_event("job.evicted", id, &text);
+                let triggers = [NotifyTrigger::Failure, NotifyTrigger::Idle];
+                self.notify_owner(id, &triggers, "job.held", &text);
+                self.stop_attempt(id, AttemptEnd::Evicted { reason });
+                self.advance_attempt(id);
+            }
+            Some(_) => {}
         }
     }
 }

@@ -10,11 +10,14 @@ use crate::apply::transition::Transition;
 use crate::apply::{CommandResult, Rejection};
 use crate::{CertificateRecord, Revocation, TokenUse};
 
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+
 /// Maximum lifetime of a certificate.
-pub const MAX_LIFETIME_MS: u64 = 30 * 24 * 3_600_000;
+pub const MAX_LIFETIME_MS: u64 = 30 * DAY_MS;
 const MIN_LIFETIME_MS: u64 = 60_000;
 /// How long a revocation is kept: the maximum lifetime, plus a day for clock skew.
-pub const REVOCATION_TTL_MS: u64 = MAX_LIFETIME_MS + 24 * 3_600_000;
+pub const REVOCATION_TTL_MS: u64 = MAX_LIFETIME_MS + DAY_MS;
 /// Maximum number of identities with a certificate: enough for every node and as many users.
 pub const MAX_CERTIFICATES: usize = 200_000;
 /// Maximum number of join tokens in use at once.
@@ -22,7 +25,7 @@ pub const MAX_TOKENS: usize = 10_000;
 /// Maximum number of revoked identities; each master keeps them in memory.
 pub const MAX_REVOCATIONS: usize = 100_000;
 /// Minimum interval between prunings, since each one scans all records.
-const PRUNE_EVERY_MS: u64 = 3_600_000;
+const PRUNE_EVERY_MS: u64 = HOUR_MS;
 
 impl Transition<'_> {
     pub(in crate::apply) fn issue_certificate(
@@ -51,6 +54,7 @@ impl Transition<'_> {
             }
             CertificateGrant::Renewal { .. } => None,
         };
+
         self.prune_certificates();
         let records = &mut self.state.certificates;
         if let Some((id, used)) = token {
@@ -65,6 +69,7 @@ impl Transition<'_> {
         records
             .newest
             .insert(Arc::new(identity.clone()), certificate);
+
         let verb = match grant {
             CertificateGrant::Token(_) => "joins",
             CertificateGrant::Renewal { .. } => "renews its certificate",
@@ -131,6 +136,7 @@ impl Transition<'_> {
         {
             return Err(Rejection::TooManyIdentities(MAX_REVOCATIONS, "revocations"));
         }
+
         self.prune_certificates();
         let until_ms = now.saturating_add(REVOCATION_TTL_MS);
         let records = &mut self.state.certificates;
@@ -155,28 +161,27 @@ impl Transition<'_> {
     /// Drops expired certificates, tokens and revocations.
     fn prune_certificates(&mut self) {
         let now = self.now();
-        let keeps_nodes = self.state.cluster_version >= crate::command::REQUESTS_SINCE;
+        let keeps_nodes = self.state.keeps_requests();
         let records = &mut self.state.certificates;
         let nodes = &self.state.node_ids;
-        let full = records.newest.len() >= MAX_CERTIFICATES
+        let is_at_limit = records.newest.len() >= MAX_CERTIFICATES
             || records.tokens.len() >= MAX_TOKENS
             || records.revoked.len() >= MAX_REVOCATIONS;
-        if !full && now < records.pruned_ms.saturating_add(PRUNE_EVERY_MS) {
+        if !is_at_limit && now < records.pruned_ms.saturating_add(PRUNE_EVERY_MS) {
             return;
         }
         records.pruned_ms = now;
         // A registered node's expired certificate is kept, to explain why the node is lost.
         let is_kept = |identity: &CertIdentity| {
-            keeps_nodes
-                && !full
-                && identity.role == AccessRole::Node
-                && nodes.contains_key(&identity.name)
+            let is_registered =
+                identity.role == AccessRole::Node && nodes.contains_key(&identity.name);
+            keeps_nodes && is_registered && !is_at_limit
         };
-        drop_where(&mut records.newest, |identity, c| {
-            c.expires_ms <= now && !is_kept(identity)
+        drop_where(&mut records.newest, |identity, certificate| {
+            certificate.expires_ms <= now && !is_kept(identity)
         });
-        drop_where(&mut records.tokens, |_, t| t.expires_ms <= now);
-        drop_where(&mut records.revoked, |_, r| r.until_ms <= now);
+        drop_where(&mut records.tokens, |_, token| token.expires_ms <= now);
+        drop_where(&mut records.revoked, |_, revoked| revoked.until_ms <= now);
     }
 }
 

@@ -10,7 +10,7 @@ use berth_types::{
     ValidationError,
 };
 
-use super::queues::{MAX_QUEUES, unless_default};
+use super::queues::{MAX_QUEUES, group_queues, unless_default};
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
 use crate::resolve::{is_current, resolves_alike};
@@ -45,6 +45,7 @@ impl Transition<'_> {
             errors.truncate(MAX_ERRORS);
             return Err(Rejection::BadConfig(errors));
         }
+
         let text = format!(
             "the configuration has {}, {} and {} QOS",
             pluralise(config.queues.len(), "queue"),
@@ -60,15 +61,16 @@ impl Transition<'_> {
         let queues = std::mem::take(&mut config.queues);
         let mut jobs = BTreeSet::from_iter(self.replace_queues(&before.queues, queues));
         self.state.replace_teams(config);
+
+        // The predicate cannot borrow the state while `prepare_to_resolve` changes it.
         let state = self.state.clone();
         jobs.extend(self.prepare_to_resolve(|spec| {
             !unchanged.contains(&spec.team()) && !is_current(&state, spec)
         }));
         drop(state);
-        jobs.into_iter()
-            .for_each(|job| self.resolve_job(job, false));
-        let counts_alike = self.state.teams.tree.charges_alike(&old_tree);
-        self.recharge_teams(|team| !counts_alike || !unchanged.contains(&team));
+        self.resolve_jobs(jobs);
+        let charges_alike = self.state.teams.tree.charges_alike(&old_tree);
+        self.recharge_teams(|team| !charges_alike || !unchanged.contains(&team));
         self.event("config.applied", None, None, text);
         Ok(())
     }
@@ -82,34 +84,31 @@ impl Transition<'_> {
         if *before == queues {
             return Vec::new();
         }
-        let is_same = |name: &str| match (before.get(name), queues.get(name)) {
-            (Some(old), Some(new)) => Some(resolves_alike(&old.limits, &new.limits)),
-            (old, new) => old.or(new).map(|_| false),
+        let resolves_differently = |name: &str| {
+            // A queue without settings of its own falls under `default`.
+            let is_configured = before.contains_key(name) || queues.contains_key(name);
+            let name = if is_configured { name } else { DEFAULT_QUEUE };
+            match (before.get(name), queues.get(name)) {
+                (Some(old), Some(new)) => !resolves_alike(&old.limits, &new.limits),
+                (Some(_), None) | (None, Some(_)) => true,
+                (None, None) => false,
+            }
         };
-        let differs = |name: &str| is_same(name).or_else(|| is_same(DEFAULT_QUEUE)) == Some(false);
-        let jobs = self.prepare_to_resolve(|spec| {
-            (0..spec.groups.len()).any(|group| differs(spec.name_and_queue(group).1))
-        });
+        let jobs = self.prepare_to_resolve(|spec| group_queues(spec).any(resolves_differently));
+
         queues.entry(DEFAULT_QUEUE.to_owned()).or_default();
         let old = std::mem::take(&mut self.state.queues);
         let now_ms = self.now();
         for (name, QueueConfig { quota, mut limits }) in queues {
             limits.fair_share_off = !limits.fair_share;
             limits.fair_share = false;
-            let existing = old
-                .get(name.as_str())
-                .cloned()
-                .unwrap_or_else(|| Queue::new(now_ms));
-            let limits = unless_default(limits);
-            self.state.queues.insert(
-                name.into(),
-                Queue {
-                    quota,
-                    limits,
-                    ..existing
-                },
-            );
+            let existing = old.get(name.as_str()).cloned();
+            let mut queue = existing.unwrap_or_else(|| Queue::new(now_ms));
+            queue.quota = quota;
+            queue.limits = unless_default(limits);
+            self.state.queues.insert(name.into(), queue);
         }
+
         if old.keys().ne(self.state.queues.keys()) {
             self.state.reassign_queues();
         }
@@ -155,10 +154,13 @@ impl Transition<'_> {
             }
         }
         self.state.update_charges();
+
         let state = &*self.state;
         let nominated = state.nominations.keys().filter_map(|job| state.job(*job));
         let blocked = nominated.filter(|job| {
-            state.suspension_reason(&job.spec).is_some() && job.attempt.is_none()
+            let is_suspended =
+                state.suspension_reason(&job.spec).is_some() && job.attempt.is_none();
+            is_suspended
                 || state.limit_scopes(&job.spec).any(|(scope, limits)| {
                     TrackedResource::entries(limits).any(|(resource, limit)| {
                         state.teams.allocated(&scope).get(resource) > limit
@@ -173,7 +175,7 @@ impl Transition<'_> {
 
 /// The teams whose jobs are unaffected. Skipping them keeps a small change from stalling a busy master.
 fn unchanged_teams(state: &State, before: &SiteConfig, config: &SiteConfig) -> BTreeSet<TeamId> {
-    if (&before.queues, &before.qos) != (&config.queues, &config.qos) {
+    if before.queues != config.queues || before.qos != config.qos {
         return BTreeSet::new();
     }
     let teams = state.teams.tree.ids.iter();
@@ -195,28 +197,25 @@ fn deletion_errors(state: &State, config: &SiteConfig) -> Vec<ValidationError> {
         .keys()
         .filter(|name| *name != DEFAULT_QOS && !config.qos.contains_key(*name));
     let mut qos = BTreeSet::from_iter(qos.map(String::as_str));
+
+    // Each is reported once, with the first job that uses it.
     let mut errors = Vec::new();
     for job in state.jobs.values() {
         if teams.is_empty() && qos.is_empty() {
             break;
         }
-        let fields = [
-            teams
-                .take(&job.spec.team())
-                .map(|team| format!("teams.{}", tree.name(team))),
-            qos.take(job.spec.qos()).map(|name| format!("qos.{name}")),
-        ];
-        errors.extend(fields.into_iter().flatten().map(|field| {
-            let problem = format!(
-                "cannot be deleted while it has jobs, such as {}",
-                job.label()
-            );
-            ValidationError::new(
-                field,
-                problem,
-                "move or cancel them, or close it with a limit of 0 `submitted`",
-            )
-        }));
+        let in_use = |field: String| {
+            let label = job.label();
+            let problem = format!("cannot be deleted while it has jobs, such as {label}");
+            let hint = "move or cancel them, or close it with a limit of 0 `submitted`";
+            ValidationError::new(field, problem, hint)
+        };
+        if let Some(team) = teams.take(&job.spec.team()) {
+            errors.push(in_use(format!("teams.{}", tree.name(team))));
+        }
+        if let Some(name) = qos.take(job.spec.qos()) {
+            errors.push(in_use(format!("qos.{name}")));
+        }
     }
     errors
 }
@@ -230,6 +229,7 @@ impl State {
             .keys()
             .filter(|name| !teams.tree.ids.contains_key(*name))
             .cloned();
+        // A team's id is its index in `names`, from 1 on. New teams first take the ids of deleted ones.
         let names = Arc::make_mut(&mut teams.names);
         names.resize(names.len().max(1), String::new());
         for (name, id) in names.iter_mut().zip(0..).skip(1) {
@@ -244,26 +244,27 @@ impl State {
         self.begin_budgets(&before);
     }
 
-    /// A new budget counts what was used earlier in its period. Any other keeps its count, even if teams below it have moved or gone.
+    /// Starts each new budget with what was used earlier in its period. Existing budgets keep their counts, even if
+    /// teams below them have moved or gone.
     fn begin_budgets(&mut self, before: &SiteConfig) {
         let teams = &mut self.teams;
         let now_ms = self.time_ms;
         let mut new: BTreeMap<CalendarPeriod, BTreeMap<TeamId, u64>> = BTreeMap::new();
         for (name, id) in &teams.tree.ids {
-            let period = |config: &SiteConfig| Some(config.teams.get(name)?.budget?.period);
-            if let Some(period) = period(&teams.config).filter(|new| Some(*new) != period(before)) {
+            let period_in = |config: &SiteConfig| Some(config.teams.get(name)?.budget?.period);
+            if let Some(period) = period_in(&teams.config)
+                && period_in(before) != Some(period)
+            {
                 new.entry(period).or_default().insert(*id, 0);
             }
         }
         for (period, mut spent) in new {
             for (name, _, [gpu_time, _]) in teams.periods.rows(period.containing(now_ms)) {
-                for team in teams
-                    .tree
-                    .lineage(teams.tree.ids.get(name).copied().unwrap_or_default())
-                {
-                    spent
-                        .entry(team.id)
-                        .and_modify(|sum| *sum = sum.saturating_add(gpu_time));
+                let id = teams.tree.ids.get(name).copied().unwrap_or_default();
+                for team in teams.tree.lineage(id) {
+                    if let Some(sum) = spent.get_mut(&team.id) {
+                        *sum = sum.saturating_add(gpu_time);
+                    }
                 }
             }
             for (team, spent) in spent {

@@ -60,12 +60,8 @@ impl Transition<'_> {
                 if self.state.masters.len() == 1 {
                     self.state.operations.retiring.clear();
                 }
-                self.event(
-                    "master.removed",
-                    None,
-                    None,
-                    format!("master {id} was removed"),
-                );
+                let text = format!("master {id} was removed");
+                self.event("master.removed", None, None, text);
             }
         }
         Ok(())
@@ -75,33 +71,36 @@ impl Transition<'_> {
         if version < self.state.cluster_version {
             return Err(Rejection::VersionBehind(self.state.cluster_version));
         }
-        if version > self.state.cluster_version {
-            let had_ledger = self.state.keeps_ledger();
-            let had_order = self.state.cluster_version >= DEPENDENCIES_SINCE;
-            let is_new_cluster = self.state.cluster_version <= 1 || self.state.next_job <= 1;
-            if is_new_cluster && version >= RELEASE_0_5 {
-                self.state.initial_version = version;
-            }
-            self.state.cluster_version = version;
-            if !had_order && version >= DEPENDENCIES_SINCE {
-                self.state.outcomes_known_from = self.state.next_job;
-            }
-            if !had_ledger && self.state.keeps_ledger() {
-                self.open_accounts();
-            }
-            for job in self.state.active.clone() {
-                self.state.update_borrowed(job);
-            }
-            for (job, _) in self.state.nominations.clone() {
-                self.drop_outdated_nomination(job);
-            }
-            let text = format!("every master can apply version {version} now");
-            self.event("cluster.version", None, None, text);
-            let nodes = self.state.nodes.values().filter(|node| !node.lost);
-            let connected: Vec<NodeId> = nodes.map(|node| node.id).collect();
-            connected
-                .into_iter()
-                .for_each(|node| self.begin_uptime(node));
+        if version == self.state.cluster_version {
+            return Ok(());
+        }
+        let had_ledger = self.state.keeps_ledger();
+        let had_dependencies = self.state.cluster_version >= DEPENDENCIES_SINCE;
+        let is_new_cluster = self.state.cluster_version <= 1 || self.state.next_job <= 1;
+        if is_new_cluster && version >= RELEASE_0_5 {
+            self.state.initial_version = version;
+        }
+        self.state.cluster_version = version;
+
+        // Initialise the records that the new version keeps.
+        if !had_dependencies && version >= DEPENDENCIES_SINCE {
+            self.state.outcomes_known_from = self.state.next_job;
+        }
+        if !had_ledger && self.state.keeps_ledger() {
+            self.open_accounts();
+        }
+        for job in self.state.active.clone() {
+            self.state.update_borrowed(job);
+        }
+        for (job, _) in self.state.nominations.clone() {
+            self.drop_outdated_nomination(job);
+        }
+        let text = format!("every master can apply version {version} now");
+        self.event("cluster.version", None, None, text);
+        let nodes = self.state.nodes.values().filter(|node| !node.lost);
+        let connected: Vec<NodeId> = nodes.map(|node| node.id).collect();
+        for node in connected {
+            self.begin_uptime(node);
         }
         Ok(())
     }

@@ -20,22 +20,17 @@ impl Transition<'_> {
         let mut nodes = reservation.nodes.iter();
         if let Some(name) = nodes.find(|name| !self.state.node_ids.contains_key(*name)) {
             let problem = format!("no node is called `{}`", name.escape_debug());
-            errors.push(ValidationError::new(
-                "nodes",
-                problem,
-                "`berth nodes` lists them",
-            ));
+            let hint = "`berth nodes` lists them";
+            errors.push(ValidationError::new("nodes", problem, hint));
         }
         if reservation.until_ms <= now {
-            errors.push(ValidationError::new(
-                "end",
-                "has passed",
-                "give a later one",
-            ));
+            let hint = "give a later one";
+            errors.push(ValidationError::new("end", "has passed", hint));
         }
         let others = self.state.node_reservations.values();
         let others = Vec::from_iter(others.filter(|other| {
-            (other.until_ms > now || other.repeat_ms > 0) && other.name != reservation.name
+            let is_expired = other.until_ms <= now && other.repeat_ms == 0;
+            !is_expired && other.name != reservation.name
         }));
         if others.len() >= MAX_NODE_RESERVATIONS {
             let problem = format!("there are {MAX_NODE_RESERVATIONS} reservations");
@@ -44,16 +39,18 @@ impl Transition<'_> {
         if !errors.is_empty() {
             return Err(Rejection::BadReservation(errors));
         }
-        let updated = others.into_iter().chain([reservation]);
-        let updated = updated
+
+        // Rebuilding the map also drops the expired reservations.
+        let updated = others
+            .into_iter()
+            .chain([reservation])
             .map(|entry| (entry.name.clone(), Arc::clone(entry)))
             .collect();
         let jobs = self.prepare_to_resolve(|spec| {
             spec.accounting_field(|accounting| &accounting.reservation) == reservation.name
         });
         self.state.node_reservations = updated;
-        jobs.into_iter()
-            .for_each(|job| self.resolve_job(job, false));
+        self.resolve_jobs(jobs);
         let text = format!("reservation {} is set", reservation.name);
         self.event("reservation.set", None, None, text);
         Ok(())

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use berth_types::job::MAX_NAME_LEN;
 use berth_types::notifications::{
     Notification, NotificationChange, NotifySettings, NotifyTrigger, SubscriptionView,
 };
@@ -11,7 +12,7 @@ use berth_types::{FinalOutcome, JobId, ValidationError};
 
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, truncate_reason};
-use crate::{Job, MAX_NOTIFICATIONS, MAX_SUBSCRIBERS, MAX_USER_NOTIFICATIONS};
+use crate::{Job, JobEvent, MAX_NOTIFICATIONS, MAX_SUBSCRIBERS, MAX_USER_NOTIFICATIONS};
 
 /// The number of failed elements that a notification lists. Discord accepts 2,000 characters in all.
 const MAX_LISTED_ELEMENTS: usize = 5;
@@ -20,12 +21,11 @@ const MAX_VALUES_BYTES: usize = 160;
 
 /// The job itself, or the first failed element of an array.
 fn first_failed(job: &Job) -> Option<JobId> {
-    match job.array.as_ref().zip(job.spec.array.as_ref()) {
-        Some((progress, array)) => {
-            Some(job.element_at(array.indices.position(*progress.failed.first()?)?))
-        }
-        None => Some(job.id),
-    }
+    let (Some(progress), Some(array)) = (&job.array, &job.spec.array) else {
+        return Some(job.id);
+    };
+    let position = array.indices.position(*progress.failed.first()?)?;
+    Some(job.element_at(position))
 }
 
 /// Adds the ids and parameter values of failed elements to an array's final text. Events have only indices, since
@@ -60,6 +60,7 @@ fn with_failed_elements(job: &Job, text: &str) -> Option<String> {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
+    // The new list replaces the old one, which ends at the next semicolon.
     let rest = rest.find(';').map_or("", |index| &rest[index..]);
     Some(format!(
         "{counts}; failed: {}{more}{rest}",
@@ -91,29 +92,23 @@ impl Transition<'_> {
             }
             NotificationChange::Test { user } => {
                 let settings = self.state.outbox.settings_of(user).cloned();
-                let no_address =
-                    || bad_user("has no address", "give one with `berth notify set --to`");
+                let Some(settings) = settings else {
+                    let hint = "give one with `berth notify set --to`";
+                    return Err(bad_user("has no address", hint));
+                };
                 let text = format!("a test notification for {user}");
-                self.enqueue_notification(
-                    user,
-                    &settings.ok_or_else(no_address)?.to,
-                    ("test", None),
-                    &text,
-                );
+                self.enqueue_notification(user, &settings.to, "test", None, &text);
             }
             NotificationChange::RecordWait { job, reason } => {
                 let record = Arc::clone(self.require_job(*job)?);
                 if self.state.needs_wait_notification(&record, self.now()) {
                     let waited = approx_duration(self.now().saturating_sub(record.submitted_ms));
-                    let text = format!(
-                        "has not started after {waited}: {}",
-                        truncate_reason(reason)
-                    );
+                    let reason = truncate_reason(reason);
+                    let text = format!("has not started after {waited}: {reason}");
                     self.notify_owner(*job, &[NotifyTrigger::Wait], "job.waiting", &text);
-                    self.state
-                        .job_mut(*job)
-                        .into_iter()
-                        .for_each(|job| job.wait_sent = true);
+                    if let Some(job) = self.state.job_mut(*job) {
+                        job.wait_sent = true;
+                    }
                 }
             }
             NotificationChange::Settle { id, error } => self.record_delivery(*id, error),
@@ -130,35 +125,32 @@ impl Transition<'_> {
         if let Some(errors) = errors.filter(|errors| !errors.is_empty()) {
             return Err(Rejection::BadNotify(errors));
         }
-        if user.is_empty() || user.len() > berth_types::job::MAX_NAME_LEN {
+        if user.is_empty() || user.len() > MAX_NAME_LEN {
             return Err(bad_user("is empty or too long", "name the user to notify"));
         }
-        let full = || {
-            bad_user(
-                "too many users have subscribed to notifications",
-                "ask an admin",
-            )
+        let Some(subscription) = self.subscription_mut(user) else {
+            let problem = "too many users have subscribed to notifications";
+            return Err(bad_user(problem, "ask an admin"));
         };
-        self.subscription_mut(user).ok_or_else(full)?.notify = notify.cloned();
+        subscription.notify = notify.cloned();
         Ok(())
     }
 
     /// Gets or creates a user's subscription; `None` if the subscriber limit is reached.
     fn subscription_mut(&mut self, user: &str) -> Option<&mut SubscriptionView> {
         let users = &mut self.state.outbox.users;
-        (users.contains_key(user) || users.len() < MAX_SUBSCRIBERS)
-            .then(|| users.entry(user.to_owned()).or_default())
+        if !users.contains_key(user) && users.len() >= MAX_SUBSCRIBERS {
+            return None;
+        }
+        Some(users.entry(user.to_owned()).or_default())
     }
 
+    /// Takes a notification out of the outbox. An empty `error` means that it has arrived.
     fn record_delivery(&mut self, id: u64, error: &str) {
-        let (now, Some(notification)) = (self.now(), self.state.outbox.waiting.remove(&id)) else {
+        let now = self.now();
+        let Some(notification) = self.state.outbox.waiting.remove(&id) else {
             return;
         };
-        let text = format!(
-            "notification {id} for {} was not delivered: {}",
-            notification.user,
-            truncate_reason(error)
-        );
         if let Some(subscription) = self.subscription_mut(&notification.user) {
             subscription.waiting = subscription.waiting.saturating_sub(1);
             match error {
@@ -167,6 +159,9 @@ impl Transition<'_> {
             }
         }
         if !error.is_empty() {
+            let user = &notification.user;
+            let error = truncate_reason(error);
+            let text = format!("notification {id} for {user} was not delivered: {error}");
             self.event("message.failed", notification.job, None, text);
         }
     }
@@ -175,13 +170,16 @@ impl Transition<'_> {
         &mut self,
         user: &str,
         addresses: &[String],
-        (kind, job): (&str, Option<JobId>),
+        kind: &str,
+        job: Option<JobId>,
         text: &str,
     ) {
         let at_ms = self.now();
-        let failed =
-            job.filter(|_| kind == crate::JobEvent::Failed.name() && self.state.has_guarantees());
-        let failed_job = failed.and_then(|job| first_failed(self.state.job(job)?));
+        let failed_job = if kind == JobEvent::Failed.name() && self.state.has_guarantees() {
+            job.and_then(|job| first_failed(self.state.job(job)?))
+        } else {
+            None
+        };
         for address in addresses {
             let is_full = self.state.outbox.waiting.len() >= MAX_NOTIFICATIONS;
             let Some(subscription) = self.subscription_mut(user) else {
@@ -229,13 +227,16 @@ impl Transition<'_> {
         else {
             return;
         };
-        let with_addresses = Some(settings).filter(|settings| !settings.to.is_empty());
-        if let Some(settings) = with_addresses.or_else(|| state.outbox.settings_of(&job.spec.user))
-        {
+        let settings = if settings.to.is_empty() {
+            state.outbox.settings_of(&job.spec.user)
+        } else {
+            Some(settings)
+        };
+        if let Some(settings) = settings {
             let settings = Arc::clone(settings);
             let user = job.spec.user.clone();
             let text = format!("job {} `{}` {text}", job.label(), job.spec.name);
-            self.enqueue_notification(&user, &settings.to, (kind, Some(id)), &text);
+            self.enqueue_notification(&user, &settings.to, kind, Some(id), &text);
         }
     }
 
@@ -249,14 +250,12 @@ impl Transition<'_> {
             FinalOutcome::Completed | FinalOutcome::Cancelled => &[NotifyTrigger::End],
             _ => &[NotifyTrigger::End, NotifyTrigger::Failure],
         };
-        let job = self.state.job(id).filter(|_| self.state.has_guarantees());
-        let array_text = job.and_then(|job| with_failed_elements(job, text));
-        self.notify_owner(
-            id,
-            triggers,
-            outcome.event().0,
-            array_text.as_deref().unwrap_or(text),
-        );
+        let array_text = match self.state.job(id) {
+            Some(job) if self.state.has_guarantees() => with_failed_elements(job, text),
+            _ => None,
+        };
+        let (kind, _) = outcome.event();
+        self.notify_owner(id, triggers, kind, array_text.as_deref().unwrap_or(text));
     }
 
     /// Notifies about an idle GPU, once per attempt and once for a whole array. Replicas are exempt, since they idle
@@ -271,26 +270,19 @@ impl Transition<'_> {
             settings.is_some_and(|settings| is_warned || idle_ms >= settings.idle_ms.max(1));
         let parent = job.parent().unwrap_or(id);
         let epoch = job.epoch;
-        if is_long
-            && self
-                .state
-                .job(parent)
-                .is_some_and(|job| job.idle_sent < epoch)
-        {
-            let warning = if is_warned {
-                "; its queue will evict it"
-            } else {
-                ""
-            };
-            let text = format!(
-                "has a GPU that has been idle for {}{warning}",
-                approx_duration(idle_ms)
-            );
-            self.notify_owner(id, &[NotifyTrigger::Idle], "job.idle", &text);
-            self.state
-                .job_mut(parent)
-                .into_iter()
-                .for_each(|job| job.idle_sent = epoch);
+        let is_unsent = |job: &Arc<Job>| job.idle_sent < epoch;
+        if !is_long || !self.state.job(parent).is_some_and(is_unsent) {
+            return;
+        }
+
+        let idle = approx_duration(idle_ms);
+        let mut text = format!("has a GPU that has been idle for {idle}");
+        if is_warned {
+            text.push_str("; its queue will evict it");
+        }
+        self.notify_owner(id, &[NotifyTrigger::Idle], "job.idle", &text);
+        if let Some(job) = self.state.job_mut(parent) {
+            job.idle_sent = epoch;
         }
     }
 
@@ -299,12 +291,10 @@ impl Transition<'_> {
             return;
         };
         for (user, subscription) in self.state.outbox.users.clone().iter() {
-            if let Some(settings) = subscription
-                .notify
-                .iter()
-                .find(|settings| settings.on.contains(&trigger))
+            if let Some(settings) = &subscription.notify
+                && settings.on.contains(&trigger)
             {
-                self.enqueue_notification(user, &settings.to, (kind, None), text);
+                self.enqueue_notification(user, &settings.to, kind, None, text);
             }
         }
     }

@@ -17,25 +17,26 @@ impl Transition<'_> {
                 return self.retire_master(*id, *successor);
             }
             OperationStep::SetInstance(name, Some(instance)) => {
-                _ = instances.insert(name.clone(), instance.clone())
+                instances.insert(name.clone(), instance.clone());
             }
-            OperationStep::SetInstance(name, None) => _ = instances.remove(name),
+            OperationStep::SetInstance(name, None) => {
+                instances.remove(name);
+            }
             OperationStep::SplitBatch(job, split) => self.split_batch(*job, split),
         }
         Ok(())
     }
 
+    /// Stores a job's new batch split after its previous one, and drops the splits of jobs that no longer run.
     fn split_batch(&mut self, job: JobId, split: &BatchSplit) {
         let by_job = &mut self.state.operations.splits;
-        let previous = by_job.remove(&job).and_then(|mut splits| splits.pop());
-        by_job.insert(job, previous.into_iter().chain([split.clone()]).collect());
-        for ended in by_job
-            .keys()
-            .copied()
-            .filter(|job| !self.state.active.contains(job))
-            .collect::<Vec<_>>()
-        {
-            by_job.remove(&ended);
+        let splits = by_job.entry(job).or_default();
+        splits.drain(..splits.len().saturating_sub(1));
+        splits.push(split.clone());
+
+        let ended = by_job.keys().filter(|id| !self.state.active.contains(*id));
+        for id in Vec::from_iter(ended.copied()) {
+            by_job.remove(&id);
         }
     }
 
@@ -48,10 +49,13 @@ impl Transition<'_> {
         if !masters.contains_key(&id) || masters.len() == 1 {
             return Err(Rejection::BadMaster(id));
         }
-        if let Some(bad) = successor.filter(|new| *new == id || !masters.contains_key(new)) {
-            return Err(Rejection::BadMaster(bad));
+        if let Some(successor) = successor
+            && (successor == id || !masters.contains_key(&successor))
+        {
+            return Err(Rejection::BadMaster(successor));
         }
-        if self.state.operations.retiring.insert(id, successor) != Some(successor) {
+        let previous = self.state.operations.retiring.insert(id, successor);
+        if previous != Some(successor) {
             let text = match successor {
                 Some(new) => format!("master {id} will be removed once master {new} votes"),
                 None => format!("master {id} will be removed once another master leads"),

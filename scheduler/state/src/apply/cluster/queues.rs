@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use berth_types::units::exact_duration;
-use berth_types::units::pluralise;
+use berth_types::units::{exact_duration, pluralise};
 use berth_types::{
-    DEFAULT_QUEUE, GpuSharing, JobId, MILLI, NO_LIMIT, QueueChange, QueueLimits, QueueQuota,
+    DEFAULT_QUEUE, GpuSharing, JobId, JobSpec, MILLI, NO_LIMIT, QueueChange, QueueLimits,
+    QueueQuota,
 };
 
 use crate::apply::Rejection;
@@ -37,6 +37,7 @@ impl Transition<'_> {
         {
             limits.fair_share_off = !is_fair;
         }
+
         let errors = [quota.validate(name), limits.validate()].concat();
         if !errors.is_empty() {
             return Err(Rejection::BadQueue(errors));
@@ -47,6 +48,7 @@ impl Transition<'_> {
         if existing.is_none() && self.state.queues.len() >= MAX_QUEUES {
             return Err(Rejection::TooManyQueues(MAX_QUEUES));
         }
+
         let text = format!(
             "queue {name} {}{}",
             quota_text(&quota),
@@ -74,8 +76,7 @@ impl Transition<'_> {
             self.state.queues.remove(name);
             self.state.reassign_queues();
             self.apply_queue_limits();
-            jobs.into_iter()
-                .for_each(|job| self.resolve_job(job, false));
+            self.resolve_jobs(jobs);
         } else if existing == QueueQuota::default() && self.state.queue_limits(name).is_none() {
             return Ok(());
         } else {
@@ -103,18 +104,13 @@ impl Transition<'_> {
     fn jobs_of_queue(&mut self, name: &str) -> Vec<JobId> {
         let queues = self.state.queues.clone();
         let is_governed =
-            |queue: &str| queue == name || name == DEFAULT_QUEUE && !queues.contains_key(queue);
-        self.prepare_to_resolve(|spec| {
-            (0..spec.groups.len()).any(|group| is_governed(spec.name_and_queue(group).1))
-        })
+            |queue: &str| queue == name || (name == DEFAULT_QUEUE && !queues.contains_key(queue));
+        self.prepare_to_resolve(|spec| group_queues(spec).any(is_governed))
     }
 
     pub(super) fn clear_user_shares(&mut self, name: &str) {
-        let users = Vec::from_iter(
-            self.state
-                .user_averages(name, 0)
-                .map(|(user, _)| user.to_owned()),
-        );
+        let averages = self.state.user_averages(name, 0);
+        let users = Vec::from_iter(averages.map(|(user, _)| user.to_owned()));
         for user in users {
             self.state.user_usage.remove(&(Arc::from(name), user));
         }
@@ -132,6 +128,7 @@ impl Transition<'_> {
         } else {
             self.jobs_of_queue(name)
         };
+
         let now = self.now();
         let queues = &mut self.state.queues;
         let is_new = !queues.contains_key(name);
@@ -141,14 +138,14 @@ impl Transition<'_> {
             }
         }
         if let Some(queue) = queues.get_mut(name) {
-            (queue.quota, queue.limits) = (quota, unless_default(limits));
+            queue.quota = quota;
+            queue.limits = unless_default(limits);
         }
         if is_new {
             self.state.reassign_queues();
         }
         self.apply_queue_limits();
-        jobs.into_iter()
-            .for_each(|job| self.resolve_job(job, false));
+        self.resolve_jobs(jobs);
     }
 
     /// Lets running jobs exceed a lowered limit, but drops the nominations of queues above their limit, which could
@@ -159,21 +156,22 @@ impl Transition<'_> {
             queue.grandfathered_milligpu = if is_above { queue.used_milligpu } else { 0 };
         });
         let state = &*self.state;
-        let is_full = |job: &JobId| {
-            let spec = &state.jobs.get(job)?.spec;
-            let queue = state.queues.get(state.queue_of(spec)?)?;
-            Some(queue.allocated_milligpu() > queue.quota.limit_milligpu)
-        };
-        let blocked: Vec<_> = state
-            .nominations
-            .keys()
-            .filter(|job| is_full(job) == Some(true))
-            .copied()
-            .collect();
-        for job in blocked {
+        let queue_of = |job: JobId| state.queues.get(state.queue_of(&state.job(job)?.spec)?);
+        let is_above_limit =
+            |queue: &Queue| queue.allocated_milligpu() > queue.quota.limit_milligpu;
+        let nominated = state.nominations.keys().copied();
+        let blocked = nominated.filter(|job| queue_of(*job).is_some_and(is_above_limit));
+        for job in Vec::from_iter(blocked) {
             self.drop_nomination(job);
         }
     }
+}
+
+/// The queue of each of a job's groups.
+pub(super) fn group_queues(spec: &JobSpec) -> impl Iterator<Item = &str> {
+    (0..spec.groups.len())
+        .map(move |group| spec.name_and_queue(group))
+        .map(|(_, queue)| queue)
 }
 
 pub(super) fn unless_default(limits: QueueLimits) -> Option<Arc<QueueLimits>> {
@@ -182,8 +180,11 @@ pub(super) fn unless_default(limits: QueueLimits) -> Option<Arc<QueueLimits>> {
 
 /// A queue's quota; `default` always has one.
 fn quota_of(state: &State, name: &str) -> Option<QueueQuota> {
-    let existing = state.queues.get(name).map(|queue| queue.quota);
-    existing.or_else(|| (name == DEFAULT_QUEUE).then(QueueQuota::default))
+    match state.queues.get(name) {
+        Some(queue) => Some(queue.quota),
+        None if name == DEFAULT_QUEUE => Some(QueueQuota::default()),
+        None => None,
+    }
 }
 
 fn quota_text(quota: &QueueQuota) -> String {
@@ -200,34 +201,32 @@ fn quota_text(quota: &QueueQuota) -> String {
 }
 
 fn limits_text(limits: &QueueLimits) -> String {
-    let time = Some(limits.time_limit_ms).filter(|ms| *ms > 0);
-    let users = Some(limits.users.len()).filter(|users| *users > 0);
-    let parts = [
-        time.map(|ms| format!("; jobs run for at most {}", exact_duration(ms))),
-        limits
-            .max_priority
-            .map(|max| format!("; priorities go up to {max}")),
-        users.map(|users| format!("; it is open to {users} of the users")),
-        (limits.idle_limit_ms > 0).then(|| {
-            format!(
-                "; GPUs may be idle for {}",
-                exact_duration(limits.idle_limit_ms)
-            )
-        }),
-        (limits.min_run_ms > 0).then(|| {
-            format!(
-                "; jobs run for {} before they are preempted",
-                exact_duration(limits.min_run_ms)
-            )
-        }),
-        limits
-            .max_delay_ms
-            .map(|ms| format!("; later jobs delay one by at most {}", exact_duration(ms))),
-        match limits.share_gpus {
-            GpuSharing::Off => None,
-            GpuSharing::User => Some("; jobs of one user share GPUs".to_owned()),
-            GpuSharing::All => Some("; jobs of all users share GPUs".to_owned()),
-        },
-    ];
-    parts.into_iter().flatten().collect()
+    let mut text = String::new();
+    if limits.time_limit_ms > 0 {
+        let limit = exact_duration(limits.time_limit_ms);
+        text += &format!("; jobs run for at most {limit}");
+    }
+    if let Some(max) = limits.max_priority {
+        text += &format!("; priorities go up to {max}");
+    }
+    if !limits.users.is_empty() {
+        text += &format!("; it is open to {} of the users", limits.users.len());
+    }
+    if limits.idle_limit_ms > 0 {
+        let limit = exact_duration(limits.idle_limit_ms);
+        text += &format!("; GPUs may be idle for {limit}");
+    }
+    if limits.min_run_ms > 0 {
+        let min_run = exact_duration(limits.min_run_ms);
+        text += &format!("; jobs run for {min_run} before they are preempted");
+    }
+    if let Some(ms) = limits.max_delay_ms {
+        text += &format!("; later jobs delay one by at most {}", exact_duration(ms));
+    }
+    text += match limits.share_gpus {
+        GpuSharing::Off => "",
+        GpuSharing::User => "; jobs of one user share GPUs",
+        GpuSharing::All => "; jobs of all users share GPUs",
+    };
+    text
 }

@@ -38,55 +38,42 @@ impl Transition<'_> {
             user,
         } = order;
         let mut rollout = PolicyRollout::clone(&self.state.rollout);
-        let stage = match change {
+        let mut stage = rollout.stage.clone();
+        match change {
             PolicyChange::Load(artifact) => {
                 let is_new = load_artifact(&mut rollout, artifact)?;
                 self.state.rollout = Arc::new(rollout);
                 if is_new {
-                    let text = format!(
-                        "artifact {} is loaded{}",
-                        artifact.version,
-                        attribution(user, reason)
-                    );
+                    let suffix = attribution(user, reason);
+                    let text = format!("artifact {} is loaded{suffix}", artifact.version);
                     self.event("policy.loaded", None, None, text);
                 }
-                return Ok(());
             }
             PolicyChange::Mode(mode) => {
                 let errors = mode.validate();
                 if !errors.is_empty() {
                     return Err(Rejection::BadPolicy(errors));
                 }
-                PolicyStage {
-                    mode: mode.clone(),
-                    ..rollout.stage.clone()
-                }
+                stage.mode = mode.clone();
+                self.push_stage(rollout, stage, reason, user);
             }
             PolicyChange::Promote(version) => {
                 if !rollout.has_artifact(version) {
                     return Err(Rejection::NoSuchArtifact(version.clone()));
                 }
-                PolicyStage {
-                    artifact: version.clone(),
-                    ..rollout.stage.clone()
-                }
+                stage.artifact.clone_from(version);
+                self.push_stage(rollout, stage, reason, user);
             }
-            PolicyChange::Try(version) => return self.begin_trial(version, order),
-            PolicyChange::Drop(version) => {
-                self.drop_candidate(version, reason, user);
-                return Ok(());
-            }
+            PolicyChange::Try(version) => self.begin_trial(version, order)?,
+            PolicyChange::Drop(version) => self.drop_candidate(version, reason, user),
             PolicyChange::RollBack if let Some(trial) = &rollout.trial => {
                 self.drop_candidate(&trial.stage.artifact, reason, user);
-                return Ok(());
             }
             PolicyChange::RollBack => {
-                let stage = rollout.before.pop().ok_or(Rejection::NothingToRollBack)?;
-                self.enter_stage(rollout, stage, "policy.changed", reason, user);
-                return Ok(());
+                let previous = rollout.before.pop().ok_or(Rejection::NothingToRollBack)?;
+                self.enter_stage(rollout, previous, "policy.changed", reason, user);
             }
-        };
-        self.push_stage(rollout, stage, reason, user);
+        }
         Ok(())
     }
 
@@ -102,9 +89,9 @@ impl Transition<'_> {
             // If the configuration enabled the policy from the start, there is no `off` stage to return to.
             let is_configured =
                 rollout.serial == 0 && user.is_empty() && self.state.cluster_version >= USAGE_SINCE;
-            rollout
-                .before
-                .extend((!is_configured).then(|| rollout.stage.clone()));
+            if !is_configured {
+                rollout.before.push(rollout.stage.clone());
+            }
             let excess = rollout.before.len().saturating_sub(MAX_STAGES);
             rollout.before.drain(..excess);
             self.enter_stage(rollout, stage, "policy.changed", reason, user);
@@ -155,16 +142,14 @@ impl Transition<'_> {
         user: &str,
     ) {
         if let Some(trial) = rollout.trial.take() {
-            self.drop_candidate(
-                &trial.stage.artifact,
-                "what it was compared with has changed",
-                "",
-            );
+            let cause = "what it was compared with has changed";
+            self.drop_candidate(&trial.stage.artifact, cause, "");
         }
         let before = std::mem::replace(&mut rollout.stage, stage);
         rollout.serial = rollout.serial.saturating_add(1);
         rollout.since_ms = self.now();
-        (rollout.user, rollout.reason) = (truncate_reason(user), truncate_reason(reason));
+        rollout.user = truncate_reason(user);
+        rollout.reason = truncate_reason(reason);
         let text = format!(
             "the learned policy goes from {} to {}{}",
             stage_text(&before),
@@ -212,33 +197,24 @@ fn validate_artifact(artifact: &PolicyArtifact) -> Vec<ValidationError> {
     let mut errors = Vec::new();
     let version = &artifact.version;
     let is_printable = version.chars().all(|c| c.is_ascii_graphic());
-    if version.is_empty()
-        || version.len() > MAX_VERSION_BYTES
-        || !is_printable
-        || version == SHIPPED_ARTIFACT
-    {
+    let has_valid_length = (1..=MAX_VERSION_BYTES).contains(&version.len());
+    if !has_valid_length || !is_printable || version == SHIPPED_ARTIFACT {
         let hint = format!(
             "give it a version of at most {MAX_VERSION_BYTES} letters, digits and signs, other than `{SHIPPED_ARTIFACT}`"
         );
-        errors.push(ValidationError::new(
-            "load.version",
-            format!("`{version}`"),
-            hint,
-        ));
+        let problem = format!("`{version}`");
+        errors.push(ValidationError::new("load.version", problem, hint));
     }
     let bytes = artifact.file.len();
     if bytes == 0 || bytes > MAX_ARTIFACT_BYTES {
         let hint = format!("an artifact must have 1 to {MAX_ARTIFACT_BYTES} bytes");
         errors.push(ValidationError::new("load", format!("{bytes} bytes"), hint));
     }
-    let card = artifact.recipe.len() + artifact.results.len() + artifact.sha256.len();
-    if card > MAX_CARD_BYTES {
+    let card_bytes = artifact.recipe.len() + artifact.results.len() + artifact.sha256.len();
+    if card_bytes > MAX_CARD_BYTES {
         let hint = format!("shorten its recipe and its results to {MAX_CARD_BYTES} bytes");
-        errors.push(ValidationError::new(
-            "load.results",
-            format!("{card} bytes"),
-            hint,
-        ));
+        let problem = format!("{card_bytes} bytes");
+        errors.push(ValidationError::new("load.results", problem, hint));
     }
     errors
 }
@@ -250,16 +226,14 @@ fn stage_text(stage: &PolicyStage) -> String {
     }
 }
 
+/// The end of an event's text, such as `, by ada: too slow`. Empty parts are left out.
 pub(super) fn attribution(user: &str, reason: &str) -> String {
-    let user = if user.is_empty() {
-        String::new()
-    } else {
-        format!(", by {}", truncate_reason(user))
-    };
-    let reason = if reason.is_empty() {
-        String::new()
-    } else {
-        format!(": {}", truncate_reason(reason))
-    };
-    user + &reason
+    let mut text = String::new();
+    if !user.is_empty() {
+        text += &format!(", by {}", truncate_reason(user));
+    }
+    if !reason.is_empty() {
+        text += &format!(": {}", truncate_reason(reason));
+    }
+    text
 }

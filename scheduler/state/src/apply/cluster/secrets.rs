@@ -16,10 +16,8 @@ impl Transition<'_> {
     /// Replaces a script with its re-encrypted form. Scripts are immutable, so the only possible race is with the end
     /// of the job.
     pub(in crate::apply) fn reseal_script(&mut self, script: &SealedScript) -> CommandResult {
-        let old = self
-            .state
-            .job(script.job)
-            .and_then(|job| job.batch.as_ref()?.payload.clone());
+        let job = self.state.job(script.job);
+        let old = job.and_then(|job| job.batch.as_ref()?.payload.clone());
         if old.is_some() {
             let new = self.state.script_chunks.store(&script.sealed);
             self.state.script_chunks.release(old.as_deref());
@@ -30,6 +28,7 @@ impl Transition<'_> {
         CommandResult::Done
     }
 
+    /// Stores a secret, or deletes it if the change has no value.
     pub(in crate::apply) fn change_secret(
         &mut self,
         change: &SecretChange,
@@ -39,6 +38,7 @@ impl Transition<'_> {
         }
         let key = (change.user.clone(), change.name.clone());
         let existing = self.state.secrets.get(&key);
+        // With `replaces`, the change is a compare-and-swap that keeps the secret's age.
         let set_ms = match (&change.replaces, existing) {
             (None, _) => self.now(),
             (Some(old), Some(existing)) if existing.sealed == *old => existing.set_ms,
@@ -48,28 +48,24 @@ impl Transition<'_> {
             self.state.secrets.remove(&key);
             return Ok(());
         };
+
         let is_full = self.state.secrets.len() >= MAX_SECRETS
             || self.state.secrets_of(&change.user).count() >= MAX_SECRETS_PER_USER;
         if existing.is_none() && is_full {
             let problem = format!(
                 "a user has at most {MAX_SECRETS_PER_USER} secrets, and a cluster {MAX_SECRETS}"
             );
-            return Err(Rejection::BadSecret(ValidationError::new(
-                "name",
-                problem,
-                "delete one with `berth secret delete`",
-            )));
+            let hint = "delete one with `berth secret delete`";
+            let error = ValidationError::new("name", problem, hint);
+            return Err(Rejection::BadSecret(error));
         }
-        let (user, name) = key.clone();
-        self.state.secrets.insert(
-            key,
-            Arc::new(SealedSecret {
-                user,
-                name,
-                sealed,
-                set_ms,
-            }),
-        );
+        let secret = SealedSecret {
+            user: change.user.clone(),
+            name: change.name.clone(),
+            sealed,
+            set_ms,
+        };
+        self.state.secrets.insert(key, Arc::new(secret));
         Ok(())
     }
 }

@@ -32,22 +32,23 @@ impl Transition<'_> {
             Some(trial) => self.drop_candidate(&trial.stage.artifact, "there is a newer one", ""),
             None => {}
         }
-        self.put_on_trial(
-            version,
-            PolicyMode::Shadow,
-            &attribution(&order.user, &order.reason),
-        );
+        let suffix = attribution(&order.user, &order.reason);
+        self.put_on_trial(version, PolicyMode::Shadow, &suffix);
         Ok(())
     }
 
+    /// Moves the candidate to its next stage, unless the rollout has changed since the leader saw `serial`.
     pub(in crate::apply) fn advance_trial(
         &mut self,
         serial: u64,
         reason: &str,
     ) -> Result<(), Rejection> {
+        if serial != self.state.rollout.serial {
+            return Err(Rejection::StaleDemotion);
+        }
         let mut rollout = PolicyRollout::clone(&self.state.rollout);
-        let trial = rollout.trial.take().filter(|_| serial == rollout.serial);
-        let PolicyStage { mode, artifact } = trial.ok_or(Rejection::StaleDemotion)?.stage;
+        let trial = rollout.trial.take().ok_or(Rejection::StaleDemotion)?;
+        let PolicyStage { mode, artifact } = trial.stage;
         if mode == PolicyMode::Shadow {
             let canary = PolicyMode::Canary(CanaryScope::Percent(CANARY_PERCENT));
             self.put_on_trial(&artifact, canary, &attribution("", reason));

@@ -10,22 +10,20 @@ use crate::apply::transition::Transition;
 impl Transition<'_> {
     /// Returns the spec with each group's `needs` filled in, and without its script payload.
     pub(in crate::apply) fn with_admission_needs(&self, spec: &Arc<JobSpec>) -> Arc<JobSpec> {
+        // The user matters only if some node is restricted to them.
+        let user = self.state.node_users.get(&spec.user);
+        let abilities = spec
+            .setup
+            .as_deref()
+            .map(JobEnvironment::required_capabilities);
         let mut needs = AdmissionNeeds {
-            user: self
-                .state
-                .node_users
-                .get(&spec.user)
-                .cloned()
-                .unwrap_or_default(),
-            abilities: spec
-                .setup
-                .as_deref()
-                .map(JobEnvironment::required_capabilities)
-                .unwrap_or_default(),
+            user: user.cloned().unwrap_or_default(),
+            abilities: abilities.unwrap_or_default(),
             ..AdmissionNeeds::default()
         };
         needs.abilities.services = spec.service.is_some() || spec.has_roles();
         needs.abilities.scripts = JobKind::from_spec(spec).is_slurm();
+
         let mut spec = spec
             .without_payload()
             .map_or_else(|| Arc::clone(spec), Arc::new);
@@ -35,6 +33,7 @@ impl Transition<'_> {
             }
         }
         if let Some(pods) = spec.pods.clone() {
+            // Each group takes the selector of its first pod.
             let mut rank = 0;
             for group in &mut Arc::make_mut(&mut spec).groups {
                 group.needs.pod_selector = pods.members.get(rank).map_or(0, |pod| pod.selector);
@@ -48,14 +47,12 @@ impl Transition<'_> {
     /// that it accepts them.
     pub(in crate::apply) fn record_node_users(&mut self, node: &NodeSpec) {
         for user in &node.admission.users {
-            if !Arc::make_mut(&mut self.state.node_users).insert(user.clone()) {
+            let is_new = Arc::make_mut(&mut self.state.node_users).insert(user.clone());
+            if !is_new {
                 continue;
             }
-            let user_jobs = self
-                .state
-                .jobs
-                .values()
-                .filter(|job| job.spec.user == *user);
+            let jobs = self.state.jobs.values();
+            let user_jobs = jobs.filter(|job| job.spec.user == *user);
             for job in user_jobs.map(|job| job.id).collect::<Vec<_>>() {
                 self.amend_spec(job, |spec| {
                     for group in &mut spec.groups {

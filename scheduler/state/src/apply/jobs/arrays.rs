@@ -14,7 +14,7 @@ use crate::apply::attempts::completion::EXIT_REQUEUE;
 use crate::apply::attempts::lifecycle::by_user;
 use crate::apply::{Rejection, transition::Transition};
 use crate::records::eligibility::element_spec;
-use crate::{ArrayStatus, Job};
+use crate::{ArrayStatus, Job, State};
 
 /// More elements are materialised when fewer than this many are ready.
 const REFILL_THRESHOLD: u32 = MAX_READY_ELEMENTS / 2;
@@ -23,15 +23,11 @@ impl Transition<'_> {
     /// The initial progress record; `None` if the job is not an array.
     pub(in crate::apply) fn new_array_progress(&self, job: &Job) -> Option<Box<ArrayStatus>> {
         let array = job.spec.array.as_ref()?;
-        let per_element = job
-            .spec
-            .starts
-            .after
-            .iter()
-            .filter(|d| d.when == DependencyKind::Each);
-        let indices = |d: &JobDependency| {
-            let other = self.state.jobs.get(&d.job)?;
-            Some((d.job, other.spec.array.as_ref()?.indices.clone()))
+        let dependencies = job.spec.starts.after.iter();
+        let per_element = dependencies.filter(|after| after.when == DependencyKind::Each);
+        let indices = |after: &JobDependency| {
+            let other = self.state.job(after.job)?;
+            Some((after.job, other.spec.array.as_ref()?.indices.clone()))
         };
         Some(Box::new(ArrayStatus {
             left: array.len(),
@@ -56,7 +52,11 @@ impl Transition<'_> {
         if is_blocked || progress.left == 0 {
             return;
         }
-        let held = self.held_elements(&array);
+        let held = if progress.has_held {
+            count_held(self.state, &array)
+        } else {
+            0
+        };
         let ready = |progress: &ArrayStatus| {
             progress
                 .live
@@ -69,6 +69,7 @@ impl Transition<'_> {
         let Some(spec) = &array.spec.array else {
             return;
         };
+
         let shared_spec = element_spec(&array.spec);
         let mut created = Vec::new();
         let needs_more = |progress: &ArrayStatus| {
@@ -83,16 +84,14 @@ impl Transition<'_> {
             let Some(index) = spec.indices.index_at(position) else {
                 break;
             };
-            created.push(self.materialise_element(
-                &array,
-                &shared_spec,
-                &mut progress,
-                (position, index),
-            ));
+            let element =
+                self.materialise_element(&array, &shared_spec, &mut progress, position, index);
+            created.push((element, element_dependencies(&progress, index)));
         }
-        if progress.next as usize >= spec.len() as usize {
+        if progress.next >= spec.len() {
             progress.skipped = IndexRanges::default();
         }
+
         if let Some(array) = self.state.job_mut(id) {
             array.array = Some(progress);
         }
@@ -102,30 +101,15 @@ impl Transition<'_> {
         }
     }
 
-    fn held_elements(&self, array: &Job) -> u32 {
-        if !array
-            .array
-            .as_ref()
-            .is_some_and(|progress| progress.has_held)
-        {
-            return 0;
-        }
-        let elements = self
-            .state
-            .jobs
-            .range(array.element_at(0)..=array.last_element());
-        let held = elements.filter(|(_, job)| job.hold.is_some() && job.attempt.is_none());
-        u32::try_from(held.count()).unwrap_or(u32::MAX)
-    }
-
-    /// Creates the job for one element. Returns its id and dependencies.
+    /// Creates the job for one element. The caller sets its dependencies.
     fn materialise_element(
         &mut self,
         array: &Job,
         spec: &Arc<JobSpec>,
         progress: &mut ArrayStatus,
-        (position, index): (u32, u32),
-    ) -> (JobId, Vec<JobDependency>) {
+        position: u32,
+        index: u32,
+    ) -> JobId {
         progress.left -= 1;
         progress.live += 1;
         let id = array.element_at(position);
@@ -136,15 +120,14 @@ impl Transition<'_> {
         });
         job.not_before_ms = array.not_before_ms;
         job.unblocked_ms = array.unblocked_ms;
-        let array_spec = array.spec.array.as_ref();
-        let array_spec = array_spec.filter(|array| progress.has_values && !array.axes.is_empty());
-        job.parameters = array_spec.map(|array| Arc::new(array.parameter_map(index)));
-        if let Some(part) = array
-            .spec
-            .checkpoint
-            .inherits
-            .as_ref()
-            .and_then(|inherits| inherits.for_element(index))
+        if progress.has_values
+            && let Some(array_spec) = &array.spec.array
+            && !array_spec.axes.is_empty()
+        {
+            job.parameters = Some(Arc::new(array_spec.parameter_map(index)));
+        }
+        if let Some(inherits) = &array.spec.checkpoint.inherits
+            && let Some(part) = inherits.for_element(index)
         {
             Arc::make_mut(&mut job.spec).checkpoint.inherits = Some(Arc::new(part));
             self.inherit_checkpoints(&mut job);
@@ -153,19 +136,15 @@ impl Transition<'_> {
         self.state.teams.on_submitted(id);
         self.state.index_job(&job);
         self.state.jobs.insert(id, Arc::new(job));
-        (id, element_dependencies(progress, index))
+        id
     }
 
     /// Materialises an element out of order, because a request addresses it individually. It is held if its array is.
     pub(super) fn materialise_on_demand(&mut self, id: JobId) -> Result<(), Rejection> {
         let (array, _) = self.state.array_of(id).ok_or(Rejection::NoSuchJob(id))?;
         let is_blocked = !array.waits_for.is_empty() || array.spec.unpinned_image().is_some();
-        if is_blocked
-            || array
-                .array
-                .as_ref()
-                .is_some_and(|progress| !progress.is_below_limit())
-        {
+        let progress = array.array.as_ref();
+        if is_blocked || progress.is_some_and(|progress| !progress.is_below_limit()) {
             return Err(Rejection::ElementNotEligible(self.state.label(id)));
         }
         self.force_materialise(id)
@@ -181,9 +160,10 @@ impl Transition<'_> {
         if self.state.jobs.len() >= self.max_unfinished() {
             return Err(Rejection::QueueFull(self.max_unfinished()));
         }
+
         let spec = element_spec(&array.spec);
-        let (_, waits_for) =
-            self.materialise_element(&array, &spec, &mut progress, (position, index));
+        self.materialise_element(&array, &spec, &mut progress, position, index);
+        let waits_for = element_dependencies(&progress, index);
         let mut skipped: Vec<_> = progress.skipped.iter().chain([position]).collect();
         skipped.sort_unstable();
         progress.skipped = IndexRanges::from_sorted(skipped);
@@ -218,8 +198,7 @@ impl Transition<'_> {
         job: JobId,
         change: impl FnOnce(&mut ArrayStatus),
     ) {
-        let element = self.state.jobs.get(&job).and_then(|job| job.element);
-        let Some(element) = element else {
+        let Some(element) = self.state.job(job).and_then(|job| job.element) else {
             return;
         };
         let array = self.state.job_mut(element.array);
@@ -234,19 +213,18 @@ impl Transition<'_> {
         self.stop_after_failures(id);
         self.expand_array(id);
         self.wait_for_restarts(id);
-        let spec = self
-            .state
-            .jobs
-            .get(&id)
-            .and_then(|job| job.spec.array.as_ref());
-        let max_failures = spec.map_or(0, |spec| spec.max_failures);
-        let progress = self.state.jobs.get(&id).and_then(|job| job.array.as_ref());
+
+        let Some(job) = self.state.job(id) else {
+            return;
+        };
+        let max_failures = job.spec.array.as_ref().map_or(0, |spec| spec.max_failures);
+        let progress = job.array.as_ref();
         let Some(progress) = progress.filter(|progress| progress.is_finished()) else {
             return;
         };
         let outcome = progress.outcome();
         let mut summary = progress.summary();
-        if (1..=progress.failures()).contains(&max_failures) {
+        if max_failures > 0 && progress.failures() >= max_failures {
             summary += &format!("; `max_failures` is {max_failures}");
         }
         self.finish_job(id, outcome, summary);
@@ -257,44 +235,32 @@ impl Transition<'_> {
         let Some(array) = self.state.jobs.get(&id).cloned() else {
             return;
         };
-        let spec = array
-            .spec
-            .array
-            .as_ref()
-            .filter(|spec| spec.max_failures > 0);
-        let (Some(spec), Some(progress)) = (spec, &array.array) else {
+        let (Some(spec), Some(progress)) = (&array.spec.array, &array.array) else {
             return;
         };
-        let elements = || {
-            self.state
-                .jobs
-                .range(array.element_at(0)..=array.last_element())
-        };
+        if spec.max_failures == 0 {
+            return;
+        }
         let has_failed = |job: &Job| {
             job.past.last().is_some_and(
                 |past| matches!(past.end, AttemptEnd::Failed { code, .. } if code != EXIT_REQUEUE),
             )
         };
-        let retrying: Vec<JobId> = elements()
-            .filter(|(_, job)| has_failed(job))
-            .map(|(id, _)| *id)
-            .collect();
+        let retrying = element_ids(self.state, &array, has_failed);
         let may_reach = retrying.len() + progress.failures() as usize >= spec.max_failures as usize;
-        let Some(first) = retrying.first().filter(|_| may_reach) else {
+        if retrying.is_empty() || !may_reach {
             return;
+        }
+
+        let dependency = JobDependency {
+            job: retrying[0],
+            when: DependencyKind::Any,
         };
         let is_unstarted = |job: &Job| job.epoch.0 == 0 && job.is_pending();
-        let unstarted: Vec<JobId> = elements()
-            .filter(|(_, job)| is_unstarted(job))
-            .map(|(id, _)| *id)
-            .collect();
-        for element in unstarted {
+        for element in element_ids(self.state, &array, is_unstarted) {
             self.drop_nomination(element);
             self.state.remove_pending(element);
-            let job = *first;
-            let when = DependencyKind::Any;
-            self.state
-                .set_waits_for(element, vec![JobDependency { job, when }]);
+            self.state.set_waits_for(element, vec![dependency]);
         }
     }
 
@@ -310,14 +276,11 @@ impl Transition<'_> {
         if spec.max_failures == 0 || progress.failures() < spec.max_failures || !has_unplaced {
             return;
         }
-        let first = array.element_at(0);
-        let elements = self.state.jobs.range(first..=array.last_element());
-        let unstarted = elements.filter(|(_, job)| job.epoch.0 == 0);
-        let unstarted = unstarted.map(|(id, _)| u32::try_from(id.0 - first.0).unwrap_or(u32::MAX));
-        let unstarted: Vec<u32> = unstarted.collect();
+        let unstarted = element_ids(self.state, &array, |job| job.epoch.0 == 0);
         if unstarted.is_empty() && progress.left == 0 {
             return;
         }
+
         let text = format!(
             "starts no more elements: {} have failed, and `max_failures` is {}",
             progress.failures(),
@@ -325,7 +288,7 @@ impl Transition<'_> {
         );
         self.job_event("job.cancelling", id, &text);
         let mut positions = self.cancel_materialised(&array, "", |position| {
-            unstarted.binary_search(&position).is_ok()
+            unstarted.binary_search(&array.element_at(position)).is_ok()
         });
         positions.extend(progress.next..spec.len());
         self.skip_elements(id, positions);
@@ -338,11 +301,8 @@ impl Transition<'_> {
         };
         let count = array.spec.array.as_ref().map_or(0, |spec| spec.len());
         let next = array.array.as_ref().map_or(0, |progress| progress.next);
-        self.job_event(
-            "job.cancelling",
-            id,
-            &format!("is being cancelled{}", by_user(user)),
-        );
+        let text = format!("is being cancelled{}", by_user(user));
+        self.job_event("job.cancelling", id, &text);
         let progress = self.state.job_mut(id).and_then(|job| job.array.as_mut());
         if let Some(progress) = progress {
             progress.stops = true;
@@ -372,6 +332,7 @@ impl Transition<'_> {
             return Err(Rejection::NoSuchElement(id, indices.to_string()));
         }
         positions.sort_unstable();
+
         let text = format!("elements {indices} are being cancelled{}", by_user(user));
         self.job_event("job.cancelling", id, &text);
         let is_unexpanded = |position: &u32| *position >= progress.next;
@@ -392,19 +353,12 @@ impl Transition<'_> {
         is_selected: impl Fn(u32) -> bool,
     ) -> Vec<u32> {
         let first = array.element_at(0);
-        let elements = self.state.jobs.range(first..=array.last_element());
         let position = |id: JobId| u32::try_from(id.0 - first.0).unwrap_or(u32::MAX);
-        let live: Vec<JobId> = elements
-            .map(|(id, _)| *id)
-            .filter(|id| is_selected(position(*id)))
-            .collect();
+        let selected = element_ids(self.state, array, |job| is_selected(position(job.id)));
         let mut waiting = Vec::new();
-        for element in live {
-            let is_unstarted = self
-                .state
-                .jobs
-                .get(&element)
-                .is_some_and(|job| job.epoch.0 == 0 && job.attempt.is_none());
+        for element in selected {
+            let job = self.state.job(element);
+            let is_unstarted = job.is_some_and(|job| job.epoch.0 == 0 && job.attempt.is_none());
             let skipped = array.array.as_ref().map(|progress| &progress.skipped);
             let was_on_demand =
                 skipped.is_some_and(|skipped| skipped.position(position(element)).is_some());
@@ -457,24 +411,35 @@ impl Transition<'_> {
         } else {
             progress.skipped = IndexRanges::from_sorted(skipped);
         }
-        let first = new.first().copied();
-        let last = new.last().copied();
+
+        debug_assert!(new[0] <= new[new.len() - 1], "positions must be sorted");
         let runs = IndexRanges::from_sorted(new);
         let ids: Vec<(JobId, JobId)> = runs
             .ranges()
             .iter()
             .map(|run| (array.element_at(run.first), array.element_at(run.last)))
             .collect();
-        debug_assert!(first <= last, "they ascend");
         self.state.cancelled_elements = self.state.cancelled_elements.saturating_add(count.into());
         for (first, last) in ids {
             self.state
                 .record_outcome(first, last, FinalOutcome::Cancelled);
             let dependents = self.state.dependents.range(first..=last);
-            let dependents: Vec<JobId> = dependents.map(|(id, _)| *id).collect();
-            self.dependents_due.extend(dependents);
+            self.dependents_due.extend(dependents.map(|(id, _)| *id));
         }
     }
+}
+
+/// The ids of an array's materialised elements that match `predicate`, in ascending order.
+fn element_ids(state: &State, array: &Job, predicate: impl Fn(&Job) -> bool) -> Vec<JobId> {
+    let elements = state.jobs.range(array.element_at(0)..=array.last_element());
+    let matching = elements.filter(|(_, job)| predicate(job));
+    matching.map(|(id, _)| *id).collect()
+}
+
+fn count_held(state: &State, array: &Job) -> u32 {
+    let elements = state.jobs.range(array.element_at(0)..=array.last_element());
+    let held = elements.filter(|(_, job)| job.hold.is_some() && job.attempt.is_none());
+    u32::try_from(held.count()).unwrap_or(u32::MAX)
 }
 
 /// The elements of other arrays that element `index` depends on through `each`.

@@ -2,11 +2,11 @@
 
 use berth_types::job_rules::RELEASE_0_3;
 use berth_types::stop::REQUEUED_PREFIX;
-use berth_types::{AdminChange, AttemptEnd, AttemptPhase, JobChange, JobId};
+use berth_types::{AdminChange, AttemptEnd, JobChange, JobId};
 
+use crate::apply::Rejection;
 use crate::apply::attempts::lifecycle::by_user;
-use crate::apply::transition::truncate_reason;
-use crate::apply::{Rejection, transition::Transition};
+use crate::apply::transition::{Transition, is_stopping, truncate_reason};
 use crate::command::JobCommand;
 use crate::{HoldCause, JobHold};
 
@@ -16,13 +16,16 @@ impl Transition<'_> {
             return self.change_existing_job(order);
         }
         // The element must be materialised first. Undo that if the change is rejected.
-        let snapshot = (self.state.clone(), self.arrays_due.clone());
+        let state_before = self.state.clone();
+        let arrays_due_before = self.arrays_due.clone();
         let result = self
             .materialise_on_demand(order.job)
             .and_then(|()| self.change_existing_job(order));
-        match result {
-            Ok(()) => self.update_eligibility(order.job),
-            Err(_) => (*self.state, self.arrays_due) = snapshot,
+        if result.is_ok() {
+            self.update_eligibility(order.job);
+        } else {
+            *self.state = state_before;
+            self.arrays_due = arrays_due_before;
         }
         result
     }
@@ -77,6 +80,7 @@ impl Transition<'_> {
             AdminChange::Hold | AdminChange::HoldForOwner => self.hold_job(id, user)?,
             AdminChange::RequeueAndHold => self.requeue_job(id, true, user)?,
             AdminChange::Release => {
+                // `release_job` refuses admin holds.
                 self.set_hold_cause(id, HoldCause::User, user);
                 return self.release_job(id, user);
             }
@@ -110,23 +114,24 @@ impl Transition<'_> {
             return self.requeue_array(id, hold, user);
         }
         let Some(attempt) = &record.attempt else {
-            return if hold {
-                self.hold_job(id, user)
-            } else {
-                Ok(())
-            };
+            if hold {
+                self.hold_job(id, user)?;
+            }
+            return Ok(());
         };
         if record.spec.runs_once() {
             return Err(Rejection::RunsOnce(id));
         }
-        let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
+
+        let was_stopping = is_stopping(attempt);
         let reason = format!("{REQUEUED_PREFIX}{}", by_user(user));
         if hold && let Some(job) = self.state.job_mut(id) {
-            let text = format!("held{}", by_user(user));
-            let cause = HoldCause::User;
-            job.set_hold(JobHold { cause, text });
+            job.set_hold(JobHold {
+                cause: HoldCause::User,
+                text: format!("held{}", by_user(user)),
+            });
         }
-        if !is_stopping {
+        if !was_stopping {
             self.job_event("job.requeued", id, &format!("is being {reason}"));
             self.stop_attempt(id, AttemptEnd::Evicted { reason });
             self.advance_attempt(id);
@@ -137,12 +142,8 @@ impl Transition<'_> {
     /// Requeues an array's running elements, except orphans.
     fn requeue_array(&mut self, id: JobId, hold: bool, user: &str) -> Result<(), Rejection> {
         let array = self.require_job(id)?;
-        let running: Vec<_> = self
-            .state
-            .active
-            .range(id..=array.last_element())
-            .copied()
-            .collect();
+        let elements = id..=array.last_element();
+        let running: Vec<_> = self.state.active.range(elements).copied().collect();
         if array.spec.runs_once() && !running.is_empty() {
             return Err(Rejection::RunsOnce(id));
         }

@@ -47,29 +47,23 @@ impl Transition<'_> {
 
     /// The initial dependencies of a new job.
     pub(in crate::apply) fn dependencies_of(&self, spec: &JobSpec) -> Vec<JobDependency> {
-        let is_per_element = |d: &JobDependency| {
-            let other = self.state.jobs.get(&d.job);
-            d.when == DependencyKind::Each && other.is_some_and(|job| job.array.is_some())
+        let is_per_element = |after: &JobDependency| {
+            let other = self.state.job(after.job);
+            after.when == DependencyKind::Each && other.is_some_and(|job| job.array.is_some())
         };
         // `each` dependencies on arrays are attached to the elements instead.
-        let after = spec
-            .starts
-            .after
-            .iter()
-            .filter(|d| !is_per_element(d))
-            .copied();
-        let mut dependencies: Vec<JobDependency> = after.collect();
+        let mut dependencies = spec.starts.after.clone();
+        dependencies.retain(|after| !is_per_element(after));
         if spec.starts.one_at_a_time {
             let key = (spec.user.clone(), spec.name.clone());
-            let previous = self
-                .state
-                .singletons
-                .get(&key)
-                .and_then(|jobs| jobs.get_max());
-            dependencies.extend(previous.map(|job| JobDependency {
-                job: *job,
-                when: DependencyKind::Any,
-            }));
+            if let Some(namesakes) = self.state.singletons.get(&key)
+                && let Some(previous) = namesakes.get_max()
+            {
+                dependencies.push(JobDependency {
+                    job: *previous,
+                    when: DependencyKind::Any,
+                });
+            }
         }
         dependencies
     }
@@ -88,27 +82,18 @@ impl Transition<'_> {
         }
         let failure = self.state.unsuccessful_outcome(id);
         let label = self.state.label(id);
-        match (dependency.when, failure) {
-            (DependencyKind::Any | DependencyKind::Started, _)
-            | (DependencyKind::Ok | DependencyKind::Each, None) => DependencyStatus::Met,
-            (
-                DependencyKind::Failed,
-                Some(FinalOutcome::Failed { .. } | FinalOutcome::NodeLost | FinalOutcome::TimedOut),
-            ) => DependencyStatus::Met,
-            (DependencyKind::Ok | DependencyKind::Each, Some(outcome)) => {
-                DependencyStatus::Unsatisfiable(format!(
-                    "job {label} {}, and this job depends on its success",
-                    outcome_verb(outcome)
-                ))
-            }
-            (DependencyKind::Failed, Some(outcome)) => DependencyStatus::Unsatisfiable(format!(
-                "job {label} {}, and this job depends on its failure",
-                outcome_verb(outcome)
-            )),
-            (DependencyKind::Failed, None) => DependencyStatus::Unsatisfiable(format!(
-                "job {label} has succeeded, and this job depends on its failure"
-            )),
-        }
+        let has_failed = matches!(
+            failure,
+            Some(FinalOutcome::Failed { .. } | FinalOutcome::NodeLost | FinalOutcome::TimedOut)
+        );
+        let required = match dependency.when {
+            DependencyKind::Ok | DependencyKind::Each if failure.is_some() => "success",
+            DependencyKind::Failed if !has_failed => "failure",
+            _ => return DependencyStatus::Met,
+        };
+        let verb = outcome_verb(failure.unwrap_or(FinalOutcome::Completed));
+        let reason = format!("job {label} {verb}, and this job depends on its {required}");
+        DependencyStatus::Unsatisfiable(reason)
     }
 
     /// Rechecks a job without an attempt: it becomes eligible, keeps waiting, or can never start.
@@ -128,14 +113,15 @@ impl Transition<'_> {
         if job.attempt.is_some() || job.fencing.is_some() || is_given_up {
             return;
         }
-        let changed = changed.filter(|_| job.waits_for.len() > FULL_SCAN_LIMIT);
+
+        let may_skip = job.waits_for.len() > FULL_SCAN_LIMIT;
         let one_of = job.spec.starts.one_of;
         let delay_ms = job.spec.starts.delay_ms;
         let mut remaining = Vec::new();
         let mut met = Vec::new();
         let mut unmet = None;
         for dependency in job.waits_for.clone() {
-            if changed.is_some_and(|changed| !changed.contains(&dependency.job)) {
+            if may_skip && changed.is_some_and(|changed| !changed.contains(&dependency.job)) {
                 remaining.push(dependency);
                 continue;
             }
@@ -155,8 +141,9 @@ impl Transition<'_> {
         {
             return self.on_unsatisfiable(id, &reason);
         }
+
         if delay_ms > 0 {
-            self.apply_start_delay(id, &met, (one_of, delay_ms));
+            self.apply_start_delay(id, &met, one_of, delay_ms);
         }
         if remaining.is_empty() && !met.is_empty() {
             self.record_unblocked(id);
@@ -184,12 +171,7 @@ impl Transition<'_> {
 
     /// Delays the job until its `started` dependencies have run for `delay_ms`. A finished job counts as started now,
     /// since the state no longer has its times.
-    fn apply_start_delay(
-        &mut self,
-        id: JobId,
-        met: &[JobDependency],
-        (one_of, delay_ms): (bool, u64),
-    ) {
+    fn apply_start_delay(&mut self, id: JobId, met: &[JobDependency], one_of: bool, delay_ms: u64) {
         let due = met.iter().map(|dependency| {
             let other = self.state.jobs.get(&dependency.job);
             let started_ms = other.and_then(|job| job.first_started_ms);
@@ -201,7 +183,9 @@ impl Transition<'_> {
             }
         });
         let due_ms = if one_of { due.min() } else { due.max() };
-        if let Some((due_ms, job)) = due_ms.zip(self.state.job_mut(id)) {
+        if let Some(job) = self.state.job_mut(id)
+            && let Some(due_ms) = due_ms
+        {
             job.not_before_ms = job.not_before_ms.max(due_ms);
         }
     }
@@ -210,12 +194,11 @@ impl Transition<'_> {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
-        let is_array = job.array.is_some();
         match job.spec.starts.unmet {
             UnmetDependencyAction::Hold => {
                 self.hold_and_notify(id, HoldCause::Unmet, reason);
             }
-            UnmetDependencyAction::End if is_array => {
+            UnmetDependencyAction::End if job.array.is_some() => {
                 self.job_event("job.unmet", id, &format!("will never start: {reason}"));
                 self.cancel_array(id, "");
             }

@@ -43,12 +43,9 @@ impl Transition<'_> {
         if self.state.cluster_version < RELEASE_0_3 {
             return Vec::new();
         }
-        let elements = self
-            .state
-            .jobs
-            .range(array.id..=array.last_element())
-            .skip(1);
-        elements
+        let with_array = self.state.jobs.range(array.id..=array.last_element());
+        with_array
+            .skip(1)
             .filter(|(_, job)| predicate(job))
             .map(|(id, _)| *id)
             .collect()
@@ -65,16 +62,14 @@ impl Transition<'_> {
                 !is_running || self.state.cluster_version >= RELEASE_0_3
             }
             JobKind::Service => {
-                !is_running
-                    && job
-                        .service
-                        .as_ref()
-                        .is_none_or(|service| service.begun.is_none())
+                let service = job.service.as_ref();
+                !is_running && service.is_none_or(|service| service.begun.is_none())
             }
         };
         if !can_hold {
             return Err(Rejection::AlreadyStarted(id));
         }
+
         let is_holdable = |element: &Job| {
             element.attempt.is_none() && element.fencing.is_none() && element.hold.is_none()
         };
@@ -93,13 +88,16 @@ impl Transition<'_> {
 
     /// Sets who can release a held job and its held elements. Nobody can release an orphan's hold.
     pub(super) fn set_hold_cause(&mut self, id: JobId, cause: HoldCause, user: &str) {
-        let changes = |job: &Job| match job.hold.as_ref().map(|hold| hold.cause) {
+        let must_change = |job: &Job| match hold_cause(job) {
             None | Some(HoldCause::Orphaned) => false,
-            Some(before) => before != cause && [before, cause].contains(&HoldCause::Admin),
+            Some(HoldCause::Admin) => cause != HoldCause::Admin,
+            Some(_) => cause == HoldCause::Admin,
         };
         let ids = self.state.job(id).map(|job| self.state.with_children(job));
         for id in ids.unwrap_or_default() {
-            if let Some(job) = self.state.job_mut(id).filter(|job| changes(job)) {
+            if let Some(job) = self.state.job_mut(id)
+                && must_change(job)
+            {
                 let text = truncate_reason(&format!("held{}", by_user(user)));
                 job.hold = Some(Box::new(JobHold { cause, text }));
             }
@@ -110,26 +108,22 @@ impl Transition<'_> {
     /// holds.
     pub(in crate::apply) fn release_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
         let job = self.require_job(id)?;
-        let is_held = |element: &Job| {
-            element
-                .hold
-                .as_ref()
-                .is_some_and(|hold| hold.cause == HoldCause::User)
-        };
-        let elements = self.elements_where(job, is_held);
-        let is_locked = job.is_held_by_admin()
-            || job.hold.is_none()
-                && elements.is_empty()
-                && !self.elements_where(job, Job::is_held_by_admin).is_empty();
-        if is_locked {
+        if job.is_held_by_admin() {
             return Err(Rejection::HeldByAdmin(id));
         }
+        let elements =
+            self.elements_where(job, |element| hold_cause(element) == Some(HoldCause::User));
         if job.hold.is_none() && elements.is_empty() {
-            return Err(Rejection::NotHeld(id));
+            if self.elements_where(job, Job::is_held_by_admin).is_empty() {
+                return Err(Rejection::NotHeld(id));
+            }
+            return Err(Rejection::HeldByAdmin(id));
         }
+
         self.job_event("job.released", id, &format!("is released{}", by_user(user)));
-        for job in [id].into_iter().chain(elements) {
-            self.clear_hold(job);
+        self.clear_hold(id);
+        for element in elements {
+            self.clear_hold(element);
         }
         Ok(())
     }
@@ -149,4 +143,8 @@ impl Transition<'_> {
         }
         self.update_eligibility(id);
     }
+}
+
+fn hold_cause(job: &Job) -> Option<HoldCause> {
+    job.hold.as_ref().map(|hold| hold.cause)
 }

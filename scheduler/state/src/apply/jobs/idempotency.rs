@@ -21,6 +21,7 @@ const MAX_AHEAD_MS: u64 = 7 * 24 * 3_600_000;
 
 /// The timestamp of a UUIDv7 in Unix milliseconds; `None` if `key` is not a UUIDv7.
 pub fn key_time_ms(key: u128) -> Option<u64> {
+    // From the top: 48 bits of time, 4 of version, 12 random ones, and 2 of variant (RFC 9562).
     let version = (key >> 76) & 0xf;
     let variant = (key >> 62) & 0b11;
     (version == 7 && variant == 0b10).then_some((key >> 80) as u64)
@@ -64,26 +65,30 @@ impl Transition<'_> {
         if self.expires_keys_by_use() {
             self.state.key_marks.record(now, job);
         }
+        self.evict_old_keys();
+    }
+
+    fn evict_old_keys(&mut self) {
+        let now = self.now();
         for _ in 0..EVICTIONS_PER_KEY {
             let Some((oldest, submission)) = self.state.submissions.get_min() else {
                 return;
             };
-            let (oldest, created_ms) = (*oldest, key_time_ms(*oldest).unwrap_or(0));
-            let is_expired = match self.expires_keys_by_use() {
+            let oldest = *oldest;
+            let created_ms = key_time_ms(oldest).unwrap_or(0);
+            let is_expired = if self.expires_keys_by_use() {
                 // A key from a fast clock stays until its timestamp is old. Evicting it sooner would reject all keys
                 // from correct clocks.
-                true => {
-                    let is_past = created_ms.saturating_add(KEY_WINDOW_MS) <= now;
-                    is_past && self.state.key_marks.is_expired(now, submission.job)
-                }
-                false => created_ms < self.state.keys_from_ms,
+                let is_past = created_ms.saturating_add(KEY_WINDOW_MS) <= now;
+                is_past && self.state.key_marks.is_expired(now, submission.job)
+            } else {
+                created_ms < self.state.keys_from_ms
             };
             if self.state.submissions.len() <= MAX_KEYS && !is_expired {
                 return;
             }
             self.state.submissions.remove(&oldest);
-            let after = created_ms.saturating_add(1);
-            self.state.keys_from_ms = self.state.keys_from_ms.max(after);
+            self.state.keys_from_ms = self.state.keys_from_ms.max(created_ms.saturating_add(1));
         }
     }
 
@@ -96,7 +101,7 @@ impl Transition<'_> {
         if self.expires_keys_by_use() {
             return self.state.keys_from_ms;
         }
-        let window = self.now().saturating_sub(KEY_WINDOW_MS);
-        self.state.keys_from_ms.max(window)
+        let window_start_ms = self.now().saturating_sub(KEY_WINDOW_MS);
+        self.state.keys_from_ms.max(window_start_ms)
     }
 }

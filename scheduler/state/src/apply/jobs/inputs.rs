@@ -6,6 +6,7 @@ use berth_types::job_inputs::{MAX_SOURCE_BYTES, MAX_STORED_DATASETS};
 use berth_types::{FinalOutcome, ImageSource, InputUpdate, JobId};
 
 use crate::apply::Rejection;
+use crate::apply::attempts::tasks::NO_EXIT_CODE;
 use crate::apply::transition::{Transition, truncate_reason};
 
 impl Transition<'_> {
@@ -16,28 +17,30 @@ impl Transition<'_> {
         match update {
             InputUpdate::Imported { job, result } => {
                 // Successive leaders may both have imported the image. The first result wins.
-                if self.require_job(*job)?.spec.unpinned_image().is_some() {
-                    match result {
-                        Ok(pinned) if ImageSource::parse(pinned).is_some() => {
-                            self.pin_image(*job, pinned)
-                        }
-                        Ok(reason) | Err(reason) => self.fail_without_image(*job, reason),
+                if self.require_job(*job)?.spec.unpinned_image().is_none() {
+                    return Ok(());
+                }
+                match result {
+                    Ok(pinned) if ImageSource::parse(pinned).is_some() => {
+                        self.pin_image(*job, pinned)
                     }
+                    Ok(malformed) => self.fail_without_image(*job, malformed),
+                    Err(reason) => self.fail_without_image(*job, reason),
                 }
             }
             InputUpdate::Datasets { node, sources } => {
                 let Some(node) = self.state.node_ids.get(node).copied() else {
                     return Ok(());
                 };
-                let kept = sources
-                    .iter()
-                    .filter(|source| source.len() <= MAX_SOURCE_BYTES);
-                let kept = Arc::new(kept.take(MAX_STORED_DATASETS).cloned().collect());
                 if sources.is_empty() {
-                    self.state.datasets.remove(&node)
+                    self.state.datasets.remove(&node);
                 } else {
-                    self.state.datasets.insert(node, kept)
-                };
+                    let valid = sources
+                        .iter()
+                        .filter(|source| source.len() <= MAX_SOURCE_BYTES);
+                    let kept = valid.take(MAX_STORED_DATASETS).cloned().collect();
+                    self.state.datasets.insert(node, Arc::new(kept));
+                }
             }
         }
         Ok(())
@@ -56,17 +59,10 @@ impl Transition<'_> {
     }
 
     fn fail_without_image(&mut self, job: JobId, reason: &str) {
-        let array = self
-            .state
-            .jobs
-            .get(&job)
-            .and_then(|job| job.spec.array.as_ref());
+        let array = self.state.job(job).and_then(|job| job.spec.array.as_ref());
         let elements = array.map_or(0, |array| array.len());
         self.skip_elements(job, (0..elements).collect());
-        self.finish_job(
-            job,
-            FinalOutcome::Failed { code: -1 },
-            truncate_reason(&format!("its image cannot be pulled: {reason}")),
-        );
+        let reason = truncate_reason(&format!("its image cannot be pulled: {reason}"));
+        self.finish_job(job, FinalOutcome::Failed { code: NO_EXIT_CODE }, reason);
     }
 }

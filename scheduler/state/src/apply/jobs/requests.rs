@@ -6,11 +6,11 @@ use berth_types::{JobId, JobSpec};
 
 use crate::apply::{CommandResult, transition::Transition};
 use crate::query::can_ever_fit;
-use crate::{Job, resolve};
+use crate::{Job, replica_spec, resolve};
 
 impl Transition<'_> {
     /// Records the original requests of the affected jobs, and returns their ids. Call this before changing a queue or
-    /// reservation, and `resolve_job` afterwards.
+    /// reservation, and `resolve_jobs` afterwards.
     pub(in crate::apply) fn prepare_to_resolve(
         &mut self,
         is_affected: impl Fn(&JobSpec) -> bool,
@@ -25,50 +25,49 @@ impl Transition<'_> {
             .filter(|job| is_affected(&job.spec))
             .map(|job| job.id)
             .collect();
-        ids.iter().for_each(|id| self.record_request(*id));
+        for id in &ids {
+            self.record_request(*id);
+        }
         ids
     }
 
     pub(super) fn record_request(&mut self, id: JobId) {
-        if let Some(job) = self
-            .state
-            .job(id)
-            .filter(|job| job.spec.requested.is_none() && self.state.keeps_requests())
+        if self.state.keeps_requests()
+            && let Some(job) = self.state.job(id)
+            && job.spec.requested.is_none()
         {
             let requested = resolve::with_request(self.state, &job.spec).requested;
             self.amend_spec(id, |spec| spec.requested.clone_from(&requested));
         }
     }
 
+    /// Resolves the requests of jobs that have stayed in their queues again.
+    pub(in crate::apply) fn resolve_jobs(&mut self, ids: impl IntoIterator<Item = JobId>) {
+        for id in ids {
+            self.resolve_job(id, false);
+        }
+    }
+
     /// Resolves a job's request again. See [`resolve::renewed_spec`].
     pub(in crate::apply) fn resolve_job(&mut self, id: JobId, was_moved: bool) {
-        let Some(job) = self
-            .state
-            .job(id)
-            .filter(|job| job.spec.requested.is_some())
-            .cloned()
-        else {
+        let Some(job) = self.state.job(id).cloned() else {
             return;
         };
-        let next = self.state.next_specs.get(&id);
-        if let Some(next) =
-            next.and_then(|next| resolve::renewed_spec(self.state, &job, next, was_moved))
+        if job.spec.requested.is_none() {
+            return;
+        }
+        if let Some(next) = self.state.next_specs.get(&id)
+            && let Some(renewed) = resolve::renewed_spec(self.state, &job, next, was_moved)
         {
-            self.state.next_specs.insert(id, Arc::new(next));
+            self.state.next_specs.insert(id, Arc::new(renewed));
         }
         if let Some(spec) = resolve::renewed_spec(self.state, &job, &job.spec, was_moved)
-            .filter(|spec| *spec != *job.spec)
+            && spec != *job.spec
         {
             self.replace_spec(&job, Arc::new(spec));
         }
-        let is_stranded = |job: &&Arc<Job>| {
-            let is_waiting = job.attempt.is_none()
-                && job.array.is_none()
-                && job.service.is_none()
-                && !job.is_orphaned();
-            is_waiting && job.spec.has_several_queues() && job.is_outside_queue()
-        };
-        if let Some(job) = self.state.job(id).filter(is_stranded).cloned()
+        if let Some(job) = self.state.job(id).cloned()
+            && is_stranded(&job)
             && let Some(spec) = job
                 .spec
                 .queues()
@@ -90,11 +89,11 @@ impl Transition<'_> {
         // The order of request groups may differ between binaries.
         ids.sort_unstable();
         for id in ids {
-            let array = self.state.job(id).and_then(|job| job.parent());
-            array
-                .into_iter()
-                .chain([id])
-                .for_each(|id| self.resolve_job(id, false));
+            if let Some(array) = self.state.job(id).and_then(|job| job.parent()) {
+                self.resolve_jobs([array, id]);
+            } else {
+                self.resolve_jobs([id]);
+            }
         }
     }
 
@@ -102,9 +101,9 @@ impl Transition<'_> {
     /// accepts.
     pub(in crate::apply) fn move_jobs(&mut self, moves: &[(JobId, String)]) -> CommandResult {
         for (id, queue) in moves {
-            let may_move =
-                |job: &&Arc<Job>| job.is_pending() && job.spec.queues().any(|named| named == queue);
-            if let Some(job) = self.state.job(*id).filter(may_move).cloned()
+            if let Some(job) = self.state.job(*id).cloned()
+                && job.is_pending()
+                && job.spec.queues().any(|named| named == queue)
                 && let Some(spec) = resolve::moved_spec(self.state, &job, queue)
             {
                 self.move_job(&job, spec, "has room first");
@@ -115,13 +114,10 @@ impl Transition<'_> {
 
     fn move_job(&mut self, job: &Job, mut spec: Arc<JobSpec>, reason: &str) {
         if job.replica.is_some() {
-            spec = crate::replica_spec(&spec);
+            spec = replica_spec(&spec);
         }
-        self.job_event(
-            "job.amended",
-            job.id,
-            &format!("moves to queue {}, which {reason}", spec.queue),
-        );
+        let text = format!("moves to queue {}, which {reason}", spec.queue);
+        self.job_event("job.amended", job.id, &text);
         self.replace_spec(job, spec);
     }
 
@@ -135,10 +131,18 @@ impl Transition<'_> {
         };
         job.spec = spec;
         let job = job.clone();
+        // Add the new spec's references to nodes, then subtract the old one's.
         self.state.count_node_references(&job, true);
         self.state.count_node_references(before, false);
         if job.is_pending() {
             self.state.add_pending(job.id);
         }
     }
+}
+
+/// True if a waiting job requests nodes outside its current queue, and has other queues to try.
+fn is_stranded(job: &Job) -> bool {
+    let is_waiting =
+        job.attempt.is_none() && job.array.is_none() && job.service.is_none() && !job.is_orphaned();
+    is_waiting && job.spec.has_several_queues() && job.is_outside_queue()
 }

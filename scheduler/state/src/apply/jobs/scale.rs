@@ -29,6 +29,7 @@ impl Transition<'_> {
         let new_spec = scaled_spec(old_spec, group, workers.clone(), self.state.cluster_version)?;
         let is_unchanged = new_spec == **old_spec;
         if self.state.has_guarantees() {
+            // The first id is the job's own.
             for element in self.state.with_children(record).into_iter().skip(1) {
                 // An orphan is refused, and keeps its size.
                 let _ = self.scale_job(element, group, workers.clone(), user);
@@ -37,6 +38,7 @@ impl Transition<'_> {
         if is_unchanged {
             return Ok(());
         }
+
         let attempt = self.require_job(job)?.attempt.as_deref();
         let needs_resize = attempt.is_some_and(|attempt| !size_matches(attempt, &new_spec));
         let text = format!("is scaled to {}{}", workers_text(&workers), by_user(user));
@@ -104,15 +106,14 @@ pub fn workers_text(workers: &RangeInclusive<u32>) -> String {
 /// Warns the user how a resize affects the global batch size.
 pub fn resized_text(before: usize, after: usize) -> String {
     format!(
-        "{after} instead of {before} workers; if the program sets its batch for each worker, the global batch becomes {after}/{before} \
-         of what it was, and its learning rate and steps per epoch may no longer fit"
+        "{after} instead of {before} workers; if the program sets its batch for each worker, the global batch becomes \
+         {after}/{before} of what it was, and its learning rate and steps per epoch may no longer fit"
     )
 }
 
 /// True if each group has a size that the spec allows.
 fn size_matches(attempt: &Attempt, spec: &JobSpec) -> bool {
-    let mut groups = (0u16..).zip(&spec.groups);
-    groups.all(|(index, group)| {
+    (0u16..).zip(&spec.groups).all(|(index, group)| {
         let tasks = attempt.workers();
         let workers = tasks.filter(|task| task.placement.group == index).count();
         let bounds = u64::from(group.min_workers)..=u64::from(group.max_workers);

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use berth_types::job_rules::{GUARANTEES_SINCE, RELEASE_0_3};
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::slurm_job::SCRIPT_STEP;
+use berth_types::units::pluralise;
 use berth_types::{
     AllocationKind, Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, MILLI, Rank, SignalDelivery,
     SignalTarget, StepExit, StepRecord, TaskExit, ValidationError,
 };
 
-use crate::apply::transition::truncate_reason;
-use crate::apply::{Rejection, transition::Transition};
+use crate::apply::Rejection;
+use crate::apply::transition::{Transition, is_stopping, truncate_reason};
 use crate::{BatchStatus, SIGNAL_TTL_MS};
 
 /// Maximum number of signals that a job keeps for delivery to its nodes.
@@ -18,6 +19,9 @@ const MAX_SIGNALS: usize = 16;
 const MAX_KEY_BYTES: usize = 32;
 
 const SIGKILL: u8 = 9;
+const MAX_SIGNAL_NUMBER: u32 = 64;
+/// Agents report signal `n` as this exit code plus `n`, and mention it in the reason.
+const SIGNAL_EXIT_BASE: u32 = 128;
 
 impl Transition<'_> {
     pub(in crate::apply) fn batch_mut(&mut self, id: JobId) -> Option<&mut BatchStatus> {
@@ -27,20 +31,16 @@ impl Transition<'_> {
     /// The attempt of a job that is not being stopped.
     fn live_attempt(&self, id: JobId) -> Result<&Attempt, Rejection> {
         let attempt = self.require_job(id)?.attempt.as_deref();
-        let live = attempt.filter(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)));
+        let live = attempt.filter(|attempt| !is_stopping(attempt));
         live.ok_or(Rejection::NotRunning(id))
     }
 
     /// Records the start of a step. Idempotent.
     pub(super) fn begin_step(&mut self, id: JobId, step: &StepRecord) -> Result<(), Rejection> {
-        if self
-            .require_job(id)?
-            .steps()
-            .any(|other| other.key == step.key)
-        {
+        let job = self.require_job(id)?;
+        if job.steps().any(|other| other.key == step.key) {
             return Ok(());
         }
-        let job = self.require_job(id)?;
         // Nodes do not report the group of an orphan's task.
         if job.spec.groups.len() > 1 {
             self.reject_if_orphan(id)?;
@@ -59,12 +59,10 @@ impl Transition<'_> {
             && step.workers.iter().all(|rank| (*rank as usize) < workers);
         if !has_valid_ranks || !(1..=MAX_KEY_BYTES).contains(&step.key.len()) {
             let hint = format!("ranks below {workers}, and a key of 1 to {MAX_KEY_BYTES} bytes");
-            return Err(Rejection::BadSpec(vec![ValidationError::new(
-                "step",
-                "has wrong workers or no key",
-                hint,
-            )]));
+            let error = ValidationError::new("step", "has wrong workers or no key", hint);
+            return Err(Rejection::BadSpec(vec![error]));
         }
+
         let started_ms = self.now();
         // Older masters would drop these fields.
         let (time_limit_ms, mem_bytes) = if self.state.keeps_requests() {
@@ -86,18 +84,14 @@ impl Transition<'_> {
                 ..step.clone()
             });
             let name = truncate_reason(&step.name);
-            let tasks = step.tasks;
-            let plural = if tasks == 1 { "" } else { "s" };
-            self.step_event(
-                id,
-                &format!("step {number} runs `{name}` as {tasks} task{plural}"),
-            );
+            let tasks = pluralise(step.tasks, "task");
+            self.step_event(id, &format!("step {number} runs `{name}` as {tasks}"));
         }
         Ok(())
     }
 
     fn step_event(&mut self, id: JobId, text: &str) {
-        if self.state.cluster_version >= GUARANTEES_SINCE {
+        if self.state.has_guarantees() {
             self.job_event("job.step", id, text);
         }
     }
@@ -114,12 +108,11 @@ impl Transition<'_> {
         let is_target = |step: &StepRecord| {
             step.key == key && step.exit.is_none() && step.number != SCRIPT_STEP
         };
-        let found = job.steps().enumerate().find(|(_, step)| is_target(step));
-        let Some((index, epoch, number)) =
-            found.map(|(index, step)| (index, step.epoch, step.number))
-        else {
+        let Some((index, step)) = job.steps().enumerate().find(|(_, step)| is_target(step)) else {
             return Ok(());
         };
+        let epoch = step.epoch;
+        let number = step.number;
         self.close_step(id, index, exit);
         self.step_event(id, &format!("step {number} {}", exit.describe()));
         if ends_job && number == 0 {
@@ -130,13 +123,12 @@ impl Transition<'_> {
 
     /// Ends a step on SIGKILL, which no task survives. The caller that would report the exit may be killed too.
     fn kill_step(&mut self, id: JobId, epoch: Epoch, number: u32) {
-        let job = self
-            .state
-            .job(id)
-            .filter(|_| self.state.cluster_version >= RELEASE_0_3);
-        let step = job.and_then(|job| {
+        if self.state.cluster_version < RELEASE_0_3 {
+            return;
+        }
+        let step = self.state.job(id).and_then(|job| {
             job.steps()
-                .find(|step| (step.epoch, step.number) == (epoch, number))
+                .find(|step| step.epoch == epoch && step.number == number)
         });
         if let Some(key) = step.map(|step| step.key.clone()) {
             let exit = StepExit {
@@ -150,9 +142,8 @@ impl Transition<'_> {
 
     fn close_step(&mut self, id: JobId, index: usize, exit: StepExit) {
         let now = self.now();
-        if let Some(step) = self
-            .batch_mut(id)
-            .and_then(|batch| batch.steps.get_mut(index))
+        if let Some(batch) = self.batch_mut(id)
+            && let Some(step) = batch.steps.get_mut(index)
         {
             let step = Arc::make_mut(step);
             step.ended_ms.get_or_insert(now);
@@ -168,15 +159,11 @@ impl Transition<'_> {
         exit: StepExit,
     ) -> Result<(), Rejection> {
         let spec = &self.require_job(id)?.spec;
-        if !(spec.is_orphan_stub()
-            || spec.is_held_for(AllocationKind::Caller)
-            || spec.is_held_for(AllocationKind::Step))
-        {
-            let error = ValidationError::new(
-                "finish",
-                "the job ends with its own command",
-                "cancel it instead",
-            );
+        let ends_with_caller =
+            spec.is_held_for(AllocationKind::Caller) || spec.is_held_for(AllocationKind::Step);
+        if !ends_with_caller && !spec.is_orphan_stub() {
+            let problem = "the job ends with its own command";
+            let error = ValidationError::new("finish", problem, "cancel it instead");
             return Err(Rejection::BadSpec(vec![error]));
         }
         self.end_attempt_with(id, epoch, exit);
@@ -205,11 +192,13 @@ impl Transition<'_> {
 
     /// Records the batch script of a new attempt as a step.
     pub(in crate::apply) fn begin_script(&mut self, id: JobId) {
-        let job = self
-            .state
-            .job(id)
-            .filter(|job| job.spec.is_held_for(AllocationKind::Script));
-        let Some((job, group)) = job.and_then(|job| Some((job, job.spec.groups.first()?))) else {
+        let Some(job) = self.state.job(id) else {
+            return;
+        };
+        if !job.spec.is_held_for(AllocationKind::Script) {
+            return;
+        }
+        let Some(group) = job.spec.groups.first() else {
             return;
         };
         let step = StepRecord {
@@ -230,21 +219,23 @@ impl Transition<'_> {
 
     /// Closes the script's step when rank 0 has exited.
     pub(in crate::apply) fn end_script(&mut self, id: JobId, task_exit: &TaskExit) {
-        let Some(job) = self.state.job(id).filter(|_| !task_exit.node_fault) else {
+        if task_exit.node_fault {
+            return;
+        }
+        let Some(job) = self.state.job(id) else {
             return;
         };
         let is_script = |step: &StepRecord| step.number == SCRIPT_STEP && step.epoch == job.epoch;
         let Some(index) = job.steps().position(is_script) else {
             return;
         };
-        // Agents report a signal as exit code 128+n, and mention it in the reason.
         let code = u32::try_from(task_exit.code).unwrap_or(1);
-        let signal = code
-            .checked_sub(128)
-            .filter(|number| (1..=64).contains(number) && task_exit.reason.contains("signal"));
+        let signal = code.saturating_sub(SIGNAL_EXIT_BASE);
+        let was_signalled =
+            (1..=MAX_SIGNAL_NUMBER).contains(&signal) && task_exit.reason.contains("signal");
         let exit = StepExit {
-            code: if signal.is_some() { 0 } else { code },
-            signal: signal.unwrap_or(0),
+            code: if was_signalled { 0 } else { code },
+            signal: if was_signalled { signal } else { 0 },
             usage: task_exit.usage,
             timed_out: false,
         };
@@ -272,27 +263,18 @@ impl Transition<'_> {
             self.touched_nodes
                 .extend(attempt.tasks.iter().map(|task| task.placement.node));
             if let Some(batch) = self.batch_mut(job) {
-                let serial = batch
-                    .signals
-                    .last()
-                    .map_or(0, |(last, _)| last.serial)
-                    .saturating_add(1);
-                batch
-                    .signals
-                    .retain(|(_, at_ms)| now < at_ms.saturating_add(SIGNAL_TTL_MS));
-                batch
-                    .signals
-                    .drain(..batch.signals.len().saturating_sub(MAX_SIGNALS - 1));
-                batch.signals.push((
-                    SignalDelivery {
-                        job,
-                        epoch,
-                        serial,
-                        signal,
-                        to,
-                    },
-                    now,
-                ));
+                let signals = &mut batch.signals;
+                let last_serial = signals.last().map_or(0, |(last, _)| last.serial);
+                signals.retain(|(_, at_ms)| now < at_ms.saturating_add(SIGNAL_TTL_MS));
+                signals.drain(..signals.len().saturating_sub(MAX_SIGNALS - 1));
+                let delivery = SignalDelivery {
+                    job,
+                    epoch,
+                    serial: last_serial.saturating_add(1),
+                    signal,
+                    to,
+                };
+                signals.push((delivery, now));
             }
             if let (SIGKILL, SignalTarget::Step(number)) = (signal, to) {
                 self.kill_step(job, epoch, number);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use berth_types::{FinalOutcome, JobId, JobSpec, QueueLimits, ValidationError};
 
-use crate::apply::transition::truncate_reason;
-use crate::apply::{Rejection, transition::Transition};
+use crate::apply::Rejection;
+use crate::apply::transition::{Transition, truncate_reason};
 use crate::resolve::{is_plain_and_current, renewed_spec, resolves_alike};
-use crate::{HoldCause, Job};
+use crate::{HoldCause, Job, JobEvent};
 
 /// Maximum number of unfinished jobs up to cluster version 16; bounds a master's memory.
 pub const MAX_UNFINISHED: usize = 1_000_000;
@@ -36,11 +36,8 @@ impl Transition<'_> {
         let mut errors = spec.validate_for_version(self.state.cluster_version);
         let mut pods = spec.pods.iter().flat_map(|pods| &pods.members);
         if let Some(job) = pods.find_map(|pod| self.state.pods.get(&pod.uid)) {
-            errors.push(ValidationError::new(
-                "pods",
-                format!("job {job} has one of them"),
-                "wait for its end",
-            ));
+            let problem = format!("job {job} has one of them");
+            errors.push(ValidationError::new("pods", problem, "wait for its end"));
         }
         if !errors.is_empty() {
             return Err(Rejection::BadSpec(errors));
@@ -51,6 +48,7 @@ impl Transition<'_> {
         self.check_submit_limits([spec])?;
         self.check_payload_pieces(spec)?;
         self.check_dependencies(&spec.starts.after)?;
+
         let id = JobId(self.state.next_job.max(1));
         self.remember_key(key, hash, id);
         self.create_job(id, spec);
@@ -62,43 +60,48 @@ impl Transition<'_> {
         &self,
         specs: impl IntoIterator<Item = &'s Arc<JobSpec>>,
     ) -> Result<(), Rejection> {
-        let error = self.state.submission_error(specs);
-        error.map_or(Ok(()), |error| {
-            Err(Rejection::TooManySubmitted(Box::new(error)))
-        })
+        match self.state.submission_error(specs) {
+            Some(error) => Err(Rejection::TooManySubmitted(Box::new(error))),
+            None => Ok(()),
+        }
     }
 
     /// Checks that the script pieces that the leader omitted as duplicates are still stored. The last job that used one
     /// may have ended since.
     pub(super) fn check_payload_pieces(&self, spec: &JobSpec) -> Result<(), Rejection> {
-        let is_complete = spec
-            .batch
-            .as_ref()
-            .is_none_or(|batch| self.state.script_chunks.has_all(&batch.payload));
-        is_complete.then_some(()).ok_or(Rejection::ScriptChunkGone)
+        if let Some(batch) = &spec.batch
+            && !self.state.script_chunks.has_all(&batch.payload)
+        {
+            return Err(Rejection::ScriptChunkGone);
+        }
+        Ok(())
+    }
+
+    /// True if a submitted spec must be resolved again, since its queue may have changed after the leader resolved it.
+    fn may_be_outdated(&self, spec: &JobSpec) -> bool {
+        let is_resolved = spec.requested.is_some() || self.state.teams.is_active();
+        let inherits_from_queue = self
+            .state
+            .limits_for(spec)
+            .is_some_and(|(_, limits)| !resolves_alike(limits, &QueueLimits::default()));
+        if inherits_from_queue {
+            is_resolved || self.state.keeps_requests()
+        } else {
+            is_resolved && !is_plain_and_current(self.state, spec)
+        }
     }
 
     /// Creates a job from a fully validated spec. `id` must be the next free id.
     pub(super) fn create_job(&mut self, id: JobId, spec: &Arc<JobSpec>) {
         self.state.next_job = spec.next_free_id(id).0;
         let mut job = Job::new(id, self.with_admission_needs(spec), self.now());
-        // The queue may have changed since the leader resolved the spec.
-        let inherits = self
-            .state
-            .limits_for(spec)
-            .is_some_and(|(_, limits)| !resolves_alike(limits, &QueueLimits::default()));
-        if (spec.requested.is_some()
-            || self.state.teams.is_active()
-            || inherits && self.state.keeps_requests())
-            && (inherits || !is_plain_and_current(self.state, spec))
+        if self.may_be_outdated(spec)
             && let Some(renewed) = renewed_spec(self.state, &job, &job.spec, false)
         {
             job.spec = Arc::new(renewed);
         }
-        if let Some(batch) = spec
-            .batch
-            .as_ref()
-            .filter(|batch| !batch.payload.0.is_empty())
+        if let Some(batch) = &spec.batch
+            && !batch.payload.0.is_empty()
         {
             job.batch.get_or_insert_default().payload =
                 Some(self.state.script_chunks.store(&batch.payload));
@@ -108,6 +111,7 @@ impl Transition<'_> {
         job.array = self.new_array_progress(&job);
         self.init_service(&mut job);
         job.not_before_ms = spec.starts.begin_ms;
+
         let waits_for = self.dependencies_of(spec);
         let is_ready = waits_for.is_empty() && !spec.starts.held && job.is_pending();
         self.state.teams.on_submitted(id);
@@ -115,13 +119,14 @@ impl Transition<'_> {
         self.state.jobs.insert(id, Arc::new(job));
         let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);
         self.job_event("job.submitted", id, &text);
+
         // Fast path: most jobs are ready, and each step below looks the job up in the tree of all jobs.
         if is_ready {
             return self.state.add_pending(id);
         }
         self.state.set_waits_for(id, waits_for);
         if spec.unpinned_image().is_some() {
-            self.job_event(crate::JobEvent::Importing.name(), id, "waits for its image");
+            self.job_event(JobEvent::Importing.name(), id, "waits for its image");
         }
         if spec.starts.held {
             self.hold_and_notify(id, HoldCause::User, "held since it was submitted");
@@ -142,16 +147,5 @@ impl Transition<'_> {
         }
         self.finish_job(job, FinalOutcome::Rejected, truncate_reason(reason));
         Ok(())
-    }
-
-    /// Looks up an unfinished job. The rejection distinguishes unknown ids from finished jobs.
-    pub(in crate::apply) fn require_job(&self, job: JobId) -> Result<&Arc<Job>, Rejection> {
-        self.state.jobs.get(&job).ok_or({
-            if !self.state.was_issued(job) {
-                Rejection::NoSuchJob(job)
-            } else {
-                Rejection::AlreadyFinished(job)
-            }
-        })
     }
 }

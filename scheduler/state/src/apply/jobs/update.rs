@@ -17,6 +17,11 @@ fn is_unplaced(job: &Job) -> bool {
     job.attempt.is_none() && job.fencing.is_none() && !job.is_orphaned()
 }
 
+/// True if a new time limit is longer than the job's. A limit of 0 means unlimited.
+fn extends_time_limit(job: &Job, limit_ms: u64) -> bool {
+    job.spec.time_limit_ms != 0 && (limit_ms == 0 || limit_ms > job.spec.time_limit_ms)
+}
+
 impl Transition<'_> {
     /// Updates a job, with its elements or replicas.
     pub(super) fn update_job(
@@ -28,40 +33,25 @@ impl Transition<'_> {
         let parent = self.require_job(id)?;
         self.check_update(parent, update)?;
         let ids = self.state.with_children(parent);
-        // An element may be in a different queue from its array. A running element stays in its queue.
-        let in_place = JobUpdate {
-            revision: None,
-            array_limit: None,
-            ..update.clone()
-        };
-        let changes_queue = |job: &Job| {
-            is_unplaced(job)
-                && update
-                    .revision
-                    .as_ref()
-                    .is_some_and(|revision| revision.queue.is_some() || revision.admitted.is_some())
-        };
-        for job in ids.iter().filter_map(|id| self.state.job(*id)) {
-            let is_elsewhere = job.spec.queue != parent.spec.queue || update.revision.is_some();
-            if self.state.keeps_requests() && job.id != id && is_elsewhere && !changes_queue(job) {
-                self.check_update(job, &in_place)?;
-            }
+        if self.state.keeps_requests() {
+            self.check_children(parent, &ids, update)?;
         }
+
         if let Some(amendment) = &update.amendment {
-            ids.iter()
-                .for_each(|job| self.amend_spec(*job, |spec| amendment.apply(spec)));
+            for job in &ids {
+                self.amend_spec(*job, |spec| amendment.apply(spec));
+            }
             // The job could otherwise take its priority along to a queue that does not allow it.
-            let mut queues = self
-                .state
-                .queues
-                .values()
-                .filter_map(|queue| queue.limits.as_ref());
-            if amendment.priority.is_some() && queues.any(|limits| limits.admins_raise) {
+            let queues = self.state.queues.values();
+            let mut limits = queues.filter_map(|queue| queue.limits.as_ref());
+            if amendment.priority.is_some() && limits.any(|limits| limits.admins_raise) {
                 let mark = |spec: &mut JobSpec| {
                     Arc::make_mut(spec.authorization.get_or_insert_default()).is_unprivileged =
                         !update.by_admin;
                 };
-                ids.iter().for_each(|job| self.amend_spec(*job, mark));
+                for job in &ids {
+                    self.amend_spec(*job, mark);
+                }
             }
         }
         if update.amendment.is_some() || update.revision.is_some() {
@@ -74,8 +64,34 @@ impl Transition<'_> {
             self.set_array_limit(id, limit, user);
         }
         if let Some(revision) = &update.revision {
-            ids.iter()
-                .for_each(|job| self.revise_pending_job(*job, revision));
+            for job in ids {
+                self.revise_pending_job(job, revision);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the update for the children that will not be in their parent's queue. An element may be in a different
+    /// queue from its array, and a running one stays in its queue.
+    fn check_children(
+        &self,
+        parent: &Job,
+        ids: &[JobId],
+        update: &JobUpdate,
+    ) -> Result<(), Rejection> {
+        let in_place = JobUpdate {
+            revision: None,
+            array_limit: None,
+            ..update.clone()
+        };
+        let revision = update.revision.as_ref();
+        let is_move = revision.is_some_and(|new| new.queue.is_some() || new.admitted.is_some());
+        for job in ids.iter().filter_map(|id| self.state.job(*id)) {
+            let is_elsewhere = job.spec.queue != parent.spec.queue || revision.is_some();
+            let moves_along = is_move && is_unplaced(job);
+            if job.id != parent.id && is_elsewhere && !moves_along {
+                self.check_update(job, &in_place)?;
+            }
         }
         Ok(())
     }
@@ -91,6 +107,7 @@ impl Transition<'_> {
         } else {
             spec.validate_for_version(self.state.cluster_version)
         };
+
         if let Some(revision) = &update.revision {
             if !is_unplaced(job) {
                 return Err(Rejection::AlreadyStarted(job.id));
@@ -108,6 +125,7 @@ impl Transition<'_> {
                 errors.extend(self.dependency_error(job, after));
             }
         }
+
         let limits = self.state.limits_for(&spec);
         if let Some((name, limits)) = limits
             && spec.priority > job.spec.priority
@@ -115,37 +133,31 @@ impl Transition<'_> {
             errors.extend(limits.priority_error(name, &spec));
         }
         errors.extend(self.privilege_error(job, &spec, update));
-        if spec.name != job.spec.name
-            && (spec.starts.one_at_a_time || job.kind() == JobKind::Service)
-        {
-            errors.push(ValidationError::new(
-                "name",
-                "others find this job by its name",
-                "submit it again under the new one",
-            ));
+        let is_found_by_name = spec.starts.one_at_a_time || job.kind() == JobKind::Service;
+        if is_found_by_name && spec.name != job.spec.name {
+            let problem = "others find this job by its name";
+            let hint = "submit it again under the new one";
+            errors.push(ValidationError::new("name", problem, hint));
         }
+
         if let Some(limit_ms) = update.time_limit_ms
             && !update.by_admin
         {
-            errors
-                .extend(limits.and_then(|(name, limits)| limits.time_limit_error(name, limit_ms)));
-            // Wrapping makes 0, which means unlimited, compare as the longest.
-            let grows =
-                |job: &Job| limit_ms.wrapping_sub(1) > job.spec.time_limit_ms.wrapping_sub(1);
+            if let Some((name, limits)) = limits {
+                errors.extend(limits.time_limit_error(name, limit_ms));
+            }
+            let is_running = |job: &Job| job.attempt.is_some() || job.service.is_some();
             let mut jobs = self.state.jobs.range(job.id..=job.last_element());
-            if jobs.any(|(_, job)| (job.attempt.is_some() || job.service.is_some()) && grows(job)) {
+            if jobs.any(|(_, job)| is_running(job) && extends_time_limit(job, limit_ms)) {
                 let problem = "the job runs, and others have been planned around its end";
-                errors.push(ValidationError::new(
-                    "time_limit",
-                    problem,
-                    "ask an admin for more time",
-                ));
+                let hint = "ask an admin for more time";
+                errors.push(ValidationError::new("time_limit", problem, hint));
             }
         }
-        errors
-            .is_empty()
-            .then_some(())
-            .ok_or(Rejection::BadSpec(errors))
+        if !errors.is_empty() {
+            return Err(Rejection::BadSpec(errors));
+        }
+        Ok(())
     }
 
     /// Returns why a non-admin may not make this update. If it moves the job, the leader has done the remaining checks.
@@ -155,23 +167,23 @@ impl Transition<'_> {
         spec: &JobSpec,
         update: &JobUpdate,
     ) -> Option<ValidationError> {
-        let state = &*self.state;
-        (state.keeps_requests() && !update.by_admin).then_some(())?;
-        let moved = update
-            .revision
-            .as_ref()
-            .and_then(|revision| revision.admitted.as_ref());
-        // Wrapping makes 0, which means unlimited, compare as the longest.
-        let is_extended = update
-            .time_limit_ms
-            .is_some_and(|ms| ms.wrapping_sub(1) > job.spec.time_limit_ms.wrapping_sub(1));
-        let is_raised = spec.priority > job.spec.priority;
-        priority_error(state, spec)
-            .filter(|_| is_raised)
-            .or_else(|| match moved {
-                Some(moved) => state.move_error(job, moved),
-                None => time_limit_error(state, spec).filter(|_| is_extended),
-            })
+        if update.by_admin || !self.state.keeps_requests() {
+            return None;
+        }
+        if spec.priority > job.spec.priority
+            && let Some(error) = priority_error(self.state, spec)
+        {
+            return Some(error);
+        }
+        if let Some(revision) = &update.revision
+            && let Some(moved) = &revision.admitted
+        {
+            return self.state.move_error(job, moved);
+        }
+        if extends_time_limit(job, update.time_limit_ms?) {
+            return time_limit_error(self.state, spec);
+        }
+        None
     }
 
     fn set_time_limit(&mut self, id: JobId, ids: &[JobId], limit_ms: u64, user: &str) {
@@ -179,12 +191,8 @@ impl Transition<'_> {
             time_limit_ms: Some(limit_ms),
             ..JobUpdate::default()
         };
-        for job in ids
-            .iter()
-            .filter_map(|job| self.state.job(*job))
-            .cloned()
-            .collect::<Vec<_>>()
-        {
+        let jobs = ids.iter().filter_map(|job| self.state.job(*job));
+        for job in Vec::from_iter(jobs.cloned()) {
             let is_limited = match job.kind() {
                 JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => true,
                 // Replicas end with their service.
@@ -233,19 +241,12 @@ impl Transition<'_> {
             return;
         };
         job.not_before_ms = revision.begin_ms.unwrap_or(job.not_before_ms);
-        if revision.after.is_some() {
-            job.hold.take_if(|hold| hold.cause == HoldCause::Unmet);
-            job.array
-                .iter_mut()
-                .for_each(|progress| progress.each.clear());
-        }
-
         if let Some(after) = &revision.after {
-            if self
-                .state
-                .job(id)
-                .is_some_and(|job| !job.waits_for.is_empty())
-            {
+            job.hold.take_if(|hold| hold.cause == HoldCause::Unmet);
+            if let Some(progress) = &mut job.array {
+                progress.each.clear();
+            }
+            if !job.waits_for.is_empty() {
                 self.record_unblocked(id);
             }
             self.state.set_waits_for(id, after.jobs.clone());
@@ -254,26 +255,20 @@ impl Transition<'_> {
     }
 
     fn dependency_error(&self, job: &Job, after: &DependencyUpdate) -> Option<ValidationError> {
-        let (problem, hint) = if job.spec.starts.one_at_a_time {
-            (
-                "the job waits for earlier jobs of the same name",
-                "submit it again",
-            )
-        } else if after
-            .jobs
-            .iter()
-            .any(|dep| dep.when == DependencyKind::Each)
-        {
-            ("`each` is set only with a submission", "submit it again")
-        } else if self.creates_cycle(job, after) {
-            (
-                "the job would wait for itself",
-                "one of them has to come first",
-            )
-        } else {
-            return None;
-        };
-        Some(ValidationError::new("after", problem, hint))
+        let error = |problem: &str, hint: &str| Some(ValidationError::new("after", problem, hint));
+        if job.spec.starts.one_at_a_time {
+            let problem = "the job waits for earlier jobs of the same name";
+            return error(problem, "submit it again");
+        }
+        let mut dependencies = after.jobs.iter();
+        if dependencies.any(|dependency| dependency.when == DependencyKind::Each) {
+            return error("`each` is set only with a submission", "submit it again");
+        }
+        if self.creates_cycle(job, after) {
+            let problem = "the job would wait for itself";
+            return error(problem, "one of them has to come first");
+        }
+        None
     }
 
     /// True if one of the new dependencies waits for `job`, directly or transitively.
@@ -284,28 +279,18 @@ impl Transition<'_> {
             if (job.id..=job.last_element()).contains(&id) {
                 return true;
             }
-            let array = self
-                .state
-                .array_of(id)
-                .filter(|_| self.state.is_uncreated_element(id));
-            let Some(other) = self.state.jobs.get(&id).or(array.map(|(array, _)| array)) else {
-                continue;
+            let other = match (self.state.job(id), self.state.array_of(id)) {
+                (Some(other), _) => other,
+                (None, Some((array, _))) if self.state.is_uncreated_element(id) => array,
+                _ => continue,
             };
             if seen.insert(other.id) {
                 stack.extend(other.waits_for.iter().map(|dep| dep.job));
-                stack.extend(
-                    other
-                        .array
-                        .iter()
-                        .flat_map(|progress| &progress.each)
-                        .map(|(id, _)| *id),
-                );
-                stack.extend(
-                    self.state
-                        .jobs
-                        .range(other.id..=other.last_element())
-                        .map(|(id, _)| *id),
-                );
+                if let Some(progress) = &other.array {
+                    stack.extend(progress.each.iter().map(|(id, _)| *id));
+                }
+                let elements = self.state.jobs.range(other.id..=other.last_element());
+                stack.extend(elements.map(|(id, _)| *id));
             }
         }
         false

@@ -32,6 +32,7 @@ impl Transition<'_> {
             .map(|index| self.link_workflow_job(order, &graph, &ids, *index));
         let specs: Vec<Arc<JobSpec>> = linked.collect::<Result<_, _>>()?;
         self.check_submit_limits(&specs)?;
+
         self.remember_key(order.key, order.hash, first);
         for (index, spec) in graph.order.iter().zip(&specs) {
             self.create_job(ids[*index], spec);
@@ -49,42 +50,46 @@ impl Transition<'_> {
         index: usize,
     ) -> Result<Arc<JobSpec>, Rejection> {
         let workflow = &order.workflow;
-        let reject = |errors: Vec<ValidationError>| {
-            let errors = errors.into_iter();
-            Rejection::BadSpec(errors.map(|f| workflow.qualify_error(index, f)).collect())
-        };
         let job = &workflow.jobs[index];
         let mut spec = JobSpec::clone(&job.spec);
         self.check_payload_pieces(&spec)?;
         // Dependencies by id must refer to existing jobs, not to those of this workflow.
         self.check_dependencies(&spec.starts.after)?;
-        let mut is_met = false;
+
+        let is_lenient =
+            JobKind::from_spec(&spec).is_slurm() && self.state.cluster_version >= RELEASE_0_3;
+        let mut is_one_met = false;
         for (after, target) in job.after.iter().zip(&graph.edges[index]) {
-            let earlier = || order.earlier.get(&after.name).copied();
-            let Some(job) = target.map(|index| ids[index]).or_else(earlier) else {
+            let when = after.when;
+            if let Some(target) = *target {
+                let job = ids[target];
+                spec.starts.after.push(JobDependency { job, when });
+                continue;
+            }
+            let Some(&earlier) = order.earlier.get(&after.name) else {
                 return Err(Rejection::NoSuchName(after.name.clone()));
             };
-            let when = after.when;
-            let dependency = JobDependency { job, when };
+            let dependency = JobDependency { job: earlier, when };
             // As in Slurm, tolerate unknown ids: chains often begin with a dummy id, or one from before the migration.
-            let is_lenient = JobKind::from_spec(&spec).is_slurm()
-                && self.state.cluster_version >= RELEASE_0_3
-                && matches!(when, DependencyKind::Any | DependencyKind::Started);
-            match target.map_or_else(|| self.check_dependencies(&[dependency]), |_| Ok(())) {
+            let ignores_outcome = matches!(when, DependencyKind::Any | DependencyKind::Started);
+            match self.check_dependencies(&[dependency]) {
                 Ok(()) => spec.starts.after.push(dependency),
-                Err(_) if is_lenient => is_met = true,
+                Err(_) if is_lenient && ignores_outcome => is_one_met = true,
                 Err(rejection) => return Err(rejection),
             }
         }
-        if is_met && spec.starts.one_of {
+        if is_one_met && spec.starts.one_of {
             spec.starts.after.clear();
         }
         spec.starts.workflow = workflow.id(order.key);
+
         let errors = spec.validate_for_version(self.state.cluster_version);
         if errors.is_empty() {
-            Ok(Arc::new(spec))
-        } else {
-            Err(reject(errors))
+            return Ok(Arc::new(spec));
         }
+        let qualify = |error: ValidationError| workflow.qualify_error(index, error);
+        Err(Rejection::BadSpec(
+            errors.into_iter().map(qualify).collect(),
+        ))
     }
 }

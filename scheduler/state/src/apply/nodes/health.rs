@@ -6,24 +6,25 @@
 //! | --- | --- |
 //! | a GPU with a fatal error, or that is gone | their attempts stop at once and restart elsewhere, not charged |
 //! | a GPU that a foreign process occupies | there are none |
-//! | a GPU that is suspected of failing, hangs, or was taken out by hand | move away at their next checkpoint, not charged |
-//! | a node that was taken out by hand, or that needs an operator | move away at their next checkpoint, not charged |
+//! | a GPU that is suspected of failing, hangs, or was taken out by hand | move at their next checkpoint, not charged |
+//! | a node that was taken out by hand, or that needs an operator | move at their next checkpoint, not charged |
 //! | a node that cools down because tasks fail there | may finish |
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_types::{
     AttemptEnd, AttemptPhase, HealthEvidence, HealthFinding, HealthOrder, HealthStage, JobId,
-    NodeId, Rank, TaskExit, TaskPhase, TaskPlacement,
+    NodeId, Rank, TaskExit, TaskPlacement,
 };
 
 use crate::Job;
-use crate::apply::Rejection;
 use crate::apply::attempts::completion::may_run_again;
 use crate::apply::attempts::lifecycle::will_run_again;
-use crate::apply::transition::{Transition, truncate_reason};
-use crate::health::failures;
-use crate::health::failures::TaskFailure;
+use crate::apply::attempts::tasks::NO_EXIT_CODE;
+use crate::apply::transition::{Transition, is_ended, is_stopping, task_of, truncate_reason};
+use crate::apply::{EXIT_REQUEUE, Rejection};
+use crate::health::failures::{self, TaskFailure};
 use crate::health::{HealthEffect, HealthRecord, cooldown_policy};
 
 /// Health points per loss of contact. The seventh within hours quarantines the node; fewer may be the network's fault.
@@ -57,11 +58,10 @@ impl Transition<'_> {
 
     fn apply_evidence(&mut self, node: NodeId, gpu: Option<u16>, evidence: &HealthEvidence) {
         let now = self.now();
-        let was_usable = self.health_mut(node, gpu).stage.is_usable();
         let version = self.state.cluster_version;
         let record = self.health_mut(node, gpu);
-        let consequence = record.apply_evidence(evidence, cooldown_policy(gpu), now, version);
-        match consequence {
+        let was_usable = record.stage.is_usable();
+        match record.apply_evidence(evidence, cooldown_policy(gpu), now, version) {
             HealthEffect::None => {}
             HealthEffect::Changed(reason) => self.on_health_changed(node, gpu, &reason),
             HealthEffect::Fatal(reason) => {
@@ -98,6 +98,7 @@ impl Transition<'_> {
         self.state.refresh_health(node);
         self.touched_nodes.insert(node);
         self.mark_all_services_due();
+
         let subject = match gpu {
             Some(gpu) => format!("GPU {gpu} "),
             None => String::new(),
@@ -114,11 +115,8 @@ impl Transition<'_> {
             (None, HealthStage::Quarantined) => "node.quarantined",
             (None, HealthStage::Testing) => "node.testing",
         };
-        let text = format!(
-            "{subject}is {}: {}",
-            stage.as_str(),
-            truncate_reason(reason)
-        );
+        let reason = truncate_reason(reason);
+        let text = format!("{subject}is {}: {reason}", stage.as_str());
         self.node_event(kind, node, &text);
     }
 
@@ -136,37 +134,29 @@ impl Transition<'_> {
                 self.cancel_speculations_if(id, "its GPU has failed", is_affected);
                 continue;
             }
-            let end = AttemptEnd::GpuFault {
-                node,
-                gpu,
-                reason: truncate_reason(reason),
-            };
-            self.stop_for_gpu_fault(id, end);
+            self.stop_for_gpu_fault(id, node, gpu, truncate_reason(reason));
         }
     }
 
     /// Stops the attempt. If it is already stopping for a task failure and may restart, the GPU fault becomes the cause
     /// instead.
-    fn stop_for_gpu_fault(&mut self, id: JobId, end: AttemptEnd) {
+    fn stop_for_gpu_fault(&mut self, id: JobId, node: NodeId, gpu: u16, reason: String) {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
-        let restarts = will_run_again(job);
-        match job.attempt.as_ref().map(|a| &a.phase) {
+        match job.attempt.as_ref().map(|attempt| &attempt.phase) {
             Some(AttemptPhase::Starting | AttemptPhase::Running) => {
-                let AttemptEnd::GpuFault { node, gpu, reason } = &end else {
-                    return;
-                };
-                let name = self.node_name(*node);
+                let name = self.node_name(node);
                 let text =
                     format!("lost GPU {gpu} of node {name} ({reason}): it restarts elsewhere");
                 self.job_event("job.gpu_fault", id, &text);
-                self.stop_attempt(id, end);
+                self.stop_attempt(id, AttemptEnd::GpuFault { node, gpu, reason });
                 self.advance_attempt(id);
             }
-            Some(AttemptPhase::Stopping(AttemptEnd::Failed { .. })) if restarts => {
-                if let Some(attempt) = self.state.job_mut(id).and_then(|j| j.attempt.as_mut()) {
-                    attempt.phase = AttemptPhase::Stopping(end);
+            Some(AttemptPhase::Stopping(AttemptEnd::Failed { .. })) if will_run_again(job) => {
+                if let Some(attempt) = self.attempt_of_mut(id) {
+                    attempt.phase =
+                        AttemptPhase::Stopping(AttemptEnd::GpuFault { node, gpu, reason });
                 }
             }
             Some(AttemptPhase::Stopping(_)) | None => {}
@@ -220,11 +210,9 @@ impl Transition<'_> {
     ) -> Result<(), Rejection> {
         let now = self.now();
         let record = self.state.health.get(&node).and_then(|h| h.record(gpu));
-        let Some(record) = record else {
-            return Err(Rejection::NoSuchNode(node));
-        };
-        let before = record.stage;
-        if self.health_mut(node, gpu).review(now) {
+        let before = record.ok_or(Rejection::NoSuchNode(node))?.stage;
+        let has_changed = self.health_mut(node, gpu).review(now);
+        if has_changed {
             // A repeated test request must be sent to the agent again.
             self.touched_nodes.insert(node);
             let health = self.health_mut(node, gpu);
@@ -272,51 +260,52 @@ impl Transition<'_> {
         rank: Rank,
         exit: &TaskExit,
     ) -> Option<AttemptEnd> {
-        let now = self.now();
         let failed = self.state.jobs.get(&job)?;
-        let attempt = failed.attempt.as_ref()?;
-        if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
+        if is_stopping(failed.attempt.as_deref()?) {
             return None;
         }
-        let index = usize::try_from(rank.0).ok()?;
-        let placement = attempt.tasks.get(index)?.placement.clone();
+        let placement = &task_of(failed, rank)?.placement;
         let node = placement.node;
-        let health = self
-            .state
-            .health
-            .get(&node)
-            .filter(|_| self.state.has_exact_gpus(failed, node));
-        let at_fault = placement.gpus.iter().find_map(|share| {
-            let record = health?.gpus.get(&share.gpu)?;
-            // A task that found its GPU occupied is no evidence against the node.
-            let blamed = record.is_to_blame(now) || exit.node_fault && record.is_occupied();
-            blamed.then(|| (share.gpu, record.latest_evidence().to_owned()))
-        });
-        if let Some((gpu, reason)) = at_fault {
+        if self.state.has_exact_gpus(failed, node)
+            && let Some((gpu, reason)) = self.gpu_to_blame(placement, exit)
+        {
             // A job that may run only once has not had its run.
-            let has_not_run = exit.node_fault && exit.code == -1 && failed.spec.runs_once();
-            if has_not_run && self.state.cluster_version >= crate::command::REQUESTS_SINCE {
+            let has_not_run = exit.node_fault && exit.code == NO_EXIT_CODE;
+            if has_not_run && failed.spec.runs_once() && self.state.keeps_requests() {
                 return Some(AttemptEnd::NotStarted { reason });
             }
             return Some(AttemptEnd::GpuFault { node, gpu, reason });
         }
-        if exit.code != crate::apply::EXIT_REQUEUE {
+        if exit.code != EXIT_REQUEUE {
             self.record_task_failure(job, node, exit.node_fault);
         }
         None
     }
 
+    /// The first of a task's GPUs that explains its failure, with the evidence against it.
+    fn gpu_to_blame(&self, placement: &TaskPlacement, exit: &TaskExit) -> Option<(u16, String)> {
+        let health = self.state.health.get(&placement.node)?;
+        placement.gpus.iter().find_map(|share| {
+            let record = health.gpus.get(&share.gpu)?;
+            // A task that found its GPU occupied is no evidence against the node.
+            let was_occupied = exit.node_fault && record.is_occupied();
+            let is_to_blame = record.is_to_blame(self.now()) || was_occupied;
+            is_to_blame.then(|| (share.gpu, record.latest_evidence().to_owned()))
+        })
+    }
+
+    /// The nodes of a job's past attempts, without those in `except`.
+    fn other_past_nodes(&self, job: JobId, except: &[NodeId]) -> BTreeSet<NodeId> {
+        let past = self.state.job(job).map(|job| job.past.as_slice());
+        let nodes = past.unwrap_or_default().iter().flat_map(|past| &past.nodes);
+        nodes.copied().filter(|id| !except.contains(id)).collect()
+    }
+
     fn record_task_failure(&mut self, job: JobId, node: NodeId, not_started: bool) {
-        let now = self.now();
         // A job that fails on several nodes is itself to blame, so its failures there are withdrawn. That does not
         // apply to failed starts.
-        let past = self.state.jobs.get(&job).map(|j| j.past.as_slice());
         let mut failed_elsewhere = false;
-        let nodes = past.unwrap_or_default().iter().flat_map(|p| &p.nodes);
-        let mut nodes: Vec<NodeId> = nodes.copied().filter(|other| *other != node).collect();
-        nodes.sort_unstable();
-        nodes.dedup();
-        for other in nodes {
+        for other in self.other_past_nodes(job, &[node]) {
             let Some(health) = self.state.health.get_mut(&other) else {
                 continue;
             };
@@ -329,14 +318,19 @@ impl Transition<'_> {
         if failed_elsewhere {
             return;
         }
-        let is_detailed = self.state.cluster_version >= failures::SEVERAL_USERS_SINCE;
-        let record = self.state.jobs.get(&job).filter(|_| is_detailed);
+
+        let (user, program) = match self.state.job(job) {
+            Some(job) if self.state.cluster_version >= failures::SEVERAL_USERS_SINCE => {
+                (job.spec.user.clone(), failures::program_of(&job.spec))
+            }
+            _ => (String::new(), String::new()),
+        };
         let failure = TaskFailure {
             job,
-            at_ms: now,
+            at_ms: self.now(),
             not_started,
-            user: record.map_or(String::new(), |job| job.spec.user.clone()),
-            program: record.map_or(String::new(), |job| failures::program_of(&job.spec)),
+            user,
+            program,
             succeeded_elsewhere: false,
         };
         let health = self.state.health.get_or_default(node);
@@ -374,25 +368,22 @@ impl Transition<'_> {
         if self.state.cluster_version < failures::SEVERAL_USERS_SINCE {
             return;
         }
-        let past = self.state.jobs.get(&job).map(|job| job.past.as_slice());
-        let earlier = past.unwrap_or_default().iter().flat_map(|past| &past.nodes);
-        let mut earlier: Vec<NodeId> = earlier.copied().filter(|n| !nodes.contains(n)).collect();
-        earlier.sort_unstable();
-        earlier.dedup();
-        for node in earlier {
+        for node in self.other_past_nodes(job, nodes) {
             let Some(health) = self.state.health.get_mut(&node) else {
                 continue;
             };
-            let is_same_job = |f: &TaskFailure| f.job == job && (f.not_started || !only_started);
-            let is_new =
-                |failure: &TaskFailure| is_same_job(failure) && !failure.succeeded_elsewhere;
-            if !health.failures.iter().any(is_new) {
+            let must_mark = |failure: &TaskFailure| {
+                let is_cleared = failure.job == job && (failure.not_started || !only_started);
+                is_cleared && !failure.succeeded_elsewhere
+            };
+            if !health.failures.iter().any(must_mark) {
                 continue;
             }
-            let failures = Arc::make_mut(health).failures.iter_mut();
-            failures
-                .filter(|failure| is_same_job(failure))
-                .for_each(|failure| failure.succeeded_elsewhere = true);
+            for failure in &mut Arc::make_mut(health).failures {
+                if must_mark(failure) {
+                    failure.succeeded_elsewhere = true;
+                }
+            }
             self.quarantine_if_to_blame(node);
         }
     }
@@ -416,17 +407,10 @@ impl Transition<'_> {
         let Some(attempt) = &job.attempt else {
             return;
         };
-        let can_move = matches!(
-            attempt.phase,
-            AttemptPhase::Starting | AttemptPhase::Running
-        ) && job.fencing.is_none();
-        if !can_move {
+        if is_stopping(attempt) || job.fencing.is_some() {
             return;
         }
-        let mut live = attempt
-            .tasks
-            .iter()
-            .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
+        let mut live = attempt.tasks.iter().filter(|task| !is_ended(task));
         let found = live.find_map(|task| self.state.evacuation_reason(&task.placement));
         let Some(reason) = found else {
             return;
@@ -450,7 +434,6 @@ fn uses_gpu(placement: &TaskPlacement, gpu: u16) -> bool {
 
 /// True if the placement of any live task matches `is_affected`.
 fn has_live_task(job: &Job, is_affected: impl Fn(&TaskPlacement) -> bool) -> bool {
-    let tasks = job.attempt.iter().flat_map(|a| &a.tasks);
-    let mut live = tasks.filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-    live.any(|task| is_affected(&task.placement))
+    let mut tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    tasks.any(|task| !is_ended(task) && is_affected(&task.placement))
 }

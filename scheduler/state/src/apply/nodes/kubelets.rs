@@ -21,15 +21,9 @@ impl Transition<'_> {
         self.state.refresh_health(id);
         self.drop_excluded_nominations(id);
         self.touched_nodes.insert(id);
-        let admission_text =
-            |status: Option<&KubeletStatus>| match status.map(|status| status.picks_gpus) {
-                Some(true) => "takes pods alone, since a device plugin hands out its GPUs",
-                Some(false) if is_in_pod => "takes only pods, since its agent runs in a pod",
-                Some(false) => "takes pods and plain jobs",
-                None => "takes no more pods",
-            };
-        let [was_cordoned, is_cordoned] =
-            [before, kubelet].map(|status| status.is_some_and(|status| status.is_cordoned));
+
+        let was_cordoned = before.is_some_and(|status| status.is_cordoned);
+        let is_cordoned = kubelet.is_some_and(|status| status.is_cordoned);
         if was_cordoned != is_cordoned {
             let text = if is_cordoned {
                 "is cordoned in Kubernetes"
@@ -38,43 +32,39 @@ impl Transition<'_> {
             };
             self.node_event("node.changed", id, text);
         }
-        let [old, new] =
-            [before, kubelet].map(|status| status.map_or("", |status| &status.rejection));
-        if new != old && !new.is_empty() {
-            self.node_event(
-                "node.changed",
-                id,
-                &format!("gets no pods for a while, since its kubelet has not started {new}"),
-            );
+
+        let old_rejection = before.map_or("", |status| &status.rejection);
+        let rejection = kubelet.map_or("", |status| &status.rejection);
+        if rejection != old_rejection && !rejection.is_empty() {
+            let text =
+                format!("gets no pods for a while, since its kubelet has not started {rejection}");
+            self.node_event("node.changed", id, &text);
         }
-        if admission_text(before) != admission_text(kubelet) {
-            self.node_event("node.changed", id, admission_text(kubelet));
+
+        let admission = admission_text(kubelet, is_in_pod);
+        if admission != admission_text(before, is_in_pod) {
+            self.node_event("node.changed", id, admission);
         }
     }
 
     fn drop_excluded_nominations(&mut self, id: NodeId) {
         let state = &*self.state;
-        let is_excluded = |job: &JobId, placement: &TaskPlacement| {
-            let node = state.nodes.get(&id).filter(|_| placement.node == id)?;
-            let group = state
-                .job(*job)?
-                .spec
-                .groups
-                .get(usize::from(placement.group))?;
-            Some(
-                node.is_cordoned()
-                    || node.spec.admission.rejection_reason(&group.needs).is_some()
-                    || placement
-                        .gpus
-                        .iter()
-                        .any(|share| node.is_blocked(share.gpu)),
-            )
+        let Some(node) = state.nodes.get(&id) else {
+            return;
+        };
+        let is_excluded = |job: JobId, placement: &TaskPlacement| {
+            let index = usize::from(placement.group);
+            let Some(group) = state.job(job).and_then(|job| job.spec.groups.get(index)) else {
+                return false;
+            };
+            let mut gpus = placement.gpus.iter();
+            node.is_cordoned()
+                || node.spec.admission.rejection_reason(&group.needs).is_some()
+                || gpus.any(|share| node.is_blocked(share.gpu))
         };
         let excluded = state.nominations.iter().filter(|(job, nomination)| {
-            nomination
-                .placements
-                .iter()
-                .any(|placement| is_excluded(job, placement) == Some(true))
+            let mut placements = nomination.placements.iter();
+            placements.any(|placement| placement.node == id && is_excluded(**job, placement))
         });
         for job in Vec::from_iter(excluded.map(|(job, _)| *job)) {
             self.drop_nomination(job);
@@ -93,36 +83,44 @@ impl Transition<'_> {
         let agent_spec = Arc::clone(node.registered_spec());
         let mut spec = NodeSpec::clone(&agent_spec);
         if let Some(status) = &node.kubelet {
-            spec.millicpu = spec
-                .millicpu
-                .min(status.millicpu.max(node.used_millicpu.min(before.millicpu)));
-            spec.mem_bytes = spec.mem_bytes.min(
-                status
-                    .mem_bytes
-                    .max(node.used_mem_bytes.min(before.mem_bytes)),
-            );
+            let used_millicpu = node.used_millicpu.min(before.millicpu);
+            let used_mem_bytes = node.used_mem_bytes.min(before.mem_bytes);
+            spec.millicpu = spec.millicpu.min(status.millicpu.max(used_millicpu));
+            spec.mem_bytes = spec.mem_bytes.min(status.mem_bytes.max(used_mem_bytes));
             spec.admission.only_pods = status.picks_gpus;
             spec.admission.pod_selectors.clone_from(&status.selectors);
-            for layer in TopologyLayer::ALL
-                .into_iter()
-                .filter(|layer| agent_spec.domain(*layer).is_none())
-            {
-                match status.topology.get(layer.name()).cloned() {
-                    Some(domain) if layer == TopologyLayer::Rack => spec.rack = domain,
-                    domain => spec
-                        .labels
-                        .extend(domain.map(|domain| (layer.name().to_owned(), domain))),
+            for layer in TopologyLayer::ALL {
+                if agent_spec.domain(layer).is_none()
+                    && let Some(domain) = status.topology.get(layer.name()).cloned()
+                {
+                    if layer == TopologyLayer::Rack {
+                        spec.rack = domain;
+                    } else {
+                        spec.labels.insert(layer.name().to_owned(), domain);
+                    }
                 }
             }
         }
         if spec == *before {
             return;
         }
+
         self.state.remove_shape(&before);
         self.state.add_shape(&spec);
         if let Some(node) = self.state.node_mut(id) {
             node.agent_spec = (spec != *agent_spec).then_some(agent_spec);
             node.spec = Arc::new(spec);
         }
+    }
+}
+
+fn admission_text(kubelet: Option<&KubeletStatus>, is_in_pod: bool) -> &'static str {
+    match kubelet {
+        Some(status) if status.picks_gpus => {
+            "takes pods alone, since a device plugin hands out its GPUs"
+        }
+        Some(_) if is_in_pod => "takes only pods, since its agent runs in a pod",
+        Some(_) => "takes pods and plain jobs",
+        None => "takes no more pods",
     }
 }

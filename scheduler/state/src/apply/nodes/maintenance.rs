@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_types::{
-    AttemptEnd, AttemptPhase, CheckpointKey, JobId, NodeChange, NodeId, ValidationError,
+    AttemptEnd, AttemptPhase, CheckpointKey, JobId, NodeChange, NodeDrain, NodeId, ValidationError,
 };
 
 use crate::apply::Rejection;
@@ -36,8 +36,8 @@ impl Transition<'_> {
         let is_ready = node.is_idle() && !node.lost;
         let incarnation = node.incarnation;
         let reboot = self.state.reboots.get(&id).copied();
-        let is_below_limit = |current: &NodeReboot, counts| {
-            reboot::count_nodes(self.state, counts) < current.at_once as usize
+        let is_below_limit = |current: &NodeReboot, is_counted| {
+            reboot::count_nodes(self.state, is_counted) < current.at_once as usize
         };
         match (order, reboot) {
             (NodeCommand::Change(NodeChange::Remove), _) => return self.remove_node(id),
@@ -50,7 +50,7 @@ impl Transition<'_> {
             (NodeCommand::Vacate, _) => self.vacate_node(id),
             (NodeCommand::DrainForReboot, Some(current))
                 if current.stage == RebootStage::Requested
-                    && is_below_limit(&current, |s| s != RebootStage::Requested) =>
+                    && is_below_limit(&current, |stage| stage != RebootStage::Requested) =>
             {
                 self.advance_reboot(id, current, RebootStage::Draining);
             }
@@ -62,9 +62,13 @@ impl Transition<'_> {
                 self.advance_reboot(id, current, RebootStage::Rebooting(incarnation));
                 self.node_event("node.rebooting", id, "is idle, and reboots");
             }
-            (NodeCommand::EndReboot, Some(current)) if matches!(current.stage, RebootStage::Rebooting(before) if before != incarnation) =>
-            {
-                self.end_reboot(id, "node.rebooted", "has rebooted, and is healthy");
+            (NodeCommand::EndReboot, Some(current)) => {
+                // Only a new incarnation shows that the node has restarted.
+                if let RebootStage::Rebooting(before) = current.stage
+                    && before != incarnation
+                {
+                    self.end_reboot(id, "node.rebooted", "has rebooted, and is healthy");
+                }
             }
             _ => {}
         }
@@ -96,30 +100,33 @@ impl Transition<'_> {
             .reboots
             .insert(id, NodeReboot { stage, ..reboot });
         self.touched_nodes.insert(id);
-        let drain = self.state.nodes.get(&id).and_then(|n| n.drain.as_ref());
         if stage != RebootStage::Requested {
-            let other = drain.filter(|drain| !reboot::is_reboot_drain(drain));
+            let other = self
+                .drain_of(id)
+                .filter(|drain| !reboot::is_reboot_drain(drain));
             let mut drain = other.cloned().unwrap_or_else(|| reboot.drain());
             drain.evict |= reboot.evict;
             self.change_drain(id, Some(drain));
         }
     }
 
+    fn drain_of(&self, id: NodeId) -> Option<&NodeDrain> {
+        self.state.nodes.get(&id)?.drain.as_ref()
+    }
+
     pub(super) fn end_reboot(&mut self, id: NodeId, kind: &str, text: &str) {
         self.state.reboots.remove(&id);
         self.node_event(kind, id, text);
-        let drain = self.state.nodes.get(&id).and_then(|n| n.drain.as_ref());
-        if drain.is_some_and(reboot::is_reboot_drain) {
+        if self.drain_of(id).is_some_and(reboot::is_reboot_drain) {
             self.change_drain(id, None);
         }
     }
 
     fn vacate_node(&mut self, id: NodeId) {
-        let node = self.state.nodes.get(&id);
-        let jobs: Vec<_> = node
-            .into_iter()
-            .flat_map(|n| self.state.jobs_to_vacate(n))
-            .collect();
+        let Some(node) = self.state.nodes.get(&id) else {
+            return;
+        };
+        let jobs: Vec<_> = self.state.jobs_to_vacate(node).collect();
         let reason = format!("node {} is shutting down", self.node_name(id));
         for job in jobs {
             self.cancel_speculations_if(job, "its node is shutting down", |p| p.node == id);
@@ -142,12 +149,14 @@ impl Transition<'_> {
         if !node.is_idle() {
             return Err(Rejection::NodeHoldsTasks(spec.name.clone()));
         }
+
         let copies = self.state.checkpoint_copies.iter();
         let held = copies.filter(|(_, copies)| copies.holders().any(|holder| holder == id));
         for key in held.map(|(key, _)| *key).collect::<Vec<CheckpointKey>>() {
             self.record_checkpoint_copy(id, &CheckpointCopyUpdate::Lost(key))?;
         }
         self.node_event("node.removed", id, "is removed");
+
         let state = &mut *self.state;
         state.remove_shape(&spec);
         state.nodes.remove(&id);

@@ -6,16 +6,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::admission::PODS_ONLY_USER;
 use berth_types::units::pluralise;
 use berth_types::{
-    AttemptEnd, AttemptPhase, JobId, NodeDrain, NodeId, NodeSpec, NodeState, TaskPlacement,
+    AttemptEnd, JobId, MILLI, NodeDrain, NodeId, NodeSpec, NodeState, TaskPlacement,
 };
 
 use crate::apply::Rejection;
-use crate::apply::transition::{Transition, truncate_reason};
+use crate::apply::transition::{Transition, is_stopping, truncate_reason};
 use crate::command::REQUESTS_SINCE;
 use crate::reboot::{self, RebootStage};
-use crate::{Job, Node, ResourceClaim, State};
+use crate::{Job, Node, NodeEvent, ResourceClaim, State};
 
 /// Maximum number of nodes ever registered. Ids are never reused, so nodes that never return count too.
 pub const MAX_NODES: usize = 100_000;
@@ -23,10 +24,6 @@ pub const MAX_NODES: usize = 100_000;
 const MODELS_SINCE: u32 = 5;
 
 impl Transition<'_> {
-    fn resources_text(&self, spec: &NodeSpec) -> String {
-        resources_text(spec, self.state.cluster_version >= MODELS_SINCE)
-    }
-
     pub(in crate::apply) fn register_node(
         &mut self,
         spec: &Arc<NodeSpec>,
@@ -58,7 +55,7 @@ impl Transition<'_> {
         self.state.add_shape(spec);
         self.begin_uptime(id);
         self.touched_nodes.insert(id);
-        let text = format!("joins: {}", self.resources_text(spec));
+        let text = format!("joins: {}", resources_text(self.state, spec));
         self.node_event("node.registered", id, &text);
         self.resize_layouts();
         Ok(())
@@ -79,6 +76,7 @@ impl Transition<'_> {
         if !was_lost && !restarted && !changed {
             return;
         }
+
         let jobs: Vec<JobId> = existing.jobs.keys().copied().collect();
         self.touched_nodes.insert(id);
         if let Some(node) = self.state.node_mut(id) {
@@ -93,26 +91,20 @@ impl Transition<'_> {
         if was_lost {
             self.record_node_return(id, lost_ms, was_fenced, !restarted);
             self.begin_uptime(id);
-            self.node_event(crate::NodeEvent::Returned.name(), id, "is back");
-        } else if restarted && spec.admission.users != [berth_types::admission::PODS_ONLY_USER] {
+            self.node_event(NodeEvent::Returned.name(), id, "is back");
+        } else if restarted && spec.admission.users != [PODS_ONLY_USER] {
             self.record_node_failure(id);
-            self.node_event(
-                crate::NodeEvent::Restarted.name(),
-                id,
-                "was restarted: its tasks are gone",
-            );
+            let text = "was restarted: its tasks are gone";
+            self.node_event(NodeEvent::Restarted.name(), id, text);
         }
+
+        // Pods survive a restart of the keeper.
+        let ends_with_keeper = |job: &Arc<Job>| job.kind().is_run_by_agents();
         for job in jobs {
-            // Pods survive a restart of the keeper.
-            if restarted
-                && self
-                    .state
-                    .job(job)
-                    .is_none_or(|job| job.kind().is_run_by_agents())
-            {
-                self.lose_tasks(job, id)
+            if restarted && self.state.job(job).is_none_or(ends_with_keeper) {
+                self.lose_tasks(job, id);
             } else {
-                self.on_node_back(job, id)
+                self.on_node_back(job, id);
             }
         }
         if changed {
@@ -123,7 +115,6 @@ impl Transition<'_> {
         }
     }
 
-    /// Replaces a node's spec. Attempts that use resources that it no longer has are evicted, without charge.
     fn change_node_spec(&mut self, id: NodeId, spec: &Arc<NodeSpec>) {
         self.drop_nominations_on(id);
         let Some(old) = self.state.nodes.get(&id).map(|n| Arc::clone(&n.spec)) else {
@@ -137,43 +128,44 @@ impl Transition<'_> {
         node.spec = Arc::clone(spec);
         node.agent_spec = None;
         node.trim_gpus();
+        let jobs: Vec<JobId> = node.jobs.keys().copied().collect();
+
         let tracks_uuids = self.state.cluster_version >= REQUESTS_SINCE;
         self.remap_gpu_health(id, |gpu| {
+            if is_same_device(&old, spec, gpu) {
+                return Some(gpu);
+            }
             let uuid = &old.gpus.get(usize::from(gpu))?.uuid;
-            let mut new_gpus = (0u16..).zip(&spec.gpus);
-            let moved =
-                new_gpus.find(|(_, info)| tracks_uuids && !uuid.is_empty() && info.uuid == *uuid);
-            is_same_device(&old, spec, gpu)
-                .then_some(gpu)
-                .or(moved.map(|(index, _)| index))
+            if !tracks_uuids || uuid.is_empty() {
+                return None;
+            }
+            let index = spec.gpus.iter().position(|info| info.uuid == *uuid)?;
+            u16::try_from(index).ok()
         });
-        let Some(node) = self.state.node_mut(id) else {
-            return;
-        };
-        let jobs: Vec<JobId> = node.jobs.keys().copied().collect();
-        let text = format!(
-            "has changed its resources or settings: {}",
-            self.resources_text(spec)
-        );
+        let resources = resources_text(self.state, spec);
+        let text = format!("has changed its resources or settings: {resources}");
         self.node_event("node.changed", id, &text);
+        self.evict_unfitting(id, jobs, &old, spec);
+    }
+
+    /// Evicts the attempts that use resources that a changed node no longer has, without charge. Earlier jobs keep
+    /// their CPUs and memory first.
+    fn evict_unfitting(&mut self, id: NodeId, jobs: Vec<JobId>, old: &NodeSpec, spec: &NodeSpec) {
+        let is_gone = |gpu: u16| !is_same_device(old, spec, gpu);
         let mut millicpu = 0u64;
         let mut mem_bytes = 0u64;
         let shrinks = spec.millicpu < old.millicpu || spec.mem_bytes < old.mem_bytes;
         for job in jobs {
             let is_affected = |placement: &TaskPlacement| {
                 let mut gpus = placement.gpus.iter();
-                placement.node == id
-                    && (shrinks || gpus.any(|share| !is_same_device(&old, spec, share.gpu)))
+                placement.node == id && (shrinks || gpus.any(|share| is_gone(share.gpu)))
             };
             self.cancel_speculations_if(job, "its node has less to offer now", is_affected);
             let record = self.state.jobs.get(&job);
             let Some(allocated) = record.and_then(|job| allocation_on(self.state, job, id)) else {
                 continue;
             };
-            let gone = allocated
-                .gpus
-                .iter()
-                .find(|gpu| !is_same_device(&old, spec, **gpu));
+            let gone = allocated.gpus.iter().find(|gpu| is_gone(**gpu));
             let fits = millicpu.saturating_add(allocated.millicpu) <= u64::from(spec.millicpu)
                 && mem_bytes.saturating_add(allocated.mem_bytes) <= spec.mem_bytes;
             let missing = match gone {
@@ -210,10 +202,10 @@ impl Transition<'_> {
         let is_planned =
             node.drain_reason().is_some() && self.state.cluster_version >= REQUESTS_SINCE;
         self.touched_nodes.insert(id);
+
         let jobs_text = match jobs.len() {
             0 => String::new(),
-            1 => ", with tasks of 1 job".to_owned(),
-            n => format!(", with tasks of {n} jobs"),
+            count => format!(", with tasks of {}", pluralise(count, "job")),
         };
         let text = format!("is lost{jobs_text}: {}", truncate_reason(reason));
         self.node_event("node.lost", id, &text);
@@ -234,9 +226,9 @@ impl Transition<'_> {
         drain: Option<&NodeDrain>,
     ) -> Result<(), Rejection> {
         let node = self.state.nodes.get(&id).ok_or(Rejection::NoSuchNode(id))?;
-        let drain = drain.map(|d| NodeDrain {
-            reason: truncate_reason(&d.reason),
-            evict: d.evict,
+        let drain = drain.map(|drain| NodeDrain {
+            reason: truncate_reason(&drain.reason),
+            evict: drain.evict,
         });
         let reboot = self.state.reboots.get(&id);
         match reboot.filter(|reboot| drain.is_none() && reboot.stage != RebootStage::Requested) {
@@ -260,29 +252,29 @@ impl Transition<'_> {
         if node.state() != before && before != NodeState::Lost {
             node.since_ms = now;
         }
-        match drain {
-            Some(drain) => {
-                self.drop_nominations_on(id);
-                let effect = if drain.evict {
-                    "and its jobs are moved away"
-                } else {
-                    "and its jobs may finish"
-                };
-                let text = format!("takes no new work {effect}: {}", drain.reason);
-                self.node_event("node.drain", id, &text);
-                if drain.evict {
-                    let jobs = self.state.nodes.get(&id).map(|n| n.jobs.clone());
-                    for job in jobs.unwrap_or_default().into_keys() {
-                        self.cancel_speculations_if(job, "its node drains", |p| p.node == id);
-                    }
-                }
+        let Some(drain) = drain else {
+            return self.node_event(NodeEvent::Undrained.name(), id, "takes work again");
+        };
+
+        self.drop_nominations_on(id);
+        let effect = if drain.evict {
+            "and its jobs are moved away"
+        } else {
+            "and its jobs may finish"
+        };
+        let text = format!("takes no new work {effect}: {}", drain.reason);
+        self.node_event("node.drain", id, &text);
+        if drain.evict {
+            let jobs = self.state.nodes.get(&id).map(|node| node.jobs.clone());
+            for job in jobs.unwrap_or_default().into_keys() {
+                self.cancel_speculations_if(job, "its node drains", |p| p.node == id);
             }
-            None => self.node_event(crate::NodeEvent::Undrained.name(), id, "takes work again"),
         }
     }
 }
 
 /// The resources that an attempt has on one node.
+#[derive(Default)]
 struct NodeAllocation {
     gpus: Vec<u16>,
     millicpu: u64,
@@ -291,15 +283,10 @@ struct NodeAllocation {
 
 /// Returns `None` if the job has no attempt, or the attempt is already stopping.
 fn allocation_on(state: &State, job: &Job, node: NodeId) -> Option<NodeAllocation> {
-    let attempt = job.attempt.as_ref()?;
-    if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
+    if is_stopping(job.attempt.as_deref()?) {
         return None;
     }
-    let mut allocated = NodeAllocation {
-        gpus: Vec::new(),
-        millicpu: 0,
-        mem_bytes: 0,
-    };
+    let mut allocated = NodeAllocation::default();
     for task in state.tasks_on(job, node) {
         let claim = ResourceClaim::new(job, &task.placement);
         allocated
@@ -312,24 +299,27 @@ fn allocation_on(state: &State, job: &Job, node: NodeId) -> Option<NodeAllocatio
 }
 
 fn is_same_device(old: &NodeSpec, new: &NodeSpec, gpu: u16) -> bool {
-    let uuid = |spec: &NodeSpec| spec.gpus.get(usize::from(gpu)).map(|g| g.uuid.clone());
-    uuid(new).is_some() && uuid(old) == uuid(new)
+    let index = usize::from(gpu);
+    match (old.gpus.get(index), new.gpus.get(index)) {
+        (Some(old), Some(new)) => old.uuid == new.uuid,
+        _ => false,
+    }
 }
 
-fn resources_text(spec: &NodeSpec, names_models: bool) -> String {
+fn resources_text(state: &State, spec: &NodeSpec) -> String {
     let mut models: BTreeMap<&str, usize> = BTreeMap::new();
     for gpu in &spec.gpus {
         *models.entry(&gpu.model).or_default() += 1;
     }
     let gpus = match spec.gpus.first() {
         None => "no GPU".to_owned(),
-        Some(_) if models.len() > 1 && names_models => {
+        Some(_) if models.len() > 1 && state.cluster_version >= MODELS_SINCE => {
             let models: Vec<String> = models.iter().map(|(m, n)| format!("{n} {m}")).collect();
             format!("{} GPUs ({})", spec.gpus.len(), models.join(", "))
         }
         Some(first) => format!("{} {}", pluralise(spec.gpus.len(), "GPU"), first.model),
     };
-    let cpus = pluralise(spec.millicpu / 1000, "CPU");
+    let cpus = pluralise(spec.millicpu / MILLI, "CPU");
     let gib = spec.mem_bytes >> 30;
     let simulated = if spec.simulated_gpus && !spec.gpus.is_empty() {
         " (simulated)"

@@ -55,10 +55,10 @@ impl Transition<'_> {
             return;
         }
         let away_ms = self.now().saturating_sub(lost_ms);
-        match (survived, fenced) {
-            (true, _) => self.state.absences.record_return(node, away_ms, fenced),
-            (false, false) => self.state.absences.record_gone(node),
-            (false, true) => {}
+        if survived {
+            self.state.absences.record_return(node, away_ms, fenced);
+        } else if !fenced {
+            self.state.absences.record_gone(node);
         }
     }
 

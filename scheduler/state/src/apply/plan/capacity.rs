@@ -8,14 +8,23 @@ use std::sync::Arc;
 
 use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{
-    GpuInfo, JobSpec, MILLI, NodeId, TaskPhase, TaskPlacement, TopologyLayer, TopologyScope,
-    WorkerResources,
+    GpuInfo, JobSpec, MILLI, NodeId, TaskPlacement, TopologyLayer, TopologyScope, WorkerResources,
 };
 
 use super::PlanError;
 use crate::command::JobStart;
 use crate::teams::{ResourceTotals, TeamCapacity};
 use crate::{Job, Node, ResourceClaim, State, allocated_milligpu, milligpu_of};
+
+/// Where a start takes its resources from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CapacitySource {
+    /// The resources that neither tasks nor nominations hold.
+    Free,
+    /// The job's own nomination, against which only tasks count. It was consistent with all others when it was made,
+    /// and their resources may still be held by stopping tasks, so counting both would count those resources twice.
+    Nomination,
+}
 
 /// The amounts of one resource that the bundle has freed and taken so far.
 #[derive(Clone, Copy, Debug, Default)]
@@ -73,12 +82,12 @@ impl<'a> BundleCapacity<'a> {
         }
     }
 
-    /// Charges GPUs against the limit of the job's queue. Nominations are treated as in [`take`](Self::take).
+    /// Charges GPUs against the limit of the job's queue.
     pub(super) fn take_queue(
         &mut self,
         job: &Job,
         milligpu: u64,
-        is_nominated: bool,
+        source: CapacitySource,
     ) -> Result<(), PlanError> {
         let Some((name, queue)) = self
             .state
@@ -87,12 +96,10 @@ impl<'a> BundleCapacity<'a> {
         else {
             return Ok(());
         };
-        let reserved = if is_nominated {
-            0
-        } else {
-            queue.nominated_milligpu
+        let used = match source {
+            CapacitySource::Free => queue.used_milligpu.saturating_add(queue.nominated_milligpu),
+            CapacitySource::Nomination => queue.used_milligpu,
         };
-        let used = queue.used_milligpu.saturating_add(reserved);
         let delta = self.queues.entry(name).or_default();
         if delta.take(milligpu, used, queue.quota.limit_milligpu) {
             Ok(())
@@ -130,10 +137,10 @@ impl<'a> BundleCapacity<'a> {
     ) -> Result<(), PlanError> {
         let mut requested = ResourceTotals::placed(self.state, &job.spec, [placement]);
         requested.jobs = 0;
-        let excess = self.teams.excess_if_added(&job.spec, &requested);
-        excess.map_or(Ok(()), |excess| {
-            Err(PlanError::TeamLimit(job.id, excess.code()))
-        })
+        match self.teams.excess_if_added(&job.spec, &requested) {
+            Some(excess) => Err(PlanError::TeamLimit(job.id, excess.code())),
+            None => Ok(()),
+        }
     }
 
     /// Counts the resources of a task or a nomination as free.
@@ -198,18 +205,19 @@ impl<'a> BundleCapacity<'a> {
         let is_excluded = !is_named || group.exclude_nodes.iter().any(names_node);
         let is_mismatch =
             group.layout.is_some() && group.constraints().mismatch(&*node.spec).is_some();
-        if is_excluded
-            || is_mismatch
-            || node.spec.admission.rejection_reason(&group.needs).is_some()
-        {
-            let job = job.id;
-            let node = node.id;
-            return Err(PlanError::WrongNode { job, node });
+        let is_refused = node.spec.admission.rejection_reason(&group.needs).is_some();
+        if is_excluded || is_mismatch || is_refused {
+            return Err(PlanError::WrongNode {
+                job: job.id,
+                node: node.id,
+            });
         }
+
         if !shares_match(&group.resources, placement) {
-            let job = job.id;
-            let rank = placement.rank;
-            return Err(PlanError::WrongShares { job, rank });
+            return Err(PlanError::WrongShares {
+                job: job.id,
+                rank: placement.rank,
+            });
         }
         for share in &placement.gpus {
             let gpu = node.spec.gpus.get(usize::from(share.gpu));
@@ -221,67 +229,55 @@ impl<'a> BundleCapacity<'a> {
                 });
             }
             if node.is_blocked(share.gpu) {
-                let node = node.id;
-                let gpu = share.gpu;
-                return Err(PlanError::Quarantined { node, gpu });
+                return Err(PlanError::Quarantined {
+                    node: node.id,
+                    gpu: share.gpu,
+                });
             }
         }
         Ok(())
     }
 
-    /// Takes a task's resources from those that neither tasks nor nominations hold.
-    ///
-    /// For a nominated job only tasks count. Its nomination was consistent with all others when it was made, and their
-    /// resources may still be held by stopping tasks, so counting both would count those resources twice.
+    /// Takes a task's resources from its node.
     pub(super) fn take(
         &mut self,
         job: &Job,
         placement: &TaskPlacement,
-        is_nominated: bool,
+        source: CapacitySource,
     ) -> Result<(), PlanError> {
-        let node = Arc::clone(self.node(placement.node)?);
+        let node = self.node(placement.node)?;
         let claim = ResourceClaim::new(job, placement);
         let deltas = self.nodes.entry(node.id).or_default();
         for share in claim.gpus {
             let gpu = share.gpu;
             let gpu_use = node.gpus.get(usize::from(gpu)).copied().unwrap_or_default();
-            let reserved = if is_nominated {
-                0
-            } else {
-                u64::from(gpu_use.reserved)
-            };
-            let used = u64::from(gpu_use.milligpu) + reserved;
+            let mut used = u64::from(gpu_use.milligpu);
+            if source == CapacitySource::Free {
+                used += u64::from(gpu_use.reserved);
+            }
             let delta = deltas.gpus.entry(gpu).or_default();
             if !delta.take(u64::from(share.milligpu), used, u64::from(MILLI)) {
-                let node = node.id;
-                return Err(PlanError::GpuBusy { node, gpu });
+                return Err(PlanError::GpuBusy { node: node.id, gpu });
             }
         }
-        let (reserved_millicpu, reserved_mem_bytes) = if is_nominated {
-            (node.reserved_millicpu, node.reserved_mem_bytes)
-        } else {
-            (0, 0)
+
+        // Unlike a GPU's, the node's other counts of used resources include nominations.
+        let in_use = |used: u64, nominated: u64| match source {
+            CapacitySource::Free => used,
+            CapacitySource::Nomination => used.saturating_sub(nominated),
         };
-        let used = u64::from(node.used_millicpu.saturating_sub(reserved_millicpu));
+        let used = in_use(node.used_millicpu.into(), node.reserved_millicpu.into());
         let capacity = u64::from(node.spec.millicpu);
-        if !deltas
-            .millicpu
-            .take(u64::from(claim.millicpu), used, capacity)
-        {
+        if !deltas.millicpu.take(claim.millicpu.into(), used, capacity) {
             return Err(PlanError::CpuShort(node.id));
         }
-        let used = node.used_mem_bytes.saturating_sub(reserved_mem_bytes);
+        let used = in_use(node.used_mem_bytes, node.reserved_mem_bytes);
         let capacity = node.spec.mem_bytes;
         if !deltas.mem_bytes.take(claim.mem_bytes, used, capacity) {
             return Err(PlanError::MemShort(node.id));
         }
         for (name, amount) in claim.counted.as_map() {
-            let reserved = if is_nominated {
-                node.reserved_counted.get(name)
-            } else {
-                0
-            };
-            let used = node.used_counted.get(name).saturating_sub(reserved);
+            let used = in_use(node.used_counted.get(name), node.reserved_counted.get(name));
             let delta = deltas.counted.entry(name.clone()).or_default();
             if !delta.take(*amount, used, node.spec.counted.get(name)) {
                 return Err(PlanError::CountedShort(node.id));
@@ -299,15 +295,16 @@ impl<'a> BundleCapacity<'a> {
         let Some(first) = start.placements.first() else {
             return Err(PlanError::WrongRanks(start.job));
         };
-        let node = Arc::clone(self.node(first.node)?);
+        let node = self.node(first.node)?;
         let range_start = u32::from(node.spec.port_first);
         let range = range_start..range_start + u32::from(node.spec.port_count);
-        let leased = node.is_port_leased(port);
         let deltas = self.nodes.entry(node.id).or_default();
-        if !range.contains(&u32::from(port)) || leased || !deltas.ports.insert(port) {
+        let is_taken = node.is_port_leased(port) || deltas.ports.contains(&port);
+        if is_taken || !range.contains(&u32::from(port)) {
             let node = node.id;
             return Err(PlanError::PortBusy { node, port });
         }
+        deltas.ports.insert(port);
         Ok(())
     }
 
@@ -330,9 +327,10 @@ impl<'a> BundleCapacity<'a> {
             let domain = |node: &'a Node| layer.and_then(|layer| node.spec.domain_path(layer));
             let is_near = domain(first).is_some() && domain(first) == domain(node);
             if first.id != node.id && !is_near {
-                let job = start.job;
-                let node = node.id;
-                return Err(PlanError::WrongNode { job, node });
+                return Err(PlanError::WrongNode {
+                    job: start.job,
+                    node: node.id,
+                });
             }
         }
         Ok(())
@@ -384,10 +382,6 @@ impl ResourceDelta {
         self.taken = self.taken.saturating_add(amount);
         true
     }
-}
-
-pub(super) fn is_ended(phase: TaskPhase) -> bool {
-    matches!(phase, TaskPhase::Ended { .. })
 }
 
 /// True if the placement has exactly the requested GPUs, or the requested fraction of one, in ascending order.

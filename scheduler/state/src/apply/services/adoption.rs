@@ -14,7 +14,8 @@ use crate::codec::short_hash;
 use crate::command::RELEASE_0_5;
 use crate::{Job, ServiceStatus, State, replica_spec};
 
-/// A hash of the settings that can change without a restart. The fields are listed, so that a new one leaves stored hashes valid.
+/// A hash of the settings that can change without a restart. The fields are listed, so that a new one leaves stored
+/// hashes valid.
 fn settings_hash(spec: &JobSpec) -> Option<u128> {
     let service = spec.service.as_ref()?;
     let submitted = spec.as_submitted();
@@ -28,10 +29,8 @@ fn settings_hash(spec: &JobSpec) -> Option<u128> {
         (service.start_timeout_ms, service.drain_ms, service.in_place),
         (submitted.priority, submitted.time_limit_ms),
     );
-    Some(short_hash(&berth_codec::to_vec(
-        RecordLayout::Growing,
-        &settings,
-    )))
+    let bytes = berth_codec::to_vec(RecordLayout::Growing, &settings);
+    Some(short_hash(&bytes))
 }
 
 /// Returns the part of a service's spec that can change only by replacing the replicas.
@@ -52,10 +51,8 @@ fn replica_template(service: &JobSpec) -> JobSpec {
         })
     });
     // The digest stands for the upload, whose archive may hold the edited job file.
-    if let Some(upload) = spec
-        .setup
-        .as_mut()
-        .and_then(|setup| Arc::make_mut(setup).upload.as_mut())
+    if let Some(setup) = &mut spec.setup
+        && let Some(upload) = &mut Arc::make_mut(setup).upload
     {
         *upload = Default::default();
         if let Some(origin) = &mut spec.origin {
@@ -79,8 +76,10 @@ pub(super) fn can_adopt(state: &State, old: &Job, new: &Job) -> bool {
     // The digest dates from the submission, and a job that this one waited for may have written new weights.
     let starts = &new.spec.starts;
     let is_deferred = !starts.after.is_empty() || starts.held || starts.begin_ms > new.submitted_ms;
+    let has_new_settings =
+        before.settings_hash != after.settings_hash || old.spec.notify != new.spec.notify;
     spec.files_digest.is_some()
-        && (before.settings_hash != after.settings_hash || old.spec.notify != new.spec.notify)
+        && has_new_settings
         && before.failures == 0
         && !has_new_secret
         && !is_deferred
@@ -90,10 +89,10 @@ pub(super) fn can_adopt(state: &State, old: &Job, new: &Job) -> bool {
 impl Transition<'_> {
     /// Gives a submitted job its [`ServiceStatus`], if it is a service.
     pub(in crate::apply) fn init_service(&self, job: &mut Job) {
-        job.service = job.spec.service.as_ref().map(|_| Box::default());
-        let Some(service) = &mut job.service else {
+        if job.spec.service.is_none() {
             return;
-        };
+        }
+        let service = job.service.insert(Box::default());
         if self.state.cluster_version >= RELEASE_0_5 {
             service.settings_hash = settings_hash(&job.spec);
         } else if let Some(spec) = job.spec.without_files_digest() {
@@ -114,7 +113,7 @@ impl Transition<'_> {
                 spec.authorization.clone_from(&new.spec.authorization);
                 spec.priority = new.spec.base_priority().saturating_add(spec.qos_priority());
             });
-            if let Some(status) = self.state.job_mut(*id).and_then(|job| job.replica.as_mut()) {
+            if let Some(status) = self.replica_mut(*id) {
                 status.service = new.id;
             }
         }
@@ -129,6 +128,7 @@ impl Transition<'_> {
         if let Some(job) = self.state.job_mut(new.id) {
             job.restarts = old.restarts;
         }
+
         if let Some(service) = self.service_mut(old.id) {
             service.replicas.clear();
         }
@@ -149,23 +149,21 @@ impl Transition<'_> {
         let (Some(failed_status), Some(spec)) = (&failed.service, &failed.spec.service) else {
             return;
         };
-        // Otherwise the GPUs that the failed replicas leave may not suffice, and the rollback would never end.
-        let has_capacity = !spec.in_place
-            && equivalent_count(&failed.spec, 1, &old.spec)
-                == equivalent_count(&old.spec, 1, &failed.spec);
-        if self.state.cluster_version < RELEASE_0_5
-            || !failed_status.can_take_over()
-            || !has_capacity
-        {
+        if self.state.cluster_version < RELEASE_0_5 || !failed_status.can_take_over() {
             return;
         }
-        let ready = self
-            .state
-            .replicas_of(failed_status)
-            .filter(|job| job.is_serving());
+        let is_same_size = equivalent_count(&failed.spec, 1, &old.spec)
+            == equivalent_count(&old.spec, 1, &failed.spec);
+        if spec.in_place || !is_same_size {
+            // The GPUs that the failed replicas leave may not suffice, and the rollback would never end.
+            return;
+        }
+
+        let replicas = self.state.replicas_of(failed_status);
+        let ready = replicas.filter(|job| job.is_serving());
         let ready = Vec::from_iter(ready.map(|job| job.id));
         for id in &ready {
-            if let Some(status) = self.state.job_mut(*id).and_then(|job| job.replica.as_mut()) {
+            if let Some(status) = self.replica_mut(*id) {
                 status.service = old.id;
                 status.is_outdated = true;
             }
@@ -180,10 +178,7 @@ impl Transition<'_> {
 
     /// Ends a version that has no replicas left.
     pub(super) fn retire_version(&mut self, old: JobId, new: JobId) {
-        self.stop_service(
-            old,
-            FinalOutcome::Completed,
-            format!("job {new} has replaced it"),
-        );
+        let reason = format!("job {new} has replaced it");
+        self.stop_service(old, FinalOutcome::Completed, reason);
     }
 }

@@ -46,24 +46,23 @@ impl UncoveredLoad {
 /// How many replicas of `to` have the GPUs of `count` replicas of `from`, or their CPUs if neither has GPUs.
 pub(super) fn equivalent_count(from: &JobSpec, count: u32, to: &JobSpec) -> u32 {
     let millicpu = |spec: &JobSpec| {
-        let groups = spec
-            .groups
+        spec.groups
             .iter()
-            .map(|group| u64::from(group.resources.millicpu) * u64::from(group.min_workers));
-        groups.fold(0, u64::saturating_add)
+            .map(|group| u64::from(group.resources.millicpu) * u64::from(group.min_workers))
+            .fold(0, u64::saturating_add)
     };
-    let (from, to) = match (from.min_milligpu(), to.min_milligpu()) {
+    let (from_size, to_size) = match (from.min_milligpu(), to.min_milligpu()) {
         (0, 0) => (millicpu(from), millicpu(to)),
         milligpu => milligpu,
     };
-    if from == 0 || to == 0 {
+    if from_size == 0 || to_size == 0 {
         return count;
     }
-    u32::try_from(from.saturating_mul(count.into()).div_ceil(to)).unwrap_or(u32::MAX)
+    u32::try_from(from_size.saturating_mul(count.into()).div_ceil(to_size)).unwrap_or(u32::MAX)
 }
 
-/// The count with which `new` takes over from `count` replicas of `old`. Larger replicas may hold a larger model, so they are not
-/// assumed to serve more.
+/// The count with which `new` takes over from `count` replicas of `old`. Larger replicas may hold a larger model, so
+/// they are not assumed to serve more.
 pub(super) fn inherited_count(old: &JobSpec, count: u32, new: &JobSpec) -> u32 {
     let count = count.max(equivalent_count(old, count, new));
     new.service.as_ref().map_or(count, |spec| {

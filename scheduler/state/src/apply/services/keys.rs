@@ -12,25 +12,31 @@ use crate::command::RELEASE_0_5;
 
 /// The limit across all users.
 const MAX_API_KEYS: usize = 20_000;
+const SHA256_HEX_DIGITS: usize = 64;
 
 fn validate_scope(services: &[String], errors: &mut Vec<ValidationError>) {
     for service in services {
         validate_name("services", service, errors);
     }
-    errors.extend((services.len() > MAX_KEY_SERVICES).then(|| {
+    if services.len() > MAX_KEY_SERVICES {
         let hint = format!("at most {MAX_KEY_SERVICES}; or none, for all");
-        ValidationError::new("services", "too many", hint)
-    }));
+        errors.push(ValidationError::new("services", "too many", hint));
+    }
 }
 
-/// Refuses a deletion that was meant as an update: a listed key has no hash, so sending it back edited would delete it.
-fn mistaken_deletion(request: &AccessKey, stored: &AccessKey) -> Option<ValidationError> {
+fn bad_key(field: &str, problem: &str, hint: &str) -> Rejection {
+    Rejection::BadApiKey(ValidationError::new(field, problem, hint))
+}
+
+fn is_sha256(text: &str) -> bool {
+    text.len() == SHA256_HEX_DIGITS && text.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// True if a deletion was meant as an update: a listed key has no hash, so sending it back edited would delete it.
+fn is_mistaken_deletion(request: &AccessKey, stored: &AccessKey) -> bool {
     let is_filled_in = request.is_restricted() || request.created_ms > 0;
-    let differs = (&request.services, request.expires_ms) != (&stored.services, stored.expires_ms);
-    (is_filled_in && differs).then(|| {
-        let hint = "call UpdateKey to change its scope or expiry, or DeleteKey";
-        ValidationError::new("sha256", "empty, which would delete the key", hint)
-    })
+    let differs = request.services != stored.services || request.expires_ms != stored.expires_ms;
+    is_filled_in && differs
 }
 
 impl Transition<'_> {
@@ -41,12 +47,8 @@ impl Transition<'_> {
             return Err(Rejection::BadApiKey(error));
         }
         let key_id = (update.user.clone(), update.name.clone());
-        let key = Arc::make_mut(
-            self.state
-                .api_keys
-                .get_mut(&key_id)
-                .ok_or(Rejection::NoSuchApiKey)?,
-        );
+        let stored = self.state.api_keys.get_mut(&key_id);
+        let key = Arc::make_mut(stored.ok_or(Rejection::NoSuchApiKey)?);
         if let Some(services) = &update.services {
             key.services.clone_from(services);
         }
@@ -69,70 +71,60 @@ impl Transition<'_> {
         }
     }
 
+    /// Creates a key, or deletes it if its hash is empty. Creating the same key again succeeds.
     pub(super) fn change_key(&mut self, key: &AccessKey) -> Result<(), Rejection> {
+        let key_id = (key.user.clone(), key.name.clone());
+        let stored = self.state.api_keys.get(&key_id);
+        if is_sha256(&key.sha256) && stored.is_some_and(|stored| stored.sha256 == key.sha256) {
+            return Ok(());
+        }
         let mut errors = Vec::new();
         validate_name("user", &key.user, &mut errors);
         validate_name("name", &key.name, &mut errors);
         validate_scope(&key.services, &mut errors);
-        let key_id = (key.user.clone(), key.name.clone());
-        let stored = self.state.api_keys.get(&key_id);
-        let hash = &key.sha256;
-        let is_hash =
-            hash.len() == 64 && hash.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'));
-        let is_full = self.state.api_keys_of(&key.user).count() >= MAX_KEYS_PER_USER
-            || self.state.api_keys.len() >= MAX_API_KEYS;
-        errors.extend(match stored {
-            Some(stored) if hash.is_empty() && self.state.cluster_version >= RELEASE_0_5 => {
-                mistaken_deletion(key, stored)
-            }
-            _ if hash.is_empty() => None,
-            _ if !is_hash => Some(ValidationError::new(
-                "sha256",
-                "no SHA-256",
-                "64 hexadecimal digits in lower case",
-            )),
-            Some(stored) if stored.sha256 == *hash => return Ok(()),
-            Some(_) => Some(ValidationError::new(
-                "name",
-                "there is such a key",
-                "choose another name, or delete that one",
-            )),
-            None if self
-                .state
-                .api_keys
-                .values()
-                .any(|other| other.sha256 == *hash) =>
-            {
-                Some(ValidationError::new(
-                    "sha256",
-                    "that is another key",
-                    "generate a new one",
-                ))
-            }
-            None => is_full.then(|| {
-                ValidationError::new(
-                    "name",
-                    format!("{MAX_KEYS_PER_USER} keys are the limit"),
-                    "delete one",
-                )
-            }),
-        });
         if let Some(error) = errors.into_iter().next() {
             return Err(Rejection::BadApiKey(error));
         }
-        let created_ms = self.now();
-        if hash.is_empty() {
-            self.state.api_keys.remove(&key_id)
-        } else {
-            self.state.api_keys.insert(
-                key_id,
-                Arc::new(AccessKey {
-                    created_ms,
-                    used_ms: None,
-                    ..key.clone()
-                }),
-            )
+
+        if key.sha256.is_empty() {
+            if self.state.cluster_version >= RELEASE_0_5
+                && stored.is_some_and(|stored| is_mistaken_deletion(key, stored))
+            {
+                let hint = "call UpdateKey to change its scope or expiry, or DeleteKey";
+                return Err(bad_key("sha256", "empty, which would delete the key", hint));
+            }
+            self.state.api_keys.remove(&key_id);
+            return Ok(());
+        }
+        self.create_key(key_id, key)
+    }
+
+    fn create_key(&mut self, key_id: (String, String), key: &AccessKey) -> Result<(), Rejection> {
+        let keys = &self.state.api_keys;
+        if !is_sha256(&key.sha256) {
+            let hint = "64 hexadecimal digits in lower case";
+            return Err(bad_key("sha256", "no SHA-256", hint));
+        }
+        if keys.contains_key(&key_id) {
+            let hint = "choose another name, or delete that one";
+            return Err(bad_key("name", "there is such a key", hint));
+        }
+        if keys.values().any(|other| other.sha256 == key.sha256) {
+            let hint = "generate a new one";
+            return Err(bad_key("sha256", "that is another key", hint));
+        }
+        let user_keys = self.state.api_keys_of(&key.user).count();
+        if user_keys >= MAX_KEYS_PER_USER || keys.len() >= MAX_API_KEYS {
+            let problem = format!("{MAX_KEYS_PER_USER} keys are the limit");
+            return Err(bad_key("name", &problem, "delete one"));
+        }
+
+        let created = AccessKey {
+            created_ms: self.now(),
+            used_ms: None,
+            ..key.clone()
         };
+        self.state.api_keys.insert(key_id, Arc::new(created));
         Ok(())
     }
 }

@@ -4,10 +4,11 @@
 //! waits --may begin--> unproven --a replica is ready--> proven --a later one has all replicas--> completed
 //!                         `--its starts fail--> failed, and the one before goes on
 //! ```
-//! A version that takes over under traffic is a canary at first: it counts as unproven until the leader has seen it answer requests.
+//! A version that takes over under traffic is a canary at first: it counts as unproven until the leader has seen it
+//! answer requests.
 //!
-//! A ready replica is cancelled only while others that are ready cover the load. So updates, drains and failing GPUs all start the
-//! successor first. Each version has its own replica count, and a replica covers its share of that.
+//! A ready replica is cancelled only while others that are ready cover the load. So updates, drains and failing GPUs
+//! all start the successor first. Each version has its own replica count, and a replica covers its share of that.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +24,9 @@ use crate::{Job, ServiceStatus, State};
 /// An update starts one in this many replicas at a time.
 const SURGE_DIVISOR: usize = 4;
 
+/// One version of a service, with its status when the reconciliation began.
+type ServiceVersion = (Arc<Job>, ServiceStatus);
+
 /// The replicas of one version that are not being cancelled, ordered with those most worth keeping first.
 #[derive(Default)]
 struct ReplicaSet {
@@ -31,10 +35,7 @@ struct ReplicaSet {
 }
 
 fn count_ready(replicas: &[Arc<Job>]) -> usize {
-    replicas
-        .iter()
-        .filter(|replica| replica.is_serving())
-        .count()
+    replicas.iter().filter(|job| job.is_serving()).count()
 }
 
 /// Returns the `outgoing` replicas that the uncovered load does not need. `totals` has each version's count for the
@@ -44,13 +45,11 @@ fn surplus_replicas(
     mut uncovered: UncoveredLoad,
     totals: &BTreeMap<JobId, usize>,
 ) -> Vec<Arc<Job>> {
+    // Serving replicas are kept first, then those that are out of contact.
     outgoing.sort_by_key(|job| (!job.is_serving(), job.fencing.is_none()));
     outgoing.retain(|job| {
-        let total = job
-            .parent()
-            .and_then(|version| totals.get(&version))
-            .copied()
-            .unwrap_or(0);
+        let total = job.parent().and_then(|version| totals.get(&version));
+        let total = total.copied().unwrap_or(0);
         // A replica that is out of contact or unresponsive may be back before its successor is ready.
         let is_useful = job.is_serving() || job.fencing.is_some() || job.is_unresponsive();
         let is_needed = is_useful && uncovered.replicas_needed(total) > 0;
@@ -79,8 +78,8 @@ impl ReplicaSet {
 /// How many replicas of each version the whole load needs. Only the count of `scaled` follows the load.
 fn replicas_for_load(
     state: &State,
-    versions: &[(Arc<Job>, ServiceStatus)],
-    (scaled, load): &(Arc<Job>, ServiceStatus),
+    versions: &[ServiceVersion],
+    (scaled, load): &ServiceVersion,
     newest_desired: u32,
 ) -> BTreeMap<JobId, usize> {
     versions
@@ -100,7 +99,7 @@ fn replicas_for_load(
 
 impl Transition<'_> {
     pub(in crate::apply) fn reconcile_service(&mut self, name: &ServiceName) {
-        for id in self.state.services.get(name).cloned().into_iter().flatten() {
+        for id in self.state.services.get(name).cloned().unwrap_or_default() {
             self.begin_or_end(id, name);
         }
         let versions = self.state.service_versions(name).into_iter();
@@ -109,54 +108,68 @@ impl Transition<'_> {
         let Some(((job, service), older)) = versions.split_last() else {
             return;
         };
-        let min_replicas = job
-            .spec
-            .service
-            .as_ref()
-            .map_or(0, |spec| spec.min_replicas);
+
+        let spec = job.spec.service.as_ref();
+        let min_replicas = spec.map_or(0, |spec| spec.min_replicas);
         if service.desired < min_replicas {
             // The version released replicas for an update that has ended. This change triggers another reconciliation.
-            return self.change_desired(
-                job.id,
-                (service.desired, min_replicas),
-                "the update has ended",
-            );
+            return self.change_desired(job.id, min_replicas, "the update has ended");
         }
-        let previous = older
-            .iter()
-            .rev()
-            .find(|(_, status)| status.can_take_over());
-        if service.failures > job.spec.restart.max_restarts
-            && (previous.is_some() || !service.has_been_ready())
-        {
+        let previous = older.iter().rfind(|(_, status)| status.can_take_over());
+        let may_give_up = previous.is_some() || !service.has_been_ready();
+        if may_give_up && service.failures > job.spec.restart.max_restarts {
             return self.fail_to_start(job, service, previous.map(|(old, _)| &**old));
         }
-        let fallback = previous.filter(|_| !service.can_take_over());
+        self.reconcile_replicas(&versions, previous);
+    }
+
+    /// Scales the newest of `versions`, and cancels the replicas that the load no longer needs. `previous` is the
+    /// latest proven version before it.
+    fn reconcile_replicas(
+        &mut self,
+        versions: &[ServiceVersion],
+        previous: Option<&ServiceVersion>,
+    ) {
+        let Some((newest, older)) = versions.split_last() else {
+            return;
+        };
+        let (job, service) = newest;
+        // Until the newest version is proven, the previous one carries the load.
+        let is_proven = service.can_take_over();
+        let fallback = if is_proven { None } else { previous };
         let superseded = older
             .iter()
             .rev()
             .filter(|(old, _)| fallback.is_none_or(|(job, _)| job.id != old.id));
         let mut spare = self.superseded_replicas(superseded, job.id);
+
         let new = ReplicaSet::new(self.state, service);
         let desired = service.desired as usize;
         let new_ready = count_ready(&new.staying);
         let surge = desired.div_ceil(SURGE_DIVISOR);
-        let target = match (service.can_take_over(), fallback) {
-            (true, _) => (new_ready + surge)
-                .max(desired.saturating_sub(count_ready(&spare)))
-                .min(desired),
-            (false, Some(_)) => 1,
-            (false, None) => desired.max(1),
+        let target = if is_proven {
+            let missing = desired.saturating_sub(count_ready(&spare));
+            (new_ready + surge).max(missing).min(desired)
+        } else if fallback.is_some() {
+            1
+        } else {
+            desired.max(1)
         };
+
         let in_place = job.spec.service.as_ref().is_some_and(|spec| spec.in_place);
         let is_update = previous.is_some() || new.leaving.iter().any(|job| !job.is_unresponsive());
         let frees_gpus = in_place && new_ready < target && is_update;
         let covers_load = fallback.is_none() || in_place;
-        let covered = if covers_load { new_ready } else { 0 };
-        let scaled = fallback.unwrap_or(&versions[older.len()]);
-        let totals = replicas_for_load(self.state, &versions, scaled, service.desired);
+        let mut covered = if covers_load { new_ready } else { 0 };
+        if frees_gpus {
+            // Count the next replica as ready, so that an old one leaves its GPUs to it.
+            covered += 1;
+        }
+        let scaled = fallback.unwrap_or(newest);
+        let totals = replicas_for_load(self.state, versions, scaled, service.desired);
         let mut uncovered = UncoveredLoad::full(frees_gpus);
-        uncovered.cover(covered + usize::from(frees_gpus), desired);
+        uncovered.cover(covered, desired);
+
         self.scale_to(job.id, &new.staying, target);
         if let Some((old, status)) = fallback {
             let replicas = ReplicaSet::new(self.state, status);
@@ -172,7 +185,7 @@ impl Transition<'_> {
     /// Returns the remaining replicas of older versions, and retires the versions that have none.
     fn superseded_replicas<'v>(
         &mut self,
-        versions: impl Iterator<Item = &'v (Arc<Job>, ServiceStatus)>,
+        versions: impl Iterator<Item = &'v ServiceVersion>,
         newest: JobId,
     ) -> Vec<Arc<Job>> {
         let mut replicas = Vec::new();
@@ -244,10 +257,7 @@ impl Transition<'_> {
         let Some(((job, service), older)) = versions.split_last() else {
             return;
         };
-        let previous = older
-            .iter()
-            .rev()
-            .find(|(_, status)| status.can_take_over());
+        let previous = older.iter().rfind(|(_, status)| status.can_take_over());
         if let Some((previous, _)) = previous
             && job.id == id
         {
@@ -276,9 +286,12 @@ impl Transition<'_> {
             let range = self
                 .state
                 .job(previous)
-                .filter(|_| self.state.cluster_version < RELEASE_0_5)
                 .and_then(|job| job.spec.service.clone());
-            if let Some((range, status)) = range.zip(self.service_mut(previous)) {
+            let inherits_count = self.state.cluster_version < RELEASE_0_5;
+            if let Some(status) = self.service_mut(previous)
+                && inherits_count
+                && let Some(range) = range
+            {
                 status.desired = desired.max(range.min_replicas).min(range.max_replicas);
             }
         }
@@ -294,10 +307,8 @@ impl Transition<'_> {
 
     fn cancel_replicas(&mut self, replicas: &[Arc<Job>]) {
         for replica in replicas {
-            if let Some(status) = replica
-                .replica
-                .as_ref()
-                .filter(|status| status.is_unresponsive)
+            if let Some(status) = &replica.replica
+                && status.is_unresponsive
             {
                 self.count_restart(status.service, replica.id, "it failed its liveness probe");
             }

@@ -3,17 +3,22 @@
 use std::sync::Arc;
 
 use berth_types::service::{MAX_MODEL_BYTES, MAX_MODELS, MAX_MODELS_BEFORE_17};
-use berth_types::{AttemptEnd, AttemptPhase, Epoch, FinalOutcome, JobId, ProbeStatus, TaskKey};
+use berth_types::{AttemptEnd, Epoch, FinalOutcome, JobId, ProbeStatus, TaskKey};
 
 use crate::apply::Rejection;
 use crate::apply::attempts::tasks::end_of_group;
-use crate::apply::transition::{Transition, truncate_reason};
+use crate::apply::transition::{
+    Transition, is_running, is_stopping, require_attempt, truncate_reason,
+};
 use crate::command::{RELEASE_0_5, REQUESTS_SINCE};
 use crate::{Job, ReplicaStatus, replica_spec};
 
 /// A run of this length resets the restart backoff.
 const STABLE_RUN_MS: u64 = 600_000;
 const MAX_BACKOFF_MS: u64 = 300_000;
+const MAX_DOUBLINGS: u32 = 20;
+/// A failure count that uses up all restarts at once.
+const FATAL_FAILURES: u32 = u32::MAX;
 
 /// Counts a replica's failure, and returns the delay before its restart: none at first, then doubling.
 pub(in crate::apply) fn next_backoff_ms(job: &mut Job) -> u64 {
@@ -28,9 +33,10 @@ pub(in crate::apply) fn next_backoff_ms(job: &mut Job) -> u64 {
     };
     job.short_runs = failures.saturating_add(1);
     job.restarts = job.restarts.saturating_add(1);
-    let factor = failures
-        .checked_sub(1)
-        .map_or(0, |doublings| 1 << doublings.min(20));
+    if failures == 0 {
+        return 0;
+    }
+    let factor = 1 << (failures - 1).min(MAX_DOUBLINGS);
     let backoff_ms = job.spec.restart.backoff_ms;
     backoff_ms
         .saturating_mul(factor)
@@ -43,7 +49,8 @@ impl Transition<'_> {
             return;
         };
         let spec = replica_spec(&service.spec);
-        for _ in 0..count.min(self.max_unfinished().saturating_sub(self.state.jobs.len())) {
+        let free_slots = self.max_unfinished().saturating_sub(self.state.jobs.len());
+        for _ in 0..count.min(free_slots) {
             let mut job = Job::new(JobId(self.state.next_job), Arc::clone(&spec), self.now());
             self.state.next_job = self.state.next_job.saturating_add(1);
             job.not_before_ms = service.not_before_ms;
@@ -55,20 +62,15 @@ impl Transition<'_> {
             self.state.index_job(&job);
             self.state.jobs.insert(replica, Arc::new(job));
             self.state.add_pending(replica);
-            if let Some(service_status) =
-                self.state.job_mut(id).and_then(|job| job.service.as_mut())
-            {
-                service_status.replicas.insert(replica);
-                service_status.last_replica = service_status
-                    .last_replica
-                    .filter(|_| service_status.failures > 0)
-                    .or(Some(replica));
+            if let Some(status) = self.state.job_mut(id).and_then(|job| job.service.as_mut()) {
+                status.replicas.insert(replica);
+                // After a failure, `last_replica` keeps naming the replica that failed.
+                if status.failures == 0 || status.last_replica.is_none() {
+                    status.last_replica = Some(replica);
+                }
             }
-            self.job_event(
-                "job.submitted",
-                replica,
-                &format!("is a new replica of service {id}"),
-            );
+            let text = format!("is a new replica of service {id}");
+            self.job_event("job.submitted", replica, &text);
         }
     }
 
@@ -79,13 +81,9 @@ impl Transition<'_> {
         readiness: &ProbeStatus,
     ) -> Result<(), Rejection> {
         let job = Arc::clone(self.require_job(id)?);
-        let attempt = job
-            .attempt
-            .as_ref()
-            .filter(|attempt| attempt.epoch == epoch);
-        let attempt = attempt.ok_or(Rejection::StaleEpoch { job: id, epoch })?;
+        let attempt = require_attempt(&job, epoch)?;
         let before = job.replica.as_ref().ok_or(Rejection::NotAService(id))?;
-        if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
+        if is_stopping(attempt) {
             return Ok(());
         }
         let unready = match readiness {
@@ -94,12 +92,15 @@ impl Transition<'_> {
                 Some(truncate_reason(reason))
             }
         };
-        if let Some(status) = self.state.job_mut(id).and_then(|job| job.replica.as_mut()) {
-            status.was_ready |= unready.is_none();
-            status.is_unresponsive &= unready.is_some();
+        if let Some(status) = self.replica_mut(id) {
+            if unready.is_none() {
+                status.was_ready = true;
+                status.is_unresponsive = false;
+            }
             status.unready.clone_from(&unready);
         }
         self.mark_service_due(id);
+
         let was_passing = before.was_ready && before.unready.is_none();
         match (readiness, unready) {
             (ProbeStatus::Ready(models), _) if !was_passing => {
@@ -110,11 +111,8 @@ impl Transition<'_> {
             }
             (ProbeStatus::Ready(models), _) => self.set_models(id, before.service, models),
             (ProbeStatus::NotReady(_), Some(reason)) if was_passing => {
-                self.job_event(
-                    "replica.not_ready",
-                    id,
-                    &format!("gets no requests: {reason}"),
-                );
+                let text = format!("gets no requests: {reason}");
+                self.job_event("replica.not_ready", id, &text);
             }
             (ProbeStatus::Dead(_), Some(reason)) => {
                 self.job_event("job.hung", id, &format!("is stopped: {reason}"));
@@ -127,14 +125,11 @@ impl Transition<'_> {
     }
 
     pub(super) fn record_unresponsive(&mut self, id: JobId, epoch: Epoch) -> Result<(), Rejection> {
-        let attempt = self.require_job(id)?.attempt.as_ref();
-        if !attempt
-            .is_some_and(|attempt| attempt.epoch == epoch && attempt.phase == AttemptPhase::Running)
-        {
+        let attempt = require_attempt(self.require_job(id)?, epoch)?;
+        if !is_running(attempt) {
             return Err(Rejection::StaleEpoch { job: id, epoch });
         }
-        let status = self.state.job_mut(id).and_then(|job| job.replica.as_mut());
-        let status = status.ok_or(Rejection::NotAService(id))?;
+        let status = self.replica_mut(id).ok_or(Rejection::NotAService(id))?;
         status.is_unresponsive = status.unready.is_some();
         self.mark_service_due(id);
         Ok(())
@@ -142,29 +137,22 @@ impl Transition<'_> {
 
     /// Handles a task's exit with code 0. If that ends a replica's server unasked, the attempt has failed: vLLM exits 0
     /// when its engine dies.
-    pub(in crate::apply) fn on_replica_task_done(
-        &mut self,
-        TaskKey { job: id, rank, .. }: TaskKey,
-    ) {
+    pub(in crate::apply) fn on_replica_task_done(&mut self, key: TaskKey) {
+        let TaskKey { job: id, rank, .. } = key;
         if self.state.services.is_empty() || self.state.cluster_version < RELEASE_0_5 {
             return;
         }
         if let Some(job) = self.state.job(id).filter(|job| job.replica.is_some())
-            && job
-                .attempt
-                .as_ref()
-                .is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)))
+            && let Some(attempt) = &job.attempt
+            && !is_stopping(attempt)
             && (rank.0 == 0 || end_of_group(self.state, job) == Some(AttemptEnd::Completed))
         {
-            let reason = "a server must run until it is stopped".to_owned();
-            self.stop_attempt(
-                id,
-                AttemptEnd::Failed {
-                    rank,
-                    code: 0,
-                    reason,
-                },
-            );
+            let end = AttemptEnd::Failed {
+                rank,
+                code: 0,
+                reason: "a server must run until it is stopped".to_owned(),
+            };
+            self.stop_attempt(id, end);
         }
     }
 
@@ -185,11 +173,9 @@ impl Transition<'_> {
         };
         let was_proven = service.has_been_ready();
         if let Some(took_ms) = took_ms {
-            service.start_ms = Some(
-                service
-                    .start_ms
-                    .map_or(took_ms, |ms| ms - ms / 4 + took_ms / 4),
-            );
+            // A moving average, in which the latest start weighs a quarter.
+            let average_ms = service.start_ms.unwrap_or(took_ms);
+            service.start_ms = Some(average_ms - average_ms / 4 + took_ms / 4);
         }
         service.failures = 0;
         service.failure = String::new();
@@ -226,8 +212,9 @@ impl Transition<'_> {
             );
             self.job_event("replica.models_left_out", replica, &text);
         }
-        let job = self.state.job_mut(replica).filter(|_| is_per_replica);
-        if let Some(status) = job.and_then(|job| job.replica.as_mut()) {
+        if let Some(status) = self.replica_mut(replica)
+            && is_per_replica
+        {
             status.models.clone_from(&valid);
         }
         if let Some(service) = self.service_mut(service) {
@@ -249,7 +236,7 @@ impl Transition<'_> {
             _ if status.was_ready => 0,
             AttemptEnd::Completed | AttemptEnd::Failed { .. } => 1,
             // The replica has used up its start timeout.
-            AttemptEnd::Hung { .. } => u32::MAX,
+            AttemptEnd::Hung { .. } => FATAL_FAILURES,
             _ => 0,
         };
         let service = status.service;
@@ -257,7 +244,7 @@ impl Transition<'_> {
         if !matches!(end, AttemptEnd::Cancelled | AttemptEnd::Evicted { .. }) {
             self.count_restart(service, id, reason);
         }
-        if let Some(status) = self.state.job_mut(id).and_then(|job| job.replica.as_mut()) {
+        if let Some(status) = self.replica_mut(id) {
             status.is_unresponsive = false;
         }
     }
@@ -287,16 +274,9 @@ impl Transition<'_> {
             return;
         };
         let service = status.service;
-        self.count_failures(
-            service,
-            id,
-            if outcome == FinalOutcome::Cancelled {
-                0
-            } else {
-                u32::MAX
-            },
-            reason,
-        );
+        if outcome != FinalOutcome::Cancelled {
+            self.count_failures(service, id, FATAL_FAILURES, reason);
+        }
         if let Some(service) = self.service_mut(service) {
             service.replicas.remove(&id);
         }

@@ -9,7 +9,7 @@
 //! prints the weights, bias and threshold, bit-exactly from a seed, and a test compares them. `berth-sim forecast
 //! score` evaluates them on GPUs that fail in other ways; docs/benchmarks.md has the results.
 
-use super::trend::{FEATURE_COUNT as COUNT, ForecastFeatures};
+use super::trend::{FEATURE_COUNT, ForecastFeatures};
 
 /// A warning sign that is an input of the model.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -27,7 +27,8 @@ const fn feature(description: &'static str, half_saturation: f64) -> ForecastFea
     }
 }
 
-pub const FEATURES: [ForecastFeature; COUNT] = [
+/// The model's inputs, in the order of [`ForecastFeatures`].
+pub const FEATURES: [ForecastFeature; FEATURE_COUNT] = [
     feature("memory errors corrected within an hour", 100.0),
     feature("half hours of a day with corrected memory errors", 6.0),
     feature(
@@ -51,7 +52,7 @@ pub struct ForecastWeights {
     /// The logit when all features are 0.
     pub bias: f64,
     /// The maximum contribution of each feature; never negative.
-    pub features: [f64; COUNT],
+    pub features: [f64; FEATURE_COUNT],
     /// The logit from which a GPU is forecast to fail.
     pub threshold: f64,
 }
@@ -91,7 +92,7 @@ impl ForecastWeights {
         contributions.iter().fold(self.bias, |sum, part| sum + part)
     }
 
-    pub(super) fn contributions(&self, features: &ForecastFeatures) -> [f64; COUNT] {
+    pub(super) fn contributions(&self, features: &ForecastFeatures) -> [f64; FEATURE_COUNT] {
         let severities = severities(features);
         std::array::from_fn(|index| self.features[index] * severities[index])
     }

@@ -69,14 +69,16 @@ impl GpuTrend {
         };
         self.at_ms = digest.at_ms;
         let bucket = digest.at_ms / BUCKET_MS;
-        for (growth, value) in [
+        for (counter, value) in [
             (&mut self.corrected, digest.ecc_corrected),
             (&mut self.rows, digest.rows_replaced),
             (&mut self.replays, digest.pcie_replays),
             (&mut self.links, digest.nvlink_errors),
         ] {
-            growth.observe(value, elapsed_ms, bucket);
+            counter.observe(value, elapsed_ms, bucket);
         }
+
+        // Exponential moving averages.
         let hour_weight = 1.0 - decay_factor(elapsed_ms, HOUR_MS);
         let smooth = |mean: &mut f64, value: f64, weight: f64| *mean += (value - *mean) * weight;
         if let (Some(peers), Some(temp_c), Some(mhz)) = (peers, digest.temp_c, digest.sm_mhz) {
@@ -88,11 +90,8 @@ impl GpuTrend {
             smooth(&mut self.slower_pct, slower_pct, hour_weight);
         }
         if let Some(throttle) = digest.throttle {
-            let throttled_pct = if throttle & HARDWARE_SLOWDOWN != 0 {
-                100.0
-            } else {
-                0.0
-            };
+            let is_throttled = throttle & HARDWARE_SLOWDOWN != 0;
+            let throttled_pct = if is_throttled { 100.0 } else { 0.0 };
             smooth(&mut self.throttled_pct, throttled_pct, hour_weight);
         }
         if let (Some(took_us), Some(baseline_us)) = (digest.took_us, baseline_poll_us) {
