@@ -16,7 +16,7 @@ pub struct PendingOperations {
     /// Instances that are entering or leaving their pool, by node name. A node in service has no record.
     #[serde(with = "persistent::map")]
     pub instances: OrdMap<String, PoolInstance>,
-    /// The last two batch splits of rebalanced jobs, oldest first. Those of ended attempts go when the next one is recorded.
+    /// The last two batch splits of rebalanced jobs, oldest first. Recording a split drops those of ended attempts.
     #[serde(with = "persistent::map")]
     pub splits: OrdMap<JobId, Vec<BatchSplit>>,
 }
@@ -77,9 +77,9 @@ impl PendingOperations {
             if successor != Some(removed) {
                 continue;
             }
-            match next.filter(|next| *next != id) {
-                Some(next) => self.retiring.insert(id, Some(next)),
-                None => self.retiring.remove(&id),
+            match next {
+                Some(next) if next != id => self.retiring.insert(id, Some(next)),
+                _ => self.retiring.remove(&id),
             };
         }
     }

@@ -16,15 +16,13 @@ mod uploads;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_types::node::CERTIFICATE_EXPIRED;
 use berth_types::{
-    ArrayElement, ArrayView, FinalOutcome, JobBrief, JobId, JobState, JobView, NodeView,
-    TaskIsolation,
+    ArrayElement, ArrayView, Attempt, AttemptPhase, FinalOutcome, JobBrief, JobId, JobState,
+    JobView, NodeId, NodeView, TaskIsolation,
 };
 
-use berth_types::node::CERTIFICATE_EXPIRED;
-
-use crate::health;
-use crate::health::GpuTelemetry;
+use crate::health::{self, GpuTelemetry};
 use crate::records::eligibility::element_spec;
 use crate::{FinishedJob, Job, Node, State};
 
@@ -46,72 +44,84 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
     let (reason, reason_text) = reason::job_reason(state, job, reason);
     let orphan = state.orphan_attempt(job);
     let job_state = match orphan.as_ref().map(|orphan| &orphan.phase) {
-        Some(berth_types::AttemptPhase::Stopping(_)) => berth_types::JobState::Stopping,
+        Some(AttemptPhase::Stopping(_)) => JobState::Stopping,
         _ => job.state(),
     };
-    let current = job
-        .attempt
-        .as_deref()
-        .into_iter()
-        .chain(&orphan)
-        .flat_map(|a| a.tasks.iter());
-    let past = job.past.iter().flat_map(|p| p.nodes.iter().copied());
-    let locations = state.checkpoint_locations(job.id);
-    let holders = state.copies_of(job.id).flat_map(|(_, c)| c.holders());
-    let copies = state
-        .speculations_of(job.id)
-        .map(|(_, copy)| copy.task.placement.node);
-    let nodes = current
-        .map(|t| t.placement.node)
-        .chain(past)
-        .chain(holders)
-        .chain(copies);
-    let node_names = nodes.filter_map(|id| Some((id, state.name_of_node(id)?.to_owned())));
+    let node_names = node_names(state, job, orphan.as_ref());
+    let attempt = match job.attempt.as_deref() {
+        Some(attempt) => Some(state.with_winning_copies(job.id, attempt.clone())),
+        None => orphan,
+    };
+    let service = job.service.as_deref();
     JobView {
-        id: job.id,
-        spec: Arc::clone(&job.spec),
-        state: job_state,
         reason,
         reason_text,
-        submitted_ms: job.submitted_ms,
-        started_ms: job.first_started_ms,
-        ended_ms: None,
-        outcome: None,
-        attempt: job
-            .attempt
-            .as_deref()
-            .map(|a| state.with_winning_copies(job.id, a.clone()))
-            .or(orphan.clone()),
-        past: job.past.clone(),
-        restarts: job.restarts,
-        checkpoints: job.checkpoints.clone(),
-        checkpoint_locations: locations,
-        progress: job.progress.as_deref().copied(),
-        node_names: node_names.collect(),
-        restart_cost_ms: None,
-        checkpoints_first: false,
-        array: array_view(job),
-        element: job.element,
+        attempt,
+        node_names,
+        checkpoint_locations: state.checkpoint_locations(job.id),
         waits_for: job.waits_for.clone(),
         parameters: job
             .element
             .map_or_else(BTreeMap::new, |element| state.parameters_of(element)),
-        service: job
-            .service
-            .as_ref()
-            .map(|service| Box::new(services::view(state, service))),
+        service: service.map(|service| Box::new(services::view(state, service))),
         borrowed_milligpu: job.borrowed_milligpu(),
+        ..base_view(job, job_state)
+    }
+}
+
+/// Fills in the fields that finished and unfinished jobs derive alike, and leaves the others empty.
+fn base_view(job: &Job, state: JobState) -> JobView {
+    let metrics = job.metrics.as_ref();
+    let batch = job.batch.as_ref();
+    JobView {
+        id: job.id,
+        spec: Arc::clone(&job.spec),
+        state,
+        submitted_ms: job.submitted_ms,
+        started_ms: job.first_started_ms,
+        past: job.past.clone(),
+        restarts: job.restarts,
+        checkpoints: job.checkpoints.clone(),
+        progress: job.progress.as_deref().copied(),
+        array: array_view(job),
+        element: job.element,
         replica_of: job.replica.as_ref().map(|replica| replica.service),
-        metrics: job
-            .metrics
-            .as_ref()
-            .map_or_else(BTreeMap::new, |metrics| metrics.newest()),
-        expected: None,
+        metrics: metrics.map_or_else(BTreeMap::new, |metrics| metrics.newest()),
         steps: job.steps().cloned().collect(),
-        cancelled_by: cancelled_by(job),
+        cancelled_by: batch.map_or_else(String::new, |batch| batch.cancelled_by.clone()),
         unblocked_ms: job.unblocked_ms,
+        reason: String::new(),
+        reason_text: String::new(),
+        ended_ms: None,
+        outcome: None,
+        attempt: None,
+        checkpoint_locations: Vec::new(),
+        node_names: BTreeMap::new(),
+        restart_cost_ms: None,
+        checkpoints_first: false,
+        waits_for: Vec::new(),
+        parameters: BTreeMap::new(),
+        service: None,
+        borrowed_milligpu: 0,
+        expected: None,
         position: None,
     }
+}
+
+/// Names the nodes of a job's attempts, checkpoints and speculative copies.
+fn node_names(state: &State, job: &Job, orphan: Option<&Attempt>) -> BTreeMap<NodeId, String> {
+    let attempts = [job.attempt.as_deref(), orphan].into_iter().flatten();
+    let holders = state
+        .copies_of(job.id)
+        .flat_map(|(_, copies)| copies.holders());
+    attempts
+        .flat_map(|attempt| &attempt.tasks)
+        .chain(state.speculations_of(job.id).map(|(_, copy)| &copy.task))
+        .map(|task| task.placement.node)
+        .chain(job.past.iter().flat_map(|past| past.nodes.iter().copied()))
+        .chain(holders)
+        .filter_map(|id| Some((id, state.name_of_node(id)?.to_owned())))
+        .collect()
 }
 
 /// Returns the brief of a plain pending job, without its position; `None` for other jobs. `reason` is as for
@@ -125,7 +135,11 @@ pub fn job_brief(state: &State, job: &Job, reason: Option<(&str, &str)>) -> Opti
         && job.service.is_none()
         && job.parent().is_none()
         && !spec.has_several_queues();
-    (is_plain && job.state() == JobState::Pending).then(|| JobBrief {
+    if !is_plain || job.state() != JobState::Pending {
+        return None;
+    }
+    let (code, _) = reason::job_reason(state, job, reason);
+    Some(JobBrief {
         id: job.id.0,
         name: spec.name.clone(),
         user: spec.user.clone(),
@@ -135,16 +149,9 @@ pub fn job_brief(state: &State, job: &Job, reason: Option<(&str, &str)>) -> Opti
         min_workers: group.min_workers,
         per_node: group.resources.per_node,
         submitted_ms: job.submitted_ms,
-        reason: reason::job_reason(state, job, reason).0,
+        reason: code,
         position: None,
     })
-}
-
-fn cancelled_by(job: &Job) -> String {
-    job.batch
-        .as_ref()
-        .map(|batch| batch.cancelled_by.clone())
-        .unwrap_or_default()
 }
 
 fn array_view(job: &Job) -> Option<ArrayView> {
@@ -165,34 +172,33 @@ fn array_view(job: &Job) -> Option<ArrayView> {
 
 /// Returns the pending element that represents an array, unless the whole array is held.
 pub fn next_element<'a>(state: &'a State, array: &Job) -> Option<&'a Arc<Job>> {
-    array.array.as_ref().filter(|_| array.hold.is_none())?;
+    if array.array.is_none() || array.hold.is_some() {
+        return None;
+    }
     let elements = state.jobs.range(array.element_at(0)..=array.last_element());
     let mut waiting = elements
         .map(|(_, job)| job)
         .filter(|job| job.attempt.is_none());
     let first = waiting.next()?;
+    if first.hold.is_none() {
+        return Some(first);
+    }
     // A held element is not representative of the others.
-    let unheld = [first]
-        .into_iter()
-        .chain(waiting)
-        .find(|job| job.hold.is_none());
-    unheld.or(Some(first))
+    waiting.find(|job| job.hold.is_none()).or(Some(first))
 }
 
 /// Returns the view of an array element that has yet to become a job.
 pub fn uncreated_element_view(state: &State, id: JobId) -> Option<JobView> {
-    let (array, position) = state
-        .array_of(id)
-        .filter(|_| state.is_uncreated_element(id))?;
+    let (array, position) = state.array_of(id)?;
+    if !state.is_uncreated_element(id) {
+        return None;
+    }
     let elements = array.spec.array.as_ref()?;
     let index = elements.indices.index_at(position)?;
-    let default_reason = (
-        "Priority",
-        "earlier elements of its array go first".to_owned(),
-    );
-    let (code, reason) = blocked_reason(state, array)
-        .filter(|_| next_element(state, array).is_none())
-        .unwrap_or(default_reason);
+    let (code, reason) = match blocked_reason(state, array) {
+        Some(blocked) if next_element(state, array).is_none() => blocked,
+        _ => ("Priority", "earlier elements of its array go first".into()),
+    };
     Some(JobView {
         id,
         spec: element_spec(&array.spec),
@@ -213,44 +219,17 @@ pub fn uncreated_element_view(state: &State, id: JobId) -> Option<JobView> {
 
 pub fn finished_view(finished: &FinishedJob) -> JobView {
     let job = &finished.job;
+    let service = job.service.as_deref();
     JobView {
-        id: job.id,
-        spec: Arc::clone(&job.spec),
-        state: final_state(finished.outcome),
         reason: reason::final_reason(finished).to_owned(),
         reason_text: finished.reason.clone(),
-        submitted_ms: job.submitted_ms,
-        started_ms: job.first_started_ms,
         ended_ms: Some(finished.ended_ms),
         outcome: Some(finished.outcome),
-        attempt: None,
-        past: job.past.clone(),
-        restarts: job.restarts,
-        checkpoints: job.checkpoints.clone(),
         checkpoint_locations: finished.checkpoint_locations.clone(),
-        progress: job.progress.as_deref().copied(),
         node_names: finished.node_names.iter().cloned().collect(),
-        restart_cost_ms: None,
-        checkpoints_first: false,
-        array: array_view(job),
-        element: job.element,
-        waits_for: Vec::new(),
         parameters: job.parameters.as_deref().cloned().unwrap_or_default(),
-        service: job
-            .service
-            .as_ref()
-            .map(|service| Box::new(services::view_without_replicas(service))),
-        replica_of: job.replica.as_ref().map(|replica| replica.service),
-        metrics: job
-            .metrics
-            .as_ref()
-            .map_or_else(BTreeMap::new, |metrics| metrics.newest()),
-        expected: None,
-        borrowed_milligpu: 0,
-        steps: job.steps().cloned().collect(),
-        cancelled_by: cancelled_by(job),
-        unblocked_ms: job.unblocked_ms,
-        position: None,
+        service: service.map(|service| Box::new(services::view_without_replicas(service))),
+        ..base_view(job, final_state(finished.outcome))
     }
 }
 
@@ -268,15 +247,6 @@ pub fn final_state(outcome: FinalOutcome) -> JobState {
 
 /// Returns why a node takes no work, or an empty string if it does.
 pub fn node_reason(state: &State, node: &Node, connected: bool) -> String {
-    let health_reason = || {
-        Some(
-            state
-                .health
-                .get(&node.id)?
-                .machine
-                .reason_with_next_test(state.time_ms),
-        )
-    };
     match (node.lost, node.drain_reason()) {
         (true, _) if state.certificates.has_expired(node.name(), state.time_ms) => {
             format!("{CERTIFICATE_EXPIRED}; {}", node.reason)
@@ -286,7 +256,10 @@ pub fn node_reason(state: &State, node: &Node, connected: bool) -> String {
         }
         (true, _) => node.reason.clone(),
         (false, Some(drain)) => drain.to_owned(),
-        (false, None) if node.quarantined => health_reason().unwrap_or_default(),
+        (false, None) if node.quarantined => match state.health.get(&node.id) {
+            Some(health) => health.machine.reason_with_next_test(state.time_ms),
+            None => String::new(),
+        },
         (false, None) if !connected => node.reason.clone(),
         (false, None) => String::new(),
     }
@@ -309,11 +282,8 @@ pub fn node_view(
             *used = share.milligpu;
         }
     }
-    let jobs = node
-        .jobs
-        .keys()
-        .copied()
-        .chain(node.orphans.iter().map(|key| key.job));
+    let mut jobs: BTreeSet<JobId> = node.jobs.keys().copied().collect();
+    jobs.extend(node.orphans.iter().map(|key| key.job));
     NodeView {
         id: node.id,
         spec: Arc::clone(&node.spec),
@@ -325,7 +295,7 @@ pub fn node_view(
         used_mem_bytes: node.used_mem_bytes,
         used_counted: node.used_counted.clone(),
         tasks: u32::try_from(node.task_count() + node.orphans.len()).unwrap_or(u32::MAX),
-        jobs: BTreeSet::from_iter(jobs).into_iter().collect(),
+        jobs: jobs.into_iter().collect(),
         connected,
         isolation: TaskIsolation::default(),
         reboot: state

@@ -1,8 +1,8 @@
 //! Decides the next steps of rolling reboots.
 //!
 //! ```text
-//! requested --busy, and few others are out--> draining --idle--> rebooting --new keeper, health check passed--> in service
-//!     `--------------------idle, and few others reboot-------------^
+//! requested --busy, few others out--> draining --idle--> rebooting --new keeper, health check passed--> in service
+//!     `-------------idle, and few others reboot------------^
 //! ```
 //! A node that does not come back healthy keeps counting as rebooting, so a bad kernel or driver stops the others.
 
@@ -81,6 +81,7 @@ pub fn due_steps(state: &State, is_healthy: impl Fn(NodeId) -> bool) -> Vec<(Nod
         .collect();
     // Drained nodes are of no use until they have rebooted, and those with few tasks fall idle soonest.
     nodes.sort_by_key(|(node, reboot)| (reboot.stage != RebootStage::Draining, node.task_count()));
+
     let mut steps = Vec::new();
     for (node, reboot) in nodes {
         let at_once = reboot.at_once as usize;
@@ -99,7 +100,9 @@ pub fn due_steps(state: &State, is_healthy: impl Fn(NodeId) -> bool) -> Vec<(Nod
             }
             RebootStage::Requested | RebootStage::Draining | RebootStage::Rebooting(_) => continue,
         };
-        unavailable += usize::from(reboot.stage == RebootStage::Requested);
+        if reboot.stage == RebootStage::Requested {
+            unavailable += 1;
+        }
         steps.push((node.id, command));
     }
     steps

@@ -1,7 +1,7 @@
 //! Resolves the queues and the reservation that a job names into the nodes, time limit and memory that the planner
 //! works with.
 //!
-//! The result is kept in the job's spec beside what was [`OriginalRequest`], and `apply` renews it in the same command that
+//! The result is kept in the job's spec beside the [`OriginalRequest`], and `apply` renews it in the same command that
 //! changes a queue or a reservation. So planning always sees current values at no cost, and the rules in this module
 //! are part of the log's meaning.
 
@@ -12,12 +12,13 @@ use std::fmt::Arguments;
 use std::sync::Arc;
 
 use berth_types::{
-    DEFAULT_QUEUE, GroupSpec, JobSpec, OriginalRequest, QueueLimits, TimeLimitSignal,
+    DEFAULT_QUEUE, GroupSpec, JobSpec, OriginalRequest, QueueLimits, QueueState, TimeLimitSignal,
     ValidationError,
 };
 
-use crate::command::REQUESTS_SINCE;
+use crate::command::{RELEASE_0_5, REQUESTS_SINCE};
 use crate::query::can_ever_fit;
+use crate::query::shortage::format_gpus;
 use crate::teams::admission::{self, TeamAssignment};
 use crate::{Job, JobKind, State};
 pub use layout::with_layouts;
@@ -32,17 +33,30 @@ impl State {
         self.cluster_version >= REQUESTS_SINCE
     }
 
+    /// True once some queue has its own nodes or is marked as the default, or `default` is closed.
     fn has_partitions(&self) -> bool {
-        let mut limits = self
-            .queues
-            .values()
-            .filter_map(|queue| queue.limits.as_ref());
-        limits.any(|limits| {
+        let is_partition = |limits: &QueueLimits| {
             limits.is_default || !limits.nodes.is_empty() || !limits.node_labels.is_empty()
-        }) || self
-            .queue_limits(DEFAULT_QUEUE)
-            .is_some_and(|(_, limits)| limits.state == berth_types::QueueState::Closed)
+        };
+        let mut queues = self.queues.values();
+        let default = self.queue_limits(DEFAULT_QUEUE);
+        queues.any(|queue| queue.limits.as_deref().is_some_and(is_partition))
+            || default.is_some_and(|(_, limits)| limits.state == QueueState::Closed)
     }
+}
+
+fn group_queue(spec: &JobSpec, group: usize) -> &str {
+    let (_, queue) = spec.name_and_queue(group);
+    queue
+}
+
+/// Returns the queue of each of a job's groups.
+pub(crate) fn group_queues(spec: &JobSpec) -> impl Iterator<Item = &str> {
+    (0..spec.groups.len()).map(move |group| group_queue(spec, group))
+}
+
+fn reservation_name(spec: &JobSpec) -> &str {
+    spec.accounting_field(|accounting| &accounting.reservation)
 }
 
 /// Resolves a job for one of its queues, without sizing its layouts.
@@ -63,50 +77,55 @@ pub fn in_queue(
     if is_plain && !state.teams.is_active() {
         return Ok(Arc::clone(spec));
     }
+
     let (mut resolved, mut errors) = apply_settings(state, spec, queue)?;
-    errors.extend(reservation_error(state, &resolved));
-    errors.extend(admission::time_limit_error(state, &resolved));
-    if spec
-        .authorization
-        .as_ref()
-        .is_some_and(|auth| auth.is_unprivileged)
+    let checks = [
+        reservation_error(state, &resolved),
+        admission::time_limit_error(state, &resolved),
+    ];
+    errors.extend(checks.into_iter().flatten());
+    if let Some(auth) = &spec.authorization
+        && auth.is_unprivileged
+        && let Some(error) = admission::priority_error(state, &resolved)
     {
-        errors.extend(admission::priority_error(state, &resolved));
+        errors.push(error);
     }
-    let queues = (0..resolved.groups.len()).map(|group| resolved.name_and_queue(group).1);
-    for (name, limits) in BTreeSet::from_iter(queues)
-        .into_iter()
-        .filter_map(|queue| state.queue_limits(queue))
-    {
+    errors.extend(queue_errors(state, &resolved));
+    if !errors.is_empty() {
+        return Err(errors);
+    }
+
+    // A job that has gained only its team needs no record of its request, and older masters would drop the field.
+    let has_only_gained_team = is_plain
+        && resolved.time_limit_ms == spec.time_limit_ms
+        && resolved.priority == spec.priority;
+    if has_only_gained_team || !state.keeps_requests() {
+        resolved.requested = None;
+    }
+    Ok(Arc::new(resolved))
+}
+
+/// Returns why the queues of a resolved job's groups do not accept it.
+fn queue_errors(state: &State, spec: &JobSpec) -> Vec<ValidationError> {
+    let mut errors = Vec::new();
+    for queue in BTreeSet::from_iter(group_queues(spec)) {
+        let Some((name, limits)) = state.queue_limits(queue) else {
+            continue;
+        };
         let has_limits = !limits.limits_qos.is_empty()
             || !limits.job_limit.is_empty()
             || limits.preemptible == Some(true);
-        if has_limits && name != state.queue_name(&resolved) {
+        if has_limits && name != state.queue_name(spec) {
             let message = format!(
                 "the job counts in `{}`, so the limits of `{name}` would not hold",
-                resolved.queue
+                spec.queue
             );
-            errors.push(ValidationError::new(
-                "queue",
-                message,
-                "put all components into one queue",
-            ));
+            let hint = "put all components into one queue";
+            errors.push(ValidationError::new("queue", message, hint));
         }
-        errors.extend(limits.admission_errors(
-            name,
-            &resolved,
-            &state.teams.lineage_names(&resolved),
-        ));
+        errors.extend(limits.admission_errors(name, spec, &state.teams.lineage_names(spec)));
     }
-    // Older masters would drop the field.
-    resolved.requested.take_if(|_| !state.keeps_requests());
-    // A job that has gained only its team needs no record of its request, like a plain job without teams.
-    if is_plain
-        && (resolved.time_limit_ms, resolved.priority) == (spec.time_limit_ms, spec.priority)
-    {
-        resolved.requested = None;
-    }
-    errors.is_empty().then(|| Arc::new(resolved)).ok_or(errors)
+    errors
 }
 
 /// Resolves a pending job for another of its queues, if that queue accepts it and could ever run it.
@@ -117,51 +136,48 @@ pub fn moved_spec(state: &State, job: &Job, queue: &str) -> Option<Arc<JobSpec>>
     }
     let spec = in_queue(state, &Arc::new(with_request(state, &job.spec)), queue).ok()?;
     let spec = with_layouts(state, &spec).map_or(spec, Arc::new);
-    let fits = || user_limit_error(state, &spec).is_none() && can_ever_fit(state, &spec).is_ok();
-    (spec.queue != job.spec.queue && fits() && state.move_error(job, &spec).is_none())
-        .then_some(spec)
+    let can_move = spec.queue != job.spec.queue
+        && user_limit_error(state, &spec).is_none()
+        && can_ever_fit(state, &spec).is_ok()
+        && state.move_error(job, &spec).is_none();
+    can_move.then_some(spec)
 }
 
 /// Returns a running job's spec with only the nodes that its queue currently has.
 pub fn at_next_start(state: &State, spec: JobSpec) -> JobSpec {
-    match spec
-        .requested
-        .as_ref()
-        .map(|_| apply_settings(state, &spec, &spec.queue))
+    if spec.requested.is_some()
+        && let Ok((resolved, _)) = apply_settings(state, &spec, &spec.queue)
     {
-        Some(Ok((resolved, _))) => resolved,
-        _ => spec,
+        return resolved;
     }
+    spec
 }
 
 /// Returns the spec with `requested` set. Releases up to 0.3.0 did not record it, so it is inferred: nodes and labels
 /// that equal those of the job's queue or reservation were copied from there.
 pub fn with_request(state: &State, spec: &JobSpec) -> JobSpec {
-    let inferred = || {
-        let mut requested = OriginalRequest::from_spec(spec);
-        let reservation = state
-            .node_reservations
-            .get(spec.accounting_field(|accounting| &accounting.reservation));
-        for (index, group) in requested.groups.iter_mut().enumerate() {
-            let limits = state
-                .queue_limits(spec.name_and_queue(index).1)
-                .map(|(_, limits)| limits);
-            let is_copy = limits.is_some_and(|limits| limits.nodes == group.nodes)
-                || reservation.is_some_and(|reservation| reservation.nodes == group.nodes);
-            if is_copy {
-                group.nodes.clear();
-            }
-            if let Some(limits) = limits {
-                group
-                    .node_labels
-                    .retain(|label, value| limits.node_labels.get(label) != Some(value));
-                requested.default_time &= default_time_ms(limits) == 0;
-            }
+    if spec.requested.is_some() {
+        return spec.clone();
+    }
+    let mut requested = OriginalRequest::from_spec(spec);
+    let reservation = state.node_reservations.get(reservation_name(spec));
+    for (index, group) in requested.groups.iter_mut().enumerate() {
+        let queue = group_queue(spec, index);
+        let limits = state.queue_limits(queue).map(|(_, limits)| limits);
+        let is_copy = limits.is_some_and(|limits| limits.nodes == group.nodes)
+            || reservation.is_some_and(|reservation| reservation.nodes == group.nodes);
+        if is_copy {
+            group.nodes.clear();
         }
-        Arc::new(requested)
-    };
+        if let Some(limits) = limits {
+            group
+                .node_labels
+                .retain(|label, value| limits.node_labels.get(label) != Some(value));
+            requested.default_time &= default_time_ms(limits) == 0;
+        }
+    }
     JobSpec {
-        requested: Some(spec.requested.clone().unwrap_or_else(inferred)),
+        requested: Some(Arc::new(requested)),
         ..spec.clone()
     }
 }
@@ -176,17 +192,15 @@ pub(crate) fn renewed_spec(
     was_moved: bool,
 ) -> Option<JobSpec> {
     // A component that names no queue is in the job's first one, wherever the job is accounted.
-    let groups = spec
-        .requested
-        .as_ref()
-        .map_or(&[][..], |requested| &requested.groups);
-    let queue = groups
-        .iter()
-        .position(|group| group.queue.is_empty())
-        .map_or(&*spec.queue, |group| spec.name_and_queue(group).1);
+    let mut requests = spec.requested.iter().flat_map(|request| &request.groups);
+    let queue = match requests.position(|group| group.queue.is_empty()) {
+        Some(group) => group_queue(spec, group),
+        None => &spec.queue,
+    };
     lookup_queue(state, spec, queue).ok()?;
     let (mut new, _) = apply_settings(state, spec, queue).ok()?;
     new.queue.clone_from(&spec.queue);
+
     let has_started = match job.kind() {
         JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => {
             job.epoch.0 > 0 && !was_moved
@@ -207,50 +221,42 @@ pub(crate) fn renewed_spec(
         keep_current_nodes(state, job, &mut new);
         return Some(new);
     }
-    let is_same = new
-        .groups
-        .iter()
-        .zip(&spec.groups)
-        .all(|(group, before)| group.layout == before.layout);
+
+    let mut groups = new.groups.iter().zip(&spec.groups);
+    let has_same_layouts = groups.all(|(group, before)| group.layout == before.layout);
     let fits = |spec: &JobSpec| can_ever_fit(state, spec).is_ok();
     // The leader sized the job with the nodes that pools may yet add, so only a size that fits better justifies a
     // change.
-    let resized =
-        with_layouts(state, &new).filter(|resized| fits(resized) && !(is_same && fits(&new)));
-    Some(resized.unwrap_or(new))
+    match with_layouts(state, &new) {
+        Some(resized) if fits(&resized) && !(has_same_layouts && fits(&new)) => Some(resized),
+        _ => Some(new),
+    }
 }
 
 /// Lets a running attempt keep its nodes, but take no others outside its queue.
 fn keep_current_nodes(state: &State, job: &Job, spec: &mut JobSpec) {
     for (index, group) in (0..).zip(&mut spec.groups) {
-        let placements = job
-            .attempt
-            .iter()
-            .flat_map(|attempt| &attempt.tasks)
-            .map(|task| &task.placement);
-        let ids = BTreeSet::from_iter(
-            placements
-                .filter(|placement| placement.group == index)
-                .map(|placement| placement.node),
-        );
+        let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+        let in_group = tasks.filter(|task| task.placement.group == index);
+        let ids: BTreeSet<_> = in_group.map(|task| task.placement.node).collect();
         let nodes = || ids.iter().filter_map(|id| state.nodes.get(id));
         let has_labels = nodes().all(|node| {
-            group
-                .node_labels
-                .iter()
-                .all(|(label, value)| node.spec.labels.get(label) == Some(value))
+            let mut labels = group.node_labels.iter();
+            labels.all(|(label, value)| node.spec.labels.get(label) == Some(value))
         });
         if !has_labels || group.needs.outside_queue {
-            (group.nodes, group.node_labels, group.needs.outside_queue) = Default::default();
+            // The group is pinned to the nodes that it has.
+            group.nodes.clear();
+            group.node_labels.clear();
+            group.needs.outside_queue = false;
         } else if group.nodes.is_empty() {
             continue;
         }
-        let missing = Vec::from_iter(
-            nodes()
-                .map(|node| node.spec.name.clone())
-                .filter(|name| !group.nodes.contains(name)),
-        );
-        group.nodes.extend(missing);
+        for node in nodes() {
+            if !group.nodes.contains(&node.spec.name) {
+                group.nodes.push(node.spec.name.clone());
+            }
+        }
     }
 }
 
@@ -270,14 +276,14 @@ fn lookup_queue<'a>(
     queue: &'a str,
 ) -> Result<&'a str, Vec<ValidationError>> {
     if queue == DEFAULT_QUEUE {
-        let mut queues = state.queues.iter();
-        let default = queues.find(|(_, queue)| {
-            queue
-                .limits
-                .as_ref()
-                .is_some_and(|limits| limits.is_default)
-        });
-        return Ok(default.map_or(queue, |(name, _)| name));
+        for (name, record) in &state.queues {
+            if let Some(limits) = &record.limits
+                && limits.is_default
+            {
+                return Ok(name);
+            }
+        }
+        return Ok(queue);
     }
     let must_exist = match JobKind::from_spec(spec) {
         JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Service => true,
@@ -290,11 +296,8 @@ fn lookup_queue<'a>(
     // Until an operator makes partitions, any name will do. From then on, an unknown one would give a job every node.
     if must_exist && !state.queues.contains_key(queue) && state.has_partitions() {
         let message = format!("there is no queue `{}`", queue.escape_debug());
-        return Err(vec![ValidationError::new(
-            "queue",
-            message,
-            "`berth queues` lists them",
-        )]);
+        let hint = "`berth queues` lists them";
+        return Err(vec![ValidationError::new("queue", message, hint)]);
     }
     Ok(queue)
 }
@@ -317,34 +320,33 @@ fn apply_settings(
     if requested.qos_priority != qos_priority {
         Arc::make_mut(&mut requested).qos_priority = qos_priority;
     }
-    let reservation = state
-        .node_reservations
-        .get(spec.accounting_field(|accounting| &accounting.reservation));
-    let queues: Vec<_> = (0..spec.groups.len())
-        .map(|group| state.queue_limits(spec.name_and_queue(group).1))
-        .collect();
     if requested.default_time {
         spec.time_limit_ms = default_time_limit_ms(state, &spec);
     }
+
+    let reservation = state.node_reservations.get(reservation_name(&spec));
+    let queues = Vec::from_iter(group_queues(&spec).map(|name| state.queue_limits(name)));
     for (group, queue) in spec.groups.iter_mut().zip(queues) {
-        let error = reservation
-            .and_then(|reservation| {
-                restrict_nodes(
-                    group,
-                    &reservation.nodes,
-                    format_args!("reservation `{}`", reservation.name),
-                )
-            })
-            .or(queue.and_then(|(name, limits)| apply_queue_settings(group, name, limits)));
+        let by_reservation = reservation.and_then(|reservation| {
+            restrict_nodes(
+                group,
+                &reservation.nodes,
+                format_args!("reservation `{}`", reservation.name),
+            )
+        });
+        let by_queue = queue.and_then(|(name, limits)| apply_queue_settings(group, name, limits));
+        let error = by_reservation.or(by_queue);
         group.needs.outside_queue = error.is_some();
-        errors.extend(error);
+        if let Some(error) = error {
+            errors.push(error);
+        }
     }
+
     if let Some(signal) = spec.tasks.signal
         && JobKind::from_spec(&spec).is_slurm()
     {
-        let before_ms = signal
-            .before_ms
-            .min(spec.time_limit_ms.saturating_sub(EARLIEST_SIGNAL_MS));
+        let max_before_ms = spec.time_limit_ms.saturating_sub(EARLIEST_SIGNAL_MS);
+        let before_ms = signal.before_ms.min(max_before_ms);
         spec.tasks.signal = (before_ms > 0).then_some(TimeLimitSignal {
             before_ms,
             ..signal
@@ -359,7 +361,7 @@ fn apply_settings(
 fn resolve_component_queues(state: &State, spec: &mut JobSpec) -> Result<(), Vec<ValidationError>> {
     let mut gpu_queue: Option<String> = None;
     for index in 0..spec.components_mut().len().min(spec.groups.len()) {
-        let queue = lookup_queue(state, spec, spec.name_and_queue(index).1)?.to_owned();
+        let queue = lookup_queue(state, spec, group_queue(spec, index))?.to_owned();
         let group = &spec.groups[index];
         let layout = group.layout.as_deref();
         if group.resources.milligpu > 0
@@ -369,11 +371,8 @@ fn resolve_component_queues(state: &State, spec: &mut JobSpec) -> Result<(), Vec
             if *first != queue {
                 let message =
                     format!("components have GPUs or whole nodes in `{first}` and in `{queue}`");
-                return Err(vec![ValidationError::new(
-                    "queue",
-                    message,
-                    "ask for those in one queue",
-                )]);
+                let hint = "ask for those in one queue";
+                return Err(vec![ValidationError::new("queue", message, hint)]);
             }
         }
         spec.components_mut()[index].queue = queue;
@@ -384,19 +383,16 @@ fn resolve_component_queues(state: &State, spec: &mut JobSpec) -> Result<(), Vec
     Ok(())
 }
 
-/// The time limit of a job that has none of its own: its queue's default, within what its QOS or team allows. A service is meant to run
-/// until it is cancelled, so only maximums apply to it.
+/// The time limit of a job that has none of its own: its queue's default, within what its QOS or team allows. A service
+/// is meant to run until it is cancelled, so only maximums apply to it.
 fn default_time_limit_ms(state: &State, spec: &JobSpec) -> u64 {
     let takes_default = match JobKind::from_spec(spec) {
         JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => true,
-        JobKind::Service => state.cluster_version < crate::command::RELEASE_0_5,
+        JobKind::Service => state.cluster_version < RELEASE_0_5,
     };
-    let queues =
-        (0..spec.groups.len()).filter_map(|group| state.queue_limits(spec.name_and_queue(group).1));
-    let queue_ms = state
-        .limits_for(spec)
-        .into_iter()
-        .chain(queues)
+    let queue_ms = std::iter::once(spec.queue.as_str())
+        .chain(group_queues(spec))
+        .filter_map(|queue| state.queue_limits(queue))
         .map(|(_, limits)| {
             if takes_default {
                 default_time_ms(limits)
@@ -406,7 +402,7 @@ fn default_time_limit_ms(state: &State, spec: &JobSpec) -> u64 {
         })
         .find(|ms| *ms > 0);
     let max_ms = state.max_time_limit(spec).map(|(_, ms)| ms);
-    queue_ms.into_iter().chain(max_ms).min().unwrap_or(0)
+    [queue_ms, max_ms].into_iter().flatten().min().unwrap_or(0)
 }
 
 /// True if a spec reflects the current settings of teams and QOS.
@@ -419,39 +415,35 @@ pub(crate) fn is_current(state: &State, spec: &JobSpec) -> bool {
         && (!has_default_time || spec.time_limit_ms == default_time_limit_ms(state, spec))
 }
 
-/// True if a resolved job has taken nothing from a queue or a reservation, and is [current](is_current). In a queue that gives its jobs
-/// nothing, renewing it would only copy it.
+/// True if a resolved job has taken nothing from a queue or a reservation, and is [current](is_current). In a queue
+/// that gives its jobs nothing, renewing it would only copy it.
 pub(crate) fn is_plain_and_current(state: &State, spec: &JobSpec) -> bool {
-    let is_plain = spec.requested.as_ref().is_none_or(|requested| {
-        spec.groups
-            .iter()
-            .zip(&requested.groups)
-            .all(|(group, requested)| {
-                group.layout.is_none()
-                    && (&group.nodes, &group.node_labels)
-                        == (&requested.nodes, &requested.node_labels)
-            })
+    let requests = spec.requested.iter().flat_map(|request| &request.groups);
+    let is_plain = spec.groups.iter().zip(requests).all(|(group, request)| {
+        group.layout.is_none()
+            && group.nodes == request.nodes
+            && group.node_labels == request.node_labels
     });
     is_plain
         && !JobKind::from_spec(spec).is_slurm()
-        && spec
-            .accounting_field(|accounting| &accounting.reservation)
-            .is_empty()
+        && reservation_name(spec).is_empty()
         && is_current(state, spec)
 }
 
 fn default_time_ms(limits: &QueueLimits) -> u64 {
-    Some(limits.default_time_ms)
-        .filter(|ms| *ms > 0)
-        .unwrap_or(limits.time_limit_ms)
+    match limits.default_time_ms {
+        0 => limits.time_limit_ms,
+        default_ms => default_ms,
+    }
 }
 
 /// True if jobs inherit the same values from both sets of limits.
 pub(crate) fn resolves_alike(left: &QueueLimits, right: &QueueLimits) -> bool {
-    (&left.nodes, &left.node_labels, left.mem_per_cpu_bytes)
-        == (&right.nodes, &right.node_labels, right.mem_per_cpu_bytes)
-        && (left.cpus_per_gpu, left.mem_per_gpu_bytes)
-            == (right.cpus_per_gpu, right.mem_per_gpu_bytes)
+    left.nodes == right.nodes
+        && left.node_labels == right.node_labels
+        && left.mem_per_cpu_bytes == right.mem_per_cpu_bytes
+        && left.cpus_per_gpu == right.cpus_per_gpu
+        && left.mem_per_gpu_bytes == right.mem_per_gpu_bytes
         && default_time_ms(left) == default_time_ms(right)
 }
 
@@ -465,25 +457,21 @@ fn apply_queue_settings(
         if has_gpus && limits.cpus_per_gpu > 0 && !layout.specifies_cpus() {
             Arc::make_mut(layout).cpus_per_gpu = limits.cpus_per_gpu;
         }
-        match has_gpus && limits.mem_per_gpu_bytes > 0 {
-            _ if layout.specifies_memory() => {}
-            true => Arc::make_mut(layout).mem_per_gpu_bytes = limits.mem_per_gpu_bytes,
-            false => Arc::make_mut(layout).mem_per_cpu_bytes = limits.mem_per_cpu_bytes,
+        if !layout.specifies_memory() {
+            if has_gpus && limits.mem_per_gpu_bytes > 0 {
+                Arc::make_mut(layout).mem_per_gpu_bytes = limits.mem_per_gpu_bytes;
+            } else {
+                Arc::make_mut(layout).mem_per_cpu_bytes = limits.mem_per_cpu_bytes;
+            }
         }
     }
     for (label, value) in &limits.node_labels {
-        if group
-            .node_labels
-            .entry(label.clone())
-            .or_insert_with(|| value.clone())
-            != value
-        {
+        let entry = group.node_labels.entry(label.clone());
+        let required = entry.or_insert_with(|| value.clone());
+        if required != value {
             let message = format!("the nodes of queue `{name}` have {label}={value}");
-            return Some(ValidationError::new(
-                "node_labels",
-                message,
-                "drop that label, or name another queue",
-            ));
+            let hint = "drop that label, or name another queue";
+            return Some(ValidationError::new("node_labels", message, hint));
         }
     }
     restrict_nodes(group, &limits.nodes, format_args!("queue `{name}`"))
@@ -500,34 +488,29 @@ fn restrict_nodes(
     } else if group.nodes.iter().any(|name| nodes.contains(name)) {
         group.nodes.retain(|name| nodes.contains(name));
     } else if !nodes.is_empty() {
-        return Some(ValidationError::new(
-            "nodes",
-            format!("none of them belongs to {owner}"),
-            "name others, or none",
-        ));
+        let message = format!("none of them belongs to {owner}");
+        let hint = "name others, or none";
+        return Some(ValidationError::new("nodes", message, hint));
     }
     None
 }
 
 fn reservation_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
-    let name = Some(spec.accounting_field(|accounting| &accounting.reservation))
-        .filter(|name| !name.is_empty())?;
-    let message = match state
-        .node_reservations
-        .get(name)
-        .filter(|reservation| reservation.until_ms > state.time_ms)
-    {
+    let name = reservation_name(spec);
+    if name.is_empty() {
+        return None;
+    }
+    let reservation = state.node_reservations.get(name);
+    let problem = match reservation.filter(|reservation| reservation.until_ms > state.time_ms) {
         None => "does not exist",
         Some(reservation) if reservation.admits(spec, &state.teams.lineage_names(spec)) => {
             return None;
         }
         Some(_) => "is for other users and accounts",
     };
-    Some(ValidationError::new(
-        "reservation",
-        format!("`{}` {message}", name.escape_debug()),
-        "see `berth reservations`",
-    ))
+    let message = format!("`{}` {problem}", name.escape_debug());
+    let hint = "see `berth reservations`";
+    Some(ValidationError::new("reservation", message, hint))
 }
 
 /// Reports a job that alone exceeds a limit of its user, team or QOS.
@@ -536,11 +519,11 @@ pub fn user_limit_error(state: &State, spec: &JobSpec) -> Option<ValidationError
         return Some(error);
     }
     let (name, limits) = state.limits_for(spec)?;
-    (1..spec.min_milligpu())
-        .contains(&limits.user_limit_milligpu)
-        .then(|| {
-            let limit = crate::query::shortage::format_gpus(limits.user_limit_milligpu);
-            let message = format!("queue `{name}` gives one user at most {limit}");
-            ValidationError::new("queue", message, "ask for fewer, or see `berth queues`")
-        })
+    if limits.user_limit_milligpu == 0 || spec.min_milligpu() <= limits.user_limit_milligpu {
+        return None;
+    }
+    let limit = format_gpus(limits.user_limit_milligpu);
+    let message = format!("queue `{name}` gives one user at most {limit}");
+    let hint = "ask for fewer, or see `berth queues`";
+    Some(ValidationError::new("queue", message, hint))
 }

@@ -27,54 +27,41 @@ enum PayloadChunk {
 }
 
 fn encode(chunks: impl Iterator<Item = PayloadChunk>) -> SecretValue {
-    let bytes = berth_codec::extend(
-        RecordLayout::Growing,
-        &Vec::from_iter(chunks),
-        vec![CHUNKED_FORMAT],
-    );
+    let chunks: Vec<_> = chunks.collect();
+    let bytes = berth_codec::extend(RecordLayout::Growing, &chunks, vec![CHUNKED_FORMAT]);
     // Copy the bytes, because allocators shrink in place and keep the spare capacity.
     SecretValue(bytes[..].into())
 }
 
 fn decode(payload: &SecretValue) -> Option<Vec<PayloadChunk>> {
-    Some(
-        berth_codec::take_from_slice(
-            RecordLayout::Growing,
-            payload.0.strip_prefix(&[CHUNKED_FORMAT])?,
-        )
-        .ok()?
-        .0,
-    )
+    let bytes = payload.0.strip_prefix(&[CHUNKED_FORMAT])?;
+    let (chunks, _) = berth_codec::take_from_slice(RecordLayout::Growing, bytes).ok()?;
+    Some(chunks)
 }
 
+/// Rewrites each chunk of a payload. An opaque payload is returned unchanged.
 fn map_chunks(
     payload: &SecretValue,
     change: impl FnMut(PayloadChunk) -> PayloadChunk,
 ) -> SecretValue {
-    decode(payload).map_or_else(
-        || payload.clone(),
-        |chunks| encode(chunks.into_iter().map(change)),
-    )
+    match decode(payload) {
+        Some(chunks) => encode(chunks.into_iter().map(change)),
+        None => payload.clone(),
+    }
 }
 
 /// Returns the hashes by which a payload refers to stored chunks.
 pub(crate) fn hashes(payload: &SecretValue) -> impl Iterator<Item = u128> {
-    decode(payload)
-        .into_iter()
-        .flatten()
-        .filter_map(|chunk| match chunk {
-            PayloadChunk::Stored(hash) => Some(hash),
-            PayloadChunk::Whole(_) => None,
-        })
+    let chunks = decode(payload).unwrap_or_default();
+    chunks.into_iter().filter_map(|chunk| match chunk {
+        PayloadChunk::Stored(hash) => Some(hash),
+        PayloadChunk::Whole(_) => None,
+    })
 }
 
 /// Builds a payload from sealed chunks.
 pub fn join(chunks: Vec<SecretValue>) -> SecretValue {
-    encode(
-        chunks
-            .into_iter()
-            .map(|chunk| PayloadChunk::Whole(Arc::new(chunk))),
-    )
+    encode(chunks.into_iter().map(Arc::new).map(PayloadChunk::Whole))
 }
 
 /// Undoes [`join`]; `None` for any other payload.
@@ -103,7 +90,7 @@ impl ScriptChunks {
             };
             let hash = short_hash(&bytes.0);
             match self.by_hash.get(&hash) {
-                Some((MIN_JOBS_FOR_HASH.., _)) => PayloadChunk::Stored(hash),
+                Some((jobs, _)) if *jobs >= MIN_JOBS_FOR_HASH => PayloadChunk::Stored(hash),
                 _ => chunk,
             }
         })
@@ -131,7 +118,8 @@ impl ScriptChunks {
                 PayloadChunk::Whole(bytes) => (short_hash(&bytes.0), bytes),
                 PayloadChunk::Stored(hash) => (hash, Arc::default()),
             };
-            self.by_hash.entry(hash).or_insert((0, bytes)).0 += 1;
+            let (jobs, _) = self.by_hash.entry(hash).or_insert((0, bytes));
+            *jobs += 1;
             PayloadChunk::Stored(hash)
         }))
     }
@@ -139,9 +127,12 @@ impl ScriptChunks {
     /// Undoes [`store`](Self::store).
     pub(crate) fn release(&mut self, payload: Option<&SecretValue>) {
         for hash in payload.into_iter().flat_map(hashes) {
-            match self.by_hash.get_mut(&hash) {
-                Some((jobs @ 2.., _)) => *jobs -= 1,
-                _ => _ = self.by_hash.remove(&hash),
+            if let Some((jobs, _)) = self.by_hash.get_mut(&hash)
+                && *jobs > 1
+            {
+                *jobs -= 1;
+            } else {
+                self.by_hash.remove(&hash);
             }
         }
     }

@@ -96,7 +96,10 @@ impl State {
             return None;
         }
         let by_qos = self.teams.qos_of(spec).and_then(|qos| qos.preemptible);
-        by_qos.or_else(|| self.limits_for(spec)?.1.preemptible)
+        by_qos.or_else(|| {
+            let (_, limits) = self.limits_for(spec)?;
+            limits.preemptible
+        })
     }
 
     /// True if `victim` is preemptible, and `job` is of a class that may preempt it.

@@ -27,6 +27,16 @@ pub struct HourKey {
     pub user: String,
 }
 
+impl HourKey {
+    pub(crate) fn new(hour: u64, queue: &str, user: &str) -> Self {
+        Self {
+            hour,
+            queue: queue.to_owned(),
+            user: user.to_owned(),
+        }
+    }
+}
+
 /// Settled GPU time of all jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename = "Hours")]
@@ -60,32 +70,24 @@ impl HourlyLedger {
                 let (part, next) = work.split((hour + 1).saturating_mul(HOUR_MS));
                 rest = next;
                 if let Some(part) = part {
-                    let row = HourKey {
-                        hour,
-                        queue: queue.to_owned(),
-                        user: user.to_owned(),
-                    };
+                    let row = HourKey::new(hour, queue, user);
                     let time = GoodputLedger::from([(class, part.amount)]);
                     self.rows.entry(row).or_default().add(&time);
                 }
             }
         }
-        while self.rows.len() > MAX_ROWS || self.oldest_hour().is_some_and(|hour| hour < first) {
-            let Some((row, ledger)) = self.rows.get_min().cloned() else {
-                break;
-            };
-            self.before.add(&ledger);
-            self.rows.remove(&row);
+
+        while let Some((row, ledger)) = self.rows.get_min()
+            && (self.rows.len() > MAX_ROWS || row.hour < first)
+        {
+            self.before.add(ledger);
+            self.rows.remove(&row.clone());
         }
     }
 
     /// Adds measured usage to the current hour.
     pub fn record_usage(&mut self, now_ms: u64, queue: &str, user: &str, usage: &MeasuredUsage) {
-        let row = HourKey {
-            hour: now_ms / HOUR_MS,
-            queue: queue.to_owned(),
-            user: user.to_owned(),
-        };
+        let row = HourKey::new(now_ms / HOUR_MS, queue, user);
         Arc::make_mut(self.usage.entry(row).or_default()).add(usage);
         while let Some((row, _)) = self.usage.get_min()
             && (self.usage.len() > MAX_ROWS || row.hour < first_hour(now_ms))
@@ -98,15 +100,11 @@ impl HourlyLedger {
     pub fn record_requests(&mut self, now_ms: u64, usage: &KeyUsage) {
         let row = (now_ms / HOUR_MS, usage.service.clone(), usage.key.clone());
         self.keys.entry(row).or_default().add(&usage.tokens);
-        while let Some((row, _)) = self.keys.get_min()
-            && (self.keys.len() > MAX_ROWS || row.0 < first_hour(now_ms))
+        while let Some((row @ (hour, ..), _)) = self.keys.get_min()
+            && (self.keys.len() > MAX_ROWS || *hour < first_hour(now_ms))
         {
             self.keys.remove(&row.clone());
         }
-    }
-
-    fn oldest_hour(&self) -> Option<u64> {
-        self.rows.get_min().map(|(row, _)| row.hour)
     }
 }
 

@@ -14,15 +14,20 @@ use crate::records::persistent;
 type GpuCpuPair = [u64; 2];
 /// The GPUs of a [`GpuCpuPair`], by model.
 type GpusByModel = BTreeMap<String, u64>;
+/// The start of an hour, a day or a month, then the team and the user.
+type RowKey = (u64, String, String);
 
-/// Rows keyed by the start of an hour, a day or a month, then by team and user.
+const HOUR_LEVEL: usize = 0;
+const DAY_LEVEL: usize = 1;
+
+/// The rows of one resolution.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct PeriodRows {
     #[serde(with = "persistent::map")]
-    rows: OrdMap<(u64, String, String), GpuCpuPair>,
+    rows: OrdMap<RowKey, GpuCpuPair>,
     /// The GPU time of the same rows by model. A list takes less memory than a map.
     #[serde(default, with = "persistent::map")]
-    models: OrdMap<(u64, String, String), Vec<(String, u64)>>,
+    models: OrdMap<RowKey, Vec<(String, u64)>>,
 }
 
 /// Allocated time at three resolutions: hours, days and months. No time is counted at two of them.
@@ -33,22 +38,25 @@ pub struct UsageHistory {
     kept_from_ms: u64,
 }
 
+/// The hour, day or month that contains `at_ms`.
 fn bucket(level: usize, at_ms: u64) -> Range<u64> {
     match level {
-        0 => at_ms - at_ms % HOUR_MS..(at_ms - at_ms % HOUR_MS).saturating_add(HOUR_MS),
-        1 => CalendarPeriod::Day.containing(at_ms),
+        HOUR_LEVEL => {
+            let start_ms = at_ms - at_ms % HOUR_MS;
+            start_ms..start_ms.saturating_add(HOUR_MS)
+        }
+        DAY_LEVEL => CalendarPeriod::Day.containing(at_ms),
         _ => CalendarPeriod::Month.containing(at_ms),
     }
 }
 
+fn first_key_at(at_ms: u64) -> RowKey {
+    (at_ms, String::new(), String::new())
+}
+
 impl PeriodRows {
-    fn within(
-        &self,
-        span: Range<u64>,
-    ) -> impl Iterator<Item = (&(u64, String, String), &GpuCpuPair)> {
-        let rows = self
-            .rows
-            .range((span.start, String::new(), String::new())..);
+    fn within(&self, span: Range<u64>) -> impl Iterator<Item = (&RowKey, &GpuCpuPair)> {
+        let rows = self.rows.range(first_key_at(span.start)..);
         rows.take_while(move |((start_ms, ..), _)| *start_ms < span.end)
     }
 }
@@ -63,30 +71,25 @@ impl UsageHistory {
         mut span: Range<u64>,
     ) {
         // A span longer than all kept hours comes from a wrong clock.
-        span.start = span
-            .start
-            .max(span.end.saturating_sub(MAX_ROWS as u64 * HOUR_MS));
+        let earliest_ms = span.end.saturating_sub(MAX_ROWS as u64 * HOUR_MS);
+        span.start = span.start.max(earliest_ms);
         while rates != [0; 2] && !span.is_empty() {
-            let end_ms = bucket(0, span.start).end.min(span.end);
+            let end_ms = bucket(HOUR_LEVEL, span.start).end.min(span.end);
             let time = rates.map(|rate| rate.saturating_mul(end_ms - span.start));
             let by_model = models
                 .iter()
                 .map(|(model, rate)| (model.clone(), rate.saturating_mul(end_ms - span.start)));
-            self.add(
-                0,
-                (span.start, team.to_owned(), user.to_owned()),
-                time,
-                by_model.collect(),
-                MAX_ROWS,
-            );
+            let key = (span.start, team.to_owned(), user.to_owned());
+            self.add(HOUR_LEVEL, key, time, by_model.collect(), MAX_ROWS);
             span.start = end_ms;
         }
     }
 
+    /// Adds time to a row. A full level passes its oldest row on to the next, and the last level drops it.
     fn add(
         &mut self,
         level: usize,
-        (at_ms, team, user): (u64, String, String),
+        (at_ms, team, user): RowKey,
         time: GpuCpuPair,
         mut by_model: GpusByModel,
         max_rows: usize,
@@ -104,8 +107,10 @@ impl UsageHistory {
             }
             models.insert(key.clone(), by_model.into_iter().collect());
         }
-        let sum = rows.entry(key).or_default();
-        *sum = [0, 1].map(|index| sum[index].saturating_add(time[index]));
+        for (sum, added) in rows.entry(key).or_default().iter_mut().zip(time) {
+            *sum = sum.saturating_add(added);
+        }
+
         if rows.len() > max_rows
             && let Some((oldest, time)) = rows.get_min().cloned()
         {
@@ -118,13 +123,12 @@ impl UsageHistory {
     /// Returns the smallest span around `span` that splits no row.
     pub fn align_to_rows(&self, span: Range<u64>) -> Range<u64> {
         let bucket_at = |at_ms: u64| {
-            let is_kept = |level: &usize| {
-                self.levels[*level]
-                    .within(bucket(*level, at_ms))
-                    .next()
-                    .is_some()
+            let has_row = |&level: &usize| {
+                let mut rows = self.levels[level].within(bucket(level, at_ms));
+                rows.next().is_some()
             };
-            bucket((1..self.levels.len()).rfind(is_kept).unwrap_or(0), at_ms)
+            let coarsest = (DAY_LEVEL..self.levels.len()).rfind(has_row);
+            bucket(coarsest.unwrap_or(HOUR_LEVEL), at_ms)
         };
         bucket_at(span.start.max(self.kept_from_ms)).start
             ..bucket_at(span.end.saturating_sub(1)).end
@@ -132,16 +136,14 @@ impl UsageHistory {
 
     /// Team, user, GPU model and GPU time within the same rows as [`rows`](Self::rows).
     pub fn model_rows(&self, span: Range<u64>) -> impl Iterator<Item = (&str, &str, &str, u64)> {
-        let key = |at_ms| (at_ms, String::new(), String::new());
         let rows = self.levels.iter().flat_map(move |level| {
-            level
-                .models
-                .range(key(span.start)..key(span.end.max(span.start)))
+            let keys = first_key_at(span.start)..first_key_at(span.end.max(span.start));
+            level.models.range(keys)
         });
         rows.flat_map(|((_, team, user), models)| {
             models
                 .iter()
-                .map(move |(model, time)| (&**team, &**user, &**model, *time))
+                .map(move |(model, time)| (team.as_str(), user.as_str(), model.as_str(), *time))
         })
     }
 
@@ -163,14 +165,11 @@ mod tests {
     fn aligned_spans_sum_to_their_exact_time() {
         let mut periods = UsageHistory::default();
         let hours = 24 * 2_000;
+        let max_rows = 50;
         for hour in 0..hours {
-            periods.add(
-                0,
-                (hour * HOUR_MS, "t".into(), "u".into()),
-                [1, 2],
-                [(format!("m{}", hour % 3), 1)].into(),
-                50,
-            );
+            let key = (hour * HOUR_MS, "t".into(), "u".into());
+            let by_model = [(format!("m{}", hour % 3), 1)].into();
+            periods.add(HOUR_LEVEL, key, [1, 2], by_model, max_rows);
         }
         assert!(periods.kept_from_ms > 0);
         for (from, length) in (0..hours - 900)

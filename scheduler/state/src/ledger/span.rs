@@ -34,9 +34,8 @@ impl GpuTimeSpan {
         if at_ms >= self.to_ms {
             return (Some(self), None);
         }
-        let part = u128::from(self.amount) * u128::from(at_ms - self.from_ms);
-        let part = part / u128::from(self.to_ms - self.from_ms);
-        let part = u64::try_from(part).unwrap_or(self.amount);
+        let scaled = u128::from(self.amount) * u128::from(at_ms - self.from_ms);
+        let part = u64::try_from(scaled / u128::from(self.length_ms())).unwrap_or(self.amount);
         let before = Self {
             to_ms: at_ms,
             amount: part,
@@ -74,10 +73,10 @@ impl GpuTimeSpan {
 
     /// True if `next` follows directly at the same rate.
     fn is_continued_by(&self, next: &Self) -> bool {
-        let length = self.length_ms();
-        let next_length = next.length_ms();
-        let rate = u128::from(self.amount) * u128::from(next_length);
-        self.to_ms == next.from_ms && rate == u128::from(next.amount) * u128::from(length)
+        // The rates are cross-multiplied, which avoids rounding.
+        let has_same_rate = u128::from(self.amount) * u128::from(next.length_ms())
+            == u128::from(next.amount) * u128::from(self.length_ms());
+        self.to_ms == next.from_ms && has_same_rate
     }
 }
 
@@ -111,7 +110,9 @@ impl SpanList {
             let (before, rest) = span.split(from_ms);
             let (within, after) = rest.map_or((None, None), |rest| rest.split(to_ms));
             let (part, left) = within.map_or((None, None), |within| within.split_by_gpus(milligpu));
-            taken.extend(part);
+            if let Some(part) = part {
+                taken.push(part);
+            }
             for span in [before, left, after].into_iter().flatten() {
                 self.push(span);
             }
@@ -180,7 +181,7 @@ mod tests {
         let mut spans = SpanList::default();
         spans.push(GpuTimeSpan::new(0, 100, 4_000).unwrap());
         spans.push(GpuTimeSpan::new(100, 200, 4_000).unwrap());
-        assert_eq!(spans.0.len(), 1, "the same rate is one piece");
+        assert_eq!(spans.0.len(), 1, "spans of the same rate should merge");
         let idle = spans.take(150, 1_000, 1_000);
         assert_eq!(idle, [GpuTimeSpan::new(150, 200, 1_000).unwrap()]);
         let left: Vec<u64> = spans.0.iter().map(|span| span.amount).collect();

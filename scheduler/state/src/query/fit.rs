@@ -48,24 +48,8 @@ fn fits_capacity(state: &State, spec: &JobSpec) -> Result<(), Vec<ValidationErro
         return Ok(());
     }
     let mut errors = Vec::new();
-    for (i, group) in spec.groups.iter().enumerate() {
-        let queue_nodes = state
-            .limits_for(spec)
-            .map_or(&[][..], |(_, limits)| &limits.nodes);
-        if let Some(error) = unknown_node_error(state, (i, group), queue_nodes) {
-            errors.push(error);
-            continue;
-        }
-        let capacity = workers_that_fit(state, group, u64::from(group.min_workers));
-        if capacity == 0 {
-            errors.push(worker_size_error(state, i, group));
-        } else if let Some(error) = per_node_error(state, (i, group), capacity) {
-            errors.push(error);
-        } else if capacity < u64::from(group.min_workers) {
-            errors.push(shortage_error(state, i, group, capacity));
-        } else if let Some(error) = single_node_error(state, i, group) {
-            errors.push(error);
-        } else if let Some(error) = exclusion_error(state, i, group) {
+    for (index, group) in spec.groups.iter().enumerate() {
+        if let Some(error) = group_error(state, spec, index, group) {
             errors.push(error);
         }
     }
@@ -79,6 +63,31 @@ fn fits_capacity(state: &State, spec: &JobSpec) -> Result<(), Vec<ValidationErro
     }
 }
 
+/// Returns the first reason why a group can never start.
+fn group_error(
+    state: &State,
+    spec: &JobSpec,
+    index: usize,
+    group: &GroupSpec,
+) -> Option<ValidationError> {
+    let queue_nodes = state
+        .limits_for(spec)
+        .map_or(&[][..], |(_, limits)| &limits.nodes);
+    if let Some(error) = unknown_node_error(state, index, group, queue_nodes) {
+        return Some(error);
+    }
+    let needed = u64::from(group.min_workers);
+    let capacity = workers_that_fit(state, group, needed);
+    if capacity == 0 {
+        Some(worker_size_error(state, index, group))
+    } else if capacity < needed {
+        per_node_error(state, index, group, capacity)
+            .or_else(|| Some(shortage_error(state, index, group, capacity)))
+    } else {
+        single_node_error(state, index, group).or_else(|| exclusion_error(state, index, group))
+    }
+}
+
 fn queue_limit_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
     let name = state.queue_of(spec)?;
     let limit = state.queues.get(name)?.quota.limit_milligpu;
@@ -89,11 +98,8 @@ fn queue_limit_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
             format_gpus(needed),
             format_gpus(limit)
         );
-        ValidationError::new(
-            "queue",
-            message,
-            "ask for fewer GPUs, or see `berth queues`",
-        )
+        let hint = "ask for fewer GPUs, or see `berth queues`";
+        ValidationError::new("queue", message, hint)
     })
 }
 
@@ -101,7 +107,8 @@ fn queue_limit_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
 /// nodes that have yet to join.
 fn unknown_node_error(
     state: &State,
-    (i, group): (usize, &GroupSpec),
+    index: usize,
+    group: &GroupSpec,
     queue_nodes: &[String],
 ) -> Option<ValidationError> {
     let lists = [
@@ -113,7 +120,7 @@ fn unknown_node_error(
             |name: &&String| !state.node_ids.contains_key(*name) && !queue_nodes.contains(name);
         let name = names.iter().find(is_unknown)?;
         let message = format!("no node is called `{name}`");
-        let field = format!("groups[{i}].{field}");
+        let field = format!("groups[{index}].{field}");
         let hint = match name.parse::<u32>() {
             Ok(_) => {
                 "this key lists node names; for a number of nodes, use `workers` or `layout.nodes`"
@@ -127,30 +134,29 @@ fn unknown_node_error(
 /// Reports a group of which only `capacity` workers fit, if all would fit without `workers_per_node`.
 fn per_node_error(
     state: &State,
-    (i, group): (usize, &GroupSpec),
+    index: usize,
+    group: &GroupSpec,
     capacity: u64,
 ) -> Option<ValidationError> {
     let per_node = group.resources.per_node;
+    if per_node == 0 {
+        return None;
+    }
     let needed = u64::from(group.min_workers);
-    let mut packed = Some(group)
-        .filter(|_| per_node > 0 && capacity < needed)?
-        .clone();
+    let mut packed = group.clone();
     packed.resources.per_node = 0;
     (workers_that_fit(state, &packed, needed) >= needed).then(|| {
         let message = format!(
             "with {per_node} on each node, the cluster has room for {capacity} of {needed} workers"
         );
-        let field = format!("groups[{i}].workers_per_node");
-        ValidationError::new(
-            field,
-            message,
-            "allow more on a node, or ask for fewer workers",
-        )
+        let field = format!("groups[{index}].workers_per_node");
+        let hint = "allow more on a node, or ask for fewer workers";
+        ValidationError::new(field, message, hint)
     })
 }
 
 /// Reports a group that must run on one node, and fits on none.
-fn single_node_error(state: &State, i: usize, group: &GroupSpec) -> Option<ValidationError> {
+fn single_node_error(state: &State, index: usize, group: &GroupSpec) -> Option<ValidationError> {
     let on_each = state.shapes.keys().map(|shape| workers_on(shape, group));
     let capacity = on_each.max().unwrap_or(0);
     if group.within != Some(TopologyScope::Node) || capacity >= u64::from(group.min_workers) {
@@ -161,17 +167,14 @@ fn single_node_error(state: &State, i: usize, group: &GroupSpec) -> Option<Valid
         group.min_workers
     );
     let hint = "ask for fewer workers, or for a wider place such as \"rack\"";
-    Some(ValidationError::new(
-        format!("groups[{i}].within"),
-        message,
-        hint,
-    ))
+    let field = format!("groups[{index}].within");
+    Some(ValidationError::new(field, message, hint))
 }
 
 /// Reports a group that fits only with the nodes that it excludes.
 pub(crate) fn exclusion_error(
     state: &State,
-    i: usize,
+    index: usize,
     group: &GroupSpec,
 ) -> Option<ValidationError> {
     if group.exclude_nodes.is_empty() {
@@ -182,30 +185,27 @@ pub(crate) fn exclusion_error(
         .into_iter()
         .filter(|name| named.is_empty() || named.contains(name))
         .filter_map(|name| state.node_named(name));
+    // `workers_that_fit` ignores exclusions, so the capacity of the excluded nodes is added to the demand.
     let needed = u64::from(group.min_workers);
     let with_excluded = excluded.fold(needed, |sum, node| {
         sum.saturating_add(workers_on(&NodeShape::from_spec(&node.spec), group))
     });
     (workers_that_fit(state, group, with_excluded) < with_excluded).then(|| {
         let message = "the other nodes have no room for the job";
-        ValidationError::new(
-            format!("groups[{i}].exclude_nodes"),
-            message,
-            "exclude fewer nodes",
-        )
+        let field = format!("groups[{index}].exclude_nodes");
+        ValidationError::new(field, message, "exclude fewer nodes")
     })
 }
 
 /// Workers of a group that fit on empty nodes, counted up to `enough`.
 pub(crate) fn workers_that_fit(state: &State, group: &GroupSpec, enough: u64) -> u64 {
-    let mut workers = 0u64;
     if !group.nodes.is_empty() {
         let nodes = group.nodes.iter().filter_map(|name| state.node_named(name));
-        let shapes = nodes.map(|node| NodeShape::from_spec(&node.spec));
-        return shapes.fold(0, |sum: u64, shape| {
-            sum.saturating_add(workers_on(&shape, group))
-        });
+        return nodes
+            .map(|node| workers_on(&NodeShape::from_spec(&node.spec), group))
+            .fold(0, u64::saturating_add);
     }
+    let mut workers = 0u64;
     for (shape, count) in &state.shapes {
         let per_node = workers_on(shape, group);
         workers = workers.saturating_add(per_node.saturating_mul(u64::from(*count)));
@@ -225,13 +225,13 @@ pub(crate) fn workers_on(shape: &NodeShape, group: &GroupSpec) -> u64 {
 fn total_capacity_errors(state: &State, spec: &JobSpec) -> Vec<ValidationError> {
     let mut errors = Vec::new();
     let demand = |amount: &dyn Fn(&GroupSpec) -> u64| {
-        spec.groups.iter().fold(0u64, |n, g| {
-            n.saturating_add(amount(g).saturating_mul(u64::from(g.min_workers)))
+        spec.groups.iter().fold(0u64, |sum, group| {
+            sum.saturating_add(amount(group).saturating_mul(u64::from(group.min_workers)))
         })
     };
     let supply = |amount: &dyn Fn(&NodeShape) -> u64| {
-        state.shapes.iter().fold(0u64, |n, (shape, count)| {
-            n.saturating_add(amount(shape).saturating_mul(u64::from(*count)))
+        state.shapes.iter().fold(0u64, |sum, (shape, count)| {
+            sum.saturating_add(amount(shape).saturating_mul(u64::from(*count)))
         })
     };
     let mut compare = |needed: u64, available: u64, describe: &dyn Fn(u64) -> String| {
@@ -240,27 +240,24 @@ fn total_capacity_errors(state: &State, spec: &JobSpec) -> Vec<ValidationError> 
             let available = describe(available);
             let text =
                 format!("all groups together need {needed}, and the cluster has {available}");
-            errors.push(ValidationError::new(
-                "groups",
-                text,
-                "ask for fewer workers",
-            ));
+            let hint = "ask for fewer workers";
+            errors.push(ValidationError::new("groups", text, hint));
         }
     };
-    let cpus = |milli: u64| format!("{} CPUs", milli as f64 / f64::from(MILLI));
+
     compare(
-        demand(&|g| u64::from(g.resources.milligpu)),
-        supply(&|s| u64::from(s.gpu_count()) * u64::from(MILLI)),
+        demand(&|group| u64::from(group.resources.milligpu)),
+        supply(&|shape| u64::from(shape.gpu_count()) * u64::from(MILLI)),
         &format_gpus,
     );
     compare(
-        demand(&|g| u64::from(g.resources.millicpu)),
-        supply(&|s| u64::from(s.millicpu)),
-        &cpus,
+        demand(&|group| u64::from(group.resources.millicpu)),
+        supply(&|shape| u64::from(shape.millicpu)),
+        &|millicpu| format!("{} CPUs", millicpu as f64 / f64::from(MILLI)),
     );
     compare(
-        demand(&|g| g.resources.mem_bytes),
-        supply(&|s| s.mem_bytes),
+        demand(&|group| group.resources.mem_bytes),
+        supply(&|shape| shape.mem_bytes),
         &|bytes| format!("{} of memory", format_bytes(bytes)),
     );
     errors

@@ -9,17 +9,22 @@ use berth_types::{
     ServiceName,
 };
 
-use crate::ledger::{HOUR_MS, HourKey, MAX_HOURS, SettledTime};
+use crate::ledger::{HOUR_MS, HourKey, MAX_HOURS};
 use crate::{FinishedJob, State};
 
 /// Returns the GPU time of an unfinished job up to now.
 pub fn job_ledger(state: &State, job: JobId, now_ms: u64) -> JobLedger {
     let account = state.accounts.get(&job).cloned().unwrap_or_default();
+    let (classes, _) = account.provisional(now_ms);
+    let unsaved = match account.allocation {
+        Some(_) => account.unsaved(now_ms),
+        // A pending job has already lost its open work.
+        None => 0,
+    };
     JobLedger {
         job,
-        classes: account.provisional(now_ms).0,
-        // A pending job has already lost its open work.
-        unsaved: account.allocation.map_or(0, |_| account.unsaved(now_ms)),
+        classes,
+        unsaved,
         borrowed: state
             .job(job)
             .and_then(|job| job.borrowed.as_ref())
@@ -29,15 +34,12 @@ pub fn job_ledger(state: &State, job: JobId, now_ms: u64) -> JobLedger {
 
 /// Returns the GPU time of a finished job; `None` if it ended before the cluster kept a ledger.
 pub fn finished_ledger(finished: &FinishedJob) -> Option<JobLedger> {
-    finished.ledger.map(|classes| JobLedger {
+    let borrowed = finished.job.borrowed.as_ref();
+    Some(JobLedger {
         job: finished.job.id,
-        classes,
+        classes: finished.ledger?,
         unsaved: 0,
-        borrowed: finished
-            .job
-            .borrowed
-            .as_ref()
-            .map_or(0, |borrowed| borrowed.before),
+        borrowed: borrowed.map_or(0, |borrowed| borrowed.before),
     })
 }
 
@@ -46,12 +48,9 @@ pub fn goodput_report(state: &State, last_ms: u64, now_ms: u64) -> GoodputReport
     let oldest = (now_ms / HOUR_MS).saturating_sub(MAX_HOURS - 1);
     let first = (now_ms.saturating_sub(last_ms) / HOUR_MS).max(oldest);
     let from_ms = first * HOUR_MS;
+    let from = HourKey::new(first, "", "");
+
     let mut sums: BTreeMap<(&str, &str), GoodputLedger> = BTreeMap::new();
-    let from = HourKey {
-        hour: first,
-        queue: String::new(),
-        user: String::new(),
-    };
     let mut used: BTreeMap<(&str, &str), MeasuredUsage> = BTreeMap::new();
     for (row, usage) in state.hours.usage.range(from.clone()..) {
         used.entry((&row.queue, &row.user)).or_default().add(usage);
@@ -62,16 +61,21 @@ pub fn goodput_report(state: &State, last_ms: u64, now_ms: u64) -> GoodputReport
         let sum = sums.entry((&row.queue, &row.user)).or_default();
         sum.add(classes);
     }
+
+    // Add the time of unfinished jobs that is not settled yet.
     for (id, account) in &state.accounts {
         let Some(job) = state.jobs.get(id) else {
             continue;
         };
         let (_, open) = account.provisional(now_ms);
         let sum = sums.entry((&job.spec.queue, &job.spec.user)).or_default();
-        for time in open.iter().filter_map(|open| time_since(from_ms, open)) {
-            sum.add(&time);
+        for (class, span) in open {
+            if let (_, Some(recent)) = span.split(from_ms) {
+                sum.add(&GoodputLedger::from([(class, recent.amount)]));
+            }
         }
     }
+
     let mut rows: Vec<GoodputRow> = sums
         .into_iter()
         .filter(|(key, classes)| classes.total() > 0 || used.contains_key(key))
@@ -113,9 +117,4 @@ fn key_usage(state: &State, first_hour: u64) -> Vec<KeyUsage> {
         .collect();
     rows.sort_by_key(|row| Reverse(row.tokens.requests));
     rows
-}
-
-fn time_since(from_ms: u64, &(class, work): &SettledTime) -> Option<GoodputLedger> {
-    let (_, work) = work.split(from_ms);
-    Some(GoodputLedger::from([(class, work?.amount)]))
 }

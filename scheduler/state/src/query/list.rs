@@ -16,6 +16,12 @@ const MAX_JOB_ID: JobId = JobId(u64::MAX);
 
 type JobIter<'s> = Box<dyn Iterator<Item = &'s Arc<Job>> + 's>;
 
+#[derive(Clone, Copy)]
+enum SortOrder {
+    OldestFirst,
+    NewestFirst,
+}
+
 /// A superset of the jobs that pass a filter.
 enum CandidateSet<'s> {
     All,
@@ -46,83 +52,72 @@ impl<'s> CandidateSet<'s> {
             + state.arrays.len()
             + state.services.len()
             + state.restored.orphans.len();
-        let by_state = match () {
-            () if matches_state(filter, JobState::Pending) => (Self::All, state.jobs.len()),
-            () if filter.states.iter().all(|job_state| job_state.is_final()) => none(),
-            () => (Self::Placed, placed),
+        let by_state = if matches_state(filter, JobState::Pending) {
+            (Self::All, state.jobs.len())
+        } else if filter.states.iter().all(|job_state| job_state.is_final()) {
+            none()
+        } else {
+            (Self::Placed, placed)
         };
-        let others = by_user.into_iter().chain(by_parent);
-        others.fold(
-            by_state,
-            |best, next| if next.1 < best.1 { next } else { best },
-        )
+        let sets = [Some(by_state), by_user, by_parent].into_iter().flatten();
+        sets.min_by_key(|(_, size)| *size).unwrap_or_else(none)
     }
 
     /// Returns the set's jobs with ids in `from..to`.
-    fn jobs(&self, state: &'s State, from: JobId, to: JobId, newest_first: bool) -> JobIter<'s> {
+    fn jobs(&self, state: &'s State, from: JobId, to: JobId, order: SortOrder) -> JobIter<'s> {
+        if from >= to {
+            return Box::new(std::iter::empty());
+        }
         let job = |id: &JobId| state.job(*id);
-        let from_set = |ids: &'s OrdSet<JobId>| {
-            in_direction(ids.range(from..to).filter_map(job), newest_first)
-        };
+        let from_set =
+            |ids: &'s OrdSet<JobId>| in_order(ids.range(from..to).filter_map(job), order);
         match self {
-            _ if from >= to => Box::new(std::iter::empty()),
-            Self::All => in_direction(state.jobs.range(from..to).map(|(_, job)| job), newest_first),
+            Self::All => in_order(state.jobs.range(from..to).map(|(_, job)| job), order),
             Self::Ids(ids) => {
                 let ids = ids
                     .clone()
                     .into_iter()
                     .filter(move |id| (from..to).contains(id));
-                in_direction(ids.filter_map(|id| state.job(id)), newest_first)
+                in_order(ids.filter_map(|id| state.job(id)), order)
             }
             Self::User(ids) => from_set(ids),
             Self::Elements(array) => {
                 let end = JobId(array.last_element().0.saturating_add(1));
-                Self::All.jobs(state, from.max(array.id), to.min(end), newest_first)
+                Self::All.jobs(state, from.max(array.id), to.min(end), order)
             }
             Self::Placed => {
-                let few = state
-                    .services
-                    .values()
-                    .flatten()
-                    .chain(state.restored.orphans.keys());
-                let few = Self::Ids(BTreeSet::from_iter(few.copied()).into_iter().collect());
-                let many = merge(
-                    from_set(&state.active),
-                    from_set(&state.arrays),
-                    newest_first,
-                );
-                merge(many, few.jobs(state, from, to, newest_first), newest_first)
+                let services = state.services.values().flatten();
+                let other_ids = BTreeSet::from_iter(services.chain(state.restored.orphans.keys()));
+                let others = Self::Ids(other_ids.into_iter().copied().collect());
+                let indexed = merge(from_set(&state.active), from_set(&state.arrays), order);
+                merge(indexed, others.jobs(state, from, to, order), order)
             }
         }
     }
 }
 
-fn in_direction<'s>(
+fn in_order<'s>(
     jobs: impl DoubleEndedIterator<Item = &'s Arc<Job>> + 's,
-    newest_first: bool,
+    order: SortOrder,
 ) -> JobIter<'s> {
-    if newest_first {
-        Box::new(jobs.rev())
-    } else {
-        Box::new(jobs)
+    match order {
+        SortOrder::OldestFirst => Box::new(jobs),
+        SortOrder::NewestFirst => Box::new(jobs.rev()),
     }
 }
 
 /// The union of two sorted sequences.
-fn merge<'s>(left: JobIter<'s>, right: JobIter<'s>, newest_first: bool) -> JobIter<'s> {
+fn merge<'s>(left: JobIter<'s>, right: JobIter<'s>, order: SortOrder) -> JobIter<'s> {
     let mut left = left.peekable();
     let mut right = right.peekable();
     Box::new(std::iter::from_fn(move || {
-        let heads = left
-            .peek()
-            .into_iter()
-            .chain(right.peek())
-            .map(|job| job.id);
-        let id = if newest_first {
-            heads.max()
-        } else {
-            heads.min()
-        }?;
+        let heads = [left.peek(), right.peek()].into_iter().flatten();
+        let ids = heads.map(|job| job.id);
+        let id = match order {
+            SortOrder::OldestFirst => ids.min()?,
+            SortOrder::NewestFirst => ids.max()?,
+        };
+        // Both sides advance if both have the job.
         let from_right = right.next_if(|job| job.id == id);
         left.next_if(|job| job.id == id).or(from_right)
     }))
@@ -130,7 +125,8 @@ fn merge<'s>(left: JobIter<'s>, right: JobIter<'s>, newest_first: bool) -> JobIt
 
 /// Returns how many jobs [`list_jobs`] visits for all pages together.
 pub fn candidate_count(state: &State, filter: &JobFilter) -> usize {
-    CandidateSet::smallest(state, filter).1
+    let (_, size) = CandidateSet::smallest(state, filter);
+    size
 }
 
 /// Returns up to `limit` matching unfinished jobs with ids below `before`, newest first, and whether there are more.
@@ -140,12 +136,9 @@ pub fn list_jobs<'s>(
     before: Option<JobId>,
     limit: usize,
 ) -> (Vec<&'s Arc<Job>>, bool) {
-    let jobs = CandidateSet::smallest(state, filter).0.jobs(
-        state,
-        JobId(0),
-        before.unwrap_or(MAX_JOB_ID),
-        true,
-    );
+    let (source, _) = CandidateSet::smallest(state, filter);
+    let before = before.unwrap_or(MAX_JOB_ID);
+    let jobs = source.jobs(state, JobId(0), before, SortOrder::NewestFirst);
     let mut matching = jobs.filter(|job| matches(filter, job));
     let page = matching.by_ref().take(limit).collect();
     (page, matching.next().is_some())
@@ -172,60 +165,67 @@ pub fn list_in_queue_order<'s>(
     limit: usize,
 ) -> (Vec<&'s Arc<Job>>, Option<JobListCursor>) {
     let (source, size) = CandidateSet::smallest(state, filter);
-    let mut found = Vec::new();
+    let candidates_from = |id| source.jobs(state, id, MAX_JOB_ID, SortOrder::OldestFirst);
+    // An array takes the position of its next element, and is listed only once.
     let mut seen = BTreeSet::new();
-    let needed = limit.saturating_add(1);
-    // An array takes the position of its next element.
-    let listed = |job: &'s Arc<Job>| match job.element.filter(|_| filter.array.is_none()) {
-        Some(element) => state.job(element.array),
-        None => Some(job),
+    let mut list_once = |job: &'s Arc<Job>| {
+        let listed = match job.element {
+            Some(element) if filter.array.is_none() => state.job(element.array)?,
+            _ => job,
+        };
+        let is_new_match = matches(filter, listed) && seen.insert(listed.id);
+        is_new_match.then_some(listed)
     };
-    let mut accept = |job: &Job| matches(filter, job) && seen.insert(job.id);
-    if !matches!(from, JobListCursor::Rest(_)) {
-        let head = order
-            .take(HEAD_LEN)
-            .enumerate()
-            .filter_map(|(index, id)| Some((JobListCursor::Head(index), listed(state.job(id)?)?)));
-        found.extend(
-            head.filter(|(cursor, job)| accept(job) && from <= *cursor)
-                .take(needed),
-        );
+    let (lists_waiting, rest_from) = match from {
+        JobListCursor::Head(_) | JobListCursor::Tail(_) => (true, JobId(0)),
+        JobListCursor::Rest(id) => (false, id),
+    };
+    // One job beyond the page gives the next cursor.
+    let needed = limit.saturating_add(1);
+    let mut found = Vec::new();
+
+    if lists_waiting {
+        // The head is walked from its start, so that `seen` has the jobs of earlier pages.
+        let head = order.take(HEAD_LEN).enumerate().filter_map(|(index, id)| {
+            Some((JobListCursor::Head(index), list_once(state.job(id)?)?))
+        });
+        found.extend(head.filter(|(cursor, _)| from <= *cursor).take(needed));
     }
-    if !matches!(from, JobListCursor::Rest(_)) && found.len() < needed {
+
+    if lists_waiting && found.len() < needed {
         // Sorting costs the size of the source. Walking the queue costs the gaps between its jobs.
         let should_sort = size.saturating_mul(size) <= needed.saturating_mul(state.pending.len());
-        let job_at = |key: &PendingKey| state.job(key.job);
-        let jobs: JobIter<'s> = match from {
-            _ if should_sort => source.jobs(state, JobId(0), MAX_JOB_ID, false),
-            JobListCursor::Tail(key) => Box::new(state.pending.range(key..).filter_map(job_at)),
-            _ => Box::new(state.pending.iter().filter_map(job_at)),
+        let (jobs, max_jobs) = if should_sort {
+            (candidates_from(JobId(0)), usize::MAX)
+        } else {
+            (pending_from(state, from), needed)
         };
-        let tail = jobs.filter_map(listed).filter(|job| accept(job));
-        let tail =
-            tail.filter_map(|job| Some((JobListCursor::Tail(first_pending_key(state, job)?), job)));
-        found.extend(
-            tail.filter(|(cursor, _)| from <= *cursor)
-                .take(if should_sort { usize::MAX } else { needed }),
-        );
+        let tail = jobs
+            .filter_map(list_once)
+            .filter_map(|job| Some((JobListCursor::Tail(first_pending_key(state, job)?), job)));
+        found.extend(tail.filter(|(cursor, _)| from <= *cursor).take(max_jobs));
         found.sort_by_key(|(cursor, _)| *cursor);
     }
-    let first = if let JobListCursor::Rest(id) = from {
-        id
-    } else {
-        JobId(0)
-    };
-    let rest = source.jobs(state, first, MAX_JOB_ID, false).filter(|job| {
+
+    let rest = candidates_from(rest_from).filter(|job| {
         !job.is_pending() && matches(filter, job) && first_pending_key(state, job).is_none()
     });
-    found.extend(
-        rest.map(|job| (JobListCursor::Rest(job.id), job))
-            .take(needed.saturating_sub(found.len())),
-    );
+    for job in rest.take(needed.saturating_sub(found.len())) {
+        found.push((JobListCursor::Rest(job.id), job));
+    }
+
     let next = found.get(limit).map(|(cursor, _)| *cursor);
-    (
-        found.into_iter().take(limit).map(|(_, job)| job).collect(),
-        next,
-    )
+    let page = found.into_iter().take(limit).map(|(_, job)| job).collect();
+    (page, next)
+}
+
+/// The jobs that wait for resources, by priority and arrival. A cursor into the tail skips those before it.
+fn pending_from(state: &State, from: JobListCursor) -> JobIter<'_> {
+    let job_at = move |key: &PendingKey| state.job(key.job);
+    match from {
+        JobListCursor::Tail(key) => Box::new(state.pending.range(key..).filter_map(job_at)),
+        _ => Box::new(state.pending.iter().filter_map(job_at)),
+    }
 }
 
 /// The key of a job that waits for resources, or of an array's first element that does.
@@ -260,19 +260,22 @@ fn matches_state(filter: &JobFilter, state: JobState) -> bool {
     filter.states.is_empty() || filter.states.contains(&state)
 }
 
+fn matches_queue(queue: &str, job: &Job) -> bool {
+    // Each element of an array may start in any of its queues.
+    let is_undecided = job.first_started_ms.is_none() || job.array.is_some();
+    job.spec.queue == queue || (is_undecided && job.spec.queues().any(|name| name == queue))
+}
+
 fn matches_job(filter: &JobFilter, job: &Job) -> bool {
-    let passes =
-        |expected: &Option<String>, actual: &str| expected.as_ref().is_none_or(|w| w == actual);
+    let user = filter.user.as_ref();
+    let queue = filter.queue.as_ref();
     let name = filter.name_prefix.as_ref();
     let id = filter.id_prefix.as_ref();
     let workflow = filter.workflow.as_ref();
     (job.parent() == filter.array || (filter.elements && filter.array.is_none()))
         && workflow.is_none_or(|name| *name == job.spec.starts.workflow)
-        && passes(&filter.user, &job.spec.user)
-        && (passes(&filter.queue, &job.spec.queue)
-            // Each element of an array may start in any of its queues.
-|| (job.first_started_ms.is_none() || job.array.is_some())
-                && job.spec.queues().any(|queue| passes(&filter.queue, queue)))
+        && user.is_none_or(|user| *user == job.spec.user)
+        && queue.is_none_or(|queue| matches_queue(queue, job))
         && name.is_none_or(|prefix| job.spec.name.starts_with(prefix))
         && id.is_none_or(|prefix| job.id.to_string().starts_with(prefix))
 }

@@ -9,18 +9,20 @@ use crate::State;
 /// The label with a site's own name for a node's GPUs, as in Slurm's `gres.conf`.
 const TYPE_LABEL: &str = "gpu-type";
 
+/// The cluster's GPUs, as pairs of model and memory in bytes.
+type AvailableGpus<'a> = BTreeSet<(&'a str, u64)>;
+
 /// Returns the spec with GPU models as nodes name them: `NVIDIA A100-SXM4-40GB` becomes `a100` with at least 40 GB.
 /// Returns `None` if nothing changes.
 ///
 /// This runs before a submission is proposed, so the log has the resolved names and all masters read them alike.
 pub fn resolve_gpu_models(state: &State, spec: &JobSpec) -> Option<JobSpec> {
-    let is_typed = |r: &WorkerResources| !r.gpu_types.is_empty();
-    if !spec.groups.iter().any(|group| is_typed(&group.resources)) {
+    let mut groups = spec.groups.iter();
+    if groups.all(|group| group.resources.gpu_types.is_empty()) {
         return None;
     }
     let gpus = state.shapes.keys().flat_map(|shape| shape.gpus.keys());
-    let available: BTreeSet<(&str, u64)> =
-        gpus.map(|(model, mem)| (model.as_str(), *mem)).collect();
+    let available: AvailableGpus = gpus.map(|(model, mem)| (model.as_str(), *mem)).collect();
     let mut resolved = spec.clone();
     for group in &mut resolved.groups {
         resolve_labels(state, &mut group.resources, &available);
@@ -30,77 +32,73 @@ pub fn resolve_gpu_models(state: &State, spec: &JobSpec) -> Option<JobSpec> {
 }
 
 /// Replaces a type that names no model with the models of the nodes that have it as their label.
-fn resolve_labels(
-    state: &State,
-    resources: &mut WorkerResources,
-    available: &BTreeSet<(&str, u64)>,
-) {
+fn resolve_labels(state: &State, resources: &mut WorkerResources, available: &AvailableGpus) {
     for requested in std::mem::take(&mut resources.gpu_types) {
         let labelled = state.shapes.keys().filter(|shape| {
-            shape
-                .labels
-                .get(TYPE_LABEL)
-                .is_some_and(|label| label.eq_ignore_ascii_case(&requested))
+            let label = shape.labels.get(TYPE_LABEL);
+            label.is_some_and(|label| label.eq_ignore_ascii_case(&requested))
         });
         let models: BTreeSet<_> = labelled
             .flat_map(|shape| shape.gpus.keys())
             .map(|(model, _)| model.clone())
             .collect();
-        if models.is_empty()
-            || available
-                .iter()
-                .any(|(model, _)| gpu_model::is_same(&requested, model))
-        {
-            resources.gpu_types.push(requested)
+        let names_model = available
+            .iter()
+            .any(|(model, _)| gpu_model::is_same(&requested, model));
+        if names_model || models.is_empty() {
+            resources.gpu_types.push(requested);
         } else {
-            resources.gpu_types.extend(models)
+            resources.gpu_types.extend(models);
         }
     }
 }
 
-fn resolve_names(resources: &mut WorkerResources, available: &BTreeSet<(&str, u64)>) {
+/// Replaces each type with the nodes' names for it. If all types imply a memory size, the smallest is required.
+fn resolve_names(resources: &mut WorkerResources, available: &AvailableGpus) {
     let mut types: Vec<String> = Vec::new();
     let mut add = |model: &str| {
-        if !types.iter().any(|t| t.eq_ignore_ascii_case(model)) {
+        if !types.iter().any(|known| known.eq_ignore_ascii_case(model)) {
             types.push(model.to_owned());
         }
     };
+    let models = || available.iter().map(|(model, _)| *model);
     let mut memory = Some(u64::MAX);
     for requested in &resources.gpu_types {
-        let instances = available.iter().map(|(model, _)| *model);
-        let instances =
-            Vec::from_iter(instances.filter(|m| gpu_model::matches_mig_model(requested, m)));
+        let instances: Vec<_> = models()
+            .filter(|model| gpu_model::matches_mig_model(requested, model))
+            .collect();
         if !instances.is_empty() {
             instances.into_iter().for_each(&mut add);
             // The memory in such a name is the whole GPU's.
             memory = None;
             continue;
         }
-        let is_declared = available
+
+        let same_model: Vec<_> = available
             .iter()
-            .any(|(m, _)| m.eq_ignore_ascii_case(requested));
-        let same_model = available
-            .iter()
-            .filter(|(m, _)| gpu_model::is_same(requested, m));
-        let same_model: Vec<_> = same_model.collect();
-        if is_declared {
+            .filter(|(model, _)| gpu_model::is_same(requested, model))
+            .collect();
+        if models().any(|model| model.eq_ignore_ascii_case(requested)) {
             add(requested);
-            let spellings = same_model
-                .iter()
-                .filter(|(model, _)| is_alias_of(requested, model));
-            spellings.for_each(|(model, _)| add(model));
-        } else if same_model.is_empty() && !gpu_model::has_brand(requested) {
-            add(requested);
-        } else if same_model.is_empty() {
+            for (model, _) in &same_model {
+                if is_alias_of(requested, model) {
+                    add(model);
+                }
+            }
+        } else if !same_model.is_empty() {
+            same_model.iter().for_each(|(model, _)| add(model));
+        } else if gpu_model::has_brand(requested) {
             add(&gpu_model::short_name(requested));
         } else {
-            same_model.iter().for_each(|(model, _)| add(model));
+            add(requested);
         }
+
         // A memory requirement would exclude every GPU whose driver reports no memory.
-        let implied = gpu_model::memory_bytes(requested);
-        let implied =
-            implied.filter(|_| same_model.is_empty() || same_model.iter().any(|(_, mem)| *mem > 0));
-        memory = memory.and_then(|min_bytes| Some(min_bytes.min(implied?)));
+        let may_require = same_model.is_empty() || same_model.iter().any(|(_, mem)| *mem > 0);
+        memory = match (memory, gpu_model::memory_bytes(requested)) {
+            (Some(min_bytes), Some(implied)) if may_require => Some(min_bytes.min(implied)),
+            _ => None,
+        };
     }
     if let Some(min_bytes) = memory
         && !types.is_empty()
@@ -111,8 +109,8 @@ fn resolve_names(resources: &mut WorkerResources, available: &BTreeSet<(&str, u6
     resources.gpu_types = types;
 }
 
-/// Whether a name that nodes declare also means another declared name of its model. The short name means all of them, and the
-/// driver's name means the short one. Other names tell variants apart, as `h100-sxm` and `h100-pcie` do, and stay apart.
+/// Whether a name that nodes declare also means another declared name of its model. The short name means all of them,
+/// and the driver's name means the short one. Names of variants, such as `h100-sxm` and `h100-pcie`, stay apart.
 fn is_alias_of(requested: &str, other: &str) -> bool {
     let is_short = |name: &str| {
         gpu_model::short_name(name).eq_ignore_ascii_case(name)

@@ -4,6 +4,7 @@ use berth_types::pods::{PodGpu, PodJob, PodNode, PodSync, PodTask};
 use berth_types::{AttemptEnd, AttemptPhase, TaskPhase};
 use imbl::ordmap::DiffItem;
 
+use super::reason::stop_reason;
 use crate::{Job, Node, State};
 
 /// Returns the changes since `before`, or everything if it is `None`.
@@ -20,9 +21,12 @@ pub fn pod_work(state: &State, before: Option<&State>) -> PodSync {
     for item in before.jobs.diff(&state.jobs) {
         match item {
             DiffItem::Add(_, job) | DiffItem::Update { new: (_, job), .. } => {
-                work.jobs.extend(pod_job(state, job))
+                if let Some(job) = pod_job(state, job) {
+                    work.jobs.push(job);
+                }
             }
-            DiffItem::Remove(id, job) => work.ended.extend(job.spec.pods.as_ref().map(|_| *id)),
+            DiffItem::Remove(id, job) if job.spec.pods.is_some() => work.ended.push(*id),
+            DiffItem::Remove(..) => {}
         }
     }
     for item in before.nodes.diff(&state.nodes) {
@@ -35,8 +39,9 @@ pub fn pod_work(state: &State, before: Option<&State>) -> PodSync {
         let (DiffItem::Add(id, _)
         | DiffItem::Update { new: (id, _), .. }
         | DiffItem::Remove(id, _)) = item;
-        work.nodes
-            .extend(state.nodes.get(id).map(|node| pod_node(state, node)));
+        if let Some(node) = state.nodes.get(id) {
+            work.nodes.push(pod_node(state, node));
+        }
     }
     work
 }
@@ -58,21 +63,16 @@ fn pod_job(state: &State, job: &Job) -> Option<PodJob> {
             ..PodTask::default()
         })
         .collect();
-    for (task, record) in tasks
-        .iter_mut()
-        .zip(job.attempt.iter().flat_map(|attempt| &attempt.tasks))
-    {
-        let node = state.nodes.get(&record.placement.node);
+    let records = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    for (task, record) in tasks.iter_mut().zip(records) {
+        let placement = &record.placement;
+        let node = state.nodes.get(&placement.node);
         task.node = node.map_or("(removed)", |node| node.name()).to_owned();
-        task.gpus = record
-            .placement
-            .gpus
-            .iter()
-            .map(|share| share.gpu)
-            .collect();
+        task.gpus = placement.gpus.iter().map(|share| share.gpu).collect();
         task.runs = matches!(record.phase, TaskPhase::Running { .. });
         task.has_ended = matches!(record.phase, TaskPhase::Ended { .. });
     }
+
     let end = match job.attempt.as_ref().map(|attempt| &attempt.phase) {
         Some(AttemptPhase::Stopping(end)) => Some(end),
         _ => None,
@@ -87,7 +87,7 @@ fn pod_job(state: &State, job: &Job) -> Option<PodJob> {
         cluster: pods.cluster.clone(),
         namespace: pods.namespace.clone(),
         tasks,
-        stop: end.map(|end| super::reason::stop_reason(state, end).1),
+        stop: end.map(|end| stop_reason(state, end)).map(|(_, text)| text),
         is_disrupted: is_evicted || matches!(end, Some(NotStarted { .. })),
         is_evicted,
         workload: pods.workload.clone(),

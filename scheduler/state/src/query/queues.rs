@@ -1,8 +1,11 @@
 //! Views of queues and node reservations.
 
-use berth_types::{DEFAULT_QUEUE, QueueLimits, QueueQuota, QueueView};
+use berth_types::{DEFAULT_QUEUE, NodeReservation, QueueLimits, QueueQuota, QueueView, TaskPhase};
 
 use crate::{Queue, State};
+
+/// `served_per_mille` of a queue that has received exactly its share.
+const FULL_SHARE: u64 = 1_000;
 
 pub(super) fn effective_limits(state: &State, name: &str) -> QueueLimits {
     QueueLimits {
@@ -22,34 +25,18 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
             .map(|(user, average)| (user.to_owned(), average))
             .collect()
     };
-    let limits = |name: &str| effective_limits(state, name);
     if state.queues.is_empty() {
-        let gpus = state.nodes.values().flat_map(|node| &node.gpus);
-        let active = state
-            .active
-            .iter()
-            .take_while(|_| !state.pods.is_empty())
-            .filter_map(|id| state.job(*id));
-        let tasks = active
-            .flat_map(|job| &job.attempt)
-            .flat_map(|attempt| &attempt.tasks);
-        let slices = tasks
-            .filter(|task| !matches!(task.phase, berth_types::TaskPhase::Ended { .. }))
-            .map(|task| task.placement.slice_milligpu);
         return vec![QueueView {
             name: DEFAULT_QUEUE.to_owned(),
             quota: QueueQuota::default(),
-            used_milligpu: gpus
-                .map(|gpu| gpu.milligpu)
-                .chain(slices)
-                .map(u64::from)
-                .sum(),
+            used_milligpu: total_used_milligpu(state),
             pending: state.pending.len() as u64,
-            served_per_mille: 1_000,
-            limits: limits(DEFAULT_QUEUE),
+            served_per_mille: FULL_SHARE,
+            limits: effective_limits(state, DEFAULT_QUEUE),
             averages: averages(DEFAULT_QUEUE),
         }];
     }
+
     let pending = |name: &str| -> u64 {
         let groups = state.request_groups.iter();
         let in_queue = groups.filter(|(key, _)| key.queue() == Some(name));
@@ -57,38 +44,56 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
     };
     let usage = |queue: &Queue| queue.fair_share_milligpu(now_ms);
     let weight = |queue: &Queue| u64::from(queue.quota.weight);
-    // A queue with neither usage nor pending jobs does not compete for a share.
-    let competing = state
-        .queues
-        .iter()
-        .filter(|(name, queue)| usage(queue) > 0 || pending(name) > 0);
-    let (total_usage, total_weight) = competing.fold((0u64, 0u64), |(sum, weights), (_, queue)| {
-        (sum + usage(queue), weights + weight(queue))
-    });
+    let mut total_usage = 0u64;
+    let mut total_weight = 0u64;
+    for (name, queue) in &state.queues {
+        // A queue with neither usage nor pending jobs does not compete for a share.
+        if usage(queue) > 0 || pending(name) > 0 {
+            total_usage += usage(queue);
+            total_weight += weight(queue);
+        }
+    }
+
     let views = state.queues.iter().map(|(name, queue)| {
         let entitled = u128::from(total_usage) * u128::from(weight(queue));
-        let received = u128::from(usage(queue)) * u128::from(total_weight) * 1_000;
+        let received = u128::from(usage(queue)) * u128::from(total_weight) * u128::from(FULL_SHARE);
+        let served = received.checked_div(entitled).unwrap_or(FULL_SHARE.into());
         QueueView {
             name: name.to_string(),
             quota: queue.quota,
             averages: averages(name),
             used_milligpu: queue.used_milligpu,
             pending: pending(name),
-            served_per_mille: u64::try_from(received.checked_div(entitled).unwrap_or(1_000))
-                .unwrap_or(u64::MAX),
-            limits: limits(name),
+            served_per_mille: u64::try_from(served).unwrap_or(u64::MAX),
+            limits: effective_limits(state, name),
         }
     });
     views.collect()
 }
 
+/// Sums the allocated GPUs of all nodes, and the GPU slices of pods.
+fn total_used_milligpu(state: &State) -> u64 {
+    let gpus = state.nodes.values().flat_map(|node| &node.gpus);
+    let on_nodes: u64 = gpus.map(|gpu| u64::from(gpu.milligpu)).sum();
+    if state.pods.is_empty() {
+        return on_nodes;
+    }
+
+    let slices = state
+        .active_jobs()
+        .flat_map(|job| &job.attempt)
+        .flat_map(|attempt| &attempt.tasks)
+        .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
+        .map(|task| u64::from(task.placement.slice_milligpu));
+    on_nodes + slices.sum::<u64>()
+}
+
 /// Returns the node reservations that have not expired, by name.
-pub fn node_reservations(state: &State, now_ms: u64) -> Vec<berth_types::NodeReservation> {
-    let unexpired = state
+pub fn node_reservations(state: &State, now_ms: u64) -> Vec<NodeReservation> {
+    state
         .node_reservations
         .values()
-        .filter(|reservation| reservation.until_ms > now_ms);
-    unexpired
-        .map(|reservation| (**reservation).clone())
+        .filter(|reservation| reservation.until_ms > now_ms)
+        .map(|reservation| NodeReservation::clone(reservation))
         .collect()
 }

@@ -1,5 +1,6 @@
 //! Chooses the reason that a job list shows, with Slurm's names where the meaning is the same.
 
+use berth_types::units::{approx_duration, exact_duration};
 use berth_types::{AttemptEnd, AttemptPhase, DependencyKind, FinalOutcome, JobDependency};
 
 use crate::{FinishedJob, HoldCause, Job, State};
@@ -9,10 +10,13 @@ const MAX_NAMED_JOBS: usize = 4;
 /// Describes the wait of a job with the rule `restart` for a lost node.
 pub fn lost_node_reason(state: &State, job: &Job, now_ms: u64) -> Option<String> {
     let wait = state.absences.waits.get(&job.id)?;
+    Some(wait.describe(&lost_node_names(state, job), now_ms))
+}
+
+fn lost_node_names(state: &State, job: &Job) -> String {
     let nodes = job.fencing.iter().flat_map(|fencing| &fencing.nodes);
     let names = nodes.filter_map(|id| Some(state.nodes.get(id)?.name()));
-    let names: Vec<&str> = names.collect();
-    Some(wait.describe(&names.join(", "), now_ms))
+    names.collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the reason code and text of an unfinished job. Facts from the state take precedence over the planner's
@@ -24,8 +28,6 @@ pub(super) fn job_reason(
 ) -> (String, String) {
     let with_code = |code: &str, text: String| (code.to_owned(), text);
     if let Some(fencing) = &job.fencing {
-        let nodes = fencing.nodes.iter().filter_map(|id| state.nodes.get(id));
-        let names: Vec<&str> = nodes.map(|node| node.name()).collect();
         if let Some(text) = lost_node_reason(state, job, state.time_ms) {
             return with_code("NodeDown", text);
         }
@@ -36,7 +38,7 @@ pub(super) fn job_reason(
         };
         let text = format!(
             "part of it may still run on lost node {}: waits until it {until}",
-            names.join(", ")
+            lost_node_names(state, job)
         );
         return with_code("NodeDown", text);
     }
@@ -44,10 +46,8 @@ pub(super) fn job_reason(
         let (code, text) = attempt_reason(state, job, &attempt.phase);
         return with_code(code, text);
     }
-    if let Some(service) = job
-        .service
-        .as_ref()
-        .filter(|service| service.begun.is_some())
+    if let Some(service) = &job.service
+        && service.begun.is_some()
     {
         let (code, text) = super::services::reason(state, job, service);
         return with_code(code, text);
@@ -56,8 +56,7 @@ pub(super) fn job_reason(
         return with_code(code, text);
     }
     if job.not_before_ms > state.time_ms {
-        let left_ms = job.not_before_ms - state.time_ms;
-        let left = berth_types::units::approx_duration(left_ms);
+        let left = approx_duration(job.not_before_ms - state.time_ms);
         let text = match job.epoch.0 {
             0 => format!("starts in {left} at the earliest"),
             _ => format!("pauses for {left} more before its next attempt"),
@@ -86,11 +85,10 @@ fn attempt_reason(state: &State, job: &Job, phase: &AttemptPhase) -> (&'static s
             let limit_ms = state
                 .limits_for(&job.spec)
                 .map_or(0, |(_, limits)| limits.idle_limit_ms);
-            let limit = berth_types::units::exact_duration(limit_ms);
-            (
-                "IdleGpus",
-                format!("one of its GPUs is idle; its queue evicts it after {limit} of that"),
-            )
+            let limit = exact_duration(limit_ms);
+            let text =
+                format!("one of its GPUs is idle; its queue evicts it after {limit} of that");
+            ("IdleGpus", text)
         }
         AttemptPhase::Starting if let Some(text) = job.role_wait_text() => ("RoleNotReady", text),
         AttemptPhase::Starting | AttemptPhase::Running => ("", String::new()),
@@ -98,7 +96,7 @@ fn attempt_reason(state: &State, job: &Job, phase: &AttemptPhase) -> (&'static s
     }
 }
 
-/// The planner's reason. A round looks only at the nodes in service, so it cannot tell that no other node would do either.
+/// The planner's reason, corrected for a job that no node could ever run: a round sees only the nodes in service.
 fn planner_reason<'a>(
     state: &State,
     job: &Job,
@@ -143,38 +141,34 @@ pub fn blocked_reason(state: &State, job: &Job) -> Option<(&'static str, String)
         return Some(("Image", text.to_owned()));
     }
     if !job.waits_for.is_empty() {
-        let describe = |d: &JobDependency| {
-            let condition = match d.when {
-                DependencyKind::Ok | DependencyKind::Each => "to succeed",
-                DependencyKind::Any => "to end",
-                DependencyKind::Failed => "to fail",
-                DependencyKind::Started => "to start",
-            };
-            format!("job {} {condition}", state.label(d.job))
-        };
-        let shown: Vec<String> = job
-            .waits_for
-            .iter()
-            .take(MAX_NAMED_JOBS)
-            .map(describe)
-            .collect();
-        let more = match job.waits_for.len().saturating_sub(MAX_NAMED_JOBS) {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        let separator = if job.spec.starts.one_of { " or " } else { ", " };
-        let text = format!("waits for {}{more}", shown.join(separator));
-        return Some(("Dependency", text));
+        return Some(("Dependency", dependency_text(state, job)));
     }
     let array = job.array.as_ref()?;
     let waiting = array.left + array.live.saturating_sub(array.placed);
-    let text = match array.limit {
-        limit if limit > 0 && array.live >= limit => {
-            format!("{waiting} elements wait; at most {limit} may run at a time")
-        }
-        _ => format!("{waiting} elements wait"),
-    };
+    let mut text = format!("{waiting} elements wait");
+    if !array.is_below_limit() {
+        text += &format!("; at most {} may run at a time", array.limit);
+    }
     Some(("JobArrayTaskLimit", text))
+}
+
+fn dependency_text(state: &State, job: &Job) -> String {
+    let describe = |dependency: &JobDependency| {
+        let condition = match dependency.when {
+            DependencyKind::Ok | DependencyKind::Each => "to succeed",
+            DependencyKind::Any => "to end",
+            DependencyKind::Failed => "to fail",
+            DependencyKind::Started => "to start",
+        };
+        format!("job {} {condition}", state.label(dependency.job))
+    };
+    let shown = Vec::from_iter(job.waits_for.iter().take(MAX_NAMED_JOBS).map(describe));
+    let more = match job.waits_for.len() - shown.len() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let separator = if job.spec.starts.one_of { " or " } else { ", " };
+    format!("waits for {}{more}", shown.join(separator))
 }
 
 pub(super) fn stop_reason(state: &State, end: &AttemptEnd) -> (&'static str, String) {
@@ -182,10 +176,8 @@ pub(super) fn stop_reason(state: &State, end: &AttemptEnd) -> (&'static str, Str
         AttemptEnd::Completed => ("Completed", "every task exited 0".to_owned()),
         AttemptEnd::Failed { rank, code, reason } => {
             let separator = if reason.is_empty() { "" } else { ": " };
-            (
-                "NonZeroExitCode",
-                format!("task {rank} exited {code}{separator}{reason}"),
-            )
+            let text = format!("task {rank} exited {code}{separator}{reason}");
+            ("NonZeroExitCode", text)
         }
         AttemptEnd::NodeLost { node } => {
             let name = state.nodes.get(node).map_or("?", |n| n.name());

@@ -52,13 +52,17 @@ fn replica_view(state: &State, job: &Job) -> ReplicaView {
         ),
         Some(_) => (ReplicaState::Starting, status.unready),
     };
+    let text = text.unwrap_or_else(|| {
+        let (_, text) = super::reason::job_reason(state, job, None);
+        text
+    });
     let node = job.endpoint().and_then(|(node, _)| state.nodes.get(&node));
     ReplicaView {
         job: job.id,
         state: replica_state,
         address: state.address_of(job).unwrap_or_default(),
         node: node.map(|node| node.name().to_owned()).unwrap_or_default(),
-        text: text.unwrap_or_else(|| super::reason::job_reason(state, job, None).1),
+        text,
         open: 0,
     }
 }
@@ -66,10 +70,8 @@ fn replica_view(state: &State, job: &Job) -> ReplicaView {
 /// Returns the reason code and text of a service that has begun.
 pub(super) fn reason(state: &State, job: &Job, service: &ServiceStatus) -> (&'static str, String) {
     if let Some((_, cause)) = &service.end {
-        return (
-            "Cancelled",
-            format!("its replicas answer their last requests: {cause}"),
-        );
+        let text = format!("its replicas answer their last requests: {cause}");
+        return ("Cancelled", text);
     }
     let ready = state
         .replicas_of(service)
@@ -95,10 +97,10 @@ pub(super) fn reason(state: &State, job: &Job, service: &ServiceStatus) -> (&'st
 
 /// The models of a replica. Before cluster version 17, only its service has a list.
 fn replica_models<'s>(replica: &'s Job, service: &'s ServiceStatus) -> &'s [String] {
-    let listed = replica.replica.as_ref().map(|status| &status.models);
-    listed
-        .filter(|models| !models.is_empty())
-        .unwrap_or(&service.models)
+    match &replica.replica {
+        Some(status) if !status.models.is_empty() => &status.models,
+        _ => &service.models,
+    }
 }
 
 /// The models that these versions or any of their ready replicas list, each once.
@@ -109,10 +111,8 @@ fn models_of<'s>(
     let mut seen = BTreeSet::new();
     let listed = versions.flat_map(|service| {
         let ready = state.replicas_of(service).filter(|job| job.is_serving());
-        service
-            .models
-            .iter()
-            .chain(ready.flat_map(move |job| replica_models(job, service)))
+        let from_replicas = ready.flat_map(move |job| replica_models(job, service));
+        service.models.iter().chain(from_replicas)
     });
     listed
         .filter(|model| seen.insert(*model))
@@ -124,60 +124,58 @@ fn models_of<'s>(
 pub fn routes(state: &State) -> GatewayRoutes {
     let mut table = GatewayRoutes::default();
     for name in state.services.keys() {
-        let versions = state.service_versions(name);
-        let Some((job, _)) = versions.last() else {
+        let Some(route) = route(state, name) else {
             continue;
         };
-        let newest_first = versions.iter().rev().map(|(_, service)| *service);
-        let start_ms = newest_first.clone().find_map(|service| service.start_ms);
-        let models = models_of(state, newest_first);
-        let replicas = versions
-            .iter()
-            .flat_map(|(_, service)| state.replicas_of(service).map(move |job| (job, *service)));
-        let ready = replicas.filter(|(job, _)| job.is_serving());
-        let endpoints = ready.filter_map(|(job, service)| {
-            let listed = replica_models(job, service);
-            Some(ReplicaEndpoint {
-                job: job.id,
-                epoch: job.epoch,
-                address: state.address_of(job)?,
-                is_canary: service.is_canary,
-                models: if listed == models {
-                    Vec::new()
-                } else {
-                    listed.to_vec()
-                },
-                ..ReplicaEndpoint::default()
-            })
-        });
-        if table
-            .routes
-            .last()
-            .is_none_or(|last| last.service.user != name.user)
-        {
+        // A user's services are adjacent, so this adds their keys once.
+        let previous = table.routes.last();
+        if previous.is_none_or(|previous| previous.service.user != name.user) {
             table.keys.extend(state.api_keys_of(&name.user).cloned());
         }
-        let is_paused = job
-            .spec
-            .service
-            .as_ref()
-            .is_some_and(|spec| spec.max_replicas == 0);
-        let hold_ms = start_ms.map_or(MAX_HOLD_MS, |ms| {
-            ms.saturating_mul(2).clamp(MIN_HOLD_MS, MAX_HOLD_MS)
-        });
-        table.routes.push(ServiceRoute {
-            service: name.clone(),
-            endpoints: endpoints.collect(),
-            models,
-            within_ms: job.spec.service.as_ref().map_or(0, |spec| spec.within_ms),
-            hold_ms: if is_paused { 0 } else { hold_ms },
-            max_concurrency: job
-                .spec
-                .service
-                .as_ref()
-                .and_then(|spec| spec.max_concurrency),
-            waited_ms: 0,
-        });
+        table.routes.push(route);
     }
     table
+}
+
+/// Returns a route to the ready replicas of all versions of a service, with the settings of the newest.
+fn route(state: &State, name: &ServiceName) -> Option<ServiceRoute> {
+    let versions = state.service_versions(name);
+    let (newest, _) = versions.last()?;
+    let newest_first = versions.iter().rev().map(|(_, service)| *service);
+    let start_ms = newest_first.clone().find_map(|service| service.start_ms);
+    let models = models_of(state, newest_first);
+    let replicas = versions
+        .iter()
+        .flat_map(|(_, service)| state.replicas_of(service).map(move |job| (job, *service)));
+    let ready = replicas.filter(|(job, _)| job.is_serving());
+    let endpoints = ready.filter_map(|(job, service)| {
+        let listed = replica_models(job, service);
+        Some(ReplicaEndpoint {
+            job: job.id,
+            epoch: job.epoch,
+            address: state.address_of(job)?,
+            is_canary: service.is_canary,
+            models: if listed == models {
+                Vec::new()
+            } else {
+                listed.to_vec()
+            },
+            ..ReplicaEndpoint::default()
+        })
+    });
+
+    let spec = newest.spec.service.as_ref();
+    let is_paused = spec.is_some_and(|spec| spec.max_replicas == 0);
+    let hold_ms = start_ms.map_or(MAX_HOLD_MS, |ms| {
+        ms.saturating_mul(2).clamp(MIN_HOLD_MS, MAX_HOLD_MS)
+    });
+    Some(ServiceRoute {
+        service: name.clone(),
+        endpoints: endpoints.collect(),
+        models,
+        within_ms: spec.map_or(0, |spec| spec.within_ms),
+        hold_ms: if is_paused { 0 } else { hold_ms },
+        max_concurrency: spec.and_then(|spec| spec.max_concurrency),
+        waited_ms: 0,
+    })
 }

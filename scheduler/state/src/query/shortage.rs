@@ -2,17 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::custom_resources;
+use berth_types::layout::has_features;
 use berth_types::suitability::accepts_model;
-use berth_types::{GroupSpec, MILLI, ValidationError};
+use berth_types::{GroupSpec, MILLI, ResourceCounts, ValidationError, custom_resources};
 
 use super::fit::{workers_on, workers_that_fit};
 use crate::{NodeShape, State};
 
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
 const MAX_NAMED_MODELS: usize = 8;
 /// Suggestions are searched in steps of a hundredth of a CPU, and of 64 MiB.
 const CPU_STEP: u64 = 10;
-const MEMORY_STEP: u64 = 64 << 20;
+const MEMORY_STEP: u64 = 64 * MIB;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ResourceKind {
@@ -55,31 +57,28 @@ impl ResourceKind {
 
     /// Formats the amount that each worker requests.
     fn describe(self, group: &GroupSpec) -> String {
-        let r = &group.resources;
+        let request = &group.resources;
         match self {
-            ResourceKind::Gpus => format_gpus(r.milligpu.into()),
-            ResourceKind::Cpus => format_milli(r.millicpu.into(), "CPU"),
-            ResourceKind::Memory => format!("{} of memory", format_bytes(r.mem_bytes)),
+            ResourceKind::Gpus => format_gpus(request.milligpu.into()),
+            ResourceKind::Cpus => format_milli(request.millicpu.into(), "CPU"),
+            ResourceKind::Memory => format!("{} of memory", format_bytes(request.mem_bytes)),
         }
     }
 
     /// Returns the largest amount with which all workers fit, as a line of a job file.
     fn suggestion(self, state: &State, group: &GroupSpec) -> Option<String> {
-        let needed = u64::from(group.min_workers);
         let (current, step) = match self {
             // With less of a GPU it would be a different job.
             ResourceKind::Gpus => return None,
             ResourceKind::Cpus => (u64::from(group.resources.millicpu), CPU_STEP),
             ResourceKind::Memory => (group.resources.mem_bytes, MEMORY_STEP),
         };
-        let fits = |steps: u64| {
-            workers_that_fit(state, &self.with_amount(group, steps * step), needed) >= needed
-        };
+        // Binary search for the largest number of steps that fits.
         let mut low = 0;
         let mut high = current / step + 1;
         while high - low > 1 {
             let middle = low + (high - low) / 2;
-            if fits(middle) {
+            if all_workers_fit(state, &self.with_amount(group, middle * step)) {
                 low = middle;
             } else {
                 high = middle;
@@ -98,7 +97,7 @@ impl ResourceKind {
 /// Returns the round amounts whose multiples people request, largest first.
 fn rounding_steps(kind: ResourceKind) -> &'static [u64] {
     match kind {
-        ResourceKind::Memory => &[1 << 30, 256 << 20],
+        ResourceKind::Memory => &[GIB, 256 * MIB],
         ResourceKind::Gpus | ResourceKind::Cpus => &[500, 250, 100],
     }
 }
@@ -109,6 +108,31 @@ fn round_down(amount: u64, steps: &[u64]) -> u64 {
     step.map_or(amount, |step| amount - amount % step)
 }
 
+fn all_workers_fit(state: &State, group: &GroupSpec) -> bool {
+    let needed = u64::from(group.min_workers);
+    workers_that_fit(state, group, needed) >= needed
+}
+
+/// Returns the resources that keep some of a group's workers from fitting.
+fn scarce_resources(state: &State, group: &GroupSpec) -> Vec<ResourceKind> {
+    let only = |kind: &ResourceKind| {
+        let others = ResourceKind::ALL.into_iter().filter(|other| other != kind);
+        others.fold(group.clone(), |group, other| other.with_amount(&group, 0))
+    };
+    let mut kinds = ResourceKind::ALL.to_vec();
+    kinds.retain(|kind| !all_workers_fit(state, &only(kind)));
+    if !kinds.is_empty() {
+        return kinds;
+    }
+    // Each resource suffices, but on different nodes. GPUs come last, since other requests are easier to reduce.
+    for kind in [ResourceKind::Cpus, ResourceKind::Memory, ResourceKind::Gpus] {
+        if all_workers_fit(state, &kind.with_amount(group, 0)) {
+            return vec![kind];
+        }
+    }
+    ResourceKind::ALL.to_vec()
+}
+
 /// Explains why only `capacity` of a group's workers fit.
 pub(super) fn shortage_error(
     state: &State,
@@ -116,38 +140,22 @@ pub(super) fn shortage_error(
     group: &GroupSpec,
     capacity: u64,
 ) -> ValidationError {
-    let needed = u64::from(group.min_workers);
-    let fits = |group: &GroupSpec| workers_that_fit(state, group, needed) >= needed;
+    let needed = group.min_workers;
+    let field = format!("groups[{index}].min_workers");
+    let workers = if capacity == 1 { "worker" } else { "workers" };
     let mut without_counted = group.clone();
-    without_counted.resources.counted = berth_types::ResourceCounts::default();
-    if fits(&without_counted) {
+    without_counted.resources.counted = ResourceCounts::default();
+    if all_workers_fit(state, &without_counted) {
         let taken = Vec::from_iter(group.resources.counted.descriptions()).join(" and ");
         let message = format!(
             "{needed} workers are asked for, and the cluster has room for {capacity}: each worker takes {taken}"
         );
-        let hint = format!(
-            "ask for less of that, or for {capacity} {}",
-            plural("worker", capacity)
-        );
-        return ValidationError::new(format!("groups[{index}].min_workers"), message, hint);
+        let hint = format!("ask for less of that, or for {capacity} {workers}");
+        return ValidationError::new(field, message, hint);
     }
+
     let group = &without_counted;
-    let only = |kind: &ResourceKind| {
-        let others = ResourceKind::ALL.into_iter().filter(|other| other != kind);
-        others.fold(group.clone(), |group, other| other.with_amount(&group, 0))
-    };
-    let mut kinds = ResourceKind::ALL.to_vec();
-    kinds.retain(|kind| !fits(&only(kind)));
-    if kinds.is_empty() {
-        // Each resource suffices, but on different nodes. GPUs come last, since other requests are easier to reduce.
-        let in_order = [ResourceKind::Cpus, ResourceKind::Memory, ResourceKind::Gpus];
-        kinds = in_order.to_vec();
-        kinds.retain(|kind| fits(&kind.with_amount(group, 0)));
-        kinds.truncate(1);
-    }
-    if kinds.is_empty() {
-        kinds = ResourceKind::ALL.to_vec();
-    }
+    let kinds = scarce_resources(state, group);
     let names: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
     let taken: Vec<String> = kinds.iter().map(|kind| kind.describe(group)).collect();
     let message = format!(
@@ -155,16 +163,13 @@ pub(super) fn shortage_error(
         names.join(" and "),
         taken.join(" and ")
     );
-    let fewer = format!("ask for {capacity} {}", plural("worker", capacity));
-    let suggestion = match kinds.as_slice() {
-        [kind] => kind.suggestion(state, group),
-        _ => None,
-    };
-    let hint = match suggestion {
-        Some(suggestion) => format!("{suggestion} would do; or {fewer}"),
-        None => fewer,
-    };
-    ValidationError::new(format!("groups[{index}].min_workers"), message, hint)
+    let mut hint = format!("ask for {capacity} {workers}");
+    if let [kind] = kinds[..]
+        && let Some(suggestion) = kind.suggestion(state, group)
+    {
+        hint = format!("{suggestion} would do; or {hint}");
+    }
+    ValidationError::new(field, message, hint)
 }
 
 /// Explains why one worker fits on no node. Only the first cause is given, in the order in which people think of them.
@@ -193,17 +198,10 @@ fn label_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
         nodes.any(|shape| shape.labels.get(*key) == Some(*value))
     };
     let features = group.constraints().features;
-    if !features.is_empty()
-        && !shapes
-            .iter()
-            .any(|shape| berth_types::layout::has_features(*shape, features))
-    {
+    if !features.is_empty() && !shapes.iter().any(|shape| has_features(*shape, features)) {
         let message = format!("no node has `{}`", features.join("|").escape_debug());
-        return (
-            "layout.features",
-            message,
-            "`sinfo -o '%N %f'` shows the features of nodes".to_owned(),
-        );
+        let hint = "`sinfo -o '%N %f'` shows the features of nodes";
+        return ("layout.features", message, hint.to_owned());
     }
     let describe =
         |(key, value): (&String, &String)| format!("`{key}={value}`").escape_debug().to_string();
@@ -228,16 +226,17 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
         };
         return Some(("resources.gpus", message, hint.to_owned()));
     }
-    let suitable = |s: &&NodeShape| group.constraints().acceptable_gpus(*s);
-    let max = shapes.iter().map(suitable).max().unwrap_or(0);
-    if devices <= max {
+
+    let suitable = |shape: &&NodeShape| group.constraints().acceptable_gpus(*shape);
+    let max_suitable = shapes.iter().map(suitable).max().unwrap_or(0);
+    if devices <= max_suitable {
         return None;
     }
+
     let types = request.gpu_types.join(" or ").escape_debug().to_string();
     let gpus = || shapes.iter().flat_map(|shape| shape.gpus.keys());
-    let is_named = |model: &str| accepts_model(&request.gpu_types, model);
-    let memory = gpus().filter(|(model, _)| is_named(model)).map(|gpu| gpu.1);
-    let Some(memory) = memory.max() else {
+    let accepted = gpus().filter(|(model, _)| accepts_model(&request.gpu_types, model));
+    let Some(memory) = accepted.map(|(_, mem_bytes)| *mem_bytes).max() else {
         let message = if types.is_empty() {
             "the nodes have only MIG instances, which a job requests by profile".to_owned()
         } else {
@@ -257,6 +256,8 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
         );
         return Some(("resources.gpu_memory", message, "ask for less".to_owned()));
     }
+
+    // Suitable GPUs exist, but no node has enough of them.
     let field = if request.gpu_types.is_empty() && request.gpu_mem_bytes > 0 {
         "resources.gpu_memory"
     } else {
@@ -268,13 +269,10 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
         false => format!("GPUs of type {types}"),
     };
     if request.gpu_mem_bytes > 0 {
-        description = format!(
-            "{description} with at least {}",
-            format_bytes(request.gpu_mem_bytes)
-        );
+        description += &format!(" with at least {}", format_bytes(request.gpu_mem_bytes));
     }
     let message =
-        format!("{devices} {description} for one worker, but no node has more than {max}");
+        format!("{devices} {description} for one worker, but no node has more than {max_suitable}");
     let hint = "use more workers with fewer GPUs each, or accept other GPUs";
     Some((field, message, hint.to_owned()))
 }
@@ -290,10 +288,8 @@ fn host_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
         );
         return Some(("resources.cpus", message, "ask for fewer".to_owned()));
     }
-    if let Some((name, max)) = request
-        .counted
-        .first_unsatisfiable(shapes.iter().map(|s| &s.counted))
-    {
+    let declared = shapes.iter().map(|shape| &shape.counted);
+    if let Some((name, max)) = request.counted.first_unsatisfiable(declared) {
         return Some(counted_shortage(name, request.counted.get(name), max));
     }
     let memory = shapes.iter().map(|s| s.mem_bytes).max().unwrap_or(0);
@@ -370,18 +366,11 @@ fn format_milli(milli: u64, word: &str) -> String {
     format!("{number} {word}{plural}")
 }
 
-fn plural(word: &str, count: u64) -> String {
-    match count {
-        1 => word.to_owned(),
-        _ => format!("{word}s"),
-    }
-}
-
 /// Bytes with a unit, with at most one decimal and rounded down: `79.6 GiB`.
 pub(super) fn format_bytes(bytes: u64) -> String {
     let (unit, name) = match bytes {
-        0..1_073_741_824 => (1u64 << 20, "MiB"),
-        _ => (1 << 30, "GiB"),
+        0..GIB => (MIB, "MiB"),
+        _ => (GIB, "GiB"),
     };
     let tenths = u128::from(bytes) * 10 / u128::from(unit);
     format!("{} {name}", tenths as f64 / 10.0)

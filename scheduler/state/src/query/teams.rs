@@ -29,41 +29,34 @@ pub fn team_views(state: &State, now_ms: u64) -> Vec<TeamView> {
     let tree = &state.teams.tree;
     let mut pending = vec![0; tree.id_count()];
     for (key, group) in &state.request_groups {
-        tree.lineage(key.spec().team())
-            .for_each(|team| pending[team.id.index()] += group.len() as u64);
+        for team in tree.lineage(key.spec().team()) {
+            pending[team.id.index()] += group.len() as u64;
+        }
     }
-    let views = tree
-        .ids
-        .values()
-        .filter_map(|id| tree.get(*id))
-        .map(|team| {
-            let record = state.teams.record(team.id);
-            let period = team.budget.map(|budget| budget.period);
-            let models = record
-                .running
-                .models
-                .keys()
-                .map(|model| format!("gpus:{model}"));
-            let names = ["gpus", "cpus", "memory", "nodes", "jobs"]
-                .map(str::to_owned)
-                .into_iter()
-                .chain(models);
-            let used = names.filter_map(|name| {
-                let amount = record.running.get(TrackedResource::parse(&name)?);
-                Some((name, amount))
-            });
-            let renews_ms = period.map(|period| period.containing(now_ms).end);
-            TeamView {
-                name: team.name.clone(),
-                used: used.collect(),
-                pending: pending[team.id.index()],
-                average_milligpu: record.usage_at(None, now_ms) / USAGE_WINDOW_MS,
-                spent_gpu_ms: period.map_or(0, |period| {
-                    record.spent_at(period, now_ms) / u64::from(MILLI)
-                }),
-                renews_ms: renews_ms.filter(|ms| *ms < u64::MAX).unwrap_or(0),
-            }
+
+    let teams = tree.ids.values().filter_map(|id| tree.get(*id));
+    let views = teams.map(|team| {
+        let record = state.teams.record(team.id);
+        let running = &record.running;
+        let common = ["gpus", "cpus", "memory", "nodes", "jobs"].map(str::to_owned);
+        let models = running.models.keys().map(|model| format!("gpus:{model}"));
+        let used = common.into_iter().chain(models).filter_map(|name| {
+            let amount = running.get(TrackedResource::parse(&name)?);
+            Some((name, amount))
         });
+        let period = team.budget.map(|budget| budget.period);
+        let renews_ms = period.map(|period| period.containing(now_ms).end);
+        TeamView {
+            name: team.name.clone(),
+            used: used.collect(),
+            pending: pending[team.id.index()],
+            average_milligpu: record.usage_at(None, now_ms) / USAGE_WINDOW_MS,
+            spent_gpu_ms: period.map_or(0, |period| {
+                record.spent_at(period, now_ms) / u64::from(MILLI)
+            }),
+            renews_ms: renews_ms.filter(|ms| *ms < u64::MAX).unwrap_or(0),
+        }
+    });
     views.collect()
 }
 
@@ -72,6 +65,7 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
     let teams = &state.teams;
     let span = teams.periods.align_to_rows(from_ms..to_ms);
     let to_ms = span.end.min(now_ms);
+
     let ongoing = teams.charges.values().map(|charge| {
         let ms = to_ms.saturating_sub(charge.since_ms.max(span.start));
         let time =
@@ -79,16 +73,14 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
         (teams.tree.name(charge.team), charge.user.as_str(), time)
     });
     let mut sums: BTreeMap<(&str, &str), [u64; 2]> = BTreeMap::new();
-    for (team, user, time) in teams
-        .periods
-        .rows(span.clone())
-        .chain(ongoing)
-        .filter(|(.., time)| *time != [0; 2])
-    {
-        let sum = sums.entry((team, user)).or_default();
-        *sum = [0, 1].map(|index| sum[index].saturating_add(time[index] / u64::from(MILLI)));
+    let all_rows = teams.periods.rows(span.clone()).chain(ongoing);
+    for (team, user, [gpu_time, cpu_time]) in all_rows.filter(|(.., time)| *time != [0; 2]) {
+        let [gpu_ms, cpu_ms] = sums.entry((team, user)).or_default();
+        *gpu_ms = gpu_ms.saturating_add(gpu_time / u64::from(MILLI));
+        *cpu_ms = cpu_ms.saturating_add(cpu_time / u64::from(MILLI));
     }
-    let ongoing = teams.charges.values().flat_map(|charge| {
+
+    let ongoing_models = teams.charges.values().flat_map(|charge| {
         let ms = to_ms.saturating_sub(charge.since_ms.max(span.start));
         let team = teams.tree.name(charge.team);
         let user = charge.user.as_str();
@@ -98,12 +90,13 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
             .map(move |(model, rate)| (team, user, model.as_str(), rate.saturating_mul(ms)))
     });
     let mut by_model: BTreeMap<(&str, &str), BTreeMap<String, u64>> = BTreeMap::new();
-    let model_rows = teams.periods.model_rows(span.clone()).chain(ongoing);
+    let model_rows = teams.periods.model_rows(span.clone()).chain(ongoing_models);
     for (team, user, model, time) in model_rows.filter(|(.., time)| *time > 0) {
         let models = by_model.entry((team, user)).or_default();
         let sum = models.entry(model.to_owned()).or_default();
         *sum = sum.saturating_add(time / u64::from(MILLI));
     }
+
     let rows = sums
         .into_iter()
         .map(|((team, user), [gpu_ms, cpu_ms])| TeamUsageRow {

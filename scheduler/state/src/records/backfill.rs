@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 use super::{Job, State};
 use crate::command::RELEASE_0_5;
 
-/// A window lasts for the queue's maximum delay plus this multiple of the predicted wait. Once it closes, nodes idle until the job starts,
-/// so that must be rare even with poor predictions.
+/// A window lasts for the queue's maximum delay plus this multiple of the predicted wait. Once it closes, nodes idle
+/// until the job starts, so that must be rare even with poor predictions.
 const WINDOW_WAIT_FACTOR: u64 = 4;
 /// Until a job is overdue, the maximum delay is divided by this, so that a gang behind short jobs starts within
 /// minutes.
 const FIRST_WINDOW_DIVISOR: u64 = 12;
-/// The longest window, in maximum delays. Other users' estimates are part of the predicted wait, and must not decide the bound.
+/// The longest window, in maximum delays. Other users' estimates are part of the predicted wait, and must not decide
+/// the bound.
 const MAX_WINDOW_DELAYS: u64 = 36;
 /// The approximate number of attempts in a user's moving average of overruns.
 const OVERRUN_MEMORY: u64 = 8;
@@ -53,16 +54,15 @@ impl BackfillPhase {
 }
 
 impl State {
+    /// Resolves a queue's `strict_*` setting. It is always on before release 0.5, and the default in older clusters.
     fn is_strict(&self, setting: Option<bool>) -> bool {
         self.cluster_version < RELEASE_0_5 || setting.unwrap_or(self.initial_version < RELEASE_0_5)
     }
 
     /// True if no policy may depart from the order of usage in this job's queue.
     pub fn has_strict_fair_share(&self, spec: &JobSpec) -> bool {
-        self.is_strict(
-            self.limits_for(spec)
-                .and_then(|(_, limits)| limits.strict_fair_share),
-        )
+        let limits = self.limits_for(spec);
+        self.is_strict(limits.and_then(|(_, limits)| limits.strict_fair_share))
     }
 
     pub fn backfill_phase(&self, job: &Job, now_ms: u64) -> BackfillPhase {
@@ -73,17 +73,15 @@ impl State {
         if self.is_strict(setting) || max_delay_ms == 0 || job.replica.is_some() {
             return BackfillPhase::Strict;
         }
-        let is_current = |window: &&BackfillWindow| {
-            !self.is_overdue(job, now_ms) || self.is_overdue(job, window.opened_ms)
-        };
-        let Some(window) = job.delay.window.as_deref().filter(is_current) else {
+        let Some(window) = &job.delay.window else {
             return BackfillPhase::Unopened;
         };
-        let divisor = if self.is_overdue(job, now_ms) {
-            1
-        } else {
-            FIRST_WINDOW_DIVISOR
-        };
+        let is_overdue = self.is_overdue(job, now_ms);
+        if is_overdue && !self.is_overdue(job, window.opened_ms) {
+            return BackfillPhase::Unopened;
+        }
+
+        let divisor = if is_overdue { 1 } else { FIRST_WINDOW_DIVISOR };
         let length_ms = window
             .predicted_wait_ms
             .saturating_mul(WINDOW_WAIT_FACTOR)
@@ -112,11 +110,10 @@ impl State {
 
     /// A user's runtime estimate, stretched by how far their recent jobs have overrun theirs.
     pub fn corrected_estimate_ms(&self, user: &str, expected_ms: u64) -> u64 {
-        self.overrun_percent
-            .get(user)
-            .map_or(expected_ms, |percent| {
-                expected_ms.saturating_mul(*percent) / 100
-            })
+        match self.overrun_percent.get(user) {
+            Some(percent) => expected_ms.saturating_mul(*percent) / 100,
+            None => expected_ms,
+        }
     }
 
     /// Updates a user's overrun when an attempt ends. An early end earns no credit, since many are crashes.

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use berth_types::slurm_job::SCRIPT_STEP;
-use berth_types::{AllocationKind, Epoch, SecretValue, SignalDelivery, StepRecord};
+use berth_types::{
+    AllocationKind, Epoch, JobState, SecretValue, SignalDelivery, StepRecord, TaskPhase,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
@@ -36,8 +38,8 @@ impl BatchStatus {
             let has_ended = |record: &Arc<StepRecord>| {
                 record.ended_ms.is_some() && record.number != SCRIPT_STEP
             };
-            self.steps
-                .remove(self.steps.iter().position(has_ended).unwrap_or(0));
+            let oldest_ended = self.steps.iter().position(has_ended);
+            self.steps.remove(oldest_ended.unwrap_or(0));
         }
         self.steps.push(Arc::new(step));
     }
@@ -76,8 +78,8 @@ impl Job {
     /// The time from which a waiting job cannot meet its deadline. The elements of an array miss it one by one.
     pub(crate) fn misses_deadline_at_ms(&self) -> Option<u64> {
         let latest_ms = self.spec.latest_start_ms()?;
-        (self.array.is_none() && self.state() == berth_types::JobState::Pending)
-            .then_some(latest_ms.saturating_add(1))
+        let is_waiting = self.array.is_none() && self.state() == JobState::Pending;
+        is_waiting.then_some(latest_ms.saturating_add(1))
     }
 
     pub(crate) fn misses_deadline(&self, now_ms: u64) -> bool {
@@ -86,37 +88,39 @@ impl Job {
 
     /// Returns how long the attempt may run; 0 means no limit.
     pub(super) fn effective_limit_ms(&self) -> u64 {
-        let is_unused = self.spec.is_held_for(AllocationKind::Step)
-            && self.task_counts.assigned == 0
-            && self.steps().next().is_none();
-        let since_ms = self.attempt.as_ref().filter(|_| is_unused).map(|attempt| {
-            let phases = attempt.tasks.iter().map(|task| task.phase);
-            let latest = phases.filter_map(|phase| match phase {
-                berth_types::TaskPhase::Running { since_ms } => Some(since_ms),
-                _ => None,
-            });
-            latest.max().unwrap_or(0).saturating_sub(attempt.started_ms)
-        });
-        match (
-            self.spec.time_limit_ms,
-            since_ms.map(|ms| ms + STEP_START_TIMEOUT_MS),
-        ) {
+        match (self.spec.time_limit_ms, self.step_timeout_ms()) {
             (limit_ms, None) => limit_ms,
             (0, Some(timeout_ms)) => timeout_ms,
             (limit_ms, Some(timeout_ms)) => limit_ms.min(timeout_ms),
         }
+    }
+
+    /// Returns how long after its start an allocation for one step times out, while that step has not begun.
+    fn step_timeout_ms(&self) -> Option<u64> {
+        let attempt = self.attempt.as_ref()?;
+        let is_unused = self.spec.is_held_for(AllocationKind::Step)
+            && self.task_counts.assigned == 0
+            && self.steps().next().is_none();
+        if !is_unused {
+            return None;
+        }
+        let starts_ms = attempt.tasks.iter().filter_map(|task| match task.phase {
+            TaskPhase::Running { since_ms } => Some(since_ms),
+            _ => None,
+        });
+        let ready_ms = starts_ms.max().unwrap_or(0);
+        Some(ready_ms.saturating_sub(attempt.started_ms) + STEP_START_TIMEOUT_MS)
     }
 }
 
 impl State {
     /// Returns a job's script and environment, still sealed.
     pub fn script_payload_of(&self, job: &Job) -> Option<SecretValue> {
-        let owner = job.element.map_or(Some(job), |element| {
-            self.job(element.array).map(AsRef::as_ref)
-        });
-        Some(
-            self.script_chunks
-                .expanded(owner?.batch.as_ref()?.payload.as_deref()?),
-        )
+        let batch = match job.element {
+            Some(element) => &self.job(element.array)?.batch,
+            None => &job.batch,
+        };
+        let payload = batch.as_ref()?.payload.as_deref()?;
+        Some(self.script_chunks.expanded(payload))
     }
 }

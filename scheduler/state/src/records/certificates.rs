@@ -62,7 +62,7 @@ pub struct Revocation {
 impl CertificateRegistry {
     pub fn is_revoked(&self, identity: &CertIdentity, serial: u64) -> bool {
         let revoked = self.revoked.get(identity);
-        revoked.is_some_and(|r| serial <= r.through)
+        revoked.is_some_and(|revoked| serial <= revoked.through)
     }
 
     /// True if the newest certificate of a node has expired.
@@ -111,31 +111,29 @@ impl CertificateRegistry {
     /// Returns all node certificates, the other unexpired ones, and revocations of identities without a recorded
     /// certificate.
     pub fn views(&self, now_ms: u64) -> Vec<CertificateView> {
-        let newest = self.newest.iter();
-        let newest = newest
-            .filter(|(identity, c)| c.expires_ms > now_ms || identity.role == AccessRole::Node);
-        let mut views: Vec<CertificateView> = newest
-            .map(|(identity, c)| CertificateView {
-                identity: CertIdentity::clone(identity),
-                serial: c.serial,
-                issued_ms: c.issued_ms,
-                expires_ms: c.expires_ms,
-                revoked: self.is_revoked(identity, c.serial),
-            })
-            .collect();
-        let is_unrecorded = |identity: &Arc<CertIdentity>| !self.newest.contains_key(identity);
-        let revocations = self.revoked.iter();
-        views.extend(
-            revocations
-                .filter(|(identity, r)| is_unrecorded(identity) && r.until_ms > now_ms)
-                .map(|(identity, r)| CertificateView {
+        let mut views = Vec::new();
+        for (identity, certificate) in &self.newest {
+            if certificate.expires_ms > now_ms || identity.role == AccessRole::Node {
+                views.push(CertificateView {
+                    identity: CertIdentity::clone(identity),
+                    serial: certificate.serial,
+                    issued_ms: certificate.issued_ms,
+                    expires_ms: certificate.expires_ms,
+                    revoked: self.is_revoked(identity, certificate.serial),
+                });
+            }
+        }
+        for (identity, revocation) in &self.revoked {
+            if !self.newest.contains_key(identity) && revocation.until_ms > now_ms {
+                views.push(CertificateView {
                     identity: CertIdentity::clone(identity),
                     serial: 0,
                     issued_ms: 0,
-                    expires_ms: r.until_ms,
+                    expires_ms: revocation.until_ms,
                     revoked: true,
-                }),
-        );
+                });
+            }
+        }
         views.sort_by(|a, b| a.identity.cmp(&b.identity));
         views
     }

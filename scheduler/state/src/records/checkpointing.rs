@@ -3,8 +3,7 @@
 use berth_types::Epoch;
 use serde::{Deserialize, Serialize};
 
-use super::JobKind;
-use super::{Job, Node};
+use super::{Job, JobKind, Node};
 
 /// A checkpoint counts as fresh for this long after it is recorded, which allows for a planning round and its commit.
 pub const CHECKPOINT_FRESH_MS: u64 = 3_000;
@@ -31,70 +30,50 @@ pub struct CheckpointStatus {
 }
 
 impl Job {
+    /// True if the job has a checkpoint status that satisfies `predicate`.
+    fn checkpointing_matches(&self, predicate: impl FnOnce(&CheckpointStatus) -> bool) -> bool {
+        self.checkpointing.as_deref().is_some_and(predicate)
+    }
+
     /// True while an eviction waits for the checkpoint that the job was asked for.
     pub fn is_checkpoint_requested(&self) -> bool {
-        self.checkpointing
-            .as_ref()
-            .is_some_and(|status| status.is_requested)
+        self.checkpointing_matches(|status| status.is_requested)
     }
 
     /// True if asking the job for a checkpoint is of no use.
     pub fn ignores_checkpoint_requests(&self) -> bool {
         self.spec.checkpoint.grace_ms == Some(0)
-            || self
-                .checkpointing
-                .as_ref()
-                .is_some_and(|status| status.own_schedule)
+            || self.checkpointing_matches(|status| status.own_schedule)
     }
 
     /// True if the current attempt has just completed a checkpoint.
     pub fn has_fresh_checkpoint(&self, now_ms: u64) -> bool {
-        let saved_ms = self
-            .checkpointing
-            .as_ref()
-            .and_then(|status| status.saved_ms);
-        saved_ms.is_some_and(|saved_ms| now_ms.abs_diff(saved_ms) <= CHECKPOINT_FRESH_MS)
+        let is_fresh = |saved_ms| now_ms.abs_diff(saved_ms) <= CHECKPOINT_FRESH_MS;
+        self.checkpointing_matches(|status| status.saved_ms.is_some_and(is_fresh))
     }
 
     /// True if the newest attempt was stopped at a checkpoint, and so has nothing more to save.
     pub fn was_stopped_at_checkpoint(&self) -> bool {
-        self.checkpointing
-            .as_ref()
-            .is_some_and(|status| status.stopped == Some(self.epoch))
+        self.checkpointing_matches(|status| status.stopped == Some(self.epoch))
     }
 
     /// True if the newest attempt is that of [`CheckpointStatus::failed_warm`].
     pub(crate) fn has_failed_warm(&self) -> bool {
-        self.checkpointing
-            .as_ref()
-            .is_some_and(|status| status.failed_warm == Some(self.epoch))
+        self.checkpointing_matches(|status| status.failed_warm == Some(self.epoch))
     }
 
     /// True if a standby on this node may import the job's libraries. On real GPUs the job has to opt in.
     pub fn may_start_warm(&self, node: &Node) -> bool {
-        let has_failed = self
-            .checkpointing
-            .as_ref()
-            .is_some_and(|status| status.failed_warm.is_some());
-        let needs_gpus = self
-            .spec
-            .groups
-            .iter()
-            .any(|group| group.resources.milligpu > 0);
-        !has_failed
-            && !self.spec.has_roles()
-            && self
-                .spec
-                .restart
-                .standby
-                .unwrap_or(!needs_gpus || node.spec.simulated_gpus)
+        let spec = &self.spec;
+        let has_failed = self.checkpointing_matches(|status| status.failed_warm.is_some());
+        let needs_gpus = spec.groups.iter().any(|group| group.resources.milligpu > 0);
+        let by_default = !needs_gpus || node.spec.simulated_gpus;
+        !has_failed && !spec.has_roles() && spec.restart.standby.unwrap_or(by_default)
     }
 
     /// See [`CheckpointStatus::resumes_badly`].
     pub fn resumes_badly(&self) -> bool {
-        self.checkpointing
-            .as_ref()
-            .is_some_and(|status| status.resumes_badly)
+        self.checkpointing_matches(|status| status.resumes_badly)
     }
 
     /// False if Berth must never restart the job unasked. Evicted pods come back as a new job.
@@ -109,13 +88,12 @@ impl Job {
         can_resume && !spec.runs_once() && spec.preemptible != Some(false) && !self.resumes_badly()
     }
 
-    /// True from a restart that Berth chose until the job has checkpointed again. A failure in that time is not charged to the job.
+    /// True from a restart that Berth chose until the job has checkpointed again. A failure in that time is not charged
+    /// to the job.
     pub(crate) fn is_resume_unproven(&self) -> bool {
-        let stopped = self
-            .checkpointing
-            .as_ref()
-            .and_then(|status| status.stopped);
-        let saved = self.checkpoints.first().map(|checkpoint| checkpoint.epoch);
-        stopped.is_some() && saved <= stopped && !self.resumes_badly()
+        let newest = self.checkpoints.first();
+        let is_unsaved_since = |stopped: Epoch| newest.is_none_or(|saved| saved.epoch <= stopped);
+        self.checkpointing_matches(|status| status.stopped.is_some_and(is_unsaved_since))
+            && !self.resumes_badly()
     }
 }

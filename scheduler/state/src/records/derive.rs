@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
-use berth_types::{JobId, TaskPhase};
+use berth_types::unreleased::RESIZE_SINCE;
+use berth_types::{ResourceCounts, ServiceName, TaskPhase};
 
 use super::usage::ResourceClaim;
-use super::{GpuUse, Job, NominatedPlacement, SpeculativeCopy, State, StateIndexes, TaskCounts};
+use super::{GpuUse, Job, NominatedPlacement, State, StateIndexes, TaskCounts};
 
 impl State {
     /// Rebuilds every derived field from jobs, nodes and nominations.
@@ -18,20 +19,16 @@ impl State {
         for job in &jobs {
             self.derive_job(job);
         }
-        let nominations: Vec<Arc<NominatedPlacement>> =
-            self.nominations.values().cloned().collect();
+        let nominations: Vec<_> = self.nominations.values().cloned().collect();
         for nomination in &nominations {
-            self.derive_nomination(nomination.job, nomination);
+            self.derive_nomination(nomination);
         }
         self.derive_orphans();
         self.derive_queues();
+
         let kubelets = self.nodes.values().filter(|node| node.kubelet.is_some());
-        let to_refresh: Vec<_> = self
-            .health
-            .keys()
-            .copied()
-            .chain(kubelets.map(|node| node.id))
-            .collect();
+        let mut to_refresh: Vec<_> = self.health.keys().copied().collect();
+        to_refresh.extend(kubelets.map(|node| node.id));
         for node in to_refresh {
             self.refresh_health(node);
         }
@@ -54,6 +51,7 @@ impl State {
         self.node_ids.clear();
         self.shapes.clear();
         self.clear_queues();
+
         let ids: Vec<_> = self.nodes.keys().copied().collect();
         for id in ids {
             let Some(node) = self.node_mut(id) else {
@@ -65,7 +63,8 @@ impl State {
             node.used_mem_bytes = 0;
             node.reserved_millicpu = 0;
             node.reserved_mem_bytes = 0;
-            (node.used_counted, node.reserved_counted) = Default::default();
+            node.used_counted = ResourceCounts::default();
+            node.reserved_counted = ResourceCounts::default();
             node.jobs.clear();
             node.orphans.clear();
             node.orphan_ports.clear();
@@ -103,6 +102,7 @@ impl State {
         if self.is_resizable(job) {
             self.resizable.insert(job.id);
         }
+
         for task in &attempt.tasks {
             if matches!(task.phase, TaskPhase::Ended { .. }) {
                 continue;
@@ -113,8 +113,7 @@ impl State {
             }
         }
         let copies = self.speculations_of(job.id).map(|(_, copy)| copy);
-        let live: Vec<Arc<SpeculativeCopy>> =
-            copies.filter(|copy| copy.is_live()).cloned().collect();
+        let live: Vec<_> = copies.filter(|copy| copy.is_live()).cloned().collect();
         for copy in &live {
             let claim = ResourceClaim::new(job, &copy.task.placement);
             if let Some(node) = self.node_mut(claim.node) {
@@ -123,8 +122,9 @@ impl State {
                 node.ports.extend(ports);
             }
         }
-        let first = attempt.tasks.first().map(|t| t.placement.node);
-        if let Some(node) = first.and_then(|id| self.node_mut(id))
+
+        if let Some(first) = attempt.tasks.first()
+            && let Some(node) = self.node_mut(first.placement.node)
             && attempt.master_port != 0
         {
             node.ports.insert(attempt.master_port, job.id);
@@ -138,10 +138,10 @@ impl State {
 
     pub(crate) fn is_resizable(&self, job: &Job) -> bool {
         let is_opted_in = job.spec.borrow == Some(true) && job.tolerates_restarts();
+        let may_borrow = job.may_borrow() && (is_opted_in || !self.has_guarantees());
         job.attempt.is_some()
-            && self.cluster_version >= berth_types::unreleased::RESIZE_SINCE
-            && (job.may_borrow() && (is_opted_in || !self.has_guarantees())
-                || job.generation().is_some())
+            && self.cluster_version >= RESIZE_SINCE
+            && (may_borrow || job.generation().is_some())
     }
 
     /// Adds a job to the indexes of imports, arrays, services, dependents, named nodes, pods and singletons.
@@ -153,7 +153,7 @@ impl State {
             self.arrays.insert(job.id);
         }
         if job.service.is_some() {
-            let name = berth_types::ServiceName::from_spec(&job.spec);
+            let name = ServiceName::from_spec(&job.spec);
             self.services.entry(name).or_default().insert(job.id);
         }
         for dependency in &job.waits_for {
@@ -170,8 +170,8 @@ impl State {
         }
     }
 
-    fn derive_nomination(&mut self, job: JobId, nomination: &NominatedPlacement) {
-        let Some(job) = self.jobs.get(&job).cloned() else {
+    fn derive_nomination(&mut self, nomination: &NominatedPlacement) {
+        let Some(job) = self.jobs.get(&nomination.job).cloned() else {
             return;
         };
         for placement in &nomination.placements {

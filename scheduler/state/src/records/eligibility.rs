@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{
-    ArrayElement, FinalOutcome, IndexRanges, JobDependency, JobId, JobSpec, StartRules,
+    ArrayElement, CheckpointSpec, FinalOutcome, IndexRanges, JobDependency, JobId, JobSpec,
+    ServiceName, StartRules,
 };
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State, outcome_class};
@@ -122,14 +124,17 @@ impl ArrayStatus {
         let parts: Vec<String> = non_zero
             .map(|(count, name)| format!("{count} {name}"))
             .collect();
+        if parts.is_empty() {
+            return "no element has ended".to_owned();
+        }
+        let ended = parts.join(", ");
         let failed = IndexRanges::from_sorted(self.failed.iter().copied());
-        match (parts.is_empty(), self.failed.len()) {
-            (true, _) => "no element has ended".to_owned(),
-            (false, 0) => parts.join(", "),
-            (false, named) if named < self.failures() as usize => {
-                format!("{}; failed: {failed} and more", parts.join(", "))
-            }
-            (false, _) => format!("{}; failed: {failed}", parts.join(", ")),
+        if self.failed.is_empty() {
+            ended
+        } else if self.failed.len() < self.failures() as usize {
+            format!("{ended}; failed: {failed} and more")
+        } else {
+            format!("{ended}; failed: {failed}")
         }
     }
 
@@ -207,7 +212,7 @@ impl Job {
 pub fn element_spec(spec: &JobSpec) -> Arc<JobSpec> {
     Arc::new(JobSpec {
         array: None,
-        checkpoint: berth_types::CheckpointSpec {
+        checkpoint: CheckpointSpec {
             inherits: None,
             ..spec.checkpoint.clone()
         },
@@ -217,6 +222,16 @@ pub fn element_spec(spec: &JobSpec) -> Arc<JobSpec> {
         },
         ..spec.clone()
     })
+}
+
+/// Removes a job from the set under `key`, and drops the set once it is empty.
+fn remove_from_index<K: Ord + Clone>(index: &mut OrdMap<K, OrdSet<JobId>>, key: &K, id: JobId) {
+    if let Some(jobs) = index.get_mut(key) {
+        jobs.remove(&id);
+        if jobs.is_empty() {
+            index.remove(key);
+        }
+    }
 }
 
 impl State {
@@ -241,22 +256,25 @@ impl State {
         if let Some(job) = self.jobs.get(&id) {
             return job.label();
         }
-        let index = |(array, position): (&Arc<Job>, u32)| {
-            let index = array.spec.array.as_ref()?.indices.index_at(position)?;
-            let array = array.id;
-            Some(ArrayElement { array, index }.to_string())
-        };
-        let element = self.array_of(id).and_then(index);
-        element.unwrap_or_else(|| id.to_string())
+        if let Some((job, position)) = self.array_of(id)
+            && let Some(elements) = &job.spec.array
+            && let Some(index) = elements.indices.index_at(position)
+        {
+            let array = job.id;
+            return ArrayElement { array, index }.to_string();
+        }
+        id.to_string()
     }
 
     /// True for an element that has yet to become a job.
     pub fn is_uncreated_element(&self, id: JobId) -> bool {
-        let is_uncreated = |(array, position): (&Arc<Job>, u32)| {
-            let status = array.array.as_ref()?;
-            Some(position >= status.next && status.skipped.position(position).is_none())
+        let Some((job, position)) = self.array_of(id) else {
+            return false;
         };
-        self.array_of(id).and_then(is_uncreated).unwrap_or(false)
+        let status = job.array.as_ref();
+        status.is_some_and(|status| {
+            position >= status.next && status.skipped.position(position).is_none()
+        })
     }
 
     /// Returns the outcome of a finished job that did not succeed; `None` if it did.
@@ -273,11 +291,10 @@ impl State {
             self.unsuccessful
                 .insert(first, UnsuccessfulRange { last, outcome });
         }
-        while self.unsuccessful.len() > MAX_UNSUCCESSFUL {
-            let Some((first, range)) = self.unsuccessful.get_min().map(|(f, m)| (*f, *m)) else {
-                return;
-            };
-            self.unsuccessful.remove(&first);
+        while self.unsuccessful.len() > MAX_UNSUCCESSFUL
+            && let Some(&(oldest, range)) = self.unsuccessful.get_min()
+        {
+            self.unsuccessful.remove(&oldest);
             self.outcomes_known_from = self.outcomes_known_from.max(range.last.0.saturating_add(1));
         }
     }
@@ -293,14 +310,16 @@ impl State {
             } else {
                 count.saturating_sub(1)
             };
-            match count {
-                0 => _ = self.node_references.remove(name),
-                _ => _ = self.node_references.insert(name.clone(), count),
-            }
-            let node = self.node_ids.get(name).copied();
             let is_named = count > 0;
-            let node = node.and_then(|id| self.nodes.get_mut(&id));
-            if let Some(node) = node.filter(|node| node.is_named != is_named) {
+            if is_named {
+                self.node_references.insert(name.clone(), count);
+            } else {
+                self.node_references.remove(name);
+            }
+            if let Some(id) = self.node_ids.get(name)
+                && let Some(node) = self.nodes.get_mut(id)
+                && node.is_named != is_named
+            {
                 Arc::make_mut(node).is_named = is_named;
             }
         }
@@ -319,21 +338,11 @@ impl State {
             self.pods.remove(&pod.uid);
         }
         if job.service.is_some() {
-            let name = berth_types::ServiceName::from_spec(&job.spec);
-            let others = self.services.remove(&name).map(|ids| ids.without(&id));
-            self.services
-                .extend(others.filter(|ids| !ids.is_empty()).map(|ids| (name, ids)));
+            remove_from_index(&mut self.services, &ServiceName::from_spec(&job.spec), id);
         }
-        if !job.spec.starts.one_at_a_time {
-            return;
-        }
-        let key = (job.spec.user.clone(), job.spec.name.clone());
-        let is_empty = self.singletons.get_mut(&key).is_some_and(|jobs| {
-            jobs.remove(&id);
-            jobs.is_empty()
-        });
-        if is_empty {
-            self.singletons.remove(&key);
+        if job.spec.starts.one_at_a_time {
+            let key = (job.spec.user.clone(), job.spec.name.clone());
+            remove_from_index(&mut self.singletons, &key, id);
         }
     }
 
@@ -345,23 +354,22 @@ impl State {
         if job.waits_for == waits_for {
             return;
         }
-        // As a rule the new list is the old one without a few, and only those are looked up.
+
+        // The new list is usually the old one without a few entries. Walking both in step leaves only the differences.
         let mut added = waits_for.iter().peekable();
-        let dropped = job
-            .waits_for
-            .iter()
-            .filter(|old| added.next_if_eq(old).is_none());
-        let mut removed = Vec::from_iter(dropped.map(|old| old.job));
-        removed.sort_unstable();
-        for other in &removed {
-            let is_empty = self.dependents.get_mut(other).is_some_and(|jobs| {
-                jobs.remove(&id);
-                jobs.is_empty()
-            });
-            if is_empty {
-                self.dependents.remove(other);
+        let mut removed = Vec::new();
+        for old in &job.waits_for {
+            if added.peek() == Some(&old) {
+                added.next();
+            } else {
+                removed.push(old.job);
             }
         }
+        removed.sort_unstable();
+        for other in &removed {
+            remove_from_index(&mut self.dependents, other, id);
+        }
+
         // A job may be named twice, for its start and for its end.
         let kept = waits_for
             .iter()

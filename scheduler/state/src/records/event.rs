@@ -36,14 +36,16 @@ impl JobEvent {
     }
 
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Importing => "job.importing",
-            Self::Started => "job.started",
-            Self::Completed => FinalOutcome::Completed.event().0,
-            Self::Failed => FinalOutcome::NodeLost.event().0,
-            Self::Cancelled => FinalOutcome::Cancelled.event().0,
-            Self::TimedOut => FinalOutcome::TimedOut.event().0,
-        }
+        let (name, _) = match self {
+            Self::Importing => return "job.importing",
+            Self::Started => return "job.started",
+            Self::Completed => FinalOutcome::Completed.event(),
+            // All kinds of failure share one event name.
+            Self::Failed => FinalOutcome::NodeLost.event(),
+            Self::Cancelled => FinalOutcome::Cancelled.event(),
+            Self::TimedOut => FinalOutcome::TimedOut.event(),
+        };
+        name
     }
 }
 

@@ -1,5 +1,5 @@
-//! Indexes for readers and for the leader's periodic work. They follow from an entry's changes once it is applied, so `apply`
-//! itself must not read them.
+//! Indexes for readers and for the leader's periodic work. They follow from an entry's changes once it is applied, so
+//! `apply` itself must not read them.
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -58,18 +58,15 @@ pub struct StateIndexes {
 impl StateIndexes {
     pub(super) fn build(state: &State) -> Self {
         let mut indexes = Self::default();
-        state
-            .jobs
-            .insertions()
-            .for_each(|change| indexes.on_job(&change));
-        state
-            .nodes
-            .insertions()
-            .for_each(|change| indexes.on_node(&change));
-        state
-            .health
-            .insertions()
-            .for_each(|change| indexes.on_health(&change));
+        for change in state.jobs.insertions() {
+            indexes.on_job(&change);
+        }
+        for change in state.nodes.insertions() {
+            indexes.on_node(&change);
+        }
+        for change in state.health.insertions() {
+            indexes.on_health(&change);
+        }
         indexes
     }
 
@@ -82,9 +79,8 @@ impl StateIndexes {
             ("unhealthy nodes", self.unhealthy == other.unhealthy),
             ("counts", self == other),
         ];
-        parts
-            .into_iter()
-            .find_map(|(name, is_equal)| (!is_equal).then_some(name))
+        let (name, _) = parts.into_iter().find(|(_, is_equal)| !is_equal)?;
+        Some(name)
     }
 
     fn on_job(&mut self, change: &RecordChange<JobId, JobSummary>) {
@@ -109,9 +105,8 @@ impl StateIndexes {
             update_sum(&mut self.elements_left, left.into(), sign);
         }
         for concern in JobConcern::ALL {
-            for (key, sign) in key_changes(change, |job| {
-                job.has_concern(concern).then_some((concern, id))
-            }) {
+            let key = |job: &JobSummary| job.has_concern(concern).then_some((concern, id));
+            for (key, sign) in key_changes(change, key) {
                 update_set(&mut self.concerns, key, sign);
             }
         }
@@ -127,15 +122,17 @@ impl StateIndexes {
                 NodeState::Lost => &mut totals.lost,
             };
             *nodes = nodes.saturating_add_signed(sign);
-            totals.evicting = totals
-                .evicting
-                .saturating_add_signed(sign * i32::from(node.is_evicting));
+            if node.is_evicting {
+                totals.evicting = totals.evicting.saturating_add_signed(sign);
+            }
             update_sum(&mut totals.used_milligpu, node.used_milligpu, sign);
             update_sum(&mut totals.usable_milligpu, node.usable_milligpu, sign);
         }
-        for ((model, gpus), sign) in key_changes(change, |node| {
+
+        let model_changes = key_changes(change, |node| {
             Some((&*node.spec.gpus.first()?.model, node.spec.gpus.len()))
-        }) {
+        });
+        for ((model, gpus), sign) in model_changes {
             let key: (Arc<str>, usize) = (model.into(), gpus);
             update_count(&mut self.gpu_models, &key, || key.clone(), sign);
         }
@@ -148,11 +145,11 @@ impl StateIndexes {
     }
 }
 
+/// Yields the old value with the sign -1, then the new one with 1.
 fn signed<T>(before: Option<T>, after: Option<T>) -> impl Iterator<Item = (T, i32)> {
-    before
-        .map(|old| (old, -1))
-        .into_iter()
-        .chain(after.map(|new| (new, 1)))
+    let removed = before.map(|old| (old, -1));
+    let added = after.map(|new| (new, 1));
+    [removed, added].into_iter().flatten()
 }
 
 /// A record's old key in an index with -1, then its new one with 1. Nothing if they are equal.
@@ -198,10 +195,8 @@ fn update_count<K: Ord + Clone + Borrow<Q>, Q: Ord + ?Sized>(
 impl State {
     /// The jobs that a concern applies to, by id.
     pub fn jobs_with(&self, concern: JobConcern) -> impl Iterator<Item = &Job> {
-        let keys = self
-            .index
-            .concerns
-            .range((concern, JobId(0))..=(concern, JobId(u64::MAX)));
+        let range = (concern, JobId(0))..=(concern, JobId(u64::MAX));
+        let keys = self.index.concerns.range(range);
         keys.filter_map(|(_, id)| self.job(*id).map(AsRef::as_ref))
     }
 

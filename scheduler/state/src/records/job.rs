@@ -4,14 +4,17 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_types::metric_series::JobMetricSeries;
 use berth_types::{
-    ArrayElement, Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, Epoch, FinalOutcome,
-    GoodputLedger, JobDependency, JobId, JobProgress, JobSpec, JobState, NodeId, PastAttempt, Rank,
-    TaskPhase, TaskPlacement,
+    ArrayElement, Attempt, AttemptEnd, AttemptPhase, BorrowedGpus, CheckpointLocations,
+    CheckpointRecord, Epoch, FinalOutcome, GoodputLedger, JobDependency, JobId, JobProgress,
+    JobSpec, JobState, NodeId, PastAttempt, Rank, TaskPhase, TaskPlacement,
 };
 use serde::{Deserialize, Serialize};
 
-use super::eligibility::{ArrayStatus, JobHold};
+use super::{
+    ArrayStatus, BatchStatus, CheckpointStatus, JobDelay, JobHold, ReplicaStatus, ServiceStatus,
+};
 
 /// Past attempts kept in the record; older ones are only counted.
 pub const MAX_PAST_ATTEMPTS: usize = 16;
@@ -83,13 +86,13 @@ pub struct Job {
     pub idle_warned_ms: Option<u64>,
     /// The service status, if the job is a service.
     #[serde(default)]
-    pub service: Option<Box<super::ServiceStatus>>,
+    pub service: Option<Box<ServiceStatus>>,
     /// The replica status, if the job is a replica of a service.
     #[serde(default)]
-    pub replica: Option<Box<super::ReplicaStatus>>,
+    pub replica: Option<Box<ReplicaStatus>>,
     /// The metrics that the job has reported, and those measured on its GPUs.
     #[serde(default, rename = "curves")]
-    pub metrics: Option<Arc<berth_types::metric_series::JobMetricSeries>>,
+    pub metrics: Option<Arc<JobMetricSeries>>,
     /// True once the owner has been notified of a long wait.
     #[serde(default)]
     pub wait_sent: bool,
@@ -98,19 +101,19 @@ pub struct Job {
     pub idle_sent: Epoch,
     /// The GPUs borrowed beyond the job's minimum size.
     #[serde(default, rename = "loan")]
-    pub borrowed: Option<Box<berth_types::BorrowedGpus>>,
+    pub borrowed: Option<Box<BorrowedGpus>>,
     /// Planned changes in a row that have ended in a restart.
     #[serde(default)]
     pub failed_regroups: u32,
     /// The job's script, steps and signals.
     #[serde(default)]
-    pub batch: Option<Box<super::BatchStatus>>,
+    pub batch: Option<Box<BatchStatus>>,
     /// The job's observed checkpoint behaviour, and any eviction that waits for a checkpoint.
     #[serde(default, rename = "saving")]
-    pub checkpointing: Option<Box<super::CheckpointStatus>>,
+    pub checkpointing: Option<Box<CheckpointStatus>>,
     /// The delay that later submissions have caused.
     #[serde(default)]
-    pub delay: super::JobDelay,
+    pub delay: JobDelay,
     /// For each probed task of the current attempt's roles, why it is not ready yet, or `None` once it has been ready.
     #[serde(default)]
     pub readiness: BTreeMap<Rank, Option<String>>,
@@ -179,7 +182,7 @@ pub struct FinishedJob {
     pub ledger: Option<GoodputLedger>,
     /// The nodes that wrote the job's checkpoints to their local disks. Copies are deleted when the job ends.
     #[serde(default, rename = "places")]
-    pub checkpoint_locations: Vec<berth_types::CheckpointLocations>,
+    pub checkpoint_locations: Vec<CheckpointLocations>,
 }
 
 impl TaskCounts {
@@ -249,7 +252,7 @@ impl Job {
             failed_regroups: 0,
             batch: None,
             checkpointing: None,
-            delay: super::JobDelay::default(),
+            delay: JobDelay::default(),
             readiness: BTreeMap::new(),
             unblocked_ms: 0,
         }
@@ -257,33 +260,31 @@ impl Job {
 
     /// When the current attempt reaches its time limit.
     pub fn deadline_ms(&self) -> Option<u64> {
-        let limit_ms = Some(self.effective_limit_ms()).filter(|ms| *ms > 0)?;
-        let from_ms = self
-            .attempt
-            .as_ref()?
-            .started_ms
-            .saturating_add(self.uncounted_ms);
-        Some(from_ms.saturating_add(limit_ms))
+        let attempt = self.attempt.as_ref()?;
+        let from_ms = attempt.started_ms.saturating_add(self.uncounted_ms);
+        match self.effective_limit_ms() {
+            0 => None,
+            limit_ms => Some(from_ms.saturating_add(limit_ms)),
+        }
     }
 
     /// Returns how long after their start the tasks get the signal that precedes the time limit, if there is one.
     pub fn signal_after_ms(&self) -> Option<u64> {
-        let limit_ms = Some(self.spec.time_limit_ms)
-            .filter(|ms| *ms > 0)
-            .unwrap_or(u64::MAX)
-            .saturating_add(self.uncounted_ms);
+        let limit_ms = match self.spec.time_limit_ms {
+            0 => u64::MAX,
+            limit_ms => limit_ms.saturating_add(self.uncounted_ms),
+        };
         Some(limit_ms.saturating_sub(self.spec.tasks.signal?.before_ms))
     }
 
     /// Returns the failure or loss of a task that did not stop the other tasks.
     pub fn failure(&self) -> Option<AttemptEnd> {
-        let lost = self.lost.first().and_then(|rank| {
-            let index = usize::try_from(rank.0).ok()?;
-            let task = self.attempt.as_ref()?.tasks.get(index)?;
-            let node = task.placement.node;
-            Some(AttemptEnd::NodeLost { node })
-        });
-        self.failure.as_deref().cloned().or(lost)
+        if let Some(failure) = self.failure.as_deref() {
+            return Some(failure.clone());
+        }
+        let index = usize::try_from(self.lost.first()?.0).ok()?;
+        let node = self.attempt.as_ref()?.tasks.get(index)?.placement.node;
+        Some(AttemptEnd::NodeLost { node })
     }
 
     /// Sets the phase of a task of the current attempt. `phase` receives the attempt's start time.

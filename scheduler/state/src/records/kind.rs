@@ -1,4 +1,4 @@
-//! The kinds of work. A rule that depends on the kind matches on it exhaustively, so that a new kind must be decided for each.
+//! The kinds of work. Rules match on the kind exhaustively, so that a new kind forces a decision for each rule.
 
 use berth_types::{AllocationKind, JobId, JobSpec, NodeReservation};
 
@@ -23,7 +23,7 @@ pub enum JobKind {
 }
 
 impl JobKind {
-    /// Validation rejects a spec of two kinds. Code that sees a spec before that must test `service` and `pods` themselves.
+    /// Expects a validated spec, which has only one kind. Earlier code must test `service` and `pods` itself.
     pub fn from_spec(spec: &JobSpec) -> Self {
         match spec.batch.as_ref().map(|batch| batch.held_for) {
             Some(AllocationKind::Script) => Self::Script,
@@ -50,7 +50,7 @@ impl JobKind {
         }
     }
 
-    /// True if a policy may stop or move the job to speed up other jobs. Kubernetes would replace a pod, and not resume it.
+    /// True if a policy may stop or move the job to speed up others. Kubernetes would replace a pod, not resume it.
     pub fn yields_for_speed(self) -> bool {
         match self {
             Self::Command | Self::Script | Self::Allocation | Self::Service => true,
@@ -58,7 +58,8 @@ impl JobKind {
         }
     }
 
-    /// True if the job may stay pending for faster GPUs while slower ones are free. For the others, a person, requests or a controller wait.
+    /// True if the job may stay pending for faster GPUs while slower ones are free. The other kinds would keep a
+    /// person, requests or a controller waiting.
     pub fn can_wait_for_better_gpus(self) -> bool {
         match self {
             Self::Command | Self::Script => true,
@@ -84,15 +85,14 @@ impl Job {
 impl State {
     /// Returns a job followed by its unfinished array elements or replicas, which an operation on the job also affects.
     pub fn with_children(&self, job: &Job) -> Vec<JobId> {
-        let elements = self
-            .jobs
-            .range(job.id..=job.last_element())
-            .map(|(id, _)| id);
-        let service = job.service.iter().filter(|_| self.has_guarantees());
-        elements
-            .chain(service.flat_map(|service| &service.replicas))
-            .copied()
-            .collect()
+        let with_elements = self.jobs.range(job.id..=job.last_element());
+        let mut ids: Vec<JobId> = with_elements.map(|(id, _)| *id).collect();
+        if let Some(service) = &job.service
+            && self.has_guarantees()
+        {
+            ids.extend(&service.replicas);
+        }
+        ids
     }
 
     /// True if a reservation excludes a job that would start now from the reserved nodes.

@@ -25,6 +25,10 @@ pub struct LearnedState {
     bytes: u64,
 }
 
+fn value_of((_, value): &(u64, Vec<u8>)) -> &[u8] {
+    value
+}
+
 fn entry_size(key: &str, value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64 + OVERHEAD_BYTES
 }
@@ -37,25 +41,29 @@ impl LearnedState {
         }
         self.written = self.written.saturating_add(1);
         let new = Arc::new((self.written, value.to_vec()));
-        let before = self.entries.insert(key.into(), new);
         self.bytes += entry_size(key, value);
-        self.bytes -= before.map_or(0, |before| entry_size(key, &before.1));
+        let replaced = self.entries.insert(key.into(), new);
+        if let Some((_, old_value)) = replaced.as_deref() {
+            self.bytes -= entry_size(key, old_value);
+        }
         if self.bytes > MAX_BYTES {
             self.evict_older_half();
         }
     }
 
     fn evict_older_half(&mut self) {
-        let by_age = self
-            .entries
-            .iter()
-            .map(|(key, entry)| (entry.0, Arc::clone(key)));
+        let by_age = self.entries.iter().map(|(key, entry)| {
+            let (written, _) = &**entry;
+            (*written, Arc::clone(key))
+        });
         for key in BTreeMap::from_iter(by_age).into_values() {
             if self.bytes <= MAX_BYTES / 2 {
                 break;
             }
             let removed = self.entries.remove(&key);
-            self.bytes -= removed.map_or(0, |entry| entry_size(&key, &entry.1));
+            if let Some((_, value)) = removed.as_deref() {
+                self.bytes -= entry_size(&key, value);
+            }
         }
     }
 
@@ -63,16 +71,15 @@ impl LearnedState {
     pub fn entries_for(&self, subject: &str) -> impl Iterator<Item = (&str, &[u8])> {
         let prefix: Arc<str> = format!("{subject}/").into();
         let range = self.entries.range(Arc::clone(&prefix)..);
-        range.map_while(move |(key, entry)| Some((key.strip_prefix(&*prefix)?, &entry.1[..])))
+        range.map_while(move |(key, entry)| Some((key.strip_prefix(&*prefix)?, value_of(entry))))
     }
 
     /// Counts the entries of each subject.
     pub fn counts(&self) -> BTreeMap<String, u64> {
         let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
         for key in self.entries.keys() {
-            *counts
-                .entry(key.split('/').next().unwrap_or(key))
-                .or_default() += 1;
+            let subject = key.split('/').next().unwrap_or(key);
+            *counts.entry(subject).or_default() += 1;
         }
         counts
             .into_iter()
@@ -81,10 +88,8 @@ impl LearnedState {
     }
 
     pub(crate) fn is_valid(&self) -> bool {
-        let sizes = self
-            .entries
-            .iter()
-            .map(|(key, entry)| entry_size(key, &entry.1));
+        let entries = self.entries.iter();
+        let sizes = entries.map(|(key, entry)| entry_size(key, value_of(entry)));
         self.bytes <= MAX_BYTES && self.bytes == sizes.sum::<u64>()
     }
 }
@@ -102,15 +107,11 @@ mod tests {
             assert!(learned.is_valid());
         }
         learned.write("huge/one", &vec![0; MAX_LEARNED_ENTRY_BYTES]);
-        assert_eq!(
-            Vec::from_iter(learned.entries_for("small")),
-            [("often", &[1][..])]
-        );
+        let small = Vec::from_iter(learned.entries_for("small"));
+        assert_eq!(small, [("often", &[1][..])]);
         let kept = Vec::from_iter(learned.entries_for("large").map(|(key, _)| key));
         assert!(kept.contains(&"999") && !kept.contains(&"0"));
-        assert_eq!(
-            Vec::from_iter(learned.counts().into_keys()),
-            ["large", "small"]
-        );
+        let subjects = Vec::from_iter(learned.counts().into_keys());
+        assert_eq!(subjects, ["large", "small"]);
     }
 }

@@ -44,8 +44,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_types::{
-    CheckpointKey, ClusterEvent, Epoch, FinalOutcome, JobId, JobSpec, MasterId, MasterInfo,
-    MeasuredUsage, NodeId, QueueLimits, Rank, SealedSecret, TaskPhase, TaskRecord,
+    AccessKey, CheckpointKey, ClusterEvent, DEFAULT_QUEUE, Epoch, FinalOutcome, JobId, JobSpec,
+    MasterId, MasterInfo, MeasuredUsage, NodeId, NodeReservation, QueueLimits, Rank, SealedSecret,
+    ServiceName, TaskPhase, TaskRecord,
 };
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,10 @@ use crate::absence::NodeAbsences;
 use crate::checkpoint::failures::NodeReliability;
 use crate::health::HealthRecords;
 use crate::ledger::{HourlyLedger, JobAccount};
+use crate::operations::PendingOperations;
+use crate::reboot::NodeReboot;
+use crate::script_payload::ScriptChunks;
+use crate::teams::TeamAccounting;
 pub use backfill::{BackfillPhase, BackfillWindow};
 pub use batch::{BatchStatus, MAX_STEPS, SIGNAL_TTL_MS};
 pub use certificates::{CertificateRecord, CertificateRegistry, Revocation, Revocations, TokenUse};
@@ -76,8 +81,7 @@ pub use pending_cursor::PendingCursor;
 pub use ports::ports_of;
 pub(crate) use queue::decayed_usage;
 pub use queue::{Queue, USAGE_DECAY_STEP_MS, USAGE_WINDOW_MS, allocated_milligpu, milligpu_of};
-pub use request_groups::PlacementKey;
-pub use request_groups::RequestKey;
+pub use request_groups::{PlacementKey, RequestKey};
 pub use restored::{DEFAULT_ID_BUMP, MAX_ID_BUMP, OrphanAttempt, OrphanTask, RestoreRecord};
 pub use rollout::PolicyRollout;
 pub(crate) use service::replica_spec;
@@ -216,13 +220,13 @@ pub struct State {
     pub ended_usage: Vector<Arc<(JobId, MeasuredUsage)>>,
     /// API keys for services, by user and name.
     #[serde(default, with = "persistent::map", rename = "keys")]
-    pub api_keys: OrdMap<(String, String), Arc<berth_types::AccessKey>>,
+    pub api_keys: OrdMap<(String, String), Arc<AccessKey>>,
     /// Notification subscriptions, and the notifications that have yet to be sent.
     #[serde(default)]
     pub outbox: NotificationOutbox,
     /// Node reservations by name; some may have expired.
     #[serde(default, with = "persistent::map", rename = "windows")]
-    pub node_reservations: OrdMap<String, Arc<berth_types::NodeReservation>>,
+    pub node_reservations: OrdMap<String, Arc<NodeReservation>>,
     /// The decayed usage of ended attempts by queue and user, for queues with fair share.
     #[serde(default, with = "persistent::map", rename = "shares")]
     pub user_usage: OrdMap<(Arc<str>, String), Queue>,
@@ -231,28 +235,28 @@ pub struct State {
     pub restored: RestoreRecord,
     /// The scripts and environments of batch jobs.
     #[serde(default, rename = "pieces")]
-    pub script_chunks: crate::script_payload::ScriptChunks,
+    pub script_chunks: ScriptChunks,
     /// Reboots that are requested or in progress.
     #[serde(default, with = "persistent::map")]
-    pub reboots: OrdMap<NodeId, crate::reboot::NodeReboot>,
+    pub reboots: OrdMap<NodeId, NodeReboot>,
     /// Names of removed nodes, which earlier attempts refer to. Their ids are not given again.
     #[serde(default, with = "persistent::map")]
     pub removed_nodes: OrdMap<NodeId, Arc<str>>,
     /// Teams and QOS.
     #[serde(default)]
-    pub teams: crate::teams::TeamAccounting,
+    pub teams: TeamAccounting,
     /// Changes of masters, pools and batch splits that are in progress.
     #[serde(default)]
-    pub operations: crate::operations::PendingOperations,
-    /// The cluster version before the first job; 0 if that was below 18. A new default that could break a working site applies only to
-    /// clusters that began with it.
+    pub operations: PendingOperations,
+    /// The cluster version before the first job; 0 if that was below 18. A new default that could break a working site
+    /// applies only to clusters that began with it.
     #[serde(default)]
     pub initial_version: u32,
     /// For users whose jobs have outlasted their `expected`: the recent mean of runtime over estimate, in percent.
     #[serde(default, with = "persistent::map")]
     pub overrun_percent: OrdMap<String, u64>,
 
-    // Derived from the stored fields: `apply` keeps these up to date, and `rebuild_derived` computes them for a snapshot.
+    // Derived from the stored fields: `apply` updates these, and `rebuild_derived` computes them for a snapshot.
     /// Jobs that wait for resources, in queue order.
     #[serde(skip)]
     pub pending: OrdSet<PendingKey>,
@@ -288,7 +292,7 @@ pub struct State {
     pub node_references: OrdMap<String, u32>,
     /// The unfinished versions of each service.
     #[serde(skip)]
-    pub services: OrdMap<berth_types::ServiceName, OrdSet<JobId>>,
+    pub services: OrdMap<ServiceName, OrdSet<JobId>>,
     /// Jobs with an attempt that regroups, or that may borrow GPUs.
     #[serde(skip)]
     pub resizable: OrdSet<JobId>,
@@ -335,10 +339,7 @@ impl State {
     }
 
     /// Returns a user's API keys, sorted by name.
-    pub fn api_keys_of<'a>(
-        &'a self,
-        user: &'a str,
-    ) -> impl Iterator<Item = &'a berth_types::AccessKey> {
+    pub fn api_keys_of<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a AccessKey> {
         let entries = self.api_keys.range((user.to_owned(), String::new())..);
         entries
             .map(|(_, key)| &**key)
@@ -352,11 +353,9 @@ impl State {
 
     /// Returns the name and limits of a queue, falling back to `default` if the queue is not configured.
     pub fn queue_limits(&self, queue: &str) -> Option<(&str, &QueueLimits)> {
-        let (name, queue) = self
-            .queues
-            .get_key_value(queue)
-            .or_else(|| self.queues.get_key_value(berth_types::DEFAULT_QUEUE))?;
-        Some((name, queue.limits.as_deref()?))
+        let named = self.queues.get_key_value(queue);
+        let (name, record) = named.or_else(|| self.queues.get_key_value(DEFAULT_QUEUE))?;
+        Some((name, record.limits.as_deref()?))
     }
 
     /// An unfinished job.
@@ -397,26 +396,6 @@ impl State {
         job.epoch.0.max(self.epoch_floor).checked_add(1).map(Epoch)
     }
 
-    pub(crate) fn add_pending(&mut self, id: JobId) {
-        if let Some(job) = self.jobs.get(&id) {
-            let queue = self.queue_of(&job.spec).cloned();
-            request_groups::insert_pending(&mut self.pending, &mut self.request_groups, job, queue);
-            if job.delay.fifo_start_ms.is_some() {
-                self.overtaken.insert(job.pending_key());
-            }
-        }
-    }
-
-    pub(crate) fn remove_pending(&mut self, id: JobId) {
-        if let Some(job) = self.jobs.get(&id) {
-            let queue = self.queue_of(&job.spec).cloned();
-            request_groups::remove_pending(&mut self.pending, &mut self.request_groups, job, queue);
-            if job.delay.fifo_start_ms.is_some() {
-                self.overtaken.remove(&job.pending_key());
-            }
-        }
-    }
-
     /// True once every master keeps a ledger.
     pub(crate) fn keeps_ledger(&self) -> bool {
         self.cluster_version >= LEDGER_VERSION
@@ -430,9 +409,9 @@ impl State {
 
     /// Returns the highest node id issued; 0 before the first.
     pub fn max_node_id(&self) -> u32 {
-        let present = self.nodes.get_max().map(|(id, _)| id.0);
-        let removed = self.removed_nodes.get_max().map(|(id, _)| id.0);
-        present.max(removed).unwrap_or(0)
+        let present = self.nodes.get_max().map_or(0, |(id, _)| id.0);
+        let removed = self.removed_nodes.get_max().map_or(0, |(id, _)| id.0);
+        present.max(removed)
     }
 
     pub fn node_named(&self, name: &str) -> Option<&Arc<Node>> {

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::ResourceCounts;
 use berth_types::pods::KubeletStatus;
-use berth_types::{JobId, MILLI, NodeDrain, NodeId, NodeSpec, NodeState, Rank, TaskKey};
+use berth_types::{
+    JobId, MILLI, NodeDrain, NodeId, NodeSpec, NodeState, Rank, ResourceCounts, TaskKey,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
@@ -17,7 +18,7 @@ pub struct GpuUse {
     pub milligpu: u32,
     /// Thousandths set aside for nominations and orphans.
     pub reserved: u32,
-    /// True if nothing new may be placed on the GPU. Derived from [`State::health`](super::State::health) and [`Node::kubelet`].
+    /// True if nothing new may be placed on the GPU. Derived from [`State::health`] and [`Node::kubelet`].
     pub blocked: bool,
     /// True if the GPU is blocked only because another scheduler's pod uses it.
     #[serde(skip)]
@@ -85,7 +86,7 @@ pub struct Node {
     /// Ports leased to gangs. Derived.
     #[serde(skip)]
     pub ports: BTreeMap<u16, JobId>,
-    /// True if the node takes no new work because of its health. Derived from [`State::health`](super::State::health).
+    /// True if the node takes no new work because of its health. Derived from [`State::health`].
     #[serde(skip)]
     pub quarantined: bool,
     /// True if some unfinished job requests or excludes the node by name. Derived.
@@ -114,15 +115,18 @@ pub const RESTORE_GRACE_MS: u64 = 600_000;
 impl State {
     /// False if a job's real GPUs on a node may differ from its placements, because a device plugin has picked them.
     pub fn has_exact_gpus(&self, job: &Job, node: NodeId) -> bool {
-        let allocated = || {
-            self.tasks_on(job, node)
-                .map(|task| task.placement.gpus.len())
-                .sum::<usize>()
+        if job.kind().is_run_by_agents() {
+            return true;
+        }
+        let Some(record) = self.nodes.get(&node) else {
+            return false;
         };
-        let is_exact = |record: &Arc<Node>| {
-            !record.spec.admission.only_pods || allocated() >= record.spec.gpus.len()
-        };
-        job.kind().is_run_by_agents() || self.nodes.get(&node).is_some_and(is_exact)
+        if !record.spec.admission.only_pods {
+            return true;
+        }
+        // The plugin has no choice if the job has all of the node's GPUs.
+        let tasks = self.tasks_on(job, node);
+        tasks.map(|task| task.placement.gpus.len()).sum::<usize>() >= record.spec.gpus.len()
     }
 
     /// Gives all nodes extra time to reconnect after a restore from a backup.
@@ -193,8 +197,11 @@ impl Node {
 
     /// Returns why the node is drained, by Berth or by Kubernetes.
     pub fn drain_reason(&self) -> Option<&str> {
-        let reason = self.drain.as_ref().map(|drain| drain.reason.as_str());
-        reason.or_else(|| self.is_cordoned().then_some("cordoned in Kubernetes"))
+        match &self.drain {
+            Some(drain) => Some(&drain.reason),
+            None if self.is_cordoned() => Some("cordoned in Kubernetes"),
+            None => None,
+        }
     }
 
     pub fn state(&self) -> NodeState {

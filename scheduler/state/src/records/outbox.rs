@@ -40,11 +40,10 @@ impl State {
         job: &'s Job,
         occasion: NotifyTrigger,
     ) -> Option<&'s Arc<NotifySettings>> {
-        let settings = job
-            .spec
-            .notify
-            .as_ref()
-            .or_else(|| self.outbox.settings_of(&job.spec.user))?;
+        let settings = match &job.spec.notify {
+            Some(settings) => settings,
+            None => self.outbox.settings_of(&job.spec.user)?,
+        };
         let applies = job.parent().is_none() || occasion == NotifyTrigger::Idle;
         let is_subscribed = settings.on.contains(&occasion);
         (applies && is_subscribed).then_some(settings)
@@ -52,12 +51,12 @@ impl State {
 
     /// True if an unblocked job has waited beyond its owner's threshold, and the owner has not been notified yet.
     pub fn needs_wait_notification(&self, job: &Job, now_ms: u64) -> bool {
+        let Some(settings) = self.notify_settings(job, NotifyTrigger::Wait) else {
+            return false;
+        };
         let since_ms = job.submitted_ms.max(job.spec.starts.begin_ms);
-        self.notify_settings(job, NotifyTrigger::Wait)
-            .is_some_and(|settings| {
-                let is_due = since_ms.saturating_add(settings.wait_ms) <= now_ms;
-                let is_waiting = job.first_started_ms.is_none() && job.waits_for.is_empty();
-                is_due && is_waiting && job.hold.is_none() && !job.wait_sent
-            })
+        let is_due = since_ms.saturating_add(settings.wait_ms) <= now_ms;
+        let is_waiting = job.first_started_ms.is_none() && job.waits_for.is_empty();
+        is_due && is_waiting && job.hold.is_none() && !job.wait_sent
     }
 }

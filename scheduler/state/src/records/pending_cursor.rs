@@ -13,10 +13,13 @@ use imbl::shared_ptr::DefaultSharedPtr;
 
 use super::{PendingKey, RequestKey};
 
+type RequestGroup<'s> = (&'s RequestKey, &'s OrdSet<PendingKey>);
+
 /// A k-way merge of request groups.
 #[derive(Default)]
 pub struct PendingCursor<'s> {
     groups: Vec<GroupCursor<'s>>,
+    /// The next job of each group, with the group's index.
     heads: BinaryHeap<Reverse<(PendingKey, usize)>>,
 }
 
@@ -28,26 +31,28 @@ struct GroupCursor<'s> {
     rest: Option<Box<RangedIter<'s, PendingKey, DefaultSharedPtr>>>,
 }
 
+impl<'s> GroupCursor<'s> {
+    /// Starts at `from`, if it is given. Returns `None` if that leaves no job.
+    fn new((request, jobs): RequestGroup<'s>, from: Option<PendingKey>) -> Option<Self> {
+        let mut first = *jobs.get_min()?;
+        if let Some(from) = from
+            && first < from
+        {
+            first = *jobs.get_next(&from)?;
+        }
+        Some(Self {
+            request,
+            jobs,
+            first,
+            rest: None,
+        })
+    }
+}
+
 impl<'s> PendingCursor<'s> {
     /// Creates a cursor over these groups, starting at `from` if it is given.
-    pub fn new(
-        groups: impl Iterator<Item = (&'s RequestKey, &'s OrdSet<PendingKey>)>,
-        from: Option<PendingKey>,
-    ) -> Self {
-        let groups: Vec<_> = groups
-            .filter_map(|(request, jobs)| {
-                let first = match (*jobs.get_min()?, from) {
-                    (first, Some(from)) if first < from => *jobs.get_next(&from)?,
-                    (first, _) => first,
-                };
-                Some(GroupCursor {
-                    request,
-                    jobs,
-                    first,
-                    rest: None,
-                })
-            })
-            .collect();
+    pub fn new(groups: impl Iterator<Item = RequestGroup<'s>>, from: Option<PendingKey>) -> Self {
+        let groups = Vec::from_iter(groups.filter_map(|group| GroupCursor::new(group, from)));
         let heads = groups
             .iter()
             .enumerate()
@@ -58,16 +63,10 @@ impl<'s> PendingCursor<'s> {
         }
     }
 
-    /// Adds a request group.
-    pub fn push(&mut self, (request, jobs): (&'s RequestKey, &'s OrdSet<PendingKey>)) {
-        if let Some(&first) = jobs.get_min() {
-            self.heads.push(Reverse((first, self.groups.len())));
-            self.groups.push(GroupCursor {
-                request,
-                jobs,
-                first,
-                rest: None,
-            });
+    pub fn push(&mut self, group: RequestGroup<'s>) {
+        if let Some(cursor) = GroupCursor::new(group, None) {
+            self.heads.push(Reverse((cursor.first, self.groups.len())));
+            self.groups.push(cursor);
         }
     }
 

@@ -1,4 +1,4 @@
-//! The outcome of a job of pods. Unless every pod has exited 0, it completes only if the workload's owner has succeeded.
+//! The outcome of a job of pods. Unless every pod has exited 0, it completes only if the pods' owner has succeeded.
 
 use berth_types::pods::OwnerResult;
 use berth_types::{AttemptEnd, AttemptPhase, Rank, TaskPhase};
@@ -32,22 +32,18 @@ impl Job {
     /// Returns the result of an attempt whose pods have all ended; `None` if no bridge has reported on their owner.
     pub(crate) fn end_by_owner(&self) -> Option<AttemptEnd> {
         let result = self.owner_result()?;
-        Some(
-            match (
-                result,
-                self.failure().filter(|end| *end != AttemptEnd::Cancelled),
-            ) {
-                (OwnerResult::Succeeded, _) => AttemptEnd::Completed,
-                (_, Some(failure)) => failure,
-                (OwnerResult::Failed, None) => AttemptEnd::Failed {
-                    rank: Rank(0),
-                    code: 1,
-                    reason: OWNER_FAILED.to_owned(),
-                },
-                _ if self.successes().all(|is_success| is_success) => AttemptEnd::Completed,
-                _ => AttemptEnd::Cancelled,
+        let failure = self.failure().filter(|end| *end != AttemptEnd::Cancelled);
+        Some(match (result, failure) {
+            (OwnerResult::Succeeded, _) => AttemptEnd::Completed,
+            (_, Some(failure)) => failure,
+            (OwnerResult::Failed, None) => AttemptEnd::Failed {
+                rank: Rank(0),
+                code: 1,
+                reason: OWNER_FAILED.to_owned(),
             },
-        )
+            _ if self.successes().all(|is_success| is_success) => AttemptEnd::Completed,
+            _ => AttemptEnd::Cancelled,
+        })
     }
 
     /// The reason for an end that follows from the owner's result.

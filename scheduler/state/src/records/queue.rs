@@ -18,7 +18,7 @@ use super::{Job, State};
 const HOUR_MS: u64 = 3_600_000;
 /// Past usage decays whenever the time passes a multiple of this.
 pub const USAGE_DECAY_STEP_MS: u64 = HOUR_MS;
-/// The maximum number of pairs of queue and user with recorded usage. The pair that has been idle longest is dropped.
+/// The maximum number of pairs of queue and user with recorded usage. The longest idle pair is dropped.
 const MAX_USAGE_RECORDS: usize = 20_000;
 /// The fraction of usage that remains after an hour, in units of 2^-32: the 168th root of one half.
 const DECAY_PER_HOUR: u64 = 4_277_283_299;
@@ -104,11 +104,11 @@ pub(crate) fn decayed_usage(mut usage: u64, milligpu: u64, mut at_ms: u64, now_m
         usage = 0;
         at_ms = (now_ms / HOUR_MS - DECAY_HORIZON_HOURS) * HOUR_MS;
     }
-    while (usage, milligpu) != (0, 0) && at_ms / HOUR_MS < now_ms / HOUR_MS {
+    while (usage > 0 || milligpu > 0) && at_ms / HOUR_MS < now_ms / HOUR_MS {
         let next_ms = (at_ms / HOUR_MS + 1) * HOUR_MS;
         let total = usage.saturating_add(milligpu.saturating_mul(next_ms - at_ms));
-        usage = u64::try_from((u128::from(total) * u128::from(DECAY_PER_HOUR)) >> 32)
-            .unwrap_or(u64::MAX);
+        let decayed = (u128::from(total) * u128::from(DECAY_PER_HOUR)) >> 32;
+        usage = u64::try_from(decayed).unwrap_or(u64::MAX);
         at_ms = next_ms;
     }
     let since_ms = now_ms.saturating_sub(at_ms);
@@ -150,10 +150,8 @@ impl State {
         let now_ms = self.time_ms;
         if let Some(queue) = self.queue_mut(job) {
             queue.settle(now_ms);
-            queue.used_milligpu = queue
-                .used_milligpu
-                .saturating_add(taken)
-                .saturating_sub(freed);
+            let used = queue.used_milligpu.saturating_add(taken);
+            queue.used_milligpu = used.saturating_sub(freed);
         }
     }
 
@@ -189,22 +187,15 @@ impl State {
         }
         let key = (Arc::from(name), spec.user.clone());
         let now_ms = self.time_ms;
-        if self.has_guarantees()
-            && self.user_usage.len() >= MAX_USAGE_RECORDS
-            && !self.user_usage.contains_key(&key)
-        {
-            let idle = self
-                .user_usage
-                .iter()
-                .min_by_key(|(_, record)| record.usage_until_ms);
-            if let Some(idle) = idle.map(|(key, _)| key.clone()) {
-                self.user_usage.remove(&idle);
+        let is_full = self.has_guarantees() && self.user_usage.len() >= MAX_USAGE_RECORDS;
+        let records = &mut self.user_usage;
+        if is_full && !records.contains_key(&key) {
+            let longest_idle = records.iter().min_by_key(|(_, usage)| usage.usage_until_ms);
+            if let Some((idle_key, _)) = longest_idle {
+                records.remove(&idle_key.clone());
             }
         }
-        let record = self
-            .user_usage
-            .entry(key)
-            .or_insert_with(|| Queue::new(now_ms));
+        let record = records.entry(key).or_insert_with(|| Queue::new(now_ms));
         record.settle(now_ms);
         record.usage = record.usage.saturating_add(gpu_ms.saturating_mul(1_000));
     }
@@ -223,11 +214,10 @@ impl State {
 
     /// Lets a job borrow GPUs once it has a checkpoint, since it then loses nothing by returning them.
     pub(crate) fn enable_borrowing(&mut self, id: JobId) {
-        let is_new =
-            |job: &&Arc<Job>| job.borrowed.is_none() && job.may_borrow() && self.is_resizable(job);
-        if self.jobs.get(&id).filter(is_new).is_some()
-            && let Some(job) = self.job_mut(id)
-        {
+        let is_due = self.job(id).is_some_and(|job| {
+            job.borrowed.is_none() && job.may_borrow() && self.is_resizable(job)
+        });
+        if is_due && let Some(job) = self.job_mut(id) {
             job.borrowed = Some(Box::default());
             self.update_borrowed(id);
         }
@@ -240,13 +230,9 @@ impl State {
             return;
         };
         let before = job.borrowed_milligpu();
-        let is_resizable = self.is_resizable(job);
-        let milligpu = if is_resizable {
-            job.surplus_milligpu()
-        } else {
-            0
-        };
-        if is_resizable {
+        let mut milligpu = 0;
+        if self.is_resizable(job) {
+            milligpu = job.surplus_milligpu();
             self.resizable.insert(id);
         } else if self.resizable.contains(&id) {
             self.resizable.remove(&id);
@@ -254,6 +240,7 @@ impl State {
         if milligpu == before {
             return;
         }
+
         let now_ms = self.time_ms;
         if let Some(queue) = self.queue_mut(id) {
             queue.settle(now_ms);
@@ -282,12 +269,8 @@ impl State {
         self.clear_queues();
         self.derive_queues();
         self.request_groups.clear();
-        let pending: Vec<JobId> = std::mem::take(&mut self.pending)
-            .into_iter()
-            .map(|key| key.job)
-            .collect();
-        for job in pending {
-            self.add_pending(job);
+        for key in std::mem::take(&mut self.pending) {
+            self.add_pending(key.job);
         }
     }
 
@@ -313,31 +296,19 @@ impl State {
         if self.queues.is_empty() {
             return;
         }
-        let active: Vec<(JobId, u64)> = self
-            .active
-            .iter()
-            .filter_map(|id| {
-                let allocated = allocated_milligpu(self.jobs.get(id)?);
-                Some((
-                    *id,
-                    allocated.saturating_add(self.speculative_milligpu(*id)),
-                ))
-            })
-            .collect();
-        let nominated: Vec<(JobId, u64)> = self
-            .nominations
-            .iter()
-            .map(|(id, nomination)| (*id, milligpu_of(&nomination.placements)))
-            .collect();
-        for (job, allocated) in active {
-            let borrowed = self.job(job).map_or(0, |job| job.borrowed_milligpu());
-            if let Some(queue) = self.queue_mut(job) {
+        for id in &self.active.clone() {
+            let Some(job) = self.jobs.get(id) else {
+                continue;
+            };
+            let allocated = allocated_milligpu(job).saturating_add(self.speculative_milligpu(*id));
+            let borrowed = job.borrowed_milligpu();
+            if let Some(queue) = self.queue_mut(*id) {
                 queue.borrowed_milligpu += borrowed;
                 queue.used_milligpu = queue.used_milligpu.saturating_add(allocated);
             }
         }
-        for (job, added) in nominated {
-            self.adjust_queue_nominated(job, added, 0);
+        for (id, nomination) in &self.nominations.clone() {
+            self.adjust_queue_nominated(*id, milligpu_of(&nomination.placements), 0);
         }
     }
 }
@@ -363,13 +334,14 @@ mod tests {
 
     #[test]
     fn usage_is_independent_of_settling_frequency() {
-        let mut often = Queue::new(12_345);
+        let start_ms = 12_345;
+        let mut often = Queue::new(start_ms);
         often.used_milligpu = 8_000;
         let seldom = often.clone();
         for minute in 0..3_000 {
-            often.settle(12_345 + minute * 60_000);
+            often.settle(start_ms + minute * 60_000);
         }
-        let now_ms = 12_345 + 4_000 * 60_000;
+        let now_ms = start_ms + 4_000 * 60_000;
         assert_eq!(often.usage_at(now_ms), seldom.usage_at(now_ms));
     }
 }

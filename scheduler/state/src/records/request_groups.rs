@@ -4,11 +4,11 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{GroupSpec, JobSpec};
-use imbl::{OrdMap, OrdSet};
+use berth_types::{DEFAULT_QUEUE, GroupSpec, JobId, JobSpec};
 
-use super::State;
-use super::job::{Job, PendingKey};
+use super::{Job, State};
+use crate::resolve::group_queues;
+use crate::teams::TeamQueueKey;
 
 /// The number of a group's latest jobs that are searched for an equal spec, since a user's sweeps interleave.
 const RECENT_SPECS: usize = 8;
@@ -20,9 +20,6 @@ pub struct RequestKey {
     spec: Arc<JobSpec>,
     is_plain: bool,
 }
-
-/// Pending jobs by request, each group in queue order.
-pub(crate) type RequestGroups = OrdMap<RequestKey, OrdSet<PendingKey>>;
 
 impl RequestKey {
     /// Returns the key of a job to which the settings of `queue` apply.
@@ -49,11 +46,8 @@ impl RequestKey {
         self.queue.as_deref()
     }
 
-    pub fn team_queue(&self) -> crate::teams::TeamQueueKey<'_> {
-        (
-            self.queue().unwrap_or(berth_types::DEFAULT_QUEUE),
-            self.spec.team(),
-        )
+    pub fn team_queue(&self) -> TeamQueueKey<'_> {
+        (self.queue().unwrap_or(DEFAULT_QUEUE), self.spec.team())
     }
 
     /// True if the jobs' sizes depend on the cluster's nodes.
@@ -69,12 +63,10 @@ impl RequestKey {
 
 /// Returns the fields that decide which node reservations block a job (apart from its time limit), whether it can wait,
 /// and whether it is resized when nodes join.
-fn reservation_key(spec: &JobSpec) -> (&str, [bool; 3]) {
-    let flags = [spec.service.is_some(), spec.start_now, has_layout(spec)];
-    (
-        spec.accounting_field(|accounting| &accounting.reservation),
-        flags,
-    )
+fn reservation_key(spec: &JobSpec) -> impl Ord {
+    let reservation = spec.accounting_field(|accounting| &accounting.reservation);
+    let is_service = spec.service.is_some();
+    (reservation, is_service, spec.start_now, has_layout(spec))
 }
 
 /// Returns the fields that decide which team and QOS limits apply to a job, and which queues can pause it.
@@ -83,11 +75,7 @@ fn limits_key(spec: &JobSpec) -> impl Ord {
         .authorization
         .as_ref()
         .map(|auth| (auth.team, auth.lost_team, auth.lost_qos));
-    let queues = (spec.groups.len() > 1).then(|| {
-        (0..spec.groups.len())
-            .map(|group| spec.name_and_queue(group).1)
-            .collect::<Vec<_>>()
-    });
+    let queues = (spec.groups.len() > 1).then(|| Vec::from_iter(group_queues(spec)));
     (authorization.unwrap_or_default(), spec.qos(), queues)
 }
 
@@ -97,45 +85,39 @@ fn has_layout(spec: &JobSpec) -> bool {
 
 /// Returns the fields that decide which queues accept a job, if it names several.
 fn queue_choice_key(spec: &JobSpec) -> Option<impl Ord> {
-    let accounting = spec
-        .accounting
-        .as_ref()
-        .filter(|_| spec.has_several_queues())?;
-    let names = (
+    if !spec.has_several_queues() {
+        return None;
+    }
+    let accounting = spec.accounting.as_ref()?;
+    Some((
+        spec.queues().next(),
         &accounting.other_queues,
         &accounting.account,
         &accounting.qos,
         &accounting.reservation,
-    );
-    Some((
-        spec.queues().next(),
-        names,
         spec.time_limit_ms,
         spec.priority,
     ))
 }
 
+fn cmp_requests(a: &Arc<JobSpec>, b: &Arc<JobSpec>) -> Ordering {
+    if Arc::ptr_eq(a, b) {
+        return Ordering::Equal;
+    }
+    a.user
+        .cmp(&b.user)
+        .then_with(|| PlacementKey(&a.groups).cmp(&PlacementKey(&b.groups)))
+        .then_with(|| queue_choice_key(a).cmp(&queue_choice_key(b)))
+        .then_with(|| reservation_key(a).cmp(&reservation_key(b)))
+        .then_with(|| limits_key(a).cmp(&limits_key(b)))
+}
+
 impl Ord for RequestKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        let by_request = || {
-            if Arc::ptr_eq(&self.spec, &other.spec) {
-                Ordering::Equal
-            } else {
-                self.spec
-                    .user
-                    .cmp(&other.spec.user)
-                    .then_with(|| {
-                        PlacementKey(&self.spec.groups).cmp(&PlacementKey(&other.spec.groups))
-                    })
-                    .then_with(|| queue_choice_key(&self.spec).cmp(&queue_choice_key(&other.spec)))
-                    .then_with(|| reservation_key(&self.spec).cmp(&reservation_key(&other.spec)))
-                    .then_with(|| limits_key(&self.spec).cmp(&limits_key(&other.spec)))
-            }
-        };
         self.is_plain
             .cmp(&other.is_plain)
             .then_with(|| self.queue.cmp(&other.queue))
-            .then_with(by_request)
+            .then_with(|| cmp_requests(&self.spec, &other.spec))
     }
 }
 
@@ -165,16 +147,15 @@ impl PlacementKey<'_> {
     }
 
     fn cmp_group(a: &GroupSpec, b: &GroupSpec) -> Ordering {
-        let numbers = |g: &GroupSpec| {
-            let r = &g.resources;
-            let workers = (g.min_workers, g.max_workers);
+        let numbers = |group: &GroupSpec| {
             (
-                r.milligpu,
-                workers,
-                r.millicpu,
-                r.mem_bytes,
-                r.gpu_mem_bytes,
-                r.slice_milligpu,
+                group.resources.milligpu,
+                group.min_workers,
+                group.max_workers,
+                group.resources.millicpu,
+                group.resources.mem_bytes,
+                group.resources.gpu_mem_bytes,
+                group.resources.slice_milligpu,
             )
         };
         numbers(a)
@@ -219,8 +200,45 @@ impl PartialEq for PlacementKey<'_> {
 impl Eq for PlacementKey<'_> {}
 
 impl State {
-    /// Lets a new job share an equal spec, or else the equal parts of the newest job's. Loops and sweeps submit much the same many
-    /// times, and the spec is most of a job's memory.
+    fn request_key_of(&self, job: &Job) -> RequestKey {
+        RequestKey::for_job(job, self.queue_of(&job.spec).cloned())
+    }
+
+    pub(crate) fn add_pending(&mut self, id: JobId) {
+        let Some(job) = self.jobs.get(&id) else {
+            return;
+        };
+        let key = job.pending_key();
+        let request = self.request_key_of(job);
+        self.pending.insert(key);
+        self.request_groups.entry(request).or_default().insert(key);
+        if job.delay.fifo_start_ms.is_some() {
+            self.overtaken.insert(key);
+        }
+    }
+
+    pub(crate) fn remove_pending(&mut self, id: JobId) {
+        let Some(job) = self.jobs.get(&id) else {
+            return;
+        };
+        let key = job.pending_key();
+        let was_pending = self.pending.remove(&key).is_some();
+        if was_pending {
+            let request = self.request_key_of(job);
+            if let Some(group) = self.request_groups.get_mut(&request) {
+                group.remove(&key);
+                if group.is_empty() {
+                    self.request_groups.remove(&request);
+                }
+            }
+        }
+        if job.delay.fifo_start_ms.is_some() {
+            self.overtaken.remove(&key);
+        }
+    }
+
+    /// Lets a new job share an equal spec, or else the equal parts of the newest job's. Loops and sweeps submit much
+    /// the same many times, and the spec is most of a job's memory.
     pub(crate) fn share_spec(&self, job: &mut Job) {
         if let Some(equal) = self.equal_spec(job) {
             job.spec = equal;
@@ -231,17 +249,14 @@ impl State {
 
     /// Searches the newest job, and the latest jobs in this job's request group, for an equal spec.
     fn equal_spec(&self, job: &Job) -> Option<Arc<JobSpec>> {
-        let if_equal = |other: &Job| (other.spec == job.spec).then(|| Arc::clone(&other.spec));
-        if_equal(&self.jobs.get_max()?.1).or_else(|| {
-            let group = self
-                .request_groups
-                .get(&RequestKey::for_job(job, self.queue_of(&job.spec).cloned()))?;
-            group
-                .iter()
-                .rev()
-                .take(RECENT_SPECS)
-                .find_map(|key| if_equal(self.jobs.get(&key.job)?))
-        })
+        let (_, newest) = self.jobs.get_max()?;
+        if newest.spec == job.spec {
+            return Some(Arc::clone(&newest.spec));
+        }
+        let group = self.request_groups.get(&self.request_key_of(job))?;
+        let recent = group.iter().rev().take(RECENT_SPECS);
+        let mut specs = recent.filter_map(|key| Some(&self.jobs.get(&key.job)?.spec));
+        specs.find(|spec| **spec == job.spec).cloned()
     }
 
     /// Shares equal specs again after a snapshot, which has a copy for each job.
@@ -263,6 +278,7 @@ impl State {
     }
 }
 
+/// Replaces the parts of `spec` that equal those of `other` with pointers to them.
 fn share_parts(spec: &mut Arc<JobSpec>, other: &JobSpec) {
     fn share<T: Clone + PartialEq>(part: &mut T, other: &T) {
         if part == other {
@@ -282,37 +298,5 @@ fn share_parts(spec: &mut Arc<JobSpec>, other: &JobSpec) {
     share(&mut spec.accounting, &other.accounting);
     for (group, other) in spec.groups.iter_mut().zip(&other.groups) {
         share(&mut group.layout, &other.layout);
-    }
-}
-
-pub(super) fn insert_pending(
-    pending: &mut OrdSet<PendingKey>,
-    groups: &mut RequestGroups,
-    job: &Job,
-    queue: Option<Arc<str>>,
-) {
-    let key = job.pending_key();
-    pending.insert(key);
-    let request = RequestKey::for_job(job, queue);
-    groups.entry(request).or_default().insert(key);
-}
-
-pub(super) fn remove_pending(
-    pending: &mut OrdSet<PendingKey>,
-    groups: &mut RequestGroups,
-    job: &Job,
-    queue: Option<Arc<str>>,
-) {
-    let key = job.pending_key();
-    if pending.remove(&key).is_none() {
-        return;
-    }
-    let request = RequestKey::for_job(job, queue);
-    let is_empty = groups.get_mut(&request).is_some_and(|group| {
-        group.remove(&key);
-        group.is_empty()
-    });
-    if is_empty {
-        groups.remove(&request);
     }
 }

@@ -1,7 +1,7 @@
 //! Decides which jobs can be resized while they run, and how many GPUs they have borrowed.
 
 use berth_types::generation::MAX_FORMER_TASKS;
-use berth_types::{Attempt, AttemptPhase, Generation, GroupSpec, TaskPhase, TaskRecord};
+use berth_types::{AttemptPhase, Generation, GroupSpec, TaskPhase, TaskRecord};
 
 use super::{Job, JobKind, allocated_milligpu};
 
@@ -31,12 +31,13 @@ impl Job {
 
     /// True if the job runs, and its workers beyond the minimum can be reclaimed without losing work.
     pub fn is_borrowing(&self) -> bool {
-        let Some(attempt) = self.attempt.as_ref().filter(|_| self.may_borrow()) else {
+        let Some(attempt) = &self.attempt else {
             return false;
         };
         // The job's first checkpoint sets `borrowed`.
         let keeps_work = attempt.generation.is_some() || self.borrowed.is_some();
-        attempt.shared_with.is_none() && (keeps_work || self.spec.borrow == Some(true))
+        let is_reclaimable = keeps_work || self.spec.borrow == Some(true);
+        self.may_borrow() && attempt.shared_with.is_none() && is_reclaimable
     }
 
     /// Computes the value that [`borrowed_milligpu`](Self::borrowed_milligpu) must have.
@@ -66,17 +67,17 @@ impl Job {
     /// True if the attempt may start regrouping once its tasks report support. Leased ports rule that out, since a
     /// joining worker could not be told the others' ports.
     pub fn may_regroup(&self) -> bool {
-        let is_plain = |attempt: &Attempt| {
-            let is_running = |task: &TaskRecord| matches!(task.phase, TaskPhase::Running { .. });
-            attempt.phase == AttemptPhase::Running
-                && attempt.generation.is_none()
-                && attempt.shared_with.is_none()
-                && attempt.ports.is_empty()
-                && attempt.tasks.iter().all(is_running)
+        let Some(attempt) = &self.attempt else {
+            return false;
         };
+        let is_running = |task: &TaskRecord| matches!(task.phase, TaskPhase::Running { .. });
         self.sole_gang().is_some()
             && !self.is_regroup_disabled()
-            && self.attempt.as_deref().is_some_and(is_plain)
+            && attempt.phase == AttemptPhase::Running
+            && attempt.generation.is_none()
+            && attempt.shared_with.is_none()
+            && attempt.ports.is_empty()
+            && attempt.tasks.iter().all(is_running)
     }
 
     /// True if a plan may change the job's workers in place now. `grows` means that some workers would be new.
@@ -103,10 +104,8 @@ impl Job {
 
     pub fn can_train_with(&self, workers: usize) -> bool {
         let workers = u32::try_from(workers).unwrap_or(u32::MAX);
-        workers >= self.spec.min_workers()
-            && self
-                .sole_gang()
-                .is_none_or(|group| group.round_down(workers) == workers)
+        let is_allowed_size = |group: &GroupSpec| group.round_down(workers) == workers;
+        workers >= self.spec.min_workers() && self.sole_gang().is_none_or(is_allowed_size)
     }
 
     /// True if the job regroups, and has lost workers that it cannot train without.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::custom_resources::NO_COUNTS;
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Rank, TaskKey, TaskPhase,
@@ -28,7 +29,7 @@ const STEP_BUMP: u32 = 100_000;
 pub struct RestoreRecord {
     /// The first job id after the last restore.
     pub first_job: u64,
-    /// Ids that the lost cluster may have issued, and that no agent has reported: the start of each range, and the id after it.
+    /// Ranges of ids that the lost cluster may have issued and no agent has reported, from start to exclusive end.
     #[serde(with = "persistent::map")]
     pub skipped: OrdMap<u64, u64>,
     #[serde(with = "persistent::map")]
@@ -82,7 +83,7 @@ impl OrphanTask {
             gpus: &placement.gpus,
             millicpu: self.millicpu,
             mem_bytes: self.mem_bytes,
-            counted: &berth_types::custom_resources::NO_COUNTS,
+            counted: &NO_COUNTS,
         }
     }
 }
@@ -90,10 +91,8 @@ impl OrphanTask {
 impl Job {
     pub(crate) fn skip_step_numbers(&mut self) {
         let batch = self.batch.get_or_insert_default();
-        batch.next_step = batch
-            .next_step
-            .saturating_add(STEP_BUMP)
-            .min(SCRIPT_STEP - 1);
+        let bumped = batch.next_step.saturating_add(STEP_BUMP);
+        batch.next_step = bumped.min(SCRIPT_STEP - 1);
     }
 
     /// True while the job has an [`OrphanAttempt`].
@@ -112,19 +111,18 @@ impl State {
         let commands = vec![Command::SetClusterVersion {
             version: CLUSTER_VERSION,
         }];
-        crate::apply::apply(
-            self,
-            0,
-            &LogEntry {
-                tag: ProposalTag::default(),
-                stamp_ms: 0,
-                commands,
-            },
-        );
+        let entry = LogEntry {
+            tag: ProposalTag::default(),
+            stamp_ms: 0,
+            commands,
+        };
+        crate::apply::apply(self, 0, &entry);
+
         self.epoch_floor = self.epoch_floor.saturating_add(EPOCH_BUMP);
         self.skip_ids(self.next_job.saturating_add(bump));
         self.restored.first_job = self.next_job;
         self.restore_operations();
+
         self.track_changes();
         for id in self.active.clone() {
             if let Some(job) = self.job_mut(id).filter(|job| job.spec.tasks.allocation) {
@@ -154,10 +152,11 @@ impl State {
         }
         if let Some((first, end)) = self.skipped_range(id) {
             self.restored.skipped.remove(&first);
-            let parts = [(first, id.0), (id.0 + 1, end)];
-            self.restored
-                .skipped
-                .extend(parts.into_iter().filter(|(first, end)| first < end));
+            for (from, to) in [(first, id.0), (id.0 + 1, end)] {
+                if from < to {
+                    self.restored.skipped.insert(from, to);
+                }
+            }
         }
     }
 
@@ -168,19 +167,18 @@ impl State {
 
     /// True if the lost cluster may have started this attempt after the backup, and it has not ended since.
     pub fn may_be_orphan(&self, id: JobId, epoch: Epoch) -> bool {
-        let predates_restore = id.0 < self.restored.first_job;
-        if self.restored.first_job == 0 || id.0 == 0 || epoch.0 == 0 {
+        let was_restored = self.restored.first_job > 0;
+        if !was_restored || id.0 == 0 || epoch.0 == 0 {
             return false;
         }
+        let predates_restore = id.0 < self.restored.first_job;
         match self.job(id) {
             Some(job) if job.is_orphaned() => epoch >= job.epoch,
             Some(job) => {
                 let has_tasks =
                     job.array.is_none() && job.service.is_none() && job.kind().is_run_by_agents();
-                predates_restore
-                    && has_tasks
-                    && job.epoch.0 <= self.epoch_floor
-                    && epoch > job.epoch
+                let started_since_restore = job.epoch.0 > self.epoch_floor;
+                predates_restore && has_tasks && !started_since_restore && epoch > job.epoch
             }
             None if self.was_issued(id) => predates_restore && self.is_uncreated_element(id),
             None => id.0 < self.next_job.saturating_add(MAX_ID_BUMP),
@@ -212,14 +210,14 @@ impl State {
                 },
             },
         };
-        let end = orphan.end.clone().filter(|_| orphan.stops);
+        let (&Rank(last_rank), _) = orphan.tasks.last_key_value()?;
         Some(Attempt {
             epoch: job.epoch,
-            phase: end.map_or(AttemptPhase::Running, AttemptPhase::Stopping),
-            tasks: (0..=orphan.tasks.last_key_value()?.0.0)
-                .map(Rank)
-                .map(record)
-                .collect(),
+            phase: match &orphan.end {
+                Some(end) if orphan.stops => AttemptPhase::Stopping(end.clone()),
+                _ => AttemptPhase::Running,
+            },
+            tasks: (0..=last_rank).map(Rank).map(record).collect(),
             master_port: 0,
             started_ms: orphan.started_ms,
             resumed_step: None,
@@ -244,15 +242,8 @@ impl State {
     pub(super) fn derive_orphans(&mut self) {
         for (job, orphan) in self.restored.orphans.clone() {
             let epoch = self.job(job).map_or(Epoch(0), |job| job.epoch);
-            for (rank, task) in orphan.tasks.iter().filter(|(_, task)| task.is_live()) {
-                self.reserve_for_orphan(
-                    TaskKey {
-                        job,
-                        epoch,
-                        rank: *rank,
-                    },
-                    task,
-                );
+            for (&rank, task) in orphan.tasks.iter().filter(|(_, task)| task.is_live()) {
+                self.reserve_for_orphan(TaskKey { job, epoch, rank }, task);
             }
         }
     }

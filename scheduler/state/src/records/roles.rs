@@ -8,27 +8,25 @@ impl Job {
     /// Returns a group's tasks in the current attempt, which are contiguous.
     fn tasks_of(&self, group: u16) -> &[TaskRecord] {
         let tasks: &[TaskRecord] = self.attempt.as_ref().map_or(&[], |attempt| &attempt.tasks);
-        let tasks = &tasks[tasks.partition_point(|task| task.placement.group < group)..];
-        &tasks[..tasks.partition_point(|task| task.placement.group == group)]
+        let from_group = &tasks[tasks.partition_point(|task| task.placement.group < group)..];
+        &from_group[..from_group.partition_point(|task| task.placement.group == group)]
     }
 
     /// A task of the current attempt, and its group.
     pub fn task_and_group(&self, rank: Rank) -> Option<(&TaskRecord, &GroupSpec)> {
         let task = self.attempt.as_ref()?.tasks.get(rank.0 as usize)?;
-        Some((
-            task,
-            self.spec.groups.get(usize::from(task.placement.group))?,
-        ))
+        let group = self.spec.groups.get(usize::from(task.placement.group))?;
+        Some((task, group))
     }
 
     /// The head that a task serves under its role's launcher. Such a task never ends by itself.
     pub(crate) fn head_of(&self, rank: Rank) -> Option<&TaskRecord> {
-        let (task, _) = self
-            .task_and_group(rank)
-            .filter(|(_, group)| group.has_head())?;
-        self.tasks_of(task.placement.group)
-            .first()
-            .filter(|head| head.placement.rank != rank)
+        let (task, group) = self.task_and_group(rank)?;
+        if !group.has_head() {
+            return None;
+        }
+        let head = self.tasks_of(task.placement.group).first()?;
+        (head.placement.rank != rank).then_some(head)
     }
 
     /// True if a task gets its role's readiness check: a gang's first task does, and so does every independent one.
@@ -46,12 +44,8 @@ impl Job {
 
     /// The tasks that keep a group from being ready or, if it has no check, from having completed.
     pub fn unready_tasks(&self, group: u16) -> impl Iterator<Item = &TaskRecord> {
-        let has_check = self
-            .spec
-            .groups
-            .get(usize::from(group))
-            .and_then(GroupSpec::ready)
-            .is_some();
+        let group_spec = self.spec.groups.get(usize::from(group));
+        let has_check = group_spec.and_then(GroupSpec::ready).is_some();
         self.tasks_of(group).iter().filter(move |task| {
             let rank = task.placement.rank;
             if has_check {
@@ -95,15 +89,16 @@ impl Job {
         self.spec.groups.iter().find_map(|group| {
             let rank = self.awaited_by(group)?.placement.rank;
             let (_, earlier) = self.task_and_group(rank)?;
-            let is_cause = self.awaited_by(earlier).is_none();
-            is_cause.then(|| {
-                format!(
-                    "group {} waits for group {}: {}",
-                    group.name,
-                    earlier.name,
-                    self.unready_text(rank)
-                )
-            })
+            // Only the first link of a chain of waiting groups is reported.
+            if self.awaited_by(earlier).is_some() {
+                return None;
+            }
+            Some(format!(
+                "group {} waits for group {}: {}",
+                group.name,
+                earlier.name,
+                self.unready_text(rank)
+            ))
         })
     }
 
@@ -120,9 +115,8 @@ impl Job {
         let groups = || self.spec.groups.iter();
         // A group that only prepares for a server, such as a download, does not count as work.
         let does_work = |group: &GroupSpec| !group.is_server() && !self.spec.is_awaited(group);
-        self.spec.ends_with.is_some()
-            || groups().any(|group| group.is_server() || group.has_head())
-                && groups().any(does_work)
+        let never_ends = |group: &GroupSpec| group.is_server() || group.has_head();
+        self.spec.ends_with.is_some() || (groups().any(never_ends) && groups().any(does_work))
     }
 
     /// True if an attempt that [ends early](Self::ends_early) waits for this task.

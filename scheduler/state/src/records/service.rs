@@ -97,32 +97,25 @@ impl Job {
         self.element.map(|element| element.array).or(service)
     }
 
+    pub(super) fn attempt_phase(&self) -> Option<&AttemptPhase> {
+        self.attempt.as_ref().map(|attempt| &attempt.phase)
+    }
+
     /// True for a replica that should receive requests.
     pub fn is_serving(&self) -> bool {
-        let is_running = self
-            .attempt
-            .as_ref()
-            .is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
-        let is_ready = self
-            .replica
-            .as_ref()
-            .is_some_and(|replica| replica.was_ready && replica.unready.is_none());
+        let is_running = self.attempt_phase() == Some(&AttemptPhase::Running);
+        let replica = self.replica.as_ref();
+        let is_ready = replica.is_some_and(|status| status.was_ready && status.unready.is_none());
         is_running && is_ready && self.fencing.is_none()
     }
 
     /// True for a stopping replica that can still answer its open requests.
     pub fn is_draining(&self) -> bool {
-        let is_graceful = matches!(
-            self.attempt.as_ref().map(|attempt| &attempt.phase),
-            Some(AttemptPhase::Stopping(
-                AttemptEnd::Cancelled | AttemptEnd::Evicted { .. }
-            ))
-        );
-        is_graceful
-            && self
-                .replica
-                .as_ref()
-                .is_some_and(|replica| replica.was_ready)
+        let Some(AttemptPhase::Stopping(end)) = self.attempt_phase() else {
+            return false;
+        };
+        let is_graceful = matches!(end, AttemptEnd::Cancelled | AttemptEnd::Evicted { .. });
+        is_graceful && self.replica.as_ref().is_some_and(|status| status.was_ready)
     }
 
     /// See [`ReplicaStatus::is_unresponsive`].
@@ -134,17 +127,15 @@ impl Job {
 
     /// Node and port of a replica's first task.
     pub fn endpoint(&self) -> Option<(NodeId, u16)> {
-        let attempt = self.attempt.as_ref().filter(|_| self.replica.is_some())?;
-        Some((
-            attempt.tasks.first()?.placement.node,
-            *attempt.ports.first()?,
-        ))
+        let (Some(attempt), Some(_)) = (&self.attempt, &self.replica) else {
+            return None;
+        };
+        let node = attempt.tasks.first()?.placement.node;
+        Some((node, *attempt.ports.first()?))
     }
 
     pub fn is_being_cancelled(&self) -> bool {
-        self.attempt
-            .as_ref()
-            .is_some_and(|attempt| attempt.phase == AttemptPhase::Stopping(AttemptEnd::Cancelled))
+        self.attempt_phase() == Some(&AttemptPhase::Stopping(AttemptEnd::Cancelled))
     }
 }
 
@@ -152,13 +143,11 @@ impl State {
     /// Returns the versions of a service that have begun and are not ending, oldest first. The last is the current one.
     pub fn service_versions(&self, name: &ServiceName) -> Vec<(&Arc<Job>, &ServiceStatus)> {
         let ids = self.services.get(name).into_iter().flatten();
-        let versions = ids.filter_map(|id| {
-            let job = self.jobs.get(id)?;
-            Some((job, job.service.as_deref()?))
-        });
-        let mut versions = Vec::from_iter(
-            versions.filter(|(_, service)| service.begun.is_some() && service.end.is_none()),
-        );
+        let mut versions: Vec<_> = ids
+            .filter_map(|id| self.jobs.get(id))
+            .filter_map(|job| Some((job, job.service.as_deref()?)))
+            .filter(|(_, service)| service.begun.is_some() && service.end.is_none())
+            .collect();
         versions.sort_by_key(|(_, service)| service.begun);
         versions
     }
@@ -166,11 +155,12 @@ impl State {
     /// The version whose replica count follows the load: during an update, the old one until the new one can take over.
     pub fn scaled_version(&self, name: &ServiceName) -> Option<(&Arc<Job>, &ServiceStatus)> {
         let versions = self.service_versions(name);
-        let serving = versions
-            .iter()
-            .rfind(|(_, service)| service.can_take_over());
-        let serving = serving.filter(|_| self.cluster_version >= RELEASE_0_5);
-        serving.or(versions.last()).copied()
+        if self.cluster_version >= RELEASE_0_5
+            && let Some(serving) = versions.iter().rfind(|(_, status)| status.can_take_over())
+        {
+            return Some(*serving);
+        }
+        versions.last().copied()
     }
 
     /// Returns a version's replicas, oldest first.
@@ -184,10 +174,8 @@ impl State {
     /// Returns the `host:port` of a placed replica.
     pub fn address_of(&self, replica: &Job) -> Option<String> {
         let (node, port) = replica.endpoint()?;
-        Some(berth_types::service::address(
-            &self.nodes.get(&node)?.spec.address,
-            port,
-        ))
+        let host = &self.nodes.get(&node)?.spec.address;
+        Some(berth_types::service::address(host, port))
     }
 
     /// Returns why a replica must be replaced, if it must.
@@ -203,11 +191,10 @@ impl State {
         }
         replica.attempt.as_ref()?.tasks.iter().find_map(|task| {
             let node = self.nodes.get(&task.placement.node)?;
-            let drain_reason = node
-                .drain
-                .as_ref()
-                .map(|_| format!("node {} drains", node.name()));
-            drain_reason.or_else(|| self.evacuation_reason(&task.placement))
+            match node.drain {
+                Some(_) => Some(format!("node {} drains", node.name())),
+                None => self.evacuation_reason(&task.placement),
+            }
         })
     }
 
@@ -215,15 +202,15 @@ impl State {
     pub(crate) fn evacuation_reason(&self, placement: &TaskPlacement) -> Option<String> {
         let health = self.health.get(&placement.node)?;
         let name = self.nodes.get(&placement.node)?.name();
-        let gpu = placement.gpus.iter().find_map(|share| {
-            let record = health.gpus.get(&share.gpu)?;
-            (!record.stage.is_usable()).then(|| (share.gpu, record.reason()))
-        });
-        if let Some((gpu, reason)) = gpu {
-            return Some(format!("GPU {gpu} of node {name} is {reason}"));
+        for gpu in placement.gpus.iter().map(|share| share.gpu) {
+            if let Some(record) = health.gpus.get(&gpu)
+                && !record.stage.is_usable()
+            {
+                return Some(format!("GPU {gpu} of node {name} is {}", record.reason()));
+            }
         }
         let machine = &health.machine;
-        let by_hand = !machine.stage.is_usable() && machine.until_ms == u64::MAX;
-        by_hand.then(|| format!("node {name} is {}", machine.reason()))
+        let is_out_indefinitely = !machine.stage.is_usable() && machine.until_ms == u64::MAX;
+        is_out_indefinitely.then(|| format!("node {name} is {}", machine.reason()))
     }
 }

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::ResourceCounts;
-use berth_types::{NodeAdmission, NodeAttributes, NodeSpec};
+use berth_types::{NodeAdmission, NodeAttributes, NodeSpec, ResourceCounts};
 
 /// A node's resources and labels, without its identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,9 +20,8 @@ impl NodeShape {
     pub fn from_spec(spec: &NodeSpec) -> Self {
         let mut gpus = BTreeMap::new();
         for gpu in &spec.gpus {
-            *gpus
-                .entry((gpu.model.to_lowercase(), gpu.mem_bytes))
-                .or_insert(0) += 1;
+            let kind = (gpu.model.to_lowercase(), gpu.mem_bytes);
+            *gpus.entry(kind).or_insert(0) += 1;
         }
         Self {
             millicpu: spec.millicpu,

@@ -1,7 +1,7 @@
 //! Decides which pairs of jobs may share whole GPUs. The GPUs count as allocated to both jobs.
 
 use berth_types::unreleased::USAGE_SINCE;
-use berth_types::{AttemptEnd, AttemptPhase, GpuSharing, JobSpec, MILLI, TaskPhase};
+use berth_types::{AttemptEnd, AttemptPhase, GpuSharing, JobSpec, MILLI, TaskPhase, TaskRecord};
 
 use super::{Job, State};
 
@@ -13,28 +13,16 @@ impl State {
         let queue_mode = self
             .limits_for(spec)
             .map_or(GpuSharing::Off, |(_, limits)| limits.share_gpus);
+        let must_not_restart = spec.runs_once() || spec.preemptible == Some(false);
         let allowed = match spec.share_gpus {
             Some(false) => GpuSharing::Off,
             Some(true) => queue_mode.max(GpuSharing::User),
             // A partner can crash the job, and a bad pair is separated by a restart.
-            None if self.has_guarantees()
-                && (spec.runs_once() || spec.preemptible == Some(false)) =>
-            {
-                GpuSharing::Off
-            }
+            None if self.has_guarantees() && must_not_restart => GpuSharing::Off,
             None => queue_mode,
         };
-        let has_failed_sharing = || {
-            let mut shared = job.past.iter().filter(|past| past.shared_with.is_some());
-            shared.any(|past| {
-                matches!(
-                    past.end,
-                    AttemptEnd::Failed { .. } | AttemptEnd::NotStarted { .. }
-                )
-            })
-        };
         let is_enabled = allowed != GpuSharing::Off && self.cluster_version >= USAGE_SINCE;
-        if is_enabled && has_whole_gpus(spec) && !has_failed_sharing() {
+        if is_enabled && has_whole_gpus(spec) && !has_failed_sharing(job) {
             allowed
         } else {
             GpuSharing::Off
@@ -48,32 +36,31 @@ impl State {
             GpuSharing::User => guest.spec.user == host.spec.user,
             GpuSharing::All => true,
         };
-        let Some(attempt) = host.attempt.as_ref().filter(|_| is_allowed) else {
+        let Some(attempt) = &host.attempt else {
             return false;
         };
-        if attempt.generation.is_some() || host.is_checkpoint_requested() {
-            return false;
-        }
-        let size = |job: &Job| {
-            (
-                job.spec.groups[0].min_workers,
-                job.spec.groups[0].resources.milligpu,
-            )
-        };
-        let is_alone = attempt.tasks.iter().all(|task| {
-            let node = self.nodes.get(&task.placement.node);
-            let mut gpus = task
-                .placement
-                .gpus
-                .iter()
-                .map(|share| node?.gpus.get(usize::from(share.gpu)));
-            matches!(task.phase, TaskPhase::Running { .. })
-                && gpus.all(|gpu| gpu.is_some_and(|gpu| gpu.milligpu == MILLI && gpu.reserved == 0))
-        });
-        size(guest) == size(host)
-            && attempt.phase == AttemptPhase::Running
+        let is_host_steady = attempt.phase == AttemptPhase::Running
+            && attempt.generation.is_none()
             && host.fencing.is_none()
-            && is_alone
+            && !host.is_checkpoint_requested();
+        // A job that is allowed to share has exactly one group.
+        let size = |job: &Job| {
+            let group = &job.spec.groups[0];
+            (group.min_workers, group.resources.milligpu)
+        };
+        is_allowed
+            && is_host_steady
+            && size(guest) == size(host)
+            && attempt.tasks.iter().all(|task| self.runs_alone(task))
+    }
+
+    /// True if a task runs, and nothing else uses or has reserved its GPUs.
+    fn runs_alone(&self, task: &TaskRecord) -> bool {
+        let node = self.nodes.get(&task.placement.node);
+        let shares = task.placement.gpus.iter();
+        let mut gpus = shares.map(|share| node?.gpus.get(usize::from(share.gpu)));
+        matches!(task.phase, TaskPhase::Running { .. })
+            && gpus.all(|gpu| gpu.is_some_and(|gpu| gpu.milligpu == MILLI && gpu.reserved == 0))
     }
 
     /// Returns the job that currently shares this job's GPUs.
@@ -83,10 +70,19 @@ impl State {
     }
 }
 
+fn has_failed_sharing(job: &Job) -> bool {
+    use AttemptEnd::{Failed, NotStarted};
+    let mut shared = job.past.iter().filter(|past| past.shared_with.is_some());
+    shared.any(|past| matches!(past.end, Failed { .. } | NotStarted { .. }))
+}
+
 /// True for one gang of a fixed size, with equal workers.
 fn has_whole_gpus(spec: &JobSpec) -> bool {
-    matches!(spec.groups.as_slice(), [group] if group.resources.milligpu >= MILLI
+    let [group] = spec.groups.as_slice() else {
+        return false;
+    };
+    group.resources.milligpu >= MILLI
         && group.min_workers == group.max_workers
         && spec.uneven_gpus(group).is_none()
-        && (group.gang || group.max_workers == 1))
+        && (group.gang || group.max_workers == 1)
 }

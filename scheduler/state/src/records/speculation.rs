@@ -1,7 +1,7 @@
 //! Speculative copies of tasks that take much longer than the rest of their group, and copies that replace lost tasks.
 //!
-//! A copy is the same task of the same attempt on another node, so it needs neither an epoch nor a rank of its own. A task has
-//! at most one at a time; its record stays until the attempt is over.
+//! A copy is the same task of the same attempt on another node, so it needs neither an epoch nor a rank of its own. A
+//! task has at most one at a time; its record stays until the attempt is over.
 
 use std::sync::Arc;
 
@@ -105,18 +105,16 @@ impl State {
         let attempt = attempt.filter(|attempt| attempt.epoch == key.epoch)?;
         let original = attempt.tasks.get(usize::try_from(key.rank.0).ok()?);
         let copy = self.speculation(key.job, key.rank).map(|copy| &copy.task);
-        let mut tasks = original.into_iter().chain(copy);
+        let mut tasks = [original, copy].into_iter().flatten();
         tasks.find(|task| task.placement.node == node)
     }
 
     /// Returns the attempt with each original that is gone or no longer needed replaced by its copy.
     pub fn with_winning_copies(&self, job: JobId, mut attempt: Attempt) -> Attempt {
-        for (rank, copy) in self
-            .speculations_of(job)
-            .filter(|(_, copy)| copy.replaces_original())
-        {
-            let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
-            if let Some(task) = attempt.tasks.get_mut(index) {
+        for (rank, copy) in self.speculations_of(job) {
+            if copy.replaces_original()
+                && let Some(task) = attempt.tasks.get_mut(rank.0 as usize)
+            {
                 *task = copy.task.clone();
             }
         }

@@ -20,6 +20,7 @@ impl SubmissionMarks {
         if self.0.last().is_none_or(is_due) {
             self.0.push((now_ms, job));
         }
+        // The newest expired mark stays first in the list, where `is_expired` reads it.
         while self.0.get(1).is_some_and(|mark| is_expired(mark, now_ms)) {
             self.0.remove(0);
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_types::notifications::NotifyTrigger;
 use berth_types::{
-    AttemptPhase, Epoch, HealthStage, JobSpec, JobState, MILLI, NodeSpec, NodeState,
+    AttemptPhase, Epoch, GroupSpec, HealthStage, JobSpec, JobState, MILLI, NodeSpec, NodeState,
 };
 
 use super::{Job, Node, Summarise};
@@ -46,14 +46,7 @@ impl JobConcern {
 
     fn applies_to(self, job: &Job) -> bool {
         let Some(attempt) = &job.attempt else {
-            return self == Self::LongWait
-                && job.first_started_ms.is_none()
-                && !job.wait_sent
-                && job
-                    .spec
-                    .notify
-                    .as_ref()
-                    .is_some_and(|notify| notify.on.contains(&NotifyTrigger::Wait));
+            return self == Self::LongWait && may_notify_of_wait(job);
         };
         let is_running = matches!(attempt.phase, AttemptPhase::Running);
         match self {
@@ -69,11 +62,7 @@ impl JobConcern {
                     && job.starting_roles().next().is_some()
             }
             Self::ReplicaStart => {
-                is_running
-                    && job
-                        .replica
-                        .as_ref()
-                        .is_some_and(|replica| !replica.was_ready)
+                is_running && job.replica.as_ref().is_some_and(|status| !status.was_ready)
             }
             Self::Regrouping => {
                 is_running
@@ -85,14 +74,18 @@ impl JobConcern {
                     })
             }
             Self::MayGrow => {
-                job.is_borrowing()
-                    && job
-                        .sole_gang()
-                        .is_some_and(|group| attempt.size() < group.max_workers as usize)
+                let is_below_max = |group: &GroupSpec| attempt.size() < group.max_workers as usize;
+                job.is_borrowing() && job.sole_gang().is_some_and(is_below_max)
             }
             Self::LongWait => false,
         }
     }
+}
+
+fn may_notify_of_wait(job: &Job) -> bool {
+    let notify = job.spec.notify.as_ref();
+    let is_requested = notify.is_some_and(|notify| notify.on.contains(&NotifyTrigger::Wait));
+    is_requested && job.first_started_ms.is_none() && !job.wait_sent
 }
 
 /// A job before or after an entry.
@@ -107,6 +100,7 @@ pub struct JobSummary {
     pub deadline_ms: Option<u64>,
     /// Elements of an array that have yet to become jobs.
     pub elements_left: u32,
+    /// One bit for each [`JobConcern`] that applies.
     concerns: u8,
 }
 
@@ -120,16 +114,18 @@ impl Summarise for Job {
     type Summary = JobSummary;
 
     fn summary(&self) -> JobSummary {
-        let attempt = self.attempt.as_deref();
-        let live = attempt.filter(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)));
+        let deadline_ms = match self.attempt_phase() {
+            Some(AttemptPhase::Starting | AttemptPhase::Running) => self.deadline_ms(),
+            Some(AttemptPhase::Stopping(_)) | None => self.misses_deadline_at_ms(),
+        };
         let concerns = JobConcern::ALL
             .into_iter()
             .filter(|concern| concern.applies_to(self));
         JobSummary {
             spec: Arc::clone(&self.spec),
             state: self.state(),
-            attempt: attempt.map(|attempt| attempt.epoch),
-            deadline_ms: live.map_or_else(|| self.misses_deadline_at_ms(), |_| self.deadline_ms()),
+            attempt: self.attempt.as_ref().map(|attempt| attempt.epoch),
+            deadline_ms,
             elements_left: self.array.as_ref().map_or(0, |array| array.left),
             concerns: concerns.map(JobConcern::bit).sum(),
         }

@@ -16,7 +16,7 @@ thread_local! {
     static VISITS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// How many records of any [`TrackedMap`] this thread has visited, for tests of cost. Only builds with debug assertions count.
+/// How many [`TrackedMap`] records this thread has visited, for tests of cost. Always 0 without debug assertions.
 pub fn visit_count() -> u64 {
     VISITS.get()
 }
@@ -115,11 +115,8 @@ impl<K: Ord + Copy, V: Summarise> TrackedMap<K, V> {
     where
         V: Default,
     {
-        record_write(
-            self.changes.as_mut(),
-            id,
-            self.records.get(&id).map(|old| &**old),
-        );
+        let old = self.records.get(&id).map(|old| &**old);
+        record_write(self.changes.as_mut(), id, old);
         self.records.entry(id).or_default()
     }
 
@@ -157,6 +154,7 @@ impl<K: Ord + Copy, V: Summarise> TrackedMap<K, V> {
     }
 }
 
+/// Saves a record's summary from before a write, unless the previous write was to the same record.
 fn record_write<K: Ord + Copy, V: Summarise>(
     changes: Option<&mut Vec<RecordChange<K, V::Summary>>>,
     id: K,
@@ -193,8 +191,7 @@ impl<K: Ord, V: Summarise> Index<&K> for TrackedMap<K, V> {
 
 impl<K: Ord + Copy, V: Summarise> IndexMut<&K> for TrackedMap<K, V> {
     fn index_mut(&mut self, id: &K) -> &mut Arc<V> {
-        self.get_mut(id)
-            .expect("the caller indexes with a key that is there")
+        self.get_mut(id).expect("the key should be in the map")
     }
 }
 

@@ -42,37 +42,36 @@ impl TimeShift {
         }
     }
 
-    fn apply_to_phase(self, phase: &mut TaskPhase) {
-        match phase {
-            TaskPhase::Assigned => {}
-            TaskPhase::Running { since_ms } => self.apply(since_ms),
-            TaskPhase::Ended { at_ms, .. } => self.apply(at_ms),
+    fn apply_if_set(self, ms: Option<&mut u64>) {
+        if let Some(ms) = ms {
+            self.apply(ms);
         }
+    }
+}
+
+fn phase_timestamp(phase: &mut TaskPhase) -> Option<&mut u64> {
+    match phase {
+        TaskPhase::Assigned => None,
+        TaskPhase::Running { since_ms } => Some(since_ms),
+        TaskPhase::Ended { at_ms, .. } => Some(at_ms),
     }
 }
 
 fn job_timestamps(job: &mut Job) -> Vec<&mut u64> {
     let mut times = vec![&mut job.submitted_ms, &mut job.unblocked_ms];
-    times.extend(&mut job.first_started_ms);
-    times.extend(
-        job.past
-            .iter_mut()
-            .flat_map(|past| [&mut past.started_ms, &mut past.ended_ms]),
-    );
-    times.extend(job.progress.iter_mut().map(|progress| &mut progress.at_ms));
+    if let Some(started_ms) = &mut job.first_started_ms {
+        times.push(started_ms);
+    }
+    for past in &mut job.past {
+        times.extend([&mut past.started_ms, &mut past.ended_ms]);
+    }
+    if let Some(progress) = &mut job.progress {
+        times.push(&mut progress.at_ms);
+    }
     if let Some(attempt) = job.attempt.as_deref_mut() {
         times.push(&mut attempt.started_ms);
-        times.extend(
-            attempt
-                .tasks
-                .iter_mut()
-                .filter_map(|task| match &mut task.phase {
-                    TaskPhase::Assigned => None,
-                    TaskPhase::Running { since_ms: ms } | TaskPhase::Ended { at_ms: ms, .. } => {
-                        Some(ms)
-                    }
-                }),
-        );
+        let tasks = attempt.tasks.iter_mut();
+        times.extend(tasks.filter_map(|task| phase_timestamp(&mut task.phase)));
     }
     times
 }
@@ -85,6 +84,7 @@ fn shift_job_timers(job: &mut Job, shift: TimeShift) {
     };
     let before_ms = shift.now_ms.saturating_sub_signed(shift.by_ms);
     let counted_ms = age_ms(job, before_ms).saturating_sub(job.uncounted_ms);
+
     let (future, past): (Vec<_>, Vec<_>) = job_timestamps(job)
         .into_iter()
         .partition(|ms| shift.by_ms < 0 && **ms > shift.now_ms);
@@ -94,14 +94,12 @@ fn shift_job_timers(job: &mut Job, shift: TimeShift) {
         shift.apply(ms);
         *ms = (*ms).max(latest_ms);
     }
+
     // A gap may just mean that clocks were set, so it brings no time limit nearer.
     if job.attempt.is_some() {
         job.uncounted_ms = age_ms(job, shift.now_ms).saturating_sub(counted_ms);
     }
-    job.delay
-        .fifo_start_ms
-        .iter_mut()
-        .for_each(|ms| shift.apply(ms));
+    shift.apply_if_set(job.delay.fifo_start_ms.as_mut());
     if let Some(window) = &mut job.delay.window {
         shift.apply(&mut window.opened_ms);
     }
@@ -120,6 +118,7 @@ impl State {
         self.update_charges();
         self.teams.discharge_all(self.time_ms);
         self.time_ms = now_ms;
+
         if self.cluster_version >= QUEUE_LIMITS_SINCE {
             self.jobs
                 .update_each(|job| shift_job_timers(Arc::make_mut(job), shift))
@@ -150,15 +149,13 @@ impl State {
             let job = Arc::make_mut(job);
             shift.apply(&mut job.submitted_ms);
             shift.apply(&mut job.not_before_ms);
-            job.first_started_ms
-                .iter_mut()
-                .for_each(|ms| shift.apply(ms));
+            shift.apply_if_set(job.first_started_ms.as_mut());
             for past in &mut job.past {
                 shift.apply(&mut past.started_ms);
                 shift.apply(&mut past.ended_ms);
             }
-            if let Some(loan) = &mut job.borrowed {
-                shift.apply(&mut loan.since_ms);
+            if let Some(borrowed) = &mut job.borrowed {
+                shift.apply(&mut borrowed.since_ms);
             }
             if let Some(progress) = &mut job.progress {
                 shift.apply(&mut progress.at_ms);
@@ -169,8 +166,9 @@ impl State {
                     shift.apply(&mut generation.since_ms);
                     shift.apply(&mut generation.joining_ms);
                 }
-                let tasks = attempt.tasks.iter_mut();
-                tasks.for_each(|task| shift.apply_to_phase(&mut task.phase));
+                for task in &mut attempt.tasks {
+                    shift.apply_if_set(phase_timestamp(&mut task.phase));
+                }
             }
         });
     }
@@ -182,7 +180,7 @@ impl State {
         for_each_value(&mut self.speculations, |copy| {
             let copy = Arc::make_mut(copy);
             shift.apply(&mut copy.since_ms);
-            shift.apply_to_phase(&mut copy.task.phase);
+            shift.apply_if_set(phase_timestamp(&mut copy.task.phase));
         });
         for_each_value(&mut self.absences.waits, |wait| {
             shift.apply(&mut wait.since_ms);
@@ -206,10 +204,7 @@ impl State {
             Arc::make_mut(health).shift(shift);
         });
         for_each_value(&mut self.node_reliability, |reliability| {
-            reliability
-                .since_ms
-                .iter_mut()
-                .for_each(|ms| shift.apply(ms));
+            shift.apply_if_set(reliability.since_ms.as_mut());
         });
     }
 }

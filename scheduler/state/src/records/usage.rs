@@ -3,9 +3,8 @@
 
 use std::sync::Arc;
 
-use berth_types::ResourceCounts;
 use berth_types::custom_resources::NO_COUNTS;
-use berth_types::{GpuShare, JobId, NodeId, NodeSpec, Rank, TaskPlacement, WorkerResources};
+use berth_types::{GpuShare, JobId, NodeId, NodeSpec, Rank, ResourceCounts, TaskPlacement};
 
 use super::{GpuUse, Job, Node, NodeShape, State};
 
@@ -24,20 +23,12 @@ impl<'a> ResourceClaim<'a> {
     /// Returns the claim of one of a job's placements. An unknown group claims no CPU and no memory.
     pub(crate) fn new(job: &'a Job, placement: &'a TaskPlacement) -> Self {
         let group = job.spec.groups.get(usize::from(placement.group));
-        let (millicpu, mem_bytes) = group.map_or((0, 0), |g| {
-            let WorkerResources {
-                millicpu,
-                mem_bytes,
-                ..
-            } = g.resources;
-            (millicpu, mem_bytes)
-        });
         Self {
             rank: placement.rank,
             node: placement.node,
             gpus: &placement.gpus,
-            millicpu,
-            mem_bytes,
+            millicpu: group.map_or(0, |group| group.resources.millicpu),
+            mem_bytes: group.map_or(0, |group| group.resources.mem_bytes),
             counted: group.map_or(&NO_COUNTS, |group| &group.resources.counted),
         }
     }
@@ -121,12 +112,12 @@ impl Node {
 
     /// GPUs that the spec no longer has stay listed only as long as something holds them.
     pub(crate) fn trim_gpus(&mut self) {
-        while self.gpus.len() > self.spec.gpus.len() && self.gpus.last() == Some(&GpuUse::default())
-        {
+        let gpu_count = self.spec.gpus.len();
+        while self.gpus.len() > gpu_count && self.gpus.last() == Some(&GpuUse::default()) {
             self.gpus.pop();
         }
-        if self.gpus.len() < self.spec.gpus.len() {
-            self.gpus.resize(self.spec.gpus.len(), GpuUse::default());
+        if self.gpus.len() < gpu_count {
+            self.gpus.resize(gpu_count, GpuUse::default());
         }
     }
 }
@@ -148,16 +139,11 @@ impl State {
         };
         node.quarantined = health.is_quarantined();
         let gpu_count = node.spec.gpus.len();
+        let kubelet = node.kubelet.as_ref();
         for (gpu, used) in (0u16..).zip(&mut node.gpus) {
-            let is_taken = node
-                .kubelet
-                .as_ref()
-                .is_some_and(|kubelet| kubelet.taken_gpus.contains(&gpu));
+            let is_taken = kubelet.is_some_and(|kubelet| kubelet.taken_gpus.contains(&gpu));
+            let is_foreign = kubelet.is_some_and(|kubelet| kubelet.foreign.gpus.contains(&gpu));
             used.blocked = usize::from(gpu) < gpu_count && (health.is_blocked(gpu) || is_taken);
-            let is_foreign = node
-                .kubelet
-                .as_ref()
-                .is_some_and(|kubelet| kubelet.foreign.gpus.contains(&gpu));
             used.foreign = used.blocked && is_foreign && !health.is_blocked(gpu);
         }
         node.trim_gpus();

@@ -1,6 +1,7 @@
 //! Converts layouts into workers: one per node, with all the resources that the job has there.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use berth_types::{GroupSpec, JobSpec, MILLI, NodeShare, SlurmLayout};
 
@@ -10,7 +11,9 @@ use crate::{NodeShape, State};
 /// Returns the spec with each layout sized for the fewest nodes on which it fits this cluster; `None` if it has no
 /// layout.
 pub fn with_layouts(state: &State, spec: &JobSpec) -> Option<JobSpec> {
-    spec.groups.iter().find(|group| group.layout.is_some())?;
+    if spec.groups.iter().all(|group| group.layout.is_none()) {
+        return None;
+    }
     let mut spec = spec.clone();
     for group in &mut spec.groups {
         if let Some(layout) = group.layout.clone() {
@@ -18,27 +21,26 @@ pub fn with_layouts(state: &State, spec: &JobSpec) -> Option<JobSpec> {
         }
     }
     // Tasks have their nodes from the start, and take no more later.
-    if spec
-        .groups
-        .iter()
-        .any(|group| group.max_workers > group.min_workers)
-    {
+    let is_elastic = |group: &GroupSpec| group.max_workers > group.min_workers;
+    if spec.groups.iter().any(is_elastic) {
         spec.borrow.get_or_insert(false);
     }
     Some(spec)
 }
 
 fn fit_group(state: &State, group: &mut GroupSpec, layout: &SlurmLayout) {
-    let counts = layout.node_counts();
-    let min_nodes = *counts.start();
-    let max_nodes = *counts.end();
+    let (min_nodes, max_nodes) = layout.node_counts().into_inner();
     let node_count = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
-    let mut fits = |nodes: &u32| {
-        size_group(state, group, layout, *nodes);
-        workers_that_fit(state, group, (*nodes).into()) >= u64::from(*nodes)
-            && exclusion_error(state, 0, group).is_none()
-    };
-    if !(min_nodes..=max_nodes.min(node_count)).any(|nodes| fits(&nodes)) {
+    let mut fits = false;
+    for nodes in min_nodes..=max_nodes.min(node_count) {
+        size_group(state, group, layout, nodes);
+        fits = workers_that_fit(state, group, nodes.into()) >= u64::from(nodes)
+            && exclusion_error(state, 0, group).is_none();
+        if fits {
+            break;
+        }
+    }
+    if !fits {
         size_group(state, group, layout, min_nodes);
     }
     if layout.is_per_node() && max_nodes > min_nodes {
@@ -50,7 +52,7 @@ fn fit_group(state: &State, group: &mut GroupSpec, layout: &SlurmLayout) {
 fn size_group(state: &State, group: &mut GroupSpec, layout: &SlurmLayout, nodes: u32) {
     group.min_workers = nodes;
     group.max_workers = nodes;
-    group.resources.per_node = u32::from(nodes > 1);
+    group.resources.per_node = if nodes > 1 { 1 } else { 0 };
     group.resources.cpus_by_gpus = false;
     set_resources(group, layout.node_share(nodes));
     if !(layout.whole_nodes || layout.all_memory) {
@@ -80,22 +82,28 @@ fn set_resources(group: &mut GroupSpec, share: NodeShare) {
 fn typical_node(state: &State, group: &GroupSpec) -> Option<(u32, u32, u64)> {
     let mut relaxed = group.clone();
     if let Some(layout) = &mut relaxed.layout {
-        std::sync::Arc::make_mut(layout).whole_nodes = false;
+        Arc::make_mut(layout).whole_nodes = false;
     }
-    let named = group.nodes.iter().filter_map(|name| state.node_named(name));
-    let named = Vec::from_iter(named.map(|node| NodeShape::from_spec(&node.spec)));
-    let cluster_shapes = state.shapes.iter().filter(|_| group.nodes.is_empty());
-    let shapes = cluster_shapes
-        .map(|(shape, count)| (&**shape, *count))
-        .chain(named.iter().map(|shape| (shape, 1)));
+
+    // The number of nodes and their least memory, by CPUs and GPUs.
     let mut kinds = BTreeMap::<(u32, u32), (u32, u64)>::new();
-    for (shape, count) in shapes.filter(|(shape, _)| workers_on(shape, &relaxed) > 0) {
-        let (total, min_bytes) = kinds
-            .entry((shape.millicpu, shape.gpu_count()))
-            .or_insert((0, u64::MAX));
-        *total = *total + count;
-        *min_bytes = shape.mem_bytes.min(*min_bytes);
+    let mut add = |shape: &NodeShape, count: u32| {
+        if workers_on(shape, &relaxed) > 0 {
+            let kind = (shape.millicpu, shape.gpu_count());
+            let (total, min_bytes) = kinds.entry(kind).or_insert((0, u64::MAX));
+            *total += count;
+            *min_bytes = shape.mem_bytes.min(*min_bytes);
+        }
+    };
+    if group.nodes.is_empty() {
+        for (shape, count) in &state.shapes {
+            add(shape, *count);
+        }
     }
+    for node in group.nodes.iter().filter_map(|name| state.node_named(name)) {
+        add(&NodeShape::from_spec(&node.spec), 1);
+    }
+
     let ((millicpu, gpus), (_, mem_bytes)) =
         kinds.into_iter().max_by_key(|(_, (count, _))| *count)?;
     Some((millicpu, gpus, mem_bytes))

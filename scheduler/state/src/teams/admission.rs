@@ -10,6 +10,7 @@ use berth_types::units::exact_duration;
 use berth_types::{GpuBudget, JobSpec, MILLI, TeamId, ValidationError};
 
 use super::{ResourceTotals, TeamCapacity};
+use crate::resolve::group_queues;
 use crate::{Job, JobKind, State};
 
 const MAX_HINT_NAMES: usize = 8;
@@ -39,6 +40,11 @@ fn normalise_case(name: &str, exists: impl Fn(&str) -> bool) -> Cow<'_, str> {
     }
 }
 
+fn account_name(spec: &JobSpec) -> &str {
+    spec.accounting_field(|accounting| &accounting.account)
+}
+
+/// Chooses the team that a job names, or else its user's default team, or else their only one.
 fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError> {
     let tree = &state.teams.tree;
     let user = &spec.user;
@@ -51,98 +57,73 @@ fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError>
         .flat_map(|group| tree.by_group.teams_of(group));
     let member_of = tree.by_member.teams_of(user).chain(by_group);
     let open_teams = || tree.by_member.teams_of(EVERYBODY);
-    let usable = |name: &str| {
+    let usable = || member_of.clone().chain(open_teams());
+    let find_usable = |name: &str| {
         let has_name = |team: &TeamId| tree.name(*team) == name;
-        member_of
-            .clone()
-            .find(has_name)
-            .or_else(|| open_teams().find(has_name))
+        let as_member = member_of.clone().find(has_name);
+        as_member.or_else(|| open_teams().find(has_name))
     };
     let error = |message: String| {
-        let teams: BTreeSet<_> = member_of
-            .clone()
-            .chain(open_teams())
-            .map(|team| tree.name(team))
-            .collect();
+        let teams: BTreeSet<_> = usable().map(|team| tree.name(team)).collect();
         let hint = if teams.is_empty() {
             "ask an admin for membership in one of `berth teams`".to_owned()
         } else {
             format!("name one of {}", join_names(teams.into_iter()))
         };
-        ValidationError::new("account", message, hint)
+        Err(ValidationError::new("account", message, hint))
     };
-    let named = spec.accounting_field(|accounting| &accounting.account);
+
+    let named = account_name(spec);
     if !named.is_empty() {
-        return usable(&normalise_case(named, |name| tree.ids.contains_key(name))).ok_or_else(
-            || {
-                error(if tree.ids.contains_key(named) {
-                    format!("{user} is no member of team `{named}`")
-                } else {
-                    format!("there is no team `{}`", named.escape_debug())
-                })
-            },
-        );
+        let exists = |name: &str| tree.ids.contains_key(name);
+        return match find_usable(&normalise_case(named, exists)) {
+            Some(team) => Ok(team),
+            None if exists(named) => error(format!("{user} is no member of team `{named}`")),
+            None => error(format!("there is no team `{}`", named.escape_debug())),
+        };
     }
-    if let Some(team) = state
-        .teams
-        .config
-        .default_teams
-        .get(user)
-        .and_then(|name| usable(name))
+    if let Some(default) = state.teams.config.default_teams.get(user)
+        && let Some(team) = find_usable(default)
     {
         return Ok(team);
     }
     match (member_of.clone().next(), open_teams().next()) {
         (Some(first), _) if member_of.clone().all(|team| team == first) => Ok(first),
         (None, Some(first)) if open_teams().all(|team| team == first) => Ok(first),
-        (None, None) => Err(error(format!("{user} is in no team"))),
-        _ => Err(error(format!(
-            "{user} is in several teams, and has no default"
-        ))),
+        (None, None) => error(format!("{user} is in no team")),
+        _ => error(format!("{user} is in several teams, and has no default")),
     }
 }
 
 impl<'a> TeamAssignment<'a> {
     pub(crate) fn for_spec(state: &'a State, spec: &JobSpec) -> Self {
         let tree = &state.teams.tree;
-        let found = choose_team(state, spec);
         let was_admitted = spec
             .authorization
             .as_ref()
             .is_some_and(|auth| auth.team != TeamId::ROOT || auth.lost_team);
-        let named = || {
-            tree.ids
-                .get(spec.accounting_field(|accounting| &accounting.account))
-                .copied()
+        let (team, mut team_error) = match choose_team(state, spec) {
+            Ok(team) => (team, None),
+            // A job that was admitted stays in the team that it names.
+            Err(error) => match tree.ids.get(account_name(spec)) {
+                Some(named) if was_admitted => (*named, Some(error)),
+                _ => (TeamId::ROOT, Some(error)),
+            },
         };
-        let team = found
-            .as_ref()
-            .ok()
-            .copied()
-            .or_else(|| named().filter(|_| was_admitted))
-            .unwrap_or_default();
-        let member = tree.get(team).map(|team| team.member(&spec.user));
+
+        let user = &spec.user;
+        let member = tree.get(team).map(|team| team.member(user));
         let queues = member.map_or(&[][..], |member| &member.queues);
-        let is_wrong_queue = !queues.is_empty()
-            && (0..spec.groups.len()).any(|group| {
-                queues
-                    .iter()
-                    .all(|name| name != spec.name_and_queue(group).1)
-            });
-        let team_error = found.err().or_else(|| {
-            is_wrong_queue.then(|| {
-                let message = format!(
-                    "{} may not use team `{}` in this queue",
-                    spec.user,
-                    tree.name(team)
-                );
-                let hint = format!(
-                    "name one of the queues {}",
-                    join_names(queues.iter().map(String::as_str))
-                );
-                ValidationError::new("account", message, hint)
-            })
-        });
+        let is_allowed = |queue: &str| queues.iter().any(|name| name == queue);
+        let is_wrong_queue = !queues.is_empty() && !group_queues(spec).all(is_allowed);
+        if is_wrong_queue && team_error.is_none() {
+            let name = tree.name(team);
+            let message = format!("{user} may not use team `{name}` in this queue");
+            let allowed = join_names(queues.iter().map(String::as_str));
+            let hint = format!("name one of the queues {allowed}");
+            team_error = Some(ValidationError::new("account", message, hint));
+        }
+
         let mut assignment = Self {
             team,
             default_qos: None,
@@ -167,49 +148,39 @@ impl<'a> TeamAssignment<'a> {
         default: &'a str,
     ) {
         let all_qos = &state.teams.config.qos;
+        let known_names = || all_qos.keys().map(String::as_str).chain([DEFAULT_QOS]);
         let is_usable = |name: &&str| {
-            let is_open = |users: &[String]| users.is_empty() || users.contains(&spec.user);
-            (allowed.is_empty() || allowed.iter().any(|entry| entry == name))
-                && all_qos
-                    .get(*name)
-                    .map_or(*name == DEFAULT_QOS, |qos| is_open(&qos.users))
+            let team_allows = allowed.is_empty() || allowed.iter().any(|entry| entry == name);
+            let qos_allows = match all_qos.get(*name) {
+                Some(qos) => qos.users.is_empty() || qos.users.contains(&spec.user),
+                None => *name == DEFAULT_QOS,
+            };
+            team_allows && qos_allows
         };
-        if spec
-            .accounting_field(|accounting| &accounting.qos)
-            .is_empty()
-        {
-            let only = allowed
-                .first()
-                .filter(|_| allowed.len() == 1)
-                .map(String::as_str);
-            self.default_qos = [default, DEFAULT_QOS]
-                .into_iter()
-                .chain(only)
-                .find(is_usable);
-        } else if let Cow::Owned(lower) =
-            normalise_case(spec.qos(), |name| all_qos.contains_key(name))
-        {
-            self.default_qos = all_qos
-                .keys()
-                .map(String::as_str)
-                .chain([DEFAULT_QOS])
-                .find(|name| *name == lower);
+
+        let named = spec.accounting_field(|accounting| &accounting.qos);
+        if named.is_empty() {
+            self.default_qos = match allowed {
+                [only] => [default, DEFAULT_QOS, only.as_str()]
+                    .into_iter()
+                    .find(is_usable),
+                _ => [default, DEFAULT_QOS].into_iter().find(is_usable),
+            };
+        } else if let Cow::Owned(lower) = normalise_case(named, |name| all_qos.contains_key(name)) {
+            self.default_qos = known_names().find(|name| *name == lower);
         }
         let name = self.default_qos.unwrap_or(spec.qos());
         if is_usable(&name) {
             self.qos_priority = all_qos.get(name).map_or(0, |qos| qos.priority);
             return;
         }
+
         let message = if all_qos.contains_key(name) || name == DEFAULT_QOS {
             format!("{} may not use QOS `{name}`", spec.user)
         } else {
             format!("there is no QOS `{}`", name.escape_debug())
         };
-        let names: BTreeSet<_> = all_qos
-            .keys()
-            .map(String::as_str)
-            .chain([DEFAULT_QOS])
-            .collect();
+        let names: BTreeSet<_> = known_names().collect();
         let hint = match join_names(names.into_iter().filter(is_usable)).as_str() {
             "" => "ask an admin for access to one of `berth qos`".to_owned(),
             usable => format!("name one of {usable}"),
@@ -241,31 +212,26 @@ impl<'a> TeamAssignment<'a> {
             auth.lost_team = self.lost_team;
             auth.lost_qos = self.qos_error.is_some();
         }
-        if let Some(team) = state
-            .teams
-            .tree
-            .get(self.team)
-            .filter(|team| spec.accounting_field(|accounting| &accounting.account) != team.name)
+        if let Some(team) = state.teams.tree.get(self.team)
+            && account_name(spec) != team.name
         {
-            Arc::make_mut(spec.accounting.get_or_insert_default())
-                .account
-                .clone_from(&team.name);
+            let accounting = Arc::make_mut(spec.accounting.get_or_insert_default());
+            accounting.account.clone_from(&team.name);
         }
         if let Some(qos) = self.default_qos {
             qos.clone_into(&mut Arc::make_mut(spec.accounting.get_or_insert_default()).qos);
         }
         spec.priority = spec.priority.saturating_add(self.qos_priority);
-        (
-            self.qos_priority,
-            self.team_error.or(self.qos_error).into_iter().collect(),
-        )
+        let first_error = self.team_error.or(self.qos_error);
+        (self.qos_priority, Vec::from_iter(first_error))
     }
 }
 
 /// Reports a time limit that the job's QOS or team does not allow.
 pub(crate) fn time_limit_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
     let (source, max_ms) = state.max_time_limit(spec)?;
-    (!(1..=max_ms).contains(&spec.time_limit_ms)).then(|| {
+    let is_too_long = spec.time_limit_ms == 0 || spec.time_limit_ms > max_ms;
+    is_too_long.then(|| {
         let hint = format!("at most {}", exact_duration(max_ms));
         ValidationError::new("time_limit", format!("longer than {source} allows"), hint)
     })
@@ -281,39 +247,29 @@ pub(crate) fn priority_error(state: &State, spec: &JobSpec) -> Option<Validation
         && limits.is_none_or(|limits| limits.max_priority.is_none());
     (is_raised && (is_strict || is_slurm_default)).then(|| {
         let message = format!("only admins raise it in queue `{}`", spec.queue);
-        ValidationError::new(
-            "priority",
-            message,
-            "lower that of your other jobs, or ask an admin",
-        )
+        let hint = "lower that of your other jobs, or ask an admin";
+        ValidationError::new("priority", message, hint)
     })
 }
 
 /// Reports a job that alone exceeds a limit or a strict budget.
 pub(crate) fn size_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
-    let mut requested = state
-        .teams
-        .is_active()
-        .then(|| ResourceTotals::minimum(state, spec))?;
+    if !state.teams.is_active() {
+        return None;
+    }
+    let mut requested = ResourceTotals::minimum(state, spec);
     requested.submitted = ResourceTotals::submission(spec).submitted;
     let gpu_ms = requested.milligpu.saturating_mul(spec.time_limit_ms) / u64::from(MILLI);
     let is_exceeded =
         |budget: GpuBudget| budget.is_strict && spec.service.is_none() && gpu_ms > budget.gpu_ms;
-    if let Some(team) = state
-        .teams
-        .tree
-        .lineage(spec.team())
-        .find(|team| team.budget.is_some_and(is_exceeded))
-    {
+    let mut lineage = state.teams.tree.lineage(spec.team());
+    if let Some(team) = lineage.find(|team| team.budget.is_some_and(is_exceeded)) {
         let message = format!(
             "its GPUs for its time limit exceed the whole budget of team {} [AssocGrpGRESMinutes]",
             team.name
         );
-        return Some(ValidationError::new(
-            "limit",
-            message,
-            "give it a shorter time limit",
-        ));
+        let hint = "give it a shorter time limit";
+        return Some(ValidationError::new("limit", message, hint));
     }
     Some(state.standalone_excess(spec, &requested)?.to_error(state))
 }
@@ -324,29 +280,35 @@ impl State {
         &self,
         specs: impl IntoIterator<Item = &'s Arc<JobSpec>>,
     ) -> Option<ValidationError> {
-        self.teams.tree.counts_submitted.then_some(())?;
+        if !self.teams.tree.counts_submitted {
+            return None;
+        }
         let mut capacity = TeamCapacity::new(self, self.time_ms);
-        specs.into_iter().find_map(|spec| {
+        for spec in specs {
             let requested = ResourceTotals::submission(spec);
-            let excess = capacity.excess_if_added(spec, &requested);
+            if let Some(excess) = capacity.excess_if_added(spec, &requested) {
+                return Some(excess.to_error(self));
+            }
             capacity.adjust(spec, requested, true);
-            Some(excess?.to_error(self))
-        })
+        }
+        None
     }
 
     /// Reports a pending job whose move to another team, QOS or queue would exceed a limit of unfinished jobs. Its
     /// pending elements count too.
     pub(crate) fn move_error(&self, job: &Job, moved: &JobSpec) -> Option<ValidationError> {
-        self.limits_submissions(moved).then_some(())?;
+        if !self.limits_submissions(moved) {
+            return None;
+        }
         let mut capacity = TeamCapacity::new(self, self.time_ms);
         let mut requested = ResourceTotals::NONE;
-        for job in self
-            .with_children(job)
-            .into_iter()
-            .filter_map(|id| self.job(id).filter(|job| job.attempt.is_none()))
-        {
-            capacity.adjust_charge(job, false);
-            requested.submitted += job.array.as_ref().map_or(1, |array| u64::from(array.left));
+        for id in self.with_children(job) {
+            if let Some(job) = self.job(id)
+                && job.attempt.is_none()
+            {
+                capacity.adjust_charge(job, false);
+                requested.submitted += job.array.as_ref().map_or(1, |array| u64::from(array.left));
+            }
         }
         Some(capacity.excess_if_added(moved, &requested)?.to_error(self))
     }

@@ -186,13 +186,12 @@ impl TeamAccounting {
             if charge.is_leaving {
                 record.leaving.adjust(&charge.running, is_added);
             }
-            record.borrowed_milligpu = if is_added {
-                record.borrowed_milligpu + charge.borrowed_milligpu
+            let borrowed = &mut record.borrowed_milligpu;
+            if is_added {
+                *borrowed += charge.borrowed_milligpu;
             } else {
-                record
-                    .borrowed_milligpu
-                    .saturating_sub(charge.borrowed_milligpu)
-            };
+                *borrowed = borrowed.saturating_sub(charge.borrowed_milligpu);
+            }
         }
         for scope in &charge.scopes {
             let sum = Arc::make_mut(self.sums.entry(scope.clone()).or_default());
@@ -208,12 +207,9 @@ impl TeamAccounting {
             self.apply_charge(&charge, false, now_ms);
             let owner = (self.tree.name(charge.team), charge.user.as_str());
             let rates = [charge.running.milligpu, charge.running.millicpu];
-            self.periods.record(
-                owner,
-                rates,
-                &charge.milligpu_by_model,
-                charge.since_ms..now_ms,
-            );
+            let span = charge.since_ms..now_ms;
+            self.periods
+                .record(owner, rates, &charge.milligpu_by_model, span);
         }
     }
 
@@ -241,54 +237,50 @@ fn is_leaving(job: &Job) -> bool {
 }
 
 impl State {
+    /// Computes what a job should be charged now; `None` if it counts against nothing.
     pub(crate) fn charge_of(&self, job: &Job) -> Option<JobCharge> {
         let spec = &*job.spec;
         let nomination = self.nominations.get(&job.id);
         let is_placed = job.attempt.is_some() || nomination.is_some();
-        let submitted = match &job.array {
-            _ if job.replica.is_some() || !self.limits_submissions(spec) => 0,
-            Some(array) => array.left.into(),
-            None => 1,
+        let submitted = if job.replica.is_none() && self.limits_submissions(spec) {
+            job.array.as_ref().map_or(1, |array| u64::from(array.left))
+        } else {
+            0
         };
-        if !self.teams.is_active() || !is_placed && submitted == 0 {
+        if !self.teams.is_active() || (!is_placed && submitted == 0) {
             return None;
         }
+
         let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
         let copies = self.speculations_of(job.id).map(|(_, copy)| &copy.task);
-        let live = tasks
+        let live: Vec<_> = tasks
             .chain(copies)
-            .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }));
-        let live = Vec::from_iter(live.map(|task| &task.placement));
-        let nominated = || {
-            nomination
-                .iter()
-                .flat_map(|nomination| &nomination.placements)
+            .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
+            .map(|task| &task.placement)
+            .collect();
+        let nominated = nomination.map_or(&[][..], |nomination| &nomination.placements);
+        let with_nominated = |live_tasks: usize| {
+            let placements = live.iter().copied().take(live_tasks).chain(nominated);
+            ResourceTotals::placed(self, spec, placements)
         };
-        let running = ResourceTotals::placed(self, spec, live.iter().copied());
-        let milligpu_by_model = self.milligpu_by_model(&live);
+
         let deadline_ms = job
             .deadline_ms()
             .or_else(|| super::limits::deadline_ms(spec, nomination?.since_ms));
-        let mut allocated =
-            ResourceTotals::placed(self, spec, live.iter().copied().chain(nominated()))
-                .with_deadline(deadline_ms);
-        allocated.jobs = is_placed.into();
+        let mut allocated = with_nominated(live.len()).with_deadline(deadline_ms);
+        allocated.jobs = if is_placed { 1 } else { 0 };
         allocated.submitted = submitted;
+
         let borrowed_milligpu = job.borrowed_milligpu();
         let is_leaving = is_leaving(job);
-        let staying = match borrowed_milligpu {
-            _ if is_leaving => 0,
-            0 => live.len(),
-            _ => spec.min_workers() as usize,
-        };
-        let firm = if self.teams.tree.has_quotas && self.is_preemptible(spec) != Some(true) {
-            ResourceTotals::placed(
-                self,
-                spec,
-                live.into_iter().take(staying).chain(nominated()),
-            )
-        } else {
+        let firm = if !self.teams.tree.has_quotas || self.is_preemptible(spec) == Some(true) {
             ResourceTotals::NONE
+        } else if is_leaving {
+            with_nominated(0)
+        } else if borrowed_milligpu > 0 {
+            with_nominated(spec.min_workers() as usize)
+        } else {
+            with_nominated(live.len())
         };
         Some(JobCharge {
             team: spec.team(),
@@ -296,11 +288,11 @@ impl State {
             scopes: self.non_team_scopes(spec).map(|(scope, _)| scope).collect(),
             allocated,
             firm,
-            running,
+            running: ResourceTotals::placed(self, spec, live.iter().copied()),
             borrowed_milligpu,
             is_leaving,
             since_ms: self.time_ms,
-            milligpu_by_model,
+            milligpu_by_model: self.milligpu_by_model(&live),
         })
     }
 
@@ -325,7 +317,8 @@ impl State {
     pub(crate) fn update_charges(&mut self) {
         while let Some(id) = self.teams.dirty.pop_first() {
             let mut new = self.job(id).and_then(|job| self.charge_of(job));
-            if let Some((new, old)) = new.as_mut().zip(self.teams.charges.get(&id)) {
+            if let (Some(new), Some(old)) = (&mut new, self.teams.charges.get(&id)) {
+                // A charge that differs only in its start time is kept.
                 new.since_ms = old.since_ms;
                 if *new == **old {
                     continue;
@@ -342,17 +335,21 @@ impl State {
 
     /// Recomputes the charges of the jobs that a log entry has changed.
     pub(crate) fn charge_changes(&mut self, changes: &EntryChanges) {
-        for change in changes.jobs.iter().filter(|_| self.teams.tree.is_active) {
-            let is_dirty = match self.teams.charges.get(&change.id) {
-                Some(charge) => {
-                    change.before != change.after
-                        || self
-                            .job(change.id)
-                            .is_none_or(|job| is_leaving(job) != charge.is_leaving)
+        if self.teams.is_active() {
+            for change in &changes.jobs {
+                let is_dirty = match self.teams.charges.get(&change.id) {
+                    Some(charge) => {
+                        change.before != change.after
+                            || self
+                                .job(change.id)
+                                .is_none_or(|job| is_leaving(job) != charge.is_leaving)
+                    }
+                    None => self.teams.tree.counts_submitted,
+                };
+                if is_dirty {
+                    self.teams.dirty.insert(change.id);
                 }
-                None => self.teams.tree.counts_submitted,
-            };
-            self.teams.dirty.extend(is_dirty.then_some(change.id));
+            }
         }
         self.update_charges();
     }

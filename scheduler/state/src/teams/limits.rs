@@ -73,16 +73,18 @@ impl State {
         spec: &JobSpec,
     ) -> impl Iterator<Item = (&String, &Qos)> + Clone + use<'_> {
         let all_qos = &self.teams.config.qos;
-        let candidates = (!all_qos.is_empty()).then(|| {
+        let mut by_queue = None;
+        let mut by_job = None;
+        if !all_qos.is_empty() {
             let queue_qos = self
                 .limits_for(spec)
                 .map_or("", |(_, limits)| &limits.limits_qos);
-            let job_qos = all_qos
-                .get_key_value(spec.qos())
-                .filter(|_| spec.qos() != queue_qos);
-            [all_qos.get_key_value(queue_qos), job_qos]
-        });
-        candidates.unwrap_or_default().into_iter().flatten()
+            by_queue = all_qos.get_key_value(queue_qos);
+            if spec.qos() != queue_qos {
+                by_job = all_qos.get_key_value(spec.qos());
+            }
+        }
+        [by_queue, by_job].into_iter().flatten()
     }
 
     /// A job's scopes that have limits, other than teams.
@@ -95,21 +97,21 @@ impl State {
         let user = || spec.user.clone();
         if let Some(node) = self.teams.tree.get(team) {
             let limits = &node.member(&spec.user).limits.per_user;
-            scopes.extend((!limits.is_empty()).then(|| (LimitScope::Member(team, user()), limits)));
+            if !limits.is_empty() {
+                scopes.push((LimitScope::Member(team, user()), limits));
+            }
         }
         for (name, qos) in self.limiting_qos(spec) {
-            let UsageLimits {
-                total, per_user, ..
-            } = &qos.limits;
-            scopes.extend(
-                (!per_user.is_empty())
-                    .then(|| (LimitScope::QosUser(name.clone(), user()), per_user)),
-            );
-            scopes.extend(
-                (!qos.per_team.is_empty())
-                    .then(|| (LimitScope::QosTeam(name.clone(), team), &qos.per_team)),
-            );
-            scopes.extend((!total.is_empty()).then(|| (LimitScope::Qos(name.clone()), total)));
+            let limits = &qos.limits;
+            if !limits.per_user.is_empty() {
+                scopes.push((LimitScope::QosUser(name.clone(), user()), &limits.per_user));
+            }
+            if !qos.per_team.is_empty() {
+                scopes.push((LimitScope::QosTeam(name.clone(), team), &qos.per_team));
+            }
+            if !limits.total.is_empty() {
+                scopes.push((LimitScope::Qos(name.clone()), &limits.total));
+            }
         }
         scopes.into_iter()
     }
@@ -141,12 +143,9 @@ impl State {
         &self,
         spec: &JobSpec,
     ) -> impl Iterator<Item = (LimitSource<'_>, &UsageLimits)> + Clone + use<'_> {
-        let team = self.teams.tree.get(spec.team());
-        let team = team.map(|team| {
-            (
-                LimitSource::Team(&team.name),
-                &team.member(&spec.user).limits,
-            )
+        let team = self.teams.tree.get(spec.team()).map(|team| {
+            let member = team.member(&spec.user);
+            (LimitSource::Team(&team.name), &member.limits)
         });
         self.limiting_qos(spec)
             .map(|(name, qos)| (LimitSource::Qos(name), &qos.limits))
@@ -167,22 +166,23 @@ impl State {
         spec: &JobSpec,
         requested: &ResourceTotals,
     ) -> Option<LimitExcess<'_>> {
-        self.job_excess(spec, |resource| requested.get(resource))
-            .or_else(|| {
-                self.limit_scopes(spec).find_map(|(scope, limits)| {
-                    let (resource, limit) =
-                        TrackedResource::entries(limits).find(|(resource, limit)| {
-                            *resource != TrackedResource::Jobs && requested.get(*resource) > *limit
-                        })?;
-                    Some(LimitExcess::Shared {
+        if let Some(excess) = self.job_excess(spec, |resource| requested.get(resource)) {
+            return Some(excess);
+        }
+        for (scope, limits) in self.limit_scopes(spec) {
+            for (resource, limit) in TrackedResource::entries(limits) {
+                if resource != TrackedResource::Jobs && requested.get(resource) > limit {
+                    return Some(LimitExcess::Shared {
                         scope,
                         resource,
                         limit,
                         allocated: 0,
                         requested: requested.get(resource),
-                    })
-                })
-            })
+                    });
+                }
+            }
+        }
+        None
     }
 
     /// Returns the first per-job limit that `requested` exceeds.
@@ -191,7 +191,7 @@ impl State {
         spec: &JobSpec,
         requested: impl Fn(TrackedResource<'_>) -> u64,
     ) -> Option<LimitExcess<'_>> {
-        let check = |source, (resource, limit)| {
+        let check = |source, resource, limit| {
             let requested = requested(resource);
             (requested > limit).then_some(LimitExcess::Job {
                 source,
@@ -200,24 +200,28 @@ impl State {
                 requested,
             })
         };
-        let queue_excess = self.limits_for(spec).and_then(|(name, limits)| {
-            TrackedResource::entries(&limits.job_limit)
-                .find_map(|limit| check(LimitSource::Queue(name), limit))
-        });
+        if let Some((name, limits)) = self.limits_for(spec) {
+            for (resource, limit) in TrackedResource::entries(&limits.job_limit) {
+                if let Some(excess) = check(LimitSource::Queue(name), resource, limit) {
+                    return Some(excess);
+                }
+            }
+        }
+
         let sources = self.job_limit_sources(spec);
-        queue_excess.or_else(|| {
-            sources
-                .clone()
-                .enumerate()
-                .find_map(|(index, (source, limits))| {
-                    limits.per_job.iter().find_map(|(name, limit)| {
-                        let mut earlier = sources.clone().take(index);
-                        check(source, (TrackedResource::parse(name)?, *limit)).filter(|_| {
-                            earlier.all(|(_, limits)| !limits.per_job.contains_key(name))
-                        })
-                    })
-                })
-        })
+        for (index, (source, limits)) in sources.clone().enumerate() {
+            for (name, limit) in &limits.per_job {
+                // An earlier source that limits the same resource overrides this one.
+                let mut earlier = sources.clone().take(index);
+                if let Some(resource) = TrackedResource::parse(name)
+                    && let Some(excess) = check(source, resource, *limit)
+                    && earlier.all(|(_, limits)| !limits.per_job.contains_key(name))
+                {
+                    return Some(excess);
+                }
+            }
+        }
+        None
     }
 }
 
@@ -272,17 +276,14 @@ impl<'a> TeamCapacity<'a> {
 
     /// Returns the first limit that a job exceeds with this allocation. A running job may always move or shrink.
     pub fn excess(&self, job: &Job, requested: &ResourceTotals) -> Option<LimitExcess<'a>> {
-        let charge = job
-            .attempt
-            .as_ref()
-            .and_then(|_| self.state.teams.charges.get(&job.id));
+        let running = match job.attempt {
+            Some(_) if let Some(charge) = self.state.teams.charges.get(&job.id) => &charge.running,
+            _ => return self.excess_if_added(&job.spec, requested),
+        };
+        let has_new_nodes = || requested.nodes_shared_with(running) < requested.hosts.len() as u64;
         self.first_excess(&job.spec, requested, |resource| {
-            charge.is_none_or(|charge| {
-                requested.get(resource) > charge.running.get(resource)
-                    || resource == TrackedResource::Nodes
-                        && requested.nodes_shared_with(&charge.running)
-                            < requested.hosts.len() as u64
-            })
+            requested.get(resource) > running.get(resource)
+                || (resource == TrackedResource::Nodes && has_new_nodes())
         })
     }
 
@@ -295,6 +296,7 @@ impl<'a> TeamCapacity<'a> {
         self.first_excess(spec, extra, |_| true)
     }
 
+    /// Checks per-job limits, then budgets, then shared limits, for the resources that `grows` selects.
     fn first_excess(
         &self,
         spec: &JobSpec,
@@ -309,13 +311,10 @@ impl<'a> TeamCapacity<'a> {
             }
         };
         let mut teams = self.state.teams.tree.lineage(spec.team());
+        let milligpu = requested(TrackedResource::Gpus);
         self.state
             .job_excess(spec, requested)
-            .or_else(|| {
-                teams.find_map(|team| {
-                    self.budget_excess(team, spec, requested(TrackedResource::Gpus))
-                })
-            })
+            .or_else(|| teams.find_map(|team| self.budget_excess(team, spec, milligpu)))
             .or_else(|| self.shared_excess(spec, extra, &requested))
     }
 
@@ -325,25 +324,30 @@ impl<'a> TeamCapacity<'a> {
         extra: &ResourceTotals,
         requested: &impl Fn(TrackedResource<'_>) -> u64,
     ) -> Option<LimitExcess<'a>> {
-        self.state.limit_scopes(spec).find_map(|(scope, limits)| {
-            TrackedResource::entries(limits).find_map(|(resource, limit)| {
+        for (scope, limits) in self.state.limit_scopes(spec) {
+            for (resource, limit) in TrackedResource::entries(limits) {
+                // Nodes that the scope already uses do not count again.
                 let shared = match resource {
                     TrackedResource::Nodes => extra.nodes_shared_with(self.allocated(&scope)),
                     _ => 0,
                 };
-                let requested = requested(resource)
-                    .checked_sub(shared)
-                    .filter(|requested| *requested > 0)?;
+                let requested = requested(resource).saturating_sub(shared);
+                if requested == 0 {
+                    continue;
+                }
                 let allocated = self.allocated(&scope).get(resource);
-                (allocated.saturating_add(requested) > limit).then(|| LimitExcess::Shared {
-                    scope: scope.clone(),
-                    resource,
-                    limit,
-                    allocated,
-                    requested,
-                })
-            })
-        })
+                if allocated.saturating_add(requested) > limit {
+                    return Some(LimitExcess::Shared {
+                        scope,
+                        resource,
+                        limit,
+                        allocated,
+                        requested,
+                    });
+                }
+            }
+        }
+        None
     }
 
     fn budget_excess(
@@ -352,17 +356,17 @@ impl<'a> TeamCapacity<'a> {
         spec: &JobSpec,
         milligpu: u64,
     ) -> Option<LimitExcess<'a>> {
-        let budget = team.budget.filter(|_| milligpu > 0)?;
+        if milligpu == 0 {
+            return None;
+        }
+        let budget = team.budget?;
         let excess = |left_gpu_ms| LimitExcess::Budget {
             team: &team.name,
             budget,
             left_gpu_ms,
         };
-        let spent = self
-            .state
-            .teams
-            .record(team.id)
-            .spent_at(budget.period, self.now_ms);
+        let record = self.state.teams.record(team.id);
+        let spent = record.spent_at(budget.period, self.now_ms);
         let left = (u128::from(budget.gpu_ms) * u128::from(MILLI)).saturating_sub(spent.into());
         if left == 0 {
             return Some(excess(None));
@@ -371,12 +375,12 @@ impl<'a> TeamCapacity<'a> {
         if !budget.is_strict || spec.service.is_some() {
             return None;
         }
-        let left = left.saturating_sub(
-            self.allocated(&LimitScope::Team(team.id))
-                .committed(self.now_ms),
-        );
-        let is_covered =
-            (1..=left).contains(&(u128::from(milligpu) * u128::from(spec.time_limit_ms)));
-        (!is_covered).then(|| excess(u64::try_from(left / u128::from(MILLI)).ok()))
+        let allocated = self.allocated(&LimitScope::Team(team.id));
+        let uncommitted = left.saturating_sub(allocated.committed(self.now_ms));
+        let needed = u128::from(milligpu) * u128::from(spec.time_limit_ms);
+        if spec.time_limit_ms > 0 && needed <= uncommitted {
+            return None;
+        }
+        Some(excess(u64::try_from(uncommitted / u128::from(MILLI)).ok()))
     }
 }

@@ -2,11 +2,13 @@
 
 use std::fmt;
 
+use berth_types::units::pluralise;
 use berth_types::{CalendarPeriod, JobSpec, QueueState, TrackedResource, ValidationError};
 
 use super::limits::LimitSource;
 use super::{LimitExcess, LimitScope};
 use crate::State;
+use crate::resolve::group_queues;
 
 impl fmt::Display for LimitSource<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -14,6 +16,21 @@ impl fmt::Display for LimitSource<'_> {
             Self::Queue(name) => write!(f, "queue {name}"),
             Self::Qos(name) => write!(f, "QOS {name}"),
             Self::Team(name) => write!(f, "team {name}"),
+        }
+    }
+}
+
+impl LimitSource<'_> {
+    /// Returns Slurm's reason codes, separated by spaces, for GPUs, CPUs, memory and nodes.
+    fn codes(self) -> &'static str {
+        match self {
+            Self::Queue(_) => "PartitionConfig PartitionConfig MaxMemPerLimit PartitionNodeLimit",
+            Self::Qos(_) => {
+                "QOSMaxGRESPerJob QOSMaxCpuPerJobLimit QOSMaxMemoryPerJob QOSMaxNodePerJobLimit"
+            }
+            Self::Team(_) => {
+                "AssocMaxGRESPerJob AssocMaxCpuPerJobLimit AssocMaxMemPerJob AssocMaxNodePerJobLimit"
+            }
         }
     }
 }
@@ -54,8 +71,9 @@ impl LimitScope {
     }
 }
 
+/// Formats GPU time in hours, rounded down to three decimals.
 fn gpu_hours(gpu_ms: u64) -> String {
-    berth_types::units::pluralise((gpu_ms / 3_600) as f64 / 1_000.0, "GPU-hour")
+    pluralise((gpu_ms / 3_600) as f64 / 1_000.0, "GPU-hour")
 }
 
 impl LimitExcess<'_> {
@@ -68,20 +86,7 @@ impl LimitExcess<'_> {
             } => (scope.codes(), resource),
             Self::Job {
                 source, resource, ..
-            } => {
-                let codes = match source {
-                    LimitSource::Queue(_) => {
-                        "PartitionConfig PartitionConfig MaxMemPerLimit PartitionNodeLimit"
-                    }
-                    LimitSource::Qos(_) => {
-                        "QOSMaxGRESPerJob QOSMaxCpuPerJobLimit QOSMaxMemoryPerJob QOSMaxNodePerJobLimit"
-                    }
-                    LimitSource::Team(_) => {
-                        "AssocMaxGRESPerJob AssocMaxCpuPerJobLimit AssocMaxMemPerJob AssocMaxNodePerJobLimit"
-                    }
-                };
-                (codes, resource)
-            }
+            } => (source.codes(), resource),
         };
         let column = match resource {
             TrackedResource::Gpus | TrackedResource::Model(_) => 0,
@@ -103,8 +108,8 @@ impl LimitExcess<'_> {
                 limit,
                 requested,
             } => {
-                let [limit, requested] =
-                    [limit, requested].map(|amount| resource.format_amount(*amount));
+                let limit = resource.format_amount(*limit);
+                let requested = resource.format_amount(*requested);
                 format!("{source} gives one job at most {limit}, and it needs {requested}")
             }
             Self::Shared {
@@ -124,8 +129,9 @@ impl LimitExcess<'_> {
             } => {
                 let owner = scope.text(state);
                 let can_fit = requested <= limit;
-                let [limit, allocated, requested] =
-                    [limit, allocated, requested].map(|amount| resource.format_amount(*amount));
+                let limit = resource.format_amount(*limit);
+                let allocated = resource.format_amount(*allocated);
+                let requested = resource.format_amount(*requested);
                 if can_fit {
                     format!(
                         "{owner} has a limit of {limit}: it has {allocated}, and this adds {requested}"
@@ -162,10 +168,8 @@ impl LimitExcess<'_> {
                 requested,
                 ..
             } if requested <= limit => {
-                format!(
-                    "the end of other jobs of {}, or a higher limit",
-                    scope.text(state)
-                )
+                let owner = scope.text(state);
+                format!("the end of other jobs of {owner}, or a higher limit")
             }
             Self::Shared { limit: 0, .. } => "another team or QOS, or a higher limit".to_owned(),
             Self::Shared { .. } | Self::Job { .. } => "a smaller job, or a higher limit".to_owned(),
@@ -203,11 +207,8 @@ impl State {
         match spec.authorization.as_deref() {
             Some(auth) if auth.lost_team => {
                 let text = format!("{user} may no longer use team {account} here");
-                return Some((
-                    "InvalidAccount",
-                    text,
-                    "membership, or `berth update --team`",
-                ));
+                let remedy = "membership, or `berth update --team`";
+                return Some(("InvalidAccount", text, remedy));
             }
             Some(auth) if auth.lost_qos => {
                 let text = format!("{user} may no longer use QOS {}", spec.qos());
@@ -215,18 +216,17 @@ impl State {
             }
             _ => {}
         }
-        let mut queues = (0..spec.groups.len())
-            .filter_map(|group| self.queue_limits(spec.name_and_queue(group).1));
-        let (name, limits, code) = queues.find_map(|(name, limits)| match limits.state {
-            QueueState::Open | QueueState::Draining => None,
-            QueueState::Paused => Some((name, limits, "PartitionDown")),
-            QueueState::Closed => Some((name, limits, "PartitionInactive")),
-        })?;
-        let text = format!("queue {name} is {}", limits.state.name());
-        Some((
-            code,
-            text,
-            "an admin who opens it, or `berth update --queue`",
-        ))
+
+        for (name, limits) in group_queues(spec).filter_map(|queue| self.queue_limits(queue)) {
+            let code = match limits.state {
+                QueueState::Open | QueueState::Draining => continue,
+                QueueState::Paused => "PartitionDown",
+                QueueState::Closed => "PartitionInactive",
+            };
+            let text = format!("queue {name} is {}", limits.state.name());
+            let remedy = "an admin who opens it, or `berth update --queue`";
+            return Some((code, text, remedy));
+        }
+        None
     }
 }

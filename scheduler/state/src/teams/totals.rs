@@ -62,11 +62,8 @@ impl ResourceTotals {
 
     /// Returns a job's request at its minimum size.
     pub fn minimum(state: &State, spec: &JobSpec) -> Self {
-        Self::requested(
-            state,
-            spec,
-            spec.groups.iter().map(|group| group.min_workers),
-        )
+        let workers = spec.groups.iter().map(|group| group.min_workers);
+        Self::requested(state, spec, workers)
     }
 
     /// Returns a job's allocation with these placements.
@@ -87,6 +84,7 @@ impl ResourceTotals {
                 // The spec of an orphan does not say how many GPUs each task has.
                 sum.milligpu = before + placement.milligpu();
                 if counts_nodes {
+                    // The worker counts in `hosts` instead.
                     sum.nodes -= 1;
                     *sum.hosts.entry(placement.node).or_default() += 1;
                 }
@@ -96,9 +94,8 @@ impl ResourceTotals {
             {
                 for share in &placement.gpus {
                     let gpu = node.spec.gpus.get(usize::from(share.gpu));
-                    *by_model
-                        .entry(gpu.map_or("", |gpu| &gpu.model))
-                        .or_default() += u64::from(share.milligpu);
+                    let model = gpu.map_or("", |gpu| &gpu.model);
+                    *by_model.entry(model).or_default() += u64::from(share.milligpu);
                 }
             }
         }
@@ -149,9 +146,8 @@ impl ResourceTotals {
 
     /// Thousandths of GPUs times the milliseconds that are left of time limits.
     pub(super) fn committed(&self, now_ms: u64) -> u128 {
-        self.timed
-            .1
-            .saturating_sub(u128::from(self.timed.0) * u128::from(now_ms))
+        let (milligpu, weighted_deadlines) = self.timed;
+        weighted_deadlines.saturating_sub(u128::from(milligpu) * u128::from(now_ms))
     }
 
     pub fn get(&self, resource: TrackedResource<'_>) -> u64 {
@@ -176,31 +172,35 @@ impl ResourceTotals {
 
     /// Adds or subtracts `part`.
     pub fn adjust(&mut self, part: &Self, is_added: bool) {
-        let (apply, apply_wide): (fn(_, _) -> _, fn(_, _) -> _) = if is_added {
-            (u64::saturating_add, u128::saturating_add)
+        let apply = if is_added {
+            u64::saturating_add
         } else {
-            (u64::saturating_sub, u128::saturating_sub)
+            u64::saturating_sub
         };
-        for (sum, part) in [
-            (&mut self.milligpu, part.milligpu),
-            (&mut self.millicpu, part.millicpu),
-            (&mut self.mem_bytes, part.mem_bytes),
-            (&mut self.nodes, part.nodes),
-            (&mut self.jobs, part.jobs),
-            (&mut self.submitted, part.submitted),
-            (&mut self.timed.0, part.timed.0),
-        ] {
-            *sum = apply(*sum, part);
-        }
-        self.timed.1 = apply_wide(self.timed.1, part.timed.1);
-        for (node, part) in &part.hosts {
-            match apply(self.hosts.get(node).copied().unwrap_or(0), *part) {
+        self.milligpu = apply(self.milligpu, part.milligpu);
+        self.millicpu = apply(self.millicpu, part.millicpu);
+        self.mem_bytes = apply(self.mem_bytes, part.mem_bytes);
+        self.nodes = apply(self.nodes, part.nodes);
+        self.jobs = apply(self.jobs, part.jobs);
+        self.submitted = apply(self.submitted, part.submitted);
+
+        let (milligpu, deadlines) = &mut self.timed;
+        let (part_milligpu, part_deadlines) = part.timed;
+        *milligpu = apply(*milligpu, part_milligpu);
+        *deadlines = if is_added {
+            deadlines.saturating_add(part_deadlines)
+        } else {
+            deadlines.saturating_sub(part_deadlines)
+        };
+
+        for (node, workers) in &part.hosts {
+            match apply(self.hosts.get(node).copied().unwrap_or(0), *workers) {
                 0 => self.hosts.remove(node),
                 sum => self.hosts.insert(*node, sum),
             };
         }
-        for (model, part) in &part.models {
-            match apply(self.get(TrackedResource::Model(model)), *part) {
+        for (model, amount) in &part.models {
+            match apply(self.get(TrackedResource::Model(model)), *amount) {
                 0 => self.models.remove(model),
                 sum => self.models.insert(model.clone(), sum),
             };

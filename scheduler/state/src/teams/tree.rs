@@ -1,5 +1,6 @@
 //! The team hierarchy with inherited settings resolved, and indexes of its members.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{
@@ -39,7 +40,8 @@ impl TeamNode {
     }
 }
 
-/// Teams by the name of a user or a group. Keyed by its hash, since a search among thousands of strings misses the cache at each one.
+/// Teams by the name of a user or a group. Keyed by the name's hash, since a search among thousands of strings misses
+/// the cache at each one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct MembershipIndex(BTreeMap<u64, Vec<(String, TeamId)>>);
 
@@ -51,10 +53,8 @@ impl MembershipIndex {
     }
 
     fn add(&mut self, name: &str, team: TeamId) {
-        self.0
-            .entry(Self::hash(name))
-            .or_default()
-            .push((name.to_owned(), team));
+        let bucket = self.0.entry(Self::hash(name)).or_default();
+        bucket.push((name.to_owned(), team));
     }
 
     pub(super) fn teams_of(&self, name: &str) -> impl Iterator<Item = TeamId> + Clone {
@@ -133,12 +133,13 @@ impl TeamTree {
         };
         // Children come before their parents.
         let mut teams = Vec::from_iter(&config.teams);
-        teams.sort_by_cached_key(|(name, _)| std::cmp::Reverse(config.lineage(name).count()));
+        teams.sort_by_cached_key(|(name, _)| Reverse(config.lineage(name).count()));
         let mut children: BTreeMap<&str, Vec<TeamId>> = BTreeMap::new();
         for (name, team) in teams {
             let child_ids = children.remove(name.as_str()).unwrap_or_default();
-            let id = tree.add_team(config, name, team, child_ids);
-            children.entry(&team.parent).or_default().extend(id);
+            if let Some(id) = tree.add_team(config, name, team, child_ids) {
+                children.entry(&team.parent).or_default().push(id);
+            }
         }
         for qos in config.qos.values() {
             tree.index_limits(&qos.limits);
@@ -156,38 +157,12 @@ impl TeamTree {
         children: Vec<TeamId>,
     ) -> Option<TeamId> {
         let id = *self.ids.get(name)?;
-        for (index, names) in [
-            (&mut self.by_member, &team.members),
-            (&mut self.by_group, &team.groups),
-        ] {
-            names.iter().for_each(|name| index.add(name, id));
-        }
-        self.unix_groups.extend(team.groups.iter().cloned());
-        self.weighted_models.extend(models(&team.model_weights));
-        self.has_quotas |= !team.quota.is_empty();
-        self.index_amounts(&team.model_weights);
-        self.index_amounts(&team.quota);
-        self.index_limits(&team.limits);
-        team.overrides
-            .values()
-            .for_each(|member| self.index_limits(&member.limits));
-        let mut quota = ResourceAmounts::new();
-        for (name, amount) in children
-            .iter()
-            .filter_map(|child| self.get(*child))
-            .flat_map(|child| &child.quota)
-        {
-            let sum = quota.entry(name.clone()).or_default();
-            *sum = sum.saturating_add(*amount);
-        }
-        for (name, amount) in &team.quota {
-            let sum = quota.entry(name.clone()).or_default();
-            *sum = (*sum).max(*amount);
-        }
+        self.index_team(id, team);
+        let quota = self.effective_quota(team, &children);
         let with_inherited = |mut member: MemberOverride| {
-            config
-                .lineage(name)
-                .for_each(|(_, team)| inherit(&mut member, team));
+            for (_, ancestor) in config.lineage(name) {
+                inherit(&mut member, ancestor);
+            }
             member
         };
         let overrides = team.overrides.clone().into_iter();
@@ -209,6 +184,39 @@ impl TeamTree {
         Some(id)
     }
 
+    /// See [`TeamNode::quota`].
+    fn effective_quota(&self, team: &Team, children: &[TeamId]) -> ResourceAmounts {
+        let mut quota = ResourceAmounts::new();
+        let children = children.iter().filter_map(|child| self.get(*child));
+        for (name, amount) in children.flat_map(|child| &child.quota) {
+            let sum = quota.entry(name.clone()).or_default();
+            *sum = sum.saturating_add(*amount);
+        }
+        for (name, amount) in &team.quota {
+            let sum = quota.entry(name.clone()).or_default();
+            *sum = (*sum).max(*amount);
+        }
+        quota
+    }
+
+    fn index_team(&mut self, id: TeamId, team: &Team) {
+        for user in &team.members {
+            self.by_member.add(user, id);
+        }
+        for group in &team.groups {
+            self.by_group.add(group, id);
+            self.unix_groups.insert(group.clone());
+        }
+        self.weighted_models.extend(models(&team.model_weights));
+        self.has_quotas |= !team.quota.is_empty();
+        self.index_amounts(&team.model_weights);
+        self.index_amounts(&team.quota);
+        self.index_limits(&team.limits);
+        for member in team.overrides.values() {
+            self.index_limits(&member.limits);
+        }
+    }
+
     fn index_queues(&mut self, state: &State) {
         let queues = || {
             state
@@ -222,20 +230,18 @@ impl TeamTree {
             self.is_active |=
                 limits.tier != 0 || limits.preemptible.is_some() || !limits.job_limit.is_empty();
         }
+
+        // A QOS may be combined with any queue, so each is paired with the lowest value of the other.
         let qos = || state.teams.config.qos.values();
         let min_tier = queues().map(|limits| limits.tier).fold(0, i32::min);
         let min_priority = qos().map(|qos| qos.priority).fold(0, i32::min);
-        let classes = qos()
+        let classes: Vec<_> = qos()
             .map(|qos| (qos.preemptible, (min_tier, qos.priority)))
-            .chain(queues().map(|limits| (limits.preemptible, (limits.tier, min_priority))));
-        let classes: Vec<_> = classes
-            .filter_map(|(preemptible, class)| Some((preemptible?, class)))
+            .chain(queues().map(|limits| (limits.preemptible, (limits.tier, min_priority))))
             .collect();
-        self.has_preemption = !classes.is_empty();
-        self.lowest_preemptible = classes
-            .into_iter()
-            .filter_map(|(is_preemptible, class)| is_preemptible.then_some(class))
-            .min();
+        self.has_preemption = classes.iter().any(|(setting, _)| setting.is_some());
+        let preemptible = classes.iter().filter(|(setting, _)| *setting == Some(true));
+        self.lowest_preemptible = preemptible.map(|(_, class)| *class).min();
     }
 
     fn index_limits(&mut self, limits: &UsageLimits) {
@@ -254,7 +260,7 @@ impl TeamTree {
 
     /// True if both trees give a job the same charge, as long as its teams, QOS and queue have the same settings.
     pub(crate) fn charges_alike(&self, other: &Self) -> bool {
-        (&self.models, self.has_quotas) == (&other.models, other.has_quotas)
+        self.models == other.models && self.has_quotas == other.has_quotas
     }
 
     /// Returns one more than the highest team id.

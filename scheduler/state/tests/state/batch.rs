@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use berth_state::command::{CLUSTER_VERSION, JobCommand};
 use berth_state::{Command, State};
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::job_rules::{GUARANTEES_SINCE, RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
-    AllocationKind, AttemptPhase, BatchSpec, Epoch, JobAmendment, JobChange, JobId,
+    AllocationKind, AttemptPhase, BatchSpec, Epoch, JobAmendment, JobChange, JobId, JobUpdate,
     NodeReservation, SecretValue, SignalTarget, StepExit, StepRecord,
 };
 
-use crate::environments::{NOW, build_state, commit};
+use crate::environments::{NOW, accept, build_state, commit};
 use crate::make;
 
 const JOB: JobId = JobId(1);
@@ -22,31 +22,21 @@ pub(crate) fn commands() -> [(&'static str, Command); 9] {
         comment: None,
         priority: Some(-1),
     };
+    let update = Box::new(JobUpdate {
+        amendment: Some(amendment.clone()),
+        time_limit_ms: Some(60_000),
+        array_limit: Some(3),
+        ..JobUpdate::default()
+    });
+    let signal = JobChange::Signal(10, SignalTarget::Step(2));
     [
         ("SubmitJob.Batch", submit(AllocationKind::Script)),
         ("ChangeJob.BeginStep", begin_step("one", 1)),
         ("ChangeJob.EndStep", end_step("one", 3)),
-        (
-            "ChangeJob.Finish",
-            change_job(JobChange::Finish(Epoch(1), StepExit::default())),
-        ),
-        (
-            "ChangeJob.Signal",
-            change_job(JobChange::Signal(10, SignalTarget::Step(2))),
-        ),
-        (
-            "ChangeJob.Amend",
-            change_job(JobChange::Amend(amendment.clone())),
-        ),
-        (
-            "ChangeJob.Update",
-            change_job(JobChange::Update(Box::new(berth_types::JobUpdate {
-                amendment: Some(amendment),
-                time_limit_ms: Some(60_000),
-                array_limit: Some(3),
-                ..Default::default()
-            }))),
-        ),
+        ("ChangeJob.Finish", finish()),
+        ("ChangeJob.Signal", change_job(signal)),
+        ("ChangeJob.Amend", change_job(JobChange::Amend(amendment))),
+        ("ChangeJob.Update", change_job(JobChange::Update(update))),
         ("SetWindow", set_reservation(NOW + 1)),
         ("DeleteWindow", Command::DeleteWindow("course".into())),
     ]
@@ -87,13 +77,15 @@ fn begin_step(key: &str, epoch: u32) -> Command {
 }
 
 fn end_step(key: &str, code: u32) -> Command {
-    change_job(JobChange::EndStep(
-        key.into(),
-        StepExit {
-            code,
-            ..StepExit::default()
-        },
-    ))
+    let exit = StepExit {
+        code,
+        ..StepExit::default()
+    };
+    change_job(JobChange::EndStep(key.into(), exit))
+}
+
+fn finish() -> Command {
+    change_job(JobChange::Finish(Epoch(1), StepExit::default()))
 }
 
 fn set_reservation(until_ms: u64) -> Command {
@@ -109,19 +101,15 @@ fn set_reservation(until_ms: u64) -> Command {
 fn register_node() -> Command {
     let mut spec = make::node("n1", 4);
     spec.admission.abilities.scripts = true;
-    Command::RegisterNode {
-        spec: spec.into(),
-        incarnation: 1,
-    }
+    make::register(spec, 1)
 }
 
 fn started(held_for: AllocationKind) -> State {
-    build_state(
-        CLUSTER_VERSION,
-        [register_node(), submit(held_for), make::start(1, &[0])],
-    )
+    let commands = [register_node(), submit(held_for), make::start(1, &[0])];
+    build_state(CLUSTER_VERSION, commands)
 }
 
+/// Returns each step's number and exit code.
 fn steps(state: &State) -> Vec<(u32, Option<u32>)> {
     state.jobs[&JOB]
         .steps()
@@ -130,17 +118,15 @@ fn steps(state: &State) -> Vec<(u32, Option<u32>)> {
 }
 
 fn is_stopping(state: &State) -> bool {
-    matches!(
-        state.jobs[&JOB].attempt.as_ref().expect("runs").phase,
-        AttemptPhase::Stopping(_)
-    )
+    let attempt = state.jobs[&JOB].attempt.as_ref().expect("job is placed");
+    matches!(attempt.phase, AttemptPhase::Stopping(_))
 }
 
 #[test]
 fn batch_commands_require_their_cluster_version() {
     for (name, command) in commands() {
         let since = if name.ends_with("Update") {
-            berth_types::job_rules::REQUESTS_SINCE
+            REQUESTS_SINCE
         } else {
             RELEASE_0_3
         };
@@ -151,54 +137,44 @@ fn batch_commands_require_their_cluster_version() {
 #[test]
 fn repeated_step_commands_are_idempotent() {
     let mut state = started(AllocationKind::Script);
-    for command in [
-        begin_step("one", 1),
-        begin_step("one", 1),
-        begin_step("two", 1),
-        end_step("one", 3),
-        end_step("one", 4),
-    ] {
-        assert!(commit(&mut state, command));
-    }
+    accept(&mut state, begin_step("one", 1));
+    accept(&mut state, begin_step("one", 1));
+    accept(&mut state, begin_step("two", 1));
+    accept(&mut state, end_step("one", 3));
+    accept(&mut state, end_step("one", 4));
     assert!(!commit(&mut state, begin_step("of another attempt", 2)));
     assert_eq!(
         steps(&state),
         [(SCRIPT_STEP, None), (0, Some(3)), (1, None)]
     );
-    assert!(!is_stopping(&state), "a step that fails ends no script");
-    assert!(!commit(
-        &mut state,
-        change_job(JobChange::Finish(Epoch(1), StepExit::default()))
-    ));
+    assert!(!is_stopping(&state), "a failed step stopped the script");
+    assert!(!commit(&mut state, finish()));
 }
 
 #[test]
 fn step_allocation_ends_with_its_step_and_is_never_requeued() {
     let mut state = started(AllocationKind::Step);
-    assert!(!commit(
-        &mut state,
-        change_job(JobChange::Requeue { hold: false })
-    ));
-    for command in [
-        begin_step("own", 1),
-        begin_step("beside", 1),
-        end_step("beside", 0),
-    ] {
-        assert!(commit(&mut state, command));
-    }
+    let requeue = change_job(JobChange::Requeue { hold: false });
+    assert!(!commit(&mut state, requeue));
+
+    accept(&mut state, begin_step("own", 1));
+    accept(&mut state, begin_step("beside", 1));
+    accept(&mut state, end_step("beside", 0));
     assert!(!is_stopping(&state));
-    assert!(commit(&mut state, end_step("own", 0)) && is_stopping(&state));
+
+    accept(&mut state, end_step("own", 0));
+    assert!(is_stopping(&state));
     assert!(!commit(&mut state, begin_step("late", 1)));
 }
 
 #[test]
 fn reservation_must_end_after_its_start() {
     let mut state = build_state(CLUSTER_VERSION, []);
-    assert!(
-        !commit(&mut state, set_reservation(NOW)) && commit(&mut state, set_reservation(NOW + 1))
-    );
+    assert!(!commit(&mut state, set_reservation(NOW)));
+    accept(&mut state, set_reservation(NOW + 1));
     let delete = || Command::DeleteWindow("course".into());
-    assert!(commit(&mut state, delete()) && !commit(&mut state, delete()));
+    accept(&mut state, delete());
+    assert!(!commit(&mut state, delete()));
 }
 
 #[test]
@@ -208,7 +184,7 @@ fn step_timeout_requires_its_cluster_version() {
         ..StepExit::from_signal(15)
     };
     let command = change_job(JobChange::EndStep("one".into(), exit));
-    assert_eq!(command.since(), berth_types::job_rules::GUARANTEES_SINCE);
+    assert_eq!(command.since(), GUARANTEES_SINCE);
 }
 
 #[test]
@@ -228,7 +204,8 @@ fn job_starts_only_if_it_can_meet_its_deadline() {
             batch.deadline_ms = NOW + left_ms;
             batch.min_time_ms = min_time_ms;
         }
-        assert_eq!(submission.since(), berth_types::job_rules::REQUESTS_SINCE);
+        assert_eq!(submission.since(), REQUESTS_SINCE);
+
         let mut state = build_state(CLUSTER_VERSION, [register_node(), submission]);
         let expire = Command::ExpireAttempt {
             job: JOB,
@@ -237,9 +214,7 @@ fn job_starts_only_if_it_can_meet_its_deadline() {
         assert_eq!(commit(&mut state.clone(), expire), limit_ms.is_none());
         commit(&mut state, make::start(1, &[0]));
         let job = &state.jobs[&JOB];
-        assert_eq!(
-            job.attempt.as_ref().map(|_| job.spec.time_limit_ms),
-            limit_ms
-        );
+        let started_with = job.attempt.is_some().then_some(job.spec.time_limit_ms);
+        assert_eq!(started_with, limit_ms);
     }
 }

@@ -1,9 +1,8 @@
 //! Tests certificate serial numbers, join token limits and revocation.
 
-use berth_state::Command;
-use berth_state::State;
 use berth_state::apply::{CommandResult, MAX_LIFETIME_MS, REVOCATION_TTL_MS, Rejection, apply};
 use berth_state::command::ServiceCommand;
+use berth_state::{Command, State};
 use berth_types::{AccessKey, AccessRole, CertIdentity, CertificateGrant, JoinToken};
 
 use crate::make;
@@ -66,7 +65,7 @@ impl CertificateFixture {
 }
 
 fn node(name: &str) -> CertIdentity {
-    CertIdentity::new(AccessRole::Node, name).expect("a name")
+    CertIdentity::new(AccessRole::Node, name).expect("valid node name")
 }
 
 fn token(id: u64, uses: u32, exact: bool) -> CertificateGrant {
@@ -78,25 +77,36 @@ fn token(id: u64, uses: u32, exact: bool) -> CertificateGrant {
     })
 }
 
+/// A token for any name that matches a pattern.
+fn pattern_token(id: u64, uses: u32) -> CertificateGrant {
+    token(id, uses, false)
+}
+
+/// A single-use token for exactly one name.
+fn exact_token(id: u64) -> CertificateGrant {
+    token(id, 1, true)
+}
+
+fn renewal(serial: u64) -> CertificateGrant {
+    CertificateGrant::Renewal { serial }
+}
+
 #[test]
 fn token_is_limited_by_uses_and_expiry() {
     let mut fixture = CertificateFixture::new();
-    assert_eq!(fixture.issue(&node("a"), token(7, 2, false)), Ok(1));
-    assert_eq!(fixture.issue(&node("b"), token(7, 2, false)), Ok(2));
+    assert_eq!(fixture.issue(&node("a"), pattern_token(7, 2)), Ok(1));
+    assert_eq!(fixture.issue(&node("b"), pattern_token(7, 2)), Ok(2));
     // The recorded limit holds, whatever a copy of the token claims.
     for claimed in [2, 9] {
-        let again = fixture.issue(&node("c"), token(7, claimed, false));
+        let again = fixture.issue(&node("c"), pattern_token(7, claimed));
         assert_eq!(again, Err(Rejection::TokenUsed));
     }
-    assert_eq!(
-        fixture.issue(&node("c"), token(8, 0, false)),
-        Err(Rejection::TokenUsed)
-    );
+    let without_uses = fixture.issue(&node("c"), pattern_token(8, 0));
+    assert_eq!(without_uses, Err(Rejection::TokenUsed));
+
     fixture.now_ms += HOUR_MS;
-    assert_eq!(
-        fixture.issue(&node("c"), token(9, 1, false)),
-        Err(Rejection::TokenExpired)
-    );
+    let expired = fixture.issue(&node("c"), pattern_token(9, 1));
+    assert_eq!(expired, Err(Rejection::TokenExpired));
     assert_eq!(fixture.state.certificates.issued, 2);
 }
 
@@ -104,16 +114,16 @@ fn token_is_limited_by_uses_and_expiry() {
 fn pattern_token_cannot_replace_an_identity() {
     let mut fixture = CertificateFixture::new();
     let a = node("a");
-    assert_eq!(fixture.issue(&a, token(1, 9, false)), Ok(1));
+    assert_eq!(fixture.issue(&a, pattern_token(1, 9)), Ok(1));
     assert_eq!(
-        fixture.issue(&a, token(1, 9, false)),
+        fixture.issue(&a, pattern_token(1, 9)),
         Err(Rejection::IdentityTaken(a.clone()))
     );
     let used = fixture.state.certificates.tokens[&1].used;
-    assert_eq!(used, 1, "a refused join uses nothing up");
-    assert_eq!(fixture.issue(&a, token(2, 1, true)), Ok(2));
+    assert_eq!(used, 1, "a rejected join must not count as a use");
+    assert_eq!(fixture.issue(&a, exact_token(2)), Ok(2));
     fixture.revoke(&a);
-    assert_eq!(fixture.issue(&a, token(1, 9, false)), Ok(3));
+    assert_eq!(fixture.issue(&a, pattern_token(1, 9)), Ok(3));
 }
 
 #[test]
@@ -121,25 +131,19 @@ fn revocation_covers_only_earlier_certificates() {
     let mut fixture = CertificateFixture::new();
     let a = node("a");
     let b = node("b");
-    assert_eq!(fixture.issue(&a, token(1, 1, true)), Ok(1));
-    assert_eq!(fixture.issue(&b, token(2, 1, true)), Ok(2));
+    assert_eq!(fixture.issue(&a, exact_token(1)), Ok(1));
+    assert_eq!(fixture.issue(&b, exact_token(2)), Ok(2));
     assert_eq!(fixture.revoke(&a), CommandResult::Done);
     assert!(fixture.is_revoked(&a, 0) && fixture.is_revoked(&a, 1));
     assert!(!fixture.is_revoked(&b, 2));
     assert_eq!(
-        fixture.issue(&a, CertificateGrant::Renewal { serial: 1 }),
+        fixture.issue(&a, renewal(1)),
         Err(Rejection::CertificateRevoked(a.clone()))
     );
-    assert_eq!(
-        fixture.issue(&b, CertificateGrant::Renewal { serial: 2 }),
-        Ok(3)
-    );
-    assert_eq!(fixture.issue(&a, token(3, 1, true)), Ok(4));
+    assert_eq!(fixture.issue(&b, renewal(2)), Ok(3));
+    assert_eq!(fixture.issue(&a, exact_token(3)), Ok(4));
     assert!(fixture.is_revoked(&a, 1) && !fixture.is_revoked(&a, 4));
-    assert_eq!(
-        fixture.issue(&a, CertificateGrant::Renewal { serial: 4 }),
-        Ok(5)
-    );
+    assert_eq!(fixture.issue(&a, renewal(4)), Ok(5));
 }
 
 #[test]
@@ -148,22 +152,17 @@ fn expired_records_are_pruned() {
     let a = node("a");
     let b = node("b");
     let c = node("c");
-    fixture.issue(&a, token(1, 1, true)).unwrap();
+    fixture.issue(&a, exact_token(1)).unwrap();
     fixture.revoke(&b);
     fixture.now_ms += MAX_LIFETIME_MS;
-    let renewal = CertificateGrant::Renewal { serial: 0 };
-    fixture.issue(&c, renewal).unwrap();
+    fixture.issue(&c, renewal(0)).unwrap();
     let remaining = &fixture.state.certificates;
-    assert_eq!(
-        (
-            remaining.newest.len(),
-            remaining.tokens.len(),
-            remaining.revoked.len()
-        ),
-        (1, 0, 1)
-    );
+    assert_eq!(remaining.newest.len(), 1);
+    assert_eq!(remaining.tokens.len(), 0);
+    assert_eq!(remaining.revoked.len(), 1);
+
     fixture.now_ms += REVOCATION_TTL_MS - MAX_LIFETIME_MS;
-    fixture.issue(&c, renewal).unwrap();
+    fixture.issue(&c, renewal(0)).unwrap();
     assert!(fixture.state.certificates.revoked.is_empty());
 }
 
@@ -174,7 +173,7 @@ fn invalid_identity_and_master_revocation_are_rejected() {
         role: AccessRole::Node,
         name: "a/b".into(),
     };
-    let refused = fixture.issue(&invalid, token(1, 1, true));
+    let refused = fixture.issue(&invalid, exact_token(1));
     assert!(matches!(refused, Err(Rejection::BadIdentity(_))));
     let master = CertIdentity::new(AccessRole::Master, "1").unwrap();
     assert_eq!(
@@ -186,6 +185,7 @@ fn invalid_identity_and_master_revocation_are_rejected() {
 
 #[test]
 fn revoking_a_user_deletes_their_api_keys_and_no_others() {
+    // Cluster version, the revoked role, and how many of ann's two keys remain.
     for (version, role, remaining) in [
         (17, AccessRole::Submitter, 0),
         (17, AccessRole::Admin, 0),

@@ -11,13 +11,8 @@ use crate::script::LifecycleScript;
 /// Three nodes in rack a, two in rack b; job 1 has a checkpoint on n1.
 fn cluster() -> LifecycleScript {
     let mut script = LifecycleScript::new();
-    for (node, rack) in [
-        ("n1", "a"),
-        ("n2", "a"),
-        ("n3", "a"),
-        ("n4", "b"),
-        ("n5", "b"),
-    ] {
+    let nodes = ["n1", "n2", "n3", "n4", "n5"];
+    for (node, rack) in nodes.into_iter().zip(["a", "a", "a", "b", "b"]) {
         script.run_line(&format!("node {node} rack={rack}"));
         script.run_line(&format!("store {node} {node}:7601"));
     }
@@ -56,14 +51,12 @@ fn copy_prefers_another_rack() {
     script.run_line(&format!("lost {second}"));
     let third = copy_node(&script.state).unwrap();
     assert!(["n2", "n3"].contains(&third.as_str()), "{third}");
+
+    // A node that has a copy, or no store, is not chosen.
     script.run_line("copy 1 100 n2 copied");
-    assert_eq!(
-        copy_node(&script.state).as_deref(),
-        Some("n3"),
-        "n2 has one"
-    );
+    assert_eq!(copy_node(&script.state).as_deref(), Some("n3"));
     script.run_line("store n3");
-    assert_eq!(copy_node(&script.state), None, "n3 keeps none");
+    assert_eq!(copy_node(&script.state), None);
 }
 
 #[test]
@@ -75,9 +68,9 @@ fn copies_of_many_jobs_are_spread() {
         script.run_line(&format!("start {job} n1:"));
         script.run_line(&format!("checkpoint {job} 100"));
         script.run_line(&format!("copy {job} 100 n1 written"));
-        chosen.extend(choose_copy_node(&script.state, checkpoint_key(job), |_| {
-            true
-        }));
+        if let Some(node) = choose_copy_node(&script.state, checkpoint_key(job), |_| true) {
+            chosen.insert(node);
+        }
     }
     assert_eq!(chosen, [NodeId(4), NodeId(5)].into());
 }
@@ -90,20 +83,16 @@ fn holders_are_sorted_nearest_first() {
     let sources = |script: &LifecycleScript, reader: u32| -> Vec<String> {
         let job = &script.state.jobs[&JobId(1)];
         let nearest = nearest_holders(&script.state, job.id, &job.checkpoints, NodeId(reader));
-        assert!(
-            nearest
-                .iter()
-                .all(|h| h.address == format!("{}:7601", h.node))
-        );
+        for holder in &nearest {
+            assert_eq!(holder.address, format!("{}:7601", holder.node));
+        }
         nearest.into_iter().map(|holder| holder.node).collect()
     };
     assert_eq!(sources(&script, 4), ["n5", "n1", "n3"]);
     assert_eq!(sources(&script, 2), ["n1", "n3", "n5"]);
-    assert_eq!(sources(&script, 1), ["n3", "n5"], "nobody asks itself");
+
+    // The reader itself and lost nodes are left out.
+    assert_eq!(sources(&script, 1), ["n3", "n5"]);
     script.run_line("lost n1");
-    assert_eq!(
-        sources(&script, 2),
-        ["n3", "n5"],
-        "its disk is out of reach"
-    );
+    assert_eq!(sources(&script, 2), ["n3", "n5"]);
 }

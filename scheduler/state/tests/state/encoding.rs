@@ -5,9 +5,9 @@
 //! `UPDATE_GOLDEN=1` adds lines and refuses to change old ones. A new field adds another line with the same name: all
 //! such lines must decode, and the last is the current encoding.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use berth_state::absence::NodeAbsences;
 use berth_state::apply::apply;
@@ -17,16 +17,19 @@ use berth_state::codec::{
 };
 use berth_state::command::ProposalTag;
 use berth_state::ledger::HourlyLedger;
-use berth_state::{Command, LogEntry, State};
-use berth_state::{FinishedJob, SubmissionMarks};
+use berth_state::{Command, FinishedJob, LogEntry, State, SubmissionMarks, TrackedMap};
 use berth_types::JobId;
 use berth_types::job_rules::RELEASE_0_3;
 use proptest::prelude::*;
 
 use crate::make;
+use crate::samples::{apply_plan, commands};
 use crate::script::LifecycleScript;
 
-use crate::samples::{apply_plan, commands};
+/// The number of variants of `Command`.
+const VARIANT_COUNT: u8 = 56;
+/// The size of a golden entry's version, tag and stamp.
+const HEADER_BYTES: usize = 11;
 
 fn golden_entry(command: Command) -> LogEntry {
     LogEntry {
@@ -45,7 +48,7 @@ fn hex(bytes: &[u8]) -> String {
 
 fn unhex(digits: &str) -> Vec<u8> {
     let pairs = (0..digits.len()).step_by(2);
-    let byte = |offset| u8::from_str_radix(&digits[offset..offset + 2], 16).expect("digits");
+    let byte = |offset| u8::from_str_radix(&digits[offset..offset + 2], 16).expect("hex digits");
     pairs.map(byte).collect()
 }
 
@@ -64,6 +67,11 @@ fn golden_entries_round_trip() {
     }
 }
 
+fn newest_line<'a>(lines: &'a [(&str, String)], name: &str) -> Option<&'a String> {
+    let (_, hex) = lines.iter().rfind(|(line_name, _)| *line_name == name)?;
+    Some(hex)
+}
+
 fn check_golden((layout, file, tag_offset): (RecordLayout, &str, usize)) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
@@ -74,48 +82,40 @@ fn check_golden((layout, file, tag_offset): (RecordLayout, &str, usize)) {
         .filter_map(|line| line.split_once(": "))
         .map(|(name, hex)| (name, hex.to_owned()))
         .collect();
-    // The last line of each name wins.
-    let mut golden: BTreeMap<&str, String> = lines.iter().cloned().collect();
     let update = std::env::var_os("UPDATE_GOLDEN").is_some();
-    let mut numbers = Vec::new();
+
+    let mut variants = Vec::new();
     for (name, command) in commands() {
         // Newer commands are never written in the format of 0.1.0, which would drop fields.
         let has_new_field = crate::usage::commands().iter().any(|(new, _)| *new == name);
         if layout == RecordLayout::Fixed && (command.since() >= RELEASE_0_3 || has_new_field) {
-            numbers.push(berth_codec::to_vec(layout, &command)[0]);
+            variants.push(berth_codec::to_vec(layout, &command)[0]);
             continue;
         }
         let entry = golden_entry(command);
         let bytes = encode_entry(&entry, layout);
         let actual = hex(&bytes);
         let may_grow = layout == RecordLayout::Growing;
-        if update
-            && golden
-                .get(name)
-                .is_none_or(|last| may_grow && *last != actual)
-        {
-            golden.insert(name, actual.clone());
+        if update && newest_line(&lines, name).is_none_or(|last| may_grow && *last != actual) {
             lines.push((name, actual.clone()));
         }
         for (_, stored) in lines.iter().filter(|(line_name, _)| *line_name == name) {
             assert_eq!(decode_entry(&unhex(stored)).expect(name), entry, "{name}");
         }
-        let expected = golden.get(name);
+        let expected = newest_line(&lines, name);
         assert_eq!(Some(&actual), expected, "{name} is written differently");
         assert_eq!(decode_entry(&bytes).expect(name), entry, "{name}");
-        numbers.push(bytes[tag_offset]);
+        variants.push(bytes[tag_offset]);
     }
-    numbers.sort_unstable();
-    numbers.dedup();
-    assert_eq!(
-        numbers,
-        (0..56).collect::<Vec<u8>>(),
-        "a command without golden bytes"
-    );
+
+    variants.sort_unstable();
+    variants.dedup();
+    let all_variants = Vec::from_iter(0..VARIANT_COUNT);
+    assert_eq!(variants, all_variants, "a command has no golden bytes");
     if update {
         lines.sort_by_key(|(name, _)| *name);
-        let lines: Vec<String> = lines.iter().map(|(n, h)| format!("{n}: {h}\n")).collect();
-        fs::write(&path, lines.concat()).expect("writable");
+        let formatted = lines.iter().map(|(name, hex)| format!("{name}: {hex}\n"));
+        fs::write(&path, String::from_iter(formatted)).expect("golden file is writable");
     }
 }
 
@@ -123,7 +123,7 @@ fn check_golden((layout, file, tag_offset): (RecordLayout, &str, usize)) {
 fn unknown_commands_and_formats_are_reported() {
     for (layout, _, tag_offset) in GOLDEN {
         let mut bytes = encode_entry(&golden_entry(apply_plan()), layout).to_vec();
-        bytes[tag_offset] = 56;
+        bytes[tag_offset] = VARIANT_COUNT;
         assert!(matches!(
             decode_entry(&bytes),
             Err(CodecError::UnknownCommand(56))
@@ -154,14 +154,12 @@ fn corrupt_entries_get_specific_errors() {
     ));
     let long = vec![1; MAX_ENTRY_BYTES + 1];
     assert!(matches!(decode_entry(&long), Err(CodecError::TooLong(_))));
-    let many = golden_entry(apply_plan());
     let many = LogEntry {
         commands: vec![Command::SetClusterVersion { version: 1 }; MAX_COMMANDS + 1],
-        ..many
+        ..golden_entry(apply_plan())
     };
-    let many = encode_entry(&many, RecordLayout::Growing);
     assert!(matches!(
-        decode_entry(&many),
+        decode_entry(&encode_entry(&many, RecordLayout::Growing)),
         Err(CodecError::TooManyCommands(_))
     ));
 }
@@ -185,11 +183,7 @@ fn busy_cluster() -> (LifecycleScript, Vec<FinishedJob>) {
     ] {
         script.run_line(line);
     }
-    let cancel = Command::CancelJob {
-        job: JobId(3),
-        user: "bob".into(),
-    };
-    let entry = make::entry(0, vec![cancel]);
+    let entry = make::entry(0, vec![make::cancel(JobId(3))]);
     let finished = apply(&mut script.state, 1, &entry).finished;
     (script, finished)
 }
@@ -198,11 +192,11 @@ fn busy_cluster() -> (LifecycleScript, Vec<FinishedJob>) {
 fn states_and_finished_jobs_round_trip() {
     let (script, finished) = busy_cluster();
     let bytes = encode_state(&script.state);
-    let decoded = decode_state(&bytes).expect("own bytes");
+    let decoded = decode_state(&bytes).unwrap();
     assert_eq!(decoded, script.state);
     assert_eq!(decoded.digest(), script.state.digest());
     let [job] = finished.as_slice() else {
-        panic!("one job was cancelled: {finished:?}");
+        panic!("expected one finished job: {finished:?}");
     };
     assert!(job.ledger.is_some());
     // A job without a ledger is written in the first format, which older masters read too.
@@ -217,7 +211,7 @@ fn states_and_finished_jobs_round_trip() {
     ] {
         let bytes = encode_finished(job, layout);
         assert_eq!(bytes[0], format);
-        assert_eq!(decode_finished(&bytes).expect("own bytes"), *job);
+        assert_eq!(decode_finished(&bytes).unwrap(), *job);
     }
 }
 
@@ -225,7 +219,7 @@ fn states_and_finished_jobs_round_trip() {
 fn clear_newer_fields(state: &mut State) {
     state.cluster_version = 4;
     state.absences = NodeAbsences::default();
-    state.health = berth_state::TrackedMap::default();
+    state.health = TrackedMap::default();
     state.index.unhealthy.clear();
     state.accounts.clear();
     state.hours = HourlyLedger::default();
@@ -237,7 +231,7 @@ fn clear_newer_fields(state: &mut State) {
     state.outcomes_known_from = 0;
     state.cancelled_elements = 0;
     for id in state.jobs.keys().copied().collect::<Vec<_>>() {
-        std::sync::Arc::make_mut(&mut state.jobs[&id]).checkpointing = None;
+        Arc::make_mut(&mut state.jobs[&id]).checkpointing = None;
     }
 }
 
@@ -249,15 +243,15 @@ fn older_state_formats_decode() {
     // The last byte is an empty list of parts, or in format 3 an empty health map.
     assert_eq!(bytes.last(), Some(&0));
     bytes[0] = 3;
-    assert_eq!(decode_state(&bytes).expect("an old state"), script.state);
+    assert_eq!(decode_state(&bytes).unwrap(), script.state);
     bytes.pop();
     bytes[0] = 2;
-    assert_eq!(decode_state(&bytes).expect("an old state"), script.state);
+    assert_eq!(decode_state(&bytes).unwrap(), script.state);
     // The certificates come before that: serial 0, three empty maps, and a pruning time of 0.
     assert_eq!(bytes[bytes.len() - 5..], [0; 5]);
     bytes.truncate(bytes.len() - 5);
     bytes[0] = 1;
-    assert_eq!(decode_state(&bytes).expect("an older state"), script.state);
+    assert_eq!(decode_state(&bytes).unwrap(), script.state);
     bytes[0] = 3;
     assert!(decode_state(&bytes).is_err());
 }
@@ -310,7 +304,7 @@ proptest! {
     #[test]
     fn mutated_entries_break_no_invariant(
         sample in 0usize..21,
-        changes in proptest::collection::vec((11usize..200, any::<u8>()), 0..4),
+        changes in proptest::collection::vec((HEADER_BYTES..200, any::<u8>()), 0..4),
     ) {
         let samples = commands();
         let (_, command) = samples[sample % samples.len()].clone();
@@ -318,7 +312,7 @@ proptest! {
         let mut bytes = encode_entry(&golden_entry(command), layout).to_vec();
         for (offset, byte) in changes {
             let offset = offset % bytes.len();
-            if offset >= 11 {
+            if offset >= HEADER_BYTES {
                 bytes[offset] = byte;
             }
         }

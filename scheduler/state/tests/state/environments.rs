@@ -6,13 +6,15 @@ use berth_state::apply::{CommandResult, apply};
 use berth_state::codec::{RecordLayout, decode_entry, decode_state, encode_entry, encode_state};
 use berth_state::{Command, State};
 use berth_types::{
-    AgentCapabilities, ContainerImage, InputUpdate, JobEnvironment, JobId, JobSpec, NodeAdmission,
+    AgentCapabilities, ContainerImage, InputUpdate, JobEnvironment, JobId, NodeAdmission,
     SecretChange, SecretValue,
 };
 
 use crate::make;
 
 pub(crate) const NOW: u64 = 1_800_000_000_000;
+/// The first cluster version with secrets, images and datasets.
+const VERSION: u32 = 7;
 
 pub(crate) fn commands() -> [(&'static str, Command); 3] {
     [
@@ -22,14 +24,13 @@ pub(crate) fn commands() -> [(&'static str, Command); 3] {
     ]
 }
 
+/// Sets a one-byte secret, or deletes it if `sealed` is `None`. With `replaces`, only that value is overwritten.
 fn change_secret(name: &str, sealed: Option<u8>, replaces: Option<u8>) -> Command {
-    let [sealed, replaces] =
-        [sealed, replaces].map(|byte| byte.map(|byte| SecretValue(vec![byte])));
     Command::ChangeSecret(SecretChange {
         user: "ada".into(),
         name: name.into(),
-        sealed,
-        replaces,
+        sealed: sealed.map(|byte| SecretValue(vec![byte])),
+        replaces: replaces.map(|byte| SecretValue(vec![byte])),
     })
 }
 
@@ -61,14 +62,13 @@ fn register_node(users: &[&str], images: bool) -> Command {
         },
         ..NodeAdmission::default()
     };
-    Command::RegisterNode {
-        spec: spec.into(),
-        incarnation: 1,
-    }
+    make::register(spec, 1)
 }
 
 fn submit(user: &str, image: Option<&str>) -> Command {
-    let environment = image.map(|source| {
+    let mut spec = make::job("j", 1);
+    spec.user = user.into();
+    spec.setup = image.map(|source| {
         let image = Some(ContainerImage {
             source: source.into(),
             pinned: String::new(),
@@ -79,38 +79,32 @@ fn submit(user: &str, image: Option<&str>) -> Command {
             ..JobEnvironment::default()
         })
     });
-    make::submit(
-        make::key(NOW, 1),
-        JobSpec {
-            user: user.into(),
-            setup: environment,
-            ..make::job("j", 1)
-        },
-    )
+    make::submit(make::key(NOW, 1), spec)
 }
 
 /// Applies a command and returns whether it was accepted. Also round-trips the log entry and the state through their
 /// codecs.
 pub(crate) fn commit(state: &mut State, command: Command) -> bool {
     let bytes = encode_entry(&make::entry(NOW, vec![command]), RecordLayout::Growing);
-    let result = apply(state, 1, &decode_entry(&bytes).expect("own bytes"))
-        .results
-        .remove(0);
+    let entry = decode_entry(&bytes).expect("entry decodes");
+    let result = apply(state, 1, &entry).results.remove(0);
     assert_eq!(state.check(), Ok(()));
-    assert_eq!(
-        decode_state(&encode_state(state)).expect("own bytes"),
-        *state
-    );
+    let decoded = decode_state(&encode_state(state)).expect("snapshot decodes");
+    assert_eq!(decoded, *state);
     !matches!(result, CommandResult::Rejected(_))
+}
+
+/// Commits a command that must be accepted.
+#[track_caller]
+pub(crate) fn accept(state: &mut State, command: Command) {
+    assert!(commit(state, command.clone()), "rejected: {command:?}");
 }
 
 pub(crate) fn build_state(version: u32, commands: impl IntoIterator<Item = Command>) -> State {
     let mut state = State::new();
-    for command in [Command::SetClusterVersion { version }]
-        .into_iter()
-        .chain(commands)
-    {
-        assert!(commit(&mut state, command.clone()), "{command:?}");
+    accept(&mut state, Command::SetClusterVersion { version });
+    for command in commands {
+        accept(&mut state, command);
     }
     state
 }
@@ -127,57 +121,42 @@ fn environment_commands_require_cluster_version_7() {
         report_datasets(),
         submit("ada", Some("docker://a")),
     ] {
-        assert_eq!(command.since(), 7, "{command:?}");
+        assert_eq!(command.since(), VERSION, "{command:?}");
     }
 }
 
 #[test]
 fn resealing_does_not_overwrite_concurrent_change() {
+    // The value that is set while 1 is resealed as 9, and the value that remains.
     for (concurrent, expected) in [(Some(1), Some(9)), (Some(2), Some(2)), (None, None)] {
-        let state = build_state(
-            7,
-            [
-                change_secret("KEY", Some(1), None),
-                change_secret("KEY", concurrent, None),
-                change_secret("KEY", Some(9), Some(1)),
-            ],
-        );
-        assert_eq!(
-            state
-                .secrets
-                .values()
-                .next()
-                .map(|secret| secret.sealed.0[0]),
-            expected
-        );
+        let mut state = build_state(VERSION, [change_secret("KEY", Some(1), None)]);
+        accept(&mut state, change_secret("KEY", concurrent, None));
+        accept(&mut state, change_secret("KEY", Some(9), Some(1)));
+        let secret = state.secrets.values().next();
+        assert_eq!(secret.map(|secret| secret.sealed.0[0]), expected);
     }
 }
 
 #[test]
 fn user_at_secret_limit_can_update_existing_secrets() {
-    let mut state = build_state(
-        7,
-        (0..100).map(|n| change_secret(&format!("K{n}"), Some(1), None)),
-    );
+    let secrets = (0..100).map(|n| change_secret(&format!("K{n}"), Some(1), None));
+    let mut state = build_state(VERSION, secrets);
     assert!(!commit(&mut state, change_secret("MORE", Some(1), None)));
-    assert!(commit(&mut state, change_secret("K0", Some(2), None)));
+    accept(&mut state, change_secret("K0", Some(2), None));
 }
 
 #[test]
 fn first_image_import_result_wins() {
     for has_runtime in [true, false] {
-        let mut state = build_state(
-            7,
-            [
-                register_node(&[], has_runtime),
-                report_datasets(),
-                submit("ada", Some("docker://a")),
-            ],
-        );
+        let node = register_node(&[], has_runtime);
+        let job = submit("ada", Some("docker://a"));
+        let mut state = build_state(VERSION, [node, report_datasets(), job]);
         assert!(state.importing.contains(&JobId(1)));
+
         let mut failed = state.clone();
         commit(&mut failed, image_imported(Err("no such tag")));
         assert!(failed.jobs.is_empty() && failed.importing.is_empty());
+
         commit(&mut state, image_imported(Ok("/image")));
         commit(&mut state, image_imported(Err("no such tag")));
         assert_eq!(try_start(&mut state), has_runtime);
@@ -190,7 +169,8 @@ fn single_user_node_admits_only_that_user_in_any_order() {
         let node = register_node(&["ada"], false);
         let job = submit(user, None);
         for commands in [[node.clone(), job.clone()], [job, node]] {
-            assert_eq!(try_start(&mut build_state(7, commands)), user == "ada");
+            let mut state = build_state(VERSION, commands);
+            assert_eq!(try_start(&mut state), user == "ada");
         }
     }
 }

@@ -1,9 +1,7 @@
 //! Tests the epoch floor, which keeps new attempts after a restore apart from those of the old cluster.
 
-use std::sync::Arc;
-
+use berth_state::State;
 use berth_state::apply::{CommandResult, apply};
-use berth_state::{Command, State};
 
 use crate::make;
 
@@ -16,10 +14,7 @@ fn try_start(state: &mut State, epoch: u32) -> bool {
 fn state_with_job(epoch_floor: u32) -> State {
     let mut state = State::new();
     state.epoch_floor = epoch_floor;
-    let node = Command::RegisterNode {
-        spec: Arc::new(make::node("n1", 1)),
-        incarnation: 1,
-    };
+    let node = make::register(make::node("n1", 1), 1);
     let submit = make::submit(make::key(1_000, 1), make::job("j", 1));
     apply(&mut state, 1, &make::entry(1_000, vec![node, submit]));
     state
@@ -28,7 +23,7 @@ fn state_with_job(epoch_floor: u32) -> State {
 #[test]
 fn attempts_start_above_the_floor() {
     let mut state = state_with_job(1_000);
-    assert!(!try_start(&mut state, 1), "a number of the old cluster");
+    assert!(!try_start(&mut state, 1), "epoch 1 is below the floor");
     assert!(try_start(&mut state, 1_001));
     assert_eq!(state.check(), Ok(()));
     assert!(try_start(&mut state_with_job(0), 1));

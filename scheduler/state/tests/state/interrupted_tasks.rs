@@ -34,11 +34,8 @@ fn task_stopped_by_its_node_restarts_uncharged_with_any_exit_code() {
             let submit = format!("submit train workers=1 restarts=0 {options}");
             let exit = format!("exit 1 {code} node_fault=yes");
             run(&mut script, &[&submit, "start 1 n1:0", "running 1", &exit]);
-            assert_eq!(
-                state_and_restarts(&script),
-                Some((JobState::Pending, 0)),
-                "{options}, {exit}"
-            );
+            let expected = Some((JobState::Pending, 0));
+            assert_eq!(state_and_restarts(&script), expected, "{options}, {exit}");
         }
     }
 }
@@ -62,11 +59,8 @@ fn group_stopped_by_its_node_does_not_complete_the_job() {
             "exit 1 143 1",
         ];
         run(&mut script, &lines);
-        assert_eq!(
-            state_and_restarts(&script),
-            expected,
-            "{version}, {node_fault}"
-        );
+        let actual = state_and_restarts(&script);
+        assert_eq!(actual, expected, "{version}, {node_fault}");
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use berth_state::State;
 use berth_state::{
-    CopyRole, FencingWait, Job, Node, PendingKey, SpeculativeCopy, SubmissionRecord,
+    CopyRole, FencingWait, Job, Node, SpeculativeCopy, State, SubmissionRecord, outcome_class,
 };
 use berth_types::{
-    AttemptEnd, AttemptPhase, Epoch, FinalOutcome, JobId, NodeId, PastAttempt, Rank, TaskPhase,
+    Attempt, AttemptEnd, AttemptPhase, Epoch, FinalOutcome, JobId, NodeId, PastAttempt, Rank,
+    TaskPhase,
 };
 
 use crate::script::LifecycleScript;
@@ -49,20 +49,24 @@ fn valid_state() -> State {
 }
 
 fn job(state: &mut State, id: u64) -> &mut Job {
-    Arc::make_mut(state.jobs.get_mut(&JobId(id)).expect("exists"))
+    Arc::make_mut(&mut state.jobs[&JobId(id)])
 }
 
 fn node(state: &mut State, id: u32) -> &mut Node {
-    Arc::make_mut(state.nodes.get_mut(&NodeId(id)).expect("exists"))
+    Arc::make_mut(&mut state.nodes[&NodeId(id)])
+}
+
+fn attempt(state: &mut State, id: u64) -> &mut Attempt {
+    job(state, id).attempt.as_mut().expect("job has an attempt")
 }
 
 fn phase(state: &mut State, id: u64) -> &mut AttemptPhase {
-    &mut job(state, id).attempt.as_mut().expect("runs").phase
+    &mut attempt(state, id).phase
 }
 
 fn copy(state: &mut State) -> &mut SpeculativeCopy {
     let copy = state.speculations.get_mut(&(JobId(7), Rank(1)));
-    Arc::make_mut(copy.expect("runs"))
+    Arc::make_mut(copy.expect("job 7 has a copy"))
 }
 
 /// The expected violation code, and the corruption that causes it.
@@ -76,55 +80,35 @@ const CASES: &[CorruptionCase] = &[
     }),
     ("INDEXES", |s| _ = job(s, 7).lost.insert(Rank(0))),
     ("PENDING_INDEX", |s| {
-        s.pending.remove(&PendingKey {
-            priority: std::cmp::Reverse(0),
-            job: JobId(4),
-        });
+        let key = s.jobs[&JobId(4)].pending_key();
+        s.pending.remove(&key);
     }),
-    ("ACTIVE_INDEX", |s| {
-        s.active.remove(&JobId(1));
-    }),
+    ("ACTIVE_INDEX", |s| _ = s.active.remove(&JobId(1))),
     ("TASK_COUNT", |s| job(s, 1).task_counts.running += 1),
-    ("PENDING_AND_ACTIVE", |s| {
-        s.active.insert(JobId(4));
-    }),
+    ("PENDING_AND_ACTIVE", |s| _ = s.active.insert(JobId(4))),
     ("SHAPE_INDEX", |s| s.shapes.clear()),
-    ("NODE_NAMES", |s| {
-        s.node_ids.remove("n1");
-    }),
+    ("NODE_NAMES", |s| _ = s.node_ids.remove("n1")),
     ("NODE_USE", |s| node(s, 2).gpus[0].milligpu -= 1),
     ("NODE_USE", |s| node(s, 1).gpus[1].reserved = 0),
     ("NODE_USE", |s| node(s, 1).used_millicpu += 1),
     ("NODE_USE", |s| node(s, 1).used_mem_bytes += 1),
-    ("NODE_USE", |s| {
-        node(s, 1).jobs.remove(&JobId(1));
-    }),
-    ("NODE_USE", |s| {
-        node(s, 1).ports.insert(7, JobId(1));
-    }),
+    ("NODE_USE", |s| _ = node(s, 1).jobs.remove(&JobId(1))),
+    ("NODE_USE", |s| _ = node(s, 1).ports.insert(7, JobId(1))),
     ("GPU_OVERCOMMIT", |s| node(s, 1).gpus[0].milligpu = 1001),
     ("GPU_PROMISED", |s| *phase(s, 2) = AttemptPhase::Running),
     ("CPU_OVERCOMMIT", |s| {
-        let spec = Arc::make_mut(&mut node(s, 2).spec);
-        spec.millicpu = 999;
+        Arc::make_mut(&mut node(s, 2).spec).millicpu = 999;
     }),
     ("MEM_OVERCOMMIT", |s| {
-        let spec = Arc::make_mut(&mut node(s, 2).spec);
-        spec.mem_bytes = 1;
+        Arc::make_mut(&mut node(s, 2).spec).mem_bytes = 1;
     }),
     ("NODE_UNKNOWN", |s| {
-        let attempt = job(s, 1).attempt.as_mut().expect("runs");
-        attempt.tasks[1].placement.node = NodeId(77);
+        attempt(s, 1).tasks[1].placement.node = NodeId(77);
     }),
-    ("RANKS", |s| {
-        let attempt = job(s, 1).attempt.as_mut().expect("runs");
-        attempt.tasks[1].placement.rank = Rank(2);
-    }),
-    ("GROUP_SIZE", |s| {
-        job(s, 1).attempt.as_mut().expect("runs").tasks.pop();
-    }),
+    ("RANKS", |s| attempt(s, 1).tasks[1].placement.rank = Rank(2)),
+    ("GROUP_SIZE", |s| _ = attempt(s, 1).tasks.pop()),
     ("ATTEMPT_OVER", |s| {
-        for task in &mut job(s, 1).attempt.as_mut().expect("runs").tasks {
+        for task in &mut attempt(s, 1).tasks {
             task.phase = TaskPhase::Ended { code: 0, at_ms: 0 };
         }
     }),
@@ -158,24 +142,18 @@ const CASES: &[CorruptionCase] = &[
     ("FENCING_NODES", |s| job(s, 5).fencing = None),
     ("FENCING_NODES", |s| node(s, 2).lost = true),
     ("FENCING_RULE", |s| {
-        let fencing = job(s, 5).fencing.as_mut().expect("waits");
+        let fencing = job(s, 5).fencing.as_mut().expect("job 5 is fencing");
         fencing.operator_only = false;
     }),
-    ("PORT_MISSING", |s| {
-        job(s, 1).attempt.as_mut().expect("runs").master_port = 0;
-    }),
-    ("PORT_TWICE", |s| {
-        job(s, 2).attempt.as_mut().expect("runs").master_port = 20_001;
-    }),
-    ("RESERVATION_JOB", |s| {
-        s.jobs.remove(&JobId(3));
-    }),
+    ("PORT_MISSING", |s| attempt(s, 1).master_port = 0),
+    ("PORT_TWICE", |s| attempt(s, 2).master_port = 20_001),
+    ("RESERVATION_JOB", |s| _ = s.jobs.remove(&JobId(3))),
     ("RESERVATION_WAITS", |s| {
         *phase(s, 2) = AttemptPhase::Running;
     }),
     ("RESERVATION_NODE", |s| node(s, 1).lost = true),
     ("KEY_JOB", |s| {
-        let key = *s.submissions.keys().next().expect("some");
+        let key = *s.submissions.keys().next().expect("jobs were submitted");
         let submission = SubmissionRecord {
             hash: 0,
             job: JobId(99),
@@ -201,20 +179,14 @@ const CASES: &[CorruptionCase] = &[
         queue.quota.limit_milligpu = 1;
         queue.quota.quota_milligpu = 0;
     }),
-    ("QUEUE_DEFAULT", |s| {
-        s.queues.remove("default");
-    }),
+    ("QUEUE_DEFAULT", |s| _ = s.queues.remove("default")),
     ("QUEUE_RULES", |s| s.queues["vision"].quota.weight = 0),
     ("EVENT_GAP", |s| s.next_event += 1),
-    ("EVENT_GAP", |s| {
-        s.events.remove(3);
-    }),
+    ("EVENT_GAP", |s| _ = s.events.remove(3)),
     ("JOBS_CONSERVED", |s| s.finished += 1),
-    ("JOBS_CONSERVED", |s| {
-        s.jobs.remove(&JobId(4));
-    }),
+    ("JOBS_CONSERVED", |s| _ = s.jobs.remove(&JobId(4))),
     ("FINISHED_COUNTS", |s| {
-        s.finished_by_class[berth_state::outcome_class(FinalOutcome::Completed)] += 1;
+        s.finished_by_class[outcome_class(FinalOutcome::Completed)] += 1;
     }),
     ("COPY_OF_NO_TASK", |s| {
         let copy = copy(s).clone();
@@ -234,15 +206,12 @@ const CASES: &[CorruptionCase] = &[
 
 #[test]
 fn each_broken_invariant_is_found() {
-    valid_state().check().expect("the state to break is sound");
+    assert_eq!(valid_state().check(), Ok(()));
     for (code, corrupt) in CASES {
         let mut state = valid_state();
         corrupt(&mut state);
         let violations = state.check().expect_err(code);
-        let codes: Vec<&str> = violations.iter().map(|v| v.code).collect();
-        assert!(
-            codes.contains(code),
-            "expected {code}, found {violations:#?}"
-        );
+        let is_found = violations.iter().any(|violation| violation.code == *code);
+        assert!(is_found, "expected {code}, found {violations:#?}");
     }
 }

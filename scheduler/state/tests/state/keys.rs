@@ -1,9 +1,9 @@
 //! Tests the format, expiry and payload hashes of idempotency keys.
 
-use berth_state::State;
 use berth_state::apply::{CommandResult, Rejection, apply, key_time_ms};
-use berth_state::{MAX_KEYS, SubmissionRecord};
-use berth_types::JobId;
+use berth_state::codec::spec_hash;
+use berth_state::{MAX_KEYS, State, SubmissionRecord};
+use berth_types::{GroupSpec, JobId, JobSpec};
 use proptest::prelude::*;
 
 use crate::make;
@@ -17,24 +17,17 @@ fn submit(state: &mut State, key: u128) -> CommandResult {
 #[test]
 fn oldest_keys_expire_beyond_the_limit() {
     let mut state = State::new();
-    let hash = berth_state::codec::spec_hash(&make::job("j", 1));
     let submission = SubmissionRecord {
-        hash,
+        hash: spec_hash(&make::job("j", 1)),
         job: JobId(1),
     };
     // Three keys share each millisecond. They expire together, because their time cannot tell them apart.
     let key = |n: u64| make::key(900_000 + n / 3, n);
     state.submissions = (0..MAX_KEYS as u64).map(|n| (key(n), submission)).collect();
     state.next_job = 2;
-    let new = make::key(1_000_000, 1);
-    let accepted = submit(&mut state, new);
-    assert!(matches!(
-        accepted,
-        CommandResult::Submitted {
-            duplicate: false,
-            ..
-        }
-    ));
+
+    let result = submit(&mut state, make::key(1_000_000, 1));
+    assert!(matches!(result, CommandResult::Submitted { duplicate, .. } if !duplicate));
     assert_eq!(state.submissions.len(), MAX_KEYS - 2);
     assert_eq!(state.keys_from_ms, 900_001);
 
@@ -56,10 +49,11 @@ fn oldest_keys_expire_beyond_the_limit() {
 proptest! {
     #[test]
     fn only_version_7_keys_have_a_time(key in any::<u128>()) {
-        let version_7 = (key >> 76) & 0xf == 7 && (key >> 62) & 3 == 2;
-        prop_assert_eq!(key_time_ms(key).is_some(), version_7);
-        let generated = make::key((key >> 80) as u64, key as u64);
-        prop_assert_eq!(key_time_ms(generated), Some((key >> 80) as u64));
+        let version = (key >> 76) & 0xf;
+        let variant = (key >> 62) & 0b11;
+        prop_assert_eq!(key_time_ms(key).is_some(), version == 7 && variant == 0b10);
+        let at_ms = (key >> 80) as u64;
+        prop_assert_eq!(key_time_ms(make::key(at_ms, key as u64)), Some(at_ms));
     }
 
     #[test]
@@ -72,18 +66,12 @@ proptest! {
 
 #[test]
 fn spec_hashes_match_release_0_4_0() {
-    let mut spec = berth_types::JobSpec {
-        groups: vec![berth_types::GroupSpec::default()],
+    let mut spec = JobSpec {
+        groups: vec![GroupSpec::default()],
         service: Some(Default::default()),
         ..Default::default()
     };
-    let service = berth_state::codec::spec_hash(&spec);
+    assert_eq!(spec_hash(&spec), 0x6e7d_c719_6f23_7ada_d3fd_bb2b_cfa2_4724);
     spec.pods = Some(Default::default());
-    assert_eq!(
-        [service, berth_state::codec::spec_hash(&spec)],
-        [
-            0x6e7d_c719_6f23_7ada_d3fd_bb2b_cfa2_4724,
-            0x9683_f324_0b14_7152_dfa4_35f0_33fc_74f5
-        ]
-    );
+    assert_eq!(spec_hash(&spec), 0x9683_f324_0b14_7152_dfa4_35f0_33fc_74f5);
 }

@@ -13,9 +13,44 @@ use proptest::prelude::*;
 use crate::make;
 use crate::random::{CommandSeed, KIND_COUNT, command, end_all_jobs};
 
-fn command_seed() -> impl Strategy<Value = CommandSeed> {
-    (0..KIND_COUNT, any::<u16>(), any::<u16>(), any::<u16>())
-        .prop_map(|(kind, a, b, c)| CommandSeed { kind, a, b, c })
+const HOUR_MS: i64 = 3_600_000;
+/// Before each command, time advances by its seed's `c` modulo this.
+const MAX_STEP_MS: u16 = 400;
+
+/// The results and event kinds that random commands must reach.
+const OUTCOMES: &[&str] = &[
+    "done",
+    "submitted",
+    "duplicate",
+    "certificate",
+    "certificate.revoked",
+    "rejected",
+    "bundle",
+    "stale bundle",
+    "job.restarting",
+    "job.fencing",
+    "job.released",
+    "job.reserved",
+    "job.failed",
+    "job.finished",
+    "node.lost",
+    "node.changed",
+    "gpu.quarantined",
+    "job.gpu_fault",
+    "queue.set",
+    "queue.deleted",
+    "job.copied",
+    "job.copy_won",
+    "job.copy_alone",
+    "job.copy_over",
+    "job.shares",
+    "policy.trial",
+];
+
+fn command_seeds(max_len: usize) -> impl Strategy<Value = Vec<CommandSeed>> {
+    let seed = (0..KIND_COUNT, any::<u16>(), any::<u16>(), any::<u16>())
+        .prop_map(|(kind, a, b, c)| CommandSeed { kind, a, b, c });
+    proptest::collection::vec(seed, 1..max_len)
 }
 
 /// A cluster under random commands, with its log and results.
@@ -25,7 +60,7 @@ struct RandomRun {
     log: Vec<LogEntry>,
     finished: Vec<JobId>,
     epochs: BTreeMap<JobId, Epoch>,
-    /// How often each kind of result was seen.
+    /// How often each of [`OUTCOMES`] was seen.
     counts: BTreeMap<&'static str, u32>,
 }
 
@@ -39,12 +74,22 @@ fn assert_changes<K: Ord + Copy, V: Summarise<Summary: PartialEq> + PartialEq>(
     for id in before.keys().chain(after.keys()) {
         let old = before.get(id);
         let new = after.get(id);
-        assert!(match changes.iter().find(|change| change.id == *id) {
-            Some(change) =>
-                change.before == old.map(|old| old.summary())
-                    && change.after == new.map(|new| new.summary()),
-            None => old == new,
-        });
+        if let Some(change) = changes.iter().find(|change| change.id == *id) {
+            assert!(change.before == old.map(|old| old.summary()));
+            assert!(change.after == new.map(|new| new.summary()));
+        } else {
+            assert!(old == new, "a changed record was not reported");
+        }
+    }
+}
+
+/// True if a command must have left the state as it was.
+fn is_refusal(result: &CommandResult) -> bool {
+    match result {
+        CommandResult::Done | CommandResult::CertificateIssued { .. } => false,
+        CommandResult::Submitted { duplicate, .. } => *duplicate,
+        CommandResult::Rejected(_) => true,
+        CommandResult::Bundles(bundles) => bundles.iter().all(|bundle| bundle.is_err()),
     }
 }
 
@@ -66,16 +111,13 @@ impl RandomRun {
             version: CLUSTER_VERSION,
         });
         for n in 0..4 {
-            run.apply(Command::RegisterNode {
-                spec: make::node(&format!("n{n}"), 4).into(),
-                incarnation: 0,
-            });
+            run.apply(make::register(make::node(&format!("n{n}"), 4), 0));
         }
         run
     }
 
     fn apply_random(&mut self, seed: CommandSeed) {
-        self.now_ms += u64::from(seed.c % 400);
+        self.now_ms += u64::from(seed.c % MAX_STEP_MS);
         let command = command(&self.state, self.now_ms, seed);
         self.apply(command);
     }
@@ -88,6 +130,7 @@ impl RandomRun {
         self.now_ms = now_ms;
     }
 
+    /// Applies a command, and asserts the properties that hold for every entry.
     fn apply(&mut self, command: Command) {
         let entry = make::entry(self.now_ms, vec![command]);
         let mut before = self.state.clone();
@@ -97,96 +140,59 @@ impl RandomRun {
         }
         assert_changes(&before.jobs, &self.state.jobs, &applied.changes.jobs);
         assert_changes(&before.nodes, &self.state.nodes, &applied.changes.nodes);
-        before.time_ms = self.state.time_ms;
-        if self.count_results(&applied) {
+
+        if applied.results.iter().all(is_refusal) {
+            before.time_ms = self.state.time_ms;
             assert_eq!(before, self.state, "a refusal changed the state: {entry:?}");
             assert_eq!(applied.events, []);
             assert!(applied.touched.is_empty());
         }
-        let stored: Vec<_> = self
-            .state
-            .events
-            .iter()
-            .rev()
-            .take(applied.events.len())
-            .collect();
-        assert!(stored.into_iter().rev().eq(applied.events.iter()));
+        let newest_stored = self.state.events.iter().rev().take(applied.events.len());
+        assert!(newest_stored.eq(applied.events.iter().rev()));
+
+        self.count_outcomes(&applied);
         self.log.push(entry);
-        for job in &applied.finished {
-            self.finished.push(job.job.id);
-            assert_eq!(job.seq, self.finished.len() as u64);
-            assert!(job.job.attempt.is_none());
+        for finished in &applied.finished {
+            self.finished.push(finished.job.id);
+            assert_eq!(finished.seq, self.finished.len() as u64);
+            assert!(finished.job.attempt.is_none());
         }
         for (id, job) in &self.state.jobs {
-            let newest = self.epochs.insert(*id, job.epoch).unwrap_or_default();
-            assert!(newest <= job.epoch && job.epoch.0 <= newest.0 + 1);
+            let previous = self.epochs.insert(*id, job.epoch).unwrap_or_default();
+            assert!(previous <= job.epoch && job.epoch.0 <= previous.0 + 1);
         }
     }
 
-    /// Counts results; true if everything was refused.
-    fn count_results(&mut self, applied: &ApplyOutput) -> bool {
+    fn count_outcomes(&mut self, applied: &ApplyOutput) {
         let mut count = |label: &'static str| *self.counts.entry(label).or_insert(0) += 1;
-        let mut refused = true;
         for result in &applied.results {
             match result {
-                CommandResult::Done => {
-                    count("done");
-                    refused = false;
-                }
-                CommandResult::Submitted { duplicate, .. } => {
-                    count(if *duplicate { "duplicate" } else { "submitted" });
-                    refused &= duplicate;
-                }
-                CommandResult::CertificateIssued { .. } => {
-                    count("certificate");
-                    refused = false;
-                }
+                CommandResult::Done => count("done"),
+                CommandResult::Submitted { duplicate, .. } if *duplicate => count("duplicate"),
+                CommandResult::Submitted { .. } => count("submitted"),
+                CommandResult::CertificateIssued { .. } => count("certificate"),
                 CommandResult::Rejected(_) => count("rejected"),
                 CommandResult::Bundles(bundles) => {
                     for bundle in bundles {
-                        count(if bundle.is_ok() {
-                            "bundle"
-                        } else {
-                            "stale bundle"
-                        });
-                        refused &= bundle.is_err();
+                        match bundle {
+                            Ok(_) => count("bundle"),
+                            Err(_) => count("stale bundle"),
+                        }
                     }
                 }
             }
         }
         for event in &applied.events {
-            let kinds = [
-                "job.restarting",
-                "job.fencing",
-                "job.released",
-                "job.reserved",
-                "job.failed",
-                "job.finished",
-                "node.lost",
-                "node.changed",
-                "certificate.revoked",
-                "gpu.quarantined",
-                "job.gpu_fault",
-                "queue.set",
-                "queue.deleted",
-                "job.copied",
-                "job.copy_won",
-                "job.copy_alone",
-                "job.copy_over",
-                "job.shares",
-                "policy.trial",
-            ];
-            if let Some(kind) = kinds.into_iter().find(|k| *k == event.kind) {
+            if let Some(kind) = OUTCOMES.iter().copied().find(|kind| *kind == event.kind) {
                 count(kind);
             }
         }
-        refused
     }
 }
 
 proptest! {
     #[test]
-    fn random_commands_preserve_all_properties(seeds in proptest::collection::vec(command_seed(), 1..250), snapshot_at in any::<u16>()) {
+    fn random_commands_preserve_all_properties(seeds in command_seeds(250), snapshot_at in any::<u16>()) {
         let mut run = RandomRun::new();
         for seed in seeds {
             run.apply_random(seed);
@@ -203,10 +209,10 @@ proptest! {
         let mut replayed = State::new();
         let snapshot_at = usize::from(snapshot_at) % run.log.len();
         for (index, entry) in run.log.iter().enumerate() {
-            let decoded = decode_entry(&encode_entry(entry, layout(replayed.cluster_version))).expect("own bytes");
-            apply(&mut replayed, index as u64, &decoded);
+            let bytes = encode_entry(entry, layout(replayed.cluster_version));
+            apply(&mut replayed, index as u64, &decode_entry(&bytes).expect("entry decodes"));
             if index == snapshot_at {
-                replayed = decode_state(&encode_state(&replayed)).expect("own bytes");
+                replayed = decode_state(&encode_state(&replayed)).expect("snapshot decodes");
             }
         }
         prop_assert_eq!(replayed.digest(), run.state.digest());
@@ -229,28 +235,29 @@ proptest! {
     /// Setting the clock forward and back again leaves only events behind.
     #[test]
     fn reverted_clock_change_leaves_no_trace(
-        seeds in proptest::collection::vec(command_seed(), 1..120),
+        seeds in command_seeds(120),
         hours in prop_oneof![-30..=-1i64, 1..=30i64],
-        cuts in (any::<u16>(), any::<u16>()),
+        (round_trip_at, shift_at) in (any::<u16>(), any::<u16>()),
     ) {
         let mut run = RandomRun::starting_at(1_700_000_000_000);
-        let (round_trip_at, shift_at) = (usize::from(cuts.0) % seeds.len(), usize::from(cuts.1) % seeds.len());
+        let round_trip_at = usize::from(round_trip_at) % seeds.len();
+        let shift_at = usize::from(shift_at) % seeds.len();
         for (number, seed) in seeds.into_iter().enumerate() {
             run.apply_random(seed);
             if number == round_trip_at {
                 let mut before = run.state.clone();
                 // Step forward first, since a step back would shift the timestamps that end up in the future.
-                run.set_time(hours.abs() * 3_600_000);
-                run.set_time(-hours.abs() * 3_600_000);
+                run.set_time(hours.abs() * HOUR_MS);
+                run.set_time(-hours.abs() * HOUR_MS);
                 before.events.clone_from(&run.state.events);
                 before.next_event = run.state.next_event;
                 prop_assert_eq!(&before, &run.state);
             }
             if number == shift_at {
-                run.set_time(hours * 3_600_000);
+                run.set_time(hours * HOUR_MS);
             }
         }
-        run.set_time(-hours * 3_600_000);
+        run.set_time(-hours * HOUR_MS);
         for command in end_all_jobs(&run.state, run.now_ms) {
             run.apply(command);
         }
@@ -258,10 +265,11 @@ proptest! {
     }
 
     #[test]
-    fn batching_commands_does_not_change_the_result(seeds in proptest::collection::vec(command_seed(), 1..80)) {
+    fn batching_commands_does_not_change_the_result(seeds in command_seeds(80)) {
         let mut run = RandomRun::new();
         for mut seed in seeds {
-            seed.c -= seed.c % 400;
+            // Time must stand still, since the commands of one entry share a timestamp.
+            seed.c -= seed.c % MAX_STEP_MS;
             run.apply_random(seed);
         }
         let commands = run.log.iter().flat_map(|e| e.commands.clone()).collect();
@@ -278,6 +286,7 @@ mod full_size {
     #[test]
     fn random_commands_cover_all_outcomes() {
         let mut counts: BTreeMap<&'static str, u32> = BTreeMap::new();
+        // A xorshift generator with a fixed seed.
         let mut random = 0x2545_f491_4f6c_dd1d_u64;
         let mut next = || {
             random ^= random << 13;
@@ -298,38 +307,9 @@ mod full_size {
                 *counts.entry(label).or_insert(0) += count;
             }
         }
-        for label in [
-            "done",
-            "submitted",
-            "duplicate",
-            "certificate",
-            "certificate.revoked",
-            "rejected",
-            "bundle",
-            "stale bundle",
-            "job.restarting",
-            "job.fencing",
-            "job.released",
-            "job.reserved",
-            "job.failed",
-            "job.finished",
-            "node.lost",
-            "node.changed",
-            "gpu.quarantined",
-            "job.gpu_fault",
-            "queue.set",
-            "queue.deleted",
-            "job.copied",
-            "job.copy_won",
-            "job.copy_alone",
-            "job.copy_over",
-            "job.shares",
-            "policy.trial",
-        ] {
-            assert!(
-                counts.get(label).is_some_and(|n| *n >= 5),
-                "{label}: {counts:?}"
-            );
+        for label in OUTCOMES {
+            let count = counts.get(label).copied().unwrap_or(0);
+            assert!(count >= 5, "{label} is too rare: {counts:?}");
         }
     }
 }

@@ -19,48 +19,42 @@ type LimitCase = (fn(&mut JobSpec, usize), usize);
 const LIMITS: [LimitCase; 10] = [
     (|s, n| s.name = "n".repeat(n), 128),
     (|s, n| s.groups[0].max_workers = n as u32, 16_384),
-    (
-        |s, n| s.groups = (0..n).map(|g| make::group(&g.to_string(), 1)).collect(),
-        32,
-    ),
+    (set_groups, 32),
     (|s, n| s.groups[0].command = vec!["x".repeat(n)], 24 * 1024),
     (|s, n| s.groups[0].command = vec!["x".into(); n], 1_024),
     (|s, n| s.grace_ms = n as u64, 3_600_000),
     (|s, n| s.checkpoint.copies = Some(n as u32), 3),
-    (
-        |s, n| {
-            s.starts.after = vec![
-                JobDependency {
-                    job: JobId(1),
-                    when: DependencyKind::Any
-                };
-                n
-            ]
-        },
-        1_024,
-    ),
-    (
-        |s, n| {
-            s.array = Some(Box::new(ArraySpec {
-                indices: IndexRanges::below(n as u32),
-                limit: 1,
-                axes: Vec::new(),
-                max_failures: 0,
-                part_of: None,
-            }))
-        },
-        1_000_000,
-    ),
-    (
-        |s, n| {
-            s.setup = Some(Arc::new(JobEnvironment {
-                download: vec!["x".into(); n],
-                ..JobEnvironment::default()
-            }))
-        },
-        64,
-    ),
+    (set_dependencies, 1_024),
+    (set_elements, 1_000_000),
+    (set_downloads, 64),
 ];
+
+fn set_groups(spec: &mut JobSpec, count: usize) {
+    spec.groups = (0..count).map(|n| make::group(&n.to_string(), 1)).collect();
+}
+
+fn set_dependencies(spec: &mut JobSpec, count: usize) {
+    let dependency = JobDependency {
+        job: JobId(1),
+        when: DependencyKind::Any,
+    };
+    spec.starts.after = vec![dependency; count];
+}
+
+fn set_elements(spec: &mut JobSpec, count: usize) {
+    spec.array = Some(Box::new(ArraySpec {
+        indices: IndexRanges::below(count as u32),
+        limit: 1,
+        ..ArraySpec::default()
+    }));
+}
+
+fn set_downloads(spec: &mut JobSpec, count: usize) {
+    spec.setup = Some(Arc::new(JobEnvironment {
+        download: vec!["x".into(); count],
+        ..JobEnvironment::default()
+    }));
+}
 
 fn accepts(version: u32, change: impl Fn(&mut JobSpec)) -> bool {
     let mut spec = make::job("j", 1);
@@ -99,18 +93,21 @@ fn version_8_rules_apply_from_version_8() {
         assert!(!accepts(7, change) && accepts(8, change));
         let mut spec = make::job("j", 1);
         change(&mut spec);
-        assert_eq!(spec.min_cluster_version(), 15, "no older master gets it");
+        // Masters before version 15 are never sent such a spec.
+        assert_eq!(spec.min_cluster_version(), 15);
     }
-    let umask = |umask| {
+
+    let accepts_umask = |umask| {
         let origin = SubmitContext {
             umask: Some(umask),
             ..SubmitContext::default()
         };
         accepts(8, |spec| spec.origin = Some(Arc::new(origin.clone())))
     };
-    assert!(umask(0o777) && !umask(0o1000));
+    assert!(accepts_umask(0o777) && !accepts_umask(0o1000));
 }
 
+/// Lists each constant's name, its current value and its released value.
 macro_rules! released {
     ($($limit:path = $value:expr,)*) => {
         [$((stringify!($limit), $limit as u64, $value),)*]
@@ -157,7 +154,7 @@ fn constants_match_released_values() {
     for (name, current, released) in limits {
         assert_eq!(
             current, released,
-            "{name}: keep this value for the cluster versions that there are, and open another with a new version"
+            "{name} must not change for existing cluster versions; add a new limit with a new version"
         );
     }
 }

@@ -1,13 +1,12 @@
-//! Builders for small specs, nodes and log entries.
+//! Builders for small specs, commands and log entries.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_state::command::{JobStart, PlanBundle, ProposalTag};
 use berth_state::{Command, LogEntry};
 use berth_types::{
-    Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, NodeId, NodeSpec, Rank, TaskPlacement,
-    WorkerResources,
+    Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, NodeId, NodeSpec, Rank, TaskExit,
+    TaskInventory, TaskKey, TaskPlacement, WorkerResources,
 };
 
 pub(crate) const GIB: u64 = 1 << 30;
@@ -25,7 +24,6 @@ pub(crate) fn group(name: &str, workers: u32) -> GroupSpec {
             mem_bytes: GIB,
             ..WorkerResources::default()
         },
-        node_labels: BTreeMap::new(),
         ..GroupSpec::default()
     }
 }
@@ -60,6 +58,41 @@ pub(crate) fn node(name: &str, gpus: u16) -> NodeSpec {
     }
 }
 
+pub(crate) fn register(spec: NodeSpec, incarnation: u64) -> Command {
+    let spec = Arc::new(spec);
+    Command::RegisterNode { spec, incarnation }
+}
+
+pub(crate) fn cancel(job: JobId) -> Command {
+    let user = "bob".into();
+    Command::CancelJob { job, user }
+}
+
+/// Returns the key of rank 0 in a job's first attempt.
+pub(crate) fn first_task(job: JobId) -> TaskKey {
+    TaskKey {
+        job,
+        epoch: Epoch(1),
+        rank: Rank(0),
+    }
+}
+
+pub(crate) fn exit(code: i32, at_ms: u64) -> TaskExit {
+    TaskExit {
+        code,
+        at_ms,
+        reason: String::new(),
+        node_fault: false,
+        usage: None,
+    }
+}
+
+/// Returns a node's report that a task has exited.
+pub(crate) fn task_ended(node: NodeId, key: TaskKey, code: i32, at_ms: u64) -> Command {
+    let tasks = vec![(key, TaskInventory::Ended(exit(code, at_ms)))];
+    Command::RecordTasks { node, tasks }
+}
+
 /// Returns a plan that starts job 1 with one task on these GPUs of node 1.
 pub(crate) fn start(epoch: u32, gpus: &[u16]) -> Command {
     let share = |gpu: &u16| GpuShare {
@@ -92,7 +125,9 @@ pub(crate) fn start(epoch: u32, gpus: &[u16]) -> Command {
 pub(crate) fn key(at_ms: u64, random: u64) -> u128 {
     let time = u128::from(at_ms & 0xffff_ffff_ffff) << 80;
     let random = u128::from(random & 0x3fff_ffff_ffff_ffff);
-    time | (7 << 76) | (0b10 << 62) | random
+    let version = 7u128 << 76;
+    let variant = 0b10u128 << 62;
+    time | version | variant | random
 }
 
 pub(crate) fn entry(stamp_ms: u64, commands: Vec<Command>) -> LogEntry {

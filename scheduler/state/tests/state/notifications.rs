@@ -11,6 +11,7 @@ use berth_types::{Epoch, JobId};
 
 use crate::make;
 use crate::script::LifecycleScript;
+use crate::usage::{exit_report, usage_report};
 
 fn notify_on(on: &[NotifyTrigger]) -> Option<Arc<NotifySettings>> {
     Some(Arc::new(NotifySettings {
@@ -63,10 +64,10 @@ pub(crate) fn commands() -> [(&'static str, Command); 6] {
     ]
 }
 
-fn run_lines(script: &mut LifecycleScript, run_lines: &str) {
-    run_lines
-        .split("; ")
-        .for_each(|line| _ = script.run_line(line));
+fn run_lines(script: &mut LifecycleScript, lines: &str) {
+    for line in lines.split("; ") {
+        script.run_line(line);
+    }
 }
 
 fn apply_all(script: &mut LifecycleScript, commands: Vec<Command>) -> ApplyOutput {
@@ -74,6 +75,7 @@ fn apply_all(script: &mut LifecycleScript, commands: Vec<Command>) -> ApplyOutpu
     apply(&mut script.state, 1, &entry)
 }
 
+/// Returns the kind and job of each unsent notification.
 fn queued(script: &LifecycleScript) -> Vec<String> {
     let waiting = script.state.outbox.waiting.values();
     waiting
@@ -85,34 +87,32 @@ fn queued(script: &LifecycleScript) -> Vec<String> {
 fn long_wait_idle_gpu_and_end_each_notify_once() {
     let mut script = LifecycleScript::new();
     apply_all(&mut script, vec![subscribe(&NotifyTrigger::ALL[..4])]);
-    run_lines(
-        &mut script,
-        "node n1; submit a; submit b; start 1 n1:0; running 1",
-    );
-    let idle = |ms| crate::usage::usage_report(JobId(1), Epoch(1), ms);
+    run_lines(&mut script, "node n1; submit a; submit b");
+    run_lines(&mut script, "start 1 n1:0; running 1");
+
+    // Nothing is sent below the thresholds.
+    let idle = |ms| usage_report(JobId(1), Epoch(1), ms);
     apply_all(&mut script, vec![record_wait(2), idle(29_000)]);
     assert_eq!(queued(&script), [""; 0]);
+
+    // Beyond them, a repeated report still sends only one notification.
     run_lines(&mut script, "+60000; submit c");
-    let twice = [record_wait(1), record_wait(2), record_wait(3), idle(60_000)];
-    apply_all(&mut script, [twice.clone(), twice].concat());
+    let reports = [record_wait(1), record_wait(2), record_wait(3), idle(60_000)];
+    apply_all(&mut script, [reports.clone(), reports].concat());
     run_lines(&mut script, "cancel 2; cancel 2");
     assert_eq!(
         queued(&script),
         ["job.waiting 2", "job.idle 1", "job.cancelled 2"]
     );
-    let decoded = decode_state(&encode_state(&script.state)).expect("own bytes");
+    let decoded = decode_state(&encode_state(&script.state)).unwrap();
     assert_eq!(decoded, script.state);
 
-    apply_all(
-        &mut script,
-        vec![settle(1, ""), settle(3, "404"), settle(3, "")],
-    );
+    let deliveries = vec![settle(1, ""), settle(3, "404"), settle(3, "")];
+    apply_all(&mut script, deliveries);
     let subscription = &script.state.outbox.users["ann"];
-    let error = subscription
-        .failed
-        .as_ref()
-        .map(|(_, error)| error.as_str());
-    assert_eq!((subscription.waiting, error), (1, Some("404")));
+    let (_, error) = subscription.failed.as_ref().expect("failure is recorded");
+    assert_eq!(error, "404");
+    assert_eq!(subscription.waiting, 1);
 }
 
 #[test]
@@ -122,23 +122,17 @@ fn outbox_is_bounded_and_reports_overflow() {
     let test = Command::OrderMessages(NotificationChange::Test { user: "ann".into() });
     apply_all(&mut script, vec![test; 1_001]);
     let subscription = &script.state.outbox.users["ann"];
-    assert!(
-        subscription.waiting == 1_000 && subscription.failed.is_some(),
-        "{subscription:?}"
-    );
+    assert_eq!(subscription.waiting, 1_000);
+    assert!(subscription.failed.is_some(), "{subscription:?}");
 }
 
 #[test]
 fn metrics_of_the_latest_attempt_reach_the_history() {
     let mut script = LifecycleScript::new();
     run_lines(&mut script, "node n1; submit a; start 1 n1:0; running 1");
-    let commands = vec![
-        record_metrics(1, 5),
-        record_metrics(2, 6),
-        crate::usage::exit_report(0),
-    ];
+    let commands = vec![record_metrics(1, 5), record_metrics(2, 6), exit_report(0)];
     let finished = apply_all(&mut script, commands).finished;
-    let metrics = finished[0].job.metrics.as_ref().expect("it has reported");
+    let metrics = finished[0].job.metrics.as_ref().expect("job has metrics");
     assert_eq!(
         metrics.series["loss"].points(),
         [(5, MetricValue::new(0.5))]

@@ -2,10 +2,12 @@
 
 use berth_state::apply::apply;
 use berth_state::codec::{decode_state, encode_state};
-use berth_state::command::{CLUSTER_VERSION, ProposalTag};
+use berth_state::command::CLUSTER_VERSION;
 use berth_state::operations::{BatchSplit, InstancePhase, OperationStep, PoolInstance};
-use berth_state::{Command, LogEntry, State};
+use berth_state::{Command, State};
 use berth_types::{Epoch, JobId, MasterId, MasterInfo};
+
+use crate::make;
 
 pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     let split = BatchSplit {
@@ -14,13 +16,11 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
         from_step: 300,
         parts: vec![1_500, 500],
     };
+    let step = OperationStep::SplitBatch(JobId(7), split);
     vec![
         ("RetireMaster", retire(1, Some(4))),
         ("SetInstance", terminate()),
-        (
-            "SplitBatch",
-            Command::RecordOperation(OperationStep::SplitBatch(JobId(7), split)),
-        ),
+        ("SplitBatch", Command::RecordOperation(step)),
     ]
 }
 
@@ -48,12 +48,8 @@ fn terminate() -> Command {
 /// The snapshot of a cluster of three masters after these commands.
 fn state_after(commands: &[Command]) -> State {
     let master = |id| {
-        (
-            MasterId(id),
-            MasterInfo {
-                address: format!("master-{id}:7600"),
-            },
-        )
+        let address = format!("master-{id}:7600");
+        (MasterId(id), MasterInfo { address })
     };
     let start = [
         Command::Bootstrap {
@@ -64,19 +60,16 @@ fn state_after(commands: &[Command]) -> State {
             version: CLUSTER_VERSION,
         },
     ];
-    let entry = LogEntry {
-        tag: ProposalTag::default(),
-        stamp_ms: 1,
-        commands: [&start, commands].concat(),
-    };
+    let entry = make::entry(1, [&start, commands].concat());
     let mut state = State::new();
     apply(&mut state, 1, &entry);
     assert_eq!(state.check(), Ok(()));
-    decode_state(&encode_state(&state)).expect("it was just written")
+    decode_state(&encode_state(&state)).expect("snapshot decodes")
 }
 
 #[test]
 fn retirement_is_updated_when_either_master_is_removed() {
+    // The commands after master 1 begins to retire in favour of 2, and its successor if it is still retiring.
     for (later, successor) in [
         (vec![], Some(2)),
         (
@@ -104,8 +97,6 @@ fn restore_cancels_retirements_and_terminations() {
     let mut state = state_after(&[retire(1, Some(2)), terminate()]);
     state.restore(1_000);
     assert!(state.operations.retiring.is_empty());
-    assert_eq!(
-        state.operations.instances["burst-0"].phase,
-        InstancePhase::Booting
-    );
+    let instance = &state.operations.instances["burst-0"];
+    assert_eq!(instance.phase, InstancePhase::Booting);
 }

@@ -1,10 +1,11 @@
 //! Tests that pods keep their placements until a bridge reports their end, and that kubelets restrict node capacity.
 
+use berth_state::apply::apply;
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, State, codec, query};
 use berth_types::job_rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::pods::*;
-use berth_types::{Epoch, JobId, JobSpec, JobState, NodeId, Rank, TaskKey};
+use berth_types::{Epoch, JobId, JobSpec, JobState, NodeId};
 
 use crate::environments::{NOW, build_state};
 use crate::make;
@@ -13,28 +14,20 @@ const JOB: JobId = JobId(1);
 const NODE: NodeId = NodeId(1);
 
 pub(crate) fn commands() -> [(&'static str, Command); 9] {
+    let taken = kubelet(|status| status.taken_gpus = vec![2]);
+    let sliced = submit(1, |spec| spec.groups[0].resources.slice_milligpu = 250);
+    let foreign = kubelet(|status| status.foreign.gpus = vec![2]);
+    let owner = report(|report| report.owner_results = [(JOB, OwnerResult::Unknown)].into());
     [
         ("SubmitJob.Pods", submit(1, |_| {})),
-        (
-            "RecordPods.Kubelet",
-            kubelet(|status| status.taken_gpus = vec![2]),
-        ),
+        ("RecordPods.Kubelet", taken),
         ("RecordPods.Stop", stop(PodStopKind::Evict, 1)),
         ("RecordPods.News", pod_update(PodTransition::Exited(3))),
         ("RecordPods.Takeover", takeover("u", "v")),
-        (
-            "SubmitJob.Slices",
-            submit(1, |spec| spec.groups[0].resources.slice_milligpu = 250),
-        ),
-        (
-            "RecordPods.Foreign",
-            kubelet(|kubelet| kubelet.foreign.gpus = vec![2]),
-        ),
+        ("SubmitJob.Slices", sliced),
+        ("RecordPods.Foreign", foreign),
         ("RecordPods.Resume", stop(PodStopKind::Resume, 1)),
-        (
-            "RecordPods.OwnerResult",
-            report(|report| report.owner_results = [(JOB, OwnerResult::Unknown)].into()),
-        ),
+        ("RecordPods.OwnerResult", owner),
     ]
 }
 
@@ -94,15 +87,10 @@ fn stop(kind: PodStopKind, epoch: u32) -> Command {
 }
 
 fn pod_update(step: PodTransition) -> Command {
-    let key = TaskKey {
-        job: JOB,
-        epoch: Epoch(1),
-        rank: Rank(0),
-    };
     report(|report| {
         report.tasks.push(PodUpdate {
             uid: String::new(),
-            key,
+            key: make::first_task(JOB),
             step,
             at_ms: None,
             reason: String::new(),
@@ -111,10 +99,7 @@ fn pod_update(step: PodTransition) -> Command {
 }
 
 fn register(incarnation: u64) -> Command {
-    Command::RegisterNode {
-        spec: make::node("n1", 4).into(),
-        incarnation,
-    }
+    make::register(make::node("n1", 4), incarnation)
 }
 
 fn lose_node() -> Command {
@@ -128,102 +113,68 @@ fn lose_node() -> Command {
 fn state_after(commands: impl IntoIterator<Item = Command>) -> State {
     let mut state = build_state(CLUSTER_VERSION, [register(1), kubelet(|_| {})]);
     for command in commands {
-        berth_state::apply::apply(&mut state, 0, &make::entry(NOW, vec![command]));
+        apply(&mut state, 0, &make::entry(NOW, vec![command]));
         assert_eq!(state.check(), Ok(()));
-        assert_eq!(
-            codec::decode_state(&codec::encode_state(&state)).expect("it reads"),
-            state
-        );
+        let decoded = codec::decode_state(&codec::encode_state(&state)).expect("snapshot decodes");
+        assert_eq!(decoded, state);
     }
     state
 }
 
 fn placed_then(commands: impl IntoIterator<Item = Command>) -> State {
-    state_after(
-        [submit(1, |_| {}), make::start(1, &[0])]
-            .into_iter()
-            .chain(commands),
-    )
+    let placement = [submit(1, |_| {}), make::start(1, &[0])];
+    state_after(placement.into_iter().chain(commands))
 }
 
 #[test]
 fn pod_commands_require_their_cluster_version() {
-    assert_eq!(
-        commands().map(|(_, command)| command.since()),
-        [
-            RELEASE_0_3,
-            RELEASE_0_3,
-            RELEASE_0_3,
-            RELEASE_0_3,
-            REQUESTS_SINCE,
-            RELEASE_0_5,
-            RELEASE_0_5,
-            RELEASE_0_5,
-            RELEASE_0_5
-        ]
-    );
+    let versions = commands().map(|(_, command)| command.since());
+    assert_eq!(versions[..4], [RELEASE_0_3; 4]);
+    assert_eq!(versions[4], REQUESTS_SINCE);
+    assert_eq!(versions[5..], [RELEASE_0_5; 4]);
 }
 
 #[test]
 fn placement_is_freed_only_when_its_pod_ends() {
     use JobState::{Fencing, Pending, Running, Starting, Stopping};
+    use PodStopKind::{Evict, Retry, Withdraw};
+    use PodTransition::{Exited, Left, Runs};
     let fence = |by_operator| Command::FenceNode {
         node: NODE,
         by_operator,
     };
-    let cancel = || Command::CancelJob {
-        job: JOB,
-        user: String::new(),
-    };
+    let cancel = || make::cancel(JOB);
+    // The commands after the placement, and the job's state; `None` once it has finished.
     for (commands, expected) in [
         (
-            vec![pod_update(PodTransition::Runs), lose_node(), register(2)],
+            vec![pod_update(Runs), lose_node(), register(2)],
             Some(Running),
         ),
         (vec![lose_node(), fence(false), cancel()], Some(Fencing)),
         (vec![cancel(), lose_node()], Some(Fencing)),
         (vec![lose_node(), fence(true)], None),
-        (vec![lose_node(), pod_update(PodTransition::Left)], None),
-        (
-            vec![stop(PodStopKind::Withdraw, 1), stop(PodStopKind::Evict, 0)],
-            Some(Starting),
-        ),
-        (vec![stop(PodStopKind::Evict, 1)], Some(Stopping)),
-        (
-            vec![stop(PodStopKind::Evict, 1), pod_update(PodTransition::Left)],
-            None,
-        ),
-        (
-            vec![stop(PodStopKind::Retry, 1), pod_update(PodTransition::Left)],
-            Some(Pending),
-        ),
-        (
-            vec![takeover("u", "v"), stop(PodStopKind::Retry, 1)],
-            Some(Starting),
-        ),
-        (vec![pod_update(PodTransition::Exited(75))], None),
+        (vec![lose_node(), pod_update(Left)], None),
+        (vec![stop(Withdraw, 1), stop(Evict, 0)], Some(Starting)),
+        (vec![stop(Evict, 1)], Some(Stopping)),
+        (vec![stop(Evict, 1), pod_update(Left)], None),
+        (vec![stop(Retry, 1), pod_update(Left)], Some(Pending)),
+        (vec![takeover("u", "v"), stop(Retry, 1)], Some(Starting)),
+        (vec![pod_update(Exited(75))], None),
     ] {
         let state = placed_then(commands.clone());
-        assert_eq!(
-            state.job(JOB).map(|job| job.state()),
-            expected,
-            "{commands:?}"
-        );
+        let actual = state.job(JOB).map(|job| job.state());
+        assert_eq!(actual, expected, "{commands:?}");
     }
 }
 
 #[test]
 fn pod_belongs_to_one_job_and_reports_affect_only_pod_jobs() {
     assert_eq!(placed_then([submit(2, |_| {})]).next_job, 2);
-    assert_eq!(
-        placed_then([pod_update(PodTransition::Left), submit(2, |_| {})]).next_job,
-        3
-    );
-    assert!(
-        state_after([submit(1, |spec| spec.user = "root".into())])
-            .jobs
-            .is_empty()
-    );
+    let resubmitted = placed_then([pod_update(PodTransition::Left), submit(2, |_| {})]);
+    assert_eq!(resubmitted.next_job, 3);
+    let as_root = state_after([submit(1, |spec| spec.user = "root".into())]);
+    assert!(as_root.jobs.is_empty());
+
     let plain = [
         submit(1, |spec| spec.pods = None),
         make::start(1, &[0]),
@@ -235,36 +186,17 @@ fn pod_belongs_to_one_job_and_reports_affect_only_pod_jobs() {
 
 #[test]
 fn placement_respects_the_kubelet() {
-    for (node, submission, starts) in [
-        (
-            kubelet(|status| status.picks_gpus = true),
-            submit(1, |_| {}),
-            true,
-        ),
-        (
-            kubelet(|status| status.picks_gpus = true),
-            submit(1, |spec| spec.pods = None),
-            false,
-        ),
-        (
-            kubelet(|status| status.selectors.clear()),
-            submit(1, |_| {}),
-            false,
-        ),
-        (
-            kubelet(|status| status.taken_gpus = vec![0]),
-            submit(1, |spec| spec.pods = None),
-            false,
-        ),
-        (
-            kubelet(|status| status.millicpu = 999),
-            submit(1, |_| {}),
-            false,
-        ),
-    ] {
-        let state = state_after([node.clone(), submission, make::start(1, &[0])]);
-        assert_eq!(state.jobs[&JOB].attempt.is_some(), starts, "{node:?}");
-    }
+    let pods = submit(1, |_| {});
+    let plain = submit(1, |spec| spec.pods = None);
+    let starts = |submission: &Command, change: fn(&mut KubeletStatus)| {
+        let state = state_after([kubelet(change), submission.clone(), make::start(1, &[0])]);
+        state.jobs[&JOB].attempt.is_some()
+    };
+    assert!(starts(&pods, |status| status.picks_gpus = true));
+    assert!(!starts(&plain, |status| status.picks_gpus = true));
+    assert!(!starts(&pods, |status| status.selectors.clear()));
+    assert!(!starts(&plain, |status| status.taken_gpus = vec![0]));
+    assert!(!starts(&pods, |status| status.millicpu = 999));
 }
 
 #[test]
@@ -276,9 +208,8 @@ fn capacity_shrinks_as_tasks_end_and_returns_without_the_kubelet() {
         report(|report| report.kubelets.push(("n1".into(), None))),
     ];
     let capacities = [0, 1, 2, 3, 4].map(|count| {
-        placed_then(steps[..count].to_vec()).nodes[&NODE]
-            .spec
-            .millicpu
+        let state = placed_then(steps[..count].to_vec());
+        state.nodes[&NODE].spec.millicpu
     });
     assert_eq!(capacities, [15_000, 1_000, 1_000, 300, 16_000]);
 }
@@ -296,22 +227,15 @@ fn bridge_receives_only_changes() {
             ..PodSync::default()
         }
     );
-    let work = query::pod_work(
-        &placed_then([pod_update(PodTransition::Exited(0))]),
-        Some(&before),
-    );
-    assert_eq!(
-        (work.ended, work.nodes[0].gpus[0].is_used),
-        (vec![JOB], false)
-    );
+
+    let after = placed_then([pod_update(PodTransition::Exited(0))]);
+    let work = query::pod_work(&after, Some(&before));
+    assert_eq!(work.ended, [JOB]);
+    assert!(!work.nodes[0].gpus[0].is_used);
 }
 
+/// Reports that the pod `uid` has replaced the pod `before`.
 fn takeover(before: &str, uid: &str) -> Command {
-    let key = TaskKey {
-        job: JOB,
-        epoch: Epoch(1),
-        rank: Rank(0),
-    };
     let pod = PodRef {
         name: uid.into(),
         uid: uid.into(),
@@ -320,7 +244,7 @@ fn takeover(before: &str, uid: &str) -> Command {
     };
     report(|report| {
         report.takeovers.push(PodTakeover {
-            key,
+            key: make::first_task(JOB),
             before: before.into(),
             pod,
         })
@@ -331,22 +255,19 @@ fn takeover(before: &str, uid: &str) -> Command {
 fn replacement_pod_ignores_stale_reports() {
     let end_of = |uid: &str| {
         let Command::RecordPods(mut report) = pod_update(PodTransition::Exited(1)) else {
-            panic!("it is a report")
+            panic!("expected a pod report")
         };
         report.tasks[0].uid = uid.into();
         Command::RecordPods(report)
     };
     let state = placed_then([takeover("u", "v"), takeover("u", "w"), end_of("u")]);
     let task = query::pod_work(&state, None).jobs[0].tasks[0].clone();
-    assert_eq!(
-        (&*task.pod.uid, task.pod.selector, task.has_ended),
-        ("v", 7, false)
-    );
-    assert!(
-        placed_then([takeover("u", "v"), end_of("v")])
-            .jobs
-            .is_empty()
-    );
+    assert_eq!(task.pod.uid, "v");
+    assert_eq!(task.pod.selector, 7);
+    assert!(!task.has_ended);
+
+    let ended = placed_then([takeover("u", "v"), end_of("v")]);
+    assert!(ended.jobs.is_empty());
 }
 
 #[test]

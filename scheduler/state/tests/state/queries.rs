@@ -1,16 +1,13 @@
 //! Tests views, lists, counts, and the check whether a job can ever start.
 
-use std::sync::Arc;
-
-use berth_state::FinishedJob;
 use berth_state::apply::apply;
 use berth_state::health::GpuTelemetry;
 use berth_state::query::{
     can_ever_fit, finished_view, job_view, jobs_by_state, list_jobs, matches_finished, node_view,
     resolve_gpu_models,
 };
-use berth_state::{Command, State};
-use berth_types::{JobFilter, JobId, JobSpec, JobState, NodeState, ValidationError};
+use berth_state::{FinishedJob, State};
+use berth_types::{JobFilter, JobId, JobSpec, JobState, JobView, NodeState, ValidationError};
 
 use crate::make::{self, GIB};
 use crate::script::LifecycleScript;
@@ -23,10 +20,8 @@ fn run_script(lines: &[&str]) -> LifecycleScript {
     script
 }
 
-fn reason(state: &State, job: u64) -> (String, String) {
-    let job = state.job(JobId(job)).expect("unfinished");
-    let view = job_view(state, job, Some(("Resources", "needs 1 GPU")));
-    (view.reason, view.reason_text)
+fn view_of(state: &State, job: u64) -> JobView {
+    job_view(state, &state.jobs[&JobId(job)], None)
 }
 
 #[test]
@@ -51,17 +46,19 @@ fn reason_from_the_state_overrides_the_planner() {
         "evict 5 room then start 6 n1:2",
     ]);
     let state = &script.state;
-    let code = |job| reason(state, job).0;
-    assert_eq!(code(1), "");
-    assert_eq!(reason(state, 2), ("Resources".into(), "needs 1 GPU".into()));
-    assert_eq!(code(3), "BeginTime");
-    assert_eq!(code(4), "NodeDown");
-    assert!(reason(state, 4).1.contains("n2"), "{:?}", reason(state, 4));
-    assert_eq!(reason(state, 5), ("Preempted".into(), "room".into()));
-    assert_eq!(code(6), "Resources");
-    assert!(reason(state, 6).1.contains("reserved"));
-    let job = state.job(JobId(2)).expect("waits");
-    assert_eq!(job_view(state, job, None).reason, "None");
+    let planner_reason = Some(("Resources", "needs 1 GPU"));
+    let view = |job| job_view(state, &state.jobs[&JobId(job)], planner_reason);
+    assert_eq!(view(1).reason, "");
+    assert_eq!(view(2).reason, "Resources");
+    assert_eq!(view(2).reason_text, "needs 1 GPU");
+    assert_eq!(view(3).reason, "BeginTime");
+    assert_eq!(view(4).reason, "NodeDown");
+    assert!(view(4).reason_text.contains("n2"));
+    assert_eq!(view(5).reason, "Preempted");
+    assert_eq!(view(5).reason_text, "room");
+    assert_eq!(view(6).reason, "Resources");
+    assert!(view(6).reason_text.contains("reserved"));
+    assert_eq!(view_of(state, 2).reason, "None");
 }
 
 /// A task's output is on the original's node until its copy has won.
@@ -77,9 +74,8 @@ fn task_is_shown_on_the_node_of_its_result() {
     ]);
     for (line, shown) in [("running 1 1 node=n2", "n1"), ("exit 1 0 1 node=n2", "n2")] {
         script.run_line(line);
-        let job = script.state.job(JobId(1)).expect("runs");
-        let view = job_view(&script.state, job, None);
-        let node = view.attempt.expect("runs").tasks[1].placement.node;
+        let view = view_of(&script.state, 1);
+        let node = view.attempt.unwrap().tasks[1].placement.node;
         assert_eq!(view.node_names[&node], shown, "after `{line}`");
     }
 }
@@ -94,16 +90,14 @@ fn view_names_the_nodes_of_all_attempts() {
         "exit 1 1",
         "start 1 n2:0",
     ]);
-    let job = script.state.job(JobId(1)).expect("runs");
-    let view = job_view(&script.state, job, None);
+    let view = view_of(&script.state, 1);
     let names: Vec<&str> = view.node_names.values().map(String::as_str).collect();
     assert_eq!(names, ["n1", "n2"]);
-    assert_eq!(
-        (view.state, view.restarts, view.past.len()),
-        (JobState::Starting, 1, 1)
-    );
+    assert_eq!(view.state, JobState::Starting);
+    assert_eq!((view.restarts, view.past.len()), (1, 1));
 }
 
+/// Returns the ids on a page, and whether more follow.
 fn listed_ids(
     state: &State,
     filter: &JobFilter,
@@ -160,13 +154,9 @@ fn lists_are_filtered_newest_first_in_pages() {
 }
 
 fn cancelled(script: &mut LifecycleScript, job: u64) -> FinishedJob {
-    let command = Command::CancelJob {
-        job: JobId(job),
-        user: "bob".into(),
-    };
-    let entry = make::entry(0, vec![command]);
+    let entry = make::entry(0, vec![make::cancel(JobId(job))]);
     let mut finished = apply(&mut script.state, 1, &entry).finished;
-    finished.pop().expect("was waiting")
+    finished.pop().expect("a pending job ends at once")
 }
 
 #[test]
@@ -174,10 +164,8 @@ fn finished_jobs_match_only_if_asked_for() {
     let mut script = run_script(&["submit over"]);
     let finished = cancelled(&mut script, 1);
     let view = finished_view(&finished);
-    assert_eq!(
-        (view.state, view.reason.as_str()),
-        (JobState::Cancelled, "Cancelled")
-    );
+    assert_eq!(view.state, JobState::Cancelled);
+    assert_eq!(view.reason, "Cancelled");
     assert_eq!(view.reason_text, "cancelled by bob");
     let mut filter = JobFilter::default();
     assert!(!matches_finished(&filter, &finished));
@@ -219,14 +207,15 @@ fn counts_cover_every_job_and_node() {
     assert_eq!(counts, expected);
     let nodes = script.state.index.nodes;
     assert_eq!((nodes.ready, nodes.draining, nodes.lost), (1, 1, 1));
-    let node = script.state.node_named("n1").expect("known");
+
+    let node = script.state.node_named("n1").unwrap();
     let view = node_view(&script.state, node, true, &GpuTelemetry::new());
     assert_eq!(
         (view.state, view.tasks, view.connected),
         (NodeState::Ready, 1, true)
     );
     assert_eq!(view.used_milligpu, [1000, 0, 0, 0]);
-    let lost = script.state.node_named("n2").expect("known");
+    let lost = script.state.node_named("n2").unwrap();
     assert_eq!(
         node_view(&script.state, lost, false, &GpuTelemetry::new()).reason,
         "no contact for 4 s"
@@ -237,6 +226,11 @@ fn counts_cover_every_job_and_node() {
 /// of 80 GiB.
 fn error_fields(change: impl FnOnce(&mut JobSpec)) -> Vec<String> {
     fit_errors(change).into_iter().map(|f| f.field).collect()
+}
+
+#[track_caller]
+fn assert_fits(change: impl FnOnce(&mut JobSpec)) {
+    assert_eq!(error_fields(change), [""; 0]);
 }
 
 fn fit_errors(change: impl FnOnce(&mut JobSpec)) -> Vec<ValidationError> {
@@ -256,11 +250,7 @@ fn fit_errors(change: impl FnOnce(&mut JobSpec)) -> Vec<ValidationError> {
 #[test]
 fn excluded_nodes_add_no_capacity() {
     let without = |excluded: &str, named: &str, workers: u32| {
-        let names = |text: &str| {
-            text.split_whitespace()
-                .map(str::to_owned)
-                .collect::<Vec<_>>()
-        };
+        let names = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
         error_fields(|s| {
             s.groups[0].exclude_nodes = names(excluded);
             s.groups[0].nodes = names(named);
@@ -278,40 +268,25 @@ fn excluded_nodes_add_no_capacity() {
 #[test]
 fn job_that_fits_the_empty_cluster_is_accepted() {
     // Lost and draining nodes count: they may come back.
-    assert_eq!(error_fields(|_| {}), [""; 0]);
-    assert_eq!(error_fields(|s| s.groups[0].min_workers = 8 + 4), [""; 0]);
-    assert_eq!(
-        error_fields(|s| s.groups[0].resources.gpu_types = vec!["A100".into()]),
-        [""; 0]
-    );
-    assert_eq!(
-        error_fields(|s| s.groups[0].resources.milligpu = 8000),
-        [""; 0]
-    );
-    assert_eq!(
-        error_fields(|s| s.groups[0].resources.gpu_mem_bytes = 80 * GIB),
-        [""; 0]
-    );
-    assert_eq!(
-        error_fields(|s| {
-            s.groups[0].node_labels.insert("disk".into(), "fast".into());
-        }),
-        [""; 0]
-    );
-    let fractions = |s: &mut JobSpec| {
+    assert_fits(|_| {});
+    assert_fits(|s| s.groups[0].min_workers = 8 + 4);
+    assert_fits(|s| s.groups[0].resources.gpu_types = vec!["A100".into()]);
+    assert_fits(|s| s.groups[0].resources.milligpu = 8000);
+    assert_fits(|s| s.groups[0].resources.gpu_mem_bytes = 80 * GIB);
+    assert_fits(|s| s.groups[0].node_labels = [("disk".into(), "fast".into())].into());
+    assert_fits(|s| {
         s.groups[0].resources.milligpu = 250;
         s.groups[0].resources.millicpu = 0;
         s.groups[0].min_workers = 64;
-    };
-    assert_eq!(error_fields(fractions), [""; 0]);
+    });
 }
 
-/// The field that the error must name, and a change that makes a job too large.
-type FieldCase = (&'static str, fn(&mut JobSpec));
+type SpecChange = fn(&mut JobSpec);
 
 #[test]
 fn fit_error_names_its_field() {
-    let cases: &[FieldCase] = &[
+    // The field that the error must name, and a change that makes a job too large.
+    let cases: &[(&str, SpecChange)] = &[
         ("groups[0].resources.gpus", |s| {
             s.groups[0].resources.milligpu = 9000
         }),
@@ -350,15 +325,11 @@ fn fit_error_names_its_field() {
     }
 }
 
-type SpecChange = fn(&mut JobSpec);
-
 #[test]
 fn fit_error_names_the_shortage_and_a_remedy() {
     let cases: &[(SpecChange, &str)] = &[
         (
-            |s| {
-                s.groups[0].min_workers = 16;
-            },
+            |s| s.groups[0].min_workers = 16,
             "16 workers are asked for, and the cluster has CPUs for 12: each worker takes 1 CPU (cpus = 0.5 would do; or ask for 12 workers)",
         ),
         (
@@ -376,9 +347,7 @@ fn fit_error_names_the_shortage_and_a_remedy() {
             "20 workers are asked for, and the cluster has GPUs for 16: each worker takes 1 GPU (ask for 16 workers)",
         ),
         (
-            |s| {
-                s.groups[0].min_workers = 40;
-            },
+            |s| s.groups[0].min_workers = 40,
             "40 workers are asked for, and the cluster has GPUs and CPUs for 12: each worker takes 1 GPU and 1 CPU (ask for 12 workers)",
         ),
         (
@@ -414,10 +383,8 @@ fn fit_error_names_the_shortage_and_a_remedy() {
 
 #[test]
 fn gpu_models_are_known_by_all_their_names() {
-    let errors_for = |name: &str| {
-        let name = name.to_owned();
-        error_fields(|s| s.groups[0].resources.gpu_types = vec![name])
-    };
+    let errors_for =
+        |name: &str| error_fields(|s| s.groups[0].resources.gpu_types = vec![name.into()]);
     for name in [
         "NVIDIA A100-SXM4-40GB",
         "nvidia_a100-sxm4-40gb",
@@ -477,5 +444,5 @@ fn nodes_may_spell_one_model_in_several_ways() {
 fn cluster_without_nodes_accepts_any_size() {
     let spec = make::job("j", 1000);
     assert_eq!(can_ever_fit(&State::new(), &spec), Ok(()));
-    assert!(Arc::new(spec).validate().is_empty());
+    assert!(spec.validate().is_empty());
 }

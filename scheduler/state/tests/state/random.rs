@@ -4,16 +4,15 @@ use std::sync::Arc;
 
 use berth_state::command::NodeCommand;
 use berth_state::{
-    CheckpointCopyUpdate, Command, Eviction, JobStart, PlanBundle, PolicyCommand,
-    SpeculationChange, SpeculationCommand, StragglerDelay,
+    CheckpointCopyUpdate, Command, Eviction, Job, JobStart, Node, PlanBundle, PolicyCommand,
+    SpeculationChange, SpeculationCommand, State, StragglerDelay,
 };
-use berth_state::{Job, Node, State};
 use berth_types::{
     AccessRole, CanaryScope, CertIdentity, CertificateGrant, CheckpointKey, CheckpointRecord,
     Epoch, GpuOutage, GpuShare, GpuSharing, HealthEvidence, HealthFinding, HealthOrder,
     HealthSymptom, JobId, JobProgress, JobSpec, JoinToken, LostNodePolicy, NodeChange, NodeDrain,
     NodeId, PolicyArtifact, PolicyChange, PolicyMode, QueueChange, Rank, TaskExit, TaskInventory,
-    TaskKey, TaskPhase, TaskPlacement, TaskRecord,
+    TaskKey, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
 };
 
 use crate::make::{self, GIB};
@@ -30,47 +29,49 @@ pub(crate) struct CommandSeed {
 /// The number of kinds that [`command`] generates.
 pub(crate) const KIND_COUNT: u8 = 49;
 
+// Kinds that share a generator with their neighbours, and select a variant of its command.
+const REPEATED_SUBMIT: u8 = 3;
+const INVALID_PLAN: u8 = 7;
+const EVICTING_PLAN: u8 = 8;
+const JOIN_BY_TOKEN: u8 = 32;
+
 pub(crate) fn command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
     match seed.kind {
         0..=3 => submit(seed),
         4..=8 => plan(state, seed),
         9..=12 => task_report(state, seed, TaskInventory::Running { since_ms: now_ms }),
-        13..=16 => task_report(state, seed, ended(0, now_ms, false)),
-        17 | 18 => {
-            let code = [1, 75, 139, -1][usize::from(seed.c % 4)];
-            task_report(state, seed, ended(code, now_ms, code < 0))
-        }
+        13..=16 => task_report(state, seed, ended(0, now_ms)),
+        17 | 18 => task_report(state, seed, ended(one_of([1, 75, 139, -1], seed.c), now_ms)),
         19..=23 => membership_command(state, seed),
         32 | 33 => certificate_command(state, now_ms, seed),
         34 | 35 => health_command(state, now_ms, seed),
         36 => queue_command(seed),
-        47 | 48 => Command::OrderNode(pick_node(state, seed.a), lifecycle_command(seed)),
         37 => Command::ScaleJob {
             job: pick_job(state, seed.a),
-            group: seed.b % 5 / 4,
+            group: one_of([0, 0, 0, 0, 1], seed.b),
             min_workers: u32::from(seed.b % 4),
             max_workers: u32::from(seed.b % 4 + seed.c % 3),
             user: "bob".into(),
         },
+        38 | 39 => copy_command(state, seed),
         40 => {
             let job = pick_job(state, seed.a);
-            let record = state.job(job);
             let waited = StragglerDelay {
-                epoch: record.map_or(Epoch(1), |job| job.epoch),
+                epoch: epoch_of(state, job),
                 since_ms: now_ms.saturating_sub(u64::from(seed.b) * 10),
                 lost_ms: u64::from(seed.c) * 10,
             };
             Command::RecordStraggling { job, waited }
         }
-        38 | 39 => copy_command(state, seed),
         41 => policy_command(state, seed),
         42 | 43 => speculate(state, seed),
         44 | 45 => sharing_plan(state, seed),
         46 => {
             let job = pick_job(state, seed.a);
-            let epoch = state.job(job).map_or(Epoch(1), |job| job.epoch);
+            let epoch = epoch_of(state, job);
             crate::usage::usage_report(job, epoch, u64::from(seed.b % 4) * 1_000)
         }
+        47 | 48 => Command::OrderNode(pick_node(state, seed.a), lifecycle_command(seed)),
         _ => job_command(state, now_ms, seed),
     }
 }
@@ -81,42 +82,27 @@ fn sharing_plan(state: &State, seed: CommandSeed) -> Command {
     let mut pairs = guests.flat_map(|guest| state.active_jobs().map(move |host| (guest, host)));
     let found =
         pairs.find(|(guest, host)| seed.a.is_multiple_of(5) || state.may_share_gpus(guest, host));
-    let bundle = found.map(|(guest, host)| {
-        let tasks = host.attempt.iter().flat_map(|attempt| &attempt.tasks);
-        let start = start(
-            state,
-            guest,
-            tasks.map(|task| task.placement.clone()).collect(),
-        );
-        PlanBundle {
-            evictions: Vec::new(),
-            starts: vec![JobStart {
-                shared_with: Some(host.id),
-                ..start
-            }],
-        }
-    });
-    Command::ApplyPlan {
-        plan: 1,
-        bundles: Vec::from_iter(bundle),
+    let mut bundles = Vec::new();
+    if let Some((guest, host)) = found {
+        let mut start = start(state, guest, placements_of(host));
+        start.shared_with = Some(host.id);
+        bundles.push(start_bundle(start));
     }
+    Command::ApplyPlan { plan: 1, bundles }
 }
 
 /// Starts or stops a speculative copy, usually of an eligible task on a free GPU.
 fn speculate(state: &State, seed: CommandSeed) -> Command {
     let CommandSeed { a, b, c, .. } = seed;
     let allows_copies = |job: &&JobId| state.jobs[*job].spec.speculation == Some(true);
-    let jobs: Vec<JobId> = state.active.iter().filter(allows_copies).copied().collect();
-    let job = pick(jobs.into_iter(), a).unwrap_or(pick_job(state, a));
-    let record = state.job(job);
-    let tasks = record.and_then(|job| job.attempt.as_ref());
-    let tasks = tasks.map(|a| a.tasks.as_slice()).unwrap_or_default();
-    let change = match pick(tasks.iter(), b) {
-        Some(task) if !c.is_multiple_of(5) => {
+    let job = pick(state.active.iter().filter(allows_copies).copied(), a)
+        .unwrap_or_else(|| pick_job(state, a));
+    let placements = state.job(job).map(|job| placements_of(job));
+    let change = match pick(placements.unwrap_or_default(), b) {
+        Some(mut placement) if !c.is_multiple_of(5) => {
             let node = pick_node(state, c);
-            let nodes = state.nodes.get(&node);
-            let free = nodes.and_then(|n| n.gpus.iter().position(|gpu| gpu.milligpu == 0));
-            let mut placement = task.placement.clone();
+            let record = state.nodes.get(&node);
+            let free = record.and_then(|node| node.gpus.iter().position(|gpu| gpu.milligpu == 0));
             placement.node = node;
             for (share, gpu) in placement.gpus.iter_mut().zip(free.unwrap_or(0) as u16..) {
                 share.gpu = gpu;
@@ -127,7 +113,7 @@ fn speculate(state: &State, seed: CommandSeed) -> Command {
     };
     Command::Speculate(SpeculationCommand {
         job,
-        epoch: record.map_or(Epoch(1), |job| job.epoch),
+        epoch: epoch_of(state, job),
         change,
         reason: "random".into(),
     })
@@ -138,26 +124,19 @@ fn copy_command(state: &State, seed: CommandSeed) -> Command {
     let CommandSeed { a, b, c, .. } = seed;
     let node = pick_node(state, a);
     if c % 9 == 0 {
-        let address = ["", "n:1", "n:2"][usize::from(b % 3)].to_owned();
+        let address = one_of(["", "n:1", "n:2"], b).to_owned();
         let update = CheckpointCopyUpdate::Served(address);
         return Command::RecordCopy { node, note: update };
     }
-    let checkpointed = state
-        .jobs
-        .iter()
-        .filter(|(_, job)| !job.checkpoints.is_empty());
-    let checkpointed: Vec<_> = checkpointed.collect();
-    let (job, checkpoints) = match checkpointed.get(usize::from(b) % checkpointed.len().max(1)) {
-        Some((id, job)) => (**id, job.checkpoints.as_slice()),
-        None => (pick_job(state, b), [].as_slice()),
+    let jobs = state.jobs.values();
+    let checkpoint = match pick(jobs.filter(|job| !job.checkpoints.is_empty()), b) {
+        Some(job) => job.checkpoints[usize::from(c) % job.checkpoints.len()].key(job.id),
+        None => CheckpointKey {
+            job: pick_job(state, b),
+            epoch: Epoch(1),
+            step: u64::from(c),
+        },
     };
-    let chosen = checkpoints.get(usize::from(c) % checkpoints.len().max(1));
-    let unknown = CheckpointKey {
-        job,
-        epoch: Epoch(1),
-        step: u64::from(c),
-    };
-    let checkpoint = chosen.map_or(unknown, |record| record.key(job));
     let update = match c % 7 {
         0..=2 => CheckpointCopyUpdate::Written(checkpoint),
         3..=5 => CheckpointCopyUpdate::Copied(checkpoint),
@@ -169,19 +148,11 @@ fn copy_command(state: &State, seed: CommandSeed) -> Command {
 /// Uses few artifacts, so that some are loaded again, under the same version or another.
 fn policy_command(state: &State, seed: CommandSeed) -> Command {
     let CommandSeed { a, b, c, .. } = seed;
-    let version = ["", "shipped", "a", "b"][usize::from(b % 4)].to_owned();
+    let version = one_of(["", "shipped", "a", "b"], b).to_owned();
     let change = match a % 12 {
-        8 => PolicyChange::Try(version),
-        9 => PolicyChange::Drop(version),
-        10 | 11 => {
-            return Command::AdvanceTrial {
-                serial: state.rollout.serial,
-                reason: "it does well".into(),
-            };
-        }
         0 => {
             return Command::DemotePolicy {
-                serial: state.rollout.serial - u64::from(c % 2).min(state.rollout.serial),
+                serial: state.rollout.serial.saturating_sub(u64::from(c % 2)),
                 reason: "it does worse".into(),
             };
         }
@@ -194,7 +165,15 @@ fn policy_command(state: &State, seed: CommandSeed) -> Command {
         }),
         5 => PolicyChange::Mode(PolicyMode::Canary(CanaryScope::Percent((b % 120) as u8))),
         6 => PolicyChange::Mode(PolicyMode::Live),
-        _ => PolicyChange::Mode(PolicyMode::Shadow),
+        7 => PolicyChange::Mode(PolicyMode::Shadow),
+        8 => PolicyChange::Try(version),
+        9 => PolicyChange::Drop(version),
+        _ => {
+            return Command::AdvanceTrial {
+                serial: state.rollout.serial,
+                reason: "it does well".into(),
+            };
+        }
     };
     Command::ChangePolicy(PolicyCommand {
         change,
@@ -206,7 +185,7 @@ fn policy_command(state: &State, seed: CommandSeed) -> Command {
 /// Uses few keys, so that some are repeated, with the same or another payload.
 fn submit(mut seed: CommandSeed) -> Command {
     seed.a %= 100;
-    if seed.kind == 3 {
+    if seed.kind == REPEATED_SUBMIT {
         seed.b = seed.a;
     }
     let number = u64::from(seed.a);
@@ -219,7 +198,7 @@ fn spec(seed: CommandSeed) -> JobSpec {
     let group = &mut spec.groups[0];
     group.max_workers += u32::from(a % 2);
     group.gang = b % 3 != 0;
-    group.resources.milligpu = [0, 300, 500, 1000, 1000, 2000][usize::from(b % 6)];
+    group.resources.milligpu = one_of([0, 300, 500, 1000, 1000, 2000], b);
     group.resources.millicpu = 500 * u32::from(a % 4);
     group.resources.mem_bytes = GIB * u64::from(a % 3);
     if b % 11 == 0 {
@@ -238,7 +217,7 @@ fn spec(seed: CommandSeed) -> JobSpec {
     spec.restart.max_restarts = u32::from(b % 3);
     spec.restart.backoff_ms = u64::from(a % 4) * 100;
     spec.time_limit_ms = u64::from(b % 2) * 5_000;
-    spec.queue = QUEUES[usize::from(a % 4)].to_owned();
+    spec.queue = one_of(QUEUES, a).to_owned();
     spec.share_gpus = (a % 5 != 1).then_some(true);
     spec.start_now = a.is_multiple_of(13);
     if a.is_multiple_of(29) {
@@ -251,7 +230,7 @@ const QUEUES: [&str; 4] = ["default", "nlp", "vision", "other"];
 
 fn queue_command(seed: CommandSeed) -> Command {
     let CommandSeed { a, b, c, .. } = seed;
-    let name = QUEUES[usize::from(a % 4)].to_owned();
+    let name = one_of(QUEUES, a).to_owned();
     if b % 5 == 0 {
         return Command::DeleteQueue { name };
     }
@@ -287,7 +266,7 @@ fn health_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
         }
         2 | 3 => return Command::ReviewHealth { node, gpu },
         4 | 5 => HealthEvidence::Xid {
-            xid: [13, 31, 48, 74, 79, 94, 151, 999][usize::from(b % 8)],
+            xid: one_of([13, 31, 48, 74, 79, 94, 151, 999], b),
             at_ms: now_ms,
         },
         6 if b % 2 == 0 => HealthEvidence::Out(GpuOutage::Lost),
@@ -314,72 +293,69 @@ fn health_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
     Command::RecordHealth { node, findings }
 }
 
-fn pick<T>(mut items: impl ExactSizeIterator<Item = T>, choice: u16) -> Option<T> {
-    let count = items.len().max(1);
-    items.nth(usize::from(choice) % count)
+fn one_of<T: Copy, const N: usize>(values: [T; N], choice: u16) -> T {
+    values[usize::from(choice) % N]
 }
 
+fn pick<T>(items: impl IntoIterator<Item = T>, choice: u16) -> Option<T> {
+    let mut items = Vec::from_iter(items);
+    let index = usize::from(choice).checked_rem(items.len())?;
+    Some(items.swap_remove(index))
+}
+
+/// Picks an existing node, or now and then an arbitrary id.
 fn pick_node(state: &State, choice: u16) -> NodeId {
-    let existing = pick(
-        state.nodes.keys().copied().collect::<Vec<_>>().into_iter(),
-        choice,
-    );
-    existing
-        .filter(|_| !choice.is_multiple_of(17))
-        .unwrap_or(NodeId(u32::from(choice)))
+    match pick(state.nodes.keys(), choice) {
+        Some(id) if !choice.is_multiple_of(17) => *id,
+        _ => NodeId(u32::from(choice)),
+    }
 }
 
+/// Picks an unfinished job, or now and then an arbitrary id.
 fn pick_job(state: &State, choice: u16) -> JobId {
-    let existing = pick(
-        state.jobs.keys().copied().collect::<Vec<_>>().into_iter(),
-        choice,
-    );
-    existing
-        .filter(|_| !choice.is_multiple_of(17))
-        .unwrap_or(JobId(u64::from(choice)))
+    match pick(state.jobs.keys(), choice) {
+        Some(id) if !choice.is_multiple_of(17) => *id,
+        _ => JobId(u64::from(choice)),
+    }
 }
 
-fn pick_pending(state: &State, choice: u16) -> Option<Arc<Job>> {
-    let ids: Vec<JobId> = state.pending.iter().map(|k| k.job).collect();
-    pick(ids.into_iter(), choice).and_then(|id| state.job(id).cloned())
+fn epoch_of(state: &State, job: JobId) -> Epoch {
+    state.job(job).map_or(Epoch(1), |job| job.epoch)
 }
 
-fn pick_active(state: &State, choice: u16) -> Option<Arc<Job>> {
-    let ids: Vec<JobId> = state.active.iter().copied().collect();
-    pick(ids.into_iter(), choice).and_then(|id| state.job(id).cloned())
+fn placements_of(job: &Job) -> Vec<TaskPlacement> {
+    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    tasks.map(|task| task.placement.clone()).collect()
+}
+
+fn start_bundle(start: JobStart) -> PlanBundle {
+    PlanBundle {
+        evictions: Vec::new(),
+        starts: vec![start],
+    }
 }
 
 fn plan(state: &State, seed: CommandSeed) -> Command {
     let mut bundles = Vec::new();
     // Vacated nominations start first, as in the planner.
-    for nomination in state
-        .nominations
-        .values()
-        .filter(|r| r.waits_for.is_empty())
-    {
-        if let Some(job) = state.job(nomination.job) {
+    for nomination in state.nominations.values() {
+        if nomination.waits_for.is_empty()
+            && let Some(job) = state.job(nomination.job)
+        {
             let start = start(state, job, nomination.placements.clone());
-            bundles.push(PlanBundle {
-                evictions: Vec::new(),
-                starts: vec![start],
-            });
+            bundles.push(start_bundle(start));
         }
     }
-    let pending = pick_pending(state, seed.a);
-    if let Some(job) = pending {
-        bundles.push(if seed.kind == 8 {
-            eviction_bundle(state, &job, seed)
+    if let Some(job) = pick(state.pending.iter(), seed.a).and_then(|key| state.job(key.job)) {
+        if seed.kind == EVICTING_PLAN {
+            bundles.push(eviction_bundle(state, job, seed));
         } else {
-            let placements = first_fit(state, &job, seed.b);
-            let mut start = start(state, &job, placements);
-            if seed.kind == 7 {
+            let mut start = start(state, job, first_fit(state, job, seed.b));
+            if seed.kind == INVALID_PLAN {
                 invalidate(&mut start, seed);
             }
-            PlanBundle {
-                evictions: Vec::new(),
-                starts: vec![start],
-            }
-        });
+            bundles.push(start_bundle(start));
+        }
     }
     Command::ApplyPlan { plan: 1, bundles }
 }
@@ -398,40 +374,32 @@ fn start(state: &State, job: &Job, placements: Vec<TaskPlacement>) -> JobStart {
 }
 
 fn invalidate(start: &mut JobStart, seed: CommandSeed) {
+    let placements = &mut start.placements;
     match seed.c % 6 {
         0 => start.epoch.0 += 1,
         1 => start.master_port = 1,
-        2 => {
-            start.placements.pop();
-        }
-        3 => start
-            .placements
-            .iter_mut()
-            .for_each(|p| p.node = NodeId(77)),
-        4 => start.placements.iter_mut().for_each(|p| p.gpus.clear()),
-        _ => start.placements.reverse(),
+        2 => _ = placements.pop(),
+        3 => placements.iter_mut().for_each(|p| p.node = NodeId(77)),
+        4 => placements.iter_mut().for_each(|p| p.gpus.clear()),
+        _ => placements.reverse(),
     }
 }
 
 /// Evicts an attempt and gives its placements to the pending job, which is valid if their sizes match.
 fn eviction_bundle(state: &State, job: &Job, seed: CommandSeed) -> PlanBundle {
-    let Some(victim) = pick_active(state, seed.b) else {
-        let starts = Vec::new();
+    let Some(victim) = pick(state.active_jobs(), seed.b) else {
         return PlanBundle {
             evictions: Vec::new(),
-            starts,
+            starts: Vec::new(),
         };
     };
-    let attempt = victim.attempt.as_deref();
-    let tasks = attempt.map(|a| a.tasks.as_slice()).unwrap_or_default();
     // One in three moves the evicted job itself.
-    let beneficiary = if seed.c.is_multiple_of(3) {
-        &victim
+    let beneficiary: &Job = if seed.c.is_multiple_of(3) {
+        victim
     } else {
         job
     };
-    let placements = tasks.iter().map(|t| t.placement.clone()).collect();
-    let starts = vec![start(state, beneficiary, placements)];
+    let starts = vec![start(state, beneficiary, placements_of(victim))];
     PlanBundle {
         evictions: vec![Eviction {
             at_checkpoint: false,
@@ -446,61 +414,56 @@ fn eviction_bundle(state: &State, job: &Job, seed: CommandSeed) -> PlanBundle {
 
 /// Places each task on the first node with free capacity, starting at `from`. Tasks that fit nowhere are left out.
 fn first_fit(state: &State, job: &Job, from: u16) -> Vec<TaskPlacement> {
-    let mut state = state.clone();
+    let mut nodes: Vec<Arc<Node>> = state.nodes.values().cloned().collect();
+    let first = usize::from(from) % nodes.len().max(1);
+    nodes.rotate_left(first);
     let mut placements = Vec::new();
-    let ids: Vec<NodeId> = state.nodes.keys().copied().collect();
-    let groups = job.spec.groups.iter().zip(0u16..);
-    for (group, index) in groups.flat_map(|(g, i)| (0..g.min_workers).map(move |_| (g, i))) {
-        let rotated = ids
-            .iter()
-            .cycle()
-            .skip(usize::from(from) % ids.len().max(1));
-        for id in rotated.take(ids.len()) {
-            let node = Arc::make_mut(state.nodes.get_mut(id).expect("known"));
-            let needs = &group.resources;
-            let per_gpu = needs.milligpu.min(1000);
-            let free = node
-                .gpus
-                .iter()
-                .zip(0u16..)
-                .filter(|(g, _)| g.milligpu + g.reserved + per_gpu <= 1000 && per_gpu > 0);
-            let gpus: Vec<GpuShare> = free
-                .take(needs.devices() as usize)
-                .map(|(_, gpu)| GpuShare {
-                    gpu,
-                    milligpu: per_gpu,
-                })
-                .collect();
-            let fits_host = node.used_millicpu + needs.millicpu <= node.spec.millicpu
-                && node.used_mem_bytes + needs.mem_bytes <= node.spec.mem_bytes;
-            if !node.is_schedulable() || !fits_host || gpus.len() < needs.devices() as usize {
-                continue;
+    for (index, group) in (0u16..).zip(&job.spec.groups) {
+        for _ in 0..group.min_workers {
+            for node in &mut nodes {
+                if let Some(gpus) = allocate(Arc::make_mut(node), &group.resources) {
+                    placements.push(TaskPlacement {
+                        rank: Rank(placements.len() as u32),
+                        group: index,
+                        node: node.id,
+                        gpus,
+                        slice_milligpu: 0,
+                    });
+                    break;
+                }
             }
-            for share in &gpus {
-                node.gpus[usize::from(share.gpu)].milligpu += share.milligpu;
-            }
-            node.used_millicpu += needs.millicpu;
-            node.used_mem_bytes += needs.mem_bytes;
-            placements.push(TaskPlacement {
-                rank: Rank(placements.len() as u32),
-                group: index,
-                node: *id,
-                gpus,
-                slice_milligpu: 0,
-            });
-            break;
         }
     }
     placements
 }
 
-fn ended(code: i32, at_ms: u64, node_fault: bool) -> TaskInventory {
+/// Takes one worker's resources from a node and returns its GPUs; `None` if the worker does not fit.
+fn allocate(node: &mut Node, needs: &WorkerResources) -> Option<Vec<GpuShare>> {
+    let milligpu = needs.milligpu.min(1000);
+    let devices = needs.devices() as usize;
+    let gpus: Vec<GpuShare> = (0u16..)
+        .zip(&node.gpus)
+        .filter(|(_, used)| milligpu > 0 && used.milligpu + used.reserved + milligpu <= 1000)
+        .take(devices)
+        .map(|(gpu, _)| GpuShare { gpu, milligpu })
+        .collect();
+    let fits_host = node.used_millicpu + needs.millicpu <= node.spec.millicpu
+        && node.used_mem_bytes + needs.mem_bytes <= node.spec.mem_bytes;
+    if !node.is_schedulable() || !fits_host || gpus.len() < devices {
+        return None;
+    }
+    for share in &gpus {
+        node.gpus[usize::from(share.gpu)].milligpu += milligpu;
+    }
+    node.used_millicpu += needs.millicpu;
+    node.used_mem_bytes += needs.mem_bytes;
+    Some(gpus)
+}
+
+fn ended(code: i32, at_ms: u64) -> TaskInventory {
     TaskInventory::Ended(TaskExit {
-        code,
-        at_ms,
-        reason: String::new(),
-        node_fault,
-        usage: None,
+        node_fault: code < 0,
+        ..make::exit(code, at_ms)
     })
 }
 
@@ -517,48 +480,44 @@ fn task_report(state: &State, seed: CommandSeed, inventory: TaskInventory) -> Co
         node: pick_node(state, seed.b),
         tasks: Vec::new(),
     };
-    let Some(job) = pick_active(state, seed.a) else {
+    let Some(job) = pick(state.active_jobs(), seed.a) else {
         return empty;
     };
-    let tasks = tasks_of(state, &job);
+    let tasks = tasks_of(state, job);
     let Some(task) = pick(tasks.iter(), seed.b) else {
         return empty;
     };
     let node = task.placement.node;
-    let stale = u32::from(seed.c.is_multiple_of(11));
-    let reported = tasks.iter().filter(|t| {
-        t.placement.node == node
-            && (!seed.c.is_multiple_of(3) || t.placement.rank == task.placement.rank)
-    });
+    let epochs_behind = if seed.c.is_multiple_of(11) { 1 } else { 0 };
+    let reports_all = !seed.c.is_multiple_of(3);
+    let reported = tasks
+        .iter()
+        .map(|other| &other.placement)
+        .filter(|other| other.node == node && (reports_all || other.rank == task.placement.rank));
     let key = |rank| TaskKey {
         job: job.id,
-        epoch: Epoch(job.epoch.0 - stale),
+        epoch: Epoch(job.epoch.0 - epochs_behind),
         rank,
     };
-    let tasks = reported.map(|t| (key(t.placement.rank), inventory.clone()));
+    let reports = reported.map(|placement| (key(placement.rank), inventory.clone()));
     Command::RecordTasks {
         node,
-        tasks: tasks.collect(),
+        tasks: reports.collect(),
     }
 }
 
 /// Uses few names and tokens, so that some are used up, taken or revoked.
 fn certificate_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
-    let roles = [
-        AccessRole::Node,
-        AccessRole::Submitter,
-        AccessRole::Admin,
-        AccessRole::Master,
-    ];
+    use AccessRole::{Admin, Master, Submitter};
     let identity = CertIdentity {
-        role: roles[usize::from(seed.a % 4)],
-        name: ["n1", "ada", "7", "no name"][usize::from(seed.b % 4)].into(),
+        role: one_of([AccessRole::Node, Submitter, Admin, Master], seed.a),
+        name: one_of(["n1", "ada", "7", "no name"], seed.b).into(),
     };
-    if seed.kind == 33 && seed.c.is_multiple_of(3) {
+    if seed.kind != JOIN_BY_TOKEN && seed.c.is_multiple_of(3) {
         return Command::RevokeCertificates { identity };
     }
     let grant = match seed.kind {
-        32 => CertificateGrant::Token(JoinToken {
+        JOIN_BY_TOKEN => CertificateGrant::Token(JoinToken {
             id: u64::from(seed.c % 5),
             uses: u32::from(seed.c % 4),
             expires_ms: now_ms + u64::from(seed.b % 3) * 60_000,
@@ -608,31 +567,26 @@ fn membership_command(state: &State, seed: CommandSeed) -> Command {
             }),
         },
         _ => {
-            let mut spec = make::node(&format!("n{}", seed.a % 5), 4 - seed.b % 3 / 2);
+            let mut spec = make::node(&format!("n{}", seed.a % 5), one_of([4, 4, 3], seed.b));
             if seed.c.is_multiple_of(5) {
                 spec.millicpu = 2_000;
             }
             if seed.c.is_multiple_of(23) {
                 spec.name = "..".into();
             }
-            Command::RegisterNode {
-                spec: Arc::new(spec),
-                incarnation: u64::from(seed.c % 8 / 7),
-            }
+            let incarnation = if seed.c % 8 == 7 { 1 } else { 0 };
+            make::register(spec, incarnation)
         }
     }
 }
 
 fn job_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
     let job = pick_job(state, seed.a);
-    let newest = state.job(job).map_or(1, |j| j.epoch.0);
-    let epoch = Epoch(newest.saturating_sub(u32::from(seed.b.is_multiple_of(5))));
+    let epochs_behind = if seed.b.is_multiple_of(5) { 1 } else { 0 };
+    let epoch = Epoch(epoch_of(state, job).0.saturating_sub(epochs_behind));
     let step = u64::from(seed.c % 10);
     match seed.kind {
-        24 => Command::CancelJob {
-            job,
-            user: "bob".into(),
-        },
+        24 => make::cancel(job),
         25 => Command::ExpireAttempt { job, epoch },
         26 => Command::RejectJob {
             job,
@@ -672,11 +626,7 @@ fn job_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
 
 /// Returns commands that cancel every job, and then report all its tasks as ended.
 pub(crate) fn end_all_jobs(state: &State, now_ms: u64) -> Vec<Command> {
-    let cancel = state.jobs.keys().map(|job| Command::CancelJob {
-        job: *job,
-        user: "bob".into(),
-    });
-    let mut commands: Vec<Command> = cancel.collect();
+    let mut commands: Vec<Command> = state.jobs.keys().copied().map(make::cancel).collect();
     for job in state.jobs.values() {
         for task in tasks_of(state, job) {
             if !matches!(task.phase, TaskPhase::Ended { .. }) {
@@ -685,10 +635,7 @@ pub(crate) fn end_all_jobs(state: &State, now_ms: u64) -> Vec<Command> {
                     epoch: job.epoch,
                     rank: task.placement.rank,
                 };
-                commands.push(Command::RecordTasks {
-                    node: task.placement.node,
-                    tasks: vec![(key, ended(143, now_ms, false))],
-                });
+                commands.push(make::task_ended(task.placement.node, key, 143, now_ms));
             }
         }
     }

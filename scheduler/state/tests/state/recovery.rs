@@ -8,8 +8,7 @@ use berth_types::inheritance::{CheckpointInheritance, InheritedCheckpoint};
 use berth_types::orphan::TaskDescription;
 use berth_types::secret::SealedScript;
 use berth_types::{
-    ArraySpec, CheckpointRecord, Epoch, IndexRanges, JobId, JobSpec, NodeId, Rank, SecretValue,
-    TaskExit, TaskInventory, TaskKey,
+    ArraySpec, CheckpointRecord, Epoch, IndexRanges, JobId, NodeId, Rank, SecretValue, TaskKey,
 };
 use proptest::prelude::*;
 
@@ -29,33 +28,24 @@ pub(crate) fn commands() -> [(&'static str, Command); 3] {
     ]
 }
 
+/// Reports an orphaned task. The job's id decides whether it is independent, an allocation, or neither.
 fn orphan(node: NodeId, key: TaskKey) -> Command {
-    let independent = key.job.0 % 3 == 1;
-    let allocation = key.job.0 % 3 == 2;
-    Command::RecordOrphans(
-        node,
-        vec![TaskDescription {
-            key,
-            gpus: vec![0, 9],
-            millicpu: 1_000,
-            independent,
-            allocation,
-            ..TaskDescription::default()
-        }],
-    )
+    let task = TaskDescription {
+        key,
+        gpus: vec![0, 9],
+        millicpu: 1_000,
+        independent: key.job.0 % 3 == 1,
+        allocation: key.job.0 % 3 == 2,
+        ..TaskDescription::default()
+    };
+    Command::RecordOrphans(node, vec![task])
 }
 
-fn ended(node: NodeId, key: TaskKey, code: i32) -> Command {
-    let exit = TaskExit {
-        code,
-        at_ms: NOW,
-        reason: String::new(),
-        node_fault: false,
-        usage: None,
-    };
-    Command::RecordTasks {
-        node,
-        tasks: vec![(key, TaskInventory::Ended(exit))],
+fn save_checkpoint(job: JobId, epoch: Epoch, step: u64) -> Command {
+    Command::RecordCheckpoint {
+        job,
+        record: checkpoint_record(epoch, step),
+        trains_on: false,
     }
 }
 
@@ -71,25 +61,19 @@ fn checkpoint_record(epoch: Epoch, step: u64) -> CheckpointRecord {
 }
 
 fn register_node(id: u32, incarnation: u64) -> Command {
-    Command::RegisterNode {
-        spec: make::node(&format!("n{id}"), 2).into(),
-        incarnation,
-    }
+    make::register(make::node(&format!("n{id}"), 2), incarnation)
 }
 
 /// Submits a job that inherits step 1000, or an array whose element `index` does.
 fn submit_inheriting(index: Option<u32>) -> Command {
-    let array = index.map(|_| {
-        Box::new(ArraySpec {
+    let mut spec = make::job("again", 1);
+    if index.is_some() {
+        spec.array = Some(Box::new(ArraySpec {
             indices: IndexRanges::from_sorted(0..3),
             limit: 2,
             ..ArraySpec::default()
-        })
-    });
-    let mut spec = JobSpec {
-        array,
-        ..make::job("again", 1)
-    };
+        }));
+    }
     let inherited = InheritedCheckpoint {
         job: JobId(9),
         index,
@@ -103,7 +87,7 @@ fn submit_inheriting(index: Option<u32>) -> Command {
     }));
     spec.restart.max_restarts = 1;
     Command::SubmitJob {
-        key: make::key(NOW, index.is_some().into()),
+        key: make::key(NOW, if index.is_some() { 1 } else { 0 }),
         hash: 0,
         spec: Arc::new(spec),
     }
@@ -111,47 +95,29 @@ fn submit_inheriting(index: Option<u32>) -> Command {
 
 #[test]
 fn used_cluster_keeps_its_defaults_after_upgrade_or_restore() {
-    let mut old = build_state(
-        GUARANTEES_SINCE,
-        [register_node(1, 1), submit_inheriting(None)],
-    );
+    let commands = [register_node(1, 1), submit_inheriting(None)];
+    let mut old = build_state(GUARANTEES_SINCE, commands);
     let mut restored = old.clone();
     let mut new = State::new();
-    for state in [&mut old, &mut new] {
-        commit(
-            state,
-            Command::SetClusterVersion {
-                version: CLUSTER_VERSION,
-            },
-        );
-    }
+    let version = CLUSTER_VERSION;
+    commit(&mut old, Command::SetClusterVersion { version });
+    commit(&mut new, Command::SetClusterVersion { version });
     restored.restore(10);
     new.restore(10);
-    assert_eq!(
-        [old, restored, new].map(|state| state.initial_version),
-        [0, 0, CLUSTER_VERSION]
-    );
+    assert_eq!(old.initial_version, 0);
+    assert_eq!(restored.initial_version, 0);
+    assert_eq!(new.initial_version, CLUSTER_VERSION);
 }
 
 #[test]
 fn orphan_holds_a_gpu_that_returns_after_the_restore() {
     let mut state = build_state(CLUSTER_VERSION, [register_node(1, 1)]);
     state.restore(10);
-    let key = TaskKey {
-        job: JobId(3),
-        epoch: Epoch(1),
-        rank: Rank(0),
-    };
+    let key = make::first_task(JobId(3));
     commit(&mut state, orphan(NodeId(1), key));
-    commit(
-        &mut state,
-        Command::RegisterNode {
-            spec: make::node("n1", 10).into(),
-            incarnation: 1,
-        },
-    );
+    commit(&mut state, make::register(make::node("n1", 10), 1));
     assert_eq!(state.nodes[&NodeId(1)].gpus[9].reserved, 1_000);
-    commit(&mut state, ended(NodeId(1), key, 0));
+    commit(&mut state, make::task_ended(NodeId(1), key, 0, NOW));
     assert_eq!(state.nodes[&NodeId(1)].gpus[9].reserved, 0);
 }
 
@@ -165,7 +131,7 @@ fn recovery_commands_require_their_cluster_version() {
 
 #[test]
 fn inherited_checkpoint_is_resumed_but_not_credited_to_the_job() {
-    let (job, epoch) = (JobId(1), Epoch(1));
+    let job = JobId(1);
     let mut state = build_state(
         CLUSTER_VERSION,
         [
@@ -179,61 +145,27 @@ fn inherited_checkpoint_is_resumed_but_not_credited_to_the_job() {
         state.checkpoint_locations(job)[0].written_on,
         Some(NodeId(1))
     );
-    commit(
-        &mut state,
-        ended(
-            NodeId(1),
-            TaskKey {
-                job,
-                epoch,
-                rank: Rank(0),
-            },
-            1,
-        ),
-    );
+
+    let failure = make::task_ended(NodeId(1), make::first_task(job), 1, NOW);
+    commit(&mut state, failure);
     commit(&mut state, make::start(2, &[0]));
-    let resumed = state.jobs[&job]
-        .attempt
-        .as_ref()
-        .and_then(|attempt| attempt.resumed_step);
-    assert_eq!((state.jobs[&job].restarts, resumed), (1, Some(1_000)));
-    commit(
-        &mut state,
-        Command::RecordCheckpoint {
-            job,
-            record: checkpoint_record(Epoch(2), 1_010),
-            trains_on: false,
-        },
-    );
-    assert!(
-        state.jobs[&job]
-            .checkpoints
-            .iter()
-            .map(|checkpoint| checkpoint.step)
-            .eq([1_010, 1_000])
-    );
+    let attempt = state.jobs[&job].attempt.as_ref().unwrap();
+    assert_eq!(attempt.resumed_step, Some(1_000));
+    assert_eq!(state.jobs[&job].restarts, 1);
+
+    commit(&mut state, save_checkpoint(job, Epoch(2), 1_010));
+    let steps = state.jobs[&job].checkpoints.iter().map(|saved| saved.step);
+    assert_eq!(Vec::from_iter(steps), [1_010, 1_000]);
 }
 
 #[test]
 fn element_inherits_only_its_own_checkpoint() {
-    let mut state = build_state(
-        CLUSTER_VERSION,
-        [register_node(1, 1), submit_inheriting(Some(1))],
-    );
-    assert!(
-        state
-            .jobs
-            .values()
-            .map(|job| job.checkpoints.len())
-            .eq([0, 0, 1])
-    );
-    commit(
-        &mut state,
-        Command::CancelJob {
-            job: JobId(1),
-            user: String::new(),
-        },
-    );
+    let commands = [register_node(1, 1), submit_inheriting(Some(1))];
+    let mut state = build_state(CLUSTER_VERSION, commands);
+    // The array itself, then its elements 0 and 1.
+    let counts = state.jobs.values().map(|job| job.checkpoints.len());
+    assert_eq!(Vec::from_iter(counts), [0, 0, 1]);
+    commit(&mut state, make::cancel(JobId(1)));
     assert!(state.checkpoint_copies.is_empty());
 }
 
@@ -265,11 +197,8 @@ fn post_restore_command() -> impl Strategy<Value = Command> {
             };
             match kind {
                 0..4 => orphan(node_id, key),
-                4..8 => ended(node_id, key, flag.into()),
-                8 => Command::CancelJob {
-                    job,
-                    user: String::new(),
-                },
+                4..8 => make::task_ended(node_id, key, flag.into(), NOW),
+                8 => make::cancel(job),
                 9 => Command::MarkNodeLost {
                     node: node_id,
                     reason: String::new(),
@@ -279,11 +208,7 @@ fn post_restore_command() -> impl Strategy<Value = Command> {
                     by_operator: flag,
                 },
                 11 => register_node(id, flag.into()),
-                12 => Command::RecordCheckpoint {
-                    job,
-                    record: checkpoint_record(epoch, 5),
-                    trains_on: false,
-                },
+                12 => save_checkpoint(job, epoch, 5),
                 _ => make::start(1_001, &[1]),
             }
         },
@@ -293,9 +218,11 @@ fn post_restore_command() -> impl Strategy<Value = Command> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// `run` checks the invariants and a snapshot after each command.
+    /// `commit` checks the invariants and a snapshot after each command.
     #[test]
-    fn orphans_break_no_invariant_and_end_with_their_nodes(commands in prop::collection::vec(post_restore_command(), 40)) {
+    fn orphans_break_no_invariant_and_end_with_their_nodes(
+        commands in prop::collection::vec(post_restore_command(), 40),
+    ) {
         let mut state = restored_state();
         for command in commands {
             commit(&mut state, command);
