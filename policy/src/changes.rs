@@ -48,16 +48,16 @@ impl JobChangeTracker {
         let lifecycles = self.read_events(view);
         for item in previous.diff(&view.state.jobs) {
             let change = match item {
-                DiffItem::Update { old, new } if is_progress_only(old.1, new.1) => {
-                    JobDelta::Progressed(new.1)
-                }
+                DiffItem::Update {
+                    old: (_, old),
+                    new: (_, new),
+                } if is_progress_only(old, new) => JobDelta::Progressed(new),
                 DiffItem::Add(_, job) | DiffItem::Update { new: (_, job), .. } => {
                     JobDelta::Updated(job)
                 }
                 DiffItem::Remove(id, job) => {
                     let lifecycle = lifecycles.get(id).copied().unwrap_or_default();
-                    let runtime_ms =
-                        runtime_ms(job, &lifecycle).filter(|runtime_ms| *runtime_ms > 0);
+                    let runtime_ms = runtime_ms(job, &lifecycle).filter(|&ms| ms > 0);
                     if let Some(runtime_ms) = runtime_ms
                         && lifecycle.has_completed
                         && lifecycle.started_ms.is_none()
@@ -100,20 +100,23 @@ impl JobChangeTracker {
     }
 }
 
+/// True if a running job has reported further progress, with the same spec, attempt and ability to checkpoint.
 fn is_progress_only(old: &Job, new: &Job) -> bool {
-    new.attempt.is_some()
-        && old.progress.is_some()
-        && old.progress != new.progress
+    let has_progressed =
+        new.attempt.is_some() && old.progress.is_some() && old.progress != new.progress;
+    has_progressed
         && old.checkpoints.is_empty() == new.checkpoints.is_empty()
         && !new.ignores_checkpoint_requests()
-        && (&old.spec, &old.checkpointing, &old.attempt)
-            == (&new.spec, &new.checkpointing, &new.attempt)
+        && old.spec == new.spec
+        && old.checkpointing == new.checkpointing
+        && old.attempt == new.attempt
         && old.resumes_badly() == new.resumes_badly()
 }
 
 /// Returns an ended job's runtime over all attempts: 0 if it never started, and `None` if its end was not observed.
 fn runtime_ms(job: &Job, lifecycle: &JobLifecycle) -> Option<u64> {
     let ended_ms = lifecycle.ended_ms?;
+    // An attempt that started and ended between the snapshots is missing from the job's record.
     let last_ms = match (&job.attempt, lifecycle.started_ms) {
         (None, Some(started_ms)) => ended_ms.saturating_sub(started_ms),
         _ => 0,

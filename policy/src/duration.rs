@@ -35,6 +35,11 @@ pub fn requested_milligpu(job: &Job) -> u64 {
         .sum()
 }
 
+/// Like [`requested_milligpu`], but in GPUs.
+pub(crate) fn requested_gpus(job: &Job) -> f64 {
+    requested_milligpu(job) as f64 / f64::from(MILLI)
+}
+
 /// Returns 0 while the job is pending.
 pub fn allocated_milligpu(job: &Job) -> u64 {
     let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
@@ -57,18 +62,17 @@ pub fn worked_ms(job: &Job, now_ms: u64) -> u64 {
     let is_failure = |end: &AttemptEnd| !matches!(end, AttemptEnd::Evicted { .. });
     let has_lost_work =
         job.past.iter().any(|past| is_failure(&past.end)) && job.checkpoints.is_empty();
-    let current = job.attempt.as_ref().map(|a| a.started_ms);
-    let current_ms = current.map_or(0, |started| now_ms.saturating_sub(started));
+    let started_ms = job.attempt.as_ref().map(|attempt| attempt.started_ms);
+    let current_ms = started_ms.map_or(0, |started_ms| now_ms.saturating_sub(started_ms));
+    if has_lost_work {
+        return current_ms;
+    }
     match requested_milligpu(job) {
-        _ if has_lost_work => current_ms,
         0 => job
             .past
             .iter()
             .map(|past| past.ended_ms.saturating_sub(past.started_ms))
             .fold(current_ms, u64::saturating_add),
-        milligpu => {
-            let gpu_ms = attained_gpu_ms(job, now_ms);
-            gpu_ms.saturating_mul(MILLI.into()) / milligpu
-        }
+        milligpu => attained_gpu_ms(job, now_ms).saturating_mul(MILLI.into()) / milligpu,
     }
 }

@@ -4,8 +4,8 @@
 //! large-scale GPU datacenters", SC 2021, section 4.2.2), a decaying average over a user's similarly named jobs. QSSF's
 //! second part, gradient-boosted trees over job attributes, is omitted.
 //!
-//! A policy must pass every [`ClusterSnapshot`] to its [`RuntimeHistory`]. The history is not replicated, so a new leader starts
-//! afresh.
+//! A policy must pass every [`ClusterSnapshot`] to its [`RuntimeHistory`]. The history is not replicated, so a new
+//! leader starts afresh.
 //!
 //! Deviations: names are similar if they are equal without digits and their separators, whereas the paper clusters them
 //! by edit distance. Failed and cancelled jobs count, as in the paper's own code.
@@ -90,25 +90,24 @@ impl RuntimeHistory {
 
     /// Predicts a runtime from the most predictive key that has samples. Returns `None` until any job has finished.
     pub fn predict_ms(&self, job: &Job) -> Option<u64> {
-        let mean = similarity_keys(job)
-            .into_iter()
-            .find_map(|key| self.means.get(&key))?;
-        Some(mean.ms.max(1.0) as u64)
+        self.first_mean_ms(&similarity_keys(job))
     }
 
     /// Predicts a runtime only from the same user's similarly named jobs.
     pub fn predict_by_name_ms(&self, job: &Job) -> Option<u64> {
-        let keys = similarity_keys(job).into_iter().take(2);
-        let mean = keys.filter_map(|key| self.means.get(&key)).next()?;
+        let [user_name_size, user_name, ..] = similarity_keys(job);
+        self.first_mean_ms(&[user_name_size, user_name])
+    }
+
+    fn first_mean_ms(&self, keys: &[SimilarityKey]) -> Option<u64> {
+        let mean = keys.iter().find_map(|key| self.means.get(key))?;
         Some(mean.ms.max(1.0) as u64)
     }
 }
 
 fn similarity_keys(job: &Job) -> [SimilarityKey; 7] {
-    let spec = &job.spec;
-    let user = spec.user.clone();
-    let queue = spec.queue.clone();
-    let name = family_name(&spec.name);
+    let user = job.spec.user.clone();
+    let name = family_name(&job.spec.name);
     let size = duration::requested_milligpu(job);
     [
         SimilarityKey::UserNameSize(user.clone(), name.clone(), size),
@@ -116,7 +115,7 @@ fn similarity_keys(job: &Job) -> [SimilarityKey; 7] {
         SimilarityKey::Name(name),
         SimilarityKey::UserSize(user.clone(), size),
         SimilarityKey::User(user),
-        SimilarityKey::QueueSize(queue, size),
+        SimilarityKey::QueueSize(job.spec.queue.clone(), size),
         SimilarityKey::Any,
     ]
 }

@@ -1,5 +1,6 @@
 //! Stores what policies learn in the replicated [`LearnedState`], so that it survives a change of leader.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_codec::RecordLayout;
@@ -10,12 +11,12 @@ use serde::de::DeserializeOwned;
 
 /// Limit on the entries of one subject per export. The rest follow in later exports.
 pub(crate) const MAX_EXPORT_BATCH: usize = 512;
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x100_0000_01b3;
 
 pub(crate) fn encode_entry(subject: &str, key: &str, value: &impl Serialize) -> LearnedStateEntry {
-    (
-        format!("{subject}/{key}"),
-        berth_codec::to_vec(RecordLayout::Growing, value),
-    )
+    let bytes = berth_codec::to_vec(RecordLayout::Growing, value);
+    (format!("{subject}/{key}"), bytes)
 }
 
 /// Skips entries that this version cannot decode. They are learned again.
@@ -24,18 +25,16 @@ pub(crate) fn decode_entries<'n, V: DeserializeOwned>(
     subject: &str,
 ) -> impl Iterator<Item = (&'n str, V)> {
     state.entries_for(subject).filter_map(|(key, bytes)| {
-        Some((
-            key,
-            berth_codec::from_slice(RecordLayout::Growing, bytes).ok()?,
-        ))
+        let value = berth_codec::from_slice(RecordLayout::Growing, bytes).ok()?;
+        Some((key, value))
     })
 }
 
 /// FNV-1a, which is the same in every build.
 pub(crate) fn stable_hash(seed: u64, bytes: &[u8]) -> u64 {
-    let bytes = bytes.iter().chain(&[0xff]);
-    bytes.fold(seed ^ 0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    let terminated = bytes.iter().chain(&[0xff]);
+    terminated.fold(seed ^ FNV_OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME)
     })
 }
 
@@ -78,13 +77,14 @@ impl<V: Default + Serialize + DeserializeOwned, const CAPACITY: usize> LearnedMa
     /// The entries that were changed last, the newest first.
     pub(crate) fn newest(&self, limit: usize) -> impl Iterator<Item = (u64, &V)> {
         let mut entries = Vec::from_iter(&self.entries);
-        entries.sort_unstable_by_key(|(_, (version, _))| std::cmp::Reverse(*version));
+        entries.sort_unstable_by_key(|(_, (version, _))| Reverse(*version));
         entries
             .into_iter()
             .take(limit)
             .map(|(key, (_, value))| (*key, value))
     }
 
+    /// Returns the value for `key`, inserting the default if needed, and marks it for export.
     pub(crate) fn entry_mut(&mut self, key: u64) -> &mut V {
         if self.entries.len() >= CAPACITY {
             let mut versions: Vec<_> = self
@@ -92,7 +92,7 @@ impl<V: Default + Serialize + DeserializeOwned, const CAPACITY: usize> LearnedMa
                 .iter()
                 .map(|(key, (version, _))| (*version, *key))
                 .collect();
-            let cutoff = *versions.select_nth_unstable(CAPACITY / 2).1;
+            let (_, &mut cutoff, _) = versions.select_nth_unstable(CAPACITY / 2);
             self.entries
                 .retain(|key, (version, _)| (*version, *key) > cutoff);
             self.dirty.retain(|key| self.entries.contains_key(key));
@@ -105,22 +105,22 @@ impl<V: Default + Serialize + DeserializeOwned, const CAPACITY: usize> LearnedMa
     }
 
     pub(crate) fn export_state(&mut self, subject: &str, updates: &mut Vec<LearnedStateEntry>) {
-        let keys = std::iter::from_fn(|| self.dirty.pop_first()).take(MAX_EXPORT_BATCH);
-        updates.extend(keys.filter_map(|key| {
-            Some(encode_entry(
-                subject,
-                &format!("{key:x}"),
-                self.entries.get(&key)?,
-            ))
-        }));
+        for _ in 0..MAX_EXPORT_BATCH {
+            let Some(key) = self.dirty.pop_first() else {
+                break;
+            };
+            if let Some(entry) = self.entries.get(&key) {
+                updates.push(encode_entry(subject, &format!("{key:x}"), entry));
+            }
+        }
     }
 
     /// Loads the stored entries. Entries that `state` lacks are kept.
     pub(crate) fn restore_state(&mut self, subject: &str, state: &LearnedState) {
-        for (key, entry) in decode_entries::<(u64, V)>(state, subject) {
+        for (key, (version, value)) in decode_entries::<(u64, V)>(state, subject) {
             if let Ok(key) = u64::from_str_radix(key, 16) {
-                self.last_version = self.last_version.max(entry.0);
-                self.entries.insert(key, entry);
+                self.last_version = self.last_version.max(version);
+                self.entries.insert(key, (version, value));
             }
         }
     }
@@ -137,13 +137,18 @@ mod tests {
             *map.entry_mut(key) = 2 * key;
             *map.entry_mut(0) += 1;
         }
-        assert!(map.entries.len() <= 2_000 && map.get(0) == Some(&9_999));
+        assert!(map.entries.len() <= 2_000);
+        assert_eq!(map.get(0), Some(&9_999));
+
         let mut state = LearnedState::default();
         let mut updates = Vec::new();
-        (0..4).for_each(|_| map.export_state("even", &mut updates));
-        updates
-            .iter()
-            .for_each(|(key, bytes)| state.write(key, bytes));
+        for _ in 0..2_000_usize.div_ceil(MAX_EXPORT_BATCH) {
+            map.export_state("even", &mut updates);
+        }
+        for (key, bytes) in &updates {
+            state.write(key, bytes);
+        }
+        // An entry that cannot be decoded is skipped.
         state.write("even/12", &[0xff]);
         let mut restored = LearnedMap::<u64, 2_000>::default();
         restored.restore_state("even", &state);

@@ -1,8 +1,10 @@
 //! Parses the settings after a policy's name: `las:queues=18000,starvation=8`.
 //!
-//! A name, a colon, then `key=value` separated by commas; a list inside a value is separated by `/`. Nothing in it needs
-//! quotes in a shell or in TOML.
+//! A name, a colon, then `key=value` separated by commas; a list inside a value is separated by `/`. Nothing in it
+//! needs quotes in a shell or in TOML.
 
+use std::fmt::Display;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use berth_planner::policy::BackfillMode;
@@ -64,13 +66,14 @@ impl PolicyOptions {
         let (name, settings) = text.split_once(':').unwrap_or((text, ""));
         let mut pairs: Vec<(String, String)> = Vec::new();
         for setting in settings.split(',').filter(|setting| !setting.is_empty()) {
-            let pair = setting.split_once('=');
-            let pair = pair.filter(|(key, _)| pairs.iter().all(|(other, _)| other != key));
-            let Some((key, value)) = pair else {
+            if let Some((key, value)) = setting.split_once('=')
+                && pairs.iter().all(|(other, _)| other != key)
+            {
+                pairs.push((key.to_owned(), value.to_owned()));
+            } else {
                 let text = setting.to_owned();
                 return Err(PolicyNameError::Syntax { text });
-            };
-            pairs.push((key.to_owned(), value.to_owned()));
+            }
         }
         let options = Self {
             policy: name.to_owned(),
@@ -97,7 +100,7 @@ impl PolicyOptions {
     }
 
     /// Reads and parses the file that `key` names. Returns `None` if the setting is absent.
-    pub fn file<T, E: std::fmt::Display>(
+    pub fn file<T, E: Display>(
         &mut self,
         key: &'static str,
         parse: impl FnOnce(&[u8]) -> Result<T, E>,
@@ -105,18 +108,20 @@ impl PolicyOptions {
         let Some(path) = self.take(key) else {
             return Ok(None);
         };
-        let bytes = (self.read_file)(&path).map_err(|error| error.to_string());
-        let parsed = bytes.and_then(|bytes| parse(&bytes).map_err(|error| error.to_string()));
-        let expected = |reason: String| format!("a file that can be read ({reason})");
-        parsed
-            .map(Some)
-            .map_err(|reason| self.invalid_value(key, path, &expected(reason)))
+        let invalid = |reason: String| {
+            let expected = format!("a file that can be read ({reason})");
+            self.invalid_value(key, path.clone(), &expected)
+        };
+        let bytes = (self.read_file)(&path).map_err(|error| invalid(error.to_string()))?;
+        let parsed = parse(&bytes).map_err(|error| invalid(error.to_string()))?;
+        Ok(Some(parsed))
     }
 
     fn take(&mut self, key: &'static str) -> Option<String> {
         self.known_keys.push(key);
         let index = self.pairs.iter().position(|(other, _)| other == key)?;
-        Some(self.pairs.remove(index).1)
+        let (_, value) = self.pairs.remove(index);
+        Some(value)
     }
 
     fn invalid_value(&self, key: &'static str, value: String, expected: &str) -> PolicyNameError {
@@ -133,10 +138,10 @@ impl PolicyOptions {
         &mut self,
         key: &'static str,
         default: N,
-        bounds: std::ops::RangeInclusive<N>,
+        bounds: RangeInclusive<N>,
     ) -> Result<N, PolicyNameError>
     where
-        N: FromStr + PartialOrd + std::fmt::Display,
+        N: FromStr + PartialOrd + Display,
     {
         let Some(value) = self.take(key) else {
             return Ok(default);
@@ -156,9 +161,10 @@ impl PolicyOptions {
             return Ok(default.to_vec());
         };
         let numbers: Option<Vec<u64>> = value.split('/').map(|n| n.parse().ok()).collect();
-        let numbers = numbers.filter(|numbers| numbers.is_sorted_by(|a, b| a < b));
-        numbers
-            .ok_or_else(|| self.invalid_value(key, value, "ascending numbers, such as 3250/7200"))
+        match numbers {
+            Some(numbers) if numbers.is_sorted_by(|a, b| a < b) => Ok(numbers),
+            _ => Err(self.invalid_value(key, value, "ascending numbers, such as 3250/7200")),
+        }
     }
 
     /// Takes one of `choices`. The first is the default.
@@ -167,11 +173,13 @@ impl PolicyOptions {
         key: &'static str,
         choices: &[(&'static str, T)],
     ) -> Result<T, PolicyNameError> {
-        let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
         let value = self.take(key);
-        let word = value.as_deref().or(words.first().copied());
-        let chosen = choices.iter().find(|(other, _)| Some(*other) == word);
+        let chosen = match value.as_deref() {
+            Some(value) => choices.iter().find(|(word, _)| *word == value),
+            None => choices.first(),
+        };
         chosen.map(|(_, chosen)| *chosen).ok_or_else(|| {
+            let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
             let expected = format!("one of {}", words.join(", "));
             self.invalid_value(key, value.unwrap_or_default(), &expected)
         })
@@ -203,8 +211,8 @@ impl PolicyOptions {
         let Some((key, _)) = self.pairs.into_iter().next() else {
             return Ok(());
         };
-        let distance = |other: &&&str| strsim::damerau_levenshtein(other, &key);
-        let hint = match self.known_keys.iter().min_by_key(distance) {
+        let known_keys = self.known_keys.iter();
+        let hint = match known_keys.min_by_key(|known| strsim::damerau_levenshtein(known, &key)) {
             Some(nearest) => format!(
                 "did you mean `{nearest}`? (there are {})",
                 self.known_keys.join(", ")

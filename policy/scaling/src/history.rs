@@ -48,8 +48,10 @@ impl RequestHistory {
         if minute == self.end_minute() {
             self.counts.push(count);
         }
-        let new = self.counts[self.roots.len()..].iter();
-        self.roots.extend(new.map(|count| count.sqrt()));
+        let new_counts = &self.counts[self.roots.len()..];
+        self.roots
+            .extend(new_counts.iter().map(|count| count.sqrt()));
+
         if self.counts.len() >= (RETAINED_DAYS + 1) * MINUTES_PER_DAY {
             self.counts.drain(..MINUTES_PER_DAY);
             self.roots.drain(..MINUTES_PER_DAY);
@@ -62,21 +64,27 @@ impl RequestHistory {
         let from = (day * MINUTES_PER_DAY as u64).max(self.first_minute);
         let minutes = ((day + 1) * MINUTES_PER_DAY as u64).saturating_sub(from);
         let counts = self.counts.iter().skip((from - self.first_minute) as usize);
-        let codes = counts
-            .take(minutes as usize)
-            .map(|count| (count.ln_1p() * LOG_SCALE).round() as u16);
-        let bytes = codes.flat_map(u16::to_le_bytes);
-        from.to_le_bytes().into_iter().chain(bytes).collect()
+        let mut bytes = from.to_le_bytes().to_vec();
+        for count in counts.take(minutes as usize) {
+            let code = (count.ln_1p() * LOG_SCALE).round() as u16;
+            bytes.extend(code.to_le_bytes());
+        }
+        bytes
     }
 
     /// Decodes day records in any order, tolerating malformed ones.
-    pub fn decode<'d>(days: impl Iterator<Item = &'d [u8]>) -> Self {
-        let days = days.filter_map(|bytes| bytes.split_first_chunk());
-        let mut days = Vec::from_iter(days.map(|(from, rest)| (u64::from_le_bytes(*from), rest)));
+    pub fn decode<'d>(records: impl Iterator<Item = &'d [u8]>) -> Self {
+        let mut days: Vec<_> = records
+            .filter_map(|bytes| bytes.split_first_chunk())
+            .map(|(from, rest)| (u64::from_le_bytes(*from), rest))
+            .collect();
         days.sort_unstable();
         let mut history = Self::default();
         for (from, bytes) in days {
-            for (minute, code) in (from.min(u64::MAX / 2)..).zip(bytes.as_chunks().0) {
+            // The cap keeps a malformed record from overflowing the minute.
+            let minutes = from.min(u64::MAX / 2)..;
+            let (codes, _) = bytes.as_chunks();
+            for (minute, code) in minutes.zip(codes) {
                 let count = f32::from(u16::from_le_bytes(*code)) / LOG_SCALE;
                 history.push(minute, count.exp_m1());
             }
@@ -98,8 +106,10 @@ mod tests {
         history.push(2_000, 1e6);
         assert_eq!(history.end_minute(), 3_010);
         assert_eq!(history.counts()[3_002 - 700], 122.0);
+
         let days = [2, 0, 1].map(|day| history.encode_day(day));
-        let decoded = RequestHistory::decode(days.iter().map(Vec::as_slice).chain([&[1, 2][..]]));
+        let malformed: &[u8] = &[1, 2];
+        let decoded = RequestHistory::decode(days.iter().map(Vec::as_slice).chain([malformed]));
         assert_eq!((decoded.first_minute, decoded.end_minute()), (700, 3_010));
         for (decoded, written) in decoded.counts().iter().zip(history.counts()) {
             assert!((decoded - written).abs() <= 0.001 * (written + 1.0));

@@ -6,7 +6,7 @@
 //! Must not know: jobs, nodes, the log, how requests are routed.
 //!
 //! Start reading at [`autoscaler`], which receives the gateways' counters. It passes the load from [`observer`] and the
-//! replica throughput from [`capacity`] to [`scaler`]. [`fluid_model`] has the simulation for training, and the baselines.
+//! replica throughput from [`capacity`] to [`scaler`]. [`fluid_model`] has the training simulation and the baselines.
 
 pub mod autoscaler;
 pub mod capacity;

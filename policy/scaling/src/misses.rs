@@ -1,4 +1,5 @@
-//! Adds replicas when requests keep missing the target without a lasting queue, as random arrivals do at a high utilisation.
+//! Adds replicas when requests keep missing the target without a lasting queue, as random arrivals do at a high
+//! utilisation.
 
 use crate::TICKS_PER_MINUTE;
 use crate::scaler::ServiceTickStats;
@@ -37,10 +38,11 @@ impl MissFloor {
         });
         self.mean_arrivals = Some(mean);
         self.ticks_left = self.ticks_left.saturating_sub(1);
+
         let excess = late - tolerance * stats.requests;
         // A single burst is forgotten after a minute or two.
-        self.excess =
-            (self.excess + excess).min(MIN_EXCESS + tolerance * mean * TICKS_PER_MINUTE as f64);
+        let max_excess = MIN_EXCESS + tolerance * mean * TICKS_PER_MINUTE as f64;
+        self.excess = (self.excess + excess).min(max_excess);
         // Starting replicas have yet to show their effect, and a backlog has its own rule.
         if self.excess <= 0.0 || stats.ready != stats.desired || stats.ready == 0 {
             self.excess = 0.0;
@@ -58,12 +60,13 @@ impl MissFloor {
                 return self.replicas;
             }
         }
+
         if self.ticks_left == 0 {
             return 0;
         }
+        // The floor falls in proportion to the load.
         let share = (mean / (SAME_LOAD_RATIO * self.arrivals)).min(1.0);
-        stats
-            .desired
-            .min((share * f64::from(self.replicas)).ceil() as u32)
+        let floor = (share * f64::from(self.replicas)).ceil() as u32;
+        floor.min(stats.desired)
     }
 }

@@ -21,6 +21,7 @@ pub const WEIGHTS: usize = HIDDEN_WEIGHTS + OUTPUTS * (HIDDEN + INPUTS);
 pub const TENSOR_PREFIX: &str = "scaler.";
 /// Name of the tensor in the built-in weights file.
 pub const SHIPPED_TENSOR: &str = "scaler";
+const SIMD_LANES: usize = 8;
 
 /// The first input is always 1, and serves as the bias.
 pub type ScalerInputs = [f32; INPUTS];
@@ -57,14 +58,20 @@ impl ScalerNetwork {
     pub fn from_safetensors(file: &[u8], name: &str) -> Option<Self> {
         let tensors = SafeTensors::deserialize(file).ok()?;
         let tensor = tensors.tensor(name).ok()?;
-        let words = tensor.data().as_chunks().0.iter().copied();
-        let weights = Vec::from_iter(words.map(f32::from_le_bytes));
-        Self::from_weights(&weights).filter(|_| tensor.dtype() == Dtype::F32)
+        if tensor.dtype() != Dtype::F32 {
+            return None;
+        }
+        let (words, _) = tensor.data().as_chunks();
+        let weights: Vec<f32> = words.iter().copied().map(f32::from_le_bytes).collect();
+        Self::from_weights(&weights)
     }
 
     /// Returns `None` for a wrong length or a non-finite weight. Legacy weights are padded with zeros for the newer
     /// inputs.
     pub fn from_weights(weights: &[f32]) -> Option<Self> {
+        if !weights.iter().all(|weight| weight.is_finite()) {
+            return None;
+        }
         let size = |inputs: usize| HIDDEN * inputs + OUTPUTS * (HIDDEN + inputs);
         let inputs = [INPUTS, LEGACY_INPUTS]
             .into_iter()
@@ -73,28 +80,26 @@ impl ScalerNetwork {
         let rows = hidden.chunks(inputs).chain(output.chunks(HIDDEN + inputs));
         let padded = rows.flat_map(|row| row.iter().copied().chain(repeat_n(0.0, INPUTS - inputs)));
         let padded: Box<[f32]> = padded.collect();
-        let is_valid = weights.iter().all(|weight| weight.is_finite());
-        padded.try_into().ok().filter(|_| is_valid).map(Self)
+        padded.try_into().ok().map(Self)
     }
 
     fn hidden(&self, row: &ScalerInputs) -> [f32; HIDDEN] {
-        let units = self.0.as_chunks::<INPUTS>().0;
+        let (units, _) = self.0.as_chunks::<INPUTS>();
+        let (row_chunks, row_rest) = row.as_chunks::<SIMD_LANES>();
         std::array::from_fn(|unit| {
-            // Sum in eight SIMD lanes, since the compiler may not reorder the additions itself.
-            let mut lanes = [0.0; 8];
-            for (weights, values) in units[unit]
-                .as_chunks::<8>()
-                .0
-                .iter()
-                .zip(row.as_chunks::<8>().0)
-            {
-                (0..8).for_each(|lane| lanes[lane] += weights[lane] * values[lane]);
+            let (weight_chunks, weight_rest) = units[unit].as_chunks::<SIMD_LANES>();
+            // Sum in separate lanes, since the compiler may not reorder the additions itself.
+            let mut sums = [0.0_f32; SIMD_LANES];
+            for (weights, values) in weight_chunks.iter().zip(row_chunks) {
+                for (lane, sum) in sums.iter_mut().enumerate() {
+                    *sum += weights[lane] * values[lane];
+                }
             }
-            let rest = INPUTS / 8 * 8;
-            softsign(lanes.iter().sum::<f32>() + dot(&units[unit][rest..], &row[rest..]))
+            softsign(sums.iter().sum::<f32>() + dot(weight_rest, row_rest))
         })
     }
 
+    /// Returns an output's weights for the hidden units, and for the skip connections.
     fn output_weights(&self, output: usize) -> (&[f32], &[f32]) {
         self.0[HIDDEN_WEIGHTS + output * (HIDDEN + INPUTS)..][..HIDDEN + INPUTS].split_at(HIDDEN)
     }
@@ -116,10 +121,7 @@ mod tests {
     #[test]
     fn shipped_weights_load_and_garbage_is_rejected() {
         assert_ne!(ScalerNetwork::shipped(), ScalerNetwork::zeros());
-        assert_eq!(
-            ScalerNetwork::from_safetensors(b"anything", SHIPPED_TENSOR),
-            None
-        );
+        assert!(ScalerNetwork::from_safetensors(b"anything", SHIPPED_TENSOR).is_none());
     }
 
     #[test]
@@ -128,6 +130,7 @@ mod tests {
         let mut row = [1.0; INPUTS];
         row[LEGACY_INPUTS..].fill(4.0);
         let outputs = ScalerNetwork::from_weights(&legacy).unwrap().outputs(&row);
+        // The 24 legacy inputs sum to 3 after weighting, and softsign(3) is 0.75.
         assert_eq!(outputs, [16.0 * 0.125 * 0.75 + 3.0; OUTPUTS]);
         assert_eq!(ScalerNetwork::from_weights(&legacy[1..]), None);
     }

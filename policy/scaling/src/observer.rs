@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use crate::forecast::{LoadForecast, LoadForecaster, MIN_HISTORY_MINUTES};
 use crate::history::RequestHistory;
-use crate::{MINUTES_PER_DAY, TICK_S, TICKS_PER_MINUTE};
+use crate::{MINUTES_PER_DAY, TICKS_PER_MINUTE};
 
 /// Windows, in ticks, for the mean and the peak load.
 const MEAN_WINDOWS: [usize; 3] = [1, 3, TICKS_PER_MINUTE];
@@ -38,9 +38,16 @@ pub struct LoadObserver {
     next_fit_minute: u64,
     /// Recent ticks' loads in requests per minute, newest first.
     ticks: VecDeque<f32>,
-    /// The minute that is being counted, its requests, and its ticks.
-    minute: (u64, f32, u32),
+    current: MinuteCount,
     observed: LoadObservation,
+}
+
+/// The totals of the minute that is being counted.
+#[derive(Clone, Debug, Default)]
+struct MinuteCount {
+    minute: u64,
+    requests: f32,
+    ticks: u32,
 }
 
 impl LoadObserver {
@@ -59,13 +66,16 @@ impl LoadObserver {
     /// Records the requests of `tick`, which counts from the Unix epoch.
     pub fn record_tick(&mut self, tick: u64, requests: f32, startup_s: f64) -> LoadObservation {
         let minute = tick / TICKS_PER_MINUTE as u64;
-        if minute != self.minute.0 {
+        if minute != self.current.minute {
             self.close_minute(startup_s);
         }
-        self.minute = (minute, self.minute.1 + requests, self.minute.2 + 1);
-        if (tick + 1).is_multiple_of(60 / TICK_S) {
+        self.current.minute = minute;
+        self.current.requests += requests;
+        self.current.ticks += 1;
+        if (tick + 1).is_multiple_of(TICKS_PER_MINUTE as u64) {
             self.close_minute(startup_s);
         }
+
         self.ticks.push_front(requests * TICKS_PER_MINUTE as f32);
         self.ticks.truncate(PEAK_WINDOWS[1]);
         let newest = |count: usize| self.ticks.iter().copied().take(count);
@@ -80,19 +90,26 @@ impl LoadObserver {
         self.observed
     }
 
+    /// Appends the current minute to the history, and updates the long-term loads and the forecast.
     fn close_minute(&mut self, startup_s: f64) {
-        let (minute, requests, ticks @ 1..) = std::mem::take(&mut self.minute) else {
+        let closed = std::mem::take(&mut self.current);
+        if closed.ticks == 0 {
             return;
-        };
-        self.history
-            .push(minute, requests * TICKS_PER_MINUTE as f32 / ticks as f32);
+        }
+        let rate = closed.requests * TICKS_PER_MINUTE as f32 / closed.ticks as f32;
+        self.history.push(closed.minute, rate);
+
         let counts = self.history.counts();
         let newest = |minutes: usize| counts.iter().rev().take(minutes).copied();
         self.observed.busiest =
             BUSIEST_WINDOWS.map(|minutes| newest(minutes).fold(0.0, f32::max).sqrt());
-        self.observed.day_mean = (newest(MINUTES_PER_DAY).sum::<f32>()
-            / counts.len().clamp(1, MINUTES_PER_DAY) as f32)
-            .sqrt();
+        let day_total: f32 = newest(MINUTES_PER_DAY).sum();
+        self.observed.day_mean = (day_total / counts.len().clamp(1, MINUTES_PER_DAY) as f32).sqrt();
+        self.update_forecast(closed.minute, startup_s);
+    }
+
+    /// Refits first if the history has grown by a third or a day, or the start-up time has changed by over a quarter.
+    fn update_forecast(&mut self, minute: u64, startup_s: f64) {
         let lead = ((startup_s / 60.0).ceil() as usize).clamp(1, MAX_LEAD_MINUTES);
         let roots = self.history.roots();
         let has_stale_lead =

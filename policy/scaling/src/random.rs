@@ -16,6 +16,7 @@ impl ScalingRng {
 
     /// Samples uniformly from `[0, 1)`.
     pub fn uniform(&mut self) -> f64 {
+        // The top 53 bits fill the significand of an `f64`.
         (self.0.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 

@@ -1,5 +1,11 @@
 //! Ridge regression (Hoerl and Kennard, 1970), for several targets over the same rows.
 
+/// Added to the diagonal, so that a column of zeros does not make the matrix singular.
+const JITTER: f64 = 1e-9;
+/// Keeps a pivot positive despite rounding errors.
+const MIN_PIVOT: f64 = 1e-12;
+const EXPECTILE_ITERATIONS: usize = 4;
+
 /// The penalised Gram matrix of the rows, factored once for all targets.
 pub(crate) struct RidgeSolver<const N: usize> {
     /// Lower triangle of the Cholesky factor.
@@ -18,13 +24,15 @@ impl<const N: usize> RidgeSolver<N> {
                 }
             }
         }
+
+        // Cholesky decomposition of the Gram matrix, in place.
         for i in 0..N {
-            factor[i][i] = factor[i][i] * (1.0 + penalty) + 1e-9;
+            factor[i][i] = factor[i][i] * (1.0 + penalty) + JITTER;
             for j in 0..=i {
                 let partial: f64 = (0..j).map(|k| factor[i][k] * factor[j][k]).sum();
                 let residual = factor[i][j] - partial;
                 factor[i][j] = if j == i {
-                    residual.max(1e-12).sqrt()
+                    residual.max(MIN_PIVOT).sqrt()
                 } else {
                     residual / factor[j][j]
                 };
@@ -41,6 +49,8 @@ impl<const N: usize> RidgeSolver<N> {
                 *sum += f64::from(*value) * f64::from(*target);
             }
         }
+
+        // Forward substitution, then back substitution.
         for i in 0..N {
             let partial: f64 = (0..i).map(|k| self.factor[i][k] * weights[k]).sum();
             weights[i] = (weights[i] - partial) / self.factor[i][i];
@@ -61,13 +71,10 @@ pub(crate) fn expectile<const N: usize>(
     (odds, penalty): (f32, f64),
     mut weights: [f32; N],
 ) -> [f32; N] {
-    for _ in 0..4 {
+    for _ in 0..EXPECTILE_ITERATIONS {
         let scaled = rows.iter().zip(targets).map(|(row, target)| {
-            let scale = if *target > dot(&weights, row) {
-                odds.sqrt()
-            } else {
-                1.0
-            };
+            let is_underestimate = *target > dot(&weights, row);
+            let scale = if is_underestimate { odds.sqrt() } else { 1.0 };
             (row.map(|value| scale * value), scale * target)
         });
         let (rows, targets): (Vec<_>, Vec<_>) = scaled.unzip();
@@ -89,6 +96,8 @@ mod tests {
         let rows: Vec<_> = (0..50).map(|x| [1.0, x as f32, 0.0]).collect();
         let targets: Vec<_> = rows.iter().map(|row| 3.0 + 2.0 * row[1]).collect();
         let [intercept, slope, unused] = RidgeSolver::new(&rows, 1e-9).solve(&rows, &targets);
-        assert!((intercept - 3.0).abs() < 1e-3 && (slope - 2.0).abs() < 1e-3 && unused == 0.0);
+        assert!((intercept - 3.0).abs() < 1e-3);
+        assert!((slope - 2.0).abs() < 1e-3);
+        assert_eq!(unused, 0.0);
     }
 }

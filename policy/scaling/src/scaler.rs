@@ -29,14 +29,39 @@ const GUARD_THRESHOLD_TICKS: u32 = 20 * TICKS_PER_MINUTE as u32;
 const GUARD_DURATION_TICKS: u32 = 60 * TICKS_PER_MINUTE as u32;
 /// The reactive rule's ratio of capacity to load.
 const HEADROOM: f64 = 1.3;
-/// How long the reactive rule remembers a peak: `(multiple of the start-up time, min seconds, max seconds)`.
-const PEAK_WINDOW: (f64, f64, f64) = (2.5, 30.0, 900.0);
-/// How long the last replica stays without a request, in the form of `PEAK_WINDOW`.
-const IDLE_TIMEOUT: (f64, f64, f64) = (10.0, 60.0, 3_600.0);
+/// Further headroom that the reactive rule tolerates before it scales down.
+const HYSTERESIS: f64 = 1.1;
+/// How long the reactive rule remembers a peak.
+const PEAK_WINDOW: StartupWindow = StartupWindow {
+    startups: 2.5,
+    min_s: 30.0,
+    max_s: 900.0,
+};
+/// How long the last replica stays without a request.
+const IDLE_TIMEOUT: StartupWindow = StartupWindow {
+    startups: 10.0,
+    min_s: 60.0,
+    max_s: 3_600.0,
+};
+/// Above this forecast, about half a request per minute, an idle service keeps its last replica.
+const MAX_IDLE_SQRT_RATE: f32 = 0.7;
 /// Ticks of misses with a queue that does not shrink, after which replicas are added.
 const BACKLOG_TICKS: u32 = 3;
 /// A queue counts as shrinking if less than this share of it is left after a tick.
 const SHRINK_RATIO: f64 = 0.9;
+
+/// A duration that is a multiple of the replicas' start-up time, within bounds.
+struct StartupWindow {
+    startups: f64,
+    min_s: f64,
+    max_s: f64,
+}
+
+impl StartupWindow {
+    fn ticks(&self, startup_s: f64) -> u64 {
+        (self.startups * startup_s).clamp(self.min_s, self.max_s) as u64 / TICK_S
+    }
+}
 
 /// A service's configured limits and the measured performance of its replicas.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -150,10 +175,6 @@ fn replicas_to_drain(params: &ScalingParams, stats: &ServiceTickStats) -> f64 {
     stats.queued / params.replica_rpm * 60.0 / params.startup_s.max(60.0)
 }
 
-fn window_ticks((factor, min_s, max_s): (f64, f64, f64), startup_s: f64) -> u64 {
-    (factor * startup_s).clamp(min_s, max_s) as u64 / TICK_S
-}
-
 /// Compresses large values, and is nearly linear for small ones.
 fn squash(value: f32) -> f32 {
     2.0 * value / (1.0 + (1.0 + 2.0 * value.abs()).sqrt()) / 1.5
@@ -182,42 +203,41 @@ impl ReplicaScaler {
         let mut expects_requests = false;
         if let Some((network, forecast)) = network.zip(observed.forecast) {
             self.update_margin(params, observed, stats);
-            let band = self.learned_band(network, params, (observed, &forecast), stats);
-            expects_requests = forecast.horizon_peak.bound_at(self.margin.0 as f32) > 0.7;
+            let (lower, upper) = self.learned_band(network, params, observed, &forecast, stats);
+            expects_requests =
+                forecast.horizon_peak.bound_at(self.margin.0 as f32) > MAX_IDLE_SQRT_RATE;
             if self.tick < self.guarded_until {
+                let (rule_lower, rule_upper) = decision.band;
                 decision.reason = ScalingReason::Guard;
-                decision.band = (decision.band.0.max(band.0), decision.band.1.max(band.1));
+                decision.band = (rule_lower.max(lower), rule_upper.max(upper));
             } else {
                 decision.reason = ScalingReason::Learned;
-                decision.band = band;
+                decision.band = (lower, upper);
                 decision.expected =
                     f64::from(forecast.at_ready.mean()).powi(2) / params.replica_rpm;
             }
         } else if network.is_none() {
             decision.reason = ScalingReason::Rule;
         }
+
         let (lower, upper) = decision.band;
+        let mut replicas = stats.desired;
         // A new leader has seen neither the recent peaks nor all of its first tick.
-        let is_new = self.tick <= window_ticks(PEAK_WINDOW, params.startup_s);
-        let upper = if stats.queued > 0.0 || is_new {
-            u32::MAX
-        } else {
-            upper
-        };
-        let in_use = stats.in_flight.ceil() as u32;
-        let mut replicas = stats
-            .desired
-            .clamp(lower.max(1), upper.max(in_use).max(lower).max(1));
-        if let Some(needed) = self
-            .replicas_for_backlog(params, stats)
-            .filter(|needed| *needed > replicas)
+        let is_new = self.tick <= PEAK_WINDOW.ticks(params.startup_s);
+        let keeps_replicas = stats.queued > 0.0 || is_new;
+        if !keeps_replicas {
+            replicas = replicas.min(upper.max(stats.in_flight.ceil() as u32));
+        }
+        replicas = replicas.max(lower).max(1);
+        if let Some(needed) = self.replicas_for_backlog(params, stats)
+            && needed > replicas
         {
             replicas = needed;
             decision.reason = ScalingReason::BacklogState;
         }
-        let is_idle = u64::from(observed.idle_ticks)
-            >= window_ticks(IDLE_TIMEOUT, params.startup_s)
-            || stats.desired == 0 && observed.idle_ticks > 0;
+
+        let is_idle = u64::from(observed.idle_ticks) >= IDLE_TIMEOUT.ticks(params.startup_s)
+            || (stats.desired == 0 && observed.idle_ticks > 0);
         if is_idle && !expects_requests && stats.queued == 0.0 && !stats.has_requests {
             replicas = 0;
             decision.reason = ScalingReason::Idle;
@@ -245,13 +265,17 @@ impl ReplicaScaler {
             stats.ready > 0 && backlog.is_late && stats.queued >= SHRINK_RATIO * backlog.queued;
         backlog.ticks = if persists { backlog.ticks + 1 } else { 0 };
         backlog.queued = stats.queued;
+        if backlog.ticks < BACKLOG_TICKS {
+            return None;
+        }
+
         let needed = stats.requests * TICKS_PER_MINUTE as f64 / params.replica_rpm
             + replicas_to_drain(params, stats);
-        (backlog.ticks >= BACKLOG_TICKS).then(|| match needed > f64::from(stats.ready) {
-            true => needed.ceil() as u32,
-            // The measured capacity does not explain the backlog, so it cannot size the step.
-            false => stats.ready + stats.ready.div_ceil(2).min(stats.queued as u32),
-        })
+        if needed > f64::from(stats.ready) {
+            return Some(needed.ceil() as u32);
+        }
+        // The measured capacity does not explain the backlog, so it cannot size the step.
+        Some(stats.ready + stats.ready.div_ceil(2).min(stats.queued as u32))
     }
 
     /// Sizes the service for the recent peak plus headroom, and for draining the queue.
@@ -261,30 +285,36 @@ impl ReplicaScaler {
         observed: &LoadObservation,
         stats: &ServiceTickStats,
     ) -> ScalingDecision {
-        let [half_minute, load] =
-            [1, 2].map(|index| f64::from(observed.means[index]).powi(2) / params.replica_rpm);
-        let load = if stats.queued > 0.0 {
-            load.max(stats.in_flight)
-        } else {
-            load
-        };
-        let newest = load.max(half_minute);
-        let window = window_ticks(PEAK_WINDOW, params.startup_s);
-        while self.peaks.pop_back_if(|peak| peak.1 <= newest).is_some() {}
-        self.peaks.push_back((self.tick, newest));
-        while self
-            .peaks
-            .pop_front_if(|peak| peak.0 + window < self.tick)
-            .is_some()
-        {}
-        let peak = self.peaks.front().map_or(newest, |peak| peak.1);
+        let in_replicas = |sqrt_rate: f32| f64::from(sqrt_rate).powi(2) / params.replica_rpm;
+        let [_, half_minute, minute] = observed.means;
+        let mut load = in_replicas(minute);
+        if stats.queued > 0.0 {
+            load = load.max(stats.in_flight);
+        }
+        let newest = load.max(in_replicas(half_minute));
+        let peak = self.update_peak(newest, PEAK_WINDOW.ticks(params.startup_s));
         let lower = (HEADROOM * newest + replicas_to_drain(params, stats)).ceil() as u32;
+        let upper = (HYSTERESIS * HEADROOM * peak).ceil() as u32;
         ScalingDecision {
             load,
             expected: peak,
-            band: (lower, lower.max((1.1 * HEADROOM * peak).ceil() as u32)),
+            band: (lower, lower.max(upper)),
             ..ScalingDecision::default()
         }
+    }
+
+    /// Records this tick's load, and returns the highest load of the last `window` ticks.
+    fn update_peak(&mut self, load: f64, window: u64) -> f64 {
+        while self.peaks.back().is_some_and(|&(_, peak)| peak <= load) {
+            self.peaks.pop_back();
+        }
+        self.peaks.push_back((self.tick, load));
+        while let Some(&(tick, _)) = self.peaks.front()
+            && tick + window < self.tick
+        {
+            self.peaks.pop_front();
+        }
+        self.peaks.front().map_or(load, |&(_, peak)| peak)
     }
 
     /// Updates the margin and the guard. Misses count only if more replicas could have helped.
@@ -294,7 +324,7 @@ impl ReplicaScaler {
         observed: &LoadObservation,
         stats: &ServiceTickStats,
     ) {
-        if self.is_margin_fixed || stats.desired >= params.max_replicas && stats.missed > 0.0 {
+        if self.is_margin_fixed || (stats.desired >= params.max_replicas && stats.missed > 0.0) {
             return;
         }
         let daily_budget = params.miss_budget
@@ -303,7 +333,9 @@ impl ReplicaScaler {
             / daily_budget;
         let rise = (MARGIN_GAIN * excess).min(MAX_MARGIN_RISE);
         self.margin.0 = (self.margin.0 + rise).clamp(MIN_MARGIN, MAX_MARGIN);
-        self.bad_ticks = if stats.missed > stats.requests * params.miss_budget.max(0.02) * 5.0 {
+
+        let is_bad_tick = stats.missed > stats.requests * params.miss_budget.max(0.02) * 5.0;
+        self.bad_ticks = if is_bad_tick {
             self.bad_ticks + 1
         } else {
             self.bad_ticks.saturating_sub(1)
@@ -314,11 +346,13 @@ impl ReplicaScaler {
         }
     }
 
+    /// Returns the lower and upper replica count: the forecast plus the margin, corrected by the network.
     fn learned_band(
         &self,
         network: &ScalerNetwork,
         params: &ScalingParams,
-        (observed, forecast): (&LoadObservation, &LoadForecast),
+        observed: &LoadObservation,
+        forecast: &LoadForecast,
         stats: &ServiceTickStats,
     ) -> (u32, u32) {
         let ahead = forecast.at_ready.mean();
@@ -326,11 +360,14 @@ impl ReplicaScaler {
         let margin = self.margin.0 as f32;
         let lower = forecast.at_ready.bound_at(margin);
         let upper = forecast.horizon_peak.bound_at(margin);
+
         let deviation = |sqrt_rate: f32| squash((sqrt_rate - ahead) / error);
         let sqrt_capacity =
             |replicas: u32| (f64::from(replicas) * params.replica_rpm).sqrt() as f32;
         let minutes =
             |ticks: u64| (ticks as f32 / TICKS_PER_MINUTE as f32).min(120.0).ln_1p() / 2.0 - 1.0;
+        let centred = |share: f64| 2.0 * share as f32 - 1.0;
+        // Trained weights depend on the order and the scaling of these features.
         let features = [
             1.0,
             deviation(observed.means[0]),
@@ -352,18 +389,15 @@ impl ReplicaScaler {
             deviation(forecast.at_ready.0[LEVELS - 1]) - 1.0,
             squash((sqrt_capacity(stats.desired) - lower) / error),
             squash((stats.queued as f32).sqrt() / error),
-            2.0 * stats.busy as f32 - 1.0,
+            centred(stats.busy),
             minutes(self.tick - self.last_scale_up_tick),
             (params.startup_s as f32 / 120.0).ln() / 1.5,
             stats.gpu_price as f32 - 1.0,
-            stats
-                .gpu_utilisation
-                .map_or(0.0, |share| 2.0 * share as f32 - 1.0),
-            stats
-                .gpu_power
-                .map_or(0.0, |share| 2.0 * share as f32 - 1.0),
+            stats.gpu_utilisation.map_or(0.0, centred),
+            stats.gpu_power.map_or(0.0, centred),
         ]
         .map(|value| value.clamp(-4.0, 4.0));
+
         let [lower_shift, upper_shift] = network
             .outputs(&features)
             .map(|output| output.clamp(-20.0, 20.0));

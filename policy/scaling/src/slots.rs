@@ -1,8 +1,9 @@
 //! Detects a server that works on only a few requests at a time, and queues the others.
 //!
-//! Concurrency at arrival over duration overestimates such a server, because the requests in service are already partly done. But with
-//! `c` slots, all the time that requests spend beyond a concurrency of `c` is waiting, and shows as the delay of those that found the slots
-//! taken. If these two agree, the capacity is `c` times the completions per busy slot-second.
+//! Concurrency at arrival over duration overestimates such a server, because the requests in service are already partly
+//! done. But with `c` slots, all the time that requests spend beyond a concurrency of `c` is waiting, and shows as the
+//! delay of those that found the slots taken. If these two agree, the capacity is `c` times the completions per busy
+//! slot-second.
 
 use std::ops::Range;
 
@@ -86,19 +87,23 @@ impl SlotEstimator {
     /// Records the number of requests in flight at one replica.
     pub(crate) fn sample(&mut self, in_flight: u32) {
         let counted = (in_flight as usize).min(MAX_SLOTS);
-        self.occupancy[..counted]
-            .iter_mut()
-            .for_each(|count| *count += 1.0);
+        for count in &mut self.occupancy[..counted] {
+            *count += 1.0;
+        }
         self.occupancy[MAX_SLOTS] += f64::from(in_flight) - counted as f64;
     }
 
     /// Updates the slot count, then scales the samples by `decay` or less.
     pub(crate) fn update(&mut self, decay: f64) {
         // A load without queueing is no evidence against an earlier estimate.
-        let still_fits =
-            |slots: &u32| self.split(*slots).1.requests < MIN_REQUESTS || self.fits(*slots, 0.0);
-        let detect = || (1..=MAX_SLOTS as u32).find(|slots| self.fits(*slots, CONFIDENCE));
-        self.slots = self.slots.filter(still_fits).or_else(detect);
+        let still_fits = self.slots.is_some_and(|slots| {
+            let (_, queued) = self.split(slots);
+            queued.requests < MIN_REQUESTS || self.fits(slots, 0.0)
+        });
+        if !still_fits {
+            self.slots = (1..=MAX_SLOTS as u32).find(|slots| self.fits(*slots, CONFIDENCE));
+        }
+
         let decay = decay.min(WINDOW / DurationSums::total(&self.durations).requests);
         self.durations = self
             .durations
@@ -112,15 +117,18 @@ impl SlotEstimator {
         (DurationSums::total(direct), DurationSums::total(queued))
     }
 
+    /// True if `slots` slots explain the samples, and queued requests are slower by `confidence` standard errors.
     fn fits(&self, slots: u32, confidence: f64) -> bool {
         let (direct, queued) = self.split(slots);
         let all = direct.add_weighted(1.0, &queued);
         let excess: f64 = self.occupancy.iter().skip(slots as usize).sum();
         let waiting_s = all.seconds * excess / self.occupancy.iter().sum::<f64>();
         let delay_s = queued.mean() - direct.mean();
-        direct.requests.min(queued.requests) >= MIN_REQUESTS
-            && direct.requests >= MIN_DIRECT_SHARE * f64::from(slots) * all.requests
-            && delay_s > confidence * (direct.variance_of_mean() + queued.variance_of_mean()).sqrt()
+        let std_error_s = (direct.variance_of_mean() + queued.variance_of_mean()).sqrt();
+        let has_enough_samples = direct.requests.min(queued.requests) >= MIN_REQUESTS
+            && direct.requests >= MIN_DIRECT_SHARE * f64::from(slots) * all.requests;
+        has_enough_samples
+            && delay_s > confidence * std_error_s
             && DELAY_RATIO.contains(&(delay_s * queued.requests / waiting_s))
             && SERVICE_RATIO.contains(&((all.seconds - waiting_s) / all.requests / direct.mean()))
     }
@@ -128,16 +136,18 @@ impl SlotEstimator {
     /// The requests that a busy replica completes in a second, if its slots are known.
     pub(crate) fn throughput(&self) -> Option<f64> {
         let slots = self.slots?;
-        Some(f64::from(slots) / self.split(slots).0.mean()).filter(|rate| rate.is_finite())
+        let (direct, _) = self.split(slots);
+        let rate = f64::from(slots) / direct.mean();
+        rate.is_finite().then_some(rate)
     }
 
     /// Estimates how much of `duration_s` a request spent queued inside the replica, given the concurrency at its
     /// arrival.
     pub(crate) fn queueing_s(&self, concurrency: u32, duration_s: f64) -> f64 {
-        self.slots.map_or(0.0, |slots| {
-            let share = f64::from(concurrency.saturating_sub(slots)) / f64::from(concurrency);
-            (share * duration_s).min(duration_s - self.split(slots).0.mean())
-        })
+        let Some(slots) = self.slots else { return 0.0 };
+        let (direct, _) = self.split(slots);
+        let share = f64::from(concurrency.saturating_sub(slots)) / f64::from(concurrency);
+        (share * duration_s).min(duration_s - direct.mean())
     }
 }
 
@@ -179,7 +189,7 @@ mod tests {
                 let ratio = estimator.throughput().unwrap_or(0.0) / slots as f64;
                 assert!(
                     (0.93..1.07).contains(&ratio),
-                    "{slots} {utilisation}: {ratio}"
+                    "{slots} slots at utilisation {utilisation}: {ratio} of the true throughput"
                 );
                 assert!(estimator.queueing_s(slots as u32, 5.0) <= 0.0);
                 assert!((estimator.queueing_s(3 * slots as u32, 3.0) - 2.0).abs() < 0.1);

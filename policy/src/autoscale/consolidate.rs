@@ -12,8 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::policy::{ClusterSnapshot, NodePool, PolicyAction, ProposedBundle};
-use berth_planner::{Job, Node};
-use berth_planner::{relocate, restart_cost_ms};
+use berth_planner::{Job, Node, relocate, restart_cost_ms};
 use berth_types::{Attempt, AttemptPhase, NodeId, NodeState};
 
 use super::HypotheticalCluster;
@@ -44,7 +43,8 @@ struct NodeEvacuation {
 impl Consolidator {
     /// Returns a bundle that empties one node, if any node has passed its break-even time.
     pub(super) fn scan(&mut self, view: &ClusterSnapshot) -> Option<ProposedBundle> {
-        let previous = std::mem::take(self).drainable_since_ms;
+        let previous = std::mem::take(&mut self.drainable_since_ms);
+        self.next_scan_ms = None;
         let mut chosen = None;
         for node in candidates(view) {
             let next_scan_ms = self
@@ -53,8 +53,7 @@ impl Consolidator {
             let Some(evacuation) = plan_evacuation(node, view) else {
                 continue;
             };
-            let since_ms = previous.get(&node.id).copied();
-            let since_ms = since_ms.unwrap_or(view.now_ms);
+            let since_ms = previous.get(&node.id).copied().unwrap_or(view.now_ms);
             let break_even_ms = since_ms
                 .max(evacuation.last_start_ms)
                 .saturating_add(evacuation.move_cost_ms);
@@ -144,6 +143,7 @@ fn plan_evacuation(node: &Node, view: &ClusterSnapshot) -> Option<NodeEvacuation
     };
     let nodes = view.state.nodes.values().map(|node| &**node);
     let excluded: Vec<NodeId> = nodes.filter(is_excluded).map(|other| other.id).collect();
+
     let mut cluster = HypotheticalCluster::new(view);
     let mut actions = Vec::new();
     let mut move_cost_ms = 0;
@@ -163,17 +163,15 @@ fn plan_evacuation(node: &Node, view: &ClusterSnapshot) -> Option<NodeEvacuation
         for task in &slots {
             *workers.get_mut(usize::from(task.group))? += 1;
         }
+
         cluster.what_if.apply_bundles(vec![bundle]);
         actions.push(PolicyAction::Resize {
             job: *id,
             workers,
             slots: Some(slots),
         });
-        move_cost_ms += job
-            .checkpoints
-            .first()
-            .map_or(0, |checkpoint| checkpoint.save_ms)
-            + restart_cost_ms(job, view);
+        let save_ms = job.checkpoints.first().map_or(0, |saved| saved.save_ms);
+        move_cost_ms += save_ms + restart_cost_ms(job, view);
         last_start_ms = last_start_ms.max(attempt.started_ms);
     }
     let bundle = ProposedBundle {

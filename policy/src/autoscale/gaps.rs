@@ -61,19 +61,21 @@ impl IdleGaps {
         }
         let mut gaps: Vec<u64> = self.seen_ms.iter().copied().collect();
         gaps.sort_unstable();
-        let mut waited_ms = 0;
-        let costs = (1..).zip(&gaps).map(|(count, &gap_ms)| {
-            waited_ms += gap_ms;
-            // Each longer gap costs the full timeout plus a boot.
-            let longer_gaps = gaps.len() as u64 - count;
-            (
-                waited_ms + longer_gaps * (gap_ms + BOOT_COST * boot_ms),
-                gap_ms,
-            )
-        });
+
         // With a timeout of 0, every gap costs a boot.
-        let release_now_cost = gaps.len() as u64 * BOOT_COST * boot_ms;
-        let (_, timeout_ms) = costs.chain([(release_now_cost, 0)]).min()?;
+        let mut timeout_ms = 0;
+        let mut min_cost = gaps.len() as u64 * BOOT_COST * boot_ms;
+        let mut waited_ms = 0;
+        for (index, &gap_ms) in gaps.iter().enumerate() {
+            waited_ms += gap_ms;
+            // With this gap as the timeout, each longer gap costs the full timeout plus a boot.
+            let longer_gaps = (gaps.len() - index - 1) as u64;
+            let cost = waited_ms + longer_gaps * (gap_ms + BOOT_COST * boot_ms);
+            if cost < min_cost {
+                min_cost = cost;
+                timeout_ms = gap_ms;
+            }
+        }
         Some(timeout_ms.max(MIN_IDLE_TIMEOUT_MS))
     }
 }
@@ -99,20 +101,14 @@ mod tests {
 
     #[test]
     fn idle_timeout_balances_gaps_against_boot_cost() {
-        assert_eq!(
-            idle_timeout_ms(&[10; MIN_SAMPLES - 1], 100),
-            None,
-            "too little is known"
-        );
+        let too_few_gaps = [10; MIN_SAMPLES - 1];
+        assert_eq!(idle_timeout_ms(&too_few_gaps, 100), None);
+
+        // The slower a boot, the longer the gaps that are worth waiting out.
         let mixed_gaps = [[40_000; 8], [60_000; 8], [9_000_000; 8]].concat();
+        assert_eq!(idle_timeout_ms(&mixed_gaps, 100), Some(MIN_IDLE_TIMEOUT_MS));
         assert_eq!(idle_timeout_ms(&mixed_gaps, 100_000), Some(60_000));
-        assert_eq!(
-            idle_timeout_ms(&mixed_gaps, 100),
-            Some(MIN_IDLE_TIMEOUT_MS),
-            "boots are cheap"
-        );
-        let timeout_ms = idle_timeout_ms(&mixed_gaps, 10_000_000);
-        assert_eq!(timeout_ms, Some(9_000_000), "boots are dear");
+        assert_eq!(idle_timeout_ms(&mixed_gaps, 10_000_000), Some(9_000_000));
     }
 
     #[test]

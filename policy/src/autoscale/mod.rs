@@ -22,18 +22,15 @@ mod gaps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_planner::LearnedState;
-use berth_planner::PlanLimits;
-use berth_planner::WhatIfCluster;
 use berth_planner::policy::{
-    BackfillMode, ClusterSnapshot, NodePool, Policy, PolicyAction, Proposal, ProposedBundle,
-    RemainingJobs,
+    BackfillMode, ClusterSnapshot, LearnedStateEntry, NodePool, Policy, PolicyAction, PolicyScope,
+    Proposal, ProposedBundle, RemainingJobs, StartEstimates,
 };
-use berth_planner::policy::{LearnedStateEntry, StartEstimates};
-use berth_planner::{Node, State};
+use berth_planner::{LearnedState, Node, PlanLimits, State, WhatIfCluster};
 use berth_types::{NodeId, NodeState};
 use rand_chacha::ChaCha8Rng;
 
+use crate::learned_state::{decode_entries, encode_entry};
 use crate::options::{PolicyNameError, PolicyOptions};
 use consolidate::Consolidator;
 use gaps::IdleGaps;
@@ -104,8 +101,7 @@ impl Autoscale {
         for (id, node) in &view.state.nodes {
             let is_idle =
                 node.state() == NodeState::Ready && node.jobs.is_empty() && !is_nominated(id);
-            let mut pools = view.pools.iter();
-            if is_idle && let Some(pool) = pools.find(|pool| pool.owns(&node.spec)) {
+            if is_idle && let Some(pool) = view.pools.iter().find(|pool| pool.owns(&node.spec)) {
                 let unchanged = previous
                     .remove(id)
                     .filter(|idle| Arc::ptr_eq(&idle.node, node));
@@ -118,6 +114,8 @@ impl Autoscale {
                 self.idle_nodes.insert(*id, idle);
             }
         }
+
+        // The nodes left in `previous` are no longer idle.
         let Some(gaps) = &mut self.gaps else { return };
         for (id, idle) in previous {
             let gaps = gaps.entry(idle.pool).or_default();
@@ -139,49 +137,50 @@ impl Autoscale {
     }
 
     fn idle_expiries_ms<'s>(&'s self, pool: &'s NodePool) -> impl Iterator<Item = u64> + 's {
-        let idle = self
-            .idle_nodes
+        self.idle_nodes
             .values()
-            .filter(|idle| idle.pool == pool.name);
-        idle.map(IdleNode::expires_ms)
+            .filter(|idle| idle.pool == pool.name)
+            .map(IdleNode::expires_ms)
     }
 
     /// Proposes a target size for each pool for which the inner policy has not set one.
     fn scan(&mut self, view: &ClusterSnapshot, proposal: &mut Proposal) {
-        let NodeDemand {
-            extra_nodes: demand,
-            used_nodes,
-            has_starts,
-        } = node_demand(view, proposal);
+        let demand = node_demand(view, proposal);
         // Consolidation must not take capacity that pending jobs need, or interfere with the inner policy's own moves.
         let mut actions = proposal.bundles.iter().flat_map(|bundle| &bundle.actions);
         let has_moves = actions
             .any(|action| matches!(action, PolicyAction::Stop(_) | PolicyAction::Resize { .. }));
         if let Some(consolidator) = self.consolidator.as_mut()
-            && !has_starts
+            && !demand.has_starts
             && !has_moves
+            && let Some(bundle) = consolidator.scan(view)
         {
-            proposal.bundles.extend(consolidator.scan(view));
+            proposal.bundles.push(bundle);
         }
+
         // A node that will get a job once the requested nodes have arrived is not idle.
         for (id, idle) in &mut self.idle_nodes {
-            if used_nodes.contains(id) {
+            if demand.used_nodes.contains(id) {
                 idle.since_ms = view.now_ms;
             }
         }
-        if let Some(gaps) = &mut self.gaps {
-            for (pool, count) in &demand {
-                let gaps = gaps.entry(pool.clone()).or_default();
-                (0..*count).for_each(|_| gaps.record_scale_up(view.now_ms));
-            }
-        }
-        self.is_scaling_up = !demand.is_empty();
         let idle = self.idle_nodes.iter();
         let unexpired = idle.filter(|(_, idle)| idle.expires_ms() > view.now_ms);
         proposal.keep_nodes.extend(unexpired.map(|(id, _)| *id));
+
+        if let Some(gaps) = &mut self.gaps {
+            for (pool, &count) in &demand.extra_nodes {
+                let gaps = gaps.entry(pool.clone()).or_default();
+                for _ in 0..count {
+                    gaps.record_scale_up(view.now_ms);
+                }
+            }
+        }
+        self.is_scaling_up = !demand.extra_nodes.is_empty();
+
         for pool in view.pools.iter() {
             let size = pool.nodes + pool.provisioning;
-            let target = match demand.get(&pool.name) {
+            let target = match demand.extra_nodes.get(&pool.name) {
                 Some(count) => size.saturating_add(*count).min(pool.max_nodes),
                 None => {
                     let expired = self
@@ -192,8 +191,7 @@ impl Autoscale {
                     size.saturating_sub(expired).max(pool.min_nodes)
                 }
             };
-            let targets = &mut proposal.pools;
-            targets.entry(pool.name.clone()).or_insert(target);
+            proposal.pools.entry(pool.name.clone()).or_insert(target);
         }
         self.next_scan_ms = view.now_ms.saturating_add(self.scan_interval_ms);
     }
@@ -201,25 +199,23 @@ impl Autoscale {
     /// Returns when a round is needed even without an event, such as for a due scan or an idle timeout.
     fn wake_ms(&self, view: &ClusterSnapshot, has_scanned: bool) -> Option<u64> {
         // The jobs behind a scale-up may be gone, which only the next scan can detect.
-        let needs_scan = self.is_scaling_up || !has_scanned && !view.state.pending.is_empty();
+        let needs_scan = self.is_scaling_up || (!has_scanned && !view.state.pending.is_empty());
         let scan = needs_scan.then_some(self.next_scan_ms);
         let shrinking = view.pools.iter().filter(|pool| pool.nodes > pool.min_nodes);
         let idle = shrinking.flat_map(|pool| self.idle_expiries_ms(pool));
-        let consolidation =
-            self.consolidator
-                .as_ref()
-                .and_then(|consolidation| match has_scanned {
-                    true => consolidation.next_scan_ms,
-                    // The event behind this round may have freed capacity.
-                    false => Some(view.now_ms),
-                });
+        let consolidation = match &self.consolidator {
+            Some(consolidator) if has_scanned => consolidator.next_scan_ms,
+            // The event behind this round may have freed capacity.
+            Some(_) => Some(view.now_ms),
+            None => None,
+        };
         // An expired node may not be releasable yet, so it is retried at the next scan.
-        let idle = idle
+        let scale_down = idle
             .chain(consolidation)
             .map(|expires_ms| expires_ms.max(self.next_scan_ms));
         let denied = view.pools.iter().map(|pool| pool.denied_until_ms);
         let denied = denied.filter(|&at_ms| at_ms > view.now_ms).min();
-        scan.into_iter().chain(idle).chain(denied).min()
+        scan.into_iter().chain(scale_down).chain(denied).min()
     }
 }
 
@@ -230,10 +226,9 @@ impl Policy for Autoscale {
 
     fn restore_state(&mut self, state: &LearnedState) {
         if let Some(gaps) = &mut self.gaps {
-            gaps.extend(
-                crate::learned_state::decode_entries(state, STATE_SUBJECT)
-                    .map(|(pool, stored)| (pool.to_owned(), stored)),
-            );
+            for (pool, stored) in decode_entries(state, STATE_SUBJECT) {
+                gaps.insert(pool.to_owned(), stored);
+            }
         }
         self.inner.restore_state(state);
     }
@@ -241,17 +236,13 @@ impl Policy for Autoscale {
     fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
         for (pool, gaps) in self.gaps.iter_mut().flatten() {
             if gaps.take_dirty() {
-                updates.push(crate::learned_state::encode_entry(
-                    STATE_SUBJECT,
-                    pool,
-                    gaps,
-                ));
+                updates.push(encode_entry(STATE_SUBJECT, pool, gaps));
             }
         }
         self.inner.export_state(updates) || self.gaps.is_some()
     }
 
-    fn set_scope(&mut self, scope: berth_planner::policy::PolicyScope) {
+    fn set_scope(&mut self, scope: PolicyScope) {
         self.inner.set_scope(scope);
     }
 
@@ -292,6 +283,7 @@ fn node_demand(view: &ClusterSnapshot, proposal: &Proposal) -> NodeDemand {
         cluster.add_nodes(pool, pool.provisioning);
     }
     cluster.start_jobs(proposal);
+
     let mut pools: Vec<&NodePool> = view.pools.iter().collect();
     pools.sort_by(|a, b| {
         let by_price = a.price_per_hour.total_cmp(&b.price_per_hour);
@@ -309,12 +301,12 @@ fn node_demand(view: &ClusterSnapshot, proposal: &Proposal) -> NodeDemand {
             cluster.start_jobs(proposal);
         }
     }
-    let used_nodes = cluster
-        .state()
-        .nodes
-        .values()
-        .filter(|node| !node.jobs.is_empty());
-    let used_nodes: BTreeSet<NodeId> = used_nodes.map(|node| node.id).collect();
+
+    let nodes = cluster.state().nodes.values();
+    let used_nodes: BTreeSet<NodeId> = nodes
+        .filter(|node| !node.jobs.is_empty())
+        .map(|node| node.id)
+        .collect();
     let mut extra_nodes = BTreeMap::new();
     for (id, pool) in pool_by_node {
         if used_nodes.contains(&id) {
@@ -357,7 +349,9 @@ impl HypotheticalCluster {
             for (index, gpu) in spec.gpus.iter_mut().enumerate() {
                 gpu.uuid = format!("{name}/{index}");
             }
-            added.extend(self.what_if.add_node(spec));
+            if let Some(id) = self.what_if.add_node(spec) {
+                added.insert(id);
+            }
         }
         added
     }

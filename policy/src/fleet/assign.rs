@@ -9,6 +9,7 @@
 //! market heuristic then adjusts prices until demand meets capacity, and repairs any remaining excess.
 
 use std::cmp::Ordering::Equal;
+use std::iter::zip;
 
 /// One possible allocation for a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,11 +21,22 @@ pub struct AssignmentOption {
     pub cost: i64,
 }
 
+impl AssignmentOption {
+    fn reduced_cost(&self, prices: &[f64]) -> f64 {
+        self.cost as f64 + prices[self.kind] * f64::from(self.gpus)
+    }
+}
+
 /// For each job, the index of its chosen option, or `None` if it gets no GPUs.
 pub type JobAssignment = Vec<Option<usize>>;
 
 /// Limit on subgradient steps.
 const PRICE_STEPS: usize = 200;
+/// Subgradient steps without a better bound, after which the step scale is halved.
+const MAX_STALLED_STEPS: u32 = 8;
+const MIN_STEP_SCALE: f64 = 1e-4;
+/// Allowance for rounding errors in the lower bound.
+const EPSILON: f64 = 1e-6;
 /// Limit on search nodes (about 0.25 s), after which the best solution so far is used. Observed only with several
 /// hundred competing jobs.
 const MAX_VISITS: u64 = 2_000_000;
@@ -77,7 +89,9 @@ pub fn undominated(candidates: &[AssignmentOption]) -> Vec<AssignmentOption> {
     for kind in order.chunk_by(|&a, &b| candidates[a].kind == candidates[b].kind) {
         let mut min = i64::MAX;
         for size in kind.chunk_by(|&a, &b| candidates[a].gpus == candidates[b].gpus) {
-            size.iter().for_each(|&index| min_smaller_cost[index] = min);
+            for &index in size {
+                min_smaller_cost[index] = min;
+            }
             let costs = size.iter().map(|&index| candidates[index].cost);
             min = costs.fold(min, i64::min);
         }
@@ -94,22 +108,16 @@ pub fn undominated(candidates: &[AssignmentOption]) -> Vec<AssignmentOption> {
 }
 
 fn total_cost(jobs: &[Vec<AssignmentOption>], choice: &JobAssignment) -> i64 {
-    let chosen = jobs
-        .iter()
-        .zip(choice)
-        .filter_map(|(job, choice)| Some(job[(*choice)?].cost));
-    chosen.sum()
+    zip(jobs, choice)
+        .filter_map(|(options, chosen)| chosen.map(|index| options[index].cost))
+        .sum()
 }
 
 fn cheapest_each(jobs: &[Vec<AssignmentOption>]) -> JobAssignment {
-    let cheapest = |job: &Vec<AssignmentOption>| {
-        let useful = job
-            .iter()
-            .enumerate()
-            .filter(|(_, candidate)| candidate.cost < 0);
-        useful
-            .min_by_key(|(index, candidate)| (candidate.cost, *index))
-            .map(|(index, _)| index)
+    let cheapest = |options: &Vec<AssignmentOption>| {
+        (0..options.len())
+            .filter(|&index| options[index].cost < 0)
+            .min_by_key(|&index| options[index].cost)
     };
     jobs.iter().map(cheapest).collect()
 }
@@ -126,9 +134,7 @@ fn gpus_by_kind(jobs: &[Vec<AssignmentOption>], choice: &JobAssignment, kinds: u
 
 fn fits(jobs: &[Vec<AssignmentOption>], choice: &JobAssignment, capacity: &[u32]) -> bool {
     let used = gpus_by_kind(jobs, choice, capacity.len());
-    used.iter()
-        .zip(capacity)
-        .all(|(used, capacity)| used <= capacity)
+    zip(&used, capacity).all(|(used, capacity)| used <= capacity)
 }
 
 struct AssignmentSolver<'a> {
@@ -171,33 +177,28 @@ impl<'a> AssignmentSolver<'a> {
         }
     }
 
-    fn reduced_cost(&self, candidate: &AssignmentOption, prices: &[f64]) -> f64 {
-        candidate.cost as f64 + prices[candidate.kind] * f64::from(candidate.gpus)
-    }
-
     /// Returns each job's best option at `prices`, the Lagrangian lower bound, and the demand per kind.
     fn solve_relaxation(&self, prices: &[f64]) -> (JobAssignment, f64, Vec<f64>) {
         let mut demand: Vec<f64> = vec![0.0; self.capacity.len()];
         let mut bound = 0.0;
         let mut choice = Vec::with_capacity(self.jobs.len());
         for job in self.jobs {
-            let mut min = (0.0, None);
+            let mut min_cost = 0.0;
+            let mut best = None;
             for (index, candidate) in job.iter().enumerate() {
-                let reduced = self.reduced_cost(candidate, prices);
-                if reduced < min.0 {
-                    min = (reduced, Some(index));
+                let reduced = candidate.reduced_cost(prices);
+                if reduced < min_cost {
+                    min_cost = reduced;
+                    best = Some(index);
                 }
             }
-            bound += min.0;
-            if let Some(index) = min.1 {
+            bound += min_cost;
+            if let Some(index) = best {
                 demand[job[index].kind] += f64::from(job[index].gpus);
             }
-            choice.push(min.1);
+            choice.push(best);
         }
-        let paid = prices
-            .iter()
-            .zip(self.capacity)
-            .map(|(p, c)| p * f64::from(*c));
+        let paid = zip(prices, self.capacity).map(|(price, gpus)| price * f64::from(*gpus));
         (choice, bound - paid.sum::<f64>(), demand)
     }
 
@@ -211,7 +212,7 @@ impl<'a> AssignmentSolver<'a> {
             let (choice, bound, demand) = self.solve_relaxation(&prices);
             self.repair(choice, &prices);
             if bound > best_bound {
-                stalled = usize::from(bound - best_bound < 1e-6);
+                stalled = if bound - best_bound < EPSILON { 1 } else { 0 };
                 best_bound = bound;
                 self.prices.clone_from(&prices);
             } else {
@@ -220,23 +221,21 @@ impl<'a> AssignmentSolver<'a> {
             if self.is_proven(best_bound) {
                 break;
             }
-            if stalled >= 8 {
-                scale = scale / 2.0;
+            if stalled >= MAX_STALLED_STEPS {
+                scale /= 2.0;
                 stalled = 0;
                 prices.clone_from(&self.prices);
             }
-            let excess = demand
-                .iter()
-                .zip(self.capacity)
-                .map(|(u, c)| u - f64::from(*c));
-            let excess: Vec<f64> = excess.collect();
-            let is_active = |(excess, price): (&f64, &f64)| *excess > 0.0 || *price > 0.0;
-            let active = excess
-                .iter()
-                .zip(&prices)
-                .filter(|pair| is_active((pair.0, pair.1)));
-            let norm: f64 = active.map(|(excess, _)| excess * excess).sum();
-            if norm == 0.0 || scale < 1e-4 {
+
+            // Polyak's step size. A kind with spare capacity and a price of 0 cannot move, so it does not count.
+            let excess: Vec<f64> = zip(&demand, self.capacity)
+                .map(|(demand, gpus)| demand - f64::from(*gpus))
+                .collect();
+            let norm: f64 = zip(&excess, &prices)
+                .filter(|&(&excess, &price)| excess > 0.0 || price > 0.0)
+                .map(|(excess, _)| excess * excess)
+                .sum();
+            if norm == 0.0 || scale < MIN_STEP_SCALE {
                 break;
             }
             let step = scale * (self.best_cost as f64 + 0.5 - bound).max(0.1) / norm;
@@ -249,30 +248,35 @@ impl<'a> AssignmentSolver<'a> {
     /// Raises the prices of oversubscribed kinds and lowers the others, in shrinking steps. Then repairs the assignment
     /// that came closest to capacity.
     fn solve_by_market(&mut self) {
-        let cheapest = self.jobs.iter().flatten().map(|c| c.cost).min();
+        let cheapest = self.jobs.iter().flatten().map(|option| option.cost).min();
         let total_gpus: f64 = self.capacity.iter().copied().map(f64::from).sum();
         // An overestimate, as if every job got the best option of all. The first steps lower it quickly.
         let initial_price =
             cheapest.map_or(0.0, |cost| -cost as f64) * self.jobs.len() as f64 / total_gpus;
         let is_warm = self.prices.iter().any(|price| *price > 0.0);
-        let (mut prices, first_step) = match is_warm {
+        let (mut prices, first_step) = if is_warm {
             // Warm prices are already close, so the large early steps are skipped.
-            true => (self.prices.clone(), MARKET_STEPS / 2),
-            false => (vec![initial_price; self.capacity.len()], 0),
+            (self.prices.clone(), MARKET_STEPS / 2)
+        } else {
+            (vec![initial_price; self.capacity.len()], 0)
         };
-        let mut closest = (f64::INFINITY, JobAssignment::new());
+
+        let mut closest = JobAssignment::new();
+        let mut min_distance = f64::INFINITY;
         for step in first_step..MARKET_STEPS {
             let (choice, _, demand) = self.solve_relaxation(&prices);
-            let pressure = demand.iter().zip(self.capacity);
-            let pressure: Vec<f64> = pressure.map(|(u, c)| u / f64::from((*c).max(1))).collect();
+            let pressure: Vec<f64> = zip(&demand, self.capacity)
+                .map(|(demand, &gpus)| demand / f64::from(gpus.max(1)))
+                .collect();
             let overload = pressure
                 .iter()
                 .map(|p| (p - 1.0).max(0.0))
                 .fold(0.0, f64::max);
             let idle: f64 = pressure.iter().map(|p| (1.0 - p).max(0.0)).sum();
             let distance = overload + idle / pressure.len() as f64;
-            if distance < closest.0 {
-                closest = (distance, choice);
+            if distance < min_distance {
+                min_distance = distance;
+                closest = choice;
                 self.prices.clone_from(&prices);
             }
             if distance < MARKET_TOLERANCE {
@@ -284,14 +288,14 @@ impl<'a> AssignmentSolver<'a> {
             }
         }
         let prices = self.prices.clone();
-        self.repair(closest.1, &prices);
+        self.repair(closest, &prices);
     }
 
     /// True if `bound` rules out beating the best solution by more than the tolerance.
     fn is_proven(&self, bound: f64) -> bool {
         let allowed_gap = self.tolerance * self.best_cost as f64;
         // Costs are integers, so the bound may be rounded up.
-        bound - 1e-6 - allowed_gap > (self.best_cost - 1) as f64
+        bound - EPSILON - allowed_gap > (self.best_cost - 1) as f64
     }
 
     /// Makes `choice` feasible by downgrading the jobs that lose least per freed GPU, then applies the upgrades that
@@ -346,15 +350,13 @@ impl<'a> AssignmentSolver<'a> {
         if let Some(before) = before {
             used[before.kind] -= before.gpus;
         }
-        let next = next.map(|index| (index, options[index]));
-        let is_smaller = |next: &AssignmentOption| {
-            before.is_some_and(|before| before.kind == next.kind && next.gpus < before.gpus)
-        };
-        let fits = next.is_none_or(|(_, next)| {
-            is_smaller(&next) || used[next.kind] + next.gpus <= self.capacity[next.kind]
+        let fits = next.is_none_or(|index| {
+            let AssignmentOption { kind, gpus, .. } = options[index];
+            let shrinks = before.is_some_and(|before| before.kind == kind && gpus < before.gpus);
+            shrinks || used[kind] + gpus <= self.capacity[kind]
         });
         if fits {
-            choice[job] = next.map(|(index, _)| index);
+            choice[job] = next;
         }
         if let Some(index) = choice[job] {
             used[options[index].kind] += options[index].gpus;
@@ -374,20 +376,20 @@ impl<'a> AssignmentSolver<'a> {
             if current.kind != full_kind || current.gpus == 0 {
                 return None;
             }
-            let options = self.jobs[job].iter().enumerate();
-            let options = options.map(|(i, c)| (Some(i), Some(c)));
+            let options = &self.jobs[job];
             let mut best: Option<Reassignment> = None;
-            for (next, candidate) in options.chain([(None, None)]) {
-                let (freed, cost) = match candidate {
+            // `None` takes all of the job's GPUs away.
+            for next in (0..options.len()).map(Some).chain([None]) {
+                let (freed, cost) = match next.map(|index| options[index]) {
                     None => (current.gpus, 0.0),
-                    Some(c) if c.kind == full_kind && c.gpus < current.gpus => {
-                        (current.gpus - c.gpus, c.cost as f64)
+                    Some(smaller) if smaller.kind == full_kind && smaller.gpus < current.gpus => {
+                        (current.gpus - smaller.gpus, smaller.cost as f64)
                     }
-                    Some(c)
-                        if c.kind != full_kind
-                            && used[c.kind] + c.gpus <= self.capacity[c.kind] =>
+                    Some(other)
+                        if other.kind != full_kind
+                            && used[other.kind] + other.gpus <= self.capacity[other.kind] =>
                     {
-                        (current.gpus, self.reduced_cost(c, prices))
+                        (current.gpus, other.reduced_cost(prices))
                     }
                     Some(_) => continue,
                 };
@@ -431,14 +433,14 @@ impl<'a> AssignmentSolver<'a> {
         if self.is_proven(bound) {
             return;
         }
-        let slack = self.best_cost as f64 - 1.0 - bound + 1e-6;
+        let slack = self.best_cost as f64 - 1.0 - bound + EPSILON;
         let mut levels: Vec<BranchLevel> = Vec::with_capacity(self.jobs.len());
         for (job, candidates) in self.jobs.iter().enumerate() {
-            let reduced = candidates.iter().enumerate();
-            let reduced = reduced.map(|(i, c)| (self.reduced_cost(c, &self.prices), Some(i)));
+            let indexed = candidates.iter().enumerate();
+            let reduced = indexed.map(|(i, option)| (option.reduced_cost(&self.prices), Some(i)));
             let mut options: Vec<(f64, Option<usize>)> = reduced.chain([(0.0, None)]).collect();
-            options.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
-            let min = options[0].0;
+            options.sort_by(|(a_cost, a), (b_cost, b)| a_cost.total_cmp(b_cost).then(a.cmp(b)));
+            let (min, _) = options[0];
             options.retain(|(reduced, _)| reduced - min <= slack);
             for (reduced, _) in &mut options {
                 *reduced -= min;
@@ -446,26 +448,27 @@ impl<'a> AssignmentSolver<'a> {
             levels.push(BranchLevel { job, options });
         }
         // Jobs with a single option go first, then those whose two best options differ most.
-        levels.sort_by(|a, b| {
-            let second = |level: &BranchLevel| level.options.get(1).map_or(f64::INFINITY, |o| o.0);
-            second(b).total_cmp(&second(a)).then(a.job.cmp(&b.job))
-        });
+        let regret = |level: &BranchLevel| match level.options.get(1) {
+            Some(&(extra_cost, _)) => extra_cost,
+            None => f64::INFINITY,
+        };
+        levels.sort_by(|a, b| regret(b).total_cmp(&regret(a)).then(a.job.cmp(&b.job)));
         let mut free: Vec<u32> = self.capacity.to_vec();
         let mut choice: JobAssignment = vec![None; self.jobs.len()];
-        self.descend(&levels, 0, bound, &mut free, &mut choice, 0);
+        self.descend(&levels, bound, &mut free, &mut choice, 0);
     }
 
+    /// Tries the options of the remaining `levels`. `bound` and `cost` reflect the choices made so far.
     fn descend(
         &mut self,
         levels: &[BranchLevel],
-        depth: usize,
         bound: f64,
         free: &mut [u32],
         choice: &mut JobAssignment,
         cost: i64,
     ) {
         self.visits += 1;
-        let Some(level) = levels.get(depth) else {
+        let Some((level, rest)) = levels.split_first() else {
             if cost < self.best_cost {
                 self.best_cost = cost;
                 self.best.clone_from(choice);
@@ -479,13 +482,13 @@ impl<'a> AssignmentSolver<'a> {
             match index.map(|index| self.jobs[level.job][index]) {
                 None => {
                     choice[level.job] = None;
-                    self.descend(levels, depth + 1, bound + extra_cost, free, choice, cost);
+                    self.descend(rest, bound + extra_cost, free, choice, cost);
                 }
                 Some(candidate) if candidate.gpus <= free[candidate.kind] => {
                     free[candidate.kind] -= candidate.gpus;
                     choice[level.job] = index;
                     let cost = cost + candidate.cost;
-                    self.descend(levels, depth + 1, bound + extra_cost, free, choice, cost);
+                    self.descend(rest, bound + extra_cost, free, choice, cost);
                     choice[level.job] = None;
                     free[candidate.kind] += candidate.gpus;
                 }
@@ -553,10 +556,7 @@ mod tests {
 
     #[test]
     fn ties_go_to_first_option() {
-        let jobs = vec![
-            vec![candidate(0, 4, -10), candidate(1, 4, -10)],
-            vec![candidate(0, 4, -10), candidate(1, 4, -10)],
-        ];
+        let jobs = vec![vec![candidate(0, 4, -10), candidate(1, 4, -10)]; 2];
         assert_eq!(assign(&jobs, &[8, 8], 0.0), vec![Some(0), Some(0)]);
         let choice = assign(&jobs, &[4, 8], 0.0);
         assert_eq!(total_cost(&jobs, &choice), -20);
@@ -581,7 +581,7 @@ mod tests {
         let (_, bound, _) = search.solve_relaxation(&search.prices);
         assert!(fits(&jobs, &search.best, &capacity));
         let share = search.best_cost as f64 / bound;
-        assert!(share > 0.97, "{share} of what is possible");
+        assert!(share > 0.97, "reached only {share} of the bound");
     }
 
     #[test]

@@ -25,10 +25,10 @@ impl DecisionTimer {
         self.interval_ms
     }
 
+    /// Also true before the first decision, and if the clock has gone back past the last one.
     pub fn has_elapsed(&self, now_ms: u64) -> bool {
-        let is_within_interval =
-            |last: u64| (last..last.saturating_add(self.interval_ms)).contains(&now_ms);
-        !self.last_decision_ms.is_some_and(is_within_interval)
+        self.last_decision_ms
+            .is_none_or(|last| now_ms < last || now_ms >= last.saturating_add(self.interval_ms))
     }
 
     /// Returns whether a decision is due, and if so starts the next interval.

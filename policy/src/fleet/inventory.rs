@@ -123,26 +123,24 @@ impl<'a> GpuFleet<'a> {
             unmanaged: Vec::new(),
             limits: Vec::new(),
         };
+
         let mut taken: Vec<(NodeId, u16)> = excluded.to_vec();
         let mut host_usage: BTreeMap<NodeId, HostResources> = BTreeMap::new();
         // Array parents have no placement of their own, and jobs that wait for other jobs must not get one.
         let is_relevant = |job: &&Arc<Job>| {
             let is_placed = job.attempt.is_some() || view.state.nominations.contains_key(&job.id);
-            is_placed || job.is_eligible() && include(job)
+            is_placed || (job.is_eligible() && include(job))
         };
         for job in view.state.jobs.values().filter(is_relevant) {
-            match managed_job(job, view, &kind_of) {
-                Some(managed) => fleet.jobs.push(managed),
-                None => {
-                    taken.extend(occupied_gpus(job, view));
-                    for placement in placements(job, view) {
-                        let group = job.spec.groups.get(usize::from(placement.group));
-                        let needed = group.map_or(HostResources::default(), |g| {
-                            HostResources::for_worker(&g.resources)
-                        });
-                        let host_usage = host_usage.entry(placement.node).or_default();
-                        *host_usage = host_usage.plus(needed);
-                    }
+            if let Some(managed) = managed_job(job, view, &kind_of) {
+                fleet.jobs.push(managed);
+                continue;
+            }
+            taken.extend(occupied_gpus(job, view));
+            for placement in placements(job, view) {
+                if let Some(group) = job.spec.groups.get(usize::from(placement.group)) {
+                    let used = host_usage.entry(placement.node).or_default();
+                    *used = used.plus(HostResources::for_worker(&group.resources));
                 }
             }
         }
@@ -155,11 +153,10 @@ impl<'a> GpuFleet<'a> {
             .filter(|id| view.state.jobs.get(id).is_some_and(|job| include(job)))
             .filter(|id| fleet.position(*id).is_none())
             .collect();
+
         // A job on a blocked GPU leaves it anyway, at its next checkpoint.
         for (node, gpu) in blocked_gpus(view) {
-            let holds = |allocation: &GpuAllocation| allocation.gpus.contains(&(node, gpu));
-            let mut jobs = fleet.jobs.iter_mut();
-            match jobs.find(|job| job.allocation.as_ref().is_some_and(holds)) {
+            match fleet.holder_mut(node, gpu) {
                 Some(job) => job.pinned = true,
                 None => taken.push((node, gpu)),
             }
@@ -192,11 +189,9 @@ impl<'a> GpuFleet<'a> {
 
     /// Returns the fraction of full speed that a job reaches on its GPUs. A gang is as fast as its slowest GPU.
     pub fn speed_factor(&self, job: &ManagedJob<'_>) -> f64 {
-        let gpus = job
-            .allocation
+        job.held_gpus()
             .iter()
-            .flat_map(|allocation| &allocation.gpus);
-        gpus.filter_map(|gpu| self.throttled.get(gpu))
+            .filter_map(|gpu| self.throttled.get(gpu))
             .fold(1.0, |min, factor| min.min(*factor))
     }
 
@@ -224,16 +219,13 @@ impl<'a> GpuFleet<'a> {
     /// Withholds `gpus` from new allocations. A job that already holds one may keep it.
     pub fn avoiding(mut self, gpus: impl Iterator<Item = (NodeId, u16)>) -> Self {
         for (node, gpu) in gpus {
-            let holds = |allocation: &GpuAllocation| allocation.gpus.contains(&(node, gpu));
-            let mut jobs = self.jobs.iter_mut();
-            match jobs.find(|job| job.allocation.as_ref().is_some_and(holds)) {
+            match self.holder_mut(node, gpu) {
                 Some(job) if job.pinned => continue,
                 Some(job) => job.avoided_gpus += 1,
                 None => {}
             }
-            if self.remove_gpu(node, gpu)
-                && let Some(entry) = self.node_mut(node)
-            {
+            let was_present = self.remove_gpu(node, gpu);
+            if was_present && let Some(entry) = self.node_mut(node) {
                 entry.avoided_gpus += 1;
             }
         }
@@ -246,11 +238,7 @@ impl<'a> GpuFleet<'a> {
         for index in jobs.filter(|&index| self.jobs[index].avoided_gpus > 0) {
             let fleet = fleet.to_mut();
             fleet.jobs[index].pinned = true;
-            let allocation = fleet.jobs[index].allocation.clone();
-            for (node, gpu) in allocation
-                .into_iter()
-                .flat_map(|allocation| allocation.gpus)
-            {
+            for &(node, gpu) in self.jobs[index].held_gpus() {
                 if let Some(entry) = fleet.node_mut(node)
                     && let Err(position) = entry.gpus.binary_search(&gpu)
                 {
@@ -287,6 +275,12 @@ impl<'a> GpuFleet<'a> {
         self.jobs
             .binary_search_by_key(&job, |managed| managed.job.id)
             .ok()
+    }
+
+    fn holder_mut(&mut self, node: NodeId, gpu: u16) -> Option<&mut ManagedJob<'a>> {
+        self.jobs
+            .iter_mut()
+            .find(|job| job.held_gpus().contains(&(node, gpu)))
     }
 
     fn node_mut(&mut self, node: NodeId) -> Option<&mut FleetNode> {
@@ -340,10 +334,9 @@ impl GpuKind {
         let per_node = self.gpus_per_node;
         let gpus = |node: &FleetNode| node.gpus.len() as u32;
         let largest = self.nodes.iter().map(gpus).max().unwrap_or(0);
-        let whole = self.nodes.iter();
-        let whole =
-            whole.filter(|node| gpus(node) > 0 && gpus(node) + node.avoided_gpus == per_node);
-        let whole: Vec<u32> = whole.map(gpus).collect();
+        let is_whole =
+            |node: &&FleetNode| gpus(node) > 0 && gpus(node) + node.avoided_gpus == per_node;
+        let whole: Vec<u32> = self.nodes.iter().filter(is_whole).map(gpus).collect();
         let powers = (0..31).map(|power| 1u32 << power);
         let powers = powers.take_while(|size| *size < per_node && *size <= largest);
         let mut sizes: Vec<u32> = powers
@@ -426,6 +419,18 @@ impl ManagedJob<'_> {
         self.dominant_share(kind, 1) <= f64::from(kind.gpus_per_node)
     }
 
+    pub(crate) fn min_gpus(&self) -> u32 {
+        self.gpu_range.0
+    }
+
+    /// Returns the GPUs of the current allocation, if there is one.
+    pub(crate) fn held_gpus(&self) -> &[(NodeId, u16)] {
+        match &self.allocation {
+            Some(allocation) => &allocation.gpus,
+            None => &[],
+        }
+    }
+
     /// Returns the kind index and GPU count of the current allocation.
     pub fn kind_and_gpus(&self) -> Option<(usize, u32)> {
         self.allocation
@@ -448,19 +453,16 @@ fn descending_prefix_sums(mut gpus: Vec<u32>) -> Vec<u32> {
 fn group_by_kind(view: &ClusterSnapshot) -> (Vec<GpuKind>, BTreeMap<NodeId, usize>) {
     let mut kinds: Vec<GpuKind> = Vec::new();
     let mut kind_of: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for node in view
-        .state
-        .nodes
-        .values()
-        .filter(|node| node.is_schedulable())
-    {
+    let nodes = view.state.nodes.values();
+    for node in nodes.filter(|node| node.is_schedulable()) {
         let Some((gpu_model, gpu_mem_bytes)) = uniform_gpus(node) else {
             continue;
         };
         let gpus_per_node = node.spec.gpus.len() as u32;
         // Memory is compared in whole GiB, because drivers reserve slightly different amounts.
         let is_same_kind = |kind: &GpuKind| {
-            (&*kind.gpu_model, kind.gpus_per_node) == (gpu_model, gpus_per_node)
+            kind.gpu_model == gpu_model
+                && kind.gpus_per_node == gpus_per_node
                 && kind.gpu_mem_bytes.div_ceil(GIB) == gpu_mem_bytes.div_ceil(GIB)
                 && kind.admission.admits_same_jobs(&node.spec.admission)
         };
@@ -492,22 +494,25 @@ fn group_by_kind(view: &ClusterSnapshot) -> (Vec<GpuKind>, BTreeMap<NodeId, usiz
 }
 
 fn throttled_gpus(view: &ClusterSnapshot, kinds: &[GpuKind]) -> BTreeMap<(NodeId, u16), f64> {
-    let digests = view.telemetry.iter();
-    let digests = digests.flat_map(|(node, digests)| digests.iter().map(|d| (*node, d)));
-    let factors =
-        digests.map(|(node, digest)| ((node, digest.gpu), health::throttled_speed(digest)));
-    let mut throttled: BTreeMap<(NodeId, u16), f64> =
-        factors.filter(|(_, factor)| *factor < 1.0).collect();
+    let mut throttled: BTreeMap<(NodeId, u16), f64> = BTreeMap::new();
+    for (node, digests) in view.telemetry.iter() {
+        for digest in digests.iter() {
+            let factor = health::throttled_speed(digest);
+            if factor < 1.0 {
+                throttled.insert((*node, digest.gpu), factor);
+            }
+        }
+    }
     if throttled.is_empty() {
         return throttled;
     }
     // Speeds are relative to the median: if a whole kind is throttled, moving gains nothing.
     for kind in kinds {
-        let gpus = kind
+        let gpus: Vec<(NodeId, u16)> = kind
             .nodes
             .iter()
-            .flat_map(|node| node.gpus.iter().map(|gpu| (node.node, *gpu)));
-        let gpus: Vec<(NodeId, u16)> = gpus.collect();
+            .flat_map(|node| node.gpus.iter().map(|gpu| (node.node, *gpu)))
+            .collect();
         let factor = |gpu| throttled.get(gpu).copied().unwrap_or(1.0);
         let mut factors: Vec<f64> = gpus.iter().map(factor).collect();
         let half = factors.len() / 2;
@@ -566,50 +571,45 @@ fn managed_job<'a>(
     {
         return None;
     }
-    let gpus: Vec<(NodeId, u16)> = occupied_gpus(job, view).collect();
-    let allocation = match gpus.first() {
-        None => None,
-        Some((node, _)) => {
-            let kind = *kind_of.get(node)?;
-            let is_same_kind = gpus
-                .iter()
-                .all(|(node, _)| kind_of.get(node) == Some(&kind));
-            let mut gpus = gpus;
-            gpus.sort_unstable();
-            // A job that spans several kinds is left unmanaged.
-            Some(GpuAllocation {
-                kind: is_same_kind.then_some(kind)?,
-                gpus,
-            })
+
+    let mut gpus: Vec<(NodeId, u16)> = occupied_gpus(job, view).collect();
+    let mut allocation = None;
+    if let Some((first_node, _)) = gpus.first() {
+        let kind = *kind_of.get(first_node)?;
+        // A job that spans several kinds is left unmanaged.
+        if gpus.iter().any(|(id, _)| kind_of.get(id) != Some(&kind)) {
+            return None;
         }
-    };
+        gpus.sort_unstable();
+        allocation = Some(GpuAllocation { kind, gpus });
+    }
+
     let mut allowed_nodes = None;
     let mut max_gpus = group.max_workers;
     if group.selects_nodes() {
         // Sizes assume packed workers, so a job that spreads its workers keeps its size.
-        let allocation = allocation
-            .as_ref()
-            .filter(|_| group.resources.per_node == 0)?;
-        let nodes = reachable_nodes(group, allocation, view, kind_of);
+        if group.resources.per_node != 0 {
+            return None;
+        }
+        let nodes = reachable_nodes(group, allocation.as_ref()?, view, kind_of);
         max_gpus = max_gpus.min(nodes.iter().map(|node| node.spec.gpus.len() as u32).sum());
         allowed_nodes = Some(nodes.iter().map(|node| node.id).collect());
     }
     let (min_gpus, max_gpus) =
         fixed.map_or((group.min_workers.max(1), max_gpus), |size| (size, size));
     let is_immovable = must_stay(job, view);
-    let estimate = view.estimates.get(&job.id);
-    let pinned = is_in_transition(job, view);
+    let in_transition = is_in_transition(job, view);
     Some(ManagedJob {
         job,
-        estimate,
+        estimate: view.estimates.get(&job.id),
         gpu_range: (min_gpus, max_gpus.max(min_gpus)),
         allocation,
-        pinned: pinned || is_immovable,
+        pinned: in_transition || is_immovable,
         avoided_gpus: 0,
         is_irregular: false,
         eligible_kinds: Vec::new(),
         allowed_nodes,
-        is_immovable: is_immovable && !pinned,
+        is_immovable: is_immovable && !in_transition,
     })
 }
 
@@ -628,7 +628,8 @@ fn is_in_transition(job: &Job, view: &ClusterSnapshot) -> bool {
 /// The only size that the planner gives a job which may not be resized.
 fn fixed_size(job: &Job, view: &ClusterSnapshot) -> Option<u32> {
     match &job.attempt {
-        Some(attempt) => (!berth_planner::may_resize(view, job)).then(|| attempt.size() as u32),
+        Some(_) if berth_planner::may_resize(view, job) => None,
+        Some(attempt) => Some(attempt.size() as u32),
         None => berth_planner::required_size(view, job),
     }
 }
@@ -707,7 +708,7 @@ mod tests {
         };
         let kind = GpuKind {
             gpu_model: "a100".into(),
-            gpu_mem_bytes: 80 << 30,
+            gpu_mem_bytes: 80 * GIB,
             gpus_per_node: 8,
             labels: BTreeMap::new(),
             admission: NodeAdmission::default(),

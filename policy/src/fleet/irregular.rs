@@ -33,6 +33,13 @@ pub(super) struct IrregularPlacement {
     pub(super) hosts: Vec<(NodeId, HostResources)>,
 }
 
+/// A running job that could be evicted for an irregular one.
+struct EvictionCandidate<'a> {
+    job: &'a Job,
+    /// True if the job's target is its current allocation.
+    keeps_allocation: bool,
+}
+
 impl<'a> GpuFleet<'a> {
     /// Adds the irregular pending jobs to the managed ones, each at its minimum size. Call this after pinning jobs.
     pub fn with_irregular_jobs(mut self) -> Self {
@@ -44,6 +51,7 @@ impl<'a> GpuFleet<'a> {
             .filter(|fraction| *fraction < MILLI)
             .max()
             .unwrap_or(0);
+
         let mut irregular = Vec::new();
         for id in std::mem::take(&mut self.unmanaged) {
             let job = view.state.jobs.get(&id);
@@ -113,8 +121,8 @@ impl<'a> GpuFleet<'a> {
         });
         let mut on_kind = self.scratch_excluding_all();
         let mut anywhere = ScratchCapacity::from_view(self.view);
-        for jobs in irregular.chunk_by(|a, b| a.1.kind == b.1.kind) {
-            let kind = jobs[0].1.kind;
+        for jobs in irregular.chunk_by(|(_, a), (_, b)| a.kind == b.kind) {
+            let &(_, TargetAllocation { kind, .. }) = jobs[0];
             let nodes = node_ids(&self.kinds[kind]);
             let mut movable = self.victim_order(kind, targets);
             on_kind.set_excluded(&nodes, false);
@@ -123,7 +131,7 @@ impl<'a> GpuFleet<'a> {
                 let Some(plan) = claim_placement(job, &movable, &mut on_kind, &mut anywhere) else {
                     continue;
                 };
-                movable.retain(|(_, job)| plan.evicted.iter().all(|victim| victim.id != job.id));
+                movable.retain(|other| plan.evicted.iter().all(|victim| victim.id != other.job.id));
                 placements.insert(*index, self.irregular_placement(job, &plan));
             }
             on_kind.set_excluded(&nodes, true);
@@ -131,49 +139,50 @@ impl<'a> GpuFleet<'a> {
         placements
     }
 
-    /// Orders the unpinned jobs on `kind` for eviction, flagging those that are to keep their allocation. Jobs that
-    /// change anyway come first, then those that get no GPUs, then the rest, by ascending priority and size.
+    /// Orders the unpinned jobs on `kind` for eviction. Jobs that change anyway come first, then those that get no
+    /// GPUs, then the rest, by ascending priority and size.
     fn victim_order(
         &self,
         kind: usize,
         targets: &[(usize, TargetAllocation)],
-    ) -> Vec<(bool, &'a Job)> {
+    ) -> Vec<EvictionCandidate<'a>> {
         let targets: BTreeMap<usize, TargetAllocation> = targets.iter().copied().collect();
-        let unpinned = self.jobs.iter().enumerate().filter(|(_, job)| !job.pinned);
-        let ranked = unpinned.filter_map(|(index, job)| {
-            let (_, gpus) = job
-                .kind_and_gpus()
-                .filter(|(held_kind, _)| *held_kind == kind)?;
-            let target = targets.get(&index);
-            let keeps = target == Some(&TargetAllocation { kind, gpus });
-            let priority = job.job.spec.priority;
-            Some((keeps, target.is_none(), priority, gpus, Reverse(index)))
-        });
-        let mut ranked: Vec<_> = ranked.collect();
-        ranked.sort_unstable();
-        let job = |(keeps, .., Reverse(index)): (_, _, _, _, Reverse<usize>)| {
-            (keeps, &**self.jobs[index].job)
-        };
-        ranked.into_iter().map(job).collect()
+        let mut ranked = Vec::new();
+        for (index, managed) in self.jobs.iter().enumerate() {
+            if let Some((held_kind, gpus)) = managed.kind_and_gpus()
+                && held_kind == kind
+                && !managed.pinned
+            {
+                let target = targets.get(&index);
+                let keeps = target == Some(&TargetAllocation { kind, gpus });
+                let priority = managed.job.spec.priority;
+                let rank = (keeps, target.is_none(), priority, gpus, Reverse(index));
+                let candidate = EvictionCandidate {
+                    job: managed.job,
+                    keeps_allocation: keeps,
+                };
+                ranked.push((rank, candidate));
+            }
+        }
+        ranked.sort_unstable_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, candidate)| candidate).collect()
     }
 
     fn irregular_placement(&self, job: &Job, plan: &PreemptionPlan<'_>) -> IrregularPlacement {
-        let tasks = &plan.placed.tasks;
         let mut gpus = Vec::new();
         let mut hosts = Vec::new();
-        for task in tasks {
+        for task in &plan.placed.tasks {
             gpus.extend(task.gpus.iter().map(|share| (task.node, share.gpu)));
             let resources = &job.spec.groups[usize::from(task.group)].resources;
             hosts.push((task.node, HostResources::for_worker(resources)));
         }
         let evicted = plan.evicted.iter().filter_map(|job| self.position(job.id));
         let evicted: Vec<usize> = evicted.collect();
-        for allocation in evicted
-            .iter()
-            .filter_map(|index| self.jobs[*index].allocation.as_ref())
-        {
-            if !allocation.gpus.iter().any(|gpu| gpus.contains(gpu)) {
-                gpus.extend(allocation.gpus.first());
+        for &index in &evicted {
+            let held = self.jobs[index].held_gpus();
+            let overlaps = held.iter().any(|gpu| gpus.contains(gpu));
+            if !overlaps && let Some(&first) = held.first() {
+                gpus.push(first);
             }
         }
         gpus.sort_unstable();
@@ -202,6 +211,7 @@ impl<'a> GpuFleet<'a> {
         if evicted.is_empty() {
             return targets;
         }
+
         let current = |job: usize| {
             self.jobs[job]
                 .kind_and_gpus()
@@ -214,9 +224,10 @@ impl<'a> GpuFleet<'a> {
         let mut unallocated: Vec<(usize, TargetAllocation)> =
             unallocated.filter_map(current).collect();
         for target in &mut targets {
-            let is_displaced = evicted.contains(&target.0) && current(target.0) == Some(*target);
-            let is_equal = |other: &(usize, TargetAllocation)| {
-                other.1 == target.1 && priority(other.0) >= priority(target.0)
+            let (job, allocation) = *target;
+            let is_displaced = evicted.contains(&job) && current(job) == Some(*target);
+            let is_equal = |&(other, held): &(usize, TargetAllocation)| {
+                held == allocation && priority(other) >= priority(job)
             };
             if is_displaced && let Some(position) = unallocated.iter().position(is_equal) {
                 *target = unallocated.swap_remove(position);
@@ -230,7 +241,7 @@ impl<'a> GpuFleet<'a> {
 /// allocation that it was to keep.
 fn claim_placement<'a>(
     job: &'a Job,
-    movable: &[(bool, &'a Job)],
+    movable: &[EvictionCandidate<'a>],
     on_kind: &mut ScratchCapacity<'a>,
     anywhere: &mut ScratchCapacity<'a>,
 ) -> Option<PreemptionPlan<'a>> {
@@ -239,18 +250,20 @@ fn claim_placement<'a>(
     }
     let shape = on_kind.intern_shape(job);
     let anywhere_shape = anywhere.intern_shape(job);
-    let mut plan = on_kind.fit_smallest(shape);
     let mut is_elsewhere = false;
-    if plan.is_none() {
-        plan = anywhere.fit_smallest(anywhere_shape);
-        is_elsewhere = plan.is_some();
-    }
-    let plan = plan.or_else(|| {
-        let yields =
-            |(keeps, other): &&(bool, &Job)| !keeps || other.spec.priority <= job.spec.priority;
-        let victims: Vec<&Job> = movable.iter().filter(yields).map(|(_, job)| *job).collect();
-        on_kind.plan_preemption(shape, &victims)
-    })?;
+    let plan = if let Some(plan) = on_kind.fit_smallest(shape) {
+        plan
+    } else if let Some(plan) = anywhere.fit_smallest(anywhere_shape) {
+        is_elsewhere = true;
+        plan
+    } else {
+        let victims: Vec<&Job> = movable
+            .iter()
+            .filter(|other| !other.keeps_allocation || other.job.spec.priority <= job.spec.priority)
+            .map(|other| other.job)
+            .collect();
+        on_kind.plan_preemption(shape, &victims)?
+    };
     on_kind.apply(shape, &plan);
     anywhere.apply(anywhere_shape, &plan);
     (!is_elsewhere).then_some(plan)

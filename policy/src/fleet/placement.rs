@@ -72,9 +72,10 @@ pub fn place_jobs(
                 capacity.claim(job);
             }
         }
-        irregular
-            .values()
-            .for_each(|placement| capacity.take_irregular(placement));
+        for placement in irregular.values() {
+            capacity.take_irregular(placement);
+        }
+
         // Pinned jobs go first, as they cannot move, then jobs that select nodes, then larger jobs. Among equals, jobs
         // that can stay go first.
         order.sort_by_key(|(job, gpus)| {
@@ -86,19 +87,18 @@ pub fn place_jobs(
             let stays = keeps(job, gpus) && capacity.can_stay(job);
             capacity.drop_claims(job);
             let found = if stays {
-                job.allocation
-                    .as_ref()
-                    .map(|allocation| allocation.gpus.clone())
+                Some(job.held_gpus().to_vec())
             } else {
                 match strategy {
                     PlacementStrategy::Packed => capacity.best_fit(kind, gpus, job),
                     PlacementStrategy::FirstFit => capacity.first_fit(gpus, job),
                 }
             };
-            // A job that cannot be placed at its new size keeps its GPUs.
-            let current = || job.allocation.as_ref().filter(|_| capacity.can_stay(job));
-            let Some(mut found) = found.or_else(|| Some(current()?.gpus.clone())) else {
-                continue;
+            let mut found = match (found, &job.allocation) {
+                (Some(found), _) => found,
+                // A job that cannot be placed at its new size keeps its GPUs.
+                (None, Some(current)) if capacity.can_stay(job) => current.gpus.clone(),
+                (None, _) => continue,
             };
             found.sort_unstable();
             capacity.take(&found, job.worker_request());
@@ -127,58 +127,47 @@ struct KindCapacity {
 
 impl KindCapacity {
     fn new(kind: &GpuKind) -> Self {
-        let nodes = kind.nodes.iter();
+        let nodes = || kind.nodes.iter();
         Self {
-            free: nodes
+            free: nodes()
                 .map(|node| (node.node, node.gpus.iter().copied().collect()))
                 .collect(),
             claimed: BTreeMap::new(),
             by_unclaimed: BTreeSet::new(),
             unclaimed: BTreeMap::new(),
-            dirty: kind.nodes.iter().map(|node| node.node).collect(),
-            host: kind
-                .nodes
-                .iter()
-                .map(|node| (node.node, node.host))
-                .collect(),
+            dirty: nodes().map(|node| node.node).collect(),
+            host: nodes().map(|node| (node.node, node.host)).collect(),
         }
     }
 
     fn claim(&mut self, job: &ManagedJob<'_>) {
-        let gpus = job
-            .allocation
-            .iter()
-            .flat_map(|allocation| &allocation.gpus);
-        for gpu in gpus {
-            self.claimed
-                .insert(*gpu, (job.job.id, job.worker_request()));
-            self.update_host(gpu.0, |host| host.minus(job.worker_request()));
+        let needed = job.worker_request();
+        for &(node, gpu) in job.held_gpus() {
+            self.claimed.insert((node, gpu), (job.job.id, needed));
+            self.update_host(node, |host| host.minus(needed));
         }
     }
 
     fn drop_claims(&mut self, job: &ManagedJob<'_>) {
-        let gpus = job
-            .allocation
-            .iter()
-            .flat_map(|allocation| &allocation.gpus);
-        for gpu in gpus {
-            let is_by_job = |(claimer, _): &(JobId, HostResources)| *claimer == job.job.id;
-            if self.claimed.get(gpu).is_some_and(is_by_job) {
-                self.drop_claim(*gpu);
+        for &(node, gpu) in job.held_gpus() {
+            if let Some(&(claimer, _)) = self.claimed.get(&(node, gpu))
+                && claimer == job.job.id
+            {
+                self.drop_claim(node, gpu);
             }
         }
     }
 
-    fn drop_claim(&mut self, gpu: (NodeId, u16)) {
-        if let Some((_, needed)) = self.claimed.remove(&gpu) {
-            self.update_host(gpu.0, |host| host.plus(needed));
+    fn drop_claim(&mut self, node: NodeId, gpu: u16) {
+        if let Some((_, needed)) = self.claimed.remove(&(node, gpu)) {
+            self.update_host(node, |host| host.plus(needed));
         }
     }
 
-    fn update_host(&mut self, node: NodeId, update_host: impl Fn(HostResources) -> HostResources) {
+    fn update_host(&mut self, node: NodeId, update: impl Fn(HostResources) -> HostResources) {
         self.dirty.push(node);
         if let Some(host) = self.host.get_mut(&node) {
-            *host = update_host(*host);
+            *host = update(*host);
         }
     }
 
@@ -199,16 +188,14 @@ impl KindCapacity {
     }
 
     fn can_stay(&self, job: &ManagedJob<'_>) -> bool {
-        let mut gpus = job
-            .allocation
+        job.held_gpus()
             .iter()
-            .flat_map(|allocation| &allocation.gpus);
-        gpus.all(|(node, gpu)| self.free.get(node).is_some_and(|free| free.contains(gpu)))
+            .all(|(node, gpu)| self.free.get(node).is_some_and(|free| free.contains(gpu)))
     }
 
     fn take(&mut self, gpus: &[(NodeId, u16)], needed: HostResources) {
         for (node, gpu) in gpus {
-            self.drop_claim((*node, *gpu));
+            self.drop_claim(*node, *gpu);
             self.update_host(*node, |host| host.minus(needed));
             if let Some(free) = self.free.get_mut(node) {
                 free.remove(gpu);
@@ -223,23 +210,24 @@ impl KindCapacity {
             free.iter().map(|gpu| (claim(gpu), *gpu)).collect();
         gpus.sort_by_key(|(claim, gpu)| (claim.is_some(), *gpu));
         let mut host = self.host.get(&node).copied().unwrap_or_default();
-        let usable = gpus.into_iter().filter(|(claim, _)| {
-            let freed = host.plus(claim.unwrap_or_default());
-            let is_enough = freed.fit_count(needed) > 0;
-            if is_enough {
-                host = freed.minus(*needed);
+        let mut usable = Vec::with_capacity(gpus.len());
+        for (claim, gpu) in gpus {
+            // Overriding a claim also frees the CPUs and memory of its worker.
+            let available = host.plus(claim.unwrap_or_default());
+            if available.fit_count(needed) > 0 {
+                host = available.minus(*needed);
+                usable.push(gpu);
             }
-            is_enough
-        });
-        usable.map(|(_, gpu)| gpu).collect()
+        }
+        usable
     }
 
     fn usable_count(&self, node: NodeId, free: &BTreeSet<u16>, needed: &HostResources) -> usize {
         let host = self.host.get(&node).copied().unwrap_or_default();
-        match host.fit_count(needed) {
-            workers if workers >= free.len() => free.len(),
-            _ => self.usable_gpus(node, free, needed).len(),
+        if host.fit_count(needed) >= free.len() {
+            return free.len();
         }
+        self.usable_gpus(node, free, needed).len()
     }
 
     fn first_fit(&self, gpus: u32, job: &ManagedJob<'_>) -> Option<Vec<(NodeId, u16)>> {
@@ -320,13 +308,12 @@ impl KindCapacity {
         excluded: &BTreeSet<NodeId>,
         needed: &HostResources,
     ) -> Option<(NodeId, &BTreeSet<u16>)> {
-        let nodes = self
+        let (usable, node, free) = self
             .free
             .iter()
-            .filter(|(node, free)| !free.is_empty() && !excluded.contains(node));
-        let nodes = nodes.map(|(node, free)| (self.usable_count(*node, free, needed), *node, free));
-        let best = nodes.max_by_key(|(usable, node, _)| (*usable, Reverse(*node)));
-        best.filter(|(usable, ..)| *usable > 0)
-            .map(|(_, node, free)| (node, free))
+            .filter(|(node, free)| !free.is_empty() && !excluded.contains(node))
+            .map(|(node, free)| (self.usable_count(*node, free, needed), *node, free))
+            .max_by_key(|(usable, node, _)| (*usable, Reverse(*node)))?;
+        (usable > 0).then_some((node, free))
     }
 }

@@ -16,40 +16,44 @@ pub fn transition_bundles(
     reason: impl Fn(&ManagedJob<'_>) -> String,
 ) -> Vec<ProposedBundle> {
     let changes = changes(fleet, placements);
-    let mut holders: BTreeMap<(NodeId, u16), usize> = BTreeMap::new();
-    for (index, (job, _)) in changes.iter().enumerate() {
-        let gpus = job
-            .allocation
-            .iter()
-            .flat_map(|allocation| &allocation.gpus);
-        holders.extend(gpus.map(|gpu| (*gpu, index)));
+    let mut bundles = Vec::new();
+    for group in interdependent_groups(&changes) {
+        if group.iter().all(|&index| changes[index].target.is_none()) {
+            continue;
+        }
+        bundles.push(ProposedBundle {
+            actions: group.iter().map(|&index| changes[index].action()).collect(),
+            score: 0.0,
+            reason: match group[..] {
+                [single] => reason(changes[single].job),
+                _ => String::new(),
+            },
+        });
     }
-    let mut groups = UnionFind::new(changes.len());
-    for (index, (_, placement)) in changes.iter().enumerate() {
-        let gpus = placement.iter().flat_map(|placement| &placement.0);
-        for holder in gpus.filter_map(|gpu| holders.get(gpu)) {
-            groups.union(index, *holder);
+    bundles
+}
+
+/// Partitions the indices of `changes`, so that a job that takes a GPU is grouped with the job that leaves it.
+fn interdependent_groups(changes: &[PlacementChange<'_>]) -> impl Iterator<Item = Vec<usize>> {
+    let mut holders: BTreeMap<(NodeId, u16), usize> = BTreeMap::new();
+    for (index, change) in changes.iter().enumerate() {
+        holders.extend(change.job.held_gpus().iter().map(|gpu| (*gpu, index)));
+    }
+
+    let mut sets = UnionFind::new(changes.len());
+    for (index, change) in changes.iter().enumerate() {
+        if let Some(GpuPlacement(gpus)) = change.target {
+            for holder in gpus.iter().filter_map(|gpu| holders.get(gpu)) {
+                sets.union(index, *holder);
+            }
         }
     }
-    let mut bundles: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+
+    let mut groups: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for index in 0..changes.len() {
-        bundles.entry(groups.root(index)).or_default().push(index);
+        groups.entry(sets.root(index)).or_default().push(index);
     }
-    let has_placement =
-        |members: &Vec<usize>| members.iter().any(|&member| changes[member].1.is_some());
-    let bundles = bundles.into_values().filter(has_placement);
-    let bundle = |members: Vec<usize>| ProposedBundle {
-        actions: members
-            .iter()
-            .map(|&member| action(&changes[member]))
-            .collect(),
-        score: 0.0,
-        reason: match members.as_slice() {
-            [single] => reason(changes[*single].0),
-            _ => String::new(),
-        },
-    };
-    bundles.map(bundle).collect()
+    groups.into_values()
 }
 
 /// Returns a predicate on job indices: would this unplaced job fit on one GPU kind if all movable jobs left? It is
@@ -66,7 +70,7 @@ pub fn waits_for_capacity<'f>(
         let job = &fleet.jobs[index];
         let would_fit = |(kind, movable): (&GpuKind, &u32)| {
             let gpus = (*movable).min(kind.usable_gpus(&job.worker_request()));
-            gpus >= job.gpu_range.0 && job.suits(kind)
+            gpus >= job.min_gpus() && job.suits(kind)
         };
         !unplaced.contains(&index) && fleet.kinds.iter().zip(&movable).any(would_fit)
     }
@@ -80,81 +84,87 @@ pub fn unplaced_bundles(
     waits: impl Fn(usize) -> bool,
     reason: &str,
 ) -> Vec<ProposedBundle> {
-    let jobs = fleet
-        .jobs
-        .iter()
-        .enumerate()
-        .filter(|(_, job)| job.allocation.is_none());
-    let unplaced = jobs.filter(|(_, job)| !placements.contains_key(&job.job.id));
-    let bundles = unplaced.map(|(index, job)| {
+    let mut bundles = Vec::new();
+    for (index, job) in fleet.jobs.iter().enumerate() {
+        let id = job.job.id;
+        if job.allocation.is_some() || placements.contains_key(&id) {
+            continue;
+        }
         if waits(index) && !job.is_irregular {
-            ProposedBundle {
-                actions: vec![PolicyAction::Wait(job.job.id)],
+            bundles.push(ProposedBundle {
+                actions: vec![PolicyAction::Wait(id)],
                 score: 0.0,
                 reason: reason.to_owned(),
-            }
+            });
         } else {
-            ProposedBundle::start(job.job.id)
+            bundles.push(ProposedBundle::start(id));
         }
-    });
-    let unmanaged = fleet
-        .unmanaged
-        .iter()
-        .map(|job| ProposedBundle::start(*job));
-    bundles.chain(unmanaged).collect()
+    }
+    bundles.extend(fleet.unmanaged.iter().copied().map(ProposedBundle::start));
+    bundles
 }
 
-type PlacementChange<'f, 'a> = (&'f ManagedJob<'a>, Option<&'f GpuPlacement>);
-
-/// Returns the unpinned jobs whose target placement differs from their allocation.
-fn changes<'f, 'a>(
-    fleet: &'f GpuFleet<'a>,
-    placements: &'f BTreeMap<JobId, GpuPlacement>,
-) -> Vec<PlacementChange<'f, 'a>> {
-    let jobs = fleet.jobs.iter().filter(|job| !job.pinned);
-    let targets = jobs.map(|job| (job, placements.get(&job.job.id)));
-    targets
-        .filter(|(job, placement)| match (&job.allocation, placement) {
-            (None, None) => false,
-            (Some(allocation), Some(placement)) => allocation.gpus != placement.0,
-            _ => true,
-        })
-        .collect()
+/// An unpinned job whose target placement differs from its allocation.
+struct PlacementChange<'a> {
+    job: &'a ManagedJob<'a>,
+    target: Option<&'a GpuPlacement>,
 }
 
-fn action((job, placement): &PlacementChange<'_, '_>) -> PolicyAction {
-    let id = job.job.id;
-    match (&job.allocation, placement) {
-        (_, None) => PolicyAction::Stop(id),
-        (None, Some(_)) if job.is_irregular => PolicyAction::Start {
-            job: id,
-            workers: None,
-            slots: None,
-        },
-        (None, Some(placement)) => PolicyAction::Start {
-            job: id,
-            workers: Some(vec![placement.0.len() as u32]),
-            slots: Some(placement.task_placements()),
-        },
-        (Some(_), Some(placement)) => PolicyAction::Resize {
-            job: id,
-            workers: vec![placement.0.len() as u32],
-            slots: Some(placement.task_placements()),
-        },
+fn changes<'a>(
+    fleet: &'a GpuFleet<'_>,
+    placements: &'a BTreeMap<JobId, GpuPlacement>,
+) -> Vec<PlacementChange<'a>> {
+    let mut changes = Vec::new();
+    for job in fleet.jobs.iter().filter(|job| !job.pinned) {
+        let target = placements.get(&job.job.id);
+        let held = job.allocation.as_ref().map(|allocation| &allocation.gpus);
+        if held != target.map(|GpuPlacement(gpus)| gpus) {
+            changes.push(PlacementChange { job, target });
+        }
+    }
+    changes
+}
+
+impl PlacementChange<'_> {
+    fn action(&self) -> PolicyAction {
+        let id = self.job.job.id;
+        match (&self.job.allocation, self.target) {
+            (_, None) => PolicyAction::Stop(id),
+            (None, Some(_)) if self.job.is_irregular => PolicyAction::Start {
+                job: id,
+                workers: None,
+                slots: None,
+            },
+            (None, Some(placement)) => PolicyAction::Start {
+                job: id,
+                workers: Some(vec![placement.0.len() as u32]),
+                slots: Some(placement.task_placements()),
+            },
+            (Some(_), Some(placement)) => PolicyAction::Resize {
+                job: id,
+                workers: vec![placement.0.len() as u32],
+                slots: Some(placement.task_placements()),
+            },
+        }
     }
 }
 
-struct UnionFind(Vec<usize>);
+/// Disjoint sets with path halving. A set's root is its smallest member.
+struct UnionFind {
+    parents: Vec<usize>,
+}
 
 impl UnionFind {
     fn new(count: usize) -> Self {
-        Self((0..count).collect())
+        Self {
+            parents: (0..count).collect(),
+        }
     }
 
     fn root(&mut self, mut index: usize) -> usize {
-        while self.0[index] != index {
-            self.0[index] = self.0[self.0[index]];
-            index = self.0[index];
+        while self.parents[index] != index {
+            self.parents[index] = self.parents[self.parents[index]];
+            index = self.parents[index];
         }
         index
     }
@@ -162,6 +172,6 @@ impl UnionFind {
     fn union(&mut self, a: usize, b: usize) {
         let a = self.root(a);
         let b = self.root(b);
-        self.0[a.max(b)] = a.min(b);
+        self.parents[a.max(b)] = a.min(b);
     }
 }

@@ -1,12 +1,15 @@
 //! Chooses each job's configuration so as to maximise the total utility.
 
-use crate::fleet::{AssignmentOption, GpuFleet, SharedGpuLimit, assign_warm, undominated};
+use crate::fleet::{
+    AssignmentOption, GpuFleet, SharedGpuLimit, TargetAllocation, assign_warm, undominated,
+};
 
-use super::pinned_jobs;
+use super::pinned_allocations;
 use super::utility::{JobOptionSet, ScoredOption};
 
 /// Converts utilities to the integers that the exact solver needs.
 const UTILITY_SCALE: f64 = 1e4;
+const MAX_SCALED_UTILITY: f64 = 1e12;
 /// Accepted optimality gap. Utilities are estimates, so more precision would gain nothing.
 const TOLERANCE: f64 = 1e-3;
 
@@ -43,22 +46,19 @@ fn enforce_limit(
     chosen: &[Option<usize>],
     max_gpus: &mut [u32],
 ) -> bool {
-    let position = |job: &usize| job_options.binary_search_by_key(job, |entry| entry.job);
-    let members: Vec<usize> = limit
-        .jobs
-        .iter()
-        .filter_map(|job| position(job).ok())
-        .collect();
+    let position = |job: &usize| job_options.binary_search_by_key(job, |set| set.job).ok();
+    let members: Vec<usize> = limit.jobs.iter().filter_map(position).collect();
     let chosen_gpus =
         |index: usize| chosen[index].map_or(0, |option| job_options[index].options[option].gpus);
     if members.iter().copied().map(chosen_gpus).sum::<u32>() <= limit.gpus {
         return false;
     }
+
     let mut remaining = limit.gpus;
     let (allocated, unallocated): (Vec<usize>, Vec<usize>) =
         members.iter().partition(|index| chosen_gpus(**index) > 0);
     for index in allocated.into_iter().chain(unallocated) {
-        let min_gpus = fleet.jobs[job_options[index].job].gpu_range.0;
+        let min_gpus = fleet.jobs[job_options[index].job].min_gpus();
         let is_possible = !job_options[index].options.is_empty() && min_gpus <= remaining;
         max_gpus[index] = if is_possible { min_gpus } else { 0 };
         remaining -= max_gpus[index];
@@ -78,7 +78,7 @@ fn enforce_limit(
 /// Returns the GPUs of each kind that are available to unpinned jobs.
 pub(super) fn unpinned_capacity(fleet: &GpuFleet<'_>) -> Vec<u32> {
     let mut capacity: Vec<u32> = fleet.kinds.iter().map(|kind| kind.gpus()).collect();
-    for (index, (kind, gpus)) in pinned_jobs(fleet).filter_map(|(job, share)| Some((job, share?))) {
+    for (index, TargetAllocation { kind, gpus }) in pinned_allocations(fleet) {
         let taken = fleet.jobs[index].effective_gpus(&fleet.kinds[kind], gpus);
         capacity[kind] = capacity[kind].saturating_sub(taken);
     }
@@ -94,40 +94,41 @@ fn choose_within(
 ) -> Vec<Option<usize>> {
     let kind_gpus: Vec<u32> = fleet.kinds.iter().map(|kind| kind.gpus()).collect();
     let candidate = |entry: &JobOptionSet, option: &ScoredOption| {
-        // Keeping avoided GPUs takes nothing from other jobs.
         let job = &fleet.jobs[entry.job];
-        let avoided = if option.is_current {
-            job.avoided_gpus
+        let effective = job.effective_gpus(&fleet.kinds[option.kind], option.gpus);
+        let capacity = kind_gpus[option.kind].max(option.gpus);
+        let gpus = if option.is_current {
+            // The current allocation must never appear to exceed the capacity, and keeping avoided GPUs takes nothing
+            // from other jobs.
+            effective.min(capacity).saturating_sub(job.avoided_gpus)
         } else {
-            0
+            effective.min(capacity + 1)
         };
-        // A job's current allocation must never appear to exceed the capacity.
-        let cap = kind_gpus[option.kind].max(option.gpus) + u32::from(!option.is_current);
-        let taken = job.effective_gpus(&fleet.kinds[option.kind], option.gpus);
-        let utility = entry.total_utility(job.gpu_range.0, option);
+        let utility = entry.total_utility(job.min_gpus(), option) * UTILITY_SCALE;
         AssignmentOption {
             kind: option.kind,
-            gpus: taken.min(cap).saturating_sub(avoided),
-            cost: -((utility * UTILITY_SCALE).round().clamp(0.0, 1e12) as i64),
+            gpus,
+            cost: -(utility.round().clamp(0.0, MAX_SCALED_UTILITY) as i64),
         }
     };
-    let candidates = job_options.iter().zip(max_gpus).map(|(entry, max_gpus)| {
-        let options = entry.options.iter().filter(|o| o.gpus <= *max_gpus);
-        let options = options.map(|option| candidate(entry, option));
-        undominated(&options.collect::<Vec<_>>())
-    });
-    let candidates: Vec<Vec<AssignmentOption>> = candidates.collect();
-    let chosen = assign_warm(
-        prices,
-        &candidates,
-        &unpinned_capacity(fleet),
-        tolerance(job_options),
-    );
+    let mut candidates = Vec::with_capacity(job_options.len());
+    for (entry, &max) in job_options.iter().zip(max_gpus) {
+        let allowed = entry.options.iter().filter(|option| option.gpus <= max);
+        let options: Vec<_> = allowed.map(|option| candidate(entry, option)).collect();
+        candidates.push(undominated(&options));
+    }
+
+    let capacity = unpinned_capacity(fleet);
+    let chosen = assign_warm(prices, &candidates, &capacity, tolerance(job_options));
+
+    // The solver's indices refer to the pruned candidates, so find each winner among the job's original options.
     let option_index = |index: usize| {
-        let chosen = candidates[index][chosen[index]?];
-        let mut options = job_options[index].options.iter();
-        options
-            .position(|o| o.gpus <= max_gpus[index] && candidate(&job_options[index], o) == chosen)
+        let winner = candidates[index][chosen[index]?];
+        let entry = &job_options[index];
+        entry
+            .options
+            .iter()
+            .position(|option| option.gpus <= max_gpus[index] && candidate(entry, option) == winner)
     };
     (0..job_options.len()).map(option_index).collect()
 }

@@ -47,6 +47,10 @@ fn milligpu(gpus: u32) -> u64 {
     u64::from(gpus) * u64::from(MILLI)
 }
 
+fn whole_gpus(milligpu: u64) -> u32 {
+    u32::try_from(milligpu / u64::from(MILLI)).unwrap_or(u32::MAX)
+}
+
 fn jobs_by_queue(fleet: &GpuFleet<'_>, view: &ClusterSnapshot) -> Vec<QueueJobs> {
     if view.state.queues.is_empty() {
         return Vec::new();
@@ -64,13 +68,13 @@ fn jobs_by_queue(fleet: &GpuFleet<'_>, view: &ClusterSnapshot) -> Vec<QueueJobs>
             fixed_milligpu: record.allocated_milligpu(),
             jobs: Vec::new(),
         });
-        let allocated = job.kind_and_gpus().map_or(0, |(_, gpus)| milligpu(gpus));
+        let allocated = milligpu(job.held_gpus().len() as u32);
         queue.fixed_milligpu = queue.fixed_milligpu.saturating_sub(allocated);
         queue.jobs.push(index);
     }
     let order = |index: &usize| {
         let job = &fleet.jobs[*index];
-        let priority = std::cmp::Reverse(job.job.spec.priority);
+        let priority = Reverse(job.job.spec.priority);
         (priority, job.allocation.is_none(), *index)
     };
     let mut queues: Vec<QueueJobs> = queues.into_values().collect();
@@ -98,53 +102,42 @@ pub(super) fn entitlements(fleet: &GpuFleet<'_>, view: &ClusterSnapshot) -> Vec<
     for queue in jobs_by_queue(fleet, view) {
         distribute_quota(fleet, &queue, &mut entitlements);
     }
-    let priority = |index: usize| fleet.jobs[index].job.spec.priority;
-    let unpinned = (0..fleet.jobs.len()).filter(|index| !fleet.jobs[*index].pinned);
-    let lowest = unpinned.clone().map(priority).min();
-    let rank = |index: usize| {
-        let starving = is_starving(fleet.jobs[index].job, view.now_ms);
-        (
-            entitlements[index].is_within_quota,
-            priority(index),
-            starving,
-        )
-    };
-    let ranked = unpinned.map(|index| {
-        (
-            Reverse(rank(index)),
-            fleet.jobs[index].allocation.is_none(),
-            index,
-        )
-    });
-    let mut ranked: Vec<_> = ranked
-        .filter(|(Reverse((is_within_quota, priority, starving)), ..)| {
-            *is_within_quota || Some(*priority) > lowest || *starving
-        })
-        .collect();
+
+    let unpinned = || fleet.jobs.iter().enumerate().filter(|(_, job)| !job.pinned);
+    let lowest_priority = unpinned().map(|(_, job)| job.job.spec.priority).min();
+    let mut ranked = Vec::new();
+    for (index, job) in unpinned() {
+        let is_within_quota = entitlements[index].is_within_quota;
+        let priority = job.job.spec.priority;
+        let starving = is_starving(job.job, view.now_ms);
+        let outranks_others = lowest_priority.is_some_and(|lowest| priority > lowest);
+        if is_within_quota || outranks_others || starving {
+            let rank = (is_within_quota, priority, starving);
+            ranked.push((Reverse(rank), job.allocation.is_none(), index));
+        }
+    }
     ranked.sort_unstable();
+
     let mut free_gpus = unpinned_capacity(fleet);
     let mut headroom: Vec<u32> = fleet.limits.iter().map(|limit| limit.gpus).collect();
     let mut limit_of = vec![None; fleet.jobs.len()];
     for (limit_index, limit) in fleet.limits.iter().enumerate() {
-        limit
-            .jobs
-            .iter()
-            .for_each(|job| limit_of[*job] = Some(limit_index));
+        for &job in &limit.jobs {
+            limit_of[job] = Some(limit_index);
+        }
     }
     for (.., index) in ranked {
         let job = &fleet.jobs[index];
-        let limit = limit_of[index].map(|limit_index| &mut headroom[limit_index]);
-        if limit
-            .as_ref()
-            .is_some_and(|remaining| **remaining < job.gpu_range.0)
+        if let Some(limit) = limit_of[index]
+            && headroom[limit] < job.min_gpus()
         {
             continue;
         }
         if let Some((kind, taken)) = best_kind(fleet, job, &free_gpus) {
             free_gpus[kind] -= taken;
             entitlements[index].guaranteed_gpus = taken.max(1);
-            if let Some(remaining) = limit {
-                *remaining -= job.gpu_range.0;
+            if let Some(limit) = limit_of[index] {
+                headroom[limit] -= job.min_gpus();
             }
         }
     }
@@ -159,43 +152,29 @@ fn best_kind(
     free_gpus: &[u32],
 ) -> Option<(usize, u32)> {
     let current_kind = job.kind_and_gpus().map(|(kind, _)| kind);
-    let kinds = fleet.kinds.iter().enumerate().filter(|(kind_index, kind)| {
-        fleet.suits(job, *kind_index) && (job.worker_fits(kind) || job.allocation.is_some())
+    let fitting = fleet.kinds.iter().enumerate().filter_map(|(index, kind)| {
+        let is_usable =
+            fleet.suits(job, index) && (job.worker_fits(kind) || job.allocation.is_some());
+        if !is_usable {
+            return None;
+        }
+        let mut taken = job.effective_gpus(kind, job.min_gpus());
+        if current_kind == Some(index) {
+            // Avoided GPUs are not available to other jobs anyway.
+            taken = taken.saturating_sub(job.avoided_gpus);
+        }
+        (taken <= free_gpus[index]).then_some((index, taken))
     });
-    let kinds = kinds.map(|(kind_index, kind)| {
-        // Avoided GPUs are not available to other jobs anyway.
-        let avoided = if current_kind == Some(kind_index) {
-            job.avoided_gpus
-        } else {
-            0
-        };
-        (
-            kind_index,
-            job.effective_gpus(kind, job.gpu_range.0)
-                .saturating_sub(avoided),
-        )
-    });
-    let fitting = kinds.filter(|(kind_index, taken)| *taken <= free_gpus[*kind_index]);
-    fitting.max_by_key(|(kind_index, _)| {
-        (
-            current_kind == Some(*kind_index),
-            free_gpus[*kind_index],
-            Reverse(*kind_index),
-        )
-    })
+    fitting.max_by_key(|&(kind, _)| (current_kind == Some(kind), free_gpus[kind], Reverse(kind)))
 }
 
 /// Distributes a quota to the minimum sizes first, then to the GPUs that jobs hold beyond them.
 fn distribute_quota(fleet: &GpuFleet<'_>, queue: &QueueJobs, entitlements: &mut [JobEntitlement]) {
-    let remaining = queue
-        .quota
-        .quota_milligpu
-        .saturating_sub(queue.fixed_milligpu)
-        / u64::from(MILLI);
-    let mut remaining = u32::try_from(remaining).unwrap_or(u32::MAX);
+    let quota_milligpu = queue.quota.quota_milligpu;
+    let mut remaining = whole_gpus(quota_milligpu.saturating_sub(queue.fixed_milligpu));
     for &index in &queue.jobs {
         let job = &fleet.jobs[index];
-        let min_gpus = job.gpu_range.0;
+        let min_gpus = job.min_gpus();
         let mut kinds = fleet.kinds.iter().enumerate();
         let is_possible =
             kinds.any(|(kind_index, kind)| fleet.suits(job, kind_index) && kind.gpus() >= min_gpus);
@@ -207,8 +186,8 @@ fn distribute_quota(fleet: &GpuFleet<'_>, queue: &QueueJobs, entitlements: &mut 
     for &index in &queue.jobs {
         if entitlements[index].is_within_quota {
             let job = &fleet.jobs[index];
-            let allocated = job.kind_and_gpus().map_or(0, |(_, gpus)| gpus);
-            let extra = allocated.saturating_sub(job.gpu_range.0).min(remaining);
+            let allocated = job.held_gpus().len() as u32;
+            let extra = allocated.saturating_sub(job.min_gpus()).min(remaining);
             entitlements[index].extra_quota_gpus = extra;
             remaining -= extra;
         }
@@ -218,18 +197,12 @@ fn distribute_quota(fleet: &GpuFleet<'_>, queue: &QueueJobs, entitlements: &mut 
 /// Returns the GPU limit for each queue's unpinned jobs. It is never below their current allocation.
 pub(super) fn queue_limits(fleet: &GpuFleet<'_>, view: &ClusterSnapshot) -> Vec<SharedGpuLimit> {
     let limit = |queue: QueueJobs| {
-        let allocated = queue
-            .jobs
-            .iter()
-            .filter_map(|job| fleet.jobs[*job].kind_and_gpus());
-        let allocated: u64 = allocated.map(|(_, gpus)| milligpu(gpus)).sum();
-        let remaining = queue
-            .quota
-            .limit_milligpu
-            .saturating_sub(queue.fixed_milligpu)
-            .max(allocated);
+        let held_milligpu = |&job: &usize| milligpu(fleet.jobs[job].held_gpus().len() as u32);
+        let allocated: u64 = queue.jobs.iter().map(held_milligpu).sum();
+        let limit_milligpu = queue.quota.limit_milligpu;
+        let remaining = limit_milligpu.saturating_sub(queue.fixed_milligpu);
         SharedGpuLimit {
-            gpus: u32::try_from(remaining / u64::from(MILLI)).unwrap_or(u32::MAX),
+            gpus: whole_gpus(remaining.max(allocated)),
             jobs: queue.jobs,
         }
     };

@@ -7,8 +7,8 @@
 //! Sources: Berg, Vesilo and Harchol-Balter, "heSRPT: Parallel scheduling to minimize mean slowdown", Performance
 //! Evaluation 144, 2020, show that with concave speed-ups the optimal allocation favours short jobs, by rank rather
 //! than size, without starving the others. Configurations, rounds and the integer program are those of Sia (Jayaram
-//! Subramanya et al., SOSP 2023, sections 3.2 to 3.4). Speeds and remaining work come from [`FamilyPriors`]: first from jobs
-//! of the same family, then from the job itself.
+//! Subramanya et al., SOSP 2023, sections 3.2 to 3.4). Speeds and remaining work come from [`FamilyPriors`]: first from
+//! jobs of the same family, then from the job itself.
 //!
 //! Deviations from both:
 //! - GPU models have no common speed-up function, so speed is relative to the job's fastest configuration.
@@ -24,12 +24,11 @@ mod utility;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_planner::LearnedState;
-use berth_planner::policy::LearnedStateEntry;
 use berth_planner::policy::{
-    BackfillMode, ClusterSnapshot, Policy, PriorityPreemption, Proposal, ProposedBundle,
+    BackfillMode, ClusterSnapshot, LearnedStateEntry, Policy, PriorityPreemption, Proposal,
+    ProposedBundle,
 };
-use berth_planner::{Job, would_lose_work};
+use berth_planner::{CHECKPOINT_FRESH_MS, Job, LearnedState, would_lose_work};
 use berth_types::{JobId, NodeId};
 use rand_chacha::ChaCha8Rng;
 
@@ -39,10 +38,9 @@ use crate::fleet::{
 };
 use crate::options::{PolicyNameError, PolicyOptions};
 use crate::priors::FamilyPriors;
-
-pub use choice::{choose, choose_warm};
 use throttling::ThrottleTracker;
 
+pub use choice::{choose, choose_warm};
 pub use utility::{JobOptionSet, ScoredOption, UtilityModel, cluster_load};
 
 const WAIT_REASON: &str = "other jobs make more progress with these GPUs";
@@ -118,10 +116,8 @@ impl Flow {
 
     /// Reads the options of [`FlowConfig::from_options`].
     pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
-        Ok(Self::new(
-            FlowConfig::from_options(options)?,
-            FamilyPriors::default(),
-        ))
+        let config = FlowConfig::from_options(options)?;
+        Ok(Self::new(config, FamilyPriors::default()))
     }
 
     pub fn into_priors(self) -> FamilyPriors {
@@ -134,16 +130,15 @@ impl Flow {
         view: &ClusterSnapshot,
         rescore: impl FnOnce(&GpuFleet<'_>, &mut [JobOptionSet]),
     ) -> Proposal {
-        let prepared = self.prepare_round(view, |_| true, &[]);
-        let bundles = prepared.map(|(fleet, mut job_options)| {
+        let mut bundles = Vec::new();
+        if let Some((fleet, mut job_options)) = self.prepare_round(view, |_| true, &[]) {
             rescore(&fleet, &mut job_options);
-            let bundles = bundles_for_choice(&fleet, &job_options, &choose(&fleet, &job_options));
+            bundles = bundles_for_choice(&fleet, &job_options, &choose(&fleet, &job_options));
             self.expire_if_plan_overflows(&bundles);
-            bundles
-        });
+        }
         Proposal {
             backfill: BackfillMode::Greedy,
-            bundles: bundles.unwrap_or_default(),
+            bundles,
             wake_ms: self.wake_ms(),
             sizes_jobs: true,
             priority_preemption: PriorityPreemption::IfCheap,
@@ -166,6 +161,7 @@ impl Flow {
         self.last_job_counts = job_counts(view);
         self.next_event = view.state.next_event;
         self.timer.restart(view.now_ms);
+
         let mut fleet = GpuFleet::filtered(view, &may_change, excluded);
         for job in &mut fleet.jobs {
             // A job that has just moved gets time to start up.
@@ -177,6 +173,7 @@ impl Flow {
         for job in fleet.jobs.iter_mut().filter(|job| job.is_irregular) {
             job.pinned |= !may_change(job.job);
         }
+
         self.throttling.observe(&fleet.throttled, view.now_ms);
         fleet.limits = entitlements::queue_limits(&fleet, view);
         let fleet = fleet.avoiding(self.throttling.gpus_to_avoid());
@@ -201,17 +198,16 @@ impl Flow {
 
     /// True if jobs have arrived or ended since the last decision, or the interval has elapsed.
     fn is_due(&self, view: &ClusterSnapshot) -> bool {
+        if self.last_job_counts != job_counts(view) || self.timer.has_elapsed(view.now_ms) {
+            return true;
+        }
         // A job that checkpoints on its own schedule can change only right after a checkpoint.
         let recent = view.state.events.iter().rev().take_while(|event| {
-            event.seq >= self.next_event
-                && view.now_ms.abs_diff(event.at_ms) <= berth_planner::CHECKPOINT_FRESH_MS
+            event.seq >= self.next_event && view.now_ms.abs_diff(event.at_ms) <= CHECKPOINT_FRESH_MS
         });
-        let mut jobs = recent.filter_map(|event| view.state.job(event.job?));
-        self.last_job_counts != job_counts(view)
-            || self.timer.has_elapsed(view.now_ms)
-            || jobs.any(|job| {
-                job.ignores_checkpoint_requests() && job.has_fresh_checkpoint(view.now_ms)
-            })
+        recent
+            .filter_map(|event| view.state.job(event.job?))
+            .any(|job| job.ignores_checkpoint_requests() && job.has_fresh_checkpoint(view.now_ms))
     }
 }
 
@@ -252,7 +248,7 @@ pub fn bundles_for_choice(
         return build_bundles(fleet, job_options, &first);
     }
     let mut job_options = job_options.to_vec();
-    for entry in job_options.iter_mut().filter(|p| is_unplaced(p.job)) {
+    for entry in job_options.iter_mut().filter(|set| is_unplaced(set.job)) {
         entry.options.clear();
         entry.precedence = 0.0;
     }
@@ -278,18 +274,15 @@ impl<'f, 'a> PlacedChoice<'f, 'a> {
             chosen.is_some_and(|chosen| entry.options[chosen].is_current)
         });
         let fleet = fleet.keeping_avoided(keeps.map(|(entry, _)| entry.job));
-        let target = |(kind, gpus)| TargetAllocation { kind, gpus };
-        let kept =
-            pinned_jobs(&fleet).filter_map(|(index, current)| Some((index, target(current?))));
-        let assigned = job_options
-            .iter()
-            .zip(chosen)
-            .filter(|(entry, _)| !fleet.jobs[entry.job].pinned)
-            .filter_map(|(entry, chosen)| {
-                let option = &entry.options[(*chosen)?];
-                Some((entry.job, target((option.kind, option.gpus))))
-            });
-        let targets: Vec<(usize, TargetAllocation)> = kept.chain(assigned).collect();
+        let mut targets: Vec<_> = pinned_allocations(&fleet).collect();
+        for (entry, &chosen) in job_options.iter().zip(chosen) {
+            if let Some(option) = chosen
+                && !fleet.jobs[entry.job].pinned
+            {
+                let ScoredOption { kind, gpus, .. } = entry.options[option];
+                targets.push((entry.job, TargetAllocation { kind, gpus }));
+            }
+        }
         let placements = place_jobs(&fleet, &targets, PlacementStrategy::Packed);
         Self {
             fleet,
@@ -325,26 +318,26 @@ fn build_bundles(
         if !all_placed || within_quota.contains(&index) {
             return false;
         }
-        let position = job_options.binary_search_by_key(&index, |entry| entry.job);
-        // A job that fits only with avoided GPUs, or across several kinds, is left to the planner.
-        let fits = |option: &ScoredOption| {
-            let taken =
-                fleet.jobs[index].effective_gpus(&full_fleet.kinds[option.kind], option.gpus);
-            taken <= movable[option.kind]
+        let Ok(position) = job_options.binary_search_by_key(&index, |entry| entry.job) else {
+            return true;
         };
-        position.map_or(true, |position| {
-            job_options[position].options.iter().any(fits)
+        // A job that fits only with avoided GPUs, or across several kinds, is left to the planner.
+        job_options[position].options.iter().any(|option| {
+            let kind = &full_fleet.kinds[option.kind];
+            fleet.jobs[index].effective_gpus(kind, option.gpus) <= movable[option.kind]
         })
     };
     bundles.extend(unplaced_bundles(fleet, placements, waits, WAIT_REASON));
     bundles
 }
 
-/// Returns each pinned job's index, with the kind and count of its GPUs.
-fn pinned_jobs<'f>(
+/// Returns the index and the allocation of each pinned job that holds GPUs.
+fn pinned_allocations<'f>(
     fleet: &'f GpuFleet<'_>,
-) -> impl Iterator<Item = (usize, Option<(usize, u32)>)> + 'f {
-    let jobs = fleet.jobs.iter().enumerate();
-    let jobs = jobs.filter(|(_, job)| job.pinned);
-    jobs.map(|(index, job)| (index, job.kind_and_gpus()))
+) -> impl Iterator<Item = (usize, TargetAllocation)> + 'f {
+    let pinned = fleet.jobs.iter().enumerate().filter(|(_, job)| job.pinned);
+    pinned.filter_map(|(index, job)| {
+        let (kind, gpus) = job.kind_and_gpus()?;
+        Some((index, TargetAllocation { kind, gpus }))
+    })
 }

@@ -15,7 +15,9 @@ type GpuKey = (NodeId, u16);
 
 /// GPUs that have been slow lately.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ThrottleTracker(BTreeMap<GpuKey, SlowPeriod>);
+pub(super) struct ThrottleTracker {
+    periods: BTreeMap<GpuKey, SlowPeriod>,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct SlowPeriod {
@@ -32,25 +34,27 @@ impl SlowPeriod {
 impl ThrottleTracker {
     /// Records the current relative speeds of the throttled GPUs.
     pub(super) fn observe(&mut self, throttled: &BTreeMap<GpuKey, f64>, now_ms: u64) {
-        let slow = throttled
-            .iter()
-            .filter(|(_, speed)| **speed < SLOW_THRESHOLD);
-        for (gpu, _) in slow {
-            let new_period = SlowPeriod {
-                since_ms: now_ms,
-                last_ms: now_ms,
-            };
-            self.0.entry(*gpu).or_insert(new_period).last_ms = now_ms;
+        for (&gpu, &speed) in throttled {
+            if speed < SLOW_THRESHOLD {
+                let period = self.periods.entry(gpu).or_insert(SlowPeriod {
+                    since_ms: now_ms,
+                    last_ms: now_ms,
+                });
+                period.last_ms = now_ms;
+            }
         }
-        self.0.retain(|_, period| {
+        // A spike is forgotten as soon as it ends, a sustained period only after the cooldown.
+        self.periods.retain(|_, period| {
             let cool_ms = now_ms.saturating_sub(period.last_ms);
-            cool_ms == 0 || period.is_sustained() && cool_ms < COOLDOWN_MS
+            cool_ms == 0 || (period.is_sustained() && cool_ms < COOLDOWN_MS)
         });
     }
 
     pub(super) fn gpus_to_avoid(&self) -> impl Iterator<Item = GpuKey> + '_ {
-        let sustained = self.0.iter().filter(|(_, period)| period.is_sustained());
-        sustained.map(|(gpu, _)| *gpu)
+        self.periods
+            .iter()
+            .filter(|(_, period)| period.is_sustained())
+            .map(|(gpu, _)| *gpu)
     }
 }
 
@@ -67,7 +71,7 @@ mod tests {
             tracker.gpus_to_avoid().count()
         };
         assert_eq!(avoided(0, 0.5), 0);
-        assert_eq!(avoided(9_999, 0.9), 0, "that was a spike");
+        assert_eq!(avoided(9_999, 0.9), 0, "a short spike is ignored");
         assert_eq!(avoided(10_000, 0.5), 0);
         assert_eq!(avoided(20_000, 0.5), 1);
         assert_eq!(avoided(20_000 + COOLDOWN_MS - 1, 1.0), 1);

@@ -10,7 +10,7 @@ use berth_types::JobId;
 use super::FlowConfig;
 use super::entitlements::{JobEntitlement, entitlements};
 use crate::duration;
-use crate::fleet::{GpuFleet, GpuKind, ManagedJob};
+use crate::fleet::{GpuFleet, ManagedJob};
 use crate::history::RuntimeHistory;
 use crate::priors::{FamilyPriors, WorkForecast};
 
@@ -27,6 +27,9 @@ const NOMINAL_GPUS_PER_JOB: f64 = 8.0;
 const GUARANTEED_GPU_BONUS: f64 = 300.0;
 /// Utility per extra GPU held within a quota: more than one other job could gain from it.
 const QUOTA_GPU_BONUS: f64 = 10.0;
+/// Relative speed assumed for a job without a speed model once it returns its borrowed GPUs. High enough that pending
+/// jobs come first.
+const SPEED_WITHOUT_BORROWED: f64 = 0.9;
 
 /// The configurations open to one unpinned job.
 #[derive(Clone, Debug, PartialEq)]
@@ -73,16 +76,51 @@ pub struct ScoredOption {
     pub utility: f64,
 }
 
+impl ScoredOption {
+    fn staying(kind: usize, gpus: u32, speed: f64, bonus: f64) -> Self {
+        Self {
+            is_current: true,
+            utility: speed + bonus,
+            ..Self::starting(kind, gpus, speed, 0.0)
+        }
+    }
+
+    fn starting(kind: usize, gpus: u32, speed: f64, switch_cost_s: f64) -> Self {
+        Self {
+            kind,
+            gpus,
+            speed,
+            is_current: false,
+            switch_cost_s,
+            utility: speed,
+        }
+    }
+}
+
+/// A job's goodput on `gpus` GPUs of one kind.
+#[derive(Clone, Copy, Debug)]
+struct ConfigurationGoodput {
+    kind: usize,
+    gpus: u32,
+    /// Samples per second, or a relative speed if the job has no speed model.
+    rate: f64,
+}
+
 #[derive(Clone, Debug)]
 struct CachedGoodputs {
     /// Cache key: the family's version and the gradient noise, and the job's GPU range.
     key: ((u64, i64), (u32, u32)),
-    /// Kind index, GPU count and goodput in samples per second.
-    options: Vec<(usize, u32, f64)>,
+    options: Vec<ConfigurationGoodput>,
 }
 
-/// The properties of a kind on which goodputs depend: model, GPU count, sizes, and CPUs and memory per GPU.
-type KindFingerprint = (String, u32, Vec<u32>, (f64, f64));
+/// The properties of a kind on which goodputs depend.
+#[derive(Clone, Debug, PartialEq)]
+struct KindFingerprint {
+    gpu_model: String,
+    gpus: u32,
+    sizes: Vec<u32>,
+    host_per_gpu: (f64, f64),
+}
 
 #[derive(Clone, Debug, Default)]
 pub struct UtilityModel {
@@ -98,27 +136,26 @@ pub fn cluster_load(fleet: &GpuFleet<'_>) -> f64 {
     fleet.jobs.len() as f64 * NOMINAL_GPUS_PER_JOB / f64::from(gpus.max(1))
 }
 
-/// Relative speed assumed for a job without a speed model once it returns its borrowed GPUs. High enough that pending
-/// jobs come first.
-const SPEED_WITHOUT_BORROWED: f64 = 0.9;
-
 /// Fallback without a speed model: equal speed on every kind, at the job's current size, or its minimum size if
 /// pending.
-fn uniform_speeds(fleet: &GpuFleet<'_>, job: &ManagedJob<'_>) -> Vec<(usize, u32, f64)> {
+fn uniform_speeds(fleet: &GpuFleet<'_>, job: &ManagedJob<'_>) -> Vec<ConfigurationGoodput> {
+    let goodput = |kind, gpus, rate| ConfigurationGoodput { kind, gpus, rate };
     let current = job.kind_and_gpus();
-    let gpus = current.map_or(job.gpu_range.0, |(_, gpus)| gpus);
-    let fits = |index, kind: &GpuKind| {
-        let is_free = kind.gpus() >= gpus && job.worker_fits(kind);
-        is_free || current == Some((index, gpus))
-    };
-    let kinds = fleet.kinds.iter().enumerate();
-    let kinds = kinds.filter(|(index, kind)| fleet.suits(job, *index) && fits(*index, kind));
-    let borrowing = current.filter(|_| job.job.borrowed_milligpu() > 0 && gpus > job.gpu_range.0);
-    let shrunk = borrowing.map(|(index, _)| (index, job.gpu_range.0, SPEED_WITHOUT_BORROWED));
-    kinds
-        .map(|(index, _)| (index, gpus, 1.0))
-        .chain(shrunk)
-        .collect()
+    let gpus = current.map_or(job.min_gpus(), |(_, gpus)| gpus);
+    let mut options = Vec::new();
+    for (index, kind) in fleet.kinds.iter().enumerate() {
+        let fits = || kind.gpus() >= gpus && job.worker_fits(kind);
+        if fleet.suits(job, index) && (fits() || current == Some((index, gpus))) {
+            options.push(goodput(index, gpus, 1.0));
+        }
+    }
+    if let Some((kind, _)) = current
+        && job.job.borrowed_milligpu() > 0
+        && gpus > job.min_gpus()
+    {
+        options.push(goodput(kind, job.min_gpus(), SPEED_WITHOUT_BORROWED));
+    }
+    options
 }
 
 impl UtilityModel {
@@ -148,52 +185,41 @@ impl UtilityModel {
         view: &ClusterSnapshot,
         config: &FlowConfig,
     ) -> Vec<JobOptionSet> {
-        let kinds = fleet.kinds.iter();
-        let kinds = kinds.map(|k| {
-            (
-                k.gpu_model.clone(),
-                k.gpus(),
-                k.candidate_sizes(),
-                k.host_per_gpu,
-            )
+        let kinds = fleet.kinds.iter().map(|kind| KindFingerprint {
+            gpu_model: kind.gpu_model.clone(),
+            gpus: kind.gpus(),
+            sizes: kind.candidate_sizes(),
+            host_per_gpu: kind.host_per_gpu,
         });
         let kinds: Vec<_> = kinds.collect();
         if kinds != self.kinds {
             self.goodput_cache.clear();
             self.kinds = kinds;
         }
+
         let exponent = config.brevity + config.crowding * cluster_load(fleet).max(1.0).ln();
         let exponent = exponent.min(1.0);
         let entitlements = entitlements(fleet, view);
-        let unpinned = fleet.jobs.iter().enumerate().filter(|(_, job)| !job.pinned);
-        unpinned
-            .map(|(index, job)| {
-                self.score_job(
-                    fleet,
-                    (index, entitlements[index]),
-                    job,
-                    view,
-                    exponent,
-                    config,
-                )
-            })
+        (0..fleet.jobs.len())
+            .filter(|&index| !fleet.jobs[index].pinned)
+            .map(|index| self.score_job(fleet, index, entitlements[index], view, exponent, config))
             .collect()
     }
 
     fn score_job(
         &mut self,
         fleet: &GpuFleet<'_>,
-        (index, entitlement): (usize, JobEntitlement),
-        job: &ManagedJob<'_>,
+        index: usize,
+        entitlement: JobEntitlement,
         view: &ClusterSnapshot,
         exponent: f64,
         config: &FlowConfig,
     ) -> JobOptionSet {
-        let prediction = self
-            .priors
-            .forecast(job.job, job.estimate.map(|estimate| &**estimate));
-        let speeds = self.goodputs(fleet, job, &prediction);
-        let fastest = speeds.iter().map(|(.., speed)| *speed).fold(0.0, f64::max);
+        let job = &fleet.jobs[index];
+        let estimate = job.estimate.map(|estimate| &**estimate);
+        let prediction = self.priors.forecast(job.job, estimate);
+        let goodputs = self.goodputs(fleet, job, &prediction);
+        let fastest = goodputs.iter().map(|each| each.rate).fold(0.0, f64::max);
         let has_model = prediction.speed.is_some() && fastest > 0.0;
         let remaining_s = if has_model {
             prediction.remaining_work / (fastest * prediction.calibration)
@@ -204,43 +230,34 @@ impl UtilityModel {
         let start_s = start_cost_s(job, &prediction);
         let current = job.kind_and_gpus();
         // Without a speed model, the cost of a move is unknown, so throttling is ignored.
-        let speed_factor = if has_model && job.avoided_gpus > 0 {
-            fleet.speed_factor(job)
-        } else {
-            1.0
-        };
-        let switch_cost_s = |direction| prediction.switch_cost_s(direction).unwrap_or(start_s);
-        // The bonus for staying shrinks if a resize is cheaper than a restart.
-        let relative_cost =
-            (switch_cost_s(Ordering::Greater) + switch_cost_s(Ordering::Less)) / (2.0 * start_s);
-        let keep_bonus = config.keep * relative_cost.min(1.0);
-        let option = |&(kind, gpus, speed): &(usize, u32, f64), is_current: bool| {
-            let speed = speed / fastest * if is_current { speed_factor } else { 1.0 };
-            let horizon_s = config.horizon_s.min(remaining_s / speed).max(1.0);
-            let (switch_cost_s, discount) = match current {
-                None => (start_s, 1.0),
-                Some(_) if is_current => (0.0, 1.0),
-                Some((_, current_gpus)) => {
-                    let switch_cost_s = switch_cost_s(gpus.cmp(&current_gpus));
-                    (switch_cost_s, horizon_s / (horizon_s + switch_cost_s))
-                }
-            };
-            let bonus = if is_current { keep_bonus } else { 0.0 };
-            ScoredOption {
-                kind,
-                gpus,
-                speed,
-                is_current,
-                switch_cost_s,
-                utility: weight * (speed * discount + bonus),
-            }
-        };
+        let is_throttled = has_model && job.avoided_gpus > 0;
+        let keep_bonus = config.keep * relative_resize_cost(&prediction, start_s);
+
         let mut options = Vec::new();
-        for shape in &speeds {
-            let is_current = current == Some((shape.0, shape.1));
-            options.push(option(shape, is_current));
-            // A job on throttled GPUs may also move to the same number of other GPUs.
-            options.extend((is_current && job.avoided_gpus > 0).then(|| option(shape, false)));
+        for ConfigurationGoodput { kind, gpus, rate } in goodputs {
+            let speed = rate / fastest;
+            if current == Some((kind, gpus)) {
+                let mut current_speed = speed;
+                if is_throttled {
+                    current_speed *= fleet.speed_factor(job);
+                }
+                options.push(ScoredOption::staying(kind, gpus, current_speed, keep_bonus));
+                // Only a job on throttled GPUs may also move to the same number of other GPUs.
+                if job.avoided_gpus == 0 {
+                    continue;
+                }
+            }
+            let mut option = ScoredOption::starting(kind, gpus, speed, start_s);
+            if let Some((_, current_gpus)) = current {
+                let direction = gpus.cmp(&current_gpus);
+                let horizon_s = config.horizon_s.min(remaining_s / speed).max(1.0);
+                option.switch_cost_s = prediction.switch_cost_s(direction).unwrap_or(start_s);
+                option.utility *= horizon_s / (horizon_s + option.switch_cost_s);
+            }
+            options.push(option);
+        }
+        for option in &mut options {
+            option.utility *= weight;
         }
         options.sort_by_key(|option| (!option.is_current, option.gpus));
         JobOptionSet {
@@ -263,14 +280,13 @@ impl UtilityModel {
         remaining_ms.map_or(DEFAULT_REMAINING_S, |ms| ms as f64 / 1000.0)
     }
 
-    /// Returns the kind index, GPU count and goodput (samples per second) of each configuration.
+    /// Returns the goodput of each configuration in which the job can run.
     fn goodputs(
         &mut self,
         fleet: &GpuFleet<'_>,
         job: &ManagedJob<'_>,
         prediction: &WorkForecast,
-    ) -> Vec<(usize, u32, f64)> {
-        let current = job.kind_and_gpus();
+    ) -> Vec<ConfigurationGoodput> {
         let estimated = job.estimate.and_then(|estimate| estimate.speed.as_deref());
         let key = (prediction.version, job.gpu_range);
         let speed: &dyn JobSpeed = match (&prediction.speed, estimated) {
@@ -278,24 +294,21 @@ impl UtilityModel {
             (None, Some(estimated)) => estimated,
             (None, None) => return uniform_speeds(fleet, job),
         };
-        let goodput = |index: usize, gpus: u32| {
-            let kind = &fleet.kinds[index];
-            let goodput = speed.goodput(&WorkerConfiguration {
-                gpu_model: &kind.gpu_model,
-                nodes: kind.nodes_spanned(gpus),
+        let goodput = |kind: usize, gpus: u32| {
+            let rate = speed.goodput(&WorkerConfiguration {
+                gpu_model: &fleet.kinds[kind].gpu_model,
+                nodes: fleet.kinds[kind].nodes_spanned(gpus),
                 workers: gpus,
-            });
-            let goodput = goodput.filter(|goodput| *goodput > MIN_GOODPUT);
-            goodput.map(|goodput| (index, gpus, goodput))
+            })?;
+            (rate > MIN_GOODPUT).then_some(ConfigurationGoodput { kind, gpus, rate })
         };
-        let cached = self.goodput_cache.get(&job.job.id);
+
         // Irregular jobs and jobs that select nodes bypass the cache: where they fit changes from round to round.
         let is_plain = !job.is_irregular && job.allowed_nodes.is_none();
-        let cached =
-            cached.filter(|cached| cached.key == key && prediction.speed.is_some() && is_plain);
-        let mut options = match cached {
-            Some(cached) => cached.options.clone(),
-            None => {
+        let is_cacheable = is_plain && prediction.speed.is_some();
+        let mut options = match self.goodput_cache.get(&job.job.id) {
+            Some(cached) if is_cacheable && cached.key == key => cached.options.clone(),
+            _ => {
                 let options: Vec<_> = candidate_configurations(fleet, job)
                     .filter_map(|(index, gpus)| goodput(index, gpus))
                     .collect();
@@ -308,12 +321,13 @@ impl UtilityModel {
             }
         };
         // The current size is always an option, even if it is no longer a candidate size.
-        if let Some((index, gpus)) = current
+        if let Some((kind, gpus)) = job.kind_and_gpus()
             && !options
                 .iter()
-                .any(|option| (option.0, option.1) == (index, gpus))
+                .any(|option| option.kind == kind && option.gpus == gpus)
+            && let Some(current) = goodput(kind, gpus)
         {
-            options.extend(goodput(index, gpus));
+            options.push(current);
         }
         if options.is_empty() {
             return uniform_speeds(fleet, job);
@@ -342,6 +356,12 @@ fn candidate_configurations(
     sizes.filter(move |(index, gpus)| {
         (min_gpus..=max_gpus).contains(gpus) && job.worker_fits(&fleet.kinds[*index])
     })
+}
+
+/// Returns the mean cost of growing and shrinking as a fraction of a restart, at most 1.
+fn relative_resize_cost(prediction: &WorkForecast, start_s: f64) -> f64 {
+    let cost_s = |direction| prediction.switch_cost_s(direction).unwrap_or(start_s);
+    ((cost_s(Ordering::Greater) + cost_s(Ordering::Less)) / (2.0 * start_s)).min(1.0)
 }
 
 /// Returns the start-up time of a job's family, or else the job's own restart time.

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::Job;
 use berth_planner::policy::{ClusterSnapshot, FallbackReason, Proposal, ProposedBundle};
-use berth_planner::{Plan, PlanLimits, Planner};
+use berth_planner::{Job, Plan, PlanLimits, Planner};
 use berth_types::{JobId, PolicyExplanation, PolicyMode};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
@@ -89,7 +88,17 @@ enum PlannedAction {
     Stop,
 }
 
-type PlannedActions = BTreeMap<JobId, PlannedAction>;
+/// What each policy would do, according to the dry runs.
+struct DryRunActions {
+    learned: BTreeMap<JobId, PlannedAction>,
+    configured: BTreeMap<JobId, PlannedAction>,
+}
+
+impl DryRunActions {
+    fn differ_on(&self, job: JobId) -> bool {
+        self.learned.get(&job) != self.configured.get(&job)
+    }
+}
 
 /// The learned policy's output, before the regret check and the dry run.
 pub(super) struct UncheckedDecision<'v> {
@@ -115,36 +124,23 @@ pub(super) fn run_learned<'v>(
     let start_ms = (context.clock)();
     // In shadow mode, the policy decides for all jobs, as it would when live.
     let may_change = |job: &Job| !context.mode.decides() || context.covers(job);
-    *order = learned.decide_order(
-        context.view,
-        may_change,
-        &mut ChaCha8Rng::seed_from_u64(context.view.seed),
-    );
-    (is_due || learned.has_resizable()).then_some(())?;
+    let mut rng = ChaCha8Rng::seed_from_u64(context.view.seed);
+    *order = learned.decide_order(context.view, may_change, &mut rng);
+    if !is_due && !learned.has_resizable() {
+        return None;
+    }
     let sizing = learned.score_sizes(context.view, order, may_change)?;
-    let mut outputs = sizing
-        .scores
-        .iter()
-        .chain(learned.order_weights())
-        .chain(learned.placement_weights());
-    let fallback = match card {
-        None => Some(FallbackReason::Artifact),
-        _ if context.elapsed_ms(start_ms) > context.deadline_ms => Some(FallbackReason::Deadline),
-        _ if outputs.any(|position| !position.is_finite()) => Some(FallbackReason::NotFinite),
-        // A network that scores everything 0 is untrained, so no input is out of distribution.
-        Some(_) if sizing.scores.iter().all(|score| *score == 0.0) => None,
-        Some(card) => {
-            let distance = card
-                .feature_stats
-                .as_ref()
-                .map(|stats| stats.distance(&sizing.rows));
-            let is_far = distance.is_none_or(|distance| distance > MAX_FEATURE_DISTANCE);
-            is_far.then_some(FallbackReason::Unfamiliar)
-        }
+
+    let Some(card) = card else {
+        return Some(Err(FallbackReason::Artifact));
     };
-    if let Some(fallback) = fallback {
+    if context.elapsed_ms(start_ms) > context.deadline_ms {
+        return Some(Err(FallbackReason::Deadline));
+    }
+    if let Err(fallback) = validate_scores(learned, card, &sizing) {
         return Some(Err(fallback));
     }
+
     let mut corrected = sizing.job_options.clone();
     apply_scores(&mut corrected, &sizing.scores);
     let mut prices = Vec::new();
@@ -167,6 +163,29 @@ pub(super) fn run_learned<'v>(
         ranked: std::mem::take(&mut order.ranked),
         proposal,
     }))
+}
+
+/// Checks that the networks' outputs are finite, and that their inputs resemble the training data.
+fn validate_scores(
+    learned: &LearnedPolicy,
+    card: &ModelCard,
+    sizing: &SizingRound<'_>,
+) -> Result<(), FallbackReason> {
+    let mut outputs = sizing
+        .scores
+        .iter()
+        .chain(learned.order_weights())
+        .chain(learned.placement_weights());
+    if outputs.any(|output| !output.is_finite()) {
+        return Err(FallbackReason::NotFinite);
+    }
+    // A network that scores everything 0 is untrained, so no input is out of distribution.
+    let is_trained = sizing.scores.iter().any(|score| *score != 0.0);
+    let stats = card.feature_stats.as_ref();
+    if is_trained && stats.is_none_or(|stats| stats.distance(&sizing.rows) > MAX_FEATURE_DISTANCE) {
+        return Err(FallbackReason::Unfamiliar);
+    }
+    Ok(())
 }
 
 /// Computes the decision's regret, and compares its dry run with that of the `configured` proposal.
@@ -201,6 +220,7 @@ pub(super) fn check(
             learned_plan = planner.plan(context.view, &proposal, &DRY_RUN_LIMITS);
         },
     );
+
     let regret = regret.max(inversion_rate(&ranked));
     let fallback = if elapsed_ms + context.elapsed_ms(start_ms) > context.deadline_ms {
         Some(FallbackReason::Deadline)
@@ -209,22 +229,16 @@ pub(super) fn check(
     } else {
         (regret > MAX_DECISION_REGRET).then_some(FallbackReason::Regret)
     };
-    let by_learned = planned_actions(&learned_plan);
-    let by_configured = planned_actions(&configured_plan);
-    let jobs = compared_jobs(context, &by_learned, &by_configured);
-    let differing = jobs
-        .iter()
-        .filter(|id| by_learned.get(**id) != by_configured.get(**id));
-    let actions = (&by_learned, &by_configured);
-    let mut explanations = explain_order(learned, context.view, &ranked, actions);
-    explanations.extend(explain_sizes(
-        learned,
-        card,
-        context.view,
-        &sizing,
-        &chosen,
-        actions,
-    ));
+
+    let actions = DryRunActions {
+        learned: planned_actions(&learned_plan),
+        configured: planned_actions(&configured_plan),
+    };
+    let jobs = compared_jobs(context, &actions);
+    let differing = jobs.iter().filter(|id| actions.differ_on(**id));
+    let mut explanations = explain_order(learned, context.view, &ranked, &actions);
+    let size_explanations = explain_sizes(learned, card, context.view, &sizing, &chosen, &actions);
+    explanations.extend(size_explanations);
     CheckedDecision {
         fallback,
         regret,
@@ -236,21 +250,14 @@ pub(super) fn check(
 }
 
 /// Returns the jobs on which either policy acts.
-fn compared_jobs<'a>(
-    context: &GuardContext<'_>,
-    by_learned: &'a PlannedActions,
-    by_configured: &'a PlannedActions,
-) -> Vec<&'a JobId> {
+fn compared_jobs(context: &GuardContext<'_>, actions: &DryRunActions) -> Vec<JobId> {
     // A canary proposes nothing for jobs outside it, so they are not compared.
     let state = &context.view.state;
-    let is_covered = |id: &&JobId| {
-        !context.mode.decides() || state.jobs.get(*id).is_some_and(|job| context.covers(job))
+    let is_covered = |id: &JobId| {
+        !context.mode.decides() || state.jobs.get(id).is_some_and(|job| context.covers(job))
     };
-    let mut jobs: Vec<&JobId> = by_learned
-        .keys()
-        .chain(by_configured.keys())
-        .filter(is_covered)
-        .collect();
+    let acted_on = actions.learned.keys().chain(actions.configured.keys());
+    let mut jobs: Vec<JobId> = acted_on.copied().filter(is_covered).collect();
     jobs.sort_unstable();
     jobs.dedup();
     jobs
@@ -278,7 +285,7 @@ fn sizing_regret(
 
 /// Returns the fraction of jobs that overtake a job which the rules consider far more urgent.
 fn inversion_rate(ranked: &[RankedJob]) -> f64 {
-    let mut count = 0;
+    let mut count = 0_usize;
     for same_rank in ranked.chunk_by(|a, b| a.rank == b.rank) {
         // Among the later jobs, the most urgent one by the rules alone.
         let mut best: Option<&RankedJob> = None;
@@ -287,29 +294,31 @@ fn inversion_rate(ranked: &[RankedJob]) -> f64 {
                 (best.urgency.base - job.urgency.base).min(job.urgency.score - best.urgency.score)
                     > MAX_LOG_INVERSION
             };
-            count += usize::from(best.is_some_and(is_overtaken));
-            best = best
-                .filter(|best| best.urgency.base >= job.urgency.base)
-                .or(Some(job));
+            if best.is_some_and(is_overtaken) {
+                count += 1;
+            }
+            best = match best {
+                Some(best) if best.urgency.base >= job.urgency.base => Some(best),
+                _ => Some(job),
+            };
         }
     }
     count as f64 / ranked.len().max(1) as f64
 }
 
-fn planned_actions(plan: &Plan) -> PlannedActions {
+fn planned_actions(plan: &Plan) -> BTreeMap<JobId, PlannedAction> {
     let mut actions = BTreeMap::new();
     for bundle in &plan.bundles {
-        let stops = bundle
-            .evictions
-            .iter()
-            .map(|eviction| (eviction.job, PlannedAction::Stop));
-        actions.extend(stops);
+        for eviction in &bundle.evictions {
+            actions.insert(eviction.job, PlannedAction::Stop);
+        }
         for start in &bundle.starts {
             let workers = start.placements.len();
-            let previous = actions.insert(start.job, PlannedAction::Start(workers));
-            if previous == Some(PlannedAction::Stop) {
-                actions.insert(start.job, PlannedAction::Restart(workers));
-            }
+            let action = match actions.get(&start.job) {
+                Some(PlannedAction::Stop) => PlannedAction::Restart(workers),
+                _ => PlannedAction::Start(workers),
+            };
+            actions.insert(start.job, action);
         }
     }
     actions
@@ -332,32 +341,23 @@ fn explain_order(
     learned: &LearnedPolicy,
     view: &ClusterSnapshot,
     ranked: &[RankedJob],
-    (by_learned, by_configured): (&PlannedActions, &PlannedActions),
+    actions: &DryRunActions,
 ) -> BTreeMap<JobId, PolicyExplanation> {
     let explanation = |(position, ranked): (usize, &RankedJob)| {
-        let RankedJob {
-            job: id,
-            remaining_s,
-            urgency,
-            ..
-        } = ranked;
+        let id = &ranked.job;
         let job = view.state.jobs.get(id)?;
-        let action = describe_action(by_learned.get(id), job);
-        let minutes = (remaining_s / 60.0).ceil();
+        let action = describe_action(actions.learned.get(id), job);
+        let minutes = (ranked.remaining_s / 60.0).ceil();
+        let weights = learned.order_weights();
         let explanation = PolicyExplanation {
             job: *id,
             at_ms: view.now_ms,
             learned: format!(
                 "{action}, at position {position} in the order; predicted remaining runtime: {minutes} min"
             ),
-            configured: describe_action(by_configured.get(id), job),
-            score: urgency.score,
-            features: explain::contributions(
-                &urgency::NAMES,
-                learned.order_weights(),
-                &urgency.row,
-                None,
-            ),
+            configured: describe_action(actions.configured.get(id), job),
+            score: ranked.urgency.score,
+            features: explain::contributions(&urgency::NAMES, weights, &ranked.urgency.row, None),
             ..PolicyExplanation::default()
         };
         Some((*id, explanation))
@@ -371,7 +371,7 @@ fn explain_sizes(
     view: &ClusterSnapshot,
     sizing: &SizingRound<'_>,
     chosen: &[Option<usize>],
-    (by_learned, by_configured): (&PlannedActions, &PlannedActions),
+    actions: &DryRunActions,
 ) -> BTreeMap<JobId, PolicyExplanation> {
     let weights = learned
         .sizing_network()
@@ -390,16 +390,17 @@ fn explain_sizes(
     let job_of = |entry: &JobOptionSet| sizing.fleet.jobs[entry.job].job;
     jobs.sort_by_key(|(entry, ..)| {
         let id = job_of(entry).id;
-        (by_learned.get(&id) == by_configured.get(&id), id)
+        (!actions.differ_on(id), id)
     });
     jobs.truncate(MAX_EXPLAINED);
+
     let explanation = |(entry, option, row): (&JobOptionSet, usize, usize)| {
         let job = job_of(entry);
         let option = &entry.options[option];
-        let mut learned = describe_action(by_learned.get(&job.id), job);
+        let mut action = describe_action(actions.learned.get(&job.id), job);
         let speed_factor = sizing.fleet.speed_factor(&sizing.fleet.jobs[entry.job]);
         if speed_factor < 1.0 {
-            learned += &format!(
+            action += &format!(
                 "; thermal throttling limits it to {:.0} % of its speed",
                 speed_factor * 100.0
             );
@@ -409,8 +410,8 @@ fn explain_sizes(
         let explanation = PolicyExplanation {
             job: job.id,
             at_ms: view.now_ms,
-            learned,
-            configured: describe_action(by_configured.get(&job.id), job),
+            learned: action,
+            configured: describe_action(actions.configured.get(&job.id), job),
             configuration: format!(
                 "{} x {}",
                 option.gpus, sizing.fleet.kinds[option.kind].gpu_model

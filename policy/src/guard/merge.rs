@@ -1,7 +1,6 @@
 //! Merges the proposals of the learned and the configured policy during a canary rollout.
 
 use std::collections::BTreeSet;
-
 use std::sync::Arc;
 
 use berth_planner::policy::{
@@ -22,27 +21,26 @@ pub(super) fn merge_proposals(
         let job = view.state.jobs.get(id);
         job.is_some_and(|job| canary.covers(*id, &job.spec.queue))
     };
-    let scorer = learned.scorer.clone().map(|learned| {
-        let canary = canary.clone();
-        let configured = configured.scorer.clone();
-        Arc::new(CanaryScorer {
-            canary,
-            learned,
-            configured,
-        }) as Arc<dyn PlacementScorer>
-    });
+    let is_inside = |bundle: &ProposedBundle| jobs_of(bundle).all(|id| covers(&id));
+    let is_outside = |bundle: &ProposedBundle| !jobs_of(bundle).any(|id| covers(&id));
+
+    let scorer: Option<Arc<dyn PlacementScorer>> = match learned.scorer {
+        Some(scorer) => Some(Arc::new(CanaryScorer {
+            canary: canary.clone(),
+            learned: scorer,
+            configured: configured.scorer,
+        })),
+        None => configured.scorer,
+    };
+
     let mut resizes = configured.resizes;
-    resizes.retain(|bundle| !jobs_of(bundle).any(|id| covers(&id)));
-    resizes.extend(
-        learned
-            .resizes
-            .into_iter()
-            .filter(|bundle| jobs_of(bundle).all(|id| covers(&id))),
-    );
-    let learned = learned.bundles.into_iter();
-    let learned = learned.filter(|bundle| jobs_of(bundle).all(|id| covers(&id)));
-    let mut others: Vec<ProposedBundle> = configured.bundles;
-    others.retain(|bundle| !jobs_of(bundle).any(|id| covers(&id)));
+    resizes.retain(is_outside);
+    resizes.extend(learned.resizes.into_iter().filter(is_inside));
+
+    let canary_bundles = learned.bundles.into_iter().filter(is_inside).collect();
+    let mut others = configured.bundles;
+    others.retain(is_outside);
+    // The implicit queue order would include the canary's jobs, so the other jobs are listed explicitly.
     if configured.remaining == RemainingJobs::InQueueOrder {
         let named: BTreeSet<JobId> = others.iter().flat_map(jobs_of).collect();
         let pending = view.state.pending.iter().map(|key| key.job);
@@ -50,11 +48,11 @@ pub(super) fn merge_proposals(
         others.extend(rest.map(ProposedBundle::start));
     }
     Proposal {
-        bundles: interleave(others, learned.collect()),
+        bundles: interleave(others, canary_bundles),
         remaining: RemainingJobs::Skip,
         sizes_jobs: true,
         resizes,
-        scorer: scorer.or(configured.scorer),
+        scorer,
         ..configured
     }
 }
@@ -83,10 +81,10 @@ impl PlacementScorer for CanaryScorer {
         offers: &PlacementCandidates,
         explain: bool,
     ) -> PlacementChoice {
+        if self.canary.covers(job.id, &job.spec.queue) {
+            return self.learned.choose(view, job, offers, explain);
+        }
         match &self.configured {
-            _ if self.canary.covers(job.id, &job.spec.queue) => {
-                self.learned.choose(view, job, offers, explain)
-            }
             Some(configured) => configured.choose(view, job, offers, explain),
             None => PlacementChoice {
                 index: offers.default_choice(),
@@ -110,6 +108,7 @@ fn interleave<T>(a: Vec<T>, b: Vec<T>) -> Vec<T> {
     loop {
         let done_a = len_a - a.len();
         let done_b = len_b - b.len();
+        // Compares `(done_a + 1) / len_a` with `(done_b + 1) / len_b`, without dividing.
         let is_a_behind = (done_a + 1) * len_b <= (done_b + 1) * len_a;
         let next = if is_a_behind {
             a.next().or_else(|| b.next())

@@ -7,9 +7,9 @@
 //!                 '--otherwise: a fallback, counted--> too many, or too much regret: a demotion to `shadow`
 //! ```
 //!
-//! The configured policy runs whenever the learned one is checked, so that it can take over in the same round. Nothing here
-//! weakens the planner: it checks every hard rule for either policy. The guard is pure, so simulations run it too; the clock
-//! that measures decisions and the thread that lets both policies run in parallel come from the caller.
+//! The configured policy runs whenever the learned one is checked, so that it can take over in the same round. Nothing
+//! here weakens the planner: it checks every hard rule for either policy. The guard is pure, so simulations run it too;
+//! the clock that measures decisions and the thread that lets both policies run in parallel come from the caller.
 
 mod decision;
 mod merge;
@@ -18,16 +18,16 @@ mod stats;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use berth_planner::Planner;
 use berth_planner::policy::{
     ClusterSnapshot, FallbackReason, GuardApproval, GuardVerdict, LearnedStateEntry, Policy,
-    PolicyScope, Proposal, StartEstimates,
+    PolicyScope, Proposal, ProposedBundle, StartEstimates,
 };
-use berth_planner::{Job, LearnedState};
+use berth_planner::{Job, LearnedState, Planner};
 use berth_types::{AttemptEnd, PolicyMode, PolicyStage, SHIPPED_ARTIFACT};
 use rand_chacha::ChaCha8Rng;
 
 use crate::learned::{LearnedPolicy, ModelArtifact, OrderDecision, shipped};
+use crate::preempt::start_at_min_size;
 use crate::priors::FamilyPriors;
 use decision::{CheckedDecision, GuardContext, UncheckedDecision};
 use stats::GuardStats;
@@ -38,6 +38,9 @@ const SUSPENSION_MS: u64 = 600_000;
 /// A check costs as much as several rounds. If only the order is decided, checks are at least this far apart, and
 /// further with many jobs.
 const MIN_CHECK_INTERVAL_MS: u64 = 250;
+const JOBS_PER_EXTRA_MS: u64 = 10;
+/// The learned policy with weights of zero.
+const RULES_ONLY: &str = "learned:weights=no";
 
 /// Returns milliseconds since an arbitrary origin.
 pub type ClockFn = Box<dyn Fn() -> u64 + Send>;
@@ -107,28 +110,26 @@ impl PolicyGuard {
             }
             PolicyScope::All | PolicyScope::Background => None,
         };
-        for (policy, is_approved) in [
-            (&mut self.current, approval.map(|approval| approval.current)),
-            (
-                &mut self.candidate,
-                approval.map(|approval| approval.candidate),
-            ),
-        ] {
-            let Some(policy) = policy else { continue };
+        let mut is_configured_idle = false;
+        if let Some(policy) = &mut self.current {
             policy.learned.set_scope(self.scope);
-            if let Some(is_approved) = is_approved {
-                policy.accepted_ms = (is_approved && policy.suspended_until_ms <= view.now_ms)
-                    .then_some(view.now_ms);
+            if let Some(approval) = approval {
+                policy.set_approved(approval.current, view.now_ms);
+                is_configured_idle = policy.decides_alone(view);
             }
         }
-        let is_idle = approval.is_some()
-            && self
-                .current
-                .as_ref()
-                .is_some_and(|policy| policy.decides_alone(view));
-        if std::mem::replace(&mut self.is_configured_warm, !is_idle) && is_idle {
+        if let Some(policy) = &mut self.candidate {
+            policy.learned.set_scope(self.scope);
+            if let Some(approval) = approval {
+                policy.set_approved(approval.candidate, view.now_ms);
+            }
+        }
+
+        // Restoring makes the configured policy drop the job records that it no longer needs.
+        if is_configured_idle && self.is_configured_warm {
             self.configured.restore_state(&view.state.learned_state);
         }
+        self.is_configured_warm = !is_configured_idle;
     }
 
     /// Builds a guard for simulations, where decisions take no time, and for background passes, which delay no start.
@@ -148,11 +149,12 @@ impl Policy for PolicyGuard {
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let rollout = Arc::clone(&view.state.rollout);
-        let stage = Some(&rollout.stage).filter(|stage| stage.mode != PolicyMode::Off);
+        let stage = (rollout.stage.mode != PolicyMode::Off).then_some(&rollout.stage);
         let trial = rollout.trial.as_ref().map(|trial| &trial.stage);
         GuardedPolicy::sync_with_rollout(&mut self.current, stage, view);
         GuardedPolicy::sync_with_rollout(&mut self.candidate, trial, view);
         self.apply_scope(view);
+
         let context_for = |mode| GuardContext {
             view,
             mode,
@@ -180,6 +182,7 @@ impl Policy for PolicyGuard {
                 policy.overlay(unchecked, &context, configured)
             }
         };
+
         if let Some((candidate, stage)) = self.candidate.as_mut().zip(trial) {
             let context = context_for(&stage.mode);
             let demotion = proposal
@@ -192,17 +195,15 @@ impl Policy for PolicyGuard {
                 verdict.candidate = Some(stage.artifact.clone());
                 verdict.demotion = candidate.stats.demotion_reason();
             }
+            // A demotion of the current policy matters more than the candidate's verdict.
             proposal.verdict = demotion.or(proposal.verdict);
         }
-        let [current, candidate] = [&self.current, &self.candidate].map(|policy| {
-            policy
-                .as_ref()
-                .is_some_and(|policy| policy.accepted_ms.is_some())
-        });
+
+        let is_accepted = |policy: &GuardedPolicy| policy.accepted_ms.is_some();
         proposal.approval = Some(GuardApproval {
             serial: rollout.serial,
-            current,
-            candidate,
+            current: self.current.as_ref().is_some_and(is_accepted),
+            candidate: self.candidate.as_ref().is_some_and(is_accepted),
         });
         proposal
     }
@@ -220,36 +221,29 @@ impl Policy for PolicyGuard {
 
     fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
         // Of two updates with the same key, the later wins. The learned policy goes last, as it has seen every round.
-        let learns = self.configured.export_state(updates);
-        let policy = self.current.as_mut().or(self.candidate.as_mut());
-        policy.is_some_and(|policy| policy.learned.export_state(updates)) || learns
+        let mut learns = self.configured.export_state(updates);
+        if let Some(policy) = self.current.as_mut().or(self.candidate.as_mut()) {
+            learns |= policy.learned.export_state(updates);
+        }
+        learns
     }
 
     fn estimate_starts(&mut self, view: &ClusterSnapshot) -> Option<StartEstimates> {
-        let is_live = view.state.rollout.stage.mode == PolicyMode::Live;
-        match self
-            .current
-            .as_mut()
-            .filter(|policy| is_live && policy.accepted_ms.is_some())
+        if let Some(policy) = &mut self.current
+            && view.state.rollout.stage.mode == PolicyMode::Live
+            && policy.accepted_ms.is_some()
         {
-            Some(policy) => policy
+            return policy
                 .catch_panic(|policy| policy.learned.estimate_starts(view))
-                .ok()
-                .flatten(),
-            // The learned policy's start estimates are no longer valid.
-            None => self
-                .configured
-                .estimate_starts(view)
-                .or_else(|| (!is_rules_only(self.configured.name())).then(StartEstimates::new)),
+                .unwrap_or(None);
         }
+        let estimates = self.configured.estimate_starts(view);
+        if estimates.is_none() && !self.configured.name().ends_with(RULES_ONLY) {
+            // The learned policy's start estimates are no longer valid.
+            return Some(StartEstimates::new());
+        }
+        estimates
     }
-}
-
-/// The learned policy with weights of zero.
-const RULES_ONLY: &str = "learned:weights=no";
-
-fn is_rules_only(name: &str) -> bool {
-    name.ends_with(RULES_ONLY)
 }
 
 /// If `configured` names the learned policy itself, returns the name of its rules-only variant, to which the guard
@@ -279,6 +273,10 @@ impl GuardedPolicy {
             suspended_until_ms: 0,
             next_check_ms: 0,
         }
+    }
+
+    fn set_approved(&mut self, is_approved: bool, now_ms: u64) {
+        self.accepted_ms = (is_approved && self.suspended_until_ms <= now_ms).then_some(now_ms);
     }
 
     /// True if the configured policy is needed only for comparisons.
@@ -316,12 +314,11 @@ impl GuardedPolicy {
             SHIPPED_ARTIFACT => Some(shipped()),
             version => rollout
                 .artifact(version)
-                .and_then(|a| ModelArtifact::from_bytes(&a.file).ok()),
+                .and_then(|stored| ModelArtifact::from_bytes(&stored.file).ok()),
         };
-        policy
-            .loaded
-            .iter()
-            .for_each(|artifact| policy.learned.set_weights(artifact));
+        if let Some(artifact) = &policy.loaded {
+            policy.learned.set_weights(artifact);
+        }
     }
 
     /// Returns `configured`, overridden by the learned policy as far as the mode and the checks allow.
@@ -341,26 +338,28 @@ impl GuardedPolicy {
             None if self.learned.starts_jobs_in_sizing() => self.restart_failed_jobs(view),
             None => Vec::new(),
         };
-        let learned = self
-            .learned
-            .build_proposal(view, &std::mem::take(&mut self.order), sizes);
-        let deferred_ms =
-            Some(self.next_check_ms).filter(|ms| verdict.is_none() && *ms > view.now_ms);
+        let order = std::mem::take(&mut self.order);
+        let learned = self.learned.build_proposal(view, &order, sizes);
+
+        let is_check_deferred = verdict.is_none() && self.next_check_ms > view.now_ms;
         let wakes = [
             configured.wake_ms,
             learned.wake_ms,
             self.learned.wake_ms(),
-            deferred_ms,
+            is_check_deferred.then_some(self.next_check_ms),
         ];
         let wake_ms = wakes.into_iter().flatten().min();
-        let proposal = match context.mode {
-            _ if !context.mode.decides() || self.accepted_ms.is_none() => configured,
-            PolicyMode::Canary(canary) => merge::merge_proposals(view, canary, configured, learned),
-            _ => Proposal {
+
+        let proposal = if !context.mode.decides() || self.accepted_ms.is_none() {
+            configured
+        } else if let PolicyMode::Canary(canary) = context.mode {
+            merge::merge_proposals(view, canary, configured, learned)
+        } else {
+            Proposal {
                 pools: configured.pools,
                 keep_nodes: configured.keep_nodes,
                 ..learned
-            },
+            }
         };
         Proposal {
             wake_ms,
@@ -416,17 +415,16 @@ impl GuardedPolicy {
             })
         });
         let mut decision = decision.unwrap_or_else(CheckedDecision::failed);
+
         let fallback = decision.fallback;
-        if matches!(
-            fallback,
-            Some(FallbackReason::Deadline | FallbackReason::Panic)
-        ) {
+        if let Some(FallbackReason::Deadline | FallbackReason::Panic) = fallback {
             self.suspended_until_ms = now_ms.saturating_add(SUSPENSION_MS);
         }
-        self.next_check_ms =
-            now_ms + MIN_CHECK_INTERVAL_MS + context.view.state.jobs.len() as u64 / 10;
+        let extra_ms = context.view.state.jobs.len() as u64 / JOBS_PER_EXTRA_MS;
+        self.next_check_ms = now_ms + MIN_CHECK_INTERVAL_MS + extra_ms;
         self.stats.record(fallback, decision.regret);
         self.accepted_ms = fallback.is_none().then_some(now_ms);
+
         let mut explanations = std::mem::take(&mut decision.explanations);
         for (id, explanation) in &mut explanations {
             let job = context.view.state.jobs.get(id);
@@ -440,20 +438,18 @@ impl GuardedPolicy {
             jobs: decision.compared_jobs,
             differing: decision.differing_jobs,
             regret: self.stats.mean_regret(),
-            demotion: self
-                .stats
-                .demotion_reason()
-                .filter(|_| context.mode.decides()),
+            demotion: if context.mode.decides() {
+                self.stats.demotion_reason()
+            } else {
+                None
+            },
             explanations,
         };
         (fallback.is_none().then_some(decision), Some(verdict))
     }
 
     /// Restarts the jobs that have failed since the last sizing decision, at their minimum size.
-    fn restart_failed_jobs(
-        &self,
-        view: &ClusterSnapshot,
-    ) -> Vec<berth_planner::policy::ProposedBundle> {
+    fn restart_failed_jobs(&self, view: &ClusterSnapshot) -> Vec<ProposedBundle> {
         let since_ms = self.accepted_ms.unwrap_or(u64::MAX);
         let has_failed = |job: &&Arc<Job>| {
             job.past.last().is_some_and(|past| {
@@ -463,7 +459,7 @@ impl GuardedPolicy {
         let pending = view.state.pending.iter();
         let jobs = pending.filter_map(|key| view.state.jobs.get(&key.job));
         jobs.filter(has_failed)
-            .map(|job| crate::preempt::start_at_min_size(job))
+            .map(|job| start_at_min_size(job))
             .collect()
     }
 }

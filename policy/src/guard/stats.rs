@@ -34,22 +34,24 @@ impl GuardStats {
 
     /// Returns `None` while the policy may keep deciding.
     pub(super) fn demotion_reason(&self) -> Option<String> {
-        let mut reasons: BTreeMap<FallbackReason, usize> = BTreeMap::new();
+        let mut counts: BTreeMap<FallbackReason, usize> = BTreeMap::new();
         for fallback in self.recent.iter().filter_map(|(fallback, _)| *fallback) {
-            *reasons.entry(fallback).or_default() += 1;
+            *counts.entry(fallback).or_default() += 1;
         }
         let decisions = self.recent.len();
-        let regret = self.mean_regret();
-        let fallbacks: usize = reasons.values().sum();
+        let fallbacks: usize = counts.values().sum();
         if fallbacks >= MAX_FALLBACKS {
-            let reasons = reasons.iter();
-            let reasons = reasons.map(|(reason, count)| format!("{} {count}", reason.as_str()));
-            let reasons: Vec<String> = reasons.collect();
+            let reasons: Vec<String> = counts
+                .iter()
+                .map(|(reason, count)| format!("{} {count}", reason.as_str()))
+                .collect();
             return Some(format!(
                 "{fallbacks} of its last {decisions} decisions fell back ({})",
                 reasons.join(", ")
             ));
         }
+
+        let regret = self.mean_regret();
         (decisions >= MIN_DECISIONS && regret > MAX_MEAN_REGRET).then(|| {
             format!(
                 "the mean regret of its last {decisions} decisions is {:.1}% of total utility, above the limit of {:.0}%",
@@ -72,13 +74,13 @@ mod tests {
         }
         assert_eq!(stats.demotion_reason(), None);
         stats.record(Some(FallbackReason::Regret), 0.5);
-        let reason = stats.demotion_reason().expect("one too many");
+        let reason = stats.demotion_reason().expect("fallback limit is reached");
         assert!(reason.contains("5 of its last 5"), "{reason}");
         assert!(reason.contains("deadline 4, regret 1"), "{reason}");
         for _ in 0..WINDOW {
             stats.record(None, 0.0);
         }
-        assert_eq!(stats.demotion_reason(), None, "that is long ago");
+        assert_eq!(stats.demotion_reason(), None, "old fallbacks expire");
     }
 
     #[test]
@@ -87,7 +89,7 @@ mod tests {
         for _ in 0..MIN_DECISIONS - 1 {
             stats.record(None, 2.0 * MAX_MEAN_REGRET);
         }
-        assert_eq!(stats.demotion_reason(), None, "too early to tell");
+        assert_eq!(stats.demotion_reason(), None, "too few decisions");
         stats.record(None, 2.0 * MAX_MEAN_REGRET);
         assert!(stats.demotion_reason().is_some());
     }

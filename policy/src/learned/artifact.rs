@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_scaling::network::TENSOR_PREFIX as SCALER;
+use berth_scaling::network::TENSOR_PREFIX as SCALER_PREFIX;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors, serialize};
 use serde::{Deserialize, Serialize};
@@ -97,29 +97,28 @@ impl ModelArtifact {
         }
     }
 
-    /// An all-zero order or placement network is omitted, so that files without one keep their bytes and hash.
+    /// Returns each tensor's name, shape and values. An all-zero order or placement network is omitted, so that files
+    /// without one keep their bytes and hash.
     fn tensors(&self) -> Vec<(String, Vec<usize>, &[f32])> {
-        let optional = [
-            (ORDER_PREFIX, &self.order),
-            (PLACEMENT_PREFIX, &self.placement),
-        ];
-        let tensors = [("", &self.sizing)]
-            .into_iter()
-            .chain(
-                optional
-                    .into_iter()
-                    .filter(|(_, network)| !network.is_zero()),
-            )
-            .flat_map(|(prefix, network)| {
-                network
-                    .tensors()
-                    .map(|(name, shape, values)| (format!("{prefix}{name}"), shape, values))
-            });
-        let scalers = self
-            .scalers
-            .iter()
-            .map(|(name, weights)| (format!("{SCALER}{name}"), vec![weights.len()], &weights[..]));
-        tensors.chain(scalers).collect()
+        let mut networks = vec![("", &self.sizing)];
+        if !self.order.is_zero() {
+            networks.push((ORDER_PREFIX, &self.order));
+        }
+        if !self.placement.is_zero() {
+            networks.push((PLACEMENT_PREFIX, &self.placement));
+        }
+
+        let mut tensors = Vec::new();
+        for (prefix, network) in networks {
+            for (name, shape, values) in network.tensors() {
+                tensors.push((format!("{prefix}{name}"), shape, values));
+            }
+        }
+        for (service, weights) in &self.scalers {
+            let name = format!("{SCALER_PREFIX}{service}");
+            tensors.push((name, vec![weights.len()], weights.as_slice()));
+        }
+        tensors
     }
 
     /// Returns the SHA-256 of the weights, in hexadecimal.
@@ -142,17 +141,17 @@ impl ModelArtifact {
             card: self.card.clone(),
             sha256: self.weights_hash(),
         };
-        let card = serde_json::to_string(&stored).expect("strings and numbers are JSON");
+        let card = serde_json::to_string(&stored).expect("a model card serialises to JSON");
         let tensors = self.tensors().into_iter();
         let data =
             Vec::from_iter(tensors.map(|(name, shape, values)| (name, shape, encode_f32s(values))));
         let views = data.iter().map(|(name, shape, bytes)| {
             let view = TensorView::new(Dtype::F32, shape.clone(), bytes);
-            (name, view.expect("shapes are those of the weights"))
+            (name, view.expect("each shape matches its weights"))
         });
         // One entry only: the format keeps no order among several.
         let metadata = [(CARD_KEY.to_owned(), card)].into_iter().collect();
-        serialize(views, Some(metadata)).expect("the header is small")
+        serialize(views, Some(metadata)).expect("the header is within the size limit")
     }
 
     /// Parses an artifact file.
@@ -167,6 +166,7 @@ impl ModelArtifact {
         let (_, header) =
             SafeTensors::read_metadata(file).map_err(|e| unreadable(e.to_string()))?;
         let tensors = SafeTensors::deserialize(file).map_err(|e| unreadable(e.to_string()))?;
+
         let card = header
             .metadata()
             .as_ref()
@@ -180,15 +180,14 @@ impl ModelArtifact {
             } = card;
             return Err(ArtifactError::SchemaMismatch { version, schema });
         }
-        if card
-            .feature_stats
-            .as_ref()
-            .is_some_and(|stats| !stats.is_valid())
+        if let Some(stats) = &card.feature_stats
+            && !stats.is_valid()
         {
             return Err(unreadable(format!(
                 "its model card does not have {COUNT} means and deviations"
             )));
         }
+
         let mut artifact = Self {
             card,
             ..Self::untrained()
@@ -203,26 +202,18 @@ impl ModelArtifact {
             }
         }
         for (name, tensor) in tensors.iter() {
-            let weights = tensor
-                .data()
-                .as_chunks()
-                .0
-                .iter()
-                .copied()
-                .map(f32::from_le_bytes);
-            artifact.scalers.extend(
-                name.strip_prefix(SCALER)
-                    .map(|name| (name.to_owned(), weights.collect())),
-            );
+            if let Some(service) = name.strip_prefix(SCALER_PREFIX) {
+                let weights = decode_f32s(tensor.data()).collect();
+                artifact.scalers.insert(service.to_owned(), weights);
+            }
         }
+
         let found = artifact.weights_hash();
         if found != sha256 {
-            let version = artifact.card.version;
-            let expected = sha256;
             return Err(ArtifactError::HashMismatch {
-                version,
+                version: artifact.card.version,
                 found,
-                expected,
+                expected: sha256,
             });
         }
         Ok(artifact)
@@ -241,18 +232,20 @@ fn load_network(
         if tensor.dtype() != Dtype::F32 || tensor.shape() != shape {
             return Err(format!("{name} is not {shape:?} of f32"));
         }
-        for (weight, bytes) in weights.iter_mut().zip(tensor.data().as_chunks().0) {
-            *weight = f32::from_le_bytes(*bytes);
+        for (weight, value) in weights.iter_mut().zip(decode_f32s(tensor.data())) {
+            *weight = value;
         }
     }
     Ok(())
 }
 
 fn encode_f32s(values: &[f32]) -> Vec<u8> {
-    values
-        .iter()
-        .flat_map(|value| value.to_le_bytes())
-        .collect()
+    values.iter().copied().flat_map(f32::to_le_bytes).collect()
+}
+
+fn decode_f32s(bytes: &[u8]) -> impl Iterator<Item = f32> {
+    let (words, _) = bytes.as_chunks::<4>();
+    words.iter().copied().map(f32::from_le_bytes)
 }
 
 #[cfg(test)]
@@ -277,24 +270,20 @@ mod tests {
     fn artifact_round_trips_exactly() {
         let file = sample_artifact().to_bytes();
         assert_eq!(ModelArtifact::from_bytes(&file), Ok(sample_artifact()));
-        assert_eq!(
-            file,
-            sample_artifact().to_bytes(),
-            "equal artifacts are equal files"
-        );
+        assert_eq!(file, sample_artifact().to_bytes());
     }
 
     #[test]
     fn changed_weight_and_wrong_schema_are_rejected() {
         let mut file = sample_artifact().to_bytes();
-        *file.last_mut().expect("it has weights") ^= 1;
+        *file.last_mut().unwrap() ^= 1;
         assert!(matches!(
             ModelArtifact::from_bytes(&file),
             Err(ArtifactError::HashMismatch { .. })
         ));
         let mut older = sample_artifact();
         older.card.schema = 0;
-        let error = ModelArtifact::from_bytes(&older.to_bytes()).expect_err("another schema");
+        let error = ModelArtifact::from_bytes(&older.to_bytes()).unwrap_err();
         assert!(error.to_string().contains("schema 0"), "{error}");
     }
 

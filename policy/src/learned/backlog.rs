@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use berth_planner::estimate::JobEstimates;
 use berth_planner::policy::{ClusterSnapshot, PolicyScope};
-use berth_planner::{Job, RequestKey};
+use berth_planner::{Job, RequestKey, may_resize};
 use berth_types::{AttemptPhase, GpuSharing, JobId, MILLI};
 use imbl::ordmap::DiffItem;
 
@@ -21,7 +21,7 @@ use super::placement::PlacementMeasurements;
 use super::rank_cache::RankCache;
 use super::runtimes::PredictedEnds;
 use super::timers::JobTimers;
-use super::victims::VictimIndex;
+use super::victims::{VictimIndex, checkpoints_on_stop};
 use crate::changes::{JobChangeTracker, JobDelta};
 use crate::duration;
 
@@ -118,6 +118,22 @@ pub(super) struct JobBacklog {
     last_recount_ms: u64,
 }
 
+/// Whether a round searches for running jobs to move.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MoveSearch {
+    Disabled,
+    Due,
+    Deferred { until_ms: u64 },
+}
+
+fn set_membership(set: &mut BTreeSet<JobId>, id: JobId, is_member: bool) {
+    if is_member {
+        set.insert(id);
+    } else {
+        set.remove(&id);
+    }
+}
+
 /// True for a gang with one GPU per worker that is elastic, or that reports its speed, so that a GPU model can be
 /// chosen for it.
 fn is_resizable(job: &Job, view: &ClusterSnapshot) -> bool {
@@ -129,12 +145,12 @@ fn is_resizable(job: &Job, view: &ClusterSnapshot) -> bool {
             .get(&job.id)
             .is_some_and(|estimate| estimate.history.is_some())
     };
-    group.resources.milligpu == MILLI
-        && (group.gang || group.max_workers == 1)
+    let is_elastic = || group.max_workers > group.min_workers && may_resize(view, job);
+    let is_plain_gang = group.resources.milligpu == MILLI && (group.gang || group.max_workers == 1);
+    is_plain_gang
         && !job.spec.start_now
         && job.replica.is_none()
-        && (group.max_workers > group.min_workers && berth_planner::may_resize(view, job)
-            || reports_speed() && view.state.sharing_mode(job) == GpuSharing::Off)
+        && (is_elastic() || (reports_speed() && view.state.sharing_mode(job) == GpuSharing::Off))
 }
 
 impl JobBacklog {
@@ -160,35 +176,39 @@ impl JobBacklog {
             }
             JobDelta::Ended(job, runtime_ms) => {
                 self.families.on_ended(job, runtime_ms, view);
-                self.remove(
-                    job,
-                    runtime_ms.filter(|_| job.replica.is_none()),
-                    view.now_ms,
-                );
+                self.remove(job, runtime_ms, view.now_ms);
             }
         });
         self.changes = changes;
+
         while let Some(id) = self.begin_timers.pop_due(view.now_ms) {
             if let Some(job) = view.state.job(id) {
                 self.update(job, view);
             }
         }
         if view.now_ms.abs_diff(self.last_recount_ms) >= RECOUNT_INTERVAL_MS {
-            self.last_recount_ms = view.now_ms;
-            let previous = std::mem::replace(&mut self.estimates, view.estimates.clone());
-            let mut due = BTreeSet::from_iter(std::iter::from_fn(|| {
-                self.bucket_timers.pop_due(view.now_ms)
-            }));
-            due.extend(previous.diff(&view.estimates).map(
-                |(DiffItem::Add(id, _)
-                 | DiffItem::Remove(id, _)
-                 | DiffItem::Update { new: (id, _), .. })| *id,
-            ));
-            let jobs = due.into_iter().filter_map(|id| view.state.job(id));
-            jobs.filter(|job| job.attempt.is_some())
-                .for_each(|job| self.update(job, view));
-            self.fifo_waits.retain(|_, fifo| !fifo.is_idle(view.now_ms));
+            self.recount(view);
         }
+    }
+
+    /// Updates the running jobs that may have reached another runtime bucket, or whose estimate has changed.
+    fn recount(&mut self, view: &ClusterSnapshot) {
+        self.last_recount_ms = view.now_ms;
+        let mut due = BTreeSet::new();
+        while let Some(id) = self.bucket_timers.pop_due(view.now_ms) {
+            due.insert(id);
+        }
+        let previous = std::mem::replace(&mut self.estimates, view.estimates.clone());
+        due.extend(previous.diff(&view.estimates).map(|change| match change {
+            DiffItem::Add(id, _) | DiffItem::Remove(id, _) => *id,
+            DiffItem::Update { new: (id, _), .. } => *id,
+        }));
+
+        let jobs = due.into_iter().filter_map(|id| view.state.job(id));
+        for job in jobs.filter(|job| job.attempt.is_some()) {
+            self.update(job, view);
+        }
+        self.fifo_waits.retain(|_, fifo| !fifo.is_idle(view.now_ms));
     }
 
     fn measure(&mut self, job: &Job, view: &ClusterSnapshot) {
@@ -213,69 +233,81 @@ impl JobBacklog {
         let worked_ms = duration::worked_ms(job, view.now_ms);
         let bucket = runtime_bucket(worked_ms);
         let previous = self.entries.get(&job.id).cloned();
-        let class = previous.as_ref().map_or_else(
-            || RuntimeClass::for_job(job, view),
-            |entry| entry.group.class,
-        );
+        let class = match &previous {
+            Some(entry) => entry.group.class,
+            None => RuntimeClass::for_job(job, view),
+        };
+
         if let Some(entry) = &previous {
             self.dequeue(entry, job.id);
         }
         let is_queued = job.is_pending() && job.not_before_ms <= view.now_ms;
-        self.begin_timers.set(
-            job.id,
-            (job.is_pending() && !is_queued).then_some(job.not_before_ms),
-        );
+        let begin_ms = (job.is_pending() && !is_queued).then_some(job.not_before_ms);
+        self.begin_timers.set(job.id, begin_ms);
         let group = match &previous {
             Some(entry) if !is_queued => Arc::clone(&entry.group),
             _ => self.group_for(job, class, bucket, is_queued),
         };
-        // Runtime from before this leader first saw the job is not counted: the jobs that ended in that time would be
-        // missing.
-        let (counted_until, was_new, mut wait_ms) =
-            previous.as_ref().map_or((bucket, false, 0), |entry| {
-                (entry.counted_until, entry.is_new, entry.wait_ms)
-            });
-        let mut predicted_s = previous.as_ref().map_or(0.0, |entry| entry.predicted_s);
-        if job.replica.is_none() {
-            if counted_until == 0 && bucket > 0 {
-                predicted_s = self.median_runtime_s(&class);
-            }
-            self.runtimes.record_survival(&class, counted_until..bucket);
-        }
-        let is_new = job.is_pending() && job.first_started_ms.is_none();
-        if is_new != was_new {
-            let fifo = self.fifo_waits.entry(job.spec.queue.clone()).or_default();
-            if is_new {
-                // Time on hold or behind a dependency does not count as waiting for capacity.
-                let was_held = previous.is_some() || job.element.is_some();
-                let released_ms = if was_held { view.now_ms } else { 0 };
-                wait_ms = job.not_before_ms.max(job.submitted_ms).max(released_ms);
-                fifo.on_arrival(wait_ms, duration::requested_milligpu(job));
-            } else {
-                wait_ms = job
-                    .first_started_ms
-                    .map_or(0, |at_ms| at_ms.saturating_sub(wait_ms));
-                fifo.on_departure(duration::requested_milligpu(job));
-            }
-        }
-        self.entries.insert(
-            job.id,
-            BacklogEntry {
+
+        // Time on hold or behind a dependency does not count as waiting for capacity.
+        let was_held = previous.is_some() || job.element.is_some();
+        let released_ms = if was_held { view.now_ms } else { 0 };
+        let mut entry = match previous {
+            Some(entry) => BacklogEntry {
                 group,
                 is_queued,
-                counted_until: counted_until.max(bucket),
-                is_new,
-                wait_ms,
-                predicted_s,
+                ..entry
             },
-        );
-        self.set_bucket_timer(job, worked_ms, view.now_ms);
-        match job.attempt {
-            Some(_) => drop(self.stale_ends.insert(job.id)),
-            None => self.predicted_ends.set(job.id, None),
+            // Runtime from before this leader first saw the job is not counted: the jobs that ended in that time would
+            // be missing.
+            None => BacklogEntry {
+                group,
+                is_queued,
+                counted_until: bucket,
+                is_new: false,
+                wait_ms: 0,
+                predicted_s: 0.0,
+            },
+        };
+        if job.replica.is_none() {
+            if entry.counted_until == 0 && bucket > 0 {
+                entry.predicted_s = self.median_runtime_s(&class);
+            }
+            self.runtimes
+                .record_survival(&class, entry.counted_until..bucket);
         }
-        self.victims.on_change(job.id, job.attempt.is_some());
+        entry.counted_until = entry.counted_until.max(bucket);
+        self.track_first_wait(&mut entry, job, released_ms);
+        self.entries.insert(job.id, entry);
+
+        if job.attempt.is_some() {
+            self.set_bucket_timer(job, worked_ms, view.now_ms);
+            self.stale_ends.insert(job.id);
+            self.victims.invalidate(job.id);
+        } else {
+            self.bucket_timers.set(job.id, None);
+            self.predicted_ends.set(job.id, None);
+            self.victims.remove(job.id);
+        }
         self.update_sets(job, view);
+    }
+
+    /// Records the beginning or the end of a job's wait for its first start.
+    fn track_first_wait(&mut self, entry: &mut BacklogEntry, job: &Job, released_ms: u64) {
+        let is_new = job.is_pending() && job.first_started_ms.is_none();
+        if is_new == entry.is_new {
+            return;
+        }
+        entry.is_new = is_new;
+        let fifo = self.fifo_waits.entry(job.spec.queue.clone()).or_default();
+        if is_new {
+            entry.wait_ms = job.not_before_ms.max(job.submitted_ms).max(released_ms);
+            fifo.on_arrival(entry.wait_ms, duration::requested_milligpu(job));
+        } else {
+            let started_ms = job.first_started_ms.unwrap_or(0);
+            entry.wait_ms = started_ms.saturating_sub(entry.wait_ms);
+            fifo.on_departure(duration::requested_milligpu(job));
+        }
     }
 
     /// Returns all running jobs, ordered by predicted end.
@@ -283,10 +315,9 @@ impl JobBacklog {
         self.stale_ends
             .extend(self.predicted_ends.overrun(view.now_ms));
         while let Some(id) = self.stale_ends.pop_first() {
-            let end_ms = view
-                .state
-                .job(id)
-                .and_then(|job| self.ranking_parts().1.end_ms(job, view.now_ms));
+            let (_, mut predictor, _) = self.ranking_parts();
+            let job = view.state.job(id);
+            let end_ms = job.and_then(|job| predictor.end_ms(job, view.now_ms));
             self.predicted_ends.set(id, end_ms);
         }
         self.predicted_ends.by_time.clone()
@@ -297,18 +328,13 @@ impl JobBacklog {
     }
 
     fn set_bucket_timer(&mut self, job: &Job, worked_ms: u64, now_ms: u64) {
-        let bucket = runtime_bucket(worked_ms);
-        self.bucket_timers.set(
-            job.id,
-            job.attempt.as_ref().map(|_| {
-                let remaining_ms = ((1000.0 * bucket_start_s(usize::from(bucket) + 1)) as u64)
-                    .saturating_sub(worked_ms);
-                // A job with more GPUs than it requested reaches the next bucket sooner.
-                let speed = duration::allocated_milligpu(job)
-                    .div_ceil(duration::requested_milligpu(job).max(1));
-                now_ms + remaining_ms / speed.max(1)
-            }),
-        );
+        let next_bucket = usize::from(runtime_bucket(worked_ms)) + 1;
+        let bucket_end_ms = (1000.0 * bucket_start_s(next_bucket)) as u64;
+        // A job with more GPUs than it requested reaches the next bucket sooner.
+        let requested = duration::requested_milligpu(job).max(1);
+        let speed = duration::allocated_milligpu(job).div_ceil(requested).max(1);
+        let remaining_ms = bucket_end_ms.saturating_sub(worked_ms) / speed;
+        self.bucket_timers.set(job.id, Some(now_ms + remaining_ms));
     }
 
     /// Returns the job's group key and, if `enqueue` is set, adds the job to the group.
@@ -354,46 +380,24 @@ impl JobBacklog {
     }
 
     fn update_sets(&mut self, job: &Job, view: &ClusterSnapshot) {
-        let is_stopping = job.is_checkpoint_requested()
-            || job
-                .attempt
-                .as_ref()
-                .is_some_and(|attempt| matches!(attempt.phase, AttemptPhase::Stopping(_)));
         let is_resizable = is_resizable(job, view);
-        let allocated = if is_resizable {
-            duration::allocated_milligpu(job)
+        let surplus_milligpu = if is_resizable {
+            duration::allocated_milligpu(job).saturating_sub(duration::requested_milligpu(job))
         } else {
             0
         };
-        self.set_surplus(
-            job.id,
-            allocated.saturating_sub(duration::requested_milligpu(job)),
-        );
-        for (set, belongs) in [
-            (&mut self.resizable, is_resizable),
-            (&mut self.stopping, is_stopping),
-            (
-                &mut self.checkpointing,
-                job.attempt.is_some()
-                    && (!job.checkpoints.is_empty()
-                        || view
-                            .estimates
-                            .get(&job.id)
-                            .is_some_and(|estimate| estimate.checkpoints_on_stop)),
-            ),
-            (
-                &mut self.sharing,
-                job.attempt
-                    .as_ref()
-                    .is_some_and(|attempt| attempt.shared_with.is_some()),
-            ),
-        ] {
-            if belongs {
-                set.insert(job.id)
-            } else {
-                set.remove(&job.id)
-            };
-        }
+        self.set_surplus(job.id, surplus_milligpu);
+
+        let attempt = job.attempt.as_ref();
+        let is_stopping = job.is_checkpoint_requested()
+            || attempt.is_some_and(|attempt| matches!(attempt.phase, AttemptPhase::Stopping(_)));
+        let is_checkpointing =
+            attempt.is_some() && (!job.checkpoints.is_empty() || checkpoints_on_stop(view, job));
+        let is_sharing = attempt.is_some_and(|attempt| attempt.shared_with.is_some());
+        set_membership(&mut self.resizable, job.id, is_resizable);
+        set_membership(&mut self.stopping, job.id, is_stopping);
+        set_membership(&mut self.checkpointing, job.id, is_checkpointing);
+        set_membership(&mut self.sharing, job.id, is_sharing);
     }
 
     fn remove(&mut self, job: &Job, runtime_ms: Option<u64>, now_ms: u64) {
@@ -407,7 +411,8 @@ impl JobBacklog {
         self.stale_ends.remove(&id);
         self.begin_timers.set(id, None);
         self.set_surplus(id, 0);
-        self.victims.on_change(id, false);
+        self.victims.remove(id);
+
         let Some(entry) = self.entries.remove(&id) else {
             return;
         };
@@ -417,7 +422,10 @@ impl JobBacklog {
         {
             fifo.on_departure(duration::requested_milligpu(job));
         }
-        if let Some(runtime_ms) = runtime_ms {
+
+        if let Some(runtime_ms) = runtime_ms
+            && job.replica.is_none()
+        {
             let predicted_s = if entry.counted_until == 0 {
                 self.median_runtime_s(&entry.group.class)
             } else {
@@ -463,7 +471,8 @@ impl JobBacklog {
         &self.resizable
     }
 
-    /// False if each running job keeps its GPUs, unless a higher priority needs them. Quotas may wait for a minimum runtime.
+    /// False if each running job keeps its GPUs, unless a higher priority needs them. Quotas may wait for a minimum
+    /// runtime.
     pub(super) fn has_movable_jobs(&self, view: &ClusterSnapshot) -> bool {
         let mut limits = view.state.queues.values().flat_map(|queue| &queue.limits);
         !self.checkpointing.is_empty()
@@ -481,28 +490,18 @@ impl JobBacklog {
         matches!(self.scope, PolicyScope::Starts(_))
     }
 
-    /// Returns whether this round searches for jobs to move and, if it is too early, when to try again. Large clusters
-    /// leave moves to background passes. Autoscaled clusters skip them, since their idle nodes should be released.
-    pub(super) fn poll_move_search(
-        &mut self,
-        view: &ClusterSnapshot,
-        may_move: bool,
-    ) -> (bool, Option<u64>) {
-        if !may_move
-            || self.is_starts_only()
-            || !view.pools.is_empty()
-            || view.state.active.is_empty()
-        {
-            return (false, None);
+    /// Starts the next interval if a search is due. Large clusters leave moves to background passes. Autoscaled
+    /// clusters skip them, since their idle nodes should be released.
+    pub(super) fn poll_move_search(&mut self, view: &ClusterSnapshot) -> MoveSearch {
+        if self.is_starts_only() || !view.pools.is_empty() || view.state.active.is_empty() {
+            return MoveSearch::Disabled;
         }
         if view.now_ms.abs_diff(self.last_move_search_ms) < MOVE_SEARCH_INTERVAL_MS {
-            return (
-                false,
-                Some(self.last_move_search_ms + MOVE_SEARCH_INTERVAL_MS),
-            );
+            let until_ms = self.last_move_search_ms + MOVE_SEARCH_INTERVAL_MS;
+            return MoveSearch::Deferred { until_ms };
         }
         self.last_move_search_ms = view.now_ms;
-        (true, None)
+        MoveSearch::Due
     }
 
     pub(super) fn stopping(&self) -> &BTreeSet<JobId> {
@@ -564,10 +563,8 @@ impl JobPredictor<'_> {
 
     /// Returns the runtime distribution of similar jobs.
     pub(super) fn forecast(&mut self, job: &Job) -> Option<&RuntimeForecast> {
-        Some(
-            self.runtimes
-                .forecast(&self.entries.get(&job.id)?.group.class),
-        )
+        let entry = self.entries.get(&job.id)?;
+        Some(self.runtimes.forecast(&entry.group.class))
     }
 
     /// Like `forecast`, but returns `None` if the forecast is only the built-in prior.
@@ -583,7 +580,7 @@ impl JobPredictor<'_> {
 
     /// Describes the jobs on which the forecast mostly rests, and returns their approximate number.
     pub(super) fn basis(&self, job: &Job) -> Option<(&'static str, u32)> {
-        self.runtimes.basis(&self.entries.get(&job.id)?.group.class)
+        self.runtimes.basis(self.class(job.id)?)
     }
 
     /// Returns the longest recent wait that the job's queue would have had under FIFO.

@@ -7,6 +7,7 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::LazyLock;
 
 use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry};
@@ -36,6 +37,8 @@ const FIRST_BUCKET_END_S: f64 = 1.0;
 const MIN_COMPLETION_S: f64 = 16.0;
 /// Weight of the next wider class, in jobs.
 const PRIOR_WEIGHT: f32 = 4.0;
+/// Finished jobs that a class needs to count as evidence.
+const MIN_EVIDENCE_JOBS: f32 = PRIOR_WEIGHT / 2.0;
 /// Effective number of jobs per bucket. Older ones decay.
 const BUCKET_WINDOW: f32 = 200.0;
 const MAX_CLASSES: usize = 16_384;
@@ -144,27 +147,24 @@ impl RuntimeClass {
             .map(|(ms, log_sd)| (runtime_bucket(ms), (100.0 * log_sd) as u16));
         let is_final = spec.time_limit_ms > 0 && spec.restart.after_time_limit != Some(true);
         let limit = is_final.then(|| runtime_bucket(spec.time_limit_ms));
+
         let family = spec.labels.get("family").cloned();
         let family = family.unwrap_or_else(|| history::family_name(&spec.name));
         let size = duration::requested_milligpu(job).to_le_bytes();
         let with_user = |wider| stable_hash(stable_hash(wider, b"user"), spec.user.as_bytes());
-        let any = stable_hash(
-            0,
-            limit
-                .map(|bucket| bucket / BUCKETS_PER_LIMIT_BAND)
-                .as_slice(),
-        );
+        let limit_band = limit.map(|bucket| bucket / BUCKETS_PER_LIMIT_BAND);
+        let any = stable_hash(0, limit_band.as_slice());
         let user = with_user(stable_hash(0, b""));
         let name = stable_hash(user, family.as_bytes());
-        let declared =
-            [expected.map(|(bucket, _)| bucket), limit].map(|bucket| bucket.unwrap_or(u8::MAX));
+        let expected_bucket = expected.map_or(u8::MAX, |(bucket, _)| bucket);
+        let declared_buckets = [expected_bucket, limit.unwrap_or(u8::MAX)];
         Self {
             levels: [
                 any,
                 stable_hash(any, &size),
                 with_user(any),
                 limit.map_or(name, |bucket| stable_hash(name, &[bucket])),
-                stable_hash(stable_hash(name, &size), &declared),
+                stable_hash(stable_hash(name, &size), &declared_buckets),
             ],
             user,
             expected,
@@ -175,7 +175,7 @@ impl RuntimeClass {
 
 impl RuntimeModel {
     /// Records that a job has run through `buckets` without ending.
-    pub(super) fn record_survival(&mut self, class: &RuntimeClass, buckets: std::ops::Range<u8>) {
+    pub(super) fn record_survival(&mut self, class: &RuntimeClass, buckets: Range<u8>) {
         if !buckets.is_empty() {
             self.add_counts(class, buckets, 0.0);
         }
@@ -203,15 +203,15 @@ impl RuntimeModel {
     /// Records the error of a finished job's initial median prediction.
     pub(super) fn record_error(&mut self, predicted_s: f64, runtime_ms: u64, now_ms: u64) {
         let today = now_ms / DAY_MS;
-        let errors = self.errors.entry_mut(today % ERROR_DAYS);
-        if errors.0 != today {
-            *errors = (today, 0, 0.0);
+        let (day, jobs, error_sum) = self.errors.entry_mut(today % ERROR_DAYS);
+        if *day != today {
+            *day = today;
+            *jobs = 0;
+            *error_sum = 0.0;
         }
-        errors.1 += 1;
-        errors.2 += (predicted_s.max(FIRST_BUCKET_END_S)
-            / (runtime_ms as f64 / 1000.0).max(FIRST_BUCKET_END_S))
-        .ln()
-        .abs();
+        let actual_s = (runtime_ms as f64 / 1000.0).max(FIRST_BUCKET_END_S);
+        *jobs += 1;
+        *error_sum += (predicted_s.max(FIRST_BUCKET_END_S) / actual_s).ln().abs();
     }
 
     /// Returns the prediction errors of the most recent days on which jobs ended.
@@ -237,7 +237,7 @@ impl RuntimeModel {
             .map_or(0, |(jobs, buckets)| (buckets / (jobs + 0.5)).round() as u8)
     }
 
-    fn add_counts(&mut self, class: &RuntimeClass, buckets: std::ops::Range<u8>, ends: f32) {
+    fn add_counts(&mut self, class: &RuntimeClass, buckets: Range<u8>, ends: f32) {
         let buckets = usize::from(buckets.start)..usize::from(buckets.end);
         for level in class.levels {
             let table = &mut self.tables.entry_mut(level).spans;
@@ -271,20 +271,12 @@ impl RuntimeModel {
             "of this user",
             "of this user and name",
         ];
-        names
-            .into_iter()
-            .zip(class.levels)
-            .rev()
-            .find_map(|(name, level)| {
-                let ended: f32 = self
-                    .tables
-                    .get(level)?
-                    .spans
-                    .iter()
-                    .map(|(_, ended)| ended)
-                    .sum();
-                (ended >= PRIOR_WEIGHT / 2.0).then_some((name, ended.round() as u32))
-            })
+        let mut narrowest_first = names.into_iter().zip(class.levels).rev();
+        narrowest_first.find_map(|(name, level)| {
+            let table = self.tables.get(level)?;
+            let ended: f32 = table.spans.iter().map(|(_, ended)| ended).sum();
+            (ended >= MIN_EVIDENCE_JOBS).then_some((name, ended.round() as u32))
+        })
     }
 
     pub(super) fn forecast(&mut self, class: &RuntimeClass) -> &RuntimeForecast {
@@ -294,23 +286,28 @@ impl RuntimeModel {
         let expected = class
             .expected
             .map(|(bucket, log_sd)| (bucket.saturating_add(self.overrun_buckets(class)), log_sd));
+        let [any, _, user, name, narrowest] = class.levels;
+        let similar = if class.limit.is_some() { user } else { name };
+        let tables = &self.tables;
+        let evidence_until = |widest: u64| {
+            // For jobs with a time limit, learned state from before 0.5.0 has only the narrowest level.
+            [widest, narrowest]
+                .into_iter()
+                .filter_map(|level| tables.get(level)?.evidence_until())
+                .max()
+        };
         let make = || {
             Box::new(RuntimeForecast {
                 remaining: [const { OnceCell::new() }; BUCKETS],
-                hazard: hazards(&self.tables, &RuntimeClass { expected, ..*class }),
-                evidence_until: [0, if class.limit.is_some() { 2 } else { 3 }].map(|widest| {
-                    // For jobs with a time limit, learned state from before 0.5.0 has only the narrowest level.
-                    let levels = [class.levels[widest], class.levels[4]].into_iter();
-                    levels
-                        .filter_map(|level| self.tables.get(level)?.evidence_until())
-                        .max()
-                }),
+                hazard: hazards(tables, &RuntimeClass { expected, ..*class }),
+                evidence_until: [evidence_until(any), evidence_until(similar)],
             })
         };
         self.forecasts.entry(*class).or_insert_with(make)
     }
 }
 
+/// Returns a class's hazards. Each level, from the widest on, is the prior of the next.
 fn hazards(tables: &LearnedMap<LifeTable, MAX_CLASSES>, class: &RuntimeClass) -> [f32; BUCKETS] {
     // The prior: half of all jobs end within five minutes, and a few run for days, as in published traces.
     let mut hazard: [f32; BUCKETS] = std::array::from_fn(|bucket| match bucket {
@@ -319,16 +316,16 @@ fn hazards(tables: &LearnedMap<LifeTable, MAX_CLASSES>, class: &RuntimeClass) ->
         _ => 0.4,
     });
     for (depth, level) in class.levels.iter().enumerate() {
+        // An expected runtime replaces the prior of the narrowest level.
         if let Some((bucket, log_sd)) = class.expected
             && depth + 1 == class.levels.len()
         {
             hazard = log_logistic_hazards(bucket, f32::from(log_sd) / 100.0);
         }
-        let buckets = tables
-            .get(*level)
-            .into_iter()
-            .flat_map(|table| &table.spans);
-        for (hazard, (reached, ended)) in hazard.iter_mut().zip(buckets) {
+        let Some(table) = tables.get(*level) else {
+            continue;
+        };
+        for (hazard, (reached, ended)) in hazard.iter_mut().zip(&table.spans) {
             *hazard = (ended + PRIOR_WEIGHT * *hazard) / (reached + PRIOR_WEIGHT);
         }
     }
@@ -339,36 +336,37 @@ fn hazards(tables: &LearnedMap<LifeTable, MAX_CLASSES>, class: &RuntimeClass) ->
 /// Returns the hazards of a log-logistic distribution with its median in bucket `median`. The tail is heavy: a late job
 /// may be very late.
 fn log_logistic_hazards(median: u8, log_sd: f32) -> [f32; BUCKETS] {
+    // A logistic distribution's scale is √3 / π ≈ 0.55 of its standard deviation, and a bucket is ln √2 wide.
     let scale = (log_sd * 0.55).max(0.01) / 2f32.sqrt().ln();
-    let log_survival = |bucket: usize| {
+    let log_survival = |bucket: usize| -> f32 {
+        if bucket == 0 {
+            return 0.0;
+        }
         let z = (bucket as f32 - f32::from(median) - 0.5) / scale;
+        // Equals -ln(1 + e^z), but cannot overflow.
         -(z.max(0.0) + (-z.abs()).exp().ln_1p())
     };
-    let before = |bucket| {
-        if bucket == 0 {
-            0.0
-        } else {
-            log_survival(bucket)
-        }
-    };
-    std::array::from_fn(|bucket| 1.0 - (log_survival(bucket + 1) - before(bucket)).exp())
+    std::array::from_fn(|bucket| 1.0 - (log_survival(bucket + 1) - log_survival(bucket)).exp())
 }
 
 impl LifeTable {
     fn evidence_until(&self) -> Option<u8> {
-        let mut later = 0.0;
-        let bucket = self.spans.iter().rposition(|(_, ended)| {
-            later += ended;
-            later >= PRIOR_WEIGHT / 2.0
-        });
-        bucket.map(|bucket| bucket as u8)
+        let mut ended_later = 0.0_f32;
+        for (bucket, (_, ended)) in self.spans.iter().enumerate().rev() {
+            ended_later += ended;
+            if ended_later >= MIN_EVIDENCE_JOBS {
+                return Some(bucket as u8);
+            }
+        }
+        None
     }
 }
 
 impl RuntimeForecast {
-    /// True if enough comparable jobs have finished after running at least this long. Otherwise this is only the built-in prior.
+    /// True if enough comparable jobs have finished after running at least this long. Otherwise this is only the
+    /// built-in prior.
     pub(super) fn has_evidence(&self, worked_ms: u64, basis: ForecastBasis) -> bool {
-        self.evidence_until[basis as usize] >= Some(runtime_bucket(worked_ms))
+        self.evidence_until[basis as usize].is_some_and(|last| last >= runtime_bucket(worked_ms))
     }
 
     /// Returns a quantile of the remaining runtime of a job that has run for `worked_ms`.
@@ -380,6 +378,7 @@ impl RuntimeForecast {
             let to_s = bucket_start_s(bucket + 1);
             let ends = alive * f64::from(self.hazard[bucket]);
             if ends > 0.0 && alive - ends <= 1.0 - quantile {
+                // The quantile lies in this bucket, so interpolate linearly.
                 return from_s - worked_s
                     + (to_s - from_s).max(0.0) * (alive - 1.0 + quantile) / ends;
             }
@@ -396,9 +395,9 @@ impl RuntimeForecast {
             let mut rate = 0.0_f64;
             for bucket in usize::from(bucket)..BUCKETS {
                 let hazard = f64::from(self.hazard[bucket]);
-                time_s += alive
-                    * ((bucket_start_s(bucket + 1) - bucket_start_s(bucket))
-                        * (1.0 - hazard / 2.0));
+                let width_s = bucket_start_s(bucket + 1) - bucket_start_s(bucket);
+                // A job that ends in the bucket spends half of its width there, on average.
+                time_s += alive * (width_s * (1.0 - hazard / 2.0));
                 alive *= 1.0 - hazard;
                 rate = rate.max((1.0 - alive) / time_s);
             }
@@ -434,12 +433,8 @@ mod tests {
     }
 
     fn mean_minutes(model: &mut RuntimeModel, class: &RuntimeClass, after_ms: u64) -> f64 {
-        model
-            .forecast(class)
-            .remaining(runtime_bucket(after_ms))
-            .log_mean
-            .exp()
-            / 60.0
+        let remaining = model.forecast(class).remaining(runtime_bucket(after_ms));
+        remaining.log_mean.exp() / 60.0
     }
 
     #[test]
@@ -461,16 +456,13 @@ mod tests {
             learn(&mut model, &class, MINUTE_MS, 4);
             learn(&mut model, &class, 600 * MINUTE_MS, 1);
         }
-        let remaining = |model: &mut RuntimeModel, ms| {
-            model
-                .forecast(&class)
-                .remaining(runtime_bucket(ms))
-                .log_per_completion
-                .exp()
-                / 60.0
+        let forecast = model.forecast(&class);
+        let minutes_per_completion = |after_ms| {
+            let remaining = forecast.remaining(runtime_bucket(after_ms));
+            remaining.log_per_completion.exp() / 60.0
         };
-        assert!(remaining(&mut model, 0) < 2.0);
-        assert!(remaining(&mut model, 10 * MINUTE_MS) > 400.0);
+        assert!(minutes_per_completion(0) < 2.0);
+        assert!(minutes_per_completion(10 * MINUTE_MS) > 400.0);
     }
 
     #[test]
@@ -498,14 +490,10 @@ mod tests {
             learn(&mut model, &class, minutes * MINUTE_MS, 1);
         }
         let forecast = model.forecast(&class);
-        let [low, median, high] =
-            [0.1, 0.5, 0.9].map(|quantile| forecast.quantile_s(0, quantile) / 60.0);
-        assert!(
-            (8.0..12.0).contains(&low)
-                && (45.0..56.0).contains(&median)
-                && (85.0..115.0).contains(&high),
-            "{low} {median} {high}"
-        );
+        for (quantile, expected) in [(0.1, 8.0..12.0), (0.5, 45.0..56.0), (0.9, 85.0..115.0)] {
+            let minutes = forecast.quantile_s(0, quantile) / 60.0;
+            assert!(expected.contains(&minutes), "{quantile}: {minutes} min");
+        }
         assert!(forecast.quantile_s(80 * MINUTE_MS, 0.5) < 25.0 * 60.0);
     }
 }

@@ -12,17 +12,18 @@ pub fn contributions(
     row: &[f32],
     stats: Option<&FeatureStats>,
 ) -> Vec<PolicyFeature> {
-    let contribution = |(index, (weight, value)): (usize, (&f32, &f32))| {
-        let baseline = stats.and_then(|baseline| baseline.mean.get(index)).copied();
-        PolicyFeature {
-            name: names[index].to_owned(),
-            value: f64::from(*value),
-            moved: f64::from(weight * (value - baseline.unwrap_or(0.0))),
+    let mut features = Vec::new();
+    for (index, (name, (weight, value))) in names.iter().zip(weights.iter().zip(row)).enumerate() {
+        let mean = stats.and_then(|stats| stats.mean.get(index)).copied();
+        let moved = f64::from(weight * (value - mean.unwrap_or(0.0)));
+        if moved != 0.0 {
+            features.push(PolicyFeature {
+                name: (*name).to_owned(),
+                value: f64::from(*value),
+                moved,
+            });
         }
-    };
-    let parts = weights.iter().zip(row).take(names.len()).enumerate();
-    let mut features: Vec<PolicyFeature> = parts.map(contribution).collect();
-    features.retain(|feature| feature.moved != 0.0);
+    }
     features.sort_by(|a, b| b.moved.abs().total_cmp(&a.moved.abs()));
     features
 }

@@ -32,6 +32,8 @@ const MAX_FILL: f64 = 0.9;
 const MAX_SHARED_SPEED: f64 = 0.95;
 /// Utilisation above which a GPU may be overloaded.
 const SATURATED: f64 = 0.95;
+/// Relative speed assumed for a pair that unexpectedly saturates its GPU.
+const SATURATED_SPEED: f64 = 0.5;
 /// A family's step count predicts remaining runtime given this many finished jobs, within `STEADY_MAX_LOG_SD`.
 const STEADY_MIN_JOBS: f64 = 3.0;
 const STEADY_MAX_LOG_SD: f64 = 0.25;
@@ -85,30 +87,34 @@ pub(super) struct FamilyProfiles {
     monitors: BTreeMap<JobId, JobMonitor>,
 }
 
+/// Returns the hash of a job's family, and the key of the family's profile at the job's size.
 fn family_keys(job: &Job) -> (u64, u64) {
     let family = stable_hash(0, priors::family_of(job).as_bytes());
-    (
-        family,
-        stable_hash(family, &duration::requested_milligpu(job).to_le_bytes()),
-    )
+    let size = duration::requested_milligpu(job).to_le_bytes();
+    (family, stable_hash(family, &size))
 }
 
 fn pair_key(family: u64, other: u64) -> u64 {
     stable_hash(family, &other.to_le_bytes())
 }
 
-/// Returns the usage of the newest attempt that had its GPUs to itself for a while.
-fn solo_usage(job: &Job) -> Option<&MeasuredUsage> {
+/// Returns the measured usage of a job's attempts, the newest first.
+fn usages(job: &Job) -> impl Iterator<Item = &MeasuredUsage> {
+    let current = job.attempt.iter().map(|attempt| &attempt.usage);
     let past = job.past.iter().rev().map(|past| &past.usage);
-    let usages = job.attempt.iter().map(|attempt| &attempt.usage).chain(past);
-    usages
-        .flatten()
-        .map(|usage| &**usage)
-        .find(|usage| usage.read_ms > 0)
+    current.chain(past).filter_map(|usage| usage.as_deref())
 }
 
-fn is_warmed_up(usage: &MeasuredUsage, job: &Job) -> bool {
-    usage.read_ms >= WARM_UP_MS * duration::requested_milligpu(job).div_ceil(1_000)
+/// Returns the higher of a job's own peak memory per GPU and its family's, or `None` if neither is known.
+fn peak_bytes(job: &Job, family_peak: Option<f64>) -> Option<f64> {
+    let job_peak = usages(job).map(|usage| usage.gpu_mem_peak_bytes).max();
+    let peak = family_peak.unwrap_or(0.0).max(job_peak.unwrap_or(0) as f64);
+    (peak > 0.0).then_some(peak)
+}
+
+/// True if `read_ms` of telemetry, summed over the job's GPUs, cover its warm-up.
+fn is_warmed_up(read_ms: u64, job: &Job) -> bool {
+    read_ms >= WARM_UP_MS * duration::requested_milligpu(job).div_ceil(1_000)
 }
 
 impl FamilyProfile {
@@ -130,10 +136,10 @@ impl FamilyProfile {
 impl FamilyProfiles {
     /// Returns the job's steps per second, when those are first measured in an attempt that has its GPUs to itself.
     pub(super) fn update(&mut self, job: &Job, view: &ClusterSnapshot) -> Option<f64> {
-        let attempt = job
-            .attempt
-            .as_ref()
-            .filter(|a| a.usage.is_some() || job.progress.is_some())?;
+        let attempt = job.attempt.as_ref()?;
+        if attempt.usage.is_none() && job.progress.is_none() {
+            return None;
+        }
         let mut monitor = self.monitors.remove(&job.id).unwrap_or_else(|| {
             let (family, key) = family_keys(job);
             JobMonitor {
@@ -142,57 +148,52 @@ impl FamilyProfiles {
                 ..JobMonitor::default()
             }
         });
+
         let usage = attempt.usage.as_deref().copied().unwrap_or_default();
         let neighbour = view.state.sharing_partner(job);
         let setting = (attempt.epoch, neighbour.map(|other| other.id));
-        if std::mem::replace(&mut monitor.setting, setting) != setting {
+        if monitor.setting != setting {
+            monitor.setting = setting;
             monitor.first_progress = None;
             monitor.first_usage = usage;
             monitor.shared_speed = None;
             monitor.last_progress = job.progress.as_deref().copied();
             monitor.is_rate_reported = false;
         }
-        if !monitor.is_usage_recorded && is_warmed_up(&usage, job) {
+        if !monitor.is_usage_recorded && is_warmed_up(usage.read_ms, job) {
             monitor.is_usage_recorded = true;
             self.profiles.entry_mut(monitor.key).learn(&usage);
         }
-        let rate = job
-            .progress
-            .as_deref()
-            .and_then(|progress| monitor.step_rate(*progress));
-        let alone = monitor
-            .steps_per_s
-            .or_else(|| self.profiles.get(monitor.key)?.steps_per_s);
-        match neighbour {
-            None if rate.is_some() => {
-                if monitor.steps_per_s.is_none() {
-                    self.profiles.entry_mut(monitor.key).steps_per_s = rate;
-                }
-                monitor.steps_per_s = rate;
+
+        let progress = job.progress.as_deref();
+        let rate = progress.and_then(|progress| monitor.step_rate(*progress));
+        let mut first_rate = None;
+        if let Some(other) = neighbour {
+            let solo_rate = monitor
+                .steps_per_s
+                .or_else(|| self.profiles.get(monitor.key)?.steps_per_s);
+            let speed = match solo_rate {
+                Some(solo) if progress.is_some() => rate.map(|rate| (rate / solo).min(1.0)),
+                _ => self.speed_from_utilisation(job, other, &usage, &monitor.first_usage),
+            };
+            if let Some(speed) = speed {
+                monitor.shared_speed = Some(speed);
+                let (other_family, _) = family_keys(other);
+                let pair = pair_key(monitor.family, other_family);
+                *self.pair_speeds.entry_mut(pair) = speed;
             }
-            None => {}
-            Some(other) => {
-                let by_steps = rate.zip(alone).map(|(rate, alone)| (rate / alone).min(1.0));
-                let has_steps = job.progress.is_some() && alone.is_some();
-                let by_utilisation =
-                    || self.speed_from_utilisation(job, other, &usage, &monitor.first_usage);
-                if let Some(speed) = if has_steps {
-                    by_steps
-                } else {
-                    by_utilisation()
-                } {
-                    monitor.shared_speed = Some(speed);
-                    *self
-                        .pair_speeds
-                        .entry_mut(pair_key(monitor.family, family_keys(other).0)) = speed;
-                }
+        } else if rate.is_some() {
+            if monitor.steps_per_s.is_none() {
+                self.profiles.entry_mut(monitor.key).steps_per_s = rate;
+            }
+            monitor.steps_per_s = rate;
+            if !monitor.is_rate_reported {
+                monitor.is_rate_reported = true;
+                first_rate = rate;
             }
         }
-        let is_first_rate = neighbour.is_none()
-            && rate.is_some()
-            && !std::mem::replace(&mut monitor.is_rate_reported, true);
         self.monitors.insert(job.id, monitor);
-        rate.filter(|_| is_first_rate)
+        first_rate
     }
 
     /// Kernels are time-sliced, so the pair's speed is the shared utilisation over the sum of both solo utilisations.
@@ -204,38 +205,38 @@ impl FamilyProfiles {
         first: &MeasuredUsage,
     ) -> Option<f64> {
         let read_ms = now.shared_read_ms.saturating_sub(first.shared_read_ms);
-        if read_ms < WARM_UP_MS * duration::requested_milligpu(job).div_ceil(1_000) {
+        if !is_warmed_up(read_ms, job) {
             return None;
         }
         let busy = now.shared_busy_ms.saturating_sub(first.shared_busy_ms) as f64 / read_ms as f64;
         let alone = self.footprint(job)?.utilisation + self.footprint(other)?.utilisation;
         // One job's demand has grown, and saturation hides by how much.
-        let has_grown = busy >= SATURATED && alone < MAX_FILL * SATURATED;
-        Some(if has_grown {
-            0.5
-        } else {
-            (busy / alone.max(0.01)).min(1.0)
-        })
+        if busy >= SATURATED && alone < MAX_FILL * SATURATED {
+            return Some(SATURATED_SPEED);
+        }
+        Some((busy / alone.max(0.01)).min(1.0))
     }
 
     /// Adds a finished job's usage and step count to its family's profile.
     pub(super) fn on_ended(&mut self, job: &Job, runtime_ms: Option<u64>, view: &ClusterSnapshot) {
-        let monitor = self.monitors.remove(&job.id);
-        let newest = view.state.ended_usage.iter().rev();
-        let mut usages = newest.filter(|_| duration::requested_milligpu(job) > 0);
-        if let Some(last) = usages.find(|ended| ended.0 == job.id) {
-            self.profiles.entry_mut(family_keys(job).1).learn(&last.1);
+        let mut newest = view.state.ended_usage.iter().rev().map(|ended| &**ended);
+        if duration::requested_milligpu(job) > 0
+            && let Some((_, usage)) = newest.find(|(id, _)| *id == job.id)
+        {
+            let (_, key) = family_keys(job);
+            self.profiles.entry_mut(key).learn(usage);
         }
-        let steps = || {
-            let (monitor, progress) = monitor.as_ref().zip(job.progress.as_deref())?;
-            let unseen_ms = runtime_ms?.saturating_sub(duration::worked_ms(job, progress.at_ms));
-            Some((
-                monitor.key,
-                progress.step as f64 + monitor.steps_per_s? * unseen_ms as f64 / 1000.0,
-            ))
-        };
-        if let Some((key, steps)) = steps() {
-            let (count, mean, variance) = &mut self.profiles.entry_mut(key).steps;
+
+        let monitor = self.monitors.remove(&job.id);
+        if let Some(monitor) = monitor
+            && let Some(steps_per_s) = monitor.steps_per_s
+            && let Some(progress) = &job.progress
+            && let Some(runtime_ms) = runtime_ms
+        {
+            // Extrapolate from the last report to the job's end.
+            let unseen_ms = runtime_ms.saturating_sub(duration::worked_ms(job, progress.at_ms));
+            let steps = progress.step as f64 + steps_per_s * unseen_ms as f64 / 1000.0;
+            let (count, mean, variance) = &mut self.profiles.entry_mut(monitor.key).steps;
             *count = (*count + 1.0).min(STEPS_WINDOW);
             let delta = steps.ln() - *mean;
             *mean += delta / *count;
@@ -249,10 +250,12 @@ impl FamilyProfiles {
         let done = job.progress.as_ref()?.step as f64;
         let monitor = self.monitors.get(&job.id)?;
         let (count, mean, variance) = self.profiles.get(monitor.key)?.steps;
-        let is_predictable =
-            count >= STEADY_MIN_JOBS && variance.sqrt() <= STEADY_MAX_LOG_SD && done < mean.exp();
-        is_predictable
-            .then_some((mean.exp() - done).max(variance.sqrt() * mean.exp()) / monitor.steps_per_s?)
+        let steps_per_s = monitor.steps_per_s?;
+        let total = mean.exp();
+        let log_sd = variance.sqrt();
+        let is_steady = count >= STEADY_MIN_JOBS && log_sd <= STEADY_MAX_LOG_SD;
+        let remaining_steps = (total - done).max(log_sd * total);
+        (is_steady && done < total).then_some(remaining_steps / steps_per_s)
     }
 
     /// Returns `None` if there is no telemetry for the job or its family.
@@ -262,45 +265,26 @@ impl FamilyProfiles {
             .get(&job.id)
             .map_or_else(|| family_keys(job), |monitor| (monitor.family, monitor.key));
         let typical = self.profiles.get(key).and_then(|profile| profile.gpu);
-        let measured = solo_usage(job)
-            .and_then(|usage| Some((usage.utilisation()?, is_warmed_up(usage, job))));
-        let utilisation = match measured {
-            Some((busy, true)) => busy,
-            Some((busy, false)) => typical?.0.max(busy),
-            None => typical?.0,
+        let (family_busy, family_peak) = typical.unzip();
+        // The newest attempt that had its GPUs to itself for a while.
+        let solo = usages(job).find(|usage| usage.read_ms > 0);
+        let utilisation = match solo.and_then(|usage| usage.utilisation()) {
+            Some(busy) if solo.is_some_and(|usage| is_warmed_up(usage.read_ms, job)) => busy,
+            Some(busy) => family_busy?.max(busy),
+            None => family_busy?,
         };
-        let usages = job
-            .past
-            .iter()
-            .map(|past| &past.usage)
-            .chain(job.attempt.iter().map(|attempt| &attempt.usage));
-        let peak = usages
-            .flatten()
-            .map(|usage| usage.gpu_mem_peak_bytes)
-            .max()
-            .unwrap_or(0);
-        let mem_bytes = typical.map_or(0.0, |typical| typical.1).max(peak as f64);
-        (mem_bytes > 0.0).then_some(GpuFootprint {
+        Some(GpuFootprint {
             family,
             utilisation,
-            mem_bytes,
+            mem_bytes: peak_bytes(job, family_peak)?,
         })
     }
 
     /// The most memory that a job or its family has used on one GPU.
     pub(super) fn peak_bytes(&self, job: &Job) -> Option<f64> {
-        let typical = self
-            .profiles
-            .get(family_keys(job).1)
-            .and_then(|profile| profile.gpu);
-        let past = job.past.iter().map(|past| &past.usage);
-        let peaks = past
-            .chain(job.attempt.iter().map(|attempt| &attempt.usage))
-            .filter_map(|usage| Some(usage.as_ref()?.gpu_mem_peak_bytes as f64));
-        peaks
-            .chain(typical.map(|(_, peak)| peak))
-            .reduce(f64::max)
-            .filter(|peak| *peak > 0.0)
+        let (_, key) = family_keys(job);
+        let typical = self.profiles.get(key).and_then(|profile| profile.gpu);
+        peak_bytes(job, typical.map(|(_, peak)| peak))
     }
 
     /// Predicts the relative speeds of two jobs that share a GPU with `mem_bytes`. Returns `None` if they do not both

@@ -30,15 +30,12 @@ impl FeatureStats {
             return 0.0;
         }
         let training = self.mean.iter().zip(&self.deviation);
-        let squares = observed
-            .mean
-            .iter()
-            .zip(training)
-            .map(|(observed, (mean, deviation))| {
-                let deviation = f64::from(*deviation).max(MIN_DEVIATION);
-                ((observed - f64::from(*mean)) / deviation).powi(2)
-            });
-        (squares.sum::<f64>() / COUNT as f64).sqrt()
+        let mut squares = 0.0_f64;
+        for (value, (&mean, &deviation)) in observed.mean.iter().zip(training) {
+            let z_score = (value - f64::from(mean)) / f64::from(deviation).max(MIN_DEVIATION);
+            squares += z_score.powi(2);
+        }
+        (squares / COUNT as f64).sqrt()
     }
 }
 
@@ -66,10 +63,10 @@ impl FeatureAccumulator {
     /// Merges another accumulator (Chan et al., "Updating formulae and a pairwise algorithm for computing sample
     /// variances", 1979).
     pub fn merge(&mut self, other: &FeatureAccumulator) {
-        let rows = self.rows + other.rows;
         if other.rows == 0.0 {
             return;
         }
+        let rows = self.rows + other.rows;
         for feature in 0..COUNT {
             let delta = other.mean[feature] - self.mean[feature];
             self.squares[feature] +=

@@ -1,12 +1,15 @@
 //! Input features of the sizing network: one row per configuration of a job, mostly logarithms, clamped to ±4.
 
+use super::network::clamp_feature;
 use crate::fleet::GpuFleet;
 use crate::flow::{JobOptionSet, ScoredOption, cluster_load};
 
 /// Version of the row layout. An artifact with another version is refused.
 pub const SCHEMA: u32 = 2;
 pub const COUNT: usize = NAMES.len();
-const MAX_ABS_VALUE: f64 = 4.0;
+/// Floors that keep logarithms and quotients finite.
+const EPSILON: f64 = 1e-9;
+const MIN_LOAD: f64 = 1e-3;
 const TIME_UNIT_S: f64 = 1000.0;
 
 /// Feature names in row order. docs/design/learned.md defines each one, with its unit.
@@ -36,9 +39,9 @@ pub fn rows(
     now_ms: u64,
     job_options: &[JobOptionSet],
 ) -> (Vec<f32>, Vec<usize>) {
-    let load = cluster_load(fleet).max(1e-3).ln();
-    let count: usize = job_options.iter().map(|job| job.options.len()).sum();
-    let mut rows = Vec::with_capacity(count * COUNT);
+    let load = cluster_load(fleet).max(MIN_LOAD).ln();
+    let row_counts: Vec<usize> = job_options.iter().map(|job| job.options.len()).collect();
+    let mut rows = Vec::with_capacity(row_counts.iter().sum::<usize>() * COUNT);
     for entry in job_options {
         let max_efficiency = entry.options.iter().map(efficiency).fold(0.0, f64::max);
         let job = &fleet.jobs[entry.job];
@@ -47,22 +50,22 @@ pub fn rows(
         // The current configuration, if any, comes first.
         let current = entry.options.first().filter(|first| first.is_current);
         let common = JobFeatures {
-            remaining: (entry.remaining_s / TIME_UNIT_S).max(1e-9).ln(),
-            current_speed: current.map(|current| current.speed.max(1e-9).ln()),
+            remaining: floored_ln(entry.remaining_s / TIME_UNIT_S),
+            current_speed: current.map(|current| floored_ln(current.speed)),
             age: (age_s / TIME_UNIT_S).ln_1p(),
             restarts: f64::from(restarts).ln_1p(),
             max_efficiency,
             load,
         };
         for option in &entry.options {
-            let row = row(fleet, entry, option, &common);
-            rows.extend(row.map(|value| value.clamp(-MAX_ABS_VALUE, MAX_ABS_VALUE) as f32));
+            rows.extend(row(fleet, entry, option, &common).map(clamp_feature));
         }
     }
-    (
-        rows,
-        job_options.iter().map(|job| job.options.len()).collect(),
-    )
+    (rows, row_counts)
+}
+
+fn floored_ln(value: f64) -> f64 {
+    value.max(EPSILON).ln()
 }
 
 /// Returns the speed per GPU.
@@ -88,15 +91,11 @@ fn row(
     common: &JobFeatures,
 ) -> [f64; COUNT] {
     let job = &fleet.jobs[entry.job];
-    let &JobFeatures {
-        remaining, load, ..
-    } = common;
-    let flag = |value: bool| f64::from(u8::from(value));
-    let speed = option.speed.max(1e-9).ln();
-    let efficiency = (efficiency(option) / common.max_efficiency).max(1e-9).ln();
+    let speed = floored_ln(option.speed);
+    let efficiency = floored_ln(efficiency(option) / common.max_efficiency);
     let is_start = job.allocation.is_none();
-    let run_s = entry.remaining_s / option.speed.max(1e-9);
-    let restart_cost = option.switch_cost_s / (option.switch_cost_s + run_s).max(1e-9);
+    let run_s = entry.remaining_s / option.speed.max(EPSILON);
+    let restart_cost = option.switch_cost_s / (option.switch_cost_s + run_s).max(EPSILON);
     let speed_factor = if option.is_current {
         fleet.speed_factor(job)
     } else {
@@ -104,22 +103,22 @@ fn row(
     };
     [
         speed,
-        remaining,
+        common.remaining,
         f64::from(option.gpus.max(1)).ln(),
         f64::from(option.gpus) / f64::from(fleet.kinds[option.kind].gpus().max(1)),
         efficiency,
-        flag(option.is_current),
-        flag(is_start),
+        f64::from(option.is_current),
+        f64::from(is_start),
         restart_cost,
         common.current_speed.map_or(0.0, |current| speed - current),
         entry.log_sd,
         common.age,
         common.restarts,
-        -speed_factor.max(1e-9).ln(),
-        load,
-        load * speed,
-        load * remaining,
-        load * efficiency,
+        -floored_ln(speed_factor),
+        common.load,
+        common.load * speed,
+        common.load * common.remaining,
+        common.load * efficiency,
     ]
 }
 

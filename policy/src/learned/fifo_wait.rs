@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 /// Time constant with which a long wait is forgotten.
 const DECAY_MS: f64 = 7.0 * 86_400_000.0;
+const NEGLIGIBLE_WAIT_S: f64 = 60.0;
 
 /// A virtual FIFO queue that shadows one real queue.
 #[derive(Clone, Debug, Default)]
@@ -27,31 +28,31 @@ impl FifoWaitEstimator {
     /// Records that a job has started for the first time, or has ended without starting.
     pub(super) fn on_departure(&mut self, milligpu: u64) {
         self.started_milligpu += milligpu;
-        while let Some((_, first)) = self
-            .waiting
-            .pop_front_if(|(_, first)| *first <= self.started_milligpu)
+        while let Some(&(_, head_milligpu)) = self.waiting.front()
+            && head_milligpu <= self.started_milligpu
         {
-            self.started_milligpu -= first;
+            self.waiting.pop_front();
+            self.started_milligpu -= head_milligpu;
         }
     }
 
     /// Returns the decaying maximum of the head's wait.
     pub(super) fn max_wait_s(&mut self, now_ms: u64) -> f64 {
-        let elapsed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.updated_ms, now_ms));
-        let head_wait_ms = self
-            .waiting
-            .front()
-            .map_or(0, |(at_ms, _)| now_ms.saturating_sub(*at_ms));
+        let elapsed_ms = now_ms.saturating_sub(self.updated_ms);
+        self.updated_ms = now_ms;
         if elapsed_ms > 0 {
             self.max_wait_ms *= (-(elapsed_ms as f64) / DECAY_MS).exp();
         }
-        self.max_wait_ms = self.max_wait_ms.max(head_wait_ms as f64);
+        if let Some(&(arrived_ms, _)) = self.waiting.front() {
+            let head_wait_ms = now_ms.saturating_sub(arrived_ms);
+            self.max_wait_ms = self.max_wait_ms.max(head_wait_ms as f64);
+        }
         self.max_wait_ms / 1000.0
     }
 
     /// True if the estimator can be dropped without loss.
     pub(super) fn is_idle(&mut self, now_ms: u64) -> bool {
-        self.waiting.is_empty() && self.max_wait_s(now_ms) < 60.0
+        self.waiting.is_empty() && self.max_wait_s(now_ms) < NEGLIGIBLE_WAIT_S
     }
 }
 
@@ -70,7 +71,8 @@ mod tests {
         fifo.on_departure(4);
         assert_eq!(fifo.max_wait_s(100_000), 99.0);
         fifo.on_departure(8);
-        assert!(fifo.max_wait_s(200_000) > 98.0 && !fifo.is_idle(200_000));
+        assert!(fifo.max_wait_s(200_000) > 98.0);
+        assert!(!fifo.is_idle(200_000));
         assert!(fifo.is_idle(30 * 86_400_000));
     }
 }

@@ -32,12 +32,15 @@ mod timers;
 pub mod urgency;
 mod victims;
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use berth_planner::policy::{
     BackfillMode, ClusterSnapshot, LearnedStateEntry, Policy, PolicyAction, PolicyScope,
     PriorityPreemption, Proposal, ProposedBundle, RemainingJobs, StartEstimates,
 };
-use berth_planner::{CapacityCache, Job, JobIndex, LearnedState, PlacementScorer};
-use berth_types::{JobId, MILLI};
+use berth_planner::{CapacityCache, Job, JobIndex, LearnedState, PlacementScorer, State};
+use berth_types::{GpuInfo, JobId, MILLI, NodeId};
 use rand_chacha::ChaCha8Rng;
 
 pub use artifact::{ArtifactError, ModelArtifact, ModelCard};
@@ -56,8 +59,6 @@ use network::MAX_SCORE;
 pub(crate) use order::RankedJob;
 use ranking::PendingRanking;
 use start_estimates::StartEstimator;
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use urgency::UrgencyParams;
 
 const SHIPPED_ARTIFACT: &[u8] = include_bytes!("shipped.safetensors");
@@ -83,8 +84,9 @@ pub struct LearnedPolicy {
     placement_network: ScoringNetwork,
     /// How whole GPUs are placed.
     pub placement_mode: PlacementMode,
-    /// The placement feature weights, and when they were computed.
-    placement_weights: ([f32; placement::features::COUNT], Option<u64>),
+    placement_weights: [f32; placement::features::COUNT],
+    /// When `placement_weights` were computed.
+    placement_weights_at_ms: Option<u64>,
     urgency_params: UrgencyParams,
     /// When the weights in `urgency_params` were computed.
     order_weights_at_ms: Option<u64>,
@@ -112,10 +114,9 @@ impl TrainingHook {
         row_counts: &[usize],
     ) -> Vec<f32> {
         let mut weights = network.feature_weights(rows, row_counts);
-        weights
-            .iter_mut()
-            .zip(&self.offset)
-            .for_each(|(weight, offset)| *weight += offset);
+        for (weight, offset) in weights.iter_mut().zip(&self.offset) {
+            *weight += offset;
+        }
         if !self.offset.is_empty() && !rows.is_empty() {
             self.last_input = Some((rows.to_vec(), row_counts.to_vec()));
         }
@@ -156,6 +157,7 @@ impl LearnedPolicy {
             placement_network: ScoringNetwork::zeros(placement::features::COUNT),
             placement_mode: PlacementMode::default(),
             placement_weights: Default::default(),
+            placement_weights_at_ms: None,
             urgency_params: UrgencyParams::default(),
             order_weights_at_ms: None,
             start_estimator: StartEstimator::default(),
@@ -208,35 +210,28 @@ impl LearnedPolicy {
         self.order_network = artifact.order.clone();
         self.placement_network = artifact.placement.clone();
         self.order_weights_at_ms = None;
-        self.placement_weights.1 = None;
+        self.placement_weights_at_ms = None;
     }
 
     pub(crate) fn placement_weights(&self) -> &[f32] {
-        &self.placement_weights.0
+        &self.placement_weights
     }
 
     /// Builds the placer for this round's starts.
     fn placer(&mut self, view: &ClusterSnapshot) -> Option<placement::LearnedPlacer> {
-        let (weights, at_ms) = &mut self.placement_weights;
-        let placer = |weights| {
-            self.backlog.placement.placer(
-                self.placement_mode,
-                weights,
-                view,
-                self.backlog.waiting_milligpu,
-            )
-        };
-        if at_ms.is_some_and(|at_ms| view.now_ms.abs_diff(at_ms) < WEIGHTS_TTL_MS) {
-            return placer(*weights);
+        if are_weights_stale(self.placement_weights_at_ms, view.now_ms) {
+            let (rows, row_counts) = self.backlog.placement.recent_rows();
+            let [_, _, placement_hook] = &mut self.training_hooks;
+            let weights = placement_hook.weights(&self.placement_network, &rows, &row_counts);
+            self.placement_weights.copy_from_slice(&weights);
+            self.placement_weights_at_ms = Some(view.now_ms);
         }
-        let (rows, counts) = self.backlog.placement.recent_rows();
-        weights.copy_from_slice(&self.training_hooks[2].weights(
-            &self.placement_network,
-            &rows,
-            &counts,
-        ));
-        *at_ms = Some(view.now_ms);
-        placer(*weights)
+        self.backlog.placement.placer(
+            self.placement_mode,
+            self.placement_weights,
+            view,
+            self.backlog.waiting_milligpu,
+        )
     }
 
     pub(crate) fn order_weights(&self) -> &[f32] {
@@ -254,9 +249,7 @@ impl LearnedPolicy {
     }
 
     fn refresh_order_weights(&mut self, view: &ClusterSnapshot) {
-        let is_due = self
-            .order_weights_at_ms
-            .is_none_or(|at_ms| view.now_ms.abs_diff(at_ms) >= WEIGHTS_TTL_MS);
+        let is_due = are_weights_stale(self.order_weights_at_ms, view.now_ms);
         if !is_due || view.state.pending.is_empty() || self.backlog.has_only_resizable() {
             return;
         }
@@ -271,11 +264,9 @@ impl LearnedPolicy {
             self.backlog.waiting_milligpu as f64 / (gpus.max(1) * u64::from(MILLI)) as f64;
         let rows = PendingRanking::new(&mut self.backlog, view, self.urgency_params, &|_| true)
             .sample_rows(MAX_ORDER_ROWS);
-        let weights = self.training_hooks[1].weights(
-            &self.order_network,
-            &rows,
-            &vec![1; rows.len() / urgency::COUNT],
-        );
+        let row_counts = vec![1; rows.len() / urgency::COUNT];
+        let [_, order_hook, _] = &mut self.training_hooks;
+        let weights = order_hook.weights(&self.order_network, &rows, &row_counts);
         self.urgency_params.weights.copy_from_slice(&weights);
     }
 
@@ -291,9 +282,10 @@ impl LearnedPolicy {
 
     /// Returns when the next sizing decision is due.
     pub fn wake_ms(&self) -> Option<u64> {
-        self.flow
-            .wake_ms()
-            .filter(|_| !self.backlog.is_starts_only())
+        if self.backlog.is_starts_only() {
+            return None;
+        }
+        self.flow.wake_ms()
     }
 
     /// Runs the ordering phase. Jobs that `may_change` rejects keep their allocation.
@@ -306,24 +298,27 @@ impl LearnedPolicy {
         self.backlog.observe(view);
         self.index.sync(&view.state, view.now_ms);
         let is_starts_only = self.backlog.is_starts_only();
-        if std::mem::replace(&mut self.has_stale_sizes, is_starts_only) && !is_starts_only {
+        if self.has_stale_sizes && !is_starts_only {
             self.start_estimator
                 .restore_state(&view.state.learned_state);
             self.flow.restore_state(&view.state.learned_state);
         }
+        self.has_stale_sizes = is_starts_only;
+
         self.refresh_order_weights(view);
         let placer = self.placer(view);
         let mut order = order::decide(
             &mut self.backlog,
-            (&mut self.cache, &self.index),
+            &mut self.cache,
+            &self.index,
             view,
-            (self.urgency_params, placer),
+            self.urgency_params,
+            placer,
             &may_change,
         );
-        order
-            .placement_rows
-            .drain(..)
-            .for_each(|rows| self.backlog.placement.on_decision(rows));
+        for rows in order.placement_rows.drain(..) {
+            self.backlog.placement.on_decision(rows);
+        }
         self.started.clone_from(&order.started);
         self.pack(view, &mut order, rng);
         order
@@ -337,16 +332,14 @@ impl LearnedPolicy {
         };
         let mut is_refreshed = false;
         for bundle in order.leading.iter_mut().chain(&mut order.trailing) {
-            if let [
-                PolicyAction::Start {
-                    job, slots: None, ..
-                },
-            ] = bundle.actions.as_slice()
+            if let [PolicyAction::Start { job, slots, .. }] = bundle.actions.as_slice()
+                && slots.is_none()
                 // The packer scans all nodes. On a large cluster, that is too costly for a job that does not fit.
 && (self.backlog.scope == PolicyScope::All || order.started.contains(job))
 && let Some(job) = view.state.jobs.get(job).filter(|job| is_packed(job))
             {
-                if !std::mem::replace(&mut is_refreshed, true) {
+                if !is_refreshed {
+                    is_refreshed = true;
                     self.packer.refresh(view);
                 }
                 *bundle = self.packer.propose_start(job, rng);
@@ -372,17 +365,16 @@ impl LearnedPolicy {
             let is_in_reach = self.backlog.scope == PolicyScope::All
                 || !job.is_pending()
                 || order.blocked.contains(&job.id);
-            let is_eligible = resizable.contains(&job.id) && is_in_reach || may_displace;
+            let is_eligible = (resizable.contains(&job.id) && is_in_reach) || may_displace;
             is_eligible && !order.started.contains(&job.id) && may_change(job)
         };
         let (fleet, job_options) = self
             .flow
             .prepare_round(view, may_change, &order.taken_gpus)?;
         let (rows, row_counts) = features::rows(&fleet, view.now_ms, &job_options);
-        let scores = network::scores(
-            &self.training_hooks[0].weights(&self.sizing_network, &rows, &row_counts),
-            &rows,
-        );
+        let [sizing_hook, _, _] = &mut self.training_hooks;
+        let weights = sizing_hook.weights(&self.sizing_network, &rows, &row_counts);
+        let scores = network::scores(&weights, &rows);
         Some(SizingRound {
             fleet,
             job_options,
@@ -409,6 +401,7 @@ impl LearnedPolicy {
                 ..Proposal::default()
             };
         }
+
         // For fixed-size jobs, the sizing phase decides only whether they displace resizable ones.
         sizes.retain(|bundle| {
             bundle
@@ -416,19 +409,20 @@ impl LearnedPolicy {
                 .iter()
                 .any(|action| resizable.contains(&action.job()))
         });
-        let is_pending = |id: &JobId| view.state.jobs.get(id).is_some_and(|job| job.is_pending());
-        let resizes = sizes.iter().filter(|bundle| {
-            self.backlog.scope == PolicyScope::Background
-                && bundle.actions.iter().any(|action| {
+        let mut resizes = Vec::new();
+        if self.backlog.scope == PolicyScope::Background {
+            let changes_running_job = |bundle: &&ProposedBundle| {
+                bundle.actions.iter().any(|action| {
                     matches!(action, PolicyAction::Stop(_) | PolicyAction::Resize { .. })
                 })
-        });
-        let background_moves = order
-            .moves
-            .iter()
-            .filter(|_| self.backlog.scope == PolicyScope::Background);
+            };
+            resizes.extend(sizes.iter().filter(changes_running_job).cloned());
+            resizes.extend_from_slice(&order.moves);
+        }
+
+        let is_pending = |id: &JobId| view.state.jobs.get(id).is_some_and(|job| job.is_pending());
         Proposal {
-            resizes: resizes.chain(background_moves).cloned().collect(),
+            resizes,
             bundles: [&order.leading[..], &sizes, &order.trailing, &order.moves].concat(),
             remaining: if !self.backlog.is_starts_only() && resizable.iter().rev().any(is_pending) {
                 RemainingJobs::Skip
@@ -451,9 +445,17 @@ impl LearnedPolicy {
     }
 }
 
+fn are_weights_stale(computed_ms: Option<u64>, now_ms: u64) -> bool {
+    computed_ms.is_none_or(|at_ms| now_ms.abs_diff(at_ms) >= WEIGHTS_TTL_MS)
+}
+
+fn gpu_info(state: &State, node: NodeId, gpu: u16) -> Option<&GpuInfo> {
+    state.nodes.get(&node)?.spec.gpus.get(usize::from(gpu))
+}
+
 /// Returns the artifact that is built into the binary.
 pub fn shipped() -> ModelArtifact {
-    ModelArtifact::from_bytes(SHIPPED_ARTIFACT).expect("a test reads it")
+    ModelArtifact::from_bytes(SHIPPED_ARTIFACT).expect("the built-in artifact is valid")
 }
 
 impl Policy for LearnedPolicy {
@@ -464,7 +466,8 @@ impl Policy for LearnedPolicy {
     fn restore_state(&mut self, state: &LearnedState) {
         // Jobs that ended under other leaders are already in the learned state.
         self.backlog.forget_jobs();
-        (self.cache, self.index) = Default::default();
+        self.cache = CapacityCache::default();
+        self.index = JobIndex::default();
         self.backlog.runtimes.restore_state(state);
         self.backlog.families.restore_state(state);
         self.backlog.placement.restore_state(state);
@@ -490,7 +493,9 @@ impl Policy for LearnedPolicy {
     }
 
     fn estimate_starts(&mut self, view: &ClusterSnapshot) -> Option<StartEstimates> {
-        self.start_estimator.restart_if_due(view).then_some(())?;
+        if !self.start_estimator.restart_if_due(view) {
+            return None;
+        }
         self.start_estimator.record_errors(view);
 
         let capacity = self.cache.take(&view.state);
@@ -506,29 +511,23 @@ impl Policy for LearnedPolicy {
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let order = self.decide_order(view, |_| true, rng);
+
         // Sizing runs once more after the last resizable job is gone, to learn from its end.
-        let has_resizable = !self.backlog.resizable().is_empty();
-        let needs_sizing =
-            std::mem::replace(&mut self.had_resizable, has_resizable) || has_resizable;
-        let sizing = needs_sizing
-            .then(|| self.score_sizes(view, &order, |_| true))
-            .flatten();
-        let sizes = sizing.map(
-            |SizingRound {
-                 fleet,
-                 mut job_options,
-                 scores,
-                 ..
-             }| {
-                apply_scores(&mut job_options, &scores);
-                bundles_for_choice(&fleet, &job_options, &choose(&fleet, &job_options))
-            },
-        );
-        let sizes = sizes.unwrap_or_default();
+        let has_resizable = self.has_resizable();
+        let needs_sizing = has_resizable || self.had_resizable;
+        self.had_resizable = has_resizable;
+        let mut sizes = Vec::new();
+        if needs_sizing && let Some(mut sizing) = self.score_sizes(view, &order, |_| true) {
+            apply_scores(&mut sizing.job_options, &sizing.scores);
+            let chosen = choose(&sizing.fleet, &sizing.job_options);
+            sizes = bundles_for_choice(&sizing.fleet, &sizing.job_options, &chosen);
+        }
         self.expire_if_plan_overflows(&sizes);
+
         let mut proposal = self.build_proposal(view, &order, sizes);
-        let next_ms = self.wake_ms().filter(|_| has_resizable);
-        proposal.wake_ms = proposal.wake_ms.into_iter().chain(next_ms).min();
+        if has_resizable && let Some(sizing_ms) = self.wake_ms() {
+            proposal.wake_ms = Some(proposal.wake_ms.map_or(sizing_ms, |ms| ms.min(sizing_ms)));
+        }
         proposal
     }
 }

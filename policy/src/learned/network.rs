@@ -7,15 +7,16 @@
 //! score of a row = weights * row
 //! ```
 //!
-//! Sources: Zaheer et al., "Deep Sets", NeurIPS 2017 (a set is represented by the mean of its elements' embeddings); Ha et al.,
-//! "HyperNetworks", ICLR 2017 (a network that outputs another one's weights). The layout is that of libtorch's `Linear`, one row
-//! per output. `head` and `linear` begin at zero, so that a new network scores everything 0.
+//! Sources: Zaheer et al., "Deep Sets", NeurIPS 2017 (a set is represented by the mean of its elements' embeddings); Ha
+//! et al., "HyperNetworks", ICLR 2017 (a network that outputs another one's weights). The layout is that of libtorch's
+//! `Linear`, one row per output. `head` and `linear` begin at zero, so that a new network scores everything 0.
 
 /// Width of the embedding.
 pub const HIDDEN: usize = 16;
 
 /// Scores are clamped to ± this, so they scale a utility or an urgency by at most `exp(MAX_SCORE)`.
 pub(super) const MAX_SCORE: f32 = 2.0;
+const MAX_ABS_FEATURE: f64 = 4.0;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScoringNetwork {
@@ -114,7 +115,20 @@ pub fn pooling_weights(row_counts: &[usize]) -> impl Iterator<Item = f32> {
         .map(move |rows| 1.0 / (*rows * nonempty) as f32)
 }
 
-pub(super) fn dot(a: &[f32], b: &[f32]) -> f32 {
+/// Returns one row's score within ±[`MAX_SCORE`], or 0 if it is not finite.
+pub(super) fn clamped_score(weights: &[f32], row: &[f32]) -> f64 {
+    let score = dot(weights, row);
+    if !score.is_finite() {
+        return 0.0;
+    }
+    f64::from(score.clamp(-MAX_SCORE, MAX_SCORE))
+}
+
+pub(super) fn clamp_feature(value: f64) -> f32 {
+    value.clamp(-MAX_ABS_FEATURE, MAX_ABS_FEATURE) as f32
+}
+
+fn dot(a: &[f32], b: &[f32]) -> f32 {
     a.iter().zip(b).map(|(a, b)| a * b).sum()
 }
 
@@ -134,6 +148,6 @@ mod tests {
         let other = network.feature_weights(&[6.0, 0.0, 3.0, 0.0, 1.0, 0.0], &[0, 1, 2]);
         assert_eq!(weights, other);
         assert_eq!(scores(&weights, &[1.0, 0.5]), [3.0]);
-        assert_eq!(network.scores(&[], &[]), [0.0; 0]);
+        assert!(network.scores(&[], &[]).is_empty());
     }
 }

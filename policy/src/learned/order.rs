@@ -13,15 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_planner::policy::{ClusterSnapshot, ProposedBundle};
 use berth_planner::{
     CapacityCache, DeclinedJobs, GpuModel, Job, JobIndex, PreemptionRules, RuntimePredictions,
-    ShapeId, can_afford_wait, may_preempt, would_lose_work,
+    ShapeId, can_afford_wait, is_evictable, may_preempt, would_lose_work,
 };
-use berth_types::{GpuSharing, JobId, NodeId};
+use berth_types::{GpuSharing, JobId, NodeId, TaskPlacement};
 
-use super::backlog::JobBacklog;
+use super::backlog::{JobBacklog, MoveSearch};
 use super::placement::LearnedPlacer;
 use super::ranking::{GroupHead, PendingRanking, RESERVE_AFTER_S, RankTier, is_short};
 use super::urgency::{JobUrgency, UrgencyParams};
-use super::victims::{self, VictimIndex};
+use super::victims::{self, PreemptionThreshold, VictimIndex};
 use crate::duration;
 use crate::preempt::{MAX_PLACED, preemption_bundle, start_at_min_size};
 use crate::scratch_capacity::{PreemptionPlan, PreemptorKey, ScratchCapacity};
@@ -31,8 +31,8 @@ const MAX_BLOCKED: usize = 256;
 /// Limit, in each queue, on further groups that are tried because they may preempt by priority.
 const MAX_OUTRANKING_PER_PRIORITY: usize = 64;
 const MAX_OUTRANKING_PER_ROUND: usize = 512;
-/// Limit on the victims tried for one start.
-const MAX_VICTIMS: usize = 4_096;
+/// Numbers of victims with which a start is tried, in turn. The first few are usually enough.
+const VICTIM_BATCHES: [usize; 3] = [8, 128, 4_096];
 /// Limits on the running jobs examined for preemptions that only gain speed: per start, and per round.
 const MAX_SPEED_CHECKS_PER_START: usize = 512;
 const MAX_SPEED_CHECKS: usize = 2_048;
@@ -48,7 +48,6 @@ const RIGID_RECHECK_MS: u64 = 3_600_000;
 const SHRINK_WAIT_S: f64 = 120.0;
 /// A job evicts only jobs that are less than half as urgent.
 const LOG_URGENCY_MARGIN: f64 = std::f64::consts::LN_2;
-const SPEED_REASON: &str = "preempted for a job that is predicted to finish sooner";
 
 /// The result of the ordering phase.
 #[derive(Clone, Debug, Default)]
@@ -77,6 +76,15 @@ pub struct OrderDecision {
     pub(super) placer: Option<LearnedPlacer>,
     /// The placement network's input for each decision.
     pub(super) placement_rows: Vec<Vec<f32>>,
+}
+
+impl OrderDecision {
+    fn take_gpus(&mut self, tasks: &[TaskPlacement]) {
+        for task in tasks {
+            let gpus = task.gpus.iter().map(|share| (task.node, share.gpu));
+            self.taken_gpus.extend(gpus);
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -134,67 +142,48 @@ struct OrderingRound<'v, 'r> {
 /// Runs the ordering phase for the jobs that `may_change` accepts.
 pub(super) fn decide(
     backlog: &mut JobBacklog,
-    (cache, index): (&mut CapacityCache, &JobIndex),
+    cache: &mut CapacityCache,
+    index: &JobIndex,
     view: &ClusterSnapshot,
-    (params, placer): (UrgencyParams, Option<LearnedPlacer>),
+    params: UrgencyParams,
+    placer: Option<LearnedPlacer>,
     may_change: &dyn Fn(&Job) -> bool,
 ) -> OrderDecision {
-    let moves_jobs = placer.as_ref().is_some_and(LearnedPlacer::moves_jobs);
-    let (searches_moves, wake_ms) = backlog.poll_move_search(view, moves_jobs);
-    let mut order = OrderDecision {
-        wake_ms,
-        ..OrderDecision::default()
+    let move_search = match &placer {
+        Some(placer) if placer.moves_jobs() => backlog.poll_move_search(view),
+        _ => MoveSearch::Disabled,
     };
+    let mut order = OrderDecision::default();
+    if let MoveSearch::Deferred { until_ms } = move_search {
+        order.wake_ms = Some(until_ms);
+    }
+    let searches_moves = move_search == MoveSearch::Due;
     let is_quiet = view.state.pending.is_empty() && backlog.sharing.is_empty() && !searches_moves;
     if is_quiet || backlog.has_only_resizable() {
         return order;
     }
-    let job = |id: &JobId| view.state.jobs.get(id);
-    let mut scratch = ScratchCapacity::new(cache.take(&view.state));
-    // Count the resources of stopping jobs as free, or further jobs would be evicted for the same start.
-    backlog
-        .stopping()
-        .iter()
-        .filter_map(job)
-        .for_each(|job| scratch.release(job));
-    let victims = std::mem::take(&mut backlog.victims);
-    let skips_speed = !poll_speed_search(backlog, view.now_ms);
-    let sharing: Vec<_> = backlog.sharing.iter().filter_map(job).collect();
-    let mut running_rates = std::mem::take(&mut backlog.release_rates);
-    if !skips_speed || placer.as_ref().map(LearnedPlacer::model_count) != Some(running_rates.len())
-    {
-        running_rates.clear();
-    }
+
     order.placer = placer;
     order.runtimes.ends = backlog.predict_ends(view);
-    let mut round = OrderingRound {
-        view,
-        is_starts_only: backlog.is_starts_only(),
-        surplus_milligpu: backlog.surplus_milligpu,
-        has_movable_jobs: backlog.has_movable_jobs(view),
-        ranking: PendingRanking::new(backlog, view, params, may_change),
-        hosts: None,
-        may_change,
-        scratch,
-        victims,
-        has_ranked_victims: false,
-        checked_victims: BTreeMap::new(),
-        speed_checks: if skips_speed { MAX_SPEED_CHECKS } else { 0 },
-        used_milligpu: BTreeMap::new(),
-        failed_requests: BTreeSet::new(),
-        preemptions: PreemptionRules::with_index(view, index),
-        declined: DeclinedJobs::default(),
-        avoiding_gpus: 0.0,
-        running_rates,
-        started_rates: Vec::new(),
-        order,
-    };
+    let job_of = |id: &JobId| view.state.jobs.get(id);
+    let sharing: Vec<_> = backlog.sharing.iter().filter_map(job_of).collect();
+    let mut scratch = ScratchCapacity::new(cache.take(&view.state));
+    // Count the resources of stopping jobs as free, or further jobs would be evicted for the same start.
+    for job in backlog.stopping().iter().filter_map(job_of) {
+        scratch.release(job);
+    }
+
+    let mut round = OrderingRound::new(backlog, scratch, index, view, params, may_change, order);
     round.schedule_heads();
     round.scratch.exclude_reserved(view, 0);
-    sharing.into_iter().for_each(|job| round.check_pair(job));
+    for job in sharing {
+        round.check_pair(job);
+    }
     if searches_moves {
         round.move_jobs();
     }
+
+    // The braces move the whole round, which ends its borrow of `backlog`.
     let OrderingRound {
         scratch,
         victims,
@@ -218,41 +207,85 @@ fn poll_speed_search(backlog: &mut JobBacklog, now_ms: u64) -> bool {
     is_due
 }
 
-impl<'v> OrderingRound<'v, '_> {
+impl<'v, 'r> OrderingRound<'v, 'r> {
+    /// Takes the victim index and the release rates out of `backlog`. The caller puts them back.
+    fn new(
+        backlog: &'r mut JobBacklog,
+        scratch: ScratchCapacity<'v>,
+        index: &'v JobIndex,
+        view: &'v ClusterSnapshot,
+        params: UrgencyParams,
+        may_change: &'r dyn Fn(&Job) -> bool,
+        order: OrderDecision,
+    ) -> Self {
+        let searches_speed = poll_speed_search(backlog, view.now_ms);
+        let mut running_rates = std::mem::take(&mut backlog.release_rates);
+        let model_count = order.placer.as_ref().map(LearnedPlacer::model_count);
+        if searches_speed || model_count != Some(running_rates.len()) {
+            running_rates.clear();
+        }
+        Self {
+            view,
+            is_starts_only: backlog.is_starts_only(),
+            surplus_milligpu: backlog.surplus_milligpu,
+            has_movable_jobs: backlog.has_movable_jobs(view),
+            victims: std::mem::take(&mut backlog.victims),
+            ranking: PendingRanking::new(backlog, view, params, may_change),
+            hosts: None,
+            may_change,
+            scratch,
+            has_ranked_victims: false,
+            checked_victims: BTreeMap::new(),
+            speed_checks: if searches_speed { 0 } else { MAX_SPEED_CHECKS },
+            used_milligpu: BTreeMap::new(),
+            failed_requests: BTreeSet::new(),
+            preemptions: PreemptionRules::with_index(view, index),
+            declined: DeclinedJobs::default(),
+            avoiding_gpus: 0.0,
+            running_rates,
+            started_rates: Vec::new(),
+            order,
+        }
+    }
+
+    fn is_resizable(&self, job: &Job) -> bool {
+        self.ranking.predictor.resizable.contains(&job.id)
+    }
+
     fn schedule_heads(&mut self) {
         let mut blocked = 0;
         while let Some(head) = self.ranking.pop() {
+            let job = head.job;
             self.order.ranked.push(RankedJob {
-                job: head.job.id,
+                job: job.id,
                 remaining_s: head.remaining_s,
                 urgency: head.urgency,
-                rank: (head.job.spec.priority, head.tier),
+                rank: (job.spec.priority, head.tier),
             });
             self.record_prediction(&head);
-            let backfill_ms = self
-                .ranking
-                .predictor
-                .backfill_ms(head.job, self.view.now_ms);
-            self.order
-                .runtimes
-                .pending_ms
-                .extend(backfill_ms.map(|ms| (head.job.id, ms)));
+            let backfill_ms = self.ranking.predictor.backfill_ms(job, self.view.now_ms);
+            if let Some(ms) = backfill_ms {
+                self.order.runtimes.pending_ms.insert(job.id, ms);
+            }
+
             if self.try_start(&head) || self.try_start_shared(&head) {
-                if backfill_ms.is_some_and(|ms| is_short(head.job, ms as f64 / 1000.0)) {
-                    self.order
-                        .expedited
-                        .insert(head.job.id, self.order.ranked.len());
+                if backfill_ms.is_some_and(|ms| is_short(job, ms as f64 / 1000.0)) {
+                    self.order.expedited.insert(job.id, self.order.ranked.len());
                 }
                 self.ranking.advance(&head);
             } else {
                 blocked += 1;
                 self.mark_blocked(&head);
-                match self.order.avoided_models.contains_key(&head.job.id) {
+                if self.order.avoided_models.contains_key(&job.id) {
                     // The group's next job would wait longer, so it may accept the slow GPUs.
-                    true => self.ranking.advance(&head),
-                    false => self.offer_for_backfill(&head, backfill_ms),
+                    self.ranking.advance(&head);
+                } else if let Some(ms) = backfill_ms
+                    && !self.is_resizable(job)
+                {
+                    self.offer_for_backfill(&head, ms);
                 }
             }
+
             // After this many starts, the planner runs another round at once.
             if self.order.ranked.len() - blocked >= MAX_PLACED {
                 break;
@@ -271,46 +304,41 @@ impl<'v> OrderingRound<'v, '_> {
         let victims = &self.victims;
         self.ranking
             .retain_above(victims.lowest_priority(), |head| {
-                let mut lower =
-                    victims.ranked_below(view, head.job, (head.job.spec.priority, f64::MIN));
-                head.tier == RankTier::Replica
-                    || lower
-                        .next()
-                        .is_some_and(|(priority, _)| priority < head.job.spec.priority)
+                head.tier == RankTier::Replica || victims.has_lower_priority(view, head.job)
             });
-        let mut tries = BTreeMap::new();
+
+        let mut failures_by_rank = BTreeMap::new();
         let mut total_tries = 0;
         while total_tries < MAX_OUTRANKING_PER_ROUND
             && self.order.started.len() < MAX_PLACED
             && let Some(head) = self.ranking.pop()
         {
-            let job = head.job;
-            let tries = tries
-                .entry((self.queue_name(job), job.spec.priority, head.tier))
-                .or_insert(0);
-            if *tries >= MAX_OUTRANKING_PER_PRIORITY {
+            let key = (self.queue_name(head.job), head.job.spec.priority, head.tier);
+            let failures = failures_by_rank.entry(key).or_insert(0);
+            if *failures >= MAX_OUTRANKING_PER_PRIORITY {
                 continue;
             }
-            let failed_before = self.failed_requests.len();
-            let starts = self.try_start(&head);
-            if starts {
-                self.ranking.advance(&head);
-            }
             // A request that has failed already, or is over its queue's limit, costs nothing.
-            if starts || self.failed_requests.len() > failed_before {
-                *tries = *tries + usize::from(!starts);
-                total_tries = total_tries + 1;
+            let failed_before = self.failed_requests.len();
+            if self.try_start(&head) {
+                self.ranking.advance(&head);
+                total_tries += 1;
+            } else if self.failed_requests.len() > failed_before {
+                *failures += 1;
+                total_tries += 1;
             }
         }
     }
 
     fn rank_victims(&mut self) {
-        if !std::mem::replace(&mut self.has_ranked_victims, true) {
+        if !self.has_ranked_victims {
+            self.has_ranked_victims = true;
             self.victims.refresh(self.view, &mut self.ranking);
         }
     }
 
-    fn wake_at(&mut self, at_ms: u64) {
+    fn wake_after(&mut self, delay_ms: u64) {
+        let at_ms = self.view.now_ms + delay_ms;
         self.order.wake_ms = Some(self.order.wake_ms.map_or(at_ms, |ms| ms.min(at_ms)));
     }
 
@@ -331,130 +359,129 @@ impl<'v> OrderingRound<'v, '_> {
     /// Returns true if the job fits, with or without preemption, even if it then waits for a better placement.
     fn try_start(&mut self, head: &GroupHead<'v>) -> bool {
         let job = head.job;
-        let shape = self.scratch.intern_shape(job);
-        let queue = self.queue_name(job);
-        let avoided = self.order.avoided_models.get(&job.id);
-        let shape = avoided.map_or(shape, |models| self.scratch.avoiding(shape, models));
+        let mut shape = self.scratch.intern_shape(job);
+        if let Some(models) = self.order.avoided_models.get(&job.id) {
+            shape = self.scratch.avoiding(shape, models);
+        }
         let key = self.scratch.prepare_search(self.view, job, shape);
         if self.failed_requests.contains(&key) || !self.is_within_limit(job) {
             return false;
         }
-        let is_resizable = self.ranking.predictor.resizable.contains(&job.id);
-        let free = match is_resizable {
-            _ if self.scratch.is_unplaceable(shape) => None,
-            true => self.scratch.fit_smallest(shape),
-            false => self.scratch.fit_largest(shape),
-        };
-        let found = free.or_else(|| self.plan_preemption(head, shape));
-        let found = found.filter(|plan| !self.preemptions.is_futile(job, &plan.evicted));
-        let Some(plan) = found else {
+        let Some(mut plan) = self.find_plan(head, shape) else {
             self.scratch.mark_unplaceable(shape);
             self.failed_requests.insert(key);
             return false;
         };
-        let is_chosen_here = plan.evicted.is_empty() && (!is_resizable || self.is_starts_only);
-        let chosen = if is_chosen_here {
-            self.choose_placement(job, shape, plan)
-        } else {
-            Some(plan)
-        };
-        let Some(plan) = chosen else {
-            // The job keeps its position in the order, where the planner finds the same candidate placements for it.
-            self.order.leading.push(if is_resizable {
-                start_at_min_size(job)
-            } else {
-                ProposedBundle::start(job.id)
-            });
-            return true;
-        };
-        self.scratch.apply(shape, &plan);
-        *self.used_milligpu.entry(queue).or_default() += duration::requested_milligpu(job);
-        if is_resizable && !self.is_starts_only && plan.evicted.is_empty() {
-            // The sizing phase decides how much of the free capacity the job gets.
-            return true;
-        }
-        for task in &plan.placed.tasks {
-            self.order
-                .taken_gpus
-                .extend(task.gpus.iter().map(|share| (task.node, share.gpu)));
-        }
-        self.order.started.insert(job.id);
-        self.order
-            .touched
-            .extend(plan.evicted.iter().map(|victim| victim.id));
-        let is_for_speed = plan
-            .evicted
-            .iter()
-            .any(|victim| victim.spec.priority == job.spec.priority);
-        let reason = match head.tier {
-            RankTier::Replica => "a service needs the GPUs",
-            _ if is_for_speed && self.view.state.is_overdue(job, self.view.now_ms) => {
-                "preempted for an overdue job"
+
+        let is_resizable = self.is_resizable(job);
+        if plan.evicted.is_empty() {
+            if is_resizable && !self.is_starts_only {
+                // The sizing phase decides how much of the free capacity the job gets.
+                self.allocate(job, shape, &plan);
+                return true;
             }
-            _ if is_for_speed => SPEED_REASON,
-            _ => "",
-        };
-        self.order.leading.push(match plan.evicted.is_empty() {
+            let Some(chosen) = self.choose_placement(job, shape, plan) else {
+                // The job keeps its position in the order, where the planner finds the same candidate placements.
+                self.order.leading.push(if is_resizable {
+                    start_at_min_size(job)
+                } else {
+                    ProposedBundle::start(job.id)
+                });
+                return true;
+            };
+            plan = chosen;
+        }
+
+        self.allocate(job, shape, &plan);
+        self.order.take_gpus(&plan.placed.tasks);
+        self.order.started.insert(job.id);
+        let evicted = plan.evicted.iter().map(|victim| victim.id);
+        self.order.touched.extend(evicted);
+        let bundle = if !plan.evicted.is_empty() {
+            let reason = self.preemption_reason(head, &plan.evicted);
+            preemption_bundle(job.id, plan, reason)
+        } else if is_resizable && self.view.state.pending.len() > 1 {
             // The minimum size leaves capacity for other jobs. A background pass may grow the job later.
-            true if is_resizable && self.view.state.pending.len() > 1 => start_at_min_size(job),
-            true => ProposedBundle::start(job.id),
-            false => preemption_bundle(job.id, plan, reason),
-        });
+            start_at_min_size(job)
+        } else {
+            ProposedBundle::start(job.id)
+        };
+        self.order.leading.push(bundle);
         true
+    }
+
+    /// Fits a job into the free capacity, or else by preemption.
+    fn find_plan(&mut self, head: &GroupHead<'v>, shape: ShapeId) -> Option<PreemptionPlan<'v>> {
+        let free = if self.scratch.is_unplaceable(shape) {
+            None
+        } else if self.is_resizable(head.job) {
+            self.scratch.fit_smallest(shape)
+        } else {
+            self.scratch.fit_largest(shape)
+        };
+        free.or_else(|| self.plan_preemption(head, shape))
+            .filter(|plan| !self.preemptions.is_futile(head.job, &plan.evicted))
+    }
+
+    /// Charges a start to the scratch capacity and to the job's queue.
+    fn allocate(&mut self, job: &Job, shape: ShapeId, plan: &PreemptionPlan<'_>) {
+        self.scratch.apply(shape, plan);
+        let queue = self.queue_name(job);
+        *self.used_milligpu.entry(queue).or_default() += duration::requested_milligpu(job);
+    }
+
+    /// The reason is empty for a preemption by priority alone.
+    fn preemption_reason(&self, head: &GroupHead<'v>, evicted: &[&Job]) -> &'static str {
+        let priority = head.job.spec.priority;
+        if head.tier == RankTier::Replica {
+            "a service needs the GPUs"
+        } else if evicted.iter().all(|job| job.spec.priority != priority) {
+            ""
+        } else if self.view.state.is_overdue(head.job, self.view.now_ms) {
+            "preempted for an overdue job"
+        } else {
+            "preempted for a job that is predicted to finish sooner"
+        }
     }
 
     fn mark_blocked(&mut self, head: &GroupHead<'v>) {
         let job = head.job;
         let may_gain = self.has_movable_jobs
-            || self.order.avoided_models.contains_key(&job.id) && head.waited_s < RESERVE_AFTER_S
+            || (self.order.avoided_models.contains_key(&job.id) && head.waited_s < RESERVE_AFTER_S)
             || job.replica.is_some()
             || self.view.state.sharing_mode(job) != GpuSharing::Off
-            || self
-                .victims
-                .ranked_below(self.view, job, (job.spec.priority, f64::MIN))
-                .next()
-                .is_some();
-        self.wake_at(
-            self.view.now_ms
-                + if may_gain {
-                    RECHECK_MS
-                } else {
-                    RIGID_RECHECK_MS
-                },
-        );
-        self.order.blocked.insert(head.job.id);
+            || self.victims.has_lower_priority(self.view, job);
+        if may_gain {
+            self.wake_after(RECHECK_MS);
+        } else {
+            self.wake_after(RIGID_RECHECK_MS);
+        }
+        self.order.blocked.insert(job.id);
         self.propose_blocked(head);
     }
 
     /// The planner may hold back the starts that took this job's capacity. The job and its group can then backfill.
-    fn offer_for_backfill(&mut self, head: &GroupHead<'v>, backfill_ms: Option<u64>) {
-        let Some(ms) =
-            backfill_ms.filter(|_| !self.ranking.predictor.resizable.contains(&head.job.id))
-        else {
-            return;
-        };
+    fn offer_for_backfill(&mut self, head: &GroupHead<'v>, backfill_ms: u64) {
         let taken_milligpu: u64 = self.used_milligpu.values().sum();
-        let fitting = taken_milligpu
-            .checked_div(duration::requested_milligpu(head.job))
-            .unwrap_or(0) as usize;
-        let max_jobs = fitting
-            .saturating_sub(1)
-            .min(MAX_PLACED.saturating_sub(self.order.trailing.len()));
+        let job_milligpu = duration::requested_milligpu(head.job);
+        let fitting = taken_milligpu.checked_div(job_milligpu).unwrap_or(0) as usize;
+        let room = MAX_PLACED.saturating_sub(self.order.trailing.len());
+        let max_jobs = fitting.saturating_sub(1).min(room);
         for id in self.ranking.equal_jobs_behind(head).take(max_jobs) {
-            self.order.runtimes.pending_ms.insert(id, ms);
+            self.order.runtimes.pending_ms.insert(id, backfill_ms);
             self.order.trailing.push(ProposedBundle::start(id));
         }
     }
 
     fn propose_blocked(&mut self, head: &GroupHead<'v>) {
         let start = ProposedBundle::start(head.job.id);
-        if matches!(
-            head.tier,
-            RankTier::Overdue | RankTier::Starving | RankTier::Replica
-        ) || head.job.past.is_empty() && head.waited_s >= RESERVE_AFTER_S
-        {
+        let needs_reservation = match head.tier {
+            RankTier::Overdue | RankTier::Starving | RankTier::Replica => true,
+            _ => head.job.past.is_empty() && head.waited_s >= RESERVE_AFTER_S,
+        };
+        if needs_reservation {
             self.order.leading.push(start);
-        } else if self.is_starts_only || !self.ranking.predictor.resizable.contains(&head.job.id) {
+        } else if self.is_starts_only || !self.is_resizable(head.job) {
             self.order.trailing.push(start);
         }
     }
@@ -466,11 +493,12 @@ impl<'v> OrderingRound<'v, '_> {
         shape: ShapeId,
     ) -> Option<PreemptionPlan<'v>> {
         let job = head.job;
-        let needed = duration::requested_milligpu(head.job);
+        let needed = duration::requested_milligpu(job);
         let may_shrink = self.surplus_milligpu >= needed.max(1) && head.waited_s < SHRINK_WAIT_S;
         if job.spec.start_now || may_shrink || !may_preempt(job) {
             return None;
         }
+
         self.rank_victims();
         let is_replica = head.tier == RankTier::Replica;
         // All later jobs queue behind an overdue one, so it may preempt any job that can afford to wait.
@@ -480,45 +508,47 @@ impl<'v> OrderingRound<'v, '_> {
         } else {
             head.urgency.total() - LOG_URGENCY_MARGIN
         };
-        let is_raised = job
-            .spec
-            .pods
-            .as_ref()
-            .is_some_and(|pods| pods.completes_gang);
-        let priority = job.spec.priority.saturating_sub(is_raised.into());
+        // The leader raises the priority of pods that complete a gang by one, which must not cause evictions.
+        let priority = match &job.spec.pods {
+            Some(pods) if pods.completes_gang => job.spec.priority.saturating_sub(1),
+            _ => job.spec.priority,
+        };
+        let threshold = PreemptionThreshold {
+            priority,
+            max_urgency,
+        };
+
         let ranked = std::mem::take(&mut self.victims);
-        let found = self.preempt_among(
-            ranked.ranked_below(self.view, job, (priority, max_urgency)),
-            job,
-            shape,
-            (priority, max_urgency),
-        );
+        let candidates = ranked.ranked_below(self.view, job, threshold);
+        let found = self.preempt_among(candidates, job, shape, threshold);
         self.victims = ranked;
         found
     }
 
-    /// Takes candidates in growing batches, since the first few are usually enough.
+    /// Tries the `candidates`, each a priority and a job, in growing batches.
     fn preempt_among(
         &mut self,
         mut candidates: impl Iterator<Item = (i32, JobId)>,
         job: &'v Job,
         shape: ShapeId,
-        threshold: (i32, f64),
+        threshold: PreemptionThreshold,
     ) -> Option<PreemptionPlan<'v>> {
         let max_checks = (self.speed_checks + MAX_SPEED_CHECKS_PER_START).min(MAX_SPEED_CHECKS);
         let mut victims = Vec::new();
-        for batch in [8, 128, MAX_VICTIMS] {
+        for batch in VICTIM_BATCHES {
             let tried = victims.len();
             while victims.len() < batch
                 && let Some((priority, id)) = candidates.next()
             {
-                if priority == threshold.0 && job.replica.is_none() {
+                if priority == threshold.priority && job.replica.is_none() {
                     if self.speed_checks >= max_checks {
                         break;
                     }
                     self.speed_checks += 1;
                 }
-                victims.extend(self.eligible_victim(id, job, shape, threshold));
+                if let Some(victim) = self.eligible_victim(id, job, shape, threshold) {
+                    victims.push(victim);
+                }
             }
             if victims.len() == tried {
                 break;
@@ -536,42 +566,42 @@ impl<'v> OrderingRound<'v, '_> {
         id: JobId,
         job: &'v Job,
         shape: ShapeId,
-        (priority, max_urgency): (i32, f64),
+        threshold: PreemptionThreshold,
     ) -> Option<&'v Job> {
         let view = self.view;
-        let victim = self
-            .checked_victims
-            .entry(id)
-            .or_insert_with(|| {
-                let job = view.state.job(id)?;
-                (berth_planner::is_evictable(&view.state, job) && (self.may_change)(job)).then(
-                    || CheckedVictim {
-                        job,
-                        urgency: None,
-                        yields: victims::yields_to_urgency(view, job),
-                    },
-                )
+        let checked = self.checked_victims.entry(id).or_insert_with(|| {
+            let other = view.state.job(id)?;
+            let is_candidate = is_evictable(&view.state, other) && (self.may_change)(other);
+            is_candidate.then(|| CheckedVictim {
+                job: other,
+                urgency: None,
+                yields: victims::yields_to_urgency(view, other),
             })
-            .as_mut()?;
+        });
+        let victim = checked.as_mut()?;
         let other = victim.job;
-        let is_outranked = victim.job.spec.priority < priority;
+
+        let is_outranked = other.spec.priority < threshold.priority;
         let may_evict = if is_outranked {
             victim.yields || victims::yields_to_priority(view, other)
         } else if job.replica.is_some() {
-            victim.yields || other.replica.is_none() && !would_lose_work(other, view)
+            victim.yields || (other.replica.is_none() && !would_lose_work(other, view))
         } else {
             victim.yields && can_afford_wait(view, other)
         };
-        (may_evict
+        let is_eligible = may_evict
             && !self.order.touched.contains(&id)
             && self.scratch.holds_usable_node(shape, other)
-            && self.preemptions.cause(other, job).is_some()
-            && (is_outranked
-                || max_urgency.is_infinite()
-                || *victim
-                    .urgency
-                    .get_or_insert_with(|| self.ranking.urgency(other).total())
-                    < max_urgency))
-            .then_some(other)
+            && self.preemptions.cause(other, job).is_some();
+        if !is_eligible {
+            return None;
+        }
+        if is_outranked || threshold.max_urgency.is_infinite() {
+            return Some(other);
+        }
+        let urgency = victim
+            .urgency
+            .get_or_insert_with(|| self.ranking.urgency(other).total());
+        (*urgency < threshold.max_urgency).then_some(other)
     }
 }

@@ -1,8 +1,8 @@
 //! Chooses a job's GPUs, or lets the job wait for better ones.
 //!
-//! The planner finds [candidate placements](berth_planner::PlacementCandidates). The placer scores them by the job's expected time
-//! to completion (`rule.rs`), corrected by a network ([`features`]). Both use measurements: `speeds.rs` tracks each job
-//! family's speed on each GPU model, and `conditions.rs` each GPU's clock and failure risk.
+//! The planner finds [candidate placements](berth_planner::PlacementCandidates). The placer scores them by the job's
+//! expected time to completion (`rule.rs`), corrected by a network ([`features`]). Both use measurements: `speeds.rs`
+//! tracks each job family's speed on each GPU model, and `conditions.rs` each GPU's clock and failure risk.
 
 mod attempts;
 mod clocks;
@@ -22,10 +22,10 @@ use berth_planner::policy::ClusterSnapshot;
 use berth_planner::{
     GpuModel, Job, PlacementCandidates, PlacementChoice, PlacementScorer, SuspectHardware,
 };
-use berth_types::{JobId, NodeId};
+use berth_types::JobId;
 
-use super::network::{MAX_SCORE, dot};
-use crate::priors;
+use super::gpu_info;
+use super::network::clamped_score;
 use conditions::ConditionSummary;
 use features::{COUNT, ClusterLoad};
 pub(super) use measurements::PlacementMeasurements;
@@ -36,9 +36,10 @@ use speeds::FamilySpeedModel;
 
 /// The network may choose a candidate whose log cost exceeds that of the rule's best by at most this much.
 const MAX_LOG_REGRET: f64 = 1.5;
-/// Replaces `MAX_LOG_REGRET` while at least half of the best model's GPUs stay free, since no other job then gains from
-/// a worse choice.
+/// Replaces `MAX_LOG_REGRET` while `IDLE_FREE_SHARE` of the best model's GPUs stay free, since no other job then gains
+/// from a worse choice.
 const IDLE_LOG_REGRET: f64 = 0.05;
+const IDLE_FREE_SHARE: f64 = 0.5;
 
 /// How `learned` places whole GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -113,35 +114,28 @@ impl LearnedPlacer {
     ) -> Option<(f64, f64)> {
         let mut gpus = job.attempt.as_ref()?.gpus();
         gpus.sort_unstable();
-        let mut nodes: Vec<_> = gpus.iter().map(|(node, _)| *node).collect();
-        nodes.dedup();
-        let factors = self
-            .conditions
-            .affecting(&nodes, &gpus)
-            .map(|(_, condition)| condition.speed_factor);
-        let speed_factor = factors.fold(1.0, f64::min);
-        let speeds = self
-            .speeds
-            .for_family(speeds::family_key(&priors::family_of(job)));
-        let model = |(node, gpu): &(NodeId, u16)| {
-            let gpus = &view.state.nodes.get(node)?.spec.gpus;
-            self.model_index(&gpus.get(usize::from(*gpu))?.model)
-        };
+        let speed_factor = self.conditions.speed_factor(&gpus);
+        let speeds = self.speeds.for_family(speeds::family_key_of(job));
         let current = gpus
             .iter()
-            .filter_map(model)
+            .filter_map(|&(node, gpu)| self.model_index(&gpu_info(&view.state, node, gpu)?.model))
             .min_by(|a, b| speeds[*a].log.total_cmp(&speeds[*b].log))?;
+
         let mut potential = 1.0;
         let mut immediate = 1.0;
         for (model, count) in free {
-            let index = self.model_index(&model.name).filter(|index| {
-                *index == current || job.spec.restart.change_gpu_type && speeds[*index].runs > 0.0
-            });
-            let Some(index) = index else { continue };
+            let Some(index) = self.model_index(&model.name) else {
+                continue;
+            };
+            let may_switch = job.spec.restart.change_gpu_type && speeds[index].runs > 0.0;
+            if index != current && !may_switch {
+                continue;
+            }
             let speedup = (speeds[index].log - speeds[current].log).exp() / speed_factor;
             potential = speedup.max(potential);
             // On its current model, the job may keep its healthy GPUs.
-            if *count as usize >= if index == current { 1 } else { gpus.len() } {
+            let needed = if index == current { 1 } else { gpus.len() };
+            if *count as usize >= needed {
                 immediate = speedup.max(immediate);
             }
         }
@@ -155,13 +149,9 @@ impl LearnedPlacer {
         available: &PlacementCandidates,
         explain: bool,
     ) -> ScoredPlacement {
-        let fallback;
         let prediction = match self.predictions.get(&job.id) {
             Some(prediction) => prediction,
-            None => {
-                fallback = JobPrediction::from_spec(job);
-                &fallback
-            }
+            None => &JobPrediction::from_spec(job),
         };
         let evaluation = PlacementEvaluation::new(self, view, job, prediction, available);
         let candidates = &evaluation.candidates;
@@ -169,21 +159,24 @@ impl LearnedPlacer {
             .iter()
             .flat_map(|candidate| features::row(candidate, &evaluation, self.load))
             .collect();
-        let corrections = Vec::from_iter(rows.chunks_exact(COUNT).map(|row| {
-            let score = Some(dot(&self.weights, row)).filter(|score| score.is_finite());
-            f64::from(score.unwrap_or(0.0).clamp(-MAX_SCORE, MAX_SCORE))
-        }));
-        let best = |waits: bool| match self.mode {
+        let corrections: Vec<f64> = rows
+            .chunks_exact(COUNT)
+            .map(|row| clamped_score(&self.weights, row))
+            .collect();
+
+        let best = |waiting: WaitOption| match self.mode {
             PlacementMode::Fastest => argmin(candidates, |index| {
                 (!candidates[index].waits()).then(|| -candidates[index].average_log_speed)
             }),
             PlacementMode::Learned | PlacementMode::Tightest => {
-                best_candidate(&evaluation, &corrections, waits)
+                best_candidate(&evaluation, &corrections, waiting)
             }
         };
-        let placement = best(false).unwrap_or(0);
-        let overall = best(true).unwrap_or(0);
-        let reason = if explain && (prediction.restart_s.is_none() || overall > 0) {
+        let placement = best(WaitOption::Excluded).unwrap_or(0);
+        let overall = best(WaitOption::Included).unwrap_or(0);
+
+        let stays_in_place = prediction.restart_s.is_some() && overall == 0;
+        let reason = if explain && !stays_in_place {
             explain::placement_reason(view, &self.conditions, &evaluation, overall, placement)
         } else {
             String::new()
@@ -200,22 +193,32 @@ impl LearnedPlacer {
     }
 }
 
+/// Whether waiting competes with the placements that are free now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WaitOption {
+    Excluded,
+    Included,
+}
+
 /// The candidate with the best corrected score, among those that the network may choose.
 fn best_candidate(
     evaluation: &PlacementEvaluation<'_>,
     corrections: &[f64],
-    may_wait: bool,
+    waiting: WaitOption,
 ) -> Option<usize> {
+    let may_wait = waiting == WaitOption::Included;
     let candidates = &evaluation.candidates;
     let is_eligible =
         |candidate: &CostedCandidate| candidate.is_eligible && (may_wait || !candidate.waits());
     if may_wait && evaluation.must_wait {
         return candidates.iter().position(CostedCandidate::waits);
     }
-    let by_rule = &candidates[argmin(candidates, |index| {
+
+    let rule_index = argmin(candidates, |index| {
         is_eligible(&candidates[index]).then_some(candidates[index].cost)
-    })?];
-    let is_idle = !by_rule.waits() && by_rule.free_share >= 0.5;
+    })?;
+    let by_rule = &candidates[rule_index];
+    let is_idle = !by_rule.waits() && by_rule.free_share >= IDLE_FREE_SHARE;
     let max_regret = if is_idle {
         IDLE_LOG_REGRET
     } else {
@@ -224,7 +227,8 @@ fn best_candidate(
     let is_allowed = |candidate: &CostedCandidate| {
         // Among GPUs of one model the readings alone decide: no weights should prefer a throttled or failing one.
         let is_dominated = candidates.iter().any(|other| {
-            (&other.models, other.waits()) == (&candidate.models, candidate.waits())
+            other.models == candidate.models
+                && other.waits() == candidate.waits()
                 && other.cost < candidate.cost
         });
         let is_slower = candidate.log_speed < by_rule.log_speed;
@@ -241,9 +245,9 @@ fn best_candidate(
 
 /// Returns the first index with the lowest cost, skipping those for which `cost` is `None`.
 fn argmin(candidates: &[CostedCandidate], cost: impl Fn(usize) -> Option<f64>) -> Option<usize> {
-    let costs = (0..candidates.len()).filter_map(|index| Some((cost(index)?, index)));
-    costs
-        .min_by(|a, b| a.0.total_cmp(&b.0))
+    (0..candidates.len())
+        .filter_map(|index| Some((cost(index)?, index)))
+        .min_by(|(a, _), (b, _)| a.total_cmp(b))
         .map(|(_, index)| index)
 }
 

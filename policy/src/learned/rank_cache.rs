@@ -3,6 +3,7 @@
 //! A group is re-ranked when its jobs change, and all groups are refreshed in rotation. A stale rank affects only when
 //! its group is read.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -16,8 +17,15 @@ const MIN_GROUPS: usize = 1_024;
 /// Every group is re-ranked within this time.
 const REFRESH_MS: u64 = 60_000;
 
-/// Priority, tier, and a value that waiting alone does not change. The greatest goes first.
-pub(super) type StableRank = (i32, RankTier, i64, std::cmp::Reverse<JobId>);
+/// A rank that waiting alone does not change. Fields are compared in order, and the greatest rank goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct StableRank {
+    pub(super) priority: i32,
+    pub(super) tier: RankTier,
+    /// The job's wait or urgency, depending on the tier, less the part that grows equally for all jobs.
+    pub(super) value: i64,
+    pub(super) job: Reverse<JobId>,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct RankCache {
@@ -44,7 +52,7 @@ impl RankCache {
     fn remove(&mut self, group: &PendingGroupKey) {
         if let Some(rank) = self.ranks.remove(group) {
             self.ordered.remove(&rank);
-            if rank.1 == RankTier::Gathering
+            if rank.tier == RankTier::Gathering
                 && let Some(count) = self.gathering.get_mut(group.queue())
             {
                 *count -= 1;
@@ -57,32 +65,29 @@ impl RankCache {
         &mut self,
         groups: &PendingGroups,
         now_ms: u64,
-        mut rank: impl FnMut(JobId) -> Option<StableRank>,
+        mut rank_of: impl FnMut(JobId) -> Option<StableRank>,
     ) -> bool {
         if groups.len() < MIN_GROUPS {
             *self = Self::default();
             return false;
         }
-        let elapsed_ms = self
-            .refreshed_ms
-            .replace(now_ms)
-            .map_or(REFRESH_MS, |ms| now_ms.abs_diff(ms).min(REFRESH_MS));
+
+        let previous_ms = self.refreshed_ms.replace(now_ms);
+        let elapsed_ms = previous_ms.map_or(REFRESH_MS, |ms| now_ms.abs_diff(ms).min(REFRESH_MS));
         let count = (groups.len() as u64 * elapsed_ms).div_ceil(REFRESH_MS) as usize;
-        let mut rotation = self
-            .cursor
-            .take()
-            .into_iter()
-            .flat_map(|from| groups.range(from..))
-            .chain(groups);
+        // The rotation resumes at the cursor, and wraps around to the first group.
+        let from_cursor = self.cursor.take().map(|cursor| groups.range(cursor..));
+        let mut rotation = from_cursor.unwrap_or_default().chain(groups);
         let changed = std::mem::take(&mut self.changed)
             .into_iter()
             .filter_map(|group| groups.get_key_value(&group));
+
         for (group, jobs) in changed.chain(rotation.by_ref().take(count)) {
             self.remove(group);
-            if let Some(rank) = jobs.first().copied().and_then(&mut rank) {
+            if let Some(rank) = jobs.first().copied().and_then(&mut rank_of) {
                 self.ranks.insert(Arc::clone(group), rank);
                 self.ordered.insert(rank, Arc::clone(group));
-                if rank.1 == RankTier::Gathering {
+                if rank.tier == RankTier::Gathering {
                     *self.gathering.entry(group.queue().to_owned()).or_default() += 1;
                 }
             }

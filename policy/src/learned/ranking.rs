@@ -23,6 +23,8 @@ const MIN_OVERDUE_S: f64 = 3_600.0;
 const MIN_OVERDUE_RESTART_S: f64 = 86_400.0;
 /// A job is short if it is predicted to take fewer GPU-seconds than this.
 const SHORT_JOB_GPU_S: f64 = 14_400.0;
+/// Steps of a [`StableRank`] per unit of log urgency.
+const URGENCY_SCALE: f64 = 1e8;
 
 pub(super) fn is_short(job: &Job, runtime_s: f64) -> bool {
     runtime_s * duration::requested_milligpu(job) as f64 / f64::from(MILLI) < SHORT_JOB_GPU_S
@@ -46,6 +48,16 @@ pub(crate) enum RankTier {
     Replica,
 }
 
+impl RankTier {
+    /// True if the longest wait goes first within this tier, and false if the highest urgency does.
+    fn orders_by_wait(self) -> bool {
+        match self {
+            Self::Gathering | Self::Overdue | Self::Starving | Self::Replica => true,
+            Self::BehindGang | Self::Normal | Self::Short => false,
+        }
+    }
+}
+
 /// The first job of a pending group, with its rank.
 pub(super) struct GroupHead<'v> {
     pub(super) job: &'v Job,
@@ -59,39 +71,30 @@ pub(super) struct GroupHead<'v> {
 impl GroupHead<'_> {
     fn stable_rank(&self, now_ms: u64) -> StableRank {
         let now_s = now_ms as f64 / 1000.0;
-        let value = match self.tier {
-            RankTier::Gathering | RankTier::Overdue | RankTier::Starving | RankTier::Replica => {
-                (self.waited_s - now_s) * 1e3
-            }
-            RankTier::BehindGang | RankTier::Normal | RankTier::Short => {
-                (self.urgency.total() - now_s / urgency::AGING_S) * 1e8
-            }
+        let value = if self.tier.orders_by_wait() {
+            (self.waited_s - now_s) * 1000.0
+        } else {
+            (self.urgency.total() - now_s / urgency::AGING_S) * URGENCY_SCALE
         };
-        (
-            self.job.spec.priority,
-            self.tier,
-            value.round() as i64,
-            Reverse(self.job.id),
-        )
+        StableRank {
+            priority: self.job.spec.priority,
+            tier: self.tier,
+            value: value.round() as i64,
+            job: Reverse(self.job.id),
+        }
     }
 }
 
 impl Ord for GroupHead<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.job
-            .spec
-            .priority
-            .cmp(&other.job.spec.priority)
-            .then(self.tier.cmp(&other.tier))
-            .then(match self.tier {
-                RankTier::Gathering
-                | RankTier::Overdue
-                | RankTier::Starving
-                | RankTier::Replica => self.waited_s.total_cmp(&other.waited_s),
-                RankTier::BehindGang | RankTier::Normal | RankTier::Short => {
-                    self.urgency.total().total_cmp(&other.urgency.total())
-                }
-            })
+        let within_tier = if self.tier.orders_by_wait() {
+            self.waited_s.total_cmp(&other.waited_s)
+        } else {
+            self.urgency.total().total_cmp(&other.urgency.total())
+        };
+        (self.job.spec.priority, self.tier)
+            .cmp(&(other.job.spec.priority, other.tier))
+            .then(within_tier)
             .then(other.job.id.cmp(&self.job.id))
     }
 }
@@ -134,12 +137,8 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         params: UrgencyParams,
         may_change: &'r dyn Fn(&Job) -> bool,
     ) -> Self {
-        let node_gpus = view
-            .state
-            .shapes
-            .keys()
-            .map(|shape| shape.gpu_count())
-            .max();
+        let shapes = view.state.shapes.keys();
+        let node_gpus = shapes.map(|shape| shape.gpu_count()).max();
         let (all_groups, predictor, cache) = backlog.ranking_parts();
         let mut ranking = Self {
             view,
@@ -153,21 +152,19 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
             unread: btree_map::Iter::default(),
             heads: BinaryHeap::new(),
         };
+
         let rank = |id| {
-            Some(
-                ranking
-                    .rank_job(view.state.job(id)?, 0)
-                    .stable_rank(view.now_ms),
-            )
+            let head = ranking.rank_job(view.state.job(id)?, 0);
+            Some(head.stable_rank(view.now_ms))
         };
         if cache.refresh(all_groups, view.now_ms, rank) {
             ranking.gathering.extend(cache.gathering.keys().cloned());
             ranking.unread = cache.ordered.iter();
             return ranking;
         }
-        ranking
-            .groups
-            .extend(all_groups.values().map(BTreeSet::iter));
+
+        // All heads are ranked before any is demoted, since ranking discovers the gathering gangs.
+        ranking.groups = all_groups.values().map(BTreeSet::iter).collect();
         let heads: Vec<_> = (0..ranking.groups.len())
             .filter_map(|group| ranking.next_head(group))
             .collect();
@@ -180,42 +177,51 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
 
     /// Removes the best head. Its group's next job is considered only after [`advance`](Self::advance).
     pub(super) fn pop(&mut self) -> Option<GroupHead<'v>> {
-        while self
-            .read_above(|ranking| Some(ranking.heads.peek()?.stable_rank(ranking.view.now_ms)))
-        {
+        while let Some(unread) = self.best_unread_rank() {
+            if let Some(head) = self.heads.peek()
+                && head.stable_rank(self.view.now_ms) >= unread
+            {
+                break;
+            }
+            self.read_best_group();
         }
         self.heads.pop()
     }
 
-    /// Reads the best unread group, unless its cached rank is below a bound.
-    fn read_above(&mut self, bound: impl FnOnce(&Self) -> Option<StableRank>) -> bool {
-        let next = self.unread.clone().next_back();
-        let Some((_, group)) = next.filter(|(rank, _)| Some(**rank) > bound(self)) else {
-            return false;
-        };
-        self.unread.next_back();
-        self.groups.push(self.all_groups[group].iter());
-        let head = self
-            .next_head(self.groups.len() - 1)
-            .map(|head| self.defer_to_gangs(head));
-        self.heads.extend(head);
-        true
+    fn best_unread_rank(&self) -> Option<StableRank> {
+        self.unread.clone().next_back().map(|(rank, _)| *rank)
+    }
+
+    fn read_best_group(&mut self) {
+        if let Some((_, group)) = self.unread.next_back() {
+            self.groups.push(self.all_groups[group].iter());
+            self.push_next_head(self.groups.len() - 1);
+        }
+    }
+
+    fn push_next_head(&mut self, group: usize) {
+        if let Some(head) = self.next_head(group) {
+            self.heads.push(self.defer_to_gangs(head));
+        }
     }
 
     /// Reads the groups that outrank `priority` or are replicas at it, and keeps only the heads that `keep` accepts.
     pub(super) fn retain_above(&mut self, priority: i32, keep: impl FnMut(&GroupHead<'v>) -> bool) {
-        while self.read_above(|_| Some((priority, RankTier::Replica, i64::MIN, Reverse(JobId(0)))))
-        {
+        let bound = StableRank {
+            priority,
+            tier: RankTier::Replica,
+            value: i64::MIN,
+            job: Reverse(JobId(0)),
+        };
+        while self.best_unread_rank().is_some_and(|rank| rank > bound) {
+            self.read_best_group();
         }
         self.unread = btree_map::Iter::default();
         self.heads.retain(keep);
     }
 
     pub(super) fn advance(&mut self, head: &GroupHead<'v>) {
-        let next = self
-            .next_head(head.group)
-            .map(|next| self.defer_to_gangs(next));
-        self.heads.extend(next);
+        self.push_next_head(head.group);
     }
 
     /// Returns the following jobs of the head's group, as long as they share its forecast.
@@ -227,24 +233,21 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
     /// Returns the network's input rows for an even sample of the heads.
     pub(super) fn sample_rows(mut self, max_rows: usize) -> Vec<f32> {
         let skipped = self.unread.len() / max_rows;
-        while self.read_above(|_| None) {
-            self.unread.by_ref().rev().take(skipped).for_each(drop);
+        while self.best_unread_rank().is_some() {
+            self.read_best_group();
+            for _ in 0..skipped {
+                self.unread.next_back();
+            }
         }
-        let heads = self
-            .heads
-            .iter()
-            .step_by(self.heads.len().div_ceil(max_rows).max(1));
+        let step = self.heads.len().div_ceil(max_rows).max(1);
+        let heads = self.heads.iter().step_by(step);
         heads.flat_map(|head| head.urgency.row).collect()
     }
 
     /// Returns the urgency of a pending or running job.
     pub(super) fn urgency(&mut self, job: &Job) -> JobUrgency {
-        JobUrgency::new(
-            job,
-            self.predictor.remaining_and_waited(job, self.view.now_ms),
-            &self.params,
-            self.view.now_ms,
-        )
+        let (remaining, waited_s) = self.predictor.remaining_and_waited(job, self.view.now_ms);
+        JobUrgency::new(job, remaining, waited_s, &self.params, self.view.now_ms)
     }
 
     /// Returns the group's next job that could start.
@@ -264,13 +267,14 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         GroupHead {
             job,
             tier: self.tier(job, remaining, waited_s),
-            urgency: JobUrgency::new(job, (remaining, waited_s), &self.params, now_ms),
+            urgency: JobUrgency::new(job, remaining, waited_s, &self.params, now_ms),
             remaining_s: remaining.log_mean.exp(),
             waited_s,
             group,
         }
     }
 
+    /// Returns a job's tier, and records its queue if the job is a gathering gang.
     fn tier(&mut self, job: &'v Job, remaining: RemainingRuntime, waited_s: f64) -> RankTier {
         let now_ms = self.view.now_ms;
         let (waited_s, min_s) = match job.past.last() {
@@ -281,19 +285,17 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
             ),
         };
         let overdue_s = min_s.max(OVERDUE_FACTOR * self.predictor.max_fifo_wait_s(job, now_ms));
-        let milligpu = duration::requested_milligpu(job);
         let is_new = job.past.is_empty();
-        let is_gang = milligpu > self.node_milligpu;
+        let is_gang = duration::requested_milligpu(job) > self.node_milligpu;
+        let is_new_single = is_new && !is_gang;
+        let starving_factor = if is_new_single { 2.0 } else { 1.0 };
+
         if job.replica.is_some() {
             RankTier::Replica
-        } else if self.view.state.is_overdue(job, now_ms)
-            || waited_s > overdue_s * if is_new && !is_gang { 2.0 } else { 1.0 }
+        } else if self.view.state.is_overdue(job, now_ms) || waited_s > overdue_s * starving_factor
         {
             RankTier::Starving
-        } else if is_new
-            && !is_gang
-            && is_short(job, urgency::effective_log_runtime(remaining).exp())
-        {
+        } else if is_new_single && is_short(job, urgency::effective_log_runtime(remaining).exp()) {
             RankTier::Short
         } else if waited_s > overdue_s {
             RankTier::Overdue

@@ -47,23 +47,23 @@ impl JobPredictor<'_> {
     /// Returns `None` unless finished jobs provide evidence for this one.
     fn predicted_remaining_ms(&mut self, job: &Job, now_ms: u64) -> Option<f64> {
         let worked_ms = duration::worked_ms(job, now_ms);
-        let by_steps = self.families.remaining_s(job);
-        let remaining_s = by_steps.or_else(|| {
-            Some(
-                self.informed_forecast(job, worked_ms, ForecastBasis::Comparable)?
-                    .quantile_s(worked_ms, QUANTILE),
-            )
-        })?;
+        let remaining_s = match self.families.remaining_s(job) {
+            Some(by_steps) => by_steps,
+            None => self
+                .informed_forecast(job, worked_ms, ForecastBasis::Comparable)?
+                .quantile_s(worked_ms, QUANTILE),
+        };
         job.replica.is_none().then_some(1000.0 * remaining_s)
     }
 
     /// The gap that a waiting job needs to backfill.
     pub(super) fn backfill_ms(&mut self, job: &Job, now_ms: u64) -> Option<u64> {
         let remaining_ms = self.predicted_remaining_ms(job, now_ms)?;
-        Some(match job.spec.time_limit_ms {
+        let gap_ms = match job.spec.time_limit_ms {
             0 => remaining_ms,
             limit_ms => remaining_ms.min(limit_ms as f64) / OVERSHOOT,
-        } as u64)
+        };
+        Some(gap_ms as u64)
     }
 
     /// Predicts when a job ends. Returns `None` if it is not running.
@@ -73,22 +73,18 @@ impl JobPredictor<'_> {
         if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
             return Some(now_ms.saturating_add(spec.grace_ms));
         }
-        // A job that has outlasted its estimate is taken to need as long again.
+
         let worked_ms = duration::worked_ms(job, now_ms);
-        let declared_ms = (spec.expected_ms > 0)
-            .then(|| spec.expected_ms.checked_sub(worked_ms).unwrap_or(worked_ms));
-        let remaining_ms = self
-            .predicted_remaining_ms(job, now_ms)
-            .map(|ms| ms as u64)
-            .or(declared_ms);
-        let end_ms = remaining_ms.map(|ms| now_ms.saturating_add(ms.max(MIN_REMAINING_MS)));
-        let latest_ms = job.deadline_ms().map(|ms| ms.saturating_add(spec.grace_ms));
-        Some(
-            end_ms
-                .into_iter()
-                .chain(latest_ms)
-                .min()
-                .unwrap_or(RuntimePredictions::UNKNOWN),
-        )
+        let end_after = |ms: u64| now_ms.saturating_add(ms.max(MIN_REMAINING_MS));
+        let mut end_ms = match self.predicted_remaining_ms(job, now_ms) {
+            Some(remaining_ms) => end_after(remaining_ms as u64),
+            None if spec.expected_ms == 0 => RuntimePredictions::UNKNOWN,
+            // A job that has outlasted its estimate is taken to need as long again.
+            None => end_after(spec.expected_ms.checked_sub(worked_ms).unwrap_or(worked_ms)),
+        };
+        if let Some(deadline_ms) = job.deadline_ms() {
+            end_ms = end_ms.min(deadline_ms.saturating_add(spec.grace_ms));
+        }
+        Some(end_ms)
     }
 }

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry, StartEstimate, StartEstimates};
 use berth_planner::{
-    ClusterCapacity, Job, LearnedState, MAX_WAIT_REASONS, RequestShape, ShapeTable,
+    ClusterCapacity, Job, JobEvent, LearnedState, MAX_WAIT_REASONS, Node, RequestShape, ShapeTable,
 };
-use berth_types::units::approx_duration as words;
-use berth_types::{ExpectedStart, GpuSharing, JobId, NO_LIMIT};
+use berth_types::units::approx_duration;
+use berth_types::{ExpectedStart, GpuSharing, JobId, MILLI, NO_LIMIT};
 
 use super::durations::ForecastBasis;
 use super::ranking::{GroupHead, PendingRanking, RankTier};
@@ -36,6 +36,11 @@ const SAMPLE_WINDOW: f64 = 500.0;
 const MAGNITUDE_UNIT_S: f64 = 6.0;
 /// The runtime of a job whose end is unknown. A start that depends on such a job gets no estimate.
 const UNKNOWN_S: f64 = 1e12;
+/// Pause between estimations if no event has occurred.
+const QUIET_PAUSE_MS: u64 = 30_000;
+/// Pause after an event. It grows with the jobs, since estimation costs about a microsecond for each.
+const MIN_PAUSE_MS: u64 = 200;
+const JOBS_PER_PAUSE_MS: u64 = 10;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct StartEstimator {
@@ -43,12 +48,57 @@ pub(super) struct StartEstimator {
     errors: LearnedMap<Vec<f32>, 64>,
     /// For each pending job, the time of its first estimate and the estimated wait in seconds.
     outstanding: BTreeMap<JobId, (u64, f64)>,
-    /// The time and the next event number at the last estimation.
-    last_run: (u64, u64),
+    last_run_ms: u64,
+    /// Sequence number of the first event after the last estimation.
+    next_event: u64,
 }
 
-/// The node classes that suit a request, whether it is counted in GPUs, and its queue if that has a limit.
-type PoolKey<'v> = (Vec<u32>, bool, Option<&'v str>);
+/// Identifies the capacity for which a set of jobs competes.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PoolKey<'v> {
+    node_classes: Vec<u32>,
+    /// True if amounts are in milli-GPUs, and false if they are in milli-CPUs.
+    by_gpus: bool,
+    /// The jobs' queue, if that has a limit.
+    queue: Option<&'v str>,
+}
+
+impl<'v> PoolKey<'v> {
+    fn new(view: &'v ClusterSnapshot, job: &'v Job, shape: &RequestShape<'_>) -> Self {
+        let by_gpus = duration::requested_milligpu(job) > 0;
+        let is_limited = |name: &&str| {
+            let queue = view.state.queues.get(*name);
+            by_gpus && queue.is_some_and(|queue| queue.quota.limit_milligpu != NO_LIMIT)
+        };
+        let queue = view.state.queue_of(&job.spec).map(|name| &**name);
+        Self {
+            node_classes: shape.classes().collect(),
+            by_gpus,
+            queue: queue.filter(is_limited),
+        }
+    }
+
+    fn demand_of(&self, job: &Job) -> i64 {
+        let amount = if self.by_gpus {
+            duration::allocated_milligpu(job).max(duration::requested_milligpu(job))
+        } else {
+            let groups = job.spec.groups.iter();
+            groups
+                .map(|group| u64::from(group.min_workers) * u64::from(group.resources.millicpu))
+                .sum::<u64>()
+        };
+        amount.cast_signed()
+    }
+
+    fn free_on(&self, node: &Node) -> i64 {
+        if self.by_gpus {
+            let used: i64 = node.gpus.iter().map(|gpu| i64::from(gpu.milligpu)).sum();
+            i64::from(MILLI) * node.usable_gpus() as i64 - used
+        } else {
+            i64::from(node.spec.millicpu) - i64::from(node.used_millicpu)
+        }
+    }
+}
 
 /// A pool's capacity in one scenario.
 #[derive(Clone, Default)]
@@ -60,6 +110,11 @@ struct SimulatedPool {
 }
 
 impl SimulatedPool {
+    fn free_at(&mut self, at_s: f64, amount: i64) {
+        self.ends.push(Reverse(((at_s * 1000.0) as u64, amount)));
+    }
+
+    /// Advances until `amount` is free, takes it for `run_s`, and returns the start time.
     fn start(&mut self, amount: i64, run_s: f64) -> f64 {
         while self.free < amount
             && let Some(Reverse((at_ms, freed))) = self.ends.pop()
@@ -68,21 +123,9 @@ impl SimulatedPool {
             self.free += freed;
         }
         self.free -= amount;
-        self.ends
-            .push(Reverse((((self.now_s + run_s) * 1000.0) as u64, amount)));
+        self.free_at(self.now_s + run_s, amount);
         self.now_s
     }
-}
-
-/// Returns the job's size in milli-GPUs if `by_gpus`, otherwise in milli-CPUs.
-fn demand(job: &Job, by_gpus: bool) -> i64 {
-    let cpus = job
-        .spec
-        .groups
-        .iter()
-        .map(|group| u64::from(group.min_workers) * u64::from(group.resources.millicpu));
-    let gpus = duration::allocated_milligpu(job).max(duration::requested_milligpu(job));
-    (if by_gpus { gpus } else { cpus.sum() }).cast_signed()
 }
 
 /// Returns the job's remaining runtime in each scenario: evenly spaced quantiles of its forecast, rotated by a hash of
@@ -112,47 +155,32 @@ fn sample_remaining_s(
     let declared_s = declared_ms.map_or(UNKNOWN_S, |ms| ms as f64 / 1000.0);
     std::array::from_fn(|scenario| {
         let quantile = (offset + scenario as f64 / SCENARIOS as f64).fract();
-        forecast
-            .map_or(declared_s, |forecast| {
-                forecast.quantile_s(worked_ms, quantile)
-            })
-            .min(max_s)
+        match forecast {
+            Some(forecast) => forecast.quantile_s(worked_ms, quantile).min(max_s),
+            None => declared_s.min(max_s),
+        }
     })
 }
 
 fn build_pools(
     view: &ClusterSnapshot,
     ranking: &mut PendingRanking<'_, '_>,
-    (capacity, shape): (&ClusterCapacity, &RequestShape<'_>),
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
     key: &PoolKey<'_>,
 ) -> [SimulatedPool; SCENARIOS] {
     let state = &view.state;
-    let &(_, by_gpus, queue) = key;
-    let nodes = state
-        .nodes
-        .values()
-        .filter(|node| capacity.can_host(shape, node.id));
-    let free = nodes.map(|node| {
-        if by_gpus {
-            1_000 * node.usable_gpus() as i64
-                - node
-                    .gpus
-                    .iter()
-                    .map(|gpu| i64::from(gpu.milligpu))
-                    .sum::<i64>()
-        } else {
-            i64::from(node.spec.millicpu) - i64::from(node.used_millicpu)
-        }
-    });
-    let headroom = queue.and_then(|name| state.queues.get(name)).map(|queue| {
-        queue
-            .quota
-            .limit_milligpu
-            .saturating_sub(queue.allocated_milligpu())
-    });
-    let free = free.sum::<i64>();
-    let is_limited = headroom.is_some_and(|headroom| headroom.cast_signed() < free);
-    let free = headroom.map_or(free, |headroom| free.min(headroom.cast_signed()));
+    let nodes = state.nodes.values();
+    let suitable = nodes.filter(|node| capacity.can_host(shape, node.id));
+    let mut free: i64 = suitable.map(|node| key.free_on(node)).sum();
+    let mut is_limited = false;
+    if let Some(queue) = key.queue.and_then(|name| state.queues.get(name)) {
+        let limit_milligpu = queue.quota.limit_milligpu;
+        let headroom = limit_milligpu.saturating_sub(queue.allocated_milligpu());
+        is_limited = headroom.cast_signed() < free;
+        free = free.min(headroom.cast_signed());
+    }
+
     let mut pools: [SimulatedPool; SCENARIOS] = std::array::from_fn(|_| SimulatedPool {
         free,
         ..SimulatedPool::default()
@@ -162,26 +190,20 @@ fn build_pools(
             .attempt
             .as_ref()
             .and_then(|attempt| attempt.tasks.first());
-        let is_relevant = !is_limited || state.queue_of(&job.spec).map(|name| &**name) == queue;
+        let is_relevant = !is_limited || state.queue_of(&job.spec).map(|name| &**name) == key.queue;
         if is_relevant && first.is_some_and(|task| capacity.can_host(shape, task.placement.node)) {
-            for (pool, remaining_s) in
-                pools
-                    .iter_mut()
-                    .zip(sample_remaining_s(ranking, job, view.now_ms))
-            {
-                pool.ends.push(Reverse((
-                    (remaining_s * 1000.0) as u64,
-                    demand(job, by_gpus),
-                )));
+            let samples = sample_remaining_s(ranking, job, view.now_ms);
+            for (pool, remaining_s) in pools.iter_mut().zip(samples) {
+                pool.free_at(remaining_s, key.demand_of(job));
             }
         }
     }
+
     // The job is pending, so it cannot use the free capacity before another job has ended.
     for pool in &mut pools {
-        pool.now_s = pool
-            .ends
-            .peek()
-            .map_or(0.0, |first| first.0.0 as f64 / 1000.0);
+        if let Some(&Reverse((first_end_ms, _))) = pool.ends.peek() {
+            pool.now_s = first_end_ms as f64 / 1000.0;
+        }
     }
     pools
 }
@@ -201,8 +223,7 @@ fn in_planner_order<'v>(
         ranked.push(head.job.id);
         heads.insert(head.job.id, head);
     }
-    let order = berth_planner::order_pending(view, ranked.into_iter());
-    order
+    berth_planner::order_pending(view, ranked.into_iter())
         .into_iter()
         .map(|id| (id, heads.remove(&id)))
         .collect()
@@ -214,7 +235,6 @@ fn explain_rank(
     head: &GroupHead<'_>,
 ) -> String {
     let state = &view.state;
-    let now_ms = view.now_ms;
     let rule = match head.tier {
         RankTier::Normal | RankTier::Short
             if state.has_fair_share(state.queue_name(&head.job.spec)) =>
@@ -236,14 +256,16 @@ fn explain_rank(
             "ordered by priority, then by least remaining GPU time, with ageing"
         }
     };
-    let worked_ms = duration::worked_ms(head.job, now_ms);
+
+    let worked_ms = duration::worked_ms(head.job, view.now_ms);
     let basis = ranking.predictor.basis(head.job);
     let Some((forecast, (population, count))) = ranking.predictor.forecast(head.job).zip(basis)
     else {
         return format!("{rule}; no runtime prediction yet: too few jobs have finished");
     };
-    let [low, median, high] = [0.1, 0.5, 0.9]
-        .map(|quantile| words((1000.0 * forecast.quantile_s(worked_ms, quantile).max(1.0)) as u64));
+    let [low, median, high] = [0.1, 0.5, 0.9].map(|quantile| {
+        approx_duration((1000.0 * forecast.quantile_s(worked_ms, quantile).max(1.0)) as u64)
+    });
     let source = match (head.job.spec.expected_ms, count) {
         (0, 1) => format!("1 job {population}"),
         (0, _) => format!("{count} jobs {population}"),
@@ -282,17 +304,16 @@ impl StartEstimator {
     /// Returns whether new estimates are due, and if so starts the next interval.
     pub(super) fn restart_if_due(&mut self, view: &ClusterSnapshot) -> bool {
         let state = &view.state;
-        let elapsed_ms = view.now_ms.abs_diff(self.last_run.0);
-        // Estimation costs about a microsecond per job.
-        let pause_ms = if state.next_event == self.last_run.1 {
-            30_000
+        let pause_ms = if state.next_event == self.next_event {
+            QUIET_PAUSE_MS
         } else {
-            200 + state.jobs.len() as u64 / 10
+            MIN_PAUSE_MS + state.jobs.len() as u64 / JOBS_PER_PAUSE_MS
         };
-        if elapsed_ms < pause_ms {
+        if view.now_ms.abs_diff(self.last_run_ms) < pause_ms {
             return false;
         }
-        self.last_run = (view.now_ms, state.next_event);
+        self.last_run_ms = view.now_ms;
+        self.next_event = state.next_event;
         true
     }
 
@@ -302,24 +323,21 @@ impl StartEstimator {
             !view.state.jobs.get(id).is_some_and(|job| job.is_pending())
         };
         for (id, (at_ms, estimate_s)) in Vec::from_iter(self.outstanding.extract_if(.., has_left)) {
-            let mut events = view
-                .state
-                .events
-                .iter()
-                .rev()
-                .take_while(|event| event.at_ms >= at_ms);
-            let Some(started) = events.find(|event| {
-                event.job == Some(id) && berth_planner::JobEvent::Started.matches(event)
-            }) else {
-                continue;
-            };
-            let log_error = (((started.at_ms - at_ms) as f64 / 1000.0).max(1.0) / estimate_s).ln();
+            let newest_first = view.state.events.iter().rev();
+            let started = newest_first
+                .take_while(|event| event.at_ms >= at_ms)
+                .find(|event| event.job == Some(id) && JobEvent::Started.matches(event));
+            let Some(started) = started else { continue };
+            let actual_s = ((started.at_ms - at_ms) as f64 / 1000.0).max(1.0);
+            let bin = (actual_s / estimate_s).ln() * BINS_PER_E + BINS as f64 / 2.0;
+
             let counts = self.errors.entry_mut(magnitude(estimate_s));
             counts.resize(BINS, 0.0);
             let decay = SAMPLE_WINDOW / f64::from(counts.iter().sum::<f32>()).max(SAMPLE_WINDOW);
-            counts.iter_mut().for_each(|count| *count *= decay as f32);
-            counts[(log_error * BINS_PER_E + BINS as f64 / 2.0).clamp(0.0, (BINS - 1) as f64)
-                as usize] += 1.0;
+            for count in counts.iter_mut() {
+                *count *= decay as f32;
+            }
+            counts[bin.clamp(0.0, (BINS - 1) as f64) as usize] += 1.0;
         }
     }
 
@@ -359,7 +377,6 @@ impl StartEstimator {
         capacity: &ClusterCapacity,
         started: &BTreeSet<JobId>,
     ) -> StartEstimates {
-        let state = &view.state;
         let mut shapes = ShapeTable::new();
         let mut estimates = StartEstimates::new();
         let mut pools_by_key: BTreeMap<PoolKey<'v>, [SimulatedPool; SCENARIOS]> = BTreeMap::new();
@@ -372,39 +389,29 @@ impl StartEstimator {
             let Some(head) = head else { continue };
             position.text =
                 explain_rank(view, &mut ranking, &head) + explain_sharing(view, &ranking, head.job);
+
             let job = head.job;
-            let by_gpus = duration::requested_milligpu(head.job) > 0;
-            let shape = shapes.intern(&job.spec, capacity);
-            let shape = shapes.get(shape);
-            let queue = state.queue_of(&job.spec).map(|name| &**name);
-            let is_limited = |name: &&str| {
-                by_gpus
-                    && state
-                        .queues
-                        .get(*name)
-                        .is_some_and(|queue| queue.quota.limit_milligpu != NO_LIMIT)
-            };
-            let key = (shape.classes().collect(), by_gpus, queue.filter(is_limited));
-            if started.contains(&id)
-                || pools_by_key.len() >= MAX_POOLS && !pools_by_key.contains_key(&key)
-            {
+            let shape_id = shapes.intern(&job.spec, capacity);
+            let shape = shapes.get(shape_id);
+            let key = PoolKey::new(view, job, shape);
+            let lacks_pool = pools_by_key.len() >= MAX_POOLS && !pools_by_key.contains_key(&key);
+            if started.contains(&id) || lacks_pool {
                 continue;
             }
+            let needed = key.demand_of(job);
             let pools = pools_by_key
                 .entry(key)
-                .or_insert_with_key(|key| build_pools(view, &mut ranking, (capacity, shape), key));
-            let needed = demand(job, by_gpus);
+                .or_insert_with_key(|key| build_pools(view, &mut ranking, capacity, shape, key));
             let remaining_s = sample_remaining_s(&mut ranking, job, view.now_ms);
             let estimate_s = median_start_s(pools, needed, &remaining_s);
             let Some(estimate_s) = estimate_s.filter(|wait_s| *wait_s < UNKNOWN_S) else {
                 continue;
             };
+
             // The errors of estimates from time limits alone would distort later predictions.
-            if ranking
-                .predictor
-                .informed_forecast(job, 0, ForecastBasis::Comparable)
-                .is_some()
-            {
+            let predictor = &mut ranking.predictor;
+            let forecast = predictor.informed_forecast(job, 0, ForecastBasis::Comparable);
+            if forecast.is_some() {
                 self.outstanding
                     .entry(job.id)
                     .or_insert((view.now_ms, estimate_s));
@@ -430,13 +437,12 @@ fn median_start_s(
     remaining_s: &[f64],
 ) -> Option<f64> {
     // A job that needs unavailable nodes blocks no other job, and gets no estimate.
-    let fits = needed <= pools[0].free + pools[0].ends.iter().map(|end| end.0.1).sum::<i64>();
-    fits.then(|| {
-        let mut starts_s: [f64; SCENARIOS] =
-            std::array::from_fn(|scenario| pools[scenario].start(needed, remaining_s[scenario]));
-        starts_s
-            .select_nth_unstable_by(SCENARIOS / 2, f64::total_cmp)
-            .1
-            .max(1.0)
-    })
+    let held: i64 = pools[0].ends.iter().map(|&Reverse((_, held))| held).sum();
+    if needed > pools[0].free + held {
+        return None;
+    }
+    let mut starts_s: [f64; SCENARIOS] =
+        std::array::from_fn(|scenario| pools[scenario].start(needed, remaining_s[scenario]));
+    starts_s.sort_unstable_by(f64::total_cmp);
+    Some(starts_s[SCENARIOS / 2].max(1.0))
 }

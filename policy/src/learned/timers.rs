@@ -11,20 +11,24 @@ pub(super) struct JobTimers {
 }
 
 impl JobTimers {
+    /// Replaces the job's timer. `None` cancels it.
     pub(super) fn set(&mut self, job: JobId, at_ms: Option<u64>) {
         let previous = match at_ms {
             Some(at_ms) => self.by_job.insert(job, at_ms),
             None => self.by_job.remove(&job),
         };
-        if previous != at_ms {
-            if let Some(previous) = previous {
-                self.by_time.remove(&(previous, job));
-            }
-            self.by_time.extend(at_ms.map(|at_ms| (at_ms, job)));
+        if previous == at_ms {
+            return;
+        }
+        if let Some(previous) = previous {
+            self.by_time.remove(&(previous, job));
+        }
+        if let Some(at_ms) = at_ms {
+            self.by_time.insert((at_ms, job));
         }
     }
 
-    /// Removes a timer that is due.
+    /// Removes the earliest timer if it is due, and returns its job.
     pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<JobId> {
         let (_, job) = *self.by_time.first().filter(|(at_ms, _)| *at_ms <= now_ms)?;
         self.set(job, None);

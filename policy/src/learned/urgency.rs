@@ -5,10 +5,9 @@
 //! only once it has checkpointed.
 
 use berth_planner::Job;
-use berth_types::MILLI;
 
 use super::durations::RemainingRuntime;
-use super::network::{MAX_SCORE, dot};
+use super::network::{clamp_feature, clamped_score};
 use crate::duration;
 
 /// Weight of the mean remaining runtime. The Gittins index has the rest.
@@ -57,34 +56,36 @@ pub(super) struct UrgencyParams {
 impl JobUrgency {
     pub(super) fn new(
         job: &Job,
-        (remaining, waited_s): (RemainingRuntime, f64),
+        remaining: RemainingRuntime,
+        waited_s: f64,
         params: &UrgencyParams,
         now_ms: u64,
     ) -> Self {
-        let gpus = duration::requested_milligpu(job) as f64 / f64::from(MILLI);
-        let [mean, per_end] = [remaining.log_mean, remaining.log_per_completion]
-            .map(|remaining| (remaining - TIME_UNIT_S.ln()) / 2.0);
-        let size = gpus.max(MIN_GPUS).ln() - 1.0;
+        let log_gpus = duration::requested_gpus(job).max(MIN_GPUS).ln();
+        let time_feature = |log_s: f64| (log_s - TIME_UNIT_S.ln()) / 2.0;
+        let mean = time_feature(remaining.log_mean);
+        let size = log_gpus - 1.0;
         let queue = params.pending_ratio.ln_1p();
         let worked_s = duration::worked_ms(job, now_ms) as f64 / 1000.0;
         let is_running = job.attempt.is_some();
+        let resumes = !is_running && !job.past.is_empty();
+
         let row = [
             mean,
-            per_end,
+            time_feature(remaining.log_per_completion),
             size,
             (waited_s / TIME_UNIT_S).ln_1p(),
             (worked_s / TIME_UNIT_S).ln_1p(),
-            f64::from(u8::from(is_running)),
-            f64::from(u8::from(!is_running && !job.past.is_empty())),
+            f64::from(is_running),
+            f64::from(resumes),
             queue,
             queue * mean,
             queue * size,
-        ];
-        let row = row.map(|value| value.clamp(-4.0, 4.0) as f32);
-        let score = Some(dot(&params.weights, &row)).filter(|score| score.is_finite());
+        ]
+        .map(clamp_feature);
         Self {
-            base: base_urgency(job, remaining, waited_s),
-            score: f64::from(score.unwrap_or(0.0).clamp(-MAX_SCORE, MAX_SCORE)),
+            base: waited_s / AGING_S - effective_log_runtime(remaining) - SIZE_EXPONENT * log_gpus,
+            score: clamped_score(&params.weights, &row),
             row,
         }
     }
@@ -97,11 +98,6 @@ impl JobUrgency {
 /// Blends the mean and the inverse Gittins index, in log seconds.
 pub(super) fn effective_log_runtime(remaining: RemainingRuntime) -> f64 {
     MEAN_WEIGHT * remaining.log_mean + (1.0 - MEAN_WEIGHT) * remaining.log_per_completion
-}
-
-fn base_urgency(job: &Job, remaining: RemainingRuntime, waited_s: f64) -> f64 {
-    let gpus = duration::requested_milligpu(job) as f64 / f64::from(MILLI);
-    waited_s / AGING_S - effective_log_runtime(remaining) - SIZE_EXPONENT * gpus.max(MIN_GPUS).ln()
 }
 
 #[cfg(test)]

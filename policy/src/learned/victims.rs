@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_planner::policy::ClusterSnapshot;
-use berth_planner::{Job, can_restart_losslessly, would_lose_work};
+use berth_planner::{Job, can_restart_losslessly, restart_cost_ms, would_lose_work};
 use berth_types::{AttemptEnd, JobId, TeamId};
 
 use super::ranking::PendingRanking;
@@ -40,6 +40,13 @@ fn millionths(urgency: f64) -> i64 {
     (urgency * 1e6) as i64
 }
 
+/// A victim must have a lower priority than this, or the same priority and less urgency.
+#[derive(Clone, Copy)]
+pub(super) struct PreemptionThreshold {
+    pub(super) priority: i32,
+    pub(super) max_urgency: f64,
+}
+
 /// The preemptible jobs of one queue and team.
 #[derive(Clone, Debug, Default)]
 struct RankedVictims {
@@ -61,14 +68,15 @@ pub(super) struct VictimIndex {
 }
 
 impl VictimIndex {
-    pub(super) fn on_change(&mut self, job: JobId, is_running: bool) {
-        if is_running {
-            self.changed.insert(job);
-        } else {
-            self.changed.remove(&job);
-            self.timers.set(job, None);
-            self.unrank(job);
-        }
+    /// Marks a running job for re-ranking.
+    pub(super) fn invalidate(&mut self, job: JobId) {
+        self.changed.insert(job);
+    }
+
+    pub(super) fn remove(&mut self, job: JobId) {
+        self.changed.remove(&job);
+        self.timers.set(job, None);
+        self.unrank(job);
     }
 
     /// A job that had too much work to lose may now have checkpointed.
@@ -97,64 +105,64 @@ impl VictimIndex {
     /// Ranks the jobs that have changed or are due.
     pub(super) fn refresh(&mut self, view: &ClusterSnapshot, ranking: &mut PendingRanking<'_, '_>) {
         let state = &view.state;
-        let now_ms = view.now_ms;
-        let queues = || state.queues.keys().filter(|_| state.has_guarantees());
-        if self.ranked.is_empty() || now_ms < self.now_ms || queues().ne(&self.queues) {
+        let has_same_queues = if state.has_guarantees() {
+            state.queues.keys().eq(&self.queues)
+        } else {
+            self.queues.is_empty()
+        };
+        if self.ranked.is_empty() || view.now_ms < self.now_ms || !has_same_queues {
             *self = Self {
-                queues: queues().cloned().collect(),
+                // An empty entry marks the index as built.
                 ranked: BTreeMap::from([Default::default()]),
                 changed: state.active.iter().copied().collect(),
                 ..Self::default()
             };
-        }
-        self.now_ms = now_ms;
-        while let Some(id) = self
-            .changed
-            .pop_first()
-            .or_else(|| self.timers.pop_due(now_ms))
-        {
-            self.unrank(id);
-            let Some((job, attempt)) = state
-                .job(id)
-                .and_then(|job| Some((job, job.attempt.as_ref()?)))
-            else {
-                continue;
-            };
-            let ttl_ms =
-                RANK_TTL_MS.max(now_ms.saturating_sub(attempt.started_ms) / RANK_TTL_AGE_DIVISOR);
-            let protected_until_ms = protected_until_ms(view, job);
-            self.timers.set(
-                id,
-                Some(
-                    protected_until_ms
-                        .filter(|at_ms| *at_ms > now_ms)
-                        .unwrap_or(u64::MAX)
-                        .min(now_ms + ttl_ms),
-                ),
-            );
-            let yields = protected_until_ms.is_some_and(|at_ms| at_ms <= now_ms)
-                && can_restart_losslessly(view, job);
-            if (yields || yields_to_priority(view, job))
-                && !ranking.predictor.resizable.contains(&id)
-            {
-                let key = self.team_queue_of(view, job);
-                let rank = (
-                    job.spec.priority,
-                    millionths(
-                        ranking.urgency(job).total()
-                            + if job.spec.has_disruption_budget() {
-                                BUDGET_URGENCY
-                            } else {
-                                0.0
-                            },
-                    ),
-                    id,
-                );
-                self.ranks.insert(id, (key, rank));
-                let ranked = self.ranked.entry(key).or_default();
-                ranked.all.insert(rank);
-                ranked.yielding.extend(yields.then_some(rank));
+            if state.has_guarantees() {
+                self.queues = state.queues.keys().cloned().collect();
             }
+        }
+
+        self.now_ms = view.now_ms;
+        while let Some(id) = self.changed.pop_first() {
+            self.rerank(id, view, ranking);
+        }
+        while let Some(id) = self.timers.pop_due(view.now_ms) {
+            self.rerank(id, view, ranking);
+        }
+    }
+
+    fn rerank(&mut self, id: JobId, view: &ClusterSnapshot, ranking: &mut PendingRanking<'_, '_>) {
+        self.unrank(id);
+        let Some(job) = view.state.job(id) else {
+            return;
+        };
+        let Some(attempt) = &job.attempt else { return };
+
+        let age_ms = view.now_ms.saturating_sub(attempt.started_ms);
+        let mut expires_ms = view.now_ms + RANK_TTL_MS.max(age_ms / RANK_TTL_AGE_DIVISOR);
+        let mut yields = false;
+        match protected_until_ms(view, job) {
+            Some(until_ms) if until_ms > view.now_ms => expires_ms = expires_ms.min(until_ms),
+            Some(_) => yields = can_restart_losslessly(view, job),
+            None => {}
+        }
+        self.timers.set(id, Some(expires_ms));
+        let is_preemptible = yields || yields_to_priority(view, job);
+        if !is_preemptible || ranking.predictor.resizable.contains(&id) {
+            return;
+        }
+
+        let mut urgency = ranking.urgency(job).total();
+        if job.spec.has_disruption_budget() {
+            urgency += BUDGET_URGENCY;
+        }
+        let key = self.team_queue_of(view, job);
+        let rank = (job.spec.priority, millionths(urgency), id);
+        self.ranks.insert(id, (key, rank));
+        let ranked = self.ranked.entry(key).or_default();
+        ranked.all.insert(rank);
+        if yields {
+            ranked.yielding.insert(rank);
         }
     }
 
@@ -166,63 +174,65 @@ impl VictimIndex {
             .unwrap_or(i32::MAX)
     }
 
-    /// Returns the priority and id of each job in the queue and team of `job` that has a lower priority, or the same
-    /// priority and less urgency.
+    fn victims_for(&self, view: &ClusterSnapshot, job: &Job) -> &RankedVictims {
+        let key = self.team_queue_of(view, job);
+        self.ranked.get(&key).unwrap_or(&NO_VICTIMS)
+    }
+
+    /// True if the queue and team of `job` have a preemptible job with a lower priority.
+    pub(super) fn has_lower_priority(&self, view: &ClusterSnapshot, job: &Job) -> bool {
+        let lowest = self.victims_for(view, job).all.first();
+        lowest.is_some_and(|&(priority, ..)| priority < job.spec.priority)
+    }
+
+    /// Returns the priority and id of each job in the queue and team of `job` that is below `threshold`.
     pub(super) fn ranked_below(
         &self,
         view: &ClusterSnapshot,
         job: &Job,
-        (priority, urgency): (i32, f64),
+        threshold: PreemptionThreshold,
     ) -> impl Iterator<Item = (i32, JobId)> + use<'_> {
-        let ranked = self
-            .ranked
-            .get(&self.team_queue_of(view, job))
-            .unwrap_or(&NO_VICTIMS);
+        let ranked = self.victims_for(view, job);
         let equals = if job.replica.is_some() {
             &ranked.all
         } else {
             &ranked.yielding
         };
-        let first = (priority, i64::MIN, JobId(0));
-        let ranks = ranked
-            .all
-            .range(..first)
-            .chain(equals.range(first..(priority, millionths(urgency), JobId(0))));
+        let first = (threshold.priority, i64::MIN, JobId(0));
+        let max_urgency = millionths(threshold.max_urgency);
+        let end = (threshold.priority, max_urgency, JobId(0));
+        let ranks = ranked.all.range(..first).chain(equals.range(first..end));
         ranks.map(|(priority, _, id)| (*priority, *id))
     }
 }
 
+pub(super) fn checkpoints_on_stop(view: &ClusterSnapshot, job: &Job) -> bool {
+    let estimate = view.estimates.get(&job.id);
+    estimate.is_some_and(|estimate| estimate.checkpoints_on_stop)
+}
+
 pub(super) fn has_checkpointed(view: &ClusterSnapshot, job: &Job) -> bool {
-    let is_reported = || {
-        view.estimates
-            .get(&job.id)
-            .is_some_and(|insight| insight.checkpoints_on_stop)
-    };
     // A job that reports its steps would also have reported a checkpoint.
     if job.checkpoints.is_empty() {
-        job.progress.is_none() && is_reported()
+        job.progress.is_none() && checkpoints_on_stop(view, job)
     } else {
-        job.spec.grace_ms > 0 || is_reported()
+        job.spec.grace_ms > 0 || checkpoints_on_stop(view, job)
     }
 }
 
 /// Returns when the job's minimum runtime ends, which doubles with each eviction, or `None` if it has not checkpointed.
 fn protected_until_ms(view: &ClusterSnapshot, job: &Job) -> Option<u64> {
-    let attempt = job
-        .attempt
-        .as_ref()
-        .filter(|_| has_checkpointed(view, job))?;
+    let attempt = job.attempt.as_ref()?;
+    if !has_checkpointed(view, job) {
+        return None;
+    }
     let evictions = job
         .past
         .iter()
         .filter(|past| matches!(past.end, AttemptEnd::Evicted { .. }));
-    let min_run_ms =
-        MIN_RUN_MS.max(MIN_RUN_PER_STARTUP * berth_planner::restart_cost_ms(job, view));
-    Some(
-        attempt
-            .started_ms
-            .saturating_add(min_run_ms << evictions.count().min(MAX_DOUBLINGS)),
-    )
+    let doublings = evictions.count().min(MAX_DOUBLINGS);
+    let min_run_ms = MIN_RUN_MS.max(MIN_RUN_PER_STARTUP * restart_cost_ms(job, view));
+    Some(attempt.started_ms.saturating_add(min_run_ms << doublings))
 }
 
 /// True if a job may be evicted for a more urgent one.

@@ -3,15 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::Job;
 use berth_planner::policy::{PolicyAction, ProposedBundle};
+use berth_planner::{Job, ShapeId, can_restart_losslessly, is_evictable};
 use berth_types::GpuSharing;
 
 use super::{OrderingRound, RECHECK_MS};
-use crate::duration;
 use crate::learned::families::GpuFootprint;
 use crate::learned::ranking::GroupHead;
-use crate::learned::victims;
+use crate::learned::{gpu_info, victims};
 
 /// The sum of both jobs' relative speeds that is needed to form a pair, and to keep it.
 const MIN_THROUGHPUT_TO_PAIR: f64 = 1.3;
@@ -26,6 +25,7 @@ const TRIAL_PERIOD_MS: u64 = 600_000;
 const MAX_HOSTS: usize = 512;
 
 /// A running job that would take a guest.
+#[derive(Clone, Copy)]
 pub(super) struct HostJob<'v> {
     job: &'v Job,
     footprint: GpuFootprint,
@@ -63,20 +63,12 @@ impl<'v> OrderingRound<'v, '_> {
         for job in state.active_jobs().filter(|job| is_eligible(job)) {
             let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
             let gpus = tasks.flat_map(|task| {
-                let node = state.nodes.get(&task.placement.node);
-                task.placement
-                    .gpus
-                    .iter()
-                    .filter_map(move |share| node?.spec.gpus.get(usize::from(share.gpu)))
+                let shares = task.placement.gpus.iter();
+                shares.filter_map(move |share| gpu_info(state, task.placement.node, share.gpu))
             });
-            let found = self
-                .ranking
-                .predictor
-                .families
-                .footprint(job)
-                .zip(gpus.map(|gpu| gpu.mem_bytes).min());
-            if let Some((footprint, mem_bytes)) = found
-                && berth_planner::is_evictable(state, job)
+            if let Some(footprint) = self.ranking.predictor.families.footprint(job)
+                && let Some(mem_bytes) = gpus.map(|gpu| gpu.mem_bytes).min()
+                && is_evictable(state, job)
             {
                 hosts.entry(layout(job)).or_default().push(HostJob {
                     job,
@@ -88,99 +80,112 @@ impl<'v> OrderingRound<'v, '_> {
         hosts
     }
 
-    /// Starts `head` on a host's GPUs if the pair's throughput is high enough. Returns whether it did.
-    pub(super) fn try_start_shared(&mut self, head: &GroupHead<'v>) -> bool {
-        let job = head.job;
-        let state = &self.view.state;
+    /// Returns the hosts with which sharing pays off, each with the pair's throughput, the highest first.
+    fn rank_hosts(
+        &mut self,
+        job: &Job,
+        footprint: GpuFootprint,
+        shape: ShapeId,
+    ) -> Vec<(f64, HostJob<'v>)> {
         let families = self.ranking.predictor.families;
-        let may_share = state.sharing_mode(job) != GpuSharing::Off && self.is_within_limit(job);
-        let Some(footprint) = may_share.then(|| families.footprint(job)).flatten() else {
-            return false;
-        };
-        let shape = self.scratch.intern_shape(job);
         let hosts = self.hosts.take().unwrap_or_else(|| self.find_hosts());
         let is_eligible = |host: &&HostJob<'v>| {
             !self.order.touched.contains(&host.job.id)
                 && host.job.spec.priority <= job.spec.priority
                 && self.scratch.holds_usable_node(shape, host.job)
         };
-        let gain = |host: &HostJob<'v>| {
-            let [speed, host_speed] =
-                families.predict_shared_speeds(footprint, host.footprint, host.mem_bytes)?;
-            let pays_off =
-                speed + host_speed >= MIN_THROUGHPUT_TO_PAIR && speed.min(host_speed) >= MIN_SPEED;
-            (pays_off && state.may_share_gpus(job, host.job)).then_some((
-                speed + host_speed,
-                host.job,
-                host.footprint,
-            ))
-        };
         let same_layout = hosts.get(&layout(job)).into_iter().flatten();
-        let mut best: Vec<_> = same_layout
-            .filter(is_eligible)
-            .take(MAX_HOSTS)
-            .filter_map(gain)
-            .collect();
+        let mut ranked: Vec<(f64, HostJob<'v>)> = Vec::new();
+        for host in same_layout.filter(is_eligible).take(MAX_HOSTS) {
+            let speeds = families.predict_shared_speeds(footprint, host.footprint, host.mem_bytes);
+            if let Some([speed, host_speed]) = speeds
+                && speed + host_speed >= MIN_THROUGHPUT_TO_PAIR
+                && speed.min(host_speed) >= MIN_SPEED
+                && self.view.state.may_share_gpus(job, host.job)
+            {
+                ranked.push((speed + host_speed, *host));
+            }
+        }
         self.hosts = Some(hosts);
-        best.sort_by(|a, b| b.0.total_cmp(&a.0));
-        let found = best.into_iter().find_map(|(_, host, host_footprint)| {
-            Some((self.scratch.fit_beside(shape, host)?, host, host_footprint))
-        });
-        let Some((plan, host, host_footprint)) = found else {
+        ranked.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+        ranked
+    }
+
+    /// Starts `head` on a host's GPUs if the pair's throughput is high enough. Returns whether it did.
+    pub(super) fn try_start_shared(&mut self, head: &GroupHead<'v>) -> bool {
+        let job = head.job;
+        if self.view.state.sharing_mode(job) == GpuSharing::Off || !self.is_within_limit(job) {
+            return false;
+        }
+        let Some(footprint) = self.ranking.predictor.families.footprint(job) else {
             return false;
         };
-        self.scratch.apply(shape, &plan);
-        *self.used_milligpu.entry(self.queue_name(job)).or_default() +=
-            duration::requested_milligpu(job);
-        self.order.touched.insert(host.id);
+        let shape = self.scratch.intern_shape(job);
+        let found = self
+            .rank_hosts(job, footprint, shape)
+            .into_iter()
+            .find_map(|(_, host)| Some((host, self.scratch.fit_beside(shape, host.job)?)));
+        let Some((host, plan)) = found else {
+            return false;
+        };
+
+        self.allocate(job, shape, &plan);
+        self.order.touched.insert(host.job.id);
         self.order.started.insert(job.id);
-        let [guest_pct, host_pct] =
-            [footprint, host_footprint].map(|footprint| (100.0 * footprint.utilisation).round());
+        let guest_pct = (100.0 * footprint.utilisation).round();
+        let host_pct = (100.0 * host.footprint.utilisation).round();
         let reason = format!(
             "shares the GPUs of job {}: GPU utilisation when alone is {host_pct} % for that job and {guest_pct} % for this one",
-            host.id
+            host.job.id
         );
-        self.order.leading.push(single_action(
-            PolicyAction::Share {
-                job: job.id,
-                beside: host.id,
-            },
-            reason,
-        ));
+        let action = PolicyAction::Share {
+            job: job.id,
+            beside: host.job.id,
+        };
+        self.order.leading.push(single_action(action, reason));
         // Also propose a normal start, since the host's nodes may be under a backfill reservation.
         self.propose_blocked(head);
-        self.wake_at(self.view.now_ms + RECHECK_MS);
+        self.wake_after(RECHECK_MS);
         true
+    }
+
+    /// True if `job` is the one to leave a slow pair: the guest if it can stop, otherwise the host.
+    fn should_leave(&self, job: &Job, other: &Job) -> bool {
+        let view = self.view;
+        let started_ms = |job: &Job| job.attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
+        let guest_can_stop = |guest: &Job| {
+            let is_on_trial = view.now_ms < started_ms(guest) + TRIAL_PERIOD_MS;
+            can_restart_losslessly(view, guest)
+                && (victims::has_checkpointed(view, guest) || is_on_trial)
+        };
+        if started_ms(job) > started_ms(other) {
+            return guest_can_stop(job);
+        }
+        can_restart_losslessly(view, job)
+            && victims::has_checkpointed(view, job)
+            && !guest_can_stop(other)
     }
 
     /// Moves a sharing job to free GPUs that no pending job needs, or requeues it if the pair is too slow.
     pub(super) fn check_pair(&mut self, job: &'v Job) {
         let state = &self.view.state;
         let families = self.ranking.predictor.families;
-        let is_eligible = |job: &Job| {
-            berth_planner::is_evictable(state, job) && !self.order.touched.contains(&job.id)
-        };
+        let is_eligible =
+            |job: &Job| is_evictable(state, job) && !self.order.touched.contains(&job.id);
         let Some(other) = state
             .sharing_partner(job)
             .filter(|other| is_eligible(other) && is_eligible(job) && (self.may_change)(job))
         else {
             return;
         };
-        self.wake_at(self.view.now_ms + RECHECK_MS / 2);
+        self.wake_after(RECHECK_MS / 2);
         let Some((speed, other_speed)) = families
             .shared_speed(job.id)
             .zip(families.shared_speed(other.id))
         else {
             return;
         };
-        let started_ms = |job: &Job| job.attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
-        let is_guest = started_ms(job) > started_ms(other);
-        let may_stop = |job: &Job, is_guest: bool| {
-            berth_planner::can_restart_losslessly(self.view, job)
-                && (victims::has_checkpointed(self.view, job)
-                    || is_guest && self.view.now_ms < started_ms(job) + TRIAL_PERIOD_MS)
-        };
-        let should_leave = may_stop(job, is_guest) && (is_guest || !may_stop(other, true));
+
         let is_too_slow = speed + other_speed < MIN_THROUGHPUT_TO_KEEP
             || speed.min(other_speed) < MIN_SPEED * MOVE_BELOW_SPEED;
         let reason = format!(
@@ -189,7 +194,7 @@ impl<'v> OrderingRound<'v, '_> {
             100.0 * speed,
             100.0 * other_speed
         );
-        let action = if should_leave && is_too_slow {
+        let action = if is_too_slow && self.should_leave(job, other) {
             PolicyAction::Unshare(job.id)
         } else if speed.min(other_speed) < MOVE_BELOW_SPEED
             && victims::yields_to_urgency(self.view, job)

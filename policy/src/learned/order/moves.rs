@@ -1,7 +1,7 @@
 //! Moves running jobs, through a checkpoint, to faster GPUs that no pending job has taken.
 
 use berth_planner::policy::{PolicyAction, ProposedBundle};
-use berth_planner::{Job, PlacementScorer};
+use berth_planner::{Job, PlacementScorer, is_evictable, restart_cost_ms};
 use berth_types::MILLI;
 
 use super::{MOVE_SEARCH_INTERVAL_MS, OrderingRound};
@@ -12,6 +12,8 @@ use crate::scratch_capacity::PreemptionPlan;
 
 /// Limit on the jobs whose placements are scored in one search.
 const MAX_MOVE_CANDIDATES: usize = 32;
+/// A job without a checkpoint is examined again after its runtime divided by this.
+const UNSAVED_RECHECK_DIVISOR: u64 = 4;
 
 impl<'v> OrderingRound<'v, '_> {
     /// Tries the jobs with the highest gain per GPU first.
@@ -21,16 +23,14 @@ impl<'v> OrderingRound<'v, '_> {
         };
         let view = self.view;
         let free = self.scratch.free_by_model();
-        let mut gains = Vec::new();
+        let mut gains: Vec<(f64, _)> = Vec::new();
         for job in view.state.active_jobs() {
-            let speedups = self
-                .is_movable(job)
-                .then(|| placer.speedups(view, job, &free));
-            let Some((_, speedup)) = speedups
-                .flatten()
-                .filter(|(potential, _)| *potential >= MIN_MOVE_SPEEDUP)
-            else {
+            if !self.is_movable(job) {
                 continue;
+            }
+            let speedup = match placer.speedups(view, job, &free) {
+                Some((potential, immediate)) if potential >= MIN_MOVE_SPEEDUP => immediate,
+                _ => continue,
             };
             // A checkpoint or another job's end can enable the move without triggering a round. The longer a job has
             // gone without a checkpoint, the less likely one is.
@@ -39,15 +39,14 @@ impl<'v> OrderingRound<'v, '_> {
             } else {
                 duration::worked_ms(job, view.now_ms)
             };
-            self.wake_at(view.now_ms + MOVE_SEARCH_INTERVAL_MS.max(unsaved_ms / 4));
+            self.wake_after(MOVE_SEARCH_INTERVAL_MS.max(unsaved_ms / UNSAVED_RECHECK_DIVISOR));
             if speedup >= MIN_MOVE_SPEEDUP && victims::yields_to_urgency(view, job) {
-                gains.push((
-                    (speedup - 1.0) / duration::allocated_milligpu(job) as f64,
-                    job,
-                ));
+                let gain = (speedup - 1.0) / duration::allocated_milligpu(job) as f64;
+                gains.push((gain, job));
             }
         }
-        gains.sort_by(|a, b| b.0.total_cmp(&a.0));
+
+        gains.sort_by(|(a, _), (b, _)| b.total_cmp(a));
         for (_, job) in gains.into_iter().take(MAX_MOVE_CANDIDATES) {
             self.try_move(&mut placer, job);
         }
@@ -57,20 +56,17 @@ impl<'v> OrderingRound<'v, '_> {
     /// True if the job may move once it has checkpointed and run for its minimum time.
     fn is_movable(&self, job: &Job) -> bool {
         let state = &self.view.state;
-        let has_whole_gpus = job
-            .spec
-            .groups
-            .iter()
-            .all(|group| group.resources.milligpu % MILLI == 0);
+        let mut groups = job.spec.groups.iter();
+        let has_whole_gpus = groups.all(|group| group.resources.milligpu % MILLI == 0);
         has_whole_gpus
             && (job.progress.is_some() || victims::has_checkpointed(self.view, job))
             && job.replica.is_none()
             && job.generation().is_none()
             && job.borrowed_milligpu() == 0
             && job.tolerates_restarts()
-            && !self.ranking.predictor.resizable.contains(&job.id)
+            && !self.is_resizable(job)
             && !self.order.touched.contains(&job.id)
-            && berth_planner::is_evictable(state, job)
+            && is_evictable(state, job)
             && state.sharing_partner(job).is_none()
             && (self.may_change)(job)
     }
@@ -84,14 +80,17 @@ impl<'v> OrderingRound<'v, '_> {
             return;
         };
         let prediction = JobPrediction {
-            restart_s: Some(berth_planner::restart_cost_ms(job, self.view) as f64 / 1000.0),
+            restart_s: Some(restart_cost_ms(job, self.view) as f64 / 1000.0),
             ..self.predict(job)
         };
         placer.predictions.insert(job.id, prediction);
-        let scored = placer.score(self.view, job, &candidates, true);
+        let explain = true;
+        let scored = placer.score(self.view, job, &candidates, explain);
+        // The first candidate is the current placement.
         if scored.choice.index == 0 {
             return;
         }
+
         let placed = candidates
             .placements
             .swap_remove(scored.choice.index)
@@ -105,10 +104,7 @@ impl<'v> OrderingRound<'v, '_> {
             reason: scored.choice.reason,
         });
         self.order.touched.insert(job.id);
-        let tasks = placed.tasks.iter();
-        self.order
-            .taken_gpus
-            .extend(tasks.flat_map(|task| task.gpus.iter().map(|share| (task.node, share.gpu))));
+        self.order.take_gpus(&placed.tasks);
         // The job's current GPUs stay allocated until it has checkpointed.
         let evicted = Vec::new();
         self.scratch

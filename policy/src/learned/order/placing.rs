@@ -8,7 +8,7 @@ use crate::duration;
 use crate::learned::durations::ForecastBasis;
 use crate::learned::placement::{JobPrediction, LearnedPlacer};
 use crate::learned::ranking::GroupHead;
-use crate::learned::urgency;
+use crate::learned::{gpu_info, urgency};
 use crate::scratch_capacity::PreemptionPlan;
 
 /// Limit on the running jobs from which release rates are estimated.
@@ -33,7 +33,7 @@ impl<'v> OrderingRound<'v, '_> {
     ) {
         if placer.model_count() < 2
             || self.order.avoided_models.len() >= MAX_DECLINED
-            || self.ranking.predictor.resizable.contains(&job.id)
+            || self.is_resizable(job)
             || !may_avoid_models(self.view, job)
         {
             return;
@@ -42,16 +42,17 @@ impl<'v> OrderingRound<'v, '_> {
             self.running_rates = self.release_rates(placer);
         }
         let shape = self.scratch.intern_shape(job);
+        let spans_nodes = duration::requested_milligpu(job) > self.ranking.node_milligpu;
         let avoided = placer.slow_models(
             job,
             prediction,
             &self.scratch.supply(shape),
             &self.running_rates,
             self.avoiding_gpus,
-            duration::requested_milligpu(job) > self.ranking.node_milligpu,
+            spans_nodes,
         );
         if !avoided.is_empty() {
-            self.avoiding_gpus += duration::requested_milligpu(job) as f64 / f64::from(MILLI);
+            self.avoiding_gpus += duration::requested_gpus(job);
             self.order.avoided_models.insert(job.id, avoided);
         }
     }
@@ -79,8 +80,10 @@ impl<'v> OrderingRound<'v, '_> {
         shape: ShapeId,
         tightest: PreemptionPlan<'v>,
     ) -> Option<PreemptionPlan<'v>> {
-        let has_gpus = duration::requested_milligpu(job) > 0;
-        let Some(mut placer) = self.order.placer.take_if(|_| has_gpus) else {
+        if duration::requested_milligpu(job) == 0 {
+            return Some(tightest);
+        }
+        let Some(mut placer) = self.order.placer.take() else {
             return Some(tightest);
         };
         let mut candidates =
@@ -92,20 +95,20 @@ impl<'v> OrderingRound<'v, '_> {
                 self.running_rates = self.release_rates(&placer);
             }
             let mut rates = self.running_rates.clone();
-            self.started_rates
-                .iter()
-                .for_each(|(model, rate)| rates[*model] += rate);
+            for &(model, rate) in &self.started_rates {
+                rates[model] += rate;
+            }
             placer.predictions.entry(job.id).or_default().release_rates = rates;
         }
-        let scored = placer.score(self.view, job, &candidates, false);
+
+        let explain = false;
+        let scored = placer.score(self.view, job, &candidates, explain);
         self.order.placement_rows.push(scored.rows);
         let chosen = candidates.placements.swap_remove(scored.choice.index);
         if scored.choice.waits {
             self.declined.add(job);
-        } else if let Some(model) = chosen
-            .models
-            .first()
-            .and_then(|model| placer.model_index(&candidates.supply[*model].model.name))
+        } else if let Some(&first) = chosen.models.first()
+            && let Some(model) = placer.model_index(&candidates.supply[first].model.name)
         {
             let remaining_s = placer
                 .predictions
@@ -126,32 +129,18 @@ impl<'v> OrderingRound<'v, '_> {
         let state = &self.view.state;
         let mut rates = vec![0.0; placer.model_count()];
         let step = state.active.len().div_ceil(MAX_SAMPLED_JOBS).max(1);
-        for job in state
-            .active
-            .iter()
-            .step_by(step)
-            .filter_map(|id| state.job(*id))
-        {
+        let sample = state.active.iter().step_by(step);
+        for job in sample.filter_map(|id| state.job(*id)) {
             let mut tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
             let model = tasks.find_map(|task| {
-                let gpu = usize::from(task.placement.gpus.first()?.gpu);
-                placer.model_index(
-                    &state
-                        .nodes
-                        .get(&task.placement.node)?
-                        .spec
-                        .gpus
-                        .get(gpu)?
-                        .model,
-                )
+                let share = task.placement.gpus.first()?;
+                placer.model_index(&gpu_info(state, task.placement.node, share.gpu)?.model)
             });
             if let Some(model) = model
                 && job.replica.is_none()
             {
-                let (remaining, _) = self
-                    .ranking
-                    .predictor
-                    .remaining_and_waited(job, self.view.now_ms);
+                let predictor = &mut self.ranking.predictor;
+                let (remaining, _) = predictor.remaining_and_waited(job, self.view.now_ms);
                 let gpus = duration::allocated_milligpu(job) as f64 / f64::from(MILLI);
                 rates[model] += step as f64 * gpus / remaining.log_mean.exp();
             }

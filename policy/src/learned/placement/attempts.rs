@@ -3,6 +3,9 @@
 use berth_planner::{GpuSupply, Job, State};
 use berth_types::{AttemptEnd, PastAttempt};
 
+use crate::learned::gpu_info;
+
+const GIB: u64 = 1 << 30;
 /// An attempt that fails so soon may not have found a kernel for its GPU.
 const EARLY_EXIT_MS: u64 = 60_000;
 
@@ -23,17 +26,18 @@ impl ModelCompatibility {
                 AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
             )
         };
-        let last = job
-            .past
-            .last()
-            .filter(|last| job.is_pending() && has_failed(last))?;
+        let last = job.past.last()?;
+        if !job.is_pending() || !has_failed(last) {
+            return None;
+        }
+
         let model_of = |past: &PastAttempt| {
-            let (node, gpu) = past.gpus.first()?;
-            let gpu = state.nodes.get(node)?.spec.gpus.get(usize::from(*gpu))?;
+            let &(node, index) = past.gpus.first()?;
+            let gpu = gpu_info(state, node, index)?;
             supply.iter().position(|entry| {
                 entry.gpus > 0
                     && entry.model.name.eq_ignore_ascii_case(&gpu.model)
-                    && entry.model.mem_bytes >> 30 == gpu.mem_bytes >> 30
+                    && entry.model.mem_bytes / GIB == gpu.mem_bytes / GIB
             })
         };
         let failed_on = model_of(last)?;
@@ -41,23 +45,25 @@ impl ModelCompatibility {
             let saved_on = model_of(job.past.iter().find(|past| past.epoch == newest.epoch)?)?;
             return (saved_on != failed_on).then_some(Self::WorksOn(saved_on));
         }
+
         let failed_early = |past: &PastAttempt| {
             has_failed(past)
                 && past.ended_ms < past.started_ms + EARLY_EXIT_MS
                 && model_of(past) == Some(failed_on)
         };
-        job.past
-            .last_chunk::<2>()?
-            .iter()
-            .all(failed_early)
-            .then_some(Self::FailsOn(failed_on))
+        let [previous, _] = job.past.last_chunk::<2>()?;
+        (failed_early(previous) && failed_early(last)).then_some(Self::FailsOn(failed_on))
     }
 }
 
-/// True if another node can be relied on to find a running job's checkpoints. A directory that the user names may turn out to be
-/// local, so it must have served another node before.
+/// True if another node can be relied on to find a running job's checkpoints. A directory that the user names may turn
+/// out to be local, so it must have served another node before.
 pub(super) fn can_change_nodes(job: &Job) -> bool {
     let checkpoint = &job.spec.checkpoint;
+    if checkpoint.dir.is_empty() || checkpoint.copies.is_some_and(|copies| copies > 0) {
+        return true;
+    }
+
     let current = job
         .attempt
         .as_ref()
@@ -69,9 +75,10 @@ pub(super) fn can_change_nodes(job: &Job) -> bool {
         .filter(|past| past.ended_ms >= past.started_ms + EARLY_EXIT_MS)
         .filter_map(|past| Some((*past.nodes.first()?, past.resumed_step)));
     let attempts: Vec<_> = past.chain(current).collect();
-    checkpoint.dir.is_empty()
-        || checkpoint.copies.is_some_and(|copies| copies > 0)
-        || attempts
-            .windows(2)
-            .any(|pair| pair[0].0 != pair[1].0 && pair[1].1 > pair[0].1)
+    attempts.windows(2).any(|pair| {
+        let (old_node, old_step) = pair[0];
+        let (new_node, new_step) = pair[1];
+        let has_advanced = new_step.is_some_and(|new| old_step.is_none_or(|old| new > old));
+        new_node != old_node && has_advanced
+    })
 }

@@ -1,7 +1,7 @@
 //! How fast a GPU's clock is under load, against its peers.
 //!
-//! For a compute-bound kernel, clock and runtime correlate at -0.94 (Sinha et al., "Not All GPUs Are Created Equal", SC 2022). The
-//! highest clock is no reference, since many models never hold it under load.
+//! For a compute-bound kernel, clock and runtime correlate at -0.94 (Sinha et al., "Not All GPUs Are Created Equal", SC
+//! 2022). The highest clock is no reference, since many models never hold it under load.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,9 @@ pub(super) const HW_SLOWDOWN: u64 = 0x8 | 0x80;
 const MIN_LOAD_PCT: u64 = 30;
 /// Smaller differences are noise, or the steps in which clocks move.
 const TOLERANCE: f64 = 0.05;
-/// A heavy kernel alone can bring a healthy GPU to its power cap, and its clock down to this share of other jobs' GPUs.
+/// A heavy kernel alone can bring a healthy GPU to its power cap, and its clock to this share of other jobs' GPUs.
 const HEAVY_KERNEL_RATIO: f64 = 0.75;
-/// A GPU that is capped at less than this share of what others of its model have drawn has a lower power limit than they do.
+/// A GPU that is capped below this share of what others of its model have drawn has a lower power limit than they do.
 const LOW_CAP_RATIO: f64 = 0.7;
 
 /// Percent of the highest clock.
@@ -29,10 +29,10 @@ pub(super) fn under_load(digest: &GpuDigest) -> Option<ClockPercent> {
         Some(pct) => pct >= MIN_LOAD_PCT,
         None => is_throttled(digest),
     };
-    let (mhz, max_mhz) = digest
-        .sm_mhz
-        .zip(digest.max_sm_mhz)
-        .filter(|(mhz, max_mhz)| is_loaded && *mhz > 0 && *max_mhz > 0)?;
+    let (mhz, max_mhz) = digest.sm_mhz.zip(digest.max_sm_mhz)?;
+    if !is_loaded || mhz == 0 || max_mhz == 0 {
+        return None;
+    }
     Some((mhz.saturating_mul(100) / max_mhz).clamp(1, 100) as ClockPercent)
 }
 
@@ -43,54 +43,63 @@ fn is_throttled(digest: &GpuDigest) -> bool {
 /// The latest clocks of all GPUs that had no thermal or hardware slowdown.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerClocks {
+    /// Each GPU's index into `models`, and its clock.
     latest: BTreeMap<(NodeId, u16), (usize, ClockPercent)>,
-    /// Models as nodes report them, with the number of GPUs at each clock.
-    models: Vec<(String, [u32; 101])>,
-    /// Highest power draw seen for each entry of `models`.
-    max_power_mw: Vec<u64>,
+    models: Vec<ModelClocks>,
+}
+
+#[derive(Clone, Debug)]
+struct ModelClocks {
+    /// The model as nodes report it.
+    name: String,
+    /// The number of GPUs at each [`ClockPercent`].
+    histogram: [u32; 101],
+    max_power_mw: u64,
 }
 
 impl PeerClocks {
+    fn index_of(&self, model: &str) -> Option<usize> {
+        self.models.iter().position(|peers| peers.name == model)
+    }
+
     pub(super) fn record(&mut self, node: NodeId, model: &str, digest: &GpuDigest) {
         let Some(clock) = under_load(digest) else {
             return;
         };
-        let index = self
-            .models
-            .iter()
-            .position(|(name, _)| name == model)
-            .unwrap_or_else(|| {
-                self.models.push((model.to_owned(), [0; 101]));
-                self.max_power_mw.push(0);
-                self.models.len() - 1
+        let index = self.index_of(model).unwrap_or(self.models.len());
+        if index == self.models.len() {
+            self.models.push(ModelClocks {
+                name: model.to_owned(),
+                histogram: [0; 101],
+                max_power_mw: 0,
             });
-        self.max_power_mw[index] = self.max_power_mw[index].max(digest.power_mw.unwrap_or(0));
+        }
+
+        let peers = &mut self.models[index];
+        peers.max_power_mw = peers.max_power_mw.max(digest.power_mw.unwrap_or(0));
         let previous = if is_throttled(digest) {
             self.latest.remove(&(node, digest.gpu))
         } else {
-            self.models[index].1[usize::from(clock)] += 1;
+            peers.histogram[usize::from(clock)] += 1;
             self.latest.insert((node, digest.gpu), (index, clock))
         };
         if let Some((index, clock)) = previous {
-            self.models[index].1[usize::from(clock)] -= 1;
+            self.models[index].histogram[usize::from(clock)] -= 1;
         }
     }
 
     pub(super) fn remove_node(&mut self, node: NodeId) {
-        for (_, (index, clock)) in self
-            .latest
-            .extract_if((node, 0)..=(node, u16::MAX), |_, _| true)
-        {
-            self.models[index].1[usize::from(clock)] -= 1;
+        let gpus = (node, 0)..=(node, u16::MAX);
+        for (_, (index, clock)) in self.latest.extract_if(gpus, |_, _| true) {
+            self.models[index].histogram[usize::from(clock)] -= 1;
         }
     }
 
     /// True if the GPU is at a power cap that is plausibly the same as its peers'.
     pub(super) fn is_at_normal_cap(&self, model: &str, digest: &GpuDigest) -> bool {
         let is_low = |power_mw: u64| {
-            let index = self.models.iter().position(|(name, _)| name == model);
-            index.is_some_and(|index| {
-                (power_mw as f64) < LOW_CAP_RATIO * self.max_power_mw[index] as f64
+            self.index_of(model).is_some_and(|index| {
+                (power_mw as f64) < LOW_CAP_RATIO * self.models[index].max_power_mw as f64
             })
         };
         digest.throttle.unwrap_or(0) & POWER_CAP != 0 && !digest.power_mw.is_some_and(is_low)
@@ -98,19 +107,22 @@ impl PeerClocks {
 
     /// The upper median of a model's clocks, and how many GPUs that rests on.
     pub(super) fn median(&self, model: &str) -> Option<(ClockPercent, u32)> {
-        let (_, counts) = self.models.iter().find(|(name, _)| name == model)?;
-        let total = counts.iter().sum::<u32>();
-        let mut below = 0;
-        let median = counts.iter().position(|count| {
-            below += count;
-            2 * below > total
-        })?;
-        Some((median as ClockPercent, total))
+        let histogram = &self.models[self.index_of(model)?].histogram;
+        let total: u32 = histogram.iter().sum();
+        let mut cumulative = 0;
+        for (clock, &count) in histogram.iter().enumerate() {
+            cumulative += count;
+            if 2 * cumulative > total {
+                return Some((clock as ClockPercent, total));
+            }
+        }
+        None
     }
 }
 
-/// Returns the fraction of its speed that a GPU lacks, or `None` if unknown. `job_median` is the median clock of the job's other GPUs on
-/// this node, which run the same kernels, and `median` that of the model. For `is_capped`, see [`PeerClocks::is_at_normal_cap`].
+/// Returns the fraction of its speed that a GPU lacks, or `None` if unknown. `job_median` is the median clock of the
+/// job's other GPUs on this node, which run the same kernels, and `median` that of the model. For `is_capped`, see
+/// [`PeerClocks::is_at_normal_cap`].
 pub(super) fn deficit(
     digest: &GpuDigest,
     median: Option<(ClockPercent, u32)>,
@@ -119,10 +131,10 @@ pub(super) fn deficit(
 ) -> Option<f64> {
     let clock = f64::from(under_load(digest)?);
     let model_reference = match median {
-        _ if is_throttled(digest) => Some(median.map_or(100.0, |(median, _)| f64::from(median))),
-        Some((median, 2..)) => {
-            Some(f64::from(median) * if is_capped { HEAVY_KERNEL_RATIO } else { 1.0 })
-        }
+        None if is_throttled(digest) => Some(100.0),
+        Some((median, _)) if is_throttled(digest) => Some(f64::from(median)),
+        Some((median, 2..)) if is_capped => Some(f64::from(median) * HEAVY_KERNEL_RATIO),
+        Some((median, 2..)) => Some(f64::from(median)),
         // The GPU has no peers.
         _ => (clock >= 100.0 * (1.0 - TOLERANCE)).then_some(clock),
     };
@@ -130,11 +142,8 @@ pub(super) fn deficit(
         .into_iter()
         .chain(job_median.map(f64::from))
         .reduce(f64::max)?;
-    Some(
-        Some(1.0 - clock / reference)
-            .filter(|deficit| *deficit > TOLERANCE)
-            .unwrap_or(0.0),
-    )
+    let deficit = 1.0 - clock / reference;
+    Some(if deficit > TOLERANCE { deficit } else { 0.0 })
 }
 
 #[cfg(test)]
@@ -179,9 +188,7 @@ mod tests {
         };
         let mut peers = PeerClocks::default();
         peers.record(NodeId(1), "v100", &capped(300));
-        assert_eq!(
-            [290, 150].map(|watts| peers.is_at_normal_cap("v100", &capped(watts))),
-            [true, false]
-        );
+        assert!(peers.is_at_normal_cap("v100", &capped(290)));
+        assert!(!peers.is_at_normal_cap("v100", &capped(150)));
     }
 }

@@ -1,7 +1,8 @@
-//! The condition of each GPU and node: how slow it was under load, and how likely it is to fail. Evidence fades over weeks.
+//! The condition of each GPU and node: how slow it was under load, and how likely it is to fail.
 //!
-//! The hazards follow the first half of the InfiniteHBD trace (Shou et al., SIGCOMM 2025): of 1,000 nodes that never failed, 2 fail in
-//! a day; of those that came back within the last week about 20, and within the last day about 100.
+//! Evidence fades over weeks. The hazards follow the first half of the InfiniteHBD trace (Shou et al., SIGCOMM 2025):
+//! of 1,000 nodes that never failed, 2 fail in a day; of those that came back within the last week about 20, and within
+//! the last day about 100.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,11 +10,13 @@ use std::sync::Arc;
 use berth_planner::health::{GpuContext, GpuTelemetry, HealthRecords};
 use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry};
 use berth_planner::{HardwareId, LearnedState, Node, NodeEvent, State, SuspectHardware};
+use berth_types::units::pluralise;
 use berth_types::{DegradedHardware, GpuDigest, NodeId};
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use super::clocks::{self, PeerClocks};
+use super::measurements::MAX_REPORTED;
 use crate::learned_state::{LearnedMap, stable_hash};
 
 /// The subject under which conditions are stored in the learned state.
@@ -29,6 +32,8 @@ const SAME_FAULT_MS: u64 = 600_000;
 /// slowdown temperature.
 const WARNING_WEIGHT: f32 = 0.3;
 const HOT_MARGIN_C: i16 = 3;
+/// A node's clocks count as even if they differ by fewer percentage points than this.
+const EVEN_CLOCK_SPREAD: u8 = 3;
 /// Half-lives with which a GPU's recorded deficit follows its readings: while it gets slower, gets faster, or is idle.
 const WORSEN_HALF_LIFE_MS: f64 = 10_000.0;
 const RECOVER_HALF_LIFE_MS: f64 = 600_000.0;
@@ -49,7 +54,7 @@ struct ConditionRecord {
     /// Fault counts as of `faulted_ms`, each decaying with its half-life in [`FAULT_HAZARDS`].
     faults: [f32; 2],
     faulted_ms: u64,
-    /// The number of the last outage's event, or the time of the last Xid, so that a new leader does not count it again.
+    /// The number of the last outage's event, or the time of the last Xid, so that a new leader does not recount it.
     counted: u64,
     /// Fraction of its speed that the GPU lacked under load, as of `read_ms`.
     deficit: f32,
@@ -77,7 +82,10 @@ struct NodeConditionRecords {
 impl ConditionRecord {
     fn decayed_faults(&self, now_ms: u64) -> [f64; 2] {
         let days = now_ms.saturating_sub(self.faulted_ms) as f64 / DAY_MS;
-        [0, 1].map(|index| f64::from(self.faults[index]) * (-days / FAULT_HAZARDS[index].1).exp2())
+        std::array::from_fn(|term| {
+            let (_, half_life_days) = FAULT_HAZARDS[term];
+            f64::from(self.faults[term]) * (-days / half_life_days).exp2()
+        })
     }
 
     fn hazard(&self, now_ms: u64) -> f64 {
@@ -89,8 +97,8 @@ impl ConditionRecord {
     }
 
     fn deficit(&self, now_ms: u64) -> f64 {
-        f64::from(self.deficit)
-            * (-(now_ms.saturating_sub(self.read_ms) as f64) / IDLE_HALF_LIFE_MS).exp2()
+        let idle_ms = now_ms.saturating_sub(self.read_ms) as f64;
+        f64::from(self.deficit) * (-idle_ms / IDLE_HALF_LIFE_MS).exp2()
     }
 
     fn add_fault(&mut self, fault: FaultEvidence, now_ms: u64) {
@@ -107,6 +115,18 @@ impl ConditionRecord {
             self.faulted_ms = now_ms;
             self.counts[fault as usize] += 1;
         }
+    }
+
+    /// Returns `None` unless the hardware is notably slow or likely to fail.
+    fn degradation(&self, gpu: Option<u16>, now_ms: u64) -> Option<HardwareCondition> {
+        let deficit = self.deficit(now_ms);
+        let hazard = self.hazard(now_ms);
+        let is_slow = deficit >= NOTABLE_DEFICIT;
+        (is_slow || hazard >= NOTABLE_HAZARD).then(|| HardwareCondition {
+            speed_factor: if is_slow { 1.0 - deficit } else { 1.0 },
+            hazard,
+            evidence: self.evidence(gpu.is_some(), deficit),
+        })
     }
 
     fn evidence(&self, is_gpu: bool, deficit: f64) -> String {
@@ -137,12 +157,11 @@ impl ConditionRecord {
             "uncorrected ECC error",
             "warning sign",
         ];
-        let counts = self
-            .counts
-            .iter()
-            .zip(names)
-            .filter(|(count, _)| **count > 0);
-        parts.extend(counts.map(|(count, name)| berth_types::units::pluralise(count, name)));
+        for (count, name) in self.counts.iter().zip(names) {
+            if *count > 0 {
+                parts.push(pluralise(count, name));
+            }
+        }
         parts.join(", ")
     }
 }
@@ -184,12 +203,27 @@ impl ConditionTracker {
     pub(super) fn observe(&mut self, view: &ClusterSnapshot) {
         self.count_outages(&view.state);
         self.count_health_events(&view.state);
+        self.observe_telemetry(view);
+
+        // Building the summary costs about a microsecond per suspect, so a large one is rebuilt less often.
+        let age_ms = view.now_ms.abs_diff(self.summarised_ms);
+        let min_age_ms = self.summary.degraded.len() as u64 / 4;
+        let has_decayed = age_ms >= SUMMARY_INTERVAL_MS && !self.nodes.is_empty();
+        if (self.is_stale && age_ms >= min_age_ms) || has_decayed {
+            self.summarise(view);
+        }
+    }
+
+    fn observe_telemetry(&mut self, view: &ClusterSnapshot) {
         let previous = std::mem::replace(&mut self.telemetry, view.telemetry.clone());
         let mut updates = Vec::new();
         for change in previous.diff(&view.telemetry) {
             match change {
                 DiffItem::Add(node, digests) => updates.push((*node, &[][..], digests)),
-                DiffItem::Update { old, new } => updates.push((*new.0, &old.1[..], new.1)),
+                DiffItem::Update {
+                    old: (_, old),
+                    new: (node, new),
+                } => updates.push((*node, &old[..], new)),
                 DiffItem::Remove(node, _) => self.peers.remove_node(*node),
             }
         }
@@ -197,6 +231,8 @@ impl ConditionTracker {
             .into_iter()
             .filter_map(|(id, old, new)| Some((view.state.nodes.get(&id)?, old, new)))
             .collect();
+
+        // All clocks are recorded before any GPU is compared with its peers.
         for (node, _, digests) in &updates {
             for digest in digests.iter() {
                 if let Some(gpu) = node.spec.gpus.get(usize::from(digest.gpu)) {
@@ -207,32 +243,22 @@ impl ConditionTracker {
         for (node, old, new) in updates {
             self.observe_node(view, node, old, new);
         }
-        // Building the summary costs about a microsecond per suspect.
-        let age_ms = view.now_ms.abs_diff(self.summarised_ms);
-        let size = self.summary.degraded.len() as u64;
-        if self.is_stale && age_ms >= size / 4
-            || age_ms >= SUMMARY_INTERVAL_MS && !self.nodes.is_empty()
-        {
-            self.summarise(view);
-        }
     }
 
-    /// An outage counts when it ends, since the risk is highest right after. A drained node may be rebooted at will, and
-    /// one that is back before it counts as lost has only had its agent restarted.
+    /// An outage counts when it ends, since the risk is highest right after. A drained node may be rebooted at will,
+    /// and one that is back before it counts as lost has only had its agent restarted.
     fn count_outages(&mut self, state: &State) {
         let mut undrained = BTreeSet::new();
         let mut outages = Vec::new();
-        for event in state
-            .events
-            .iter()
-            .rev()
-            .take_while(|event| event.seq >= self.next_event)
-        {
+        let newest_first = state.events.iter().rev();
+        for event in newest_first.take_while(|event| event.seq >= self.next_event) {
             let Some(node) = event.node.and_then(|id| state.nodes.get(&id)) else {
                 continue;
             };
             match NodeEvent::from_event(event) {
-                Some(NodeEvent::Undrained) => drop(undrained.insert(node.id)),
+                Some(NodeEvent::Undrained) => {
+                    undrained.insert(node.id);
+                }
                 Some(NodeEvent::Returned)
                     if node.drain.is_none() && !undrained.contains(&node.id) =>
                 {
@@ -242,11 +268,10 @@ impl ConditionTracker {
             }
         }
         self.next_event = state.next_event;
+
         for (node, seq, at_ms) in outages.into_iter().rev() {
-            if self
-                .record(node, None)
-                .is_none_or(|record| record.counted < seq)
-            {
+            let stored = self.record(node, None);
+            if stored.is_none_or(|record| record.counted < seq) {
                 let record = self.record_mut(node, None);
                 record.counted = seq;
                 record.add_fault(FaultEvidence::Failure, at_ms);
@@ -258,12 +283,10 @@ impl ConditionTracker {
     fn count_health_events(&mut self, state: &State) {
         let previous = std::mem::replace(&mut self.health, state.health.clone());
         for change in previous.diff(&state.health) {
-            let (DiffItem::Add(id, health)
-            | DiffItem::Update {
-                new: (id, health), ..
-            }) = change
-            else {
-                continue;
+            let (id, health) = match change {
+                DiffItem::Add(id, health) => (id, health),
+                DiffItem::Update { new, .. } => new,
+                DiffItem::Remove(..) => continue,
             };
             let Some(node) = state.nodes.get(id) else {
                 continue;
@@ -275,19 +298,19 @@ impl ConditionTracker {
                         .add_fault(FaultEvidence::Warning, status.warned_ms);
                 }
             }
-            for (gpu, health) in health
-                .gpus
-                .iter()
-                .filter(|(_, health)| health.blamed_ms > 0)
-            {
+
+            for (gpu, status) in &health.gpus {
+                if status.blamed_ms == 0 {
+                    continue;
+                }
                 let stored = self
                     .nodes
                     .get(node_key(node))
                     .and_then(|stored| stored.records.get(&Some(*gpu)));
-                if stored.is_none_or(|record| record.counted != health.blamed_ms) {
+                if stored.is_none_or(|record| record.counted != status.blamed_ms) {
                     let record = self.record_mut(node, Some(*gpu));
-                    record.counted = health.blamed_ms;
-                    record.add_fault(FaultEvidence::Failure, health.blamed_ms);
+                    record.counted = status.blamed_ms;
+                    record.add_fault(FaultEvidence::Failure, status.blamed_ms);
                 }
             }
         }
@@ -304,19 +327,20 @@ impl ConditionTracker {
         let is_even = loaded()
             .max()
             .zip(loaded().min())
-            .is_none_or(|(max, min)| max - min < 3);
+            .is_none_or(|(max, min)| max - min < EVEN_CLOCK_SPREAD);
         let context = (!is_even).then(|| GpuContext::for_node(&view.state, node.id));
-        let mut median = ("", None);
+        // The median is computed once for consecutive GPUs of one model.
+        let mut median_model = "";
+        let mut median: Option<(u8, u32)> = None;
         for digest in digests {
             let last = previous.iter().find(|last| last.gpu == digest.gpu);
-            let Some(gpu) = node
-                .spec
-                .gpus
-                .get(usize::from(digest.gpu))
-                .filter(|_| last.is_none_or(|last| last.at_ms != digest.at_ms))
-            else {
+            if last.is_some_and(|last| last.at_ms == digest.at_ms) {
+                continue;
+            }
+            let Some(gpu) = node.spec.gpus.get(usize::from(digest.gpu)) else {
                 continue;
             };
+
             let has_grown = |count: fn(&GpuDigest) -> Option<u64>| {
                 last.and_then(count)
                     .zip(count(digest))
@@ -329,26 +353,19 @@ impl ConditionTracker {
                 self.record_mut(node, Some(digest.gpu))
                     .add_fault(FaultEvidence::Warning, view.now_ms);
             }
+
             if clocks::under_load(digest).is_some() {
-                if median.0 != gpu.model || median.1.is_none() {
-                    median = (&gpu.model, self.peers.median(&gpu.model));
+                if median_model != gpu.model || median.is_none() {
+                    median_model = &gpu.model;
+                    median = self.peers.median(&gpu.model);
                 }
                 let job_median = context
                     .as_ref()
                     .and_then(|context| median_in_job(context, digests, digest.gpu));
                 let interval_ms = last.map(|last| digest.at_ms.abs_diff(last.at_ms));
-                self.observe_gpu(
-                    node,
-                    digest,
-                    clocks::deficit(
-                        digest,
-                        median.1,
-                        job_median,
-                        self.peers.is_at_normal_cap(&gpu.model, digest),
-                    ),
-                    interval_ms,
-                    view.now_ms,
-                );
+                let is_capped = self.peers.is_at_normal_cap(&gpu.model, digest);
+                let deficit = clocks::deficit(digest, median, job_median, is_capped);
+                self.observe_gpu(node, digest, deficit, interval_ms, view.now_ms);
             }
         }
     }
@@ -372,6 +389,7 @@ impl ConditionTracker {
         if !is_hot && deficit.max(previous) < NOTABLE_DEFICIT / 2.0 {
             return;
         }
+
         let half_life_ms = if deficit > previous {
             WORSEN_HALF_LIFE_MS
         } else {
@@ -413,75 +431,47 @@ impl ConditionTracker {
     }
 
     fn summarise(&mut self, view: &ClusterSnapshot) {
-        let state = &view.state;
-        let now_ms = view.now_ms;
-        let mut degraded = Vec::new();
+        let mut degraded: Vec<(HardwareId, &String, HardwareCondition)> = Vec::new();
         for stored in self.nodes.values() {
-            let Some(node) = state
-                .node_ids
-                .get(stored.name.as_str())
-                .and_then(|id| state.nodes.get(id))
-            else {
+            let Some(node) = view.state.node_named(&stored.name) else {
                 continue;
             };
-            for (gpu, record) in stored
-                .records
-                .iter()
-                .filter(|(gpu, record)| record.uuid == uuid_hash(node, **gpu))
-            {
-                let deficit = record.deficit(now_ms);
-                let hazard = record.hazard(now_ms);
-                if deficit >= NOTABLE_DEFICIT || hazard >= NOTABLE_HAZARD {
-                    let speed_factor = if deficit >= NOTABLE_DEFICIT {
-                        1.0 - deficit
-                    } else {
-                        1.0
-                    };
-                    let evidence = record.evidence(gpu.is_some(), deficit);
-                    degraded.push((
-                        (node.id, *gpu),
-                        &stored.name,
-                        HardwareCondition {
-                            speed_factor,
-                            hazard,
-                            evidence,
-                        },
-                    ));
+            for (&gpu, record) in &stored.records {
+                if record.uuid == uuid_hash(node, gpu)
+                    && let Some(condition) = record.degradation(gpu, view.now_ms)
+                {
+                    degraded.push(((node.id, gpu), &stored.name, condition));
                 }
             }
         }
+
         // A fault costs a day-long job half of its work.
         let severity =
             |condition: &HardwareCondition| 1.0 - condition.speed_factor + condition.hazard / 2.0;
-        degraded.sort_by(|a, b| {
-            severity(&b.2)
-                .total_cmp(&severity(&a.2))
-                .then(a.0.cmp(&b.0))
+        degraded.sort_by(|(a_id, _, a), (b_id, _, b)| {
+            severity(b).total_cmp(&severity(a)).then(a_id.cmp(b_id))
         });
-        let worst = degraded.iter().take(super::measurements::MAX_REPORTED).map(
-            |((_, gpu), name, condition)| DegradedHardware {
+
+        let suspects = degraded.iter().take(MAX_SUSPECTS).map(|(id, ..)| *id);
+        let worst = degraded
+            .iter()
+            .take(MAX_REPORTED)
+            .map(|((_, gpu), name, condition)| DegradedHardware {
                 node: (*name).clone(),
                 gpu: *gpu,
                 speed: condition.speed_factor,
                 faults_per_month: 30.0 * condition.hazard,
                 evidence: condition.evidence.clone(),
-            },
-        );
+            });
         self.summary = Arc::new(ConditionSummary {
             worst: worst.collect(),
-            suspects: SuspectHardware::new(
-                degraded
-                    .iter()
-                    .take(MAX_SUSPECTS)
-                    .map(|(hardware, ..)| *hardware)
-                    .collect(),
-            ),
+            suspects: SuspectHardware::new(suspects.collect()),
             degraded: degraded
                 .into_iter()
                 .map(|(hardware, _, condition)| (hardware, condition))
                 .collect(),
         });
-        self.summarised_ms = now_ms;
+        self.summarised_ms = view.now_ms;
         self.is_stale = false;
     }
 
@@ -510,6 +500,15 @@ impl ConditionTracker {
 }
 
 impl ConditionSummary {
+    /// Returns the fraction of full speed of the slowest of `gpus`, which must be sorted.
+    pub(super) fn speed_factor(&self, gpus: &[(NodeId, u16)]) -> f64 {
+        let mut nodes: Vec<_> = gpus.iter().map(|(node, _)| *node).collect();
+        nodes.dedup();
+        self.affecting(&nodes, gpus)
+            .map(|(_, condition)| condition.speed_factor)
+            .fold(1.0, f64::min)
+    }
+
     /// Returns the conditions of `nodes` and of `gpus`, which must be sorted.
     pub(super) fn affecting<'s>(
         &'s self,

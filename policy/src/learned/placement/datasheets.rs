@@ -3,7 +3,8 @@
 /// Training is bound by memory bandwidth more often than by arithmetic, so bandwidth has this share of the exponent.
 const BANDWIDTH_SHARE: f64 = 0.7;
 
-/// The words of a model's name, dense FP16 TFLOPS (FP32 where that is faster), and memory bandwidth in GB/s. The first match counts.
+/// The words of a model's name, dense FP16 TFLOPS (FP32 where that is faster), and memory bandwidth in GB/s. The first
+/// match counts.
 const MODELS: [(&str, f64, f64); 43] = [
     ("k80", 4.4, 240.0),
     ("m40", 7.0, 288.0),
@@ -50,18 +51,19 @@ const MODELS: [(&str, f64, f64); 43] = [
     ("mi300x", 1_307.0, 5_300.0),
 ];
 
-/// The logarithm of a model's speed, in a unit that is the same for all. `None` for a model that is not listed, and for a MIG slice.
+/// Returns the logarithm of a model's speed, in a common unit, or `None` for an unlisted model or a MIG slice.
 pub(super) fn log_speed(model: &str) -> Option<f64> {
+    // Split short names such as `rtx2080ti` into the words of the table.
     let model = model
         .to_lowercase()
         .replace("rtx", "rtx ")
         .replace("0ti", "0 ti");
     let words: Vec<_> = model.split(|c: char| !c.is_ascii_alphanumeric()).collect();
     let matches = |name: &str| name.split(' ').all(|word| words.contains(&word));
-    let (_, tflops, bandwidth) = MODELS
-        .iter()
-        .find(|(name, ..)| matches(name))
-        .filter(|_| !matches("mig"))?;
+    if matches("mig") {
+        return None;
+    }
+    let (_, tflops, bandwidth) = MODELS.iter().find(|(name, ..)| matches(name))?;
     Some(BANDWIDTH_SHARE * bandwidth.ln() + (1.0 - BANDWIDTH_SHARE) * tflops.ln())
 }
 
@@ -83,17 +85,15 @@ mod tests {
             ["NVIDIA H100 PCIe", "h100-pcie"],
             ["NVIDIA H100 80GB HBM3", "h100"],
         ];
-        let speeds = slowest_first.map(|names| names.map(log_speed));
-        assert!(
-            speeds
-                .iter()
-                .all(|[long, short]| long.is_some() && long == short),
-            "{speeds:?}"
-        );
+        for [driver_name, short_name] in slowest_first {
+            assert!(log_speed(driver_name).is_some(), "{driver_name}");
+            assert_eq!(log_speed(driver_name), log_speed(short_name));
+        }
+        let speeds = slowest_first.map(|[driver_name, _]| log_speed(driver_name));
         assert!(speeds.is_sorted(), "{speeds:?}");
-        assert_eq!(
-            ["NVIDIA A100-SXM4-40GB MIG 1g.5gb", "a1000", ""].map(log_speed),
-            [None; 3]
-        );
+
+        for unlisted in ["NVIDIA A100-SXM4-40GB MIG 1g.5gb", "a1000", ""] {
+            assert_eq!(log_speed(unlisted), None, "{unlisted}");
+        }
     }
 }

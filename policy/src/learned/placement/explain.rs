@@ -1,6 +1,7 @@
 //! Explains a placement for `berth why`: the alternatives, and the measurements that decided.
 
 use berth_planner::policy::ClusterSnapshot;
+use berth_types::NodeId;
 use berth_types::units::{approx_duration, pluralise};
 
 use super::attempts::ModelCompatibility;
@@ -11,6 +12,10 @@ use super::rule::{CostedCandidate, ModelFit, PlacementEvaluation};
 const MAX_ALTERNATIVES: usize = 3;
 /// A smaller difference in cost is not attributed to the network.
 const COST_TOLERANCE: f64 = 0.01;
+/// A smaller relative difference in expected time is not mentioned.
+const TIME_TOLERANCE: f64 = 0.05;
+/// An alternative is clearly faster if it takes less than this share of the time.
+const CLEARLY_FASTER_RATIO: f64 = 0.9;
 
 /// Explains the candidate `chosen`. `placement` is the best candidate that is free now. The result is empty if there
 /// was no alternative and no degraded hardware.
@@ -37,48 +42,45 @@ pub(super) fn placement_reason(
             evidence(current).join(", ")
         );
     }
+
     let mut others: Vec<_> = candidates
         .iter()
         .filter(|other| other.placement != winner.placement)
         .collect();
     others.sort_by(|a, b| a.cost.total_cmp(&b.cost));
-    let mut text =
-        Vec::from_iter(Some(evidence(winner).join(", ")).filter(|text| !text.is_empty()));
-    text.extend(concession_reason(winner, &others).map(str::to_owned));
+    let mut clauses = Vec::new();
+    let winner_facts = evidence(winner);
+    if !winner_facts.is_empty() {
+        clauses.push(winner_facts.join(", "));
+    }
+    if let Some(concession) = concession_reason(winner, &others) {
+        clauses.push(concession.to_owned());
+    }
+
     for other in others.into_iter().take(MAX_ALTERNATIVES) {
-        let name = match other
-            .placement
-            .map(|index| &evaluation.available.placements[index].nodes[..])
-        {
+        let placements = &evaluation.available.placements;
+        let name = match other.placement.map(|index| &placements[index].nodes[..]) {
+            Some([only]) => node_name(view, *only).to_owned(),
             Some([first, rest @ ..]) => {
-                let name = view
-                    .state
-                    .nodes
-                    .get(first)
-                    .map_or("", |node| &node.spec.name);
-                if rest.is_empty() {
-                    name.to_owned()
-                } else {
-                    format!("{name} and {} more", rest.len())
-                }
+                format!("{} and {} more", node_name(view, *first), rest.len())
             }
             Some([]) | None => "waiting".to_owned(),
         };
-        let mut parts = evidence(other);
+        let mut facts = evidence(other);
         let factor = other.expected_s / winner.expected_s;
-        parts.extend(
-            ((factor - 1.0).abs() >= 0.05).then(|| format!("takes {factor:.1} times as long")),
-        );
-        text.push(format!(
-            "not {name} ({})",
-            if parts.is_empty() {
-                "no better".to_owned()
-            } else {
-                parts.join(", ")
-            }
-        ));
+        if (factor - 1.0).abs() >= TIME_TOLERANCE {
+            facts.push(format!("takes {factor:.1} times as long"));
+        }
+        if facts.is_empty() {
+            facts.push("no better".to_owned());
+        }
+        clauses.push(format!("not {name} ({})", facts.join(", ")));
     }
-    text.join("; ")
+    clauses.join("; ")
+}
+
+fn node_name(view: &ClusterSnapshot, id: NodeId) -> &str {
+    view.state.nodes.get(&id).map_or("", |node| &node.spec.name)
 }
 
 /// Explains why a job does not get the placement that would be best for itself.
@@ -86,18 +88,16 @@ fn concession_reason(
     chosen: &CostedCandidate,
     others: &[&CostedCandidate],
 ) -> Option<&'static str> {
-    let mut eligible = others.iter().filter(|other| other.is_eligible);
-    if eligible
-        .clone()
-        .any(|other| other.cost < chosen.cost - COST_TOLERANCE)
-    {
+    let eligible = || others.iter().filter(|other| other.is_eligible);
+    let clearly_faster_s = CLEARLY_FASTER_RATIO * chosen.expected_s;
+    if eligible().any(|other| other.cost < chosen.cost - COST_TOLERANCE) {
         Some("chosen by the policy network, for the sake of other jobs")
     } else if chosen.is_probe {
         Some("chosen to measure its family's speed on this model")
+    } else if eligible().any(|other| !other.waits() && other.expected_s < clearly_faster_s) {
+        Some("leaves the faster GPUs to jobs that gain more from them")
     } else {
-        eligible
-            .any(|other| !other.waits() && other.expected_s < 0.9 * chosen.expected_s)
-            .then_some("leaves the faster GPUs to jobs that gain more from them")
+        None
     }
 }
 
@@ -108,40 +108,31 @@ fn evidence(
     evaluation: &PlacementEvaluation<'_>,
     candidate: &CostedCandidate,
 ) -> Vec<String> {
-    let is_mixed = evaluation
-        .available
-        .supply
-        .iter()
-        .filter(|supply| supply.gpus > 0)
-        .count()
-        > 1;
+    let supply = &evaluation.available.supply;
+    let is_mixed = supply.iter().filter(|model| model.gpus > 0).count() > 1;
     let mut parts = Vec::new();
     if is_mixed {
         parts.push(describe_speed(evaluation, candidate));
     }
-    parts.extend(exclusion_reason(evaluation, candidate).filter(|_| !candidate.is_eligible));
-    if let Some(placement) = candidate
-        .placement
-        .map(|index| &evaluation.available.placements[index])
+    if !candidate.is_eligible
+        && let Some(reason) = exclusion_reason(evaluation, candidate)
     {
+        parts.push(reason);
+    }
+    if let Some(index) = candidate.placement {
+        let placement = &evaluation.available.placements[index];
         let degraded = conditions.affecting(&placement.nodes, &placement.gpus);
-        let worst = degraded.min_by(|a, b| {
-            (a.1.speed_factor - a.1.hazard).total_cmp(&(b.1.speed_factor - b.1.hazard))
+        let worst = degraded.min_by(|(_, a), (_, b)| {
+            (a.speed_factor - a.hazard).total_cmp(&(b.speed_factor - b.hazard))
         });
-        parts.extend(worst.map(|((node, gpu), condition)| {
-            let name = view
-                .state
-                .nodes
-                .get(node)
-                .map_or("", |node| &node.spec.name);
+        if let Some((&(node, gpu), condition)) = worst {
+            let name = node_name(view, node);
             let gpu = gpu.map(|gpu| format!(" GPU {gpu}")).unwrap_or_default();
-            format!("{name}{gpu}: {}", condition.evidence)
-        }));
-        parts.extend(
-            placement
-                .fetches_datasets
-                .then(|| "datasets not cached".to_owned()),
-        );
+            parts.push(format!("{name}{gpu}: {}", condition.evidence));
+        }
+        if placement.fetches_datasets {
+            parts.push("datasets not cached".to_owned());
+        }
     }
     parts
 }
@@ -208,17 +199,12 @@ fn wait_reason(
 ) -> String {
     let awaited = model_names(evaluation, later);
     let free = model_names(evaluation, now);
-    let cause = match exclusion_reason(evaluation, now).filter(|_| evaluation.must_wait) {
-        Some(incompatibility)
-            if matches!(
-                evaluation.compatibility,
-                Some(ModelCompatibility::WorksOn(_))
-            ) =>
-        {
-            incompatibility
-        }
-        Some(memory) => format!("the free {free} GPUs have {memory}"),
-        None => {
+    let cause = match exclusion_reason(evaluation, now) {
+        Some(reason) if evaluation.must_wait => match evaluation.compatibility {
+            Some(ModelCompatibility::WorksOn(_)) => reason,
+            _ => format!("the free {free} GPUs have {reason}"),
+        },
+        _ => {
             let factor = (later.log_speed - now.log_speed).exp() / now.speed_factor;
             let throttled = if now.speed_factor < 1.0 {
                 "throttled "

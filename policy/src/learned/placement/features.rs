@@ -1,12 +1,13 @@
 //! Input features of the placement network, for a candidate placement or for waiting.
 //!
-//! The rule already does what is best for the job itself. The network adds what a choice costs the others, so the features of a
-//! placement are scaled by the cluster's load, and vanish on an idle one.
+//! The rule already does what is best for the job itself. The network adds what a choice costs the others, so the
+//! features of a placement are scaled by the cluster's load, and vanish on an idle one.
 
 use berth_planner::State;
 
 use super::conditions::BASE_HAZARD;
 use super::rule::{CostedCandidate, PlacementEvaluation};
+use crate::learned::network::clamp_feature;
 
 /// Feature names in row order. docs/design/placement.md defines each one.
 pub const NAMES: [&str; 19] = [
@@ -53,6 +54,8 @@ impl ClusterLoad {
     }
 }
 
+/// Returns a candidate's features. Waiting has those from `FIRST_WAIT_FEATURE` on, and a placement those before it.
+/// Trained weights depend on the offsets and scales used here.
 pub(super) fn row(
     candidate: &CostedCandidate,
     evaluation: &PlacementEvaluation<'_>,
@@ -100,7 +103,7 @@ pub(super) fn row(
         row[..FIRST_WAIT_FEATURE]
             .copy_from_slice(&features.map(|feature| feature * load.allocated));
     }
-    row.map(|value| value.clamp(-4.0, 4.0) as f32)
+    row.map(clamp_feature)
 }
 
 #[cfg(test)]

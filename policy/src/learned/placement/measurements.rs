@@ -14,11 +14,14 @@ use super::features::{COUNT, ClusterLoad};
 use super::speeds::{self, FamilySpeedModel, RateSource, SpeedMeasurement};
 use super::{LearnedPlacer, PlacementMode};
 use crate::learned::durations::runtime_bucket;
+use crate::learned::gpu_info;
 use crate::learned_state::{self, stable_hash};
 use crate::{duration, priors};
 
 /// Limit on the families, and on the degraded GPUs and nodes, in the report.
 pub(super) const MAX_REPORTED: usize = 40;
+/// Limit on the report's pairs of family and GPU model.
+const MAX_SPEED_ROWS: usize = 4 * MAX_REPORTED;
 /// A report is written again after this many milliseconds for each of its bytes, which bounds its share of the log.
 const REPORT_MS_PER_BYTE: u64 = 4;
 /// Number of recent decisions whose rows are the network's input.
@@ -33,8 +36,10 @@ pub(in crate::learned) struct PlacementMeasurements {
     /// True if GPUs differ in model or memory.
     is_mixed: bool,
     now_ms: u64,
-    /// The last report, and when the next may be written.
-    last_report: (Vec<u8>, u64),
+    /// The last report, encoded.
+    last_report: Vec<u8>,
+    /// When the next report may be written.
+    next_report_ms: u64,
     recent: VecDeque<Vec<f32>>,
 }
 
@@ -45,8 +50,8 @@ impl PlacementMeasurements {
         if !self.shapes.ptr_eq(&view.state.shapes) {
             self.shapes = view.state.shapes.clone();
             let gpus = self.shapes.keys().flat_map(|shape| shape.gpus.keys());
-            self.is_mixed =
-                BTreeSet::from_iter(gpus.map(|(model, bytes)| (model, bytes >> 30))).len() > 1;
+            let models_with_gib = gpus.map(|(model, bytes)| (model, bytes >> 30));
+            self.is_mixed = BTreeSet::from_iter(models_with_gib).len() > 1;
             Arc::make_mut(&mut self.speeds).set_models(&gpu_models(&view.state));
         }
     }
@@ -74,7 +79,7 @@ impl PlacementMeasurements {
         {
             return;
         }
-        let family = speeds::family_key(&priors::family_of(job));
+        let family = speeds::family_key_of(job);
         if self.speeds.is_checkpointing_unknown(family) {
             Arc::make_mut(&mut self.speeds).mark_checkpointing(family);
         }
@@ -92,44 +97,26 @@ impl PlacementMeasurements {
         }
     }
 
+    /// Learns from `rate` if the job has whole, unshared GPUs of a single model.
     fn measure(&mut self, job: &Job, view: &ClusterSnapshot, source: RateSource, rate: f64) {
-        let Some(attempt) = job
-            .attempt
-            .as_ref()
-            .filter(|attempt| self.compares_models() && attempt.shared_with.is_none())
-        else {
+        let Some(attempt) = &job.attempt else { return };
+        if !self.compares_models() || attempt.shared_with.is_some() {
             return;
-        };
+        }
         let mut gpus = attempt.gpus();
         gpus.sort_unstable();
-        let mut models = gpus.iter().map(|(node, gpu)| {
-            Some(
-                &view
-                    .state
-                    .nodes
-                    .get(node)?
-                    .spec
-                    .gpus
-                    .get(usize::from(*gpu))?
-                    .model,
-            )
-        });
-        let has_whole_gpus =
-            duration::allocated_milligpu(job) == gpus.len() as u64 * u64::from(MILLI);
-        let Some(model) = models
-            .next()
-            .flatten()
-            .filter(|first| has_whole_gpus && models.all(|model| model == Some(first)))
-        else {
+        let mut models = gpus
+            .iter()
+            .map(|&(node, gpu)| gpu_info(&view.state, node, gpu).map(|info| &info.model));
+        let Some(Some(model)) = models.next() else {
             return;
         };
-        let mut nodes: Vec<_> = gpus.iter().map(|(node, _)| *node).collect();
-        nodes.dedup();
-        let speed_factors = self
-            .conditions
-            .summary()
-            .affecting(&nodes, &gpus)
-            .map(|(_, condition)| condition.speed_factor);
+        let has_whole_gpus =
+            duration::allocated_milligpu(job) == gpus.len() as u64 * u64::from(MILLI);
+        if !has_whole_gpus || models.any(|other| other != Some(model)) {
+            return;
+        }
+
         let expected = match source {
             RateSource::Steps => 0,
             RateSource::Runtime => runtime_bucket(job.spec.expected_ms),
@@ -140,7 +127,7 @@ impl PlacementMeasurements {
             model,
             setup: stable_hash(gpus.len() as u64, &[expected]),
             source,
-            log_rate: (rate / speed_factors.fold(1.0, f64::min)).ln(),
+            log_rate: (rate / self.conditions.summary().speed_factor(&gpus)).ln(),
         };
         Arc::make_mut(&mut self.speeds).learn(&run);
     }
@@ -180,10 +167,8 @@ impl PlacementMeasurements {
     /// The rows of the newest decisions, and how many each had.
     pub(in crate::learned) fn recent_rows(&self) -> (Vec<f32>, Vec<usize>) {
         let counts = self.recent.iter().map(|rows| rows.len() / COUNT);
-        (
-            self.recent.iter().flatten().copied().collect(),
-            counts.collect(),
-        )
+        let rows = self.recent.iter().flatten().copied();
+        (rows.collect(), counts.collect())
     }
 
     pub(in crate::learned) fn export_state(
@@ -195,13 +180,13 @@ impl PlacementMeasurements {
             Arc::make_mut(&mut self.speeds).export_state(updates);
         }
         self.conditions.export_state(updates);
-        let (last, due_ms) = &self.last_report;
-        let pause_ms = REPORT_MS_PER_BYTE * last.len() as u64;
-        // The second case is a clock that was set back.
-        if self.now_ms < *due_ms && *due_ms <= self.now_ms + pause_ms {
+
+        let pause_ms = REPORT_MS_PER_BYTE * self.last_report.len() as u64;
+        let was_clock_set_back = self.next_report_ms > self.now_ms + pause_ms;
+        if self.now_ms < self.next_report_ms && !was_clock_set_back {
             return;
         }
-        let max_families = MAX_REPORTED.min(4 * MAX_REPORTED / self.speeds.models().len().max(1));
+        let max_families = MAX_REPORTED.min(MAX_SPEED_ROWS / self.speeds.models().len().max(1));
         let report = PlacementReport {
             speeds: if self.compares_models() {
                 self.speeds.report(max_families)
@@ -213,11 +198,10 @@ impl PlacementMeasurements {
         };
         let (key, bytes) =
             learned_state::encode_entry(PlacementReport::SUBJECT, PlacementReport::KEY, &report);
-        if bytes != *last && (!last.is_empty() || report != PlacementReport::default()) {
-            self.last_report = (
-                bytes.clone(),
-                self.now_ms + REPORT_MS_PER_BYTE * bytes.len() as u64,
-            );
+        let has_nothing_yet = self.last_report.is_empty() && report == PlacementReport::default();
+        if bytes != self.last_report && !has_nothing_yet {
+            self.last_report.clone_from(&bytes);
+            self.next_report_ms = self.now_ms + REPORT_MS_PER_BYTE * bytes.len() as u64;
             updates.push((key, bytes));
         }
     }
@@ -228,23 +212,19 @@ impl PlacementMeasurements {
         let stored = state
             .entries_for(PlacementReport::SUBJECT)
             .find(|(key, _)| *key == PlacementReport::KEY);
-        self.last_report = (
-            stored.map(|(_, bytes)| bytes.to_vec()).unwrap_or_default(),
-            0,
-        );
+        self.last_report = stored.map(|(_, bytes)| bytes.to_vec()).unwrap_or_default();
+        self.next_report_ms = 0;
     }
 }
 
 /// The cluster's GPU models, each with the most memory that it comes with.
 fn gpu_models(state: &State) -> BTreeMap<&str, u64> {
-    let gpus: BTreeSet<_> = state
-        .shapes
-        .keys()
-        .flat_map(|shape| shape.gpus.keys())
-        .collect();
-    gpus.into_iter()
-        .map(|(model, bytes)| (model.as_str(), *bytes))
-        .collect()
+    let mut models: BTreeMap<&str, u64> = BTreeMap::new();
+    for (model, bytes) in state.shapes.keys().flat_map(|shape| shape.gpus.keys()) {
+        let max_bytes = models.entry(model.as_str()).or_default();
+        *max_bytes = u64::max(*max_bytes, *bytes);
+    }
+    models
 }
 
 /// Returns a function that gives a job's learned speed on each GPU model, keyed by lower-case model name.
@@ -253,14 +233,9 @@ pub fn measured_speeds(state: &State) -> impl Fn(&Job) -> BTreeMap<String, f64> 
     speeds.restore_state(&state.learned_state);
     speeds.set_models(&gpu_models(state));
     move |job| {
-        let names = speeds.models().iter().map(|model| model.name.clone());
-        names
-            .zip(
-                speeds
-                    .for_family(speeds::family_key(&priors::family_of(job)))
-                    .iter()
-                    .map(|speed| speed.log.exp()),
-            )
+        let estimates = speeds.for_family(speeds::family_key_of(job));
+        std::iter::zip(speeds.models(), estimates)
+            .map(|(model, speed)| (model.name.clone(), speed.log.exp()))
             .collect()
     }
 }

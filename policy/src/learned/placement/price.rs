@@ -1,19 +1,19 @@
 //! The cost of a placement to other jobs: its GPU time, valued at the average job's speed on those GPUs.
 
 use berth_planner::{GpuModel, GpuSupply, Job};
-use berth_types::{AttemptEnd, MILLI};
+use berth_types::AttemptEnd;
 
 use super::rule::{JobPrediction, MAX_FILL, MIN_WAIT_GAIN_S, MIN_WAIT_SPEEDUP};
 use super::speeds::{self, SpeedEstimate};
 use super::{LearnedPlacer, PlacementMode};
-use crate::{duration, priors};
+use crate::duration;
 
 /// The price of an average GPU on a full cluster.
 const FULL_PRICE: f64 = 0.3;
 /// Standard deviations by which an estimated speed-up is discounted.
 const SPEEDUP_MARGIN_SD: f64 = 0.5;
-/// A gang that spans models holds the faster GPUs at the speed of the slower. On a full cluster, that costs others this multiple of its
-/// own loss.
+/// A gang that spans models holds the faster GPUs at the speed of the slower. On a full cluster, that costs others this
+/// multiple of its own loss.
 const GANG_WASTE: f64 = 30.0;
 
 /// The seconds by which others are delayed for each second that a job holds one GPU of a model.
@@ -40,57 +40,54 @@ impl LearnedPlacer {
         if self.mode != PlacementMode::Learned || !prediction.has_evidence || has_failed {
             return Vec::new();
         }
-        let family = speeds::family_key(&priors::family_of(job));
-        if job.spec.restart.change_gpu_type
+        let family = speeds::family_key_of(job);
+        let can_move_later = job.spec.restart.change_gpu_type
             && self.speeds.is_checkpointing(family)
-            && job.tolerates_restarts()
-        {
+            && job.tolerates_restarts();
+        if can_move_later {
             return Vec::new();
         }
+
         let speeds = self.speeds.for_family(family);
         let usable = supply.iter().filter(|supply| supply.gpus > 0);
         let mut models: Vec<_> = usable
             .filter_map(|supply| Some((supply, self.model_index(&supply.model.name)?)))
             .collect();
         models.sort_by(|(_, a), (_, b)| speeds[*b].log.total_cmp(&speeds[*a].log));
-        let gpus = duration::requested_milligpu(job) as f64 / f64::from(MILLI);
-        let weight = 1.0
-            + if spans_nodes {
-                GANG_WASTE * self.load.allocated.powi(2)
-            } else {
-                0.0
-            };
-        let is_worth_waiting = |fast_count: &usize| {
-            let (fast, slow) = models.split_at(*fast_count);
-            let sum = |value: &dyn Fn(&GpuSupply, usize) -> f64| {
-                fast.iter()
-                    .map(|(supply, index)| value(supply, *index))
-                    .sum::<f64>()
-            };
+        let gpus = duration::requested_gpus(job);
+        let mut weight = 1.0;
+        if spans_nodes {
+            weight += GANG_WASTE * self.load.allocated.powi(2);
+        }
+
+        // Find the smallest set of fastest models that is worth waiting for, and avoid the rest.
+        for fast_count in 1..models.len() {
+            let (fast, slow) = models.split_at(fast_count);
+            let fast_gpus: f64 = fast.iter().map(|(supply, _)| f64::from(supply.gpus)).sum();
             let has_memory = max_bytes(fast) >= MAX_FILL * max_bytes(slow)
                 || prediction
                     .peak_bytes
                     .is_some_and(|peak| peak <= MAX_FILL * max_bytes(fast));
-            let faster = speeds[fast[fast_count - 1].1];
-            let slower = speeds[slow[0].1];
+
+            let speed_at = |position: usize| {
+                let (_, index) = models[position];
+                speeds[index]
+            };
+            let faster = speed_at(fast_count - 1);
+            let slower = speed_at(fast_count);
             let log_speedup =
                 faster.log - slower.log - SPEEDUP_MARGIN_SD * faster.log_sd.hypot(slower.log_sd);
             let loss_s = prediction.mean_remaining_s * (-faster.log).exp() * log_speedup.exp_m1();
-            let release_rate = sum(&|_, index| release_rates[index]);
+            let release_rate: f64 = fast.iter().map(|&(_, index)| release_rates[index]).sum();
             let wait_s = prediction.wait_s(gpus, ahead_gpus, release_rate);
-            has_memory
-                && sum(&|supply, _| supply.gpus.into()) >= gpus
-                && log_speedup >= MIN_WAIT_SPEEDUP.ln()
+            let pays_off = log_speedup >= MIN_WAIT_SPEEDUP.ln()
                 && weight * loss_s > wait_s
-                && loss_s >= MIN_WAIT_GAIN_S
-        };
-        let fast_count = (1..models.len())
-            .find(is_worth_waiting)
-            .unwrap_or(models.len());
-        models[fast_count..]
-            .iter()
-            .map(|(supply, _)| supply.model.clone())
-            .collect()
+                && loss_s >= MIN_WAIT_GAIN_S;
+            if has_memory && fast_gpus >= gpus && pays_off {
+                return slow.iter().map(|(slow, _)| slow.model.clone()).collect();
+            }
+        }
+        Vec::new()
     }
 }
 

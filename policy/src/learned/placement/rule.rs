@@ -10,8 +10,8 @@ use super::attempts::{self, ModelCompatibility};
 use super::conditions::BASE_HAZARD;
 use super::price::gpu_price;
 use super::speeds::{self, SpeedEstimate};
+use crate::duration;
 use crate::learned::victims::has_checkpointed;
-use crate::{duration, priors};
 
 const DAY_S: f64 = 86_400.0;
 /// Assumed runtime of a job without any estimate.
@@ -54,7 +54,8 @@ const MIN_MOVE_PAYOFF: f64 = 5.0;
 const MOVE_S: f64 = 60.0;
 /// Longest wait for GPUs with enough memory. The family's peak may be that of a larger job.
 pub(super) const MEMORY_WAIT_S: f64 = 21_600.0;
-/// A peak above this share of a GPU's memory may have been cut off by it. Memory within this share of another counts as equal.
+/// A peak above this share of a GPU's memory may have been cut off by it. Memory within this share of another counts
+/// as equal.
 pub(super) const MAX_FILL: f64 = 0.9;
 
 /// The policy's predictions for a job that is being placed.
@@ -137,6 +138,11 @@ impl CostedCandidate {
     pub(super) fn waits(&self) -> bool {
         self.placement.is_none()
     }
+
+    /// True if the job is known to fit, or the GPUs have about as much memory as the largest that are free.
+    fn has_memory(&self, max_free_bytes: u64) -> bool {
+        self.fit == ModelFit::Yes || self.mem_bytes as f64 >= MAX_FILL * max_free_bytes as f64
+    }
 }
 
 /// The costs of all of a job's candidates.
@@ -165,7 +171,7 @@ impl<'e> PlacementEvaluation<'e> {
         prediction: &'e JobPrediction,
         available: &'e PlacementCandidates,
     ) -> Self {
-        let family = speeds::family_key(&priors::family_of(job));
+        let family = speeds::family_key_of(job);
         let by_model = placer.speeds.for_family(family);
         let speed = |supply: &GpuSupply| {
             placer
@@ -177,7 +183,7 @@ impl<'e> PlacementEvaluation<'e> {
             job,
             prediction,
             available,
-            gpus: duration::requested_milligpu(job) as f64 / f64::from(MILLI),
+            gpus: duration::requested_gpus(job),
             candidates: Vec::with_capacity(available.placements.len() + 1),
             must_wait: false,
             max_wait_s: 0.0,
@@ -185,58 +191,46 @@ impl<'e> PlacementEvaluation<'e> {
             family_checkpoints: placer.speeds.is_checkpointing(family),
             speeds: available.supply.iter().map(speed).collect(),
         };
+
         let checkpoints = has_checkpointed(view, job) || job.replica.is_some();
         for (index, placement) in available.placements.iter().enumerate() {
             let candidate = evaluation.cost_placement(placer, index, placement, checkpoints);
             evaluation.candidates.push(candidate);
         }
-        let has_memory = evaluation.mark_eligible();
+        let max_free_bytes = evaluation.mark_eligible();
         if let Some(restart_s) = prediction.restart_s {
             evaluation.price_moves(restart_s + MOVE_S);
         } else if let Some(ahead_milligpu) = available.waiting_ahead {
-            evaluation.add_wait_candidate(
-                placer,
-                ahead_milligpu as f64 / f64::from(MILLI),
-                &has_memory,
-            );
+            let ahead_gpus = ahead_milligpu as f64 / f64::from(MILLI);
+            evaluation.add_wait_candidate(placer, ahead_gpus, max_free_bytes);
         }
         evaluation
     }
 
-    /// Marks the candidates whose GPU model and memory suit the job. Returns the test for enough memory.
-    fn mark_eligible(&mut self) -> impl Fn(&CostedCandidate) -> bool + use<> {
-        let is_avoided = |candidate: &CostedCandidate| match self.compatibility {
+    /// Marks the candidates whose GPU model and memory suit the job. Returns the largest GPU memory among the
+    /// candidates on which the job is not known to fail.
+    fn mark_eligible(&mut self) -> u64 {
+        let compatibility = self.compatibility;
+        let fails = |candidate: &CostedCandidate| match compatibility {
             Some(ModelCompatibility::FailsOn(model)) => candidate.models.contains(&model),
             Some(ModelCompatibility::WorksOn(_)) | None => false,
         };
-        let others = self
-            .candidates
-            .iter()
-            .filter(|candidate| !is_avoided(candidate));
-        let max_bytes = others.map(|candidate| candidate.mem_bytes).max();
-        let avoided: Vec<_> = self
-            .candidates
-            .iter()
-            .map(|candidate| max_bytes.is_some() && is_avoided(candidate))
-            .collect();
-        let max_bytes = max_bytes.unwrap_or(0);
-        let has_memory = move |candidate: &CostedCandidate| {
-            candidate.fit == ModelFit::Yes
-                || candidate.mem_bytes as f64 >= MAX_FILL * max_bytes as f64
+        let working = self.candidates.iter().filter(|candidate| !fails(candidate));
+        let max_bytes = working.map(|candidate| candidate.mem_bytes).max();
+
+        // A failing model, or one that does not fit, is ruled out only if there is an alternative.
+        let is_usable = |candidate: &CostedCandidate| {
+            max_bytes.is_none_or(|bytes| !fails(candidate) && candidate.has_memory(bytes))
         };
+        let fits = |candidate: &CostedCandidate| candidate.fit != ModelFit::No;
         let any_fits = self
             .candidates
             .iter()
-            .zip(&avoided)
-            .any(|(candidate, is_avoided)| {
-                !is_avoided && has_memory(candidate) && candidate.fit != ModelFit::No
-            });
-        for (candidate, is_avoided) in self.candidates.iter_mut().zip(avoided) {
-            candidate.is_eligible = !is_avoided
-                && has_memory(candidate)
-                && (candidate.fit != ModelFit::No || !any_fits);
+            .any(|candidate| is_usable(candidate) && fits(candidate));
+        for candidate in &mut self.candidates {
+            candidate.is_eligible = is_usable(candidate) && (fits(candidate) || !any_fits);
         }
-        has_memory
+        max_bytes.unwrap_or(0)
     }
 
     /// Returns the remaining runtime on an average GPU.
@@ -251,13 +245,6 @@ impl<'e> PlacementEvaluation<'e> {
     /// Returns a candidate on `models`, assuming healthy GPUs and no other costs.
     fn ideal_candidate(&self, models: &[usize]) -> CostedCandidate {
         let supply = &self.available.supply;
-        let suitable = || {
-            self.speeds
-                .iter()
-                .zip(supply)
-                .filter(|(_, supply)| supply.gpus > 0)
-                .map(|(speed, _)| speed)
-        };
         let speed = models
             .iter()
             .map(|model| self.speeds[*model])
@@ -267,25 +254,24 @@ impl<'e> PlacementEvaluation<'e> {
             .iter()
             .copied()
             .min_by_key(|model| supply[*model].model.mem_bytes);
-        let [free, total] = [
-            |supply: &GpuSupply| supply.free,
-            |supply: &GpuSupply| supply.gpus,
-        ]
-        .map(|count: fn(&GpuSupply) -> u32| {
-            models
-                .iter()
-                .map(|model| f64::from(count(&supply[*model])))
-                .sum::<f64>()
-        });
+        let supplies = || models.iter().map(|model| &supply[*model]);
+        let free: f64 = supplies().map(|model| f64::from(model.free)).sum();
+        let total: f64 = supplies().map(|model| f64::from(model.gpus)).sum();
+
+        let mut best_log = speed.log;
+        let mut best_average_log = speed.average_log;
+        for (other, model) in self.speeds.iter().zip(supply) {
+            if model.gpus > 0 {
+                best_log = best_log.max(other.log);
+                best_average_log = best_average_log.max(other.average_log);
+            }
+        }
         CostedCandidate {
             placement: None,
             models: models.to_vec(),
             speed,
-            log_speed: speed.log - suitable().map(|other| other.log).fold(speed.log, f64::max),
-            average_log_speed: speed.average_log
-                - suitable()
-                    .map(|other| other.average_log)
-                    .fold(speed.average_log, f64::max),
+            log_speed: speed.log - best_log,
+            average_log_speed: speed.average_log - best_average_log,
             speed_factor: 1.0,
             hazard: 0.0,
             slack: 0.0,
@@ -322,24 +308,16 @@ impl<'e> PlacementEvaluation<'e> {
         let is_constrained = groups.all(|request| {
             request.milligpu == 0 || request.gpu_mem_bytes > 0 || !request.gpu_types.is_empty()
         });
+        if is_constrained || mem_bytes == 0.0 {
+            return ModelFit::Yes;
+        }
         match self.prediction.peak_bytes {
-            _ if is_constrained || mem_bytes == 0.0 => ModelFit::Yes,
             Some(peak) if peak <= MAX_FILL * mem_bytes => ModelFit::Yes,
             // Some frameworks fill whatever GPU they get.
-            Some(peak) if peak > mem_bytes => {
-                if has_run {
-                    ModelFit::Unknown
-                } else {
-                    ModelFit::No
-                }
-            }
-            Some(_) | None => {
-                if has_run {
-                    ModelFit::Yes
-                } else {
-                    ModelFit::Unknown
-                }
-            }
+            Some(peak) if peak > mem_bytes && has_run => ModelFit::Unknown,
+            Some(peak) if peak > mem_bytes => ModelFit::No,
+            _ if has_run => ModelFit::Yes,
+            _ => ModelFit::Unknown,
         }
     }
 
@@ -353,34 +331,33 @@ impl<'e> PlacementEvaluation<'e> {
         let mut candidate = self.ideal_candidate(&placement.models);
         let mut hazard = 0.0;
         let nodes = placement.nodes.len() as f64;
-        for (_, condition) in placer
-            .conditions
-            .affecting(&placement.nodes, &placement.gpus)
-        {
+        let conditions = &placer.conditions;
+        for (_, condition) in conditions.affecting(&placement.nodes, &placement.gpus) {
             candidate.speed_factor = candidate.speed_factor.min(condition.speed_factor);
             hazard += condition.hazard;
         }
+
         let spread = 1.0 + SPREAD_PENALTY * (f64::from(placement.distance()) + nodes.log2());
         let stretch = spread / candidate.speed_factor / candidate.speed.log.exp();
         let mean_run_s = self.prediction.mean_remaining_s.max(self.remaining_s()) * stretch;
-        let lost_s = RESTART_S
-            + (mean_run_s / 2.0).min(if checkpoints {
-                SINCE_CHECKPOINT_S
-            } else {
-                f64::INFINITY
-            });
-        let rework = (hazard + BASE_HAZARD * nodes) * lost_s / DAY_S;
-        let expected_s = self.remaining_s() * stretch * (1.0 + rework)
-            + if placement.fetches_datasets {
-                FETCH_S
-            } else {
-                0.0
-            };
+        // A fault strikes halfway through the run, on average.
+        let mut lost_s = mean_run_s / 2.0;
+        if checkpoints {
+            lost_s = lost_s.min(SINCE_CHECKPOINT_S);
+        }
+        let rework = (hazard + BASE_HAZARD * nodes) * (RESTART_S + lost_s) / DAY_S;
+        let mut expected_s = self.remaining_s() * stretch * (1.0 + rework);
+        if placement.fetches_datasets {
+            expected_s += FETCH_S;
+        }
+
         let limit_s = self.job.spec.time_limit_ms as f64 / 1000.0;
         let risks_time_limit = limit_s > 0.0 && 2.0 * mean_run_s > limit_s;
         let is_probe = !risks_time_limit && self.is_probe(placer, &candidate, mean_run_s);
-        let optimism = OPTIMISM * candidate.speed.log_sd / (1.0 + candidate.speed.runs)
-            - if is_probe { candidate.log_speed } else { 0.0 };
+        let mut optimism = OPTIMISM * candidate.speed.log_sd / (1.0 + candidate.speed.runs);
+        if is_probe {
+            optimism -= candidate.log_speed;
+        }
         // A model on which the job might reach its time limit gets no discount.
         let externality = if risks_time_limit {
             (0..self.speeds.len())
@@ -405,14 +382,15 @@ impl<'e> PlacementEvaluation<'e> {
 
     fn is_probe(&self, placer: &LearnedPlacer, candidate: &CostedCandidate, run_s: f64) -> bool {
         let job = self.job;
-        placer.may_probe
-            && job.id.0.is_multiple_of(PROBE_EVERY)
+        let is_probing_job = job.id.0.is_multiple_of(PROBE_EVERY)
             && job.first_started_ms.is_none()
             && job.kind().can_wait_for_better_gpus()
+            && self.prediction.has_evidence;
+        let is_untried_model = candidate.models.len() == 1 && candidate.speed.runs == 0.0;
+        placer.may_probe
             && placer.load.allocated >= PROBE_MIN_LOAD
-            && self.prediction.has_evidence
-            && candidate.models.len() == 1
-            && candidate.speed.runs == 0.0
+            && is_probing_job
+            && is_untried_model
             && PROBE_RUNS.contains(&self.speeds.iter().map(|speed| speed.runs).sum())
             && run_s >= PROBE_MIN_S
             && -self.gpus * run_s * candidate.log_speed.exp_m1() <= PROBE_MAX_COST_S
@@ -422,8 +400,7 @@ impl<'e> PlacementEvaluation<'e> {
     /// opted in and is known to work there.
     fn price_moves(&mut self, move_s: f64) {
         let speeds = &self.speeds;
-        let candidates = &mut self.candidates;
-        let Some((current, others)) = candidates.split_first_mut() else {
+        let Some((current, others)) = self.candidates.split_first_mut() else {
             return;
         };
         current.is_eligible = true;
@@ -432,35 +409,28 @@ impl<'e> PlacementEvaluation<'e> {
         let may_change = self.job.spec.restart.change_gpu_type;
         for other in others {
             let is_allowed = |model: &usize| {
-                current.models.contains(model) || may_change && speeds[*model].runs > 0.0
+                current.models.contains(model) || (may_change && speeds[*model].runs > 0.0)
             };
             let has_memory = other.mem_bytes >= current.mem_bytes
-                || other.fit == ModelFit::Yes && self.prediction.peak_bytes.is_some();
+                || (other.fit == ModelFit::Yes && self.prediction.peak_bytes.is_some());
             let speedup = (other.speed.log - current.speed.log).exp() * other.speed_factor
                 / current.speed_factor;
             let gain_s = (current.expected_s - other.expected_s)
                 * (self.prediction.mean_remaining_s / self.prediction.remaining_s).max(1.0);
-            other.is_eligible = other.models.iter().all(is_allowed)
-                && (may_change || other.models.len() == current.models.len())
-                && has_memory
-                && (can_leave
-                    || other
-                        .placement
-                        .is_some_and(|index| placements[index].nodes == placements[0].nodes))
-                && speedup >= MIN_MOVE_SPEEDUP
-                && gain_s >= MIN_MOVE_PAYOFF * move_s;
+            let has_allowed_models = other.models.iter().all(is_allowed)
+                && (may_change || other.models.len() == current.models.len());
+            let keeps_nodes = |index: usize| placements[index].nodes == placements[0].nodes;
+            let finds_checkpoint = can_leave || other.placement.is_some_and(keeps_nodes);
+            let pays_off = speedup >= MIN_MOVE_SPEEDUP && gain_s >= MIN_MOVE_PAYOFF * move_s;
+
+            other.is_eligible = has_allowed_models && has_memory && finds_checkpoint && pays_off;
             other.cost += (move_s / other.expected_s).ln_1p();
             other.expected_s += move_s;
         }
     }
 
     /// Adds the option of waiting for the model on which the job would finish soonest.
-    fn add_wait_candidate(
-        &mut self,
-        placer: &LearnedPlacer,
-        ahead_gpus: f64,
-        has_memory: &dyn Fn(&CostedCandidate) -> bool,
-    ) {
+    fn add_wait_candidate(&mut self, placer: &LearnedPlacer, ahead_gpus: f64, max_free_bytes: u64) {
         let eligible = self
             .candidates
             .iter()
@@ -471,11 +441,9 @@ impl<'e> PlacementEvaluation<'e> {
         let waited_s = self.prediction.waited_s;
         let lacks_memory = best_free.fit == ModelFit::No && waited_s < MEMORY_WAIT_S;
         let option = |(model, supply): (usize, &GpuSupply)| {
-            let rate = *self
-                .prediction
-                .release_rates
-                .get(placer.model_index(&supply.model.name)?)?;
-            let awaited = self.ideal_candidate(&[model]);
+            let index = placer.model_index(&supply.model.name)?;
+            let rate = *self.prediction.release_rates.get(index)?;
+            let mut awaited = self.ideal_candidate(&[model]);
             let is_other = !best_free.models.contains(&model);
             let margin = if is_other {
                 WAIT_MARGIN_SD * awaited.speed.log_sd.hypot(best_free.speed.log_sd)
@@ -486,6 +454,7 @@ impl<'e> PlacementEvaluation<'e> {
                 (awaited.speed.log - best_free.speed.log - margin).exp() / best_free.speed_factor;
             let gain_s = self.remaining_s() / (best_free.speed.log.exp() * best_free.speed_factor)
                 * (1.0 - 1.0 / speedup);
+
             // The job could start now and move there later.
             let could_move = self.family_checkpoints
                 && awaited.speed.runs > 0.0
@@ -499,23 +468,19 @@ impl<'e> PlacementEvaluation<'e> {
             let is_possible = f64::from(supply.gpus) >= self.gpus
                 && rate > 0.0
                 && awaited.fit != ModelFit::No
-                && has_memory(&awaited);
+                && awaited.has_memory(max_free_bytes);
+
             let wait_s = self.prediction.wait_s(self.gpus, ahead_gpus, rate);
             // Assume the same fault risk and spread on the awaited GPUs.
-            let expected_s = wait_s + best_free.expected_s / speedup;
-            let cost = best_free.cost
-                + ((expected_s + WAIT_EXTERNALITY * wait_s) / best_free.expected_s).ln();
-            (is_possible && (pays_off || lacks_memory)).then_some((
-                CostedCandidate {
-                    expected_s,
-                    cost,
-                    ..awaited
-                },
-                gain_s,
-            ))
+            awaited.expected_s = wait_s + best_free.expected_s / speedup;
+            let total_s = awaited.expected_s + WAIT_EXTERNALITY * wait_s;
+            awaited.cost = best_free.cost + (total_s / best_free.expected_s).ln();
+            (is_possible && (pays_off || lacks_memory)).then_some((awaited, gain_s))
         };
+
         let options = self.available.supply.iter().enumerate().filter_map(option);
-        if let Some((candidate, gain_s)) = options.min_by(|a, b| a.0.cost.total_cmp(&b.0.cost)) {
+        let cheapest = options.min_by(|(a, _), (b, _)| a.cost.total_cmp(&b.cost));
+        if let Some((candidate, gain_s)) = cheapest {
             self.candidates.push(candidate);
             self.must_wait = lacks_memory;
             self.max_wait_s = if lacks_memory { MEMORY_WAIT_S } else { gain_s };

@@ -1,19 +1,20 @@
 //! Each job family's speed on each GPU model, with its uncertainty.
 //!
-//! The logarithm of a speed is the sum of the model's [data sheet](super::datasheets), a correction that all families of the cluster
-//! share, and the family's own deviation, which has a normal prior. Runs are comparable only within a setup (the same size, measured
-//! in the same way), and each setup has an unknown level. So a family's deviations follow only from setups that have run on several
-//! models.
+//! The logarithm of a speed is the sum of the model's [data sheet](super::datasheets), a correction that all families
+//! of the cluster share, and the family's own deviation, which has a normal prior. Runs are comparable only within a
+//! setup (the same size, measured in the same way), and each setup has an unknown level. So a family's deviations
+//! follow only from setups that have run on several models.
 
 use std::collections::BTreeMap;
 
-use berth_planner::LearnedState;
 use berth_planner::policy::LearnedStateEntry;
+use berth_planner::{Job, LearnedState};
 use berth_types::FamilySpeed;
 use serde::{Deserialize, Serialize};
 
 use super::datasheets;
 use crate::learned_state::{LearnedMap, stable_hash};
+use crate::priors;
 
 /// Subjects under which the model is stored in the learned state.
 const SPEEDS_SUBJECT: &str = "speeds";
@@ -124,7 +125,11 @@ pub(super) struct FamilySpeedModel {
     models: Vec<ModelPrior>,
 }
 
-pub(super) fn family_key(family: &str) -> u64 {
+pub(super) fn family_key_of(job: &Job) -> u64 {
+    family_key(&priors::family_of(job))
+}
+
+fn family_key(family: &str) -> u64 {
     stable_hash(0, family.as_bytes())
 }
 
@@ -148,57 +153,62 @@ impl FamilySpeedModel {
             .collect();
         let has_listed = listed.iter().any(Option::is_some);
         let mean = |values: Vec<f64>| values.iter().sum::<f64>() / values.len().max(1) as f64;
+        // Memory is compared with that of the listed models, or of all models if none is listed.
         let references = models
             .values()
             .zip(&listed)
             .filter(|(bytes, listed)| **bytes > 0 && listed.is_some() == has_listed);
-        let mean_log_bytes = Some(mean(
-            references.map(|(bytes, _)| (*bytes as f64).ln()).collect(),
-        ))
-        .filter(|log| *log > 0.0);
+        let mean_log_bytes = mean(references.map(|(bytes, _)| (*bytes as f64).ln()).collect());
         let mean_log_speed = mean(listed.iter().flatten().copied().collect());
-        let model = |((name, bytes), listed): ((&&str, &u64), &Option<f64>)| {
-            let by_memory = mean_log_bytes
-                .filter(|_| *bytes > 0)
-                .map_or(0.0, |mean| MEMORY_EXPONENT * ((*bytes as f64).ln() - mean));
-            ModelPrior {
-                name: (*name).to_owned(),
+
+        self.models.clear();
+        for ((&name, &bytes), log_speed) in models.iter().zip(listed) {
+            let prior = match log_speed {
+                Some(log_speed) => log_speed - mean_log_speed,
+                None if bytes > 0 && mean_log_bytes > 0.0 => {
+                    MEMORY_EXPONENT * ((bytes as f64).ln() - mean_log_bytes)
+                }
+                None => 0.0,
+            };
+            self.models.push(ModelPrior {
+                name: name.to_owned(),
                 key: family_key(name),
-                prior: listed.map_or(by_memory, |log| log - mean_log_speed),
-                is_listed: listed.is_some(),
-            }
-        };
-        self.models = models.iter().zip(&listed).map(model).collect();
+                prior,
+                is_listed: log_speed.is_some(),
+            });
+        }
     }
 
     pub(super) fn learn(&mut self, run: &SpeedMeasurement<'_>) {
-        let Some(index) = self
-            .index_of(run.model)
-            .filter(|_| run.log_rate.is_finite())
-        else {
+        if !run.log_rate.is_finite() {
+            return;
+        }
+        let Some(index) = self.index_of(run.model) else {
             return;
         };
         let model = &self.models[index].name;
         let family = self.families.entry_mut(family_key(run.family));
         run.family[..run.family.floor_char_boundary(MAX_NAME_BYTES)].clone_into(&mut family.name);
         run.user.clone_into(&mut family.user);
+
         let existing = family.cells.iter().position(|cell| {
-            (cell.setup, cell.source, &cell.model) == (run.setup, run.source, model)
+            cell.setup == run.setup && cell.source == run.source && cell.model == *model
         });
-        let mut cell = existing.map_or_else(
-            || RateCell {
+        let mut cell = match existing {
+            Some(position) => family.cells.remove(position),
+            None => RateCell {
                 setup: run.setup,
                 source: run.source,
                 model: model.clone(),
                 ..RateCell::default()
             },
-            |position| family.cells.remove(position),
-        );
+        };
         cell.runs = (cell.runs + 1.0).min(MAX_RUNS);
         let value = run.log_rate as f32;
-        let delta = run.log_rate as f32 - cell.mean;
+        let delta = value - cell.mean;
         cell.mean += delta / cell.runs;
         cell.variance += (delta * (value - cell.mean) - cell.variance) / cell.runs;
+
         let corrects = cell.runs <= CORRECTING_RUNS;
         if family.cells.len() >= MAX_CELLS {
             family.cells.remove(0);
@@ -226,12 +236,8 @@ impl FamilySpeedModel {
 
     /// Moves the cluster's average towards what a family has shown.
     fn update_corrections(&mut self, family: u64) {
-        for (speed, model) in self
-            .for_family(family)
-            .into_iter()
-            .zip(&self.models)
-            .filter(|(speed, _)| speed.is_measured)
-        {
+        let speeds = self.for_family(family).into_iter().zip(&self.models);
+        for (speed, model) in speeds.filter(|(speed, _)| speed.is_measured) {
             let (log, runs) = self.corrections.entry_mut(model.key);
             *runs = (*runs + 1.0).min(MAX_CORRECTIONS);
             let prior_runs = if model.is_listed {
@@ -243,78 +249,68 @@ impl FamilySpeedModel {
         }
     }
 
+    /// Returns the average family's speed on `model`.
+    fn average_speed(&self, model: &ModelPrior) -> SpeedEstimate {
+        let (correction, runs) = self.corrections.get(model.key).copied().unwrap_or_default();
+        let sd = if model.is_listed {
+            LISTED_PRIOR_SD
+        } else {
+            UNLISTED_PRIOR_SD
+        };
+        let log = model.prior + f64::from(correction);
+        SpeedEstimate {
+            log,
+            average_log: log,
+            log_sd: (FAMILY_SD.powi(2) + sd.powi(2) / f64::from(1.0 + runs)).sqrt(),
+            ..SpeedEstimate::default()
+        }
+    }
+
     /// Returns the family's speeds, indexed like [`models`](Self::models).
     pub(super) fn for_family(&self, family: u64) -> Vec<SpeedEstimate> {
-        let mut speeds: Vec<_> = self
-            .models
-            .iter()
-            .map(|model| {
-                let (correction, runs) =
-                    self.corrections.get(model.key).copied().unwrap_or_default();
-                let sd = if model.is_listed {
-                    LISTED_PRIOR_SD
-                } else {
-                    UNLISTED_PRIOR_SD
-                };
-                let log = model.prior + f64::from(correction);
-                SpeedEstimate {
-                    log,
-                    average_log: log,
-                    log_sd: (FAMILY_SD.powi(2) + sd.powi(2) / f64::from(1.0 + runs)).sqrt(),
-                    ..SpeedEstimate::default()
-                }
-            })
-            .collect();
-        if let Some(family) = self.families.get(family) {
-            let cells = family
-                .cells
-                .iter()
-                .filter_map(|cell| Some((self.index_of(&cell.model)?, cell)));
-            let mut cells = Vec::from_iter(cells);
-            cells
-                .iter()
-                .for_each(|(model, cell)| speeds[*model].runs += f64::from(cell.runs));
-            // Runtimes add little where there are step rates.
-            if cells
-                .iter()
-                .any(|(_, cell)| cell.source == RateSource::Steps)
-            {
-                cells.retain(|(_, cell)| cell.source == RateSource::Steps);
+        let averages = self.models.iter().map(|model| self.average_speed(model));
+        let mut speeds: Vec<_> = averages.collect();
+        let Some(family) = self.families.get(family) else {
+            return speeds;
+        };
+
+        let mut cells: Vec<(usize, &RateCell)> = Vec::new();
+        for cell in &family.cells {
+            if let Some(model) = self.index_of(&cell.model) {
+                speeds[model].runs += f64::from(cell.runs);
+                cells.push((model, cell));
             }
-            cells.sort_by_key(|(_, cell)| cell.setup);
-            fit_deviations(&cells, &mut speeds);
         }
+        // Runtimes add little where there are step rates.
+        let is_step_rate = |(_, cell): &(usize, &RateCell)| cell.source == RateSource::Steps;
+        if cells.iter().any(is_step_rate) {
+            cells.retain(is_step_rate);
+        }
+        cells.sort_by_key(|(_, cell)| cell.setup);
+        fit_deviations(&cells, &mut speeds);
         speeds
     }
 
     /// Reports the most recently run families' speeds on each model.
     pub(super) fn report(&self, max_families: usize) -> Vec<FamilySpeed> {
-        let rows = self
-            .families
-            .newest(max_families)
-            .flat_map(|(key, family)| {
-                let speeds = self.for_family(key);
-                let fastest = speeds
-                    .iter()
-                    .map(|speed| speed.log)
-                    .fold(f64::MIN, f64::max);
-                speeds
-                    .into_iter()
-                    .zip(&self.models)
-                    .map(move |(speed, model)| FamilySpeed {
-                        family: family.name.clone(),
-                        user: family.user.clone(),
-                        gpu_model: model.name.clone(),
-                        speed: (speed.log - fastest).exp(),
-                        log_sd: speed.log_sd,
-                        runs: if speed.is_measured {
-                            speed.runs as u32
-                        } else {
-                            0
-                        },
-                    })
-            });
-        rows.collect()
+        let mut rows = Vec::new();
+        for (key, family) in self.families.newest(max_families) {
+            let speeds = self.for_family(key);
+            let logs = speeds.iter().map(|speed| speed.log);
+            let fastest = logs.fold(f64::MIN, f64::max);
+            for (speed, model) in speeds.iter().zip(&self.models) {
+                let runs = if speed.is_measured { speed.runs } else { 0.0 };
+                rows.push(FamilySpeed {
+                    family: family.name.clone(),
+                    user: family.user.clone(),
+                    gpu_model: model.name.clone(),
+                    speed: (speed.log - fastest).exp(),
+                    log_sd: speed.log_sd,
+                    runs: runs as u32,
+                });
+            }
+        }
+        rows
     }
 
     pub(super) fn is_dirty(&self) -> bool {
@@ -332,26 +328,26 @@ impl FamilySpeedModel {
     }
 }
 
-/// Adds a family's most probable deviations to the average speeds. `cells` are sorted by setup, each with the index of its model.
+/// Adds a family's most probable deviations to the average speeds. `cells` are sorted by setup, each with the index of
+/// its model.
 fn fit_deviations(cells: &[(usize, &RateCell)], speeds: &mut [SpeedEstimate]) {
     let Some((_, first)) = cells.first() else {
         return;
     };
-    let squares: f64 = cells
-        .iter()
-        .map(|(_, cell)| f64::from(cell.variance * cell.runs))
-        .sum();
-    let freedom: f64 = cells
-        .iter()
-        .map(|(_, cell)| f64::from(cell.runs) - 1.0)
-        .sum();
+    let mut squares = 0.0_f64;
+    let mut freedom = 0.0_f64;
+    for (_, cell) in cells {
+        squares += f64::from(cell.variance * cell.runs);
+        freedom += f64::from(cell.runs) - 1.0;
+    }
     let variance = (first.source.prior_variance() + squares) / (1.0 + freedom);
     let precision = |cell: &RateCell| f64::from(cell.runs) / variance;
     let setups = || {
         cells
-            .chunk_by(|a, b| a.1.setup == b.1.setup)
+            .chunk_by(|(_, a), (_, b)| a.setup == b.setup)
             .filter(|setup| setup.len() > 1)
     };
+
     let priors: Vec<_> = speeds.iter().map(|speed| speed.log_sd.powi(-2)).collect();
     let mut weights = priors.clone();
     for setup in setups() {
@@ -360,16 +356,20 @@ fn fit_deviations(cells: &[(usize, &RateCell)], speeds: &mut [SpeedEstimate]) {
             let speed = &mut speeds[*model];
             weights[*model] += precision(cell);
             // Estimating the setup's unknown level uses up part of the information in its runs.
-            speed.log_sd = (speed.log_sd.powi(-2)
-                + precision(cell) * (1.0 - precision(cell) / total))
-                .powf(-0.5);
+            let information = precision(cell) * (1.0 - precision(cell) / total);
+            speed.log_sd = (speed.log_sd.powi(-2) + information).powf(-0.5);
             speed.is_measured = true;
         }
     }
     let measured: Vec<_> = (0..speeds.len())
         .filter(|model| speeds[*model].is_measured)
         .collect();
-    for _ in 0..SWEEPS * usize::from(!measured.is_empty()) {
+    if measured.is_empty() {
+        return;
+    }
+
+    // Alternate between the setups' levels and the models' deviations.
+    for _ in 0..SWEEPS {
         let mut sums = vec![0.0; speeds.len()];
         for setup in setups() {
             let total: f64 = setup.iter().map(|(_, cell)| precision(cell)).sum();
@@ -382,7 +382,7 @@ fn fit_deviations(cells: &[(usize, &RateCell)], speeds: &mut [SpeedEstimate]) {
                     precision(cell) * (f64::from(cell.mean) - level - speeds[*model].average_log);
             }
         }
-        // The levels would absorb a shift of all deviations only slowly, and the prior puts their weighted mean at zero.
+        // The levels would absorb a shift of all deviations only slowly, and the prior puts their weighted mean at 0.
         let deviation = |model: usize| sums[model] / weights[model];
         let shift = measured
             .iter()
@@ -397,6 +397,7 @@ fn fit_deviations(cells: &[(usize, &RateCell)], speeds: &mut [SpeedEstimate]) {
 
 #[cfg(test)]
 mod tests {
+    use super::RateSource::{Runtime, Steps};
     use super::*;
 
     fn cluster(models: &[&str]) -> FamilySpeedModel {
@@ -408,7 +409,8 @@ mod tests {
     fn record_run(
         speeds: &mut FamilySpeedModel,
         family: &str,
-        (setup, source): (u64, RateSource),
+        setup: u64,
+        source: RateSource,
         model: &str,
         rate: f64,
     ) {
@@ -422,6 +424,7 @@ mod tests {
         });
     }
 
+    /// Returns the family's speed on the second model, relative to the first.
     fn ratio(speeds: &FamilySpeedModel, family: &str) -> f64 {
         let estimates = speeds.for_family(family_key(family));
         (estimates[1].log - estimates[0].log).exp()
@@ -434,7 +437,7 @@ mod tests {
         let prior_sd = speeds.for_family(family_key("loader"))[1].log_sd;
         assert!(listed > 5.0, "{listed}");
         for model in ["a10", "h100"].repeat(3) {
-            record_run(&mut speeds, "loader", (1, RateSource::Steps), model, 10.0);
+            record_run(&mut speeds, "loader", 1, Steps, model, 10.0);
         }
         assert!((0.95..1.1).contains(&ratio(&speeds, "loader")));
         assert!((2.0..listed).contains(&ratio(&speeds, "new")));
@@ -444,8 +447,8 @@ mod tests {
     #[test]
     fn runs_of_different_setups_are_not_compared() {
         let mut speeds = cluster(&["one", "other"]);
-        record_run(&mut speeds, "a", (1, RateSource::Steps), "one", 1.0);
-        record_run(&mut speeds, "a", (2, RateSource::Steps), "other", 50.0);
+        record_run(&mut speeds, "a", 1, Steps, "one", 1.0);
+        record_run(&mut speeds, "a", 2, Steps, "other", 50.0);
         assert_eq!(ratio(&speeds, "a"), 1.0);
         assert!(speeds.report(9).iter().all(|row| row.runs == 0));
     }
@@ -456,14 +459,8 @@ mod tests {
         let mut scattered = cluster(&["h100", "t4"]);
         for factor in [1.0, 60.0, 0.02] {
             for (model, rate) in [("h100", 1.0), ("t4", 4.0)] {
-                record_run(&mut steady, "a", (1, RateSource::Runtime), model, rate);
-                record_run(
-                    &mut scattered,
-                    "a",
-                    (1, RateSource::Runtime),
-                    model,
-                    rate * factor,
-                );
+                record_run(&mut steady, "a", 1, Runtime, model, rate);
+                record_run(&mut scattered, "a", 1, Runtime, model, rate * factor);
             }
         }
         assert!(ratio(&steady, "a") > 1.2, "{}", ratio(&steady, "a"));
