@@ -15,13 +15,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
+use berth_agent_protocol::{AgentReport, MAX_TASKS, TaskEvent};
 use berth_api::Request;
 use berth_baselines::by_name;
 use berth_planner::policy::Policy;
 use berth_planner::{PlanLimits, Planner};
-use berth_replica::Bootstrap;
-use berth_replica::{Effect, Input, Replica, ReplicaConfig};
+use berth_replica::{Bootstrap, Effect, Input, Replica, ReplicaConfig};
 use berth_types::{
     GpuInfo, GroupSpec, JobSpec, MasterId, MasterInfo, NodeSpec, TaskExit, TaskInventory, TaskKey,
     WorkerResources,
@@ -38,6 +37,7 @@ const SIZES: [(u32, u32); 5] = [
 ];
 /// Runs per size, of which the median is reported.
 const REPETITIONS: usize = 5;
+const TICK_MS: u64 = 20;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PhaseTimings {
@@ -70,11 +70,12 @@ impl BenchMaster {
             }),
             ..ReplicaConfig::default()
         };
-        let (replica, effects) = Replica::new(config, Default::default()).expect("a new disk");
+        let (replica, effects) =
+            Replica::new(config, Default::default()).expect("an empty disk is valid");
         let mut master = Self {
             replica,
             now_ms: 1_700_000_000_000,
-            policy: by_name("best-fit").expect("it ships"),
+            policy: by_name("best-fit").expect("the policy is registered"),
             planner: Planner::new(),
             inputs: VecDeque::new(),
             launched: BTreeMap::new(),
@@ -84,6 +85,7 @@ impl BenchMaster {
         while !master.replica.is_serving() {
             master.tick();
         }
+
         for session in 1..=u64::from(nodes) {
             master.inputs.push_back(Input::AgentConnected {
                 session,
@@ -105,7 +107,7 @@ impl BenchMaster {
     }
 
     fn tick(&mut self) {
-        self.now_ms += 20;
+        self.now_ms += TICK_MS;
         self.inputs.push_back(Input::Tick);
         self.drain_inputs();
     }
@@ -136,7 +138,8 @@ impl BenchMaster {
                     self.inputs.push_back(Input::PolicyAnswer { round, plan });
                 }
                 Effect::SendAgent { session, directive } => {
-                    self.record_launches(session, &directive)
+                    let keys = directive.launch.iter().map(|launch| launch.key);
+                    self.launched.entry(session).or_default().extend(keys);
                 }
                 Effect::Stopped(reason) => panic!("the replica stopped: {reason}"),
                 _ => {}
@@ -144,14 +147,13 @@ impl BenchMaster {
         }
     }
 
-    fn record_launches(&mut self, session: u64, directive: &Directive) {
-        let keys = directive.launch.iter().map(|launch| launch.key);
-        self.launched.entry(session).or_default().extend(keys);
+    fn launched_count(&self) -> usize {
+        self.launched.values().map(Vec::len).sum()
     }
 
     /// Has every node report `inventory` for all of its tasks, in a separate message per node.
     fn report_all(&mut self, inventory: &TaskInventory) {
-        for (session, tasks) in &self.launched {
+        for (&session, tasks) in &self.launched {
             let events = tasks
                 .iter()
                 .map(|key| TaskEvent::State(*key, inventory.clone()));
@@ -159,7 +161,6 @@ impl BenchMaster {
                 full_inventory: false,
                 events: events.collect(),
             };
-            let session = *session;
             self.inputs
                 .push_back(Input::AgentReport { session, report });
         }
@@ -206,7 +207,6 @@ fn gang_spec(workers: u32) -> JobSpec {
             mem_bytes: 16 << 30,
             ..WorkerResources::default()
         },
-        node_labels: BTreeMap::new(),
         ..GroupSpec::default()
     };
     JobSpec {
@@ -222,27 +222,25 @@ fn gang_spec(workers: u32) -> JobSpec {
 fn measure(workers: u32, nodes: u32) -> [PhaseTimings; 3] {
     let mut master = BenchMaster::new(nodes);
     master.take_timings();
-    let key = u128::from(master.now_ms) << 80 | 7 << 76 | 2 << 62;
+    // A UUIDv7: timestamp, version and variant.
+    let key = (u128::from(master.now_ms) << 80) | (7 << 76) | (2 << 62);
     let spec = Arc::new(gang_spec(workers));
     let request = Request::Submit { key, spec };
     master.inputs.push_back(Input::Request { id: 1, request });
-    let launched = |master: &BenchMaster| master.launched.values().map(Vec::len).sum::<usize>();
     for _ in 0..100 {
         master.tick();
-        if launched(&master) > 0 {
+        if master.launched_count() > 0 {
             break;
         }
     }
-    assert_eq!(
-        launched(&master),
-        workers as usize,
-        "every worker is launched"
-    );
+    assert_eq!(master.launched_count(), workers as usize);
     let placed = master.take_timings();
+
     master.report_all(&TaskInventory::Running {
         since_ms: master.now_ms,
     });
     let running = master.take_timings();
+
     master.report_all(&TaskInventory::Ended(TaskExit {
         code: 0,
         at_ms: master.now_ms,
@@ -254,31 +252,30 @@ fn measure(workers: u32, nodes: u32) -> [PhaseTimings; 3] {
     [placed, running, master.take_timings()]
 }
 
-fn median_ms(mut samples: Vec<Duration>) -> f64 {
+fn median_ms(runs: &[PhaseTimings], time: fn(&PhaseTimings) -> Duration) -> f64 {
+    let mut samples: Vec<_> = runs.iter().map(time).collect();
     samples.sort_unstable();
     samples[samples.len() / 2].as_secs_f64() * 1_000.0
+}
+
+fn format_phase(runs: &[PhaseTimings]) -> String {
+    let total = median_ms(runs, |run| run.event_loop);
+    let longest = median_ms(runs, |run| run.longest_step);
+    format!("{total:.1} ({longest:.1})")
 }
 
 fn main() {
     println!("milliseconds; in brackets the longest step of the event loop");
     println!("workers on nodes | planned | placed and told | known to run | ended");
     for (workers, nodes) in SIZES {
-        let runs: Vec<[PhaseTimings; 3]> =
-            (0..REPETITIONS).map(|_| measure(workers, nodes)).collect();
-        let phase_median = |phase: usize, time: fn(&PhaseTimings) -> Duration| {
-            median_ms(runs.iter().map(|run| time(&run[phase])).collect())
-        };
-        let format_phase = |phase: usize| {
-            let sum = phase_median(phase, |t| t.event_loop);
-            let longest = phase_median(phase, |t| t.longest_step);
-            format!("{sum:.1} ({longest:.1})")
-        };
-        let planned = phase_median(0, |t| t.planning);
+        let runs: [_; REPETITIONS] = std::array::from_fn(|_| measure(workers, nodes));
+        let [launch, running, exit] = [0, 1, 2].map(|phase: usize| runs.map(|run| run[phase]));
+        let planned = median_ms(&launch, |run| run.planning);
         println!(
             "{workers} on {nodes} | {planned:.1} | {} | {} | {}",
-            format_phase(0),
-            format_phase(1),
-            format_phase(2)
+            format_phase(&launch),
+            format_phase(&running),
+            format_phase(&exit)
         );
     }
 }

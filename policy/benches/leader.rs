@@ -1,7 +1,8 @@
 //! A warm leader in steady state: the time from the report of a job's end to the plan that starts the next job.
 //!
-//! `cargo bench -p berth-policy --bench leader -- [NODES WAITING SECONDS]`. In each second, 40 jobs end, as many arrive, and users read
-//! as often. The replica and the rounds share a thread here; background passes and reads have their own, as in a master. Disks and networks take no time.
+//! `cargo bench -p berth-policy --bench leader -- [NODES WAITING SECONDS]`. In each second, 40 jobs end, as many
+//! arrive, and users read as often. The replica and the rounds share a thread here; background passes and reads have
+//! their own, as in a master. Disks and networks take no time.
 //!
 //! Given a single number, it compares a leader that has that many teams with one that has none.
 
@@ -24,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use background::BackgroundThread;
 use berth_api::Request;
+use berth_planner::policy::FallbackReason;
 use berth_planner::{BackgroundPlanner, LARGE_CLUSTER_SIZE, Plan, Planner};
 use berth_replica::PreparedRead;
 use berth_types::JobFilter;
@@ -33,12 +35,13 @@ use busy::{BusyLeader, default_policy};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const JOB_END_INTERVAL: Duration = Duration::from_millis(25);
+const PAGE_BYTES: u64 = 4_096;
 
 fn main() {
-    match std::env::args()
+    let numbers: Vec<u64> = std::env::args()
         .filter_map(|arg| arg.parse().ok())
-        .collect::<Vec<_>>()[..]
-    {
+        .collect();
+    match numbers[..] {
         [nodes, pending, seconds] => measure(nodes, pending, seconds),
         [teams] => teams::measure(teams),
         _ => {
@@ -50,13 +53,9 @@ fn main() {
 }
 
 fn resident_bytes() -> u64 {
-    let pages = std::fs::read_to_string("/proc/self/statm").expect("Linux");
-    pages
-        .split(' ')
-        .nth(1)
-        .and_then(|pages| pages.parse::<u64>().ok())
-        .expect("a number")
-        * 4_096
+    let statm = std::fs::read_to_string("/proc/self/statm").expect("procfs is mounted");
+    let resident_pages = statm.split(' ').nth(1).expect("statm has a second field");
+    resident_pages.parse::<u64>().expect("a page count") * PAGE_BYTES
 }
 
 /// Cycles through the status, a page of the queue, and a page of one user's jobs.
@@ -80,11 +79,9 @@ fn read_request(number: u32) -> Request {
 
 fn measure(nodes: u64, pending: u64, seconds: u64) {
     let mut cluster = BusyLeader::new(nodes, Planner::with_background_passes(LARGE_CLUSTER_SIZE));
-    let background = BackgroundThread::start(
-        BackgroundPlanner::new(default_policy()),
-        cluster.limits.clone(),
-    )
-    .expect("a thread");
+    let planner = BackgroundPlanner::new(default_policy());
+    let background =
+        BackgroundThread::start(planner, cluster.limits.clone()).expect("the thread starts");
     cluster.warm_up(pending as usize, |planner, view| {
         background.exchange(planner, view)
     });
@@ -93,6 +90,7 @@ fn measure(nodes: u64, pending: u64, seconds: u64) {
         cluster.replica.state().active.len(),
         cluster.replica.state().pending.len()
     );
+
     let reader = spawn_reader();
     let mut latencies = Vec::new();
     let mut verdicts = Vec::new();
@@ -106,11 +104,18 @@ fn measure(nodes: u64, pending: u64, seconds: u64) {
         cluster.submit();
         cluster.call(read_request(number));
         cluster.tick(JOB_END_INTERVAL.as_millis() as u64);
-        let mut latency = None;
+
+        let mut has_started = false;
         let mut on_plan = |plan: &Plan| {
-            latency = latency.or((plan.stats.starts > 0).then(|| due.elapsed()));
-            verdicts.extend(plan.verdict.as_ref().map(|verdict| verdict.fallback));
+            if !has_started && plan.stats.starts > 0 {
+                has_started = true;
+                latencies.push(due.elapsed());
+            }
+            if let Some(verdict) = &plan.verdict {
+                verdicts.push(verdict.fallback);
+            }
         };
+        // Run rounds until none is due.
         while cluster
             .round(
                 |planner, view| background.exchange(planner, view),
@@ -118,12 +123,19 @@ fn measure(nodes: u64, pending: u64, seconds: u64) {
             )
             .is_some()
         {}
-        cluster
-            .reads
-            .drain(..)
-            .for_each(|read| reader.send(read).expect("it runs"));
-        latencies.extend(latency);
+        for read in cluster.reads.drain(..) {
+            reader.send(read).expect("the reader thread is running");
+        }
     }
+    print_results(&cluster, ends, latencies, &verdicts);
+}
+
+fn print_results(
+    cluster: &BusyLeader,
+    ends: u32,
+    mut latencies: Vec<Duration>,
+    verdicts: &[Option<FallbackReason>],
+) {
     latencies.sort_unstable();
     let [median, p99] = [50, 99].map(|percent| latencies[latencies.len() * percent / 100]);
     let state = cluster.replica.state();
@@ -147,10 +159,10 @@ fn measure(nodes: u64, pending: u64, seconds: u64) {
 /// Starts a thread that answers reads, so that they do not delay the leader.
 fn spawn_reader() -> Sender<PreparedRead> {
     let (reader, reads) = channel::<PreparedRead>();
-    std::thread::spawn(|| {
-        reads
-            .into_iter()
-            .for_each(|read| assert!(read.answer().is_ok()))
+    std::thread::spawn(move || {
+        for read in reads {
+            assert!(read.answer().is_ok());
+        }
     });
     reader
 }

@@ -1,5 +1,5 @@
-//! Planning rounds at the sizes that Berth is designed for: the policy and the planner together, on one core, and on two where the
-//! learned policy is live.
+//! Planning rounds at the sizes that Berth is designed for: the policy and the planner together, on one core, and on
+//! two where the learned policy is live.
 //!
 //! `cargo bench -p berth-policy` prints the time of one round for each case. The targets are:
 //! a full cluster of 1,000 nodes with 10,000 pending jobs in less than 200 ms under `best-fit`, one of 10,000
@@ -70,6 +70,22 @@ fn node_spec(id: u32) -> NodeSpec {
     }
 }
 
+fn worker_group(workers: u32, milligpu: u32, millicpu: u32) -> GroupSpec {
+    GroupSpec {
+        name: "worker".to_owned(),
+        command: vec!["train".to_owned()],
+        min_workers: workers,
+        max_workers: workers,
+        gang: true,
+        resources: WorkerResources {
+            milligpu,
+            millicpu,
+            ..WorkerResources::default()
+        },
+        ..GroupSpec::default()
+    }
+}
+
 /// Sizes as in published traces: mostly one GPU, a tail of gangs, some elastic, some fractional, half with estimates.
 fn job_spec(case: BenchCase, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
     let roll = rng.next_u32() % 16;
@@ -83,32 +99,18 @@ fn job_spec(case: BenchCase, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
         14 => (4, 8_000),
         _ => (16, 8_000),
     };
-    let mut cpus = 1_000 * milligpu.div_ceil(1_000).max(1);
+    let mut millicpu = 1_000 * milligpu.div_ceil(1_000).max(1);
     if case.queue == QueueMix::Distinct {
-        cpus += u32::try_from(index).unwrap_or(0) % 900;
+        millicpu += u32::try_from(index).unwrap_or(0) % 900;
     }
-    let group = GroupSpec {
-        name: "worker".to_owned(),
-        command: vec!["train".to_owned()],
-        min_workers: workers,
-        max_workers: workers
-            + u32::from(case.queue != QueueMix::Trivial && rng.next_u32().is_multiple_of(8)),
-        gang: true,
-        resources: WorkerResources {
-            milligpu,
-            millicpu: cpus,
-            mem_bytes: u64::from(cpus) << 20,
-            gpu_types: if milligpu > 0 && index.is_multiple_of(3) {
-                vec!["a100".to_owned()]
-            } else {
-                Vec::new()
-            },
-            gpu_mem_bytes: 0,
-            ..WorkerResources::default()
-        },
-        node_labels: Default::default(),
-        ..GroupSpec::default()
-    };
+    let mut group = worker_group(workers, milligpu, millicpu);
+    group.resources.mem_bytes = u64::from(millicpu) << 20;
+    if case.queue != QueueMix::Trivial && rng.next_u32().is_multiple_of(8) {
+        group.max_workers += 1;
+    }
+    if milligpu > 0 && index.is_multiple_of(3) {
+        group.resources.gpu_types = vec!["a100".to_owned()];
+    }
     JobSpec {
         name: format!("job-{index}"),
         user: "bench".to_owned(),
@@ -124,20 +126,7 @@ fn job_spec(case: BenchCase, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
 
 fn running_job(id: u64, node: u32, gpu: u16) -> Job {
     let spec = JobSpec {
-        groups: vec![GroupSpec {
-            name: "worker".to_owned(),
-            command: vec!["train".to_owned()],
-            min_workers: 1,
-            max_workers: 1,
-            gang: true,
-            resources: WorkerResources {
-                milligpu: 1_000,
-                millicpu: 1_000,
-                ..WorkerResources::default()
-            },
-            node_labels: Default::default(),
-            ..GroupSpec::default()
-        }],
+        groups: vec![worker_group(1, 1_000, 1_000)],
         expected_ms: if id.is_multiple_of(3) {
             3_600_000 + id
         } else {
@@ -215,7 +204,7 @@ fn build_view(case: BenchCase) -> ClusterSnapshot {
 
 fn measure(bench: &mut Criterion, name: &str, policy: &str, case: BenchCase, limits: &PlanLimits) {
     let view = build_view(case);
-    let mut policy = by_name(policy).expect("it is listed");
+    let mut policy = by_name(policy).expect("the policy is registered");
     let plan = decide(&mut *policy, &view, limits);
     let name = format!(
         "{name} ({} start, {} shapes)",
@@ -226,13 +215,19 @@ fn measure(bench: &mut Criterion, name: &str, policy: &str, case: BenchCase, lim
     });
 }
 
-fn mixed(nodes: u32, pending: u64, full: bool) -> BenchCase {
-    let queue = QueueMix::Mixed;
+fn empty(nodes: u32, pending: u64) -> BenchCase {
     BenchCase {
         nodes,
         pending,
-        full,
-        queue,
+        full: false,
+        queue: QueueMix::Mixed,
+    }
+}
+
+fn full(nodes: u32, pending: u64) -> BenchCase {
+    BenchCase {
+        full: true,
+        ..empty(nodes, pending)
     }
 }
 
@@ -240,25 +235,14 @@ fn mixed(nodes: u32, pending: u64, full: bool) -> BenchCase {
 fn rounds(bench: &mut Criterion) {
     let limits = PlanLimits::default();
     let cases = [
-        (
-            "full, 1,000 nodes, 10,000 pending",
-            mixed(1_000, 10_000, true),
-        ),
-        (
-            "empty, 1,000 nodes, 10,000 pending",
-            mixed(1_000, 10_000, false),
-        ),
-        (
-            "full, 10,000 nodes, 100,000 pending",
-            mixed(10_000, 100_000, true),
-        ),
-        ("1 node, 50 pending", mixed(1, 50, false)),
+        ("full, 1,000 nodes, 10,000 pending", full(1_000, 10_000)),
+        ("empty, 1,000 nodes, 10,000 pending", empty(1_000, 10_000)),
+        ("full, 10,000 nodes, 100,000 pending", full(10_000, 100_000)),
+        ("1 node, 50 pending", empty(1, 50)),
     ];
     let preempting = ["srtf:preempt=yes", "las"];
-    for policy in ["fifo", "srtf", "best-fit", "sjf", "qssf", "learned"]
-        .iter()
-        .chain(&preempting)
-    {
+    let others = ["fifo", "srtf", "best-fit", "sjf", "qssf", "learned"];
+    for policy in others.into_iter().chain(preempting) {
         for (name, case) in cases {
             measure(bench, &format!("{policy}: {name}"), policy, case, &limits);
         }
@@ -268,6 +252,7 @@ fn rounds(bench: &mut Criterion) {
 /// How the time of a round grows: nodes and jobs together, then each alone.
 fn scaling(bench: &mut Criterion) {
     let limits = PlanLimits::default();
+    // Nodes and pending jobs.
     let sizes = [
         (100, 1_000),
         (1_000, 10_000),
@@ -280,7 +265,7 @@ fn scaling(bench: &mut Criterion) {
     for policy in ["fifo", "best-fit"] {
         for (nodes, pending) in sizes {
             let name = format!("{policy}: scaling, full, {nodes} nodes, {pending} pending");
-            measure(bench, &name, policy, mixed(nodes, pending, true), &limits);
+            measure(bench, &name, policy, full(nodes, pending), &limits);
         }
     }
 }
@@ -290,38 +275,29 @@ fn extremes(bench: &mut Criterion) {
     let limits = PlanLimits::default();
     let trivial = BenchCase {
         queue: QueueMix::Trivial,
-        ..mixed(1, 50, false)
+        ..empty(1, 50)
     };
-    measure(
-        bench,
-        "fifo: 1 node, 50 pending, all trivial",
-        "fifo",
-        trivial,
-        &limits,
-    );
+    let name = "fifo: 1 node, 50 pending, all trivial";
+    measure(bench, name, "fifo", trivial, &limits);
+
     for (name, nodes, pending) in [
         ("1,000 nodes, 10,000", 1_000, 10_000),
         ("10,000 nodes, 100,000", 10_000, 100_000),
     ] {
         let distinct = BenchCase {
             queue: QueueMix::Distinct,
-            ..mixed(nodes, pending, true)
+            ..full(nodes, pending)
         };
         let name = format!("best-fit: full, all shapes distinct, {name} pending");
         measure(bench, &name, "best-fit", distinct, &limits);
     }
+
     let unlimited = PlanLimits {
         max_starts: usize::MAX,
         ..limits
     };
     let name = "best-fit: empty, no limit of starts, 1,000 nodes, 10,000 pending";
-    measure(
-        bench,
-        name,
-        "best-fit",
-        mixed(1_000, 10_000, false),
-        &unlimited,
-    );
+    measure(bench, name, "best-fit", empty(1_000, 10_000), &unlimited);
 }
 
 /// A speed model that grows sublinearly with workers, and linearly with the number in the GPU model's name.
@@ -342,10 +318,7 @@ impl JobSpeed for ConcaveSpeed {
 /// Builds a cluster with ten GPU kinds, and on each node a one-GPU job that may grow to 64. Speeds and remaining work
 /// are known.
 fn elastic_cluster(nodes: u32) -> ClusterSnapshot {
-    let mut view = build_view(BenchCase {
-        pending: 0,
-        ..mixed(nodes, 0, false)
-    });
+    let mut view = build_view(empty(nodes, 0));
     for id in 1..=nodes {
         let mut spec = node_spec(id);
         for gpu in &mut spec.gpus {
@@ -353,10 +326,9 @@ fn elastic_cluster(nodes: u32) -> ClusterSnapshot {
         }
         let node = Node::new(NodeId(id), Arc::new(spec), 1, 0);
         view.state.nodes.insert(NodeId(id), Arc::new(node));
+
         let mut job = running_job(id.into(), id, 0);
-        let mut spec = (*job.spec).clone();
-        spec.groups[0].max_workers = 64;
-        job.spec = Arc::new(spec);
+        Arc::make_mut(&mut job.spec).groups[0].max_workers = 64;
         let record = TrainingHistory {
             total: Some(f64::from(id % 97 + 1) * 10_000.0),
             ..TrainingHistory::default()
@@ -374,16 +346,21 @@ fn elastic_cluster(nodes: u32) -> ClusterSnapshot {
     view
 }
 
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
 /// Benchmarks the policies that reallocate GPUs among running jobs.
 #[expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     clippy::print_stdout,
-    reason = "threads as in a master, and times in pairs, which are not criterion's"
+    reason = "uses threads as a master does, and paired timings, which criterion lacks"
 )]
 fn reallocation(bench: &mut Criterion) {
     let limits = PlanLimits::default();
-    let by_name = |name| by_name(name).expect("it is listed");
+    let by_name = |name| by_name(name).expect("the policy is registered");
     for nodes in [100, 1_000] {
         let mut view = elastic_cluster(nodes);
         // As in a master in live mode, both policies run, and the guard checks the learned one.
@@ -407,27 +384,28 @@ fn reallocation(bench: &mut Criterion) {
                 format!("{name}: {nodes} jobs on {nodes} nodes of 10 kinds ({changes} changes)");
             bench.bench_function(&name, |b| b.iter(&mut decide_again));
         }
+
         let mut flow = by_name("flow");
-        let pairs = (0..20_000 / nodes).map(|_| {
+        let pairs = 20_000 / nodes;
+        let mut live_times_ms = Vec::new();
+        let mut ratios = Vec::new();
+        for _ in 0..pairs {
             view.now_ms += 60_000;
             let time = |policy: &mut dyn Policy| {
                 let started = std::time::Instant::now();
                 black_box(decide(policy, black_box(&view), &limits));
                 started.elapsed().as_secs_f64() * 1e3
             };
-            (time(&mut *flow), time(&mut live))
-        });
-        let pairs: Vec<(f64, f64)> = pairs.collect();
-        let median = |metric: fn(&(f64, f64)) -> f64| {
-            let mut values: Vec<f64> = pairs.iter().map(metric).collect();
-            values.sort_by(f64::total_cmp);
-            values[values.len() / 2]
-        };
+            let flow_ms = time(&mut *flow);
+            let live_ms = time(&mut live);
+            live_times_ms.push(live_ms);
+            ratios.push(live_ms / flow_ms);
+        }
         println!(
             "flow, learned live: {nodes} jobs on {nodes} nodes: {:.1} ms, {:.2} times as long as without (medians of {} pairs)",
-            median(|pair| pair.1),
-            median(|pair| pair.1 / pair.0),
-            pairs.len()
+            median(live_times_ms),
+            median(ratios),
+            pairs
         );
     }
 }

@@ -17,8 +17,10 @@ use berth_planner::policy::{
 use berth_planner::{
     BackfillMask, ClusterCapacity, Job, JobPlacement, ShapeId, ShapeTable, place, place_largest,
 };
-use berth_types::{JobId, TaskPlacement};
+use berth_types::{JobId, TaskPlacement, WorkerResources};
 use rand_chacha::ChaCha8Rng;
+
+use crate::proposals::pending_jobs;
 
 /// Limit on jobs placed per round, equal to the starts in one plan.
 const MAX_PLACED: usize = 512;
@@ -48,18 +50,16 @@ impl Policy for BestFitDecreasing {
                 entry.placed = placed;
             }
         }
+
+        // The admitted jobs are a subsequence of the queue.
         let mut entries = admitted.into_iter().peekable();
-        let bundles = view
-            .state
-            .pending
-            .iter()
-            .map(
-                |key| match entries.next_if(|entry| entry.job.id == key.job) {
-                    Some(entry) => start_at(key.job, entry.placed.tasks),
-                    None => ProposedBundle::start(key.job),
-                },
-            )
-            .collect();
+        let mut bundles = Vec::with_capacity(view.state.pending.len());
+        for key in &view.state.pending {
+            bundles.push(match entries.next_if(|entry| entry.job.id == key.job) {
+                Some(entry) => start_at(key.job, entry.placed.tasks),
+                None => ProposedBundle::start(key.job),
+            });
+        }
         Proposal {
             bundles,
             backfill: BackfillMode::BehindReservation,
@@ -77,13 +77,10 @@ fn admit<'a>(
     let mut admitted = Vec::new();
     let mut failed: Vec<bool> = Vec::new();
     let mut checks = 0;
-    for key in &view.state.pending {
+    for job in pending_jobs(view) {
         if admitted.len() >= MAX_PLACED {
             break;
         }
-        let Some(job) = view.state.jobs.get(&key.job) else {
-            continue;
-        };
         if job.not_before_ms > view.now_ms || view.state.nominations.contains_key(&job.id) {
             continue;
         }
@@ -116,13 +113,8 @@ fn repack(
     for index in order {
         let entry = &admitted[index];
         let shape = shapes.get(entry.shape);
-        let placed = place(
-            &capacity,
-            shape,
-            &entry.placed.sizes,
-            BackfillMask::ALL,
-            &mut checks,
-        )?;
+        let sizes = &entry.placed.sizes;
+        let placed = place(&capacity, shape, sizes, BackfillMask::ALL, &mut checks)?;
         capacity.allocate(shape.groups, &placed.tasks, BackfillMask::ALL);
         packed[index] = Some(placed);
     }
@@ -132,7 +124,7 @@ fn repack(
 /// Sort key: total GPUs, then GPUs of the largest worker, then total CPUs.
 fn demand(entry: &AdmittedJob<'_>) -> (u64, u32, u64) {
     let groups = &entry.job.spec.groups;
-    let total = |amount: fn(&berth_types::WorkerResources) -> u32| -> u64 {
+    let total = |amount: fn(&WorkerResources) -> u32| -> u64 {
         groups
             .iter()
             .zip(&entry.placed.sizes)
@@ -141,9 +133,9 @@ fn demand(entry: &AdmittedJob<'_>) -> (u64, u32, u64) {
     };
     let largest_worker = groups.iter().map(|group| group.resources.milligpu).max();
     (
-        total(|r| r.milligpu),
+        total(|worker| worker.milligpu),
         largest_worker.unwrap_or(0),
-        total(|r| r.millicpu),
+        total(|worker| worker.millicpu),
     )
 }
 

@@ -1,11 +1,11 @@
 //! `dot-product`: picks the node whose free capacity has the smallest dot product with the request.
 //!
 //! Source: Weng et al. (USENIX ATC 2023, section 6.1), after Tetris (Grandl et al., "Multi-resource packing for cluster
-//! schedulers", SIGCOMM 2014, section 3.2): `100 * (1 - (free . requested) / 2)` over CPUs and GPUs as fractions of the largest
-//! node, truncated to an integer; the highest score wins.
+//! schedulers", SIGCOMM 2014, section 3.2): `100 * (1 - (free . requested) / 2)` over CPUs and GPUs as fractions of the
+//! largest node, truncated to an integer; the highest score wins.
 //!
-//! Deviations: the largest node in service stands for the authors' 128 CPUs and 8 GPUs. Tetris itself prefers the larger
-//! dot product; this module reproduces the variant of Weng et al.
+//! Deviations: the largest node in service stands for the authors' 128 CPUs and 8 GPUs. Tetris itself prefers the
+//! larger dot product; this module reproduces the variant of Weng et al.
 
 use berth_policy::packing::cluster::NodeScale;
 use berth_policy::packing::node::PackingNode;

@@ -1,13 +1,17 @@
-//! `easy`, `easy++` and `multifactor`: the backfilling schedulers of HPC centres. They are as published under `--no-guarantees`.
+//! `easy`, `easy++` and `multifactor`: the backfilling schedulers of HPC centres. They are as published under
+//! `--no-guarantees`.
 //!
-//! - `easy` orders by arrival, and plans with the times that users state (Lifka, "The ANL/IBM SP scheduling system", 1995).
-//! - `easy++` plans with the mean of the user's last two runtimes, and backfills the shortest job first (Tsafrir, Etsion and Feitelson,
-//!   TPDS 2007).
-//! - `multifactor` is `easy` in an order like that of Slurm's `priority/multifactor`: fair share, age and size, weighted 10 : 1 : 1.
+//! - `easy` orders by arrival, and plans with the times that users state (Lifka, "The ANL/IBM SP scheduling system",
+//!   1995).
+//! - `easy++` plans with the mean of the user's last two runtimes, and backfills the shortest job first (Tsafrir,
+//!   Etsion and Feitelson, TPDS 2007).
+//! - `multifactor` is `easy` in an order like that of Slurm's `priority/multifactor`: fair share, age and size,
+//!   weighted 10 : 1 : 1.
 //!
-//! Deviations: `multifactor` has the classic fair-share formula with equal shares, and reserves for one job where Slurm does for many.
-//! A job that outlasts its estimate and has no time limit is taken to need as long again.
+//! Deviations: `multifactor` has the classic fair-share formula with equal shares, and reserves for one job where Slurm
+//! does for many. A job that outlasts its estimate and has no time limit is taken to need as long again.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_planner::policy::{ClusterSnapshot, Policy, Proposal, ProposedBundle};
@@ -17,9 +21,13 @@ use berth_policy::duration;
 use berth_types::JobId;
 use rand_chacha::ChaCha8Rng;
 
+use crate::proposals::pending_jobs;
+
 /// Slurm's default `PriorityDecayHalfLife` and `PriorityMaxAge`.
 const WEEK_MS: f64 = 7.0 * 86_400_000.0;
 const FAIR_SHARE_WEIGHT: f64 = 10.0;
+/// Turns the weighted factors into an integer sort key.
+const SCORE_SCALE: f64 = 1e6;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EasyVariant {
@@ -54,32 +62,30 @@ impl EasyBackfill {
     }
 
     fn observe(&mut self, view: &ClusterSnapshot) {
-        let elapsed_ms = view
-            .now_ms
-            .saturating_sub(std::mem::replace(&mut self.decayed_ms, view.now_ms));
+        let elapsed_ms = view.now_ms.saturating_sub(self.decayed_ms);
+        self.decayed_ms = view.now_ms;
         let decay = (-(elapsed_ms as f64) / WEEK_MS).exp2();
         self.usage.values_mut().for_each(|usage| *usage *= decay);
+
         self.changes.observe(view, |change| match change {
             JobDelta::Updated(job) => {
-                let last = self
-                    .last_runtimes_ms
-                    .get(&job.spec.user)
-                    .filter(|_| self.variant == EasyVariant::PlusPlus);
-                let mean_ms = last
-                    .and_then(|[latest, previous]| Some(u64::midpoint((*latest)?, (*previous)?)));
-                let estimate_ms = mean_ms.into_iter().chain(duration::declared_ms(job)).min();
+                let mut estimate_ms = duration::declared_ms(job);
+                if self.variant == EasyVariant::PlusPlus
+                    && let Some(&[Some(latest), Some(previous)]) =
+                        self.last_runtimes_ms.get(&job.spec.user)
+                {
+                    let mean_ms = u64::midpoint(latest, previous);
+                    estimate_ms = Some(estimate_ms.map_or(mean_ms, |ms| ms.min(mean_ms)));
+                }
                 self.estimates_ms.entry(job.id).or_insert(estimate_ms);
             }
             JobDelta::Ended(job, runtime_ms) => {
                 self.estimates_ms.remove(&job.id);
                 if let Some(runtime_ms) = runtime_ms {
-                    let last = self
-                        .last_runtimes_ms
-                        .entry(job.spec.user.clone())
-                        .or_default();
+                    let user = &job.spec.user;
+                    let last = self.last_runtimes_ms.entry(user.clone()).or_default();
                     *last = [Some(runtime_ms), last[0]];
-                    *self.usage.entry(job.spec.user.clone()).or_default() +=
-                        gpu_time(job, runtime_ms);
+                    *self.usage.entry(user.clone()).or_default() += gpu_time(job, runtime_ms);
                 }
             }
             JobDelta::Progressed(_) | JobDelta::Completed(..) => {}
@@ -90,6 +96,7 @@ impl EasyBackfill {
         *self.estimates_ms.get(&job.id)?
     }
 
+    /// Predicts a running job's end from the first of its estimates that it has not yet outlived.
     fn end_ms(&self, job: &Job, now_ms: u64) -> Option<u64> {
         let started_ms = job.attempt.as_ref()?.started_ms;
         let age_ms = now_ms.saturating_sub(started_ms);
@@ -118,10 +125,8 @@ impl EasyBackfill {
             let age = (view.now_ms.saturating_sub(job.submitted_ms) as f64 / WEEK_MS).min(1.0);
             let size = job.spec.min_milligpu() as f64
                 / view.state.index.nodes.usable_milligpu.max(1) as f64;
-            std::cmp::Reverse((
-                job.spec.priority,
-                (1e6 * (FAIR_SHARE_WEIGHT * fair_share + age + size)) as u64,
-            ))
+            let score = FAIR_SHARE_WEIGHT * fair_share + age + size;
+            Reverse((job.spec.priority, (SCORE_SCALE * score) as u64))
         });
     }
 
@@ -129,13 +134,15 @@ impl EasyBackfill {
     fn sort_backfill(&self, view: &ClusterSnapshot, jobs: &mut [&Job]) {
         let nodes = &view.state.index.nodes;
         let mut used_milligpu = nodes.used_milligpu;
-        let blocked = jobs.iter().position(|job| {
+        let mut backfill_from = 0;
+        for job in jobs.iter() {
+            backfill_from += 1;
             used_milligpu += job.spec.min_milligpu();
-            used_milligpu > nodes.usable_milligpu
-        });
-        if let Some(blocked) = blocked {
-            jobs[blocked + 1..].sort_by_cached_key(|job| self.estimate_ms(job).unwrap_or(u64::MAX));
+            if used_milligpu > nodes.usable_milligpu {
+                break;
+            }
         }
+        jobs[backfill_from..].sort_by_cached_key(|job| self.estimate_ms(job).unwrap_or(u64::MAX));
     }
 }
 
@@ -154,23 +161,15 @@ impl Policy for EasyBackfill {
 
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         self.observe(view);
-        let state = &view.state;
-        let mut jobs: Vec<_> = state
-            .pending
-            .iter()
-            .filter_map(|key| Some(&**state.job(key.job)?))
-            .collect();
+        let mut jobs: Vec<_> = pending_jobs(view).collect();
         match self.variant {
             EasyVariant::Plain => {}
             EasyVariant::PlusPlus => self.sort_backfill(view, &mut jobs),
             EasyVariant::Multifactor => self.sort_by_factors(view, &mut jobs),
         }
-        let ends = state.active_jobs().map(|job| {
-            (
-                self.end_ms(job, view.now_ms)
-                    .unwrap_or(RuntimePredictions::UNKNOWN),
-                job.id,
-            )
+        let ends = view.state.active_jobs().map(|job| {
+            let end_ms = self.end_ms(job, view.now_ms);
+            (end_ms.unwrap_or(RuntimePredictions::UNKNOWN), job.id)
         });
         Proposal {
             bundles: jobs

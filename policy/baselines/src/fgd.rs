@@ -1,10 +1,10 @@
 //! `fgd`: picks the placement that adds least to fragmentation.
 //!
-//! Source: Weng et al., "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient Descent",
-//! USENIX ATC 2023, sections 3 and 4 (algorithm 1). A worker goes where the cluster's fragmentation
+//! Source: Weng et al., "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient
+//! Descent", USENIX ATC 2023, sections 3 and 4 (algorithm 1). A worker goes where the cluster's fragmentation
 //! ([`fragment`]) grows least or falls most. As in the authors' simulator, the score of a placement is
-//! `100 * sigmoid((F before - F after) / 1000)`, truncated to an integer, and a part of a GPU goes to the GPU of the node with
-//! the best score, ties to the first.
+//! `100 * sigmoid((F before - F after) / 1000)`, truncated to an integer, and a part of a GPU goes to the GPU of the
+//! node with the best score, ties to the first.
 //!
 //! Deviations:
 //! - Typical workers are those of the newest 2,000 unfinished jobs, sampled again after every 100 submissions,
@@ -48,8 +48,8 @@ impl Fgd {
         node.best_gpus(request, |free| {
             let millicpu = node.free_millicpu - request.millicpu;
             let after = self.model.of_node(&node.gpu_groups, millicpu, free);
-            let reduction = before as f64 - after as f64;
-            let reduction = reduction / (self.model.weight() as f64 * f64::from(MILLI));
+            let unit = self.model.weight() as f64 * f64::from(MILLI);
+            let reduction = (before as f64 - after as f64) / unit;
             (100.0 / (1.0 + (-reduction).exp())) as i32
         })
     }
@@ -70,7 +70,8 @@ impl PackingRule for Fgd {
     }
 
     fn score(&self, node: &PackingNode, request: &PackingRequest, _scale: NodeScale) -> i32 {
-        self.best_gpus(node, request).0
+        let (score, _) = self.best_gpus(node, request);
+        score
     }
 
     fn pick_gpus(
@@ -79,6 +80,7 @@ impl PackingRule for Fgd {
         request: &PackingRequest,
         _rng: &mut ChaCha8Rng,
     ) -> Vec<u16> {
-        self.best_gpus(node, request).1
+        let (_, gpus) = self.best_gpus(node, request);
+        gpus
     }
 }

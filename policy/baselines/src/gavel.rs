@@ -18,21 +18,24 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::estimate::WorkerConfiguration;
-use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::fleet::{
-    DecisionTimer, GpuFleet, ManagedJob, PlacementStrategy, TargetAllocation, place_jobs,
-    transition_bundles, unplaced_bundles, waits_for_capacity,
+    DecisionTimer, GpuFleet, PlacementStrategy, TargetAllocation, place_jobs, transition_bundles,
+    unplaced_bundles, waits_for_capacity,
 };
 use berth_policy::options::{PolicyNameError, PolicyOptions};
 use berth_types::JobId;
-use microlp::{ComparisonOp, LinearExpr, OptimizationDirection, Problem};
+use microlp::{ComparisonOp, LinearExpr, OptimizationDirection, Problem, SolveOutcome, Variable};
 use rand_chacha::ChaCha8Rng;
+
+use crate::proposals::{configuration, min_gpus, sizing_proposal};
 
 /// Steps per second of a job that cannot run on a kind, so that the program has an entry for it.
 const INFEASIBLE_SPEED: f64 = 0.1;
 /// Shares are rounded to multiples of the inverse of this.
 const SHARE_RESOLUTION: f64 = 1e5;
+/// Multiplies the share of a job that has received no time yet, so that it goes first.
+const UNSERVED_BOOST: f64 = 1e9;
 
 const DEFAULT_INTERVAL_MS: u64 = 360_000;
 
@@ -60,12 +63,26 @@ pub struct Gavel {
 }
 
 /// A job with its row of the program.
-struct ThroughputRow<'f, 'a> {
+struct ThroughputRow {
     index: usize,
-    job: &'f ManagedJob<'a>,
+    job: JobId,
     gpus: u32,
     /// Steps per second by kind.
     speeds: Vec<f64>,
+}
+
+/// Identical jobs, which share one row of the program.
+struct JobClass<'r> {
+    row: &'r ThroughputRow,
+    count: f64,
+}
+
+/// A job's claim to one kind of GPU in this round.
+struct KindClaim {
+    index: usize,
+    kind: usize,
+    share: f64,
+    priority: f64,
 }
 
 impl Default for Gavel {
@@ -86,12 +103,11 @@ impl Gavel {
             ("max-sum", GavelObjective::MaxSum),
             ("las", GavelObjective::Las),
         ];
-        let defaults = Self::default();
         let interval_s: u64 = options.number("interval", DEFAULT_INTERVAL_MS / 1000, 0..=86_400)?;
         Ok(Self {
             objective: options.choice("objective", &names)?,
             timer: DecisionTimer::new(interval_s * 1000),
-            ..defaults
+            ..Self::default()
         })
     }
 
@@ -111,39 +127,33 @@ impl Gavel {
         }
     }
 
-    /// Returns pairs of job index and kind: those furthest below their share first, then those with the larger share.
-    fn priority_order(
-        &self,
-        rows: &[ThroughputRow<'_, '_>],
-        shares: &[Vec<f64>],
-    ) -> Vec<(usize, usize)> {
-        let kinds = self.total_ms.len();
-        let mut ranked: Vec<(f64, f64, usize, usize)> = Vec::with_capacity(rows.len() * kinds);
-        for kind in 0..kinds {
-            for (row, shares) in rows
-                .iter()
-                .zip(shares)
-                .map(|(row, shares)| (row, shares[kind]))
-            {
-                let received = self
-                    .received_ms
-                    .get(&row.job.job.id)
-                    .map_or(0.0, |r| r[kind]);
-                let fraction = received / self.total_ms[kind].max(1.0);
+    /// Returns all claims: those furthest below their share first, then those with the larger share.
+    fn ranked_claims(&self, rows: &[ThroughputRow], shares: &[Vec<f64>]) -> Vec<KindClaim> {
+        let mut claims = Vec::with_capacity(rows.len() * self.total_ms.len());
+        for (kind, total_ms) in self.total_ms.iter().enumerate() {
+            for (row, job_shares) in rows.iter().zip(shares) {
+                let share = job_shares[kind];
+                let received_ms = self.received_ms.get(&row.job).map_or(0.0, |ms| ms[kind]);
+                let fraction = received_ms / total_ms.max(1.0);
                 let priority = if fraction > 0.0 {
-                    shares / fraction
+                    share / fraction
                 } else {
-                    shares * 1e9
+                    share * UNSERVED_BOOST
                 };
-                ranked.push((priority, shares, kind, row.index));
+                claims.push(KindClaim {
+                    index: row.index,
+                    kind,
+                    share,
+                    priority,
+                });
             }
         }
         // The sort is stable, so ties stay ordered by kind and submission.
-        ranked.sort_by(|a, b| b.0.total_cmp(&a.0).then(b.1.total_cmp(&a.1)));
-        ranked
-            .into_iter()
-            .map(|(_, _, kind, index)| (index, kind))
-            .collect()
+        claims.sort_by(|a, b| {
+            let by_priority = b.priority.total_cmp(&a.priority);
+            by_priority.then(b.share.total_cmp(&a.share))
+        });
+        claims
     }
 }
 
@@ -153,14 +163,8 @@ impl Policy for Gavel {
     }
 
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
-        let mut proposal = Proposal {
-            bundles: Vec::new(),
-            backfill: BackfillMode::Greedy,
-            sizes_jobs: true,
-            ..Proposal::default()
-        };
         let due = self.timer.restart_if_due(view.now_ms);
-        proposal.wake_ms = self.timer.wake_ms();
+        let mut proposal = sizing_proposal(&self.timer);
         if !due {
             return proposal;
         }
@@ -169,6 +173,8 @@ impl Policy for Gavel {
         let rows = throughput_rows(&fleet);
         let capacity: Vec<u32> = fleet.kinds.iter().map(|kind| kind.gpus()).collect();
         let shares = time_shares(&rows, &capacity, self.objective);
+
+        // Pinned jobs keep their GPUs, and the rest go to the most urgent claims that fit.
         let mut free = capacity;
         let mut chosen: Vec<(usize, TargetAllocation)> = Vec::new();
         let mut placed = vec![false; fleet.jobs.len()];
@@ -179,9 +185,9 @@ impl Policy for Gavel {
             }
             placed[index] = true;
         }
-        for (index, kind) in self.priority_order(&rows, &shares) {
+        for KindClaim { index, kind, .. } in self.ranked_claims(&rows, &shares) {
             let job = &fleet.jobs[index];
-            let gpus = job.gpu_range.0;
+            let gpus = min_gpus(job);
             let suits = job.suits(&fleet.kinds[kind]);
             if !placed[index] && suits && gpus <= free[kind] {
                 free[kind] -= gpus;
@@ -194,6 +200,7 @@ impl Policy for Gavel {
                 }
             }
         }
+
         let placements = place_jobs(&fleet, &chosen, PlacementStrategy::FirstFit);
         proposal.bundles = transition_bundles(&fleet, &placements, |_| String::new());
         let waits = waits_for_capacity(&fleet, &placements, chosen.iter().map(|(job, _)| *job));
@@ -205,74 +212,66 @@ impl Policy for Gavel {
 }
 
 /// Jobs that may run in this round, with their speeds.
-fn throughput_rows<'f, 'a>(fleet: &'f GpuFleet<'a>) -> Vec<ThroughputRow<'f, 'a>> {
-    let jobs = fleet.jobs.iter().enumerate().filter(|(_, job)| !job.pinned);
-    let row = |(index, job): (usize, &'f ManagedJob<'a>)| {
-        let gpus = job.gpu_range.0;
+fn throughput_rows(fleet: &GpuFleet<'_>) -> Vec<ThroughputRow> {
+    let mut rows = Vec::new();
+    for (index, job) in fleet.jobs.iter().enumerate().filter(|(_, job)| !job.pinned) {
+        let gpus = min_gpus(job);
         let speed = job.estimate.and_then(|estimate| estimate.speed.as_ref());
-        let kinds = fleet.kinds.iter().map(|kind| {
+        let speeds = fleet.kinds.iter().map(|kind| {
             if gpus > kind.gpus() || !job.suits(kind) {
                 return INFEASIBLE_SPEED;
             }
-            let configuration = WorkerConfiguration {
-                gpu_model: &kind.gpu_model,
-                nodes: kind.nodes_spanned(gpus),
-                workers: gpus,
-            };
-            let rate = speed.map(|speed| {
-                speed
-                    .steps_per_s(&configuration)
-                    .unwrap_or(INFEASIBLE_SPEED)
-            });
-            rate.unwrap_or(1.0)
+            let Some(speed) = speed else { return 1.0 };
+            speed
+                .steps_per_s(&configuration(kind, gpus))
+                .unwrap_or(INFEASIBLE_SPEED)
         });
-        ThroughputRow {
+        rows.push(ThroughputRow {
             index,
-            job,
+            job: job.job.id,
             gpus,
-            speeds: kinds.collect(),
-        }
-    };
-    jobs.map(row).collect()
+            speeds: speeds.collect(),
+        });
+    }
+    rows
 }
 
 /// The share of its time that each job should run on each kind.
 fn time_shares(
-    rows: &[ThroughputRow<'_, '_>],
+    rows: &[ThroughputRow],
     capacity: &[u32],
     objective: GavelObjective,
 ) -> Vec<Vec<f64>> {
-    let mut classes: Vec<(&ThroughputRow<'_, '_>, f64)> = Vec::new();
+    let mut classes: Vec<JobClass<'_>> = Vec::new();
     let mut class_of: Vec<usize> = Vec::with_capacity(rows.len());
     for row in rows {
-        let same = |(other, _): &(&ThroughputRow<'_, '_>, f64)| {
-            (&other.speeds, other.gpus) == (&row.speeds, row.gpus)
-        };
-        let class = classes.iter().position(same).unwrap_or_else(|| {
-            classes.push((row, 0.0));
-            classes.len() - 1
-        });
-        classes[class].1 += 1.0;
+        let class = classes
+            .iter()
+            .position(|class| class.row.speeds == row.speeds && class.row.gpus == row.gpus)
+            .unwrap_or(classes.len());
+        if class == classes.len() {
+            classes.push(JobClass { row, count: 0.0 });
+        }
+        classes[class].count += 1.0;
         class_of.push(class);
     }
-    let solved = solve(&classes, capacity, objective);
-    let zeros = || vec![0.0; capacity.len()];
+
+    let Some(totals) = solve(&classes, capacity, objective) else {
+        return vec![vec![0.0; capacity.len()]; rows.len()];
+    };
     let round =
         |share: f64| ((share * SHARE_RESOLUTION).round() / SHARE_RESOLUTION).clamp(0.0, 1.0);
-    let share = |class: &usize| match &solved {
-        Some(shares) => shares[*class]
-            .iter()
-            .map(|s| round(s / classes[*class].1))
-            .collect(),
-        None => zeros(),
+    let per_job = |class: usize| -> Vec<f64> {
+        let count = classes[class].count;
+        totals[class].iter().map(|sum| round(sum / count)).collect()
     };
-    class_of.iter().map(share).collect()
+    class_of.into_iter().map(per_job).collect()
 }
 
 /// Returns the total shares of each class of identical jobs. `None` means that the solver failed, since the program is
 /// always feasible.
 fn solve(
-    classes: &[(&ThroughputRow<'_, '_>, f64)],
+    classes: &[JobClass<'_>],
     capacity: &[u32],
     objective: GavelObjective,
 ) -> Option<Vec<Vec<f64>>> {
@@ -281,40 +280,43 @@ fn solve(
         GavelObjective::MaxSum => speed,
         GavelObjective::Las => 0.0,
     };
-    let variables: Vec<Vec<microlp::Variable>> = classes
+    let variables: Vec<Vec<Variable>> = classes
         .iter()
-        .map(|(row, count)| {
+        .map(|JobClass { row, count }| {
             let speeds = row.speeds.iter();
             speeds
                 .map(|speed| problem.add_var(coefficient(*speed), (0.0, *count)))
                 .collect()
         })
         .collect();
-    for (variables, (_, count)) in variables.iter().zip(classes) {
+
+    // No job runs for more than all of its time.
+    for (by_kind, class) in variables.iter().zip(classes) {
         let mut sum = LinearExpr::empty();
-        variables
-            .iter()
-            .for_each(|variable| sum.add(*variable, 1.0));
-        problem.add_constraint(sum, ComparisonOp::Le, *count);
+        for variable in by_kind {
+            sum.add(*variable, 1.0);
+        }
+        problem.add_constraint(sum, ComparisonOp::Le, class.count);
     }
+    // No kind is oversubscribed.
     for (kind, capacity) in capacity.iter().enumerate() {
         let mut sum = LinearExpr::empty();
-        for (variables, (row, _)) in variables.iter().zip(classes) {
-            sum.add(variables[kind], f64::from(row.gpus));
+        for (by_kind, class) in variables.iter().zip(classes) {
+            sum.add(by_kind[kind], f64::from(class.row.gpus));
         }
         problem.add_constraint(sum, ComparisonOp::Le, f64::from(*capacity));
     }
     if objective == GavelObjective::Las {
         let min_share = problem.add_var(1.0, (0.0, f64::INFINITY));
         let total_gpus: f64 = capacity.iter().map(|capacity| f64::from(*capacity)).sum();
-        for (variables, (row, count)) in variables.iter().zip(classes) {
+        for (by_kind, JobClass { row, count }) in variables.iter().zip(classes) {
             // Normalise by the job's speed under an equal share of every kind.
             let speeds = row.speeds.iter().zip(capacity);
             let fair_speed: f64 = speeds
-                .map(|(speed, c)| speed * f64::from(*c) / total_gpus.max(1.0))
+                .map(|(speed, gpus)| speed * f64::from(*gpus) / total_gpus.max(1.0))
                 .sum();
             let mut sum = LinearExpr::empty();
-            for (variable, speed) in variables.iter().zip(&row.speeds) {
+            for (variable, speed) in by_kind.iter().zip(&row.speeds) {
                 let normalised =
                     speed / fair_speed.max(f64::MIN_POSITIVE) * f64::from(row.gpus) / count;
                 sum.add(*variable, normalised);
@@ -323,14 +325,11 @@ fn solve(
             problem.add_constraint(sum, ComparisonOp::Ge, 0.0);
         }
     }
-    let microlp::SolveOutcome::Solution(solution) = problem.solve().ok()? else {
+
+    let SolveOutcome::Solution(solution) = problem.solve().ok()? else {
         return None;
     };
-    let value = |variable: &microlp::Variable| solution.var_value(*variable);
-    Some(
-        variables
-            .iter()
-            .map(|row| row.iter().map(value).collect())
-            .collect(),
-    )
+    let value = |variable: &Variable| solution.var_value(*variable);
+    let shares = variables.iter().map(|row| row.iter().map(value).collect());
+    Some(shares.collect())
 }

@@ -29,10 +29,9 @@ impl PackingRule for GpuClustering {
         let Some(kind) = request.kind() else {
             return 0;
         };
-        let base = match (
-            node.workers_by_kind.contains_key(&kind),
-            node.workers_by_kind.len(),
-        ) {
+        let runs_same_size = node.workers_by_kind.contains_key(&kind);
+        let sizes_running = node.workers_by_kind.len();
+        let base = match (runs_same_size, sizes_running) {
             (true, 1) => 75,
             (true, _) => 50,
             (false, 0) => 25,

@@ -1,7 +1,7 @@
 //! `gpu-packing`: prefers partly used GPUs, then partly used nodes, to free ones.
 //!
-//! Source: the GPU packing that Weng et al. compare (USENIX ATC 2023, section 6.1), after MLaaS in the wild (Weng et al.,
-//! NSDI 2022, section 6). With `n` GPUs on a node, scores are:
+//! Source: the GPU packing that Weng et al. compare (USENIX ATC 2023, section 6.1), after MLaaS in the wild (Weng et
+//! al., NSDI 2022, section 6). With `n` GPUs on a node, scores are:
 //! - all of them free: `33 - n`, at least `n`;
 //! - `k` free ones are needed beside those in use: `50 - k`, at least 33;
 //! - GPUs in use suffice: 100 less a tenth of the free percentage of the chosen GPUs, at least 50;
@@ -12,6 +12,10 @@ use berth_policy::packing::node::PackingNode;
 use berth_policy::packing::packer::PackingRule;
 use berth_policy::packing::request::PackingRequest;
 use berth_types::MILLI;
+
+/// The scores that separate empty nodes from partly used ones, and those from partly used GPUs.
+const USED_NODE_SCORE: i32 = 33;
+const USED_GPU_SCORE: i32 = 50;
 
 /// The `gpu-packing` packing rule.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,16 +32,16 @@ impl PackingRule for GpuPacking {
         }
         let gpus = as_score(node.free_per_gpu.len());
         if node.whole_gpus() == node.free_per_gpu.len() {
-            return (33 - gpus).max(gpus);
+            return (USED_NODE_SCORE - gpus).max(gpus);
         }
         let taken = node.tightest_gpus(request);
         let free = || taken.iter().map(|&gpu| node.free_per_gpu[usize::from(gpu)]);
         let whole = as_score(free().filter(|&free| free == MILLI).count());
         if whole > 0 {
-            return (50 - whole).max(33);
+            return (USED_GPU_SCORE - whole).max(USED_NODE_SCORE);
         }
         let free_pct: u32 = free().map(|free| free * 100 / MILLI).sum();
-        (100 - as_score((free_pct / 10) as usize)).max(50)
+        (100 - as_score((free_pct / 10) as usize)).max(USED_GPU_SCORE)
     }
 }
 

@@ -1,23 +1,23 @@
 //! `las`: least attained service, in a few queues (Tiresias): jobs that have used few GPU-hours go first, and preempt.
 //!
-//! Source: Gu et al., "Tiresias: A GPU cluster manager for distributed deep learning", NSDI 2019, section 3.3 (discretised
-//! two-dimensional LAS). A job's service is the GPUs that it holds times the time for which it has held them. Jobs begin
-//! in the first queue and move to the next as their service passes a threshold (`queues`, in GPU-seconds, `/` between
-//! them). Within a queue, jobs that have started go first, in the order of their first starts, then the others by arrival. No durations are needed.
+//! Source: Gu et al., "Tiresias: A GPU cluster manager for distributed deep learning", NSDI 2019, section 3.3
+//! (discretised two-dimensional LAS). A job's service is the GPUs that it holds times the time for which it has held
+//! them. Jobs begin in the first queue and move to the next as their service passes a threshold (`queues`, in
+//! GPU-seconds, `/` between them). Within a queue, jobs that have started go first, in the order of their first starts,
+//! then the others by arrival. No durations are needed.
 //!
-//! `starvation` is the paper's PROMOTEKNOB: a job that has waited, since it was last evicted, for this many times as long
-//! as it has run goes back to the first queue, and its service is counted anew; 0 is never.
+//! `starvation` is the paper's PROMOTEKNOB: a job that has waited, since it was last evicted, for this many times as
+//! long as it has run goes back to the first queue, and its service is counted anew; 0 is never.
 //!
 //! Defaults: two queues, as in the paper's evaluation, with the threshold of 18,000 GPU-seconds that later comparisons
 //! take from its artifact; no promotion.
 //!
-//! Deviations: priorities come before queues. Queues are reassigned only in rounds, so a cluster needs rounds at intervals
-//! (published comparisons use 60 s) to notice a job that passes a threshold while nothing else happens. The profile-based
-//! placement of section 3.4 is left to the planner, which always consolidates. Promotions are remembered by the leader
-//! only: after a change of leader, a promoted job counts its whole service again. Evictions as in
+//! Deviations: priorities come before queues. Queues are reassigned only in rounds, so a cluster needs rounds at
+//! intervals (published comparisons use 60 s) to notice a job that passes a threshold while nothing else happens. The
+//! profile-based placement of section 3.4 is left to the planner, which always consolidates. Promotions are remembered
+//! by the leader only: after a change of leader, a promoted job counts its whole service again. Evictions as in
 //! [`preempt`].
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_planner::Job;
@@ -26,6 +26,8 @@ use berth_policy::options::{PolicyNameError, PolicyOptions};
 use berth_policy::{duration, preempt};
 use berth_types::JobId;
 use rand_chacha::ChaCha8Rng;
+
+use crate::proposals::{rank_jobs, unfinished_jobs};
 
 /// Service up to which a job stays in the first queue.
 const DEFAULT_THRESHOLD_GPU_S: u64 = 18_000;
@@ -48,9 +50,6 @@ struct PromotionBaseline {
     at_ms: u64,
 }
 
-/// Sort key: priority, queue, first start (jobs that never started go last), then arrival.
-type LasRank = (Reverse<i32>, usize, u64, JobId);
-
 impl Las {
     /// Reads the options `queues` and `starvation`.
     pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
@@ -65,7 +64,8 @@ impl Las {
         })
     }
 
-    fn rank(&mut self, job: &Job, now_ms: u64) -> LasRank {
+    /// Returns a job's queue and first start, promoting the job if it starves. Jobs that never started go last.
+    fn sort_key(&mut self, job: &Job, now_ms: u64) -> (usize, u64) {
         let baseline = self.promoted.get(&job.id).copied().unwrap_or_default();
         let gpu_ms = duration::attained_gpu_ms(job, now_ms).saturating_sub(baseline.gpu_ms);
         let mut queue = self.thresholds.partition_point(|&end| end <= gpu_ms);
@@ -78,12 +78,11 @@ impl Las {
             self.promoted.insert(job.id, promoted);
             queue = 0;
         }
-        let started_ms = job.first_started_ms.unwrap_or(u64::MAX);
-        (Reverse(job.spec.priority), queue, started_ms, job.id)
+        (queue, job.first_started_ms.unwrap_or(u64::MAX))
     }
 
     fn is_starving(&self, job: &Job, baseline: PromotionBaseline, now_ms: u64) -> bool {
-        let Some(last) = job.past.last().filter(|_| job.attempt.is_none()) else {
+        let (None, Some(last)) = (&job.attempt, job.past.last()) else {
             return false;
         };
         let waited_ms = now_ms.saturating_sub(last.ended_ms.max(baseline.at_ms));
@@ -101,18 +100,8 @@ impl Policy for Las {
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let state = &view.state;
         self.promoted.retain(|job, _| state.jobs.contains_key(job));
-        let pending = state.pending.iter().map(|key| key.job);
-        let unfinished = pending.chain(state.active.iter().copied());
-        let mut ranks: Vec<LasRank> = unfinished
-            .filter_map(|id| state.jobs.get(&id))
-            .map(|job| self.rank(job, view.now_ms))
-            .collect();
-        ranks.sort_unstable();
-        let ranked: Vec<JobId> = ranks.into_iter().map(|(.., job)| job).collect();
-        preempt::by_rank(
-            view,
-            &ranked,
-            "preempted for a job with less attained service",
-        )
+        let ranked = rank_jobs(unfinished_jobs(view), |job| self.sort_key(job, view.now_ms));
+        let reason = "preempted for a job with less attained service";
+        preempt::by_rank(view, &ranked, reason)
     }
 }

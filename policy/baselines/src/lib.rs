@@ -1,9 +1,10 @@
 //! Research baselines: published policies that `learned` and `fifo` are measured against. Any cluster can run them.
 //!
-//! PURE, and bound by the same rules as `berth-policy`, whose building blocks they use. Production policies know none of them.
+//! PURE, and bound by the same rules as `berth-policy`, whose building blocks they use. No production policy depends on
+//! them.
 //!
-//! Start reading at [`sjf`]. Each baseline is one module that names its source and its deviations. [`soft`] limits the cost of
-//! their preemptions. [`registry`] finds every policy by name, the production ones included.
+//! Start reading at [`sjf`]. Each baseline is one module that names its source and its deviations. [`soft`] limits the
+//! cost of their preemptions. [`registry`] finds every policy by name, the production ones included.
 
 pub mod best_fit;
 pub mod best_fit_decreasing;
@@ -16,6 +17,7 @@ pub mod gpu_clustering;
 pub mod gpu_packing;
 pub mod las;
 pub mod pollux;
+mod proposals;
 pub mod qssf;
 pub mod random;
 pub mod registry;

@@ -1,25 +1,27 @@
 //! `qssf`: the least predicted GPU time first (quasi-shortest-service-first), without preemption.
 //!
-//! Source: Hu et al., "Characterization and prediction of deep learning workloads in large-scale GPU datacenters" (Helios),
-//! SC 2021, section 4.2, algorithm 1. A job's rank is its predicted duration times its GPUs, fixed when it is first
-//! seen. The published scheduler blocks behind the first job that does not fit: `backfill=none`.
+//! Source: Hu et al., "Characterization and prediction of deep learning workloads in large-scale GPU datacenters"
+//! (Helios), SC 2021, section 4.2, algorithm 1. A job's rank is its predicted duration times its GPUs, fixed when it is
+//! first seen. The published scheduler blocks behind the first job that does not fit: `backfill=none`.
 //!
 //! Where predictions come from (`estimate`):
-//! - `history` (default): the job estimate, else similar earlier jobs ([`history`](berth_policy::history)), else the declared runtime, else an hour, so that jobs are ordered by size.
+//! - `history` (default): the job estimate, else similar earlier jobs ([`history`](berth_policy::history)), else the
+//!   declared runtime, else an hour, so that jobs are ordered by size.
 //! - `given`: the job estimate, else the declared runtime, else an hour.
 //!
 //! Deviations: the prediction has no trained part; see [`history`](berth_policy::history). Priorities come first.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_planner::Job;
-use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal, ProposedBundle};
+use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal};
 use berth_policy::duration;
 use berth_policy::history::RuntimeHistory;
 use berth_policy::options::{PolicyNameError, PolicyOptions};
 use berth_types::JobId;
 use rand_chacha::ChaCha8Rng;
+
+use crate::proposals::{pending_jobs, rank_jobs, start_in_order};
 
 const DEFAULT_RUNTIME_MS: u64 = 3_600_000;
 
@@ -44,7 +46,11 @@ impl Qssf {
         })
     }
 
-    fn predict_gpu_time(&self, job: &Job, view: &ClusterSnapshot) -> u128 {
+    /// Returns the GPU time that was predicted when the job was first seen.
+    fn gpu_time(&mut self, job: &Job, view: &ClusterSnapshot) -> u128 {
+        if let Some(gpu_time) = self.gpu_times.get(&job.id) {
+            return *gpu_time;
+        }
         let estimate = view.estimates.get(&job.id);
         let predicted = estimate.and_then(|estimate| estimate.duration.as_ref());
         let duration_ms = predicted
@@ -52,7 +58,9 @@ impl Qssf {
             .or_else(|| self.history.as_ref()?.predict_ms(job))
             .or_else(|| duration::declared_ms(job))
             .unwrap_or(DEFAULT_RUNTIME_MS);
-        u128::from(duration_ms) * u128::from(duration::requested_milligpu(job))
+        let gpu_time = u128::from(duration_ms) * u128::from(duration::requested_milligpu(job));
+        self.gpu_times.insert(job.id, gpu_time);
+        gpu_time
     }
 }
 
@@ -71,32 +79,7 @@ impl Policy for Qssf {
             }
             None => self.gpu_times.retain(|job, _| jobs.contains_key(job)),
         }
-        let pending = view.state.pending.iter();
-        let pending: Vec<&Job> = pending
-            .filter_map(|key| jobs.get(&key.job))
-            .map(|job| &**job)
-            .collect();
-        for job in &pending {
-            if !self.gpu_times.contains_key(&job.id) {
-                let gpu_time = self.predict_gpu_time(job, view);
-                self.gpu_times.insert(job.id, gpu_time);
-            }
-        }
-        let mut order: Vec<(Reverse<i32>, u128, JobId)> = pending
-            .iter()
-            .map(|job| {
-                let gpu_time = self.gpu_times.get(&job.id).copied();
-                (Reverse(job.spec.priority), gpu_time.unwrap_or(0), job.id)
-            })
-            .collect();
-        order.sort_unstable();
-        Proposal {
-            bundles: order
-                .iter()
-                .map(|&(.., job)| ProposedBundle::start(job))
-                .collect(),
-            backfill: self.backfill,
-            ..Proposal::default()
-        }
+        let order = rank_jobs(pending_jobs(view), |job| self.gpu_time(job, view));
+        start_in_order(order, self.backfill)
     }
 }

@@ -1,7 +1,7 @@
 //! `random`: any node and GPU that fits. The floor against which other policies are measured.
 //!
-//! Source: the random placement that Weng et al. compare (USENIX ATC 2023, section 6.1): uniform over the nodes where the
-//! worker fits; a part of a GPU comes from any GPU that holds it, also uniformly.
+//! Source: the random placement that Weng et al. compare (USENIX ATC 2023, section 6.1): uniform over the nodes where
+//! the worker fits; a part of a GPU comes from any GPU that holds it, also uniformly.
 
 use berth_policy::packing::cluster::NodeScale;
 use berth_policy::packing::node::PackingNode;
@@ -39,16 +39,14 @@ impl PackingRule for RandomFit {
     }
 
     fn pick_node(&self, scores: &[CachedScore], rng: &mut ChaCha8Rng) -> Option<usize> {
-        let fits = |(_, cached): &(usize, &CachedScore)| cached.score().is_some();
-        let count = scores.iter().enumerate().filter(fits).count();
-        let nth = random_index(count, rng)?;
-        let mut fitting = scores.iter().enumerate().filter(fits);
-        fitting.nth(nth).map(|(index, _)| index)
+        let mut fitting = (0..scores.len()).filter(|&index| scores[index].score().is_some());
+        let nth = random_index(fitting.clone().count(), rng)?;
+        fitting.nth(nth)
     }
 }
 
 /// Returns a value in `0..count`, or `None` if `count` is 0. The bias is at most `count / 2^64`.
 fn random_index(count: usize, rng: &mut ChaCha8Rng) -> Option<usize> {
-    let wide = u128::from(rng.next_u64()) * u128::try_from(count).ok()?;
-    usize::try_from(wide >> 64).ok().filter(|_| count > 0)
+    let index = (u128::from(rng.next_u64()) * count as u128) >> 64;
+    (count > 0).then_some(index as usize)
 }

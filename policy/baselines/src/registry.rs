@@ -2,7 +2,9 @@
 //! `autoscale+`.
 
 use berth_planner::LearnedState;
-use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry, Policy, Proposal, StartEstimates};
+use berth_planner::policy::{
+    ClusterSnapshot, LearnedStateEntry, Policy, PolicyScope, Proposal, StartEstimates,
+};
 use berth_policy::options::{self, PolicyNameError, PolicyOptions, ReadFileFn};
 use berth_policy::packing::{BinPacker, LearnedPacking, TypicalWorkload, WorkloadSource};
 use berth_policy::{Autoscale, Fifo, Flow, LearnedPolicy};
@@ -14,66 +16,58 @@ use crate::{
     Qssf, RandomFit, Sia, Sjf, SoftPreemption, Srtf,
 };
 
-type PolicyFactory = fn(&mut PolicyOptions) -> Result<Box<dyn Policy>, PolicyNameError>;
+type PolicyResult = Result<Box<dyn Policy>, PolicyNameError>;
+type PolicyFactory = fn(&mut PolicyOptions) -> PolicyResult;
+
+fn boxed(policy: impl Policy + 'static) -> PolicyResult {
+    Ok(Box::new(policy))
+}
 
 /// All policies by name. The first is the default.
 const POLICIES: [(&str, PolicyFactory); 21] = [
-    ("fifo", |options| Ok(Box::new(Fifo::from_options(options)?))),
-    ("srtf", |options| Ok(Box::new(Srtf::from_options(options)?))),
-    ("best-fit", |_| Ok(Box::new(BinPacker::new(BestFit)))),
-    ("best-fit-decreasing", |_| Ok(Box::new(BestFitDecreasing))),
-    ("dot-product", |_| Ok(Box::new(BinPacker::new(DotProduct)))),
-    ("gpu-packing", |_| Ok(Box::new(BinPacker::new(GpuPacking)))),
-    ("gpu-clustering", |_| {
-        Ok(Box::new(BinPacker::new(GpuClustering)))
-    }),
-    ("random", |_| Ok(Box::new(BinPacker::new(RandomFit)))),
+    ("fifo", |options| boxed(Fifo::from_options(options)?)),
+    ("srtf", |options| boxed(Srtf::from_options(options)?)),
+    ("best-fit", |_| boxed(BinPacker::new(BestFit))),
+    ("best-fit-decreasing", |_| boxed(BestFitDecreasing)),
+    ("dot-product", |_| boxed(BinPacker::new(DotProduct))),
+    ("gpu-packing", |_| boxed(BinPacker::new(GpuPacking))),
+    ("gpu-clustering", |_| boxed(BinPacker::new(GpuClustering))),
+    ("random", |_| boxed(BinPacker::new(RandomFit))),
     ("fgd", |options| {
-        Ok(Box::new(BinPacker::new(Fgd::new(options.workload()))))
+        boxed(BinPacker::new(Fgd::new(options.workload())))
     }),
     ("learned-packing", |options| {
-        Ok(Box::new(BinPacker::new(LearnedPacking::from_options(
-            options,
-        )?)))
+        boxed(BinPacker::new(LearnedPacking::from_options(options)?))
     }),
-    ("easy", |_| {
-        Ok(Box::new(EasyBackfill::new(EasyVariant::Plain)))
-    }),
+    ("easy", |_| boxed(EasyBackfill::new(EasyVariant::Plain))),
     ("easy++", |_| {
-        Ok(Box::new(EasyBackfill::new(EasyVariant::PlusPlus)))
+        boxed(EasyBackfill::new(EasyVariant::PlusPlus))
     }),
     ("multifactor", |_| {
-        Ok(Box::new(EasyBackfill::new(EasyVariant::Multifactor)))
+        boxed(EasyBackfill::new(EasyVariant::Multifactor))
     }),
-    ("sjf", |options| Ok(Box::new(Sjf::from_options(options)?))),
-    ("las", |options| Ok(Box::new(Las::from_options(options)?))),
-    ("qssf", |options| Ok(Box::new(Qssf::from_options(options)?))),
-    ("gavel", |options| {
-        Ok(Box::new(Gavel::from_options(options)?))
-    }),
-    ("pollux", |options| {
-        Ok(Box::new(Pollux::from_options(options)?))
-    }),
-    ("sia", |options| Ok(Box::new(Sia::from_options(options)?))),
-    ("flow", |options| Ok(Box::new(Flow::from_options(options)?))),
+    ("sjf", |options| boxed(Sjf::from_options(options)?)),
+    ("las", |options| boxed(Las::from_options(options)?)),
+    ("qssf", |options| boxed(Qssf::from_options(options)?)),
+    ("gavel", |options| boxed(Gavel::from_options(options)?)),
+    ("pollux", |options| boxed(Pollux::from_options(options)?)),
+    ("sia", |options| boxed(Sia::from_options(options)?)),
+    ("flow", |options| boxed(Flow::from_options(options)?)),
     ("learned", |options| {
-        Ok(Box::new(LearnedPolicy::from_options(options)?))
+        boxed(LearnedPolicy::from_options(options)?)
     }),
 ];
 
 /// Builds a wrapper from the inner policy, the full name and the wrapper's settings.
-type WrapperFactory =
-    fn(Box<dyn Policy>, &str, &mut PolicyOptions) -> Result<Box<dyn Policy>, PolicyNameError>;
+type WrapperFactory = fn(Box<dyn Policy>, &str, &mut PolicyOptions) -> PolicyResult;
 
 /// The wrappers that may precede a policy's name, joined by `+`.
 const WRAPPERS: [(&str, WrapperFactory); 2] = [
     ("soft", |inner, name, options| {
-        Ok(Box::new(SoftPreemption::from_options(
-            inner, name, options,
-        )?))
+        boxed(SoftPreemption::from_options(inner, name, options)?)
     }),
     ("autoscale", |inner, name, options| {
-        Ok(Box::new(Autoscale::from_options(inner, name, options)?))
+        boxed(Autoscale::from_options(inner, name, options)?)
     }),
 ];
 
@@ -82,7 +76,8 @@ pub const NAMES: [&str; POLICIES.len()] = {
     let mut names = [""; POLICIES.len()];
     let mut index = 0;
     while index < names.len() {
-        names[index] = POLICIES[index].0;
+        let (name, _) = POLICIES[index];
+        names[index] = name;
         index += 1;
     }
     names
@@ -111,16 +106,14 @@ pub fn by_name_with_workload(
     read_file: ReadFileFn,
     workload: &TypicalWorkload,
 ) -> Result<Box<dyn Policy>, PolicyNameError> {
-    if let Some((wrap, settings, inner)) = split_wrapper(text) {
+    if let Some((wrap, settings, inner_name)) = split_wrapper(text) {
         let (_, mut options) = PolicyOptions::parse(settings)?;
-        let policy = wrap(
-            by_name_with_workload(inner, read_file, workload)?,
-            text,
-            &mut options,
-        )?;
+        let inner = by_name_with_workload(inner_name, read_file, workload)?;
+        let policy = wrap(inner, text, &mut options)?;
         options.finish()?;
         return Ok(policy);
     }
+
     let (name, options) = PolicyOptions::parse(text)?;
     let source = WorkloadSource::fixed(workload.clone());
     let mut options = options.with_file_reader(read_file).with_workload(source);
@@ -137,7 +130,7 @@ pub fn by_name_with_workload(
         return Ok(inner);
     }
     let name = text.to_owned();
-    Ok(Box::new(NamedPolicy { name, inner }))
+    boxed(NamedPolicy { name, inner })
 }
 
 /// True if `text` includes the `autoscale` wrapper.
@@ -157,7 +150,7 @@ impl Policy for NamedPolicy {
         &self.name
     }
 
-    fn set_scope(&mut self, scope: berth_planner::policy::PolicyScope) {
+    fn set_scope(&mut self, scope: PolicyScope) {
         self.inner.set_scope(scope);
     }
 
@@ -188,8 +181,8 @@ fn split_wrapper(text: &str) -> Option<(WrapperFactory, &str, &str)> {
 
 fn nearest_name(name: &str) -> &'static str {
     let name = name.to_lowercase();
-    let distance = |candidate: &&&str| strsim::damerau_levenshtein(candidate, &name);
-    NAMES.iter().min_by_key(distance).copied().unwrap_or("fifo")
+    let distance = |candidate: &&str| strsim::damerau_levenshtein(candidate, &name);
+    NAMES.into_iter().min_by_key(distance).unwrap_or("fifo")
 }
 
 #[cfg(test)]
@@ -200,15 +193,12 @@ mod tests {
     fn policy_reports_name_it_was_built_from() {
         let with_settings = ["fifo:backfill=none", "soft:price=9+las:queues=5"];
         for name in NAMES.into_iter().chain(with_settings) {
-            assert_eq!(by_name(name).expect("it is listed").name(), name);
+            assert_eq!(by_name(name).unwrap().name(), name);
         }
         for name in NAMES {
             for wrapper in ["soft", "autoscale", "autoscale:idle=0+soft"] {
                 let full_name = format!("{wrapper}+{name}");
-                assert_eq!(
-                    by_name(&full_name).expect("it can be wrapped").name(),
-                    full_name
-                );
+                assert_eq!(by_name(&full_name).unwrap().name(), full_name);
             }
         }
     }
@@ -238,6 +228,7 @@ mod tests {
 
     #[test]
     fn invalid_settings_give_helpful_errors() {
+        // The name, and part of its error message if it is invalid.
         for (input, expected) in [
             ("fifo:backfill=none", None),
             ("las:queues=3250/7200,starvation=8", None),

@@ -50,7 +50,11 @@ impl SoftPreemption {
         })
     }
 
+    /// True if a bundle satisfies both rules, as one without evictions always does.
     fn allows(&self, bundle: &ProposedBundle, view: &ClusterSnapshot) -> bool {
+        if !bundle.actions.iter().any(evicts) {
+            return true;
+        }
         let job = |id: &JobId| view.state.jobs.get(id).map(|job| &**job);
         let mut lost_gpu_ms = 0u64;
         let mut gain_gpu_ms = 0u64;
@@ -114,37 +118,28 @@ impl Policy for SoftPreemption {
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let mut proposal = self.inner.propose(view, rng);
-        let bundles = std::mem::take(&mut proposal.bundles);
-        let evicts = |bundle: &ProposedBundle| {
-            let evicting = |action: &PolicyAction| {
-                matches!(
-                    action,
-                    PolicyAction::Stop(_) | PolicyAction::Resize { .. } | PolicyAction::Move { .. }
-                )
-            };
-            bundle.actions.iter().any(evicting)
-        };
-        let mut allowed = Vec::with_capacity(bundles.len());
-        for bundle in bundles {
-            if !evicts(&bundle) || self.allows(&bundle, view) {
+        let mut allowed = Vec::with_capacity(proposal.bundles.len());
+        for bundle in proposal.bundles {
+            if self.allows(&bundle, view) {
                 allowed.push(bundle);
                 continue;
             }
-            let starts = bundle.actions.iter().filter_map(|action| match action {
-                PolicyAction::Start { job, .. } => Some(ProposedBundle::start(*job)),
-                PolicyAction::Stop(_)
-                | PolicyAction::Resize { .. }
-                | PolicyAction::Move { .. }
-                | PolicyAction::Keep(_)
-                | PolicyAction::Wait(_)
-                | PolicyAction::Share { .. }
-                | PolicyAction::Unshare(_) => None,
-            });
-            allowed.extend(starts);
+            for action in &bundle.actions {
+                if let PolicyAction::Start { job, .. } = action {
+                    allowed.push(ProposedBundle::start(*job));
+                }
+            }
         }
         proposal.bundles = allowed;
         proposal
     }
+}
+
+fn evicts(action: &PolicyAction) -> bool {
+    matches!(
+        action,
+        PolicyAction::Stop(_) | PolicyAction::Resize { .. } | PolicyAction::Move { .. }
+    )
 }
 
 /// Returns the job's remaining GPU time or, if that is unknown, the GPU time that it has missed by waiting.
@@ -153,10 +148,8 @@ fn benefit_gpu_ms(job: &Job, view: &ClusterSnapshot) -> u64 {
     let ms = match duration::total_ms(job, view) {
         Some(total_ms) => total_ms.saturating_sub(worked_ms),
         None => {
-            let since_ms = job
-                .past
-                .last()
-                .map_or(job.submitted_ms, |past| past.ended_ms);
+            let last_attempt = job.past.last();
+            let since_ms = last_attempt.map_or(job.submitted_ms, |past| past.ended_ms);
             view.now_ms.saturating_sub(since_ms)
         }
     };

@@ -14,17 +14,15 @@
 //! together, without ageing, and shorter jobs evict longer ones ([`preempt`] describes the deviations). Work up to an
 //! eviction counts as kept, since the job has notice to checkpoint.
 
-use std::cmp::Reverse;
-
 use berth_planner::Job;
-use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal, ProposedBundle};
+use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal};
 use berth_policy::duration::{self, STARVATION_AGE_MS};
 use berth_policy::options::{PolicyNameError, PolicyOptions};
 use berth_policy::preempt;
-use berth_types::JobId;
 use rand_chacha::ChaCha8Rng;
 
 use crate::estimates::RuntimeEstimator;
+use crate::proposals::{pending_jobs, rank_jobs, start_in_order, unfinished_jobs};
 
 /// Floor on the remaining time, relative to the total. Estimates are no more accurate than this.
 const MIN_REMAINING_PERCENT: u64 = 5;
@@ -48,8 +46,12 @@ impl Srtf {
     }
 }
 
-/// Priority, then aged jobs first, then remaining time (0 for aged jobs), then arrival.
-type SrtfSortKey = (Reverse<i32>, bool, u64, JobId);
+/// A pending job's rank within its priority. The smallest goes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SrtfRank {
+    Aged,
+    RemainingMs(u64),
+}
 
 impl Policy for Srtf {
     fn name(&self) -> &str {
@@ -61,73 +63,42 @@ impl Policy for Srtf {
         if self.preempts {
             return propose_preemptive(view, &mut self.estimator);
         }
-        let pending = view.state.pending.iter();
-        let mut order: Vec<SrtfSortKey> = pending
-            .filter_map(|key| view.state.jobs.get(&key.job))
-            .map(|job| sort_key(job, self.estimator.total_ms(job, view), view.now_ms))
-            .collect();
-        order.sort_unstable();
-        Proposal {
-            bundles: order
-                .iter()
-                .map(|&(.., job)| ProposedBundle::start(job))
-                .collect(),
-            backfill: self.backfill,
-            ..Proposal::default()
-        }
+        let order = rank_jobs(pending_jobs(view), |job| {
+            rank(job, self.estimator.total_ms(job, view), view.now_ms)
+        });
+        start_in_order(order, self.backfill)
     }
 }
 
 /// Ranks running and pending jobs together. Running jobs win ties.
 fn propose_preemptive(view: &ClusterSnapshot, estimator: &mut RuntimeEstimator) -> Proposal {
-    let state = &view.state;
-    let pending = state.pending.iter().map(|key| key.job);
-    let unfinished = pending.chain(state.active.iter().copied());
-    let mut ranks: Vec<(Reverse<i32>, u64, bool, JobId)> = unfinished
-        .filter_map(|id| state.jobs.get(&id))
-        .map(|job| {
-            let remaining_ms = estimator.total_ms(job, view).map_or(u64::MAX, |total_ms| {
-                total_ms.saturating_sub(duration::worked_ms(job, view.now_ms))
-            });
-            (
-                Reverse(job.spec.priority),
-                remaining_ms,
-                job.attempt.is_none(),
-                job.id,
-            )
-        })
-        .collect();
-    ranks.sort_unstable();
-    let ranked: Vec<JobId> = ranks.into_iter().map(|(.., job)| job).collect();
-    preempt::by_rank(
-        view,
-        &ranked,
-        "preempted for a job with a shorter remaining runtime",
-    )
+    let ranked = rank_jobs(unfinished_jobs(view), |job| {
+        let remaining_ms = estimator.total_ms(job, view).map_or(u64::MAX, |total_ms| {
+            total_ms.saturating_sub(duration::worked_ms(job, view.now_ms))
+        });
+        (remaining_ms, job.attempt.is_none())
+    });
+    let reason = "preempted for a job with a shorter remaining runtime";
+    preempt::by_rank(view, &ranked, reason)
 }
 
-fn sort_key(job: &Job, total_ms: Option<u64>, now_ms: u64) -> SrtfSortKey {
-    let is_aged = now_ms.saturating_sub(job.submitted_ms) >= STARVATION_AGE_MS;
-    let remaining = match total_ms {
-        _ if is_aged => 0,
-        Some(total_ms) => remaining_ms(job, total_ms),
-        None => u64::MAX,
-    };
-    (Reverse(job.spec.priority), !is_aged, remaining, job.id)
+fn rank(job: &Job, total_ms: Option<u64>, now_ms: u64) -> SrtfRank {
+    if now_ms.saturating_sub(job.submitted_ms) >= STARVATION_AGE_MS {
+        return SrtfRank::Aged;
+    }
+    SrtfRank::RemainingMs(total_ms.map_or(u64::MAX, |total_ms| remaining_ms(job, total_ms)))
 }
 
 /// Returns the expected remaining runtime of a pending job.
 fn remaining_ms(job: &Job, total_ms: u64) -> u64 {
-    let ran_ms = job
+    if job.checkpoints.is_empty() {
+        return total_ms;
+    }
+    let kept_ms = job
         .past
         .iter()
         .map(|past| past.ended_ms.saturating_sub(past.started_ms))
         .fold(0u64, u64::saturating_add);
-    let kept_ms = if job.checkpoints.is_empty() {
-        0
-    } else {
-        ran_ms
-    };
     let floor_ms = total_ms / 100 * MIN_REMAINING_PERCENT;
     total_ms.saturating_sub(kept_ms).max(floor_ms)
 }
@@ -136,12 +107,20 @@ fn remaining_ms(job: &Job, total_ms: u64) -> u64 {
 mod tests {
     use std::sync::Arc;
 
-    use berth_types::{AttemptEnd, CheckpointRecord, Epoch, JobSpec, PastAttempt};
+    use berth_types::{AttemptEnd, CheckpointRecord, Epoch, JobId, JobSpec, PastAttempt};
 
     use super::*;
 
-    fn job(id: u64, spec: JobSpec) -> Job {
+    fn job(id: u64, edit: impl FnOnce(&mut JobSpec)) -> Job {
+        let mut spec = JobSpec::default();
+        edit(&mut spec);
         Job::new(JobId(id), Arc::new(spec), 0)
+    }
+
+    fn order_at(jobs: [&Job; 3], now_ms: u64) -> Vec<JobId> {
+        rank_jobs(jobs.into_iter(), |job| {
+            rank(job, duration::declared_ms(job), now_ms)
+        })
     }
 
     fn checkpoint() -> CheckpointRecord {
@@ -157,69 +136,30 @@ mod tests {
 
     #[test]
     fn unknown_runtime_goes_last_and_time_limit_serves_as_estimate() {
-        let unknown = job(1, JobSpec::default());
-        let limited = job(
-            2,
-            JobSpec {
-                time_limit_ms: 900,
-                ..JobSpec::default()
-            },
-        );
-        let expected = job(
-            3,
-            JobSpec {
-                expected_ms: 500,
-                time_limit_ms: 900,
-                ..JobSpec::default()
-            },
-        );
-        let mut order =
-            [&unknown, &limited, &expected].map(|job| sort_key(job, duration::declared_ms(job), 0));
-        order.sort_unstable();
-        assert_eq!(order.map(|key| key.3.0), [3, 2, 1]);
+        let unknown = job(1, |_| {});
+        let limited = job(2, |spec| spec.time_limit_ms = 900);
+        let expected = job(3, |spec| {
+            spec.expected_ms = 500;
+            spec.time_limit_ms = 900;
+        });
+        let order = order_at([&unknown, &limited, &expected], 0);
+        assert_eq!(order, [expected.id, limited.id, unknown.id]);
     }
 
     #[test]
     fn aged_jobs_go_first_by_arrival_but_not_before_a_higher_priority() {
-        let old = job(
-            1,
-            JobSpec {
-                expected_ms: 1_000_000,
-                ..JobSpec::default()
-            },
-        );
-        let mut young = job(
-            2,
-            JobSpec {
-                expected_ms: 1,
-                ..JobSpec::default()
-            },
-        );
-        let mut high = job(
-            3,
-            JobSpec {
-                priority: 1,
-                ..JobSpec::default()
-            },
-        );
+        let old = job(1, |spec| spec.expected_ms = 1_000_000);
+        let mut young = job(2, |spec| spec.expected_ms = 1);
+        let mut high = job(3, |spec| spec.priority = 1);
         young.submitted_ms = STARVATION_AGE_MS;
         high.submitted_ms = STARVATION_AGE_MS;
-        let jobs = [&old, &young, &high];
-        let mut order =
-            jobs.map(|job| sort_key(job, duration::declared_ms(job), STARVATION_AGE_MS));
-        order.sort_unstable();
-        assert_eq!(order.map(|key| key.3.0), [3, 1, 2]);
+        let order = order_at([&old, &young, &high], STARVATION_AGE_MS);
+        assert_eq!(order, [high.id, old.id, young.id]);
     }
 
     #[test]
     fn past_runtime_counts_only_with_checkpoint() {
-        let mut job = job(
-            1,
-            JobSpec {
-                expected_ms: 1_000,
-                ..JobSpec::default()
-            },
-        );
+        let mut job = job(1, |spec| spec.expected_ms = 1_000);
         job.past.push(PastAttempt {
             epoch: Epoch(1),
             started_ms: 100,

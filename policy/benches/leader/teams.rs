@@ -42,6 +42,12 @@ fn site_config(teams: u64) -> SiteConfig {
     site
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BackgroundPass {
+    Run,
+    Skip,
+}
+
 /// A master runs background passes on another thread. Here they run between rounds, and are timed separately.
 struct BenchLeader {
     cluster: BusyLeader,
@@ -76,7 +82,7 @@ impl BenchLeader {
         self.cluster.tick(20);
     }
 
-    fn replace_job(&mut self, with_pass: bool) {
+    fn replace_job(&mut self, pass: BackgroundPass) {
         let cluster = &mut self.cluster;
         let background = &mut self.background;
         cluster.end_random_job();
@@ -85,7 +91,9 @@ impl BenchLeader {
         let limits = cluster.limits.clone();
         cluster.round(
             |planner, view| {
-                if with_pass && let Some(request) = planner.background_request(view) {
+                if pass == BackgroundPass::Run
+                    && let Some(request) = planner.background_request(view)
+                {
                     planner.accept_background_result(background.run_pass(request, &limits));
                 }
             },
@@ -95,9 +103,19 @@ impl BenchLeader {
 }
 
 fn cpu_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("it is positive")
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("CPU time is not negative")
 }
 
+/// Returns the median, and the other statistics as text.
+fn summarise(mut times: Vec<Duration>) -> (Duration, String) {
+    times.sort_unstable();
+    let [median, p99] = [50, 99].map(|percent| times[times.len() * percent / 100]);
+    let mean = times.iter().sum::<Duration>() / times.len() as u32;
+    let details = format!("mean {mean:.2?}, 99th percentile {p99:.2?}");
+    (median, details)
+}
+
+/// Times `step` alternately on the leader without teams and on the one with them.
 fn compare(
     label: &str,
     leaders: &mut [BenchLeader; 2],
@@ -112,15 +130,7 @@ fn compare(
             times.push(cpu_time() - started);
         }
     }
-    let [(without, plain_stats), (with, team_stats)] = times.map(|mut times| {
-        times.sort_unstable();
-        let [median, p99] = [50, 99].map(|percent| times[times.len() * percent / 100]);
-        let mean = times.iter().sum::<Duration>() / iterations;
-        (
-            median,
-            format!("mean {mean:.2?}, 99th percentile {p99:.2?}"),
-        )
-    });
+    let [(without, plain_stats), (with, team_stats)] = times.map(summarise);
     let ratio = with.div_duration_f64(without);
     println!(
         "{label}: median {without:.2?} without teams ({plain_stats}), {with:.2?} with them ({team_stats}): {ratio:.2}"
@@ -133,25 +143,29 @@ pub(crate) fn measure(teams: u64) {
         "a round with a review",
         &mut leaders,
         BACKGROUND_PASSES,
-        |leader| leader.replace_job(true),
+        |leader| leader.replace_job(BackgroundPass::Run),
     );
     compare(
         "a job's end and the round after it",
         &mut leaders,
         ROUNDS,
-        |leader| leader.replace_job(false),
+        |leader| leader.replace_job(BackgroundPass::Skip),
     );
     compare(
         &format!("{BATCH_SIZE} submissions"),
         &mut leaders,
         SUBMISSION_BATCHES,
         |BenchLeader { cluster, .. }| {
-            (0..BATCH_SIZE).for_each(|_| cluster.submit());
+            for _ in 0..BATCH_SIZE {
+                cluster.submit();
+            }
             cluster.tick(1);
         },
     );
+
+    let [_, with_teams] = &mut leaders;
     let config = site_config(teams + 1);
     let started = cpu_time();
-    leaders[1].apply_config(config);
+    with_teams.apply_config(config);
     println!("adding a team: {:.2?}", cpu_time() - started);
 }

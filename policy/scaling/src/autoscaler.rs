@@ -14,7 +14,8 @@ use crate::{TICK_S, TICKS_PER_MINUTE};
 
 /// Decay of the capacity measurements, for a half-life of one day.
 const DECAY_PER_TICK: f64 = 0.999_92;
-/// A settled capacity rises by at most this factor in a tick. A wrong rise would stop replicas that take long to start again.
+/// A settled capacity rises by at most this factor in a tick. A wrong rise would stop replicas that take long to start
+/// again.
 const MAX_CAPACITY_RISE: f64 = 1.02;
 /// Saturated replicas miss the target for at least this share of the requests.
 const LATE_SHARE: f64 = 0.1;
@@ -24,6 +25,7 @@ const REACTIVE_MISS_TOLERANCE: f64 = 1.5;
 const FORECAST_MISS_TOLERANCE: f64 = 5.0;
 /// A server that may handle only one request at a time is not scaled down beyond this utilisation.
 const SERIAL_UTILISATION: f64 = 0.8;
+/// Stands for a capacity that has not been measured, and is too large to limit anything.
 const UNKNOWN_CAPACITY: f64 = 1e12;
 
 /// A service's configuration and state at the end of a tick, apart from its requests.
@@ -90,13 +92,29 @@ struct TickCounters {
 }
 
 impl TickCounters {
+    fn mean_in_flight(&self) -> f64 {
+        self.in_flight_sum as f64 / self.samples.max(1) as f64
+    }
+
+    fn mean_queued(&self) -> f64 {
+        self.queued_sum as f64 / self.samples.max(1) as f64
+    }
+
+    fn heavy_requests(&self) -> u64 {
+        self.requests - self.light
+    }
+
     /// Returns how many of the `missed` requests were late. Unanswered ones may have failed, which more replicas would
     /// not prevent.
     fn late_requests(&self, missed: f64) -> f64 {
-        let unanswered = (self.requests - self.light + u64::from(self.first_in_flight))
+        let unanswered = (self.heavy_requests() + u64::from(self.first_in_flight))
             .saturating_sub(self.answered + u64::from(self.last_in_flight));
         (missed - unanswered as f64).max(self.queued_late as f64)
     }
+}
+
+fn decayed_peak(peak: f64, reading: Option<f64>) -> f64 {
+    reading.unwrap_or(0.0).max(peak * DECAY_PER_TICK)
 }
 
 /// The autoscaling state of one service.
@@ -135,13 +153,9 @@ impl ServiceAutoscaler {
             let seconds = level.busy_us as f64 / 1e6;
             self.capacity
                 .record(concurrency, level.requests, level.late, seconds);
-            let queueing_s = self
-                .capacity
-                .slots
-                .queueing_s(concurrency, seconds / f64::from(level.requests.max(1)));
-            if self
-                .latency_target_s
-                .is_some_and(|target_s| queueing_s > target_s)
+            let mean_s = seconds / f64::from(level.requests.max(1));
+            if let Some(target_s) = self.latency_target_s
+                && self.capacity.slots.queueing_s(concurrency, mean_s) > target_s
             {
                 self.counters.queued_late += u64::from(level.requests);
             }
@@ -164,21 +178,20 @@ impl ServiceAutoscaler {
         self.capacity.record_in_flight(in_flight);
     }
 
-    /// Throughput counts once the queue has lasted as long as a request does, since responses lag behind arrivals by that.
+    /// Throughput counts once the queue has lasted as long as a request does, since responses lag behind arrivals by
+    /// that.
     fn measure_saturation(&mut self, counters: &TickCounters, ready: u32, has_queue: bool) {
-        let has_changed = std::mem::replace(&mut self.ready, ready) != ready;
+        let is_saturated = has_queue && ready == self.ready;
+        self.ready = ready;
         let lasted_s = f64::from(self.saturated_ticks) * TICK_S as f64;
-        if has_queue
-            && !has_changed
-            && self
-                .capacity
-                .mean_duration_s()
-                .is_some_and(|lag_s| lasted_s >= lag_s)
+        if is_saturated
+            && let Some(lag_s) = self.capacity.mean_duration_s()
+            && lasted_s >= lag_s
         {
             self.capacity
                 .record_saturated(counters.answered as f64, f64::from(ready) * TICK_S as f64);
         }
-        self.saturated_ticks = if has_queue && !has_changed && ready > 0 {
+        self.saturated_ticks = if is_saturated && ready > 0 {
             self.saturated_ticks + 1
         } else {
             0
@@ -189,15 +202,14 @@ impl ServiceAutoscaler {
     fn estimate_capacity(&mut self, conditions: &ServiceConditions) -> Option<ReplicaCapacity> {
         self.latency_target_s = Some(conditions.latency_target_s);
         self.capacity.decay(DECAY_PER_TICK);
-        self.peak_utilisation = conditions
-            .gpu_utilisation
-            .unwrap_or(0.0)
-            .max(self.peak_utilisation * DECAY_PER_TICK);
+        self.peak_utilisation = decayed_peak(self.peak_utilisation, conditions.gpu_utilisation);
         let capacity = self
             .capacity
             .estimate_with_limit(conditions.max_concurrency, Some(self.peak_utilisation))?;
-        let settled = self.replica_rpm.filter(|_| self.capacity.is_settled());
-        let max_rpm = settled.map_or(UNKNOWN_CAPACITY, |previous| previous * MAX_CAPACITY_RISE);
+        let max_rpm = match self.replica_rpm {
+            Some(previous) if self.capacity.is_settled() => previous * MAX_CAPACITY_RISE,
+            _ => UNKNOWN_CAPACITY,
+        };
         Some(ReplicaCapacity {
             rpm: capacity.rpm.min(max_rpm),
             observed_rpm: capacity.observed_rpm.min(max_rpm),
@@ -209,7 +221,7 @@ impl ServiceAutoscaler {
     pub fn end_tick(&mut self, tick: u64, conditions: &ServiceConditions) -> TickSummary {
         let counters = std::mem::take(&mut self.counters);
         self.counters.first_in_flight = counters.last_in_flight;
-        let requests = (counters.requests - counters.light) as f64;
+        let requests = counters.heavy_requests() as f64;
         let mut observed = self
             .observer
             .record_tick(tick, requests as f32, conditions.startup_s);
@@ -218,8 +230,39 @@ impl ServiceAutoscaler {
             _ => 0,
         };
         observed.idle_ticks = self.idle_ticks;
+
         let capacity = self.estimate_capacity(conditions);
         self.replica_rpm = capacity.map(|capacity| capacity.rpm);
+        self.peak_watts = decayed_peak(self.peak_watts, conditions.gpu_watts);
+        let stats = self.tick_stats(&counters, conditions, capacity);
+        self.measure_saturation(&counters, conditions.ready, stats.queued >= 1.0);
+
+        let (min_replicas, max_replicas) = conditions.replica_range;
+        TickSummary {
+            params: ScalingParams {
+                min_replicas,
+                max_replicas,
+                miss_budget: conditions.miss_budget,
+                replica_rpm: self.replica_rpm.unwrap_or(UNKNOWN_CAPACITY),
+                startup_s: conditions.startup_s,
+            },
+            stats,
+            observed,
+            capacity,
+            requests: counters.requests,
+            missed: counters.missed,
+            in_flight: counters.mean_in_flight() + counters.mean_queued(),
+            late: counters.late_requests(stats.missed),
+        }
+    }
+
+    /// Relates a tick's counters to the capacity of the ready replicas.
+    fn tick_stats(
+        &self,
+        counters: &TickCounters,
+        conditions: &ServiceConditions,
+        capacity: Option<ReplicaCapacity>,
+    ) -> ServiceTickStats {
         let replica_rpm = self.replica_rpm.unwrap_or(UNKNOWN_CAPACITY);
         let concurrency = conditions
             .max_concurrency
@@ -227,14 +270,10 @@ impl ServiceAutoscaler {
             .or(capacity.map(|capacity| capacity.concurrency))
             .unwrap_or(UNKNOWN_CAPACITY);
         let base_late = capacity.map_or(0.0, |capacity| capacity.base_late_share);
-        let [in_flight, queued] = [counters.in_flight_sum, counters.queued_sum]
-            .map(|sum| sum as f64 / counters.samples.max(1) as f64);
+        let requests = counters.heavy_requests() as f64;
+        let in_flight = counters.mean_in_flight();
         let ready = f64::from(conditions.ready);
         let busy = (requests * TICKS_PER_MINUTE as f64 / replica_rpm / ready.max(1.0)).min(1.0);
-        self.peak_watts = conditions
-            .gpu_watts
-            .unwrap_or(0.0)
-            .max(self.peak_watts * DECAY_PER_TICK);
         let missed = (counters.missed as f64 - base_late * requests).max(0.0);
         // In-flight requests may be idle streams, so they count as a queue only while requests miss the target.
         let hidden_queue = if missed > conditions.miss_budget.max(LATE_SHARE) * requests {
@@ -242,12 +281,12 @@ impl ServiceAutoscaler {
         } else {
             0.0
         };
-        let stats = ServiceTickStats {
+        ServiceTickStats {
             ready: conditions.ready,
             desired: conditions.desired,
             queued: f64::from(counters.min_queued.unwrap_or(0)) + hidden_queue,
             in_flight: (in_flight / concurrency).min(ready),
-            has_requests: counters.last_in_flight > 0 || queued > 0.0,
+            has_requests: counters.last_in_flight > 0 || counters.mean_queued() > 0.0,
             requests,
             missed,
             busy,
@@ -256,23 +295,6 @@ impl ServiceAutoscaler {
                 .gpu_watts
                 .map(|watts| watts / self.peak_watts.max(1.0)),
             gpu_price: conditions.gpu_price,
-        };
-        self.measure_saturation(&counters, conditions.ready, stats.queued >= 1.0);
-        TickSummary {
-            params: ScalingParams {
-                min_replicas: conditions.replica_range.0,
-                max_replicas: conditions.replica_range.1,
-                miss_budget: conditions.miss_budget,
-                replica_rpm,
-                startup_s: conditions.startup_s,
-            },
-            stats,
-            observed,
-            capacity,
-            requests: counters.requests,
-            missed: counters.missed,
-            in_flight: in_flight + queued,
-            late: counters.late_requests(missed),
         }
     }
 
@@ -294,11 +316,13 @@ impl ServiceAutoscaler {
         };
         let floor = self
             .miss_floor
-            .update(stats, summary.late, tolerance * params.miss_budget);
+            .update(stats, summary.late, tolerance * params.miss_budget)
+            .min(params.max_replicas);
         self.mean_in_flight += (summary.in_flight - self.mean_in_flight) / TICKS_PER_MINUTE as f64;
         if decision.reason == ScalingReason::Idle {
             return decision;
         }
+
         if !self.capacity.has_seen_concurrency() {
             let busy = summary.in_flight.max(self.mean_in_flight);
             let serial = (busy / SERIAL_UTILISATION).ceil() as u32;
@@ -306,8 +330,8 @@ impl ServiceAutoscaler {
                 .replicas
                 .max(serial.min(stats.desired).min(params.max_replicas));
         }
-        if floor.min(params.max_replicas) > decision.replicas {
-            decision.replicas = floor.min(params.max_replicas);
+        if floor > decision.replicas {
+            decision.replicas = floor;
             decision.reason = ScalingReason::Misses;
         }
         decision

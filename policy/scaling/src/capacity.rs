@@ -18,12 +18,20 @@ use crate::slots::SlotEstimator;
 const REQUEST_WINDOW: f64 = 400.0;
 /// Weight, in requests, of the prior that a bucket's throughput equals that of the previous one.
 const PRIOR_REQUESTS: f64 = 5.0;
+/// With this many requests, a bucket outweighs the prior.
+const RELIABLE_REQUESTS: f64 = 4.0 * PRIOR_REQUESTS;
+/// A replica has headroom while its throughput grows faster than this power of its concurrency.
+const MIN_SCALING_EXPONENT: f64 = 0.3;
 /// A bucket is overloaded if its late requests exceed the base rate by this share, and by `OVERLOAD_MIN_LATE`.
 const OVERLOAD_LATE_SHARE: f64 = 0.05;
 const OVERLOAD_MIN_LATE: f64 = 2.0;
 /// Factors on the observed capacity. Unmonitored GPUs count as idle.
 const IDLE_HEADROOM: f64 = 1.5;
 const BUSY_HEADROOM: f64 = 1.15;
+/// GPUs count as busy above this utilisation.
+const BUSY_UTILISATION: f64 = 0.6;
+/// Decay never empties a bucket below this many requests.
+const MIN_BUCKET_REQUESTS: f64 = 1e-3;
 /// The request mix has changed if this many requests were slower or faster than expected by `DRIFT_FACTOR`.
 const DRIFT_REQUESTS: f64 = 200.0;
 const DRIFT_FACTOR: f64 = 3.0;
@@ -58,10 +66,28 @@ struct ConcurrencyBucket {
 
 impl ConcurrencyBucket {
     fn scale(&mut self, factor: f64) {
-        for sum in [&mut self.requests, &mut self.late, &mut self.seconds] {
-            *sum *= factor;
-        }
+        self.requests *= factor;
+        self.late *= factor;
+        self.seconds *= factor;
     }
+
+    /// Limits a throughput to what this bucket's measurements make plausible.
+    fn cap_rate(&self, rate: f64) -> f64 {
+        if self.requests < RATE_CAP_REQUESTS {
+            return rate;
+        }
+        rate.min(RATE_CAP_FACTOR * f64::from(self.size) * self.requests / self.seconds)
+    }
+}
+
+fn total_requests(buckets: &[ConcurrencyBucket]) -> f64 {
+    buckets.iter().map(|bucket| bucket.requests).sum()
+}
+
+fn is_overloaded(buckets: &[ConcurrencyBucket], base_late: f64) -> bool {
+    let late: f64 = buckets.iter().map(|bucket| bucket.late).sum();
+    let requests = total_requests(buckets);
+    late - base_late * requests >= OVERLOAD_MIN_LATE.max(OVERLOAD_LATE_SHARE * requests)
 }
 
 /// Measures the capacity of one service's replicas.
@@ -107,7 +133,7 @@ impl DriftDetector {
         let ratio = (self.seconds / self.expected).max(self.expected / self.seconds);
         let is_full = self.requests >= DRIFT_REQUESTS.max(TURNOVERS * peak_in_flight);
         let has_changed = self.slow_streak >= JUMP_REQUESTS.max(BURST_TAIL * peak_in_flight)
-            || is_full && ratio > DRIFT_FACTOR;
+            || (is_full && ratio > DRIFT_FACTOR);
         if has_changed || is_full {
             *self = Self::default();
         }
@@ -133,28 +159,7 @@ impl CapacityEstimator {
         if requests == 0 {
             return;
         }
-        let nearest = self
-            .buckets
-            .iter()
-            .rev()
-            .find(|bucket| bucket.size <= concurrency && bucket.requests >= 4.0 * PRIOR_REQUESTS)
-            .map(|bucket| {
-                (
-                    bucket.seconds / bucket.requests,
-                    f64::from(concurrency) / f64::from(bucket.size),
-                )
-            });
-        if let Some((mean_s, growth)) = nearest {
-            // At a higher concurrency, a request takes at least as long, and at most proportionally longer.
-            let min_s = mean_s * f64::from(requests);
-            let expected = seconds.clamp(min_s, (min_s * growth).max(min_s));
-            if self
-                .drift
-                .add(f64::from(requests), seconds, expected, self.peak_in_flight)
-            {
-                (self.buckets, self.saturated, self.slots) = Default::default();
-            }
-        }
+        self.reset_on_drift(concurrency, f64::from(requests), seconds);
         self.slots.record(concurrency, f64::from(requests), seconds);
         let index = self
             .buckets
@@ -164,21 +169,40 @@ impl CapacityEstimator {
             .get(index)
             .is_none_or(|bucket| bucket.size != concurrency)
         {
-            self.buckets.insert(
-                index,
-                ConcurrencyBucket {
-                    size: concurrency,
-                    ..ConcurrencyBucket::default()
-                },
-            );
+            let empty = ConcurrencyBucket {
+                size: concurrency,
+                ..ConcurrencyBucket::default()
+            };
+            self.buckets.insert(index, empty);
         }
         let bucket = &mut self.buckets[index];
         bucket.requests += f64::from(requests);
         bucket.late += f64::from(late.min(requests));
         bucket.seconds += seconds;
-        bucket.scale(
-            (REQUEST_WINDOW.max(TURNOVERS * self.peak_in_flight) / bucket.requests).min(1.0),
-        );
+        let window = REQUEST_WINDOW.max(TURNOVERS * self.peak_in_flight);
+        bucket.scale((window / bucket.requests).min(1.0));
+    }
+
+    /// Discards all measurements if these requests show that the mix has changed.
+    fn reset_on_drift(&mut self, concurrency: u32, requests: f64, seconds: f64) {
+        let is_comparable = |bucket: &&ConcurrencyBucket| {
+            bucket.size <= concurrency && bucket.requests >= RELIABLE_REQUESTS
+        };
+        let Some(nearest) = self.buckets.iter().rfind(is_comparable) else {
+            return;
+        };
+        // At a higher concurrency, a request takes at least as long, and at most proportionally longer.
+        let min_s = nearest.seconds / nearest.requests * requests;
+        let growth = f64::from(concurrency) / f64::from(nearest.size);
+        let expected = seconds.clamp(min_s, (min_s * growth).max(min_s));
+        let has_changed = self
+            .drift
+            .add(requests, seconds, expected, self.peak_in_flight);
+        if has_changed {
+            self.buckets.clear();
+            self.saturated = (0.0, 0.0);
+            self.slots = SlotEstimator::default();
+        }
     }
 
     /// Records the total number of requests in flight at all replicas.
@@ -188,8 +212,9 @@ impl CapacityEstimator {
 
     /// Records that saturated replicas served `requests` in `seconds` of replica time.
     pub fn record_saturated(&mut self, requests: f64, seconds: f64) {
-        let requests = self.saturated.0 + requests;
-        let seconds = self.saturated.1 + seconds;
+        let (past_requests, past_seconds) = self.saturated;
+        let requests = past_requests + requests;
+        let seconds = past_seconds + seconds;
         let factor =
             (SATURATED_WINDOW_REQUESTS.max(TURNOVERS * self.peak_in_flight) / requests).min(1.0);
         self.saturated = (factor * requests, factor * seconds);
@@ -197,19 +222,13 @@ impl CapacityEstimator {
 
     /// True once the estimate rests on many requests of the current mix.
     pub fn is_settled(&self) -> bool {
-        self.buckets
-            .iter()
-            .map(|bucket| bucket.requests)
-            .sum::<f64>()
-            > REQUEST_WINDOW
+        total_requests(&self.buckets) > REQUEST_WINDOW
     }
 
     /// Returns `None` before the first request.
     pub fn mean_duration_s(&self) -> Option<f64> {
-        let sum =
-            |field: fn(&ConcurrencyBucket) -> f64| self.buckets.iter().map(field).sum::<f64>();
-        (!self.buckets.is_empty())
-            .then(|| sum(|bucket| bucket.seconds) / sum(|bucket| bucket.requests))
+        let seconds: f64 = self.buckets.iter().map(|bucket| bucket.seconds).sum();
+        (!self.buckets.is_empty()).then(|| seconds / total_requests(&self.buckets))
     }
 
     /// True once enough requests have shared a replica to tell whether it serves them in parallel.
@@ -220,15 +239,15 @@ impl CapacityEstimator {
 
     /// Returns the share that is late at any concurrency: the minimum over all prefixes of the buckets.
     fn base_late_share(&self) -> f64 {
-        let shares = self
-            .buckets
-            .iter()
-            .scan((0.0, 1.0), |(late, requests), bucket| {
-                *late = *late + bucket.late;
-                *requests = *requests + bucket.requests;
-                Some(*late / *requests)
-            });
-        shares.fold(1.0, f64::min)
+        let mut late = 0.0;
+        let mut requests = 1.0;
+        let mut min_share: f64 = 1.0;
+        for bucket in &self.buckets {
+            late += bucket.late;
+            requests += bucket.requests;
+            min_share = min_share.min(late / requests);
+        }
+        min_share
     }
 
     /// Scales all samples by `factor`, so that a once overloaded concurrency is tried again.
@@ -236,17 +255,15 @@ impl CapacityEstimator {
         self.peak_in_flight *= factor;
         self.slots.update(factor);
         let (requests, seconds) = self.saturated;
-        self.saturated = if requests * factor < MIN_SATURATED_REQUESTS {
-            (requests * factor, seconds * factor)
+        let time_factor = if requests * factor < MIN_SATURATED_REQUESTS {
+            factor
         } else {
-            (
-                requests * factor,
-                seconds * factor.powf(TIME_DECAY_EXPONENT),
-            )
+            factor.powf(TIME_DECAY_EXPONENT)
         };
-        self.buckets
-            .iter_mut()
-            .for_each(|bucket| bucket.scale(factor.max(1e-3 / bucket.requests).min(1.0)));
+        self.saturated = (requests * factor, seconds * time_factor);
+        for bucket in &mut self.buckets {
+            bucket.scale(factor.max(MIN_BUCKET_REQUESTS / bucket.requests).min(1.0));
+        }
     }
 
     /// Returns `None` before the first response. `gpu_busy` is the GPU utilisation from 0 to 1.
@@ -262,25 +279,17 @@ impl CapacityEstimator {
     ) -> Option<ReplicaCapacity> {
         let (first, others) = self.buckets.split_first()?;
         let base_late = self.base_late_share();
-        let is_overloaded = |buckets: &[ConcurrencyBucket]| {
-            let sum = |field: fn(&ConcurrencyBucket) -> f64| buckets.iter().map(field).sum::<f64>();
-            let late = sum(|bucket| bucket.late);
-            let requests = sum(|bucket| bucket.requests);
-            late - base_late * requests >= OVERLOAD_MIN_LATE.max(OVERLOAD_LATE_SHARE * requests)
-        };
+
+        // Find the best throughput below the first overloaded bucket.
         let mut size = f64::from(first.size);
         let mut rate = size * first.requests / first.seconds.max(1e-6 * first.requests);
         let mut best = rate;
         let mut has_headroom = true;
         for (index, bucket) in others.iter().enumerate() {
-            if bucket.requests >= RATE_CAP_REQUESTS {
-                best = best.min(
-                    RATE_CAP_FACTOR * f64::from(bucket.size) * bucket.requests / bucket.seconds,
-                );
-            }
+            best = bucket.cap_rate(best);
             // A few long prompts can be late in any bucket, so the next higher buckets must agree.
-            if is_overloaded(&others[index..=index])
-                && is_overloaded(&others[index..others.len().min(index + 3)])
+            if is_overloaded(&others[index..=index], base_late)
+                && is_overloaded(&others[index..others.len().min(index + 3)], base_late)
             {
                 has_headroom = false;
                 break;
@@ -288,25 +297,27 @@ impl CapacityEstimator {
             let previous = rate;
             let growth = f64::from(bucket.size) / size;
             size = f64::from(bucket.size);
-            rate = size * (bucket.requests + PRIOR_REQUESTS)
+            let smoothed_rate = size * (bucket.requests + PRIOR_REQUESTS)
                 / (bucket.seconds + PRIOR_REQUESTS * size / previous);
-            if bucket.requests >= RATE_CAP_REQUESTS {
-                rate = rate.min(RATE_CAP_FACTOR * size * bucket.requests / bucket.seconds);
-            }
+            rate = bucket.cap_rate(smoothed_rate);
             best = best.max(rate);
-            if bucket.requests >= 4.0 * PRIOR_REQUESTS {
-                has_headroom = rate / previous > growth.powf(0.3);
+            if bucket.requests >= RELIABLE_REQUESTS {
+                has_headroom = rate / previous > growth.powf(MIN_SCALING_EXPONENT);
             }
         }
+
         let slot_rate = self.slots.throughput();
-        let headroom = match gpu_busy {
-            _ if !has_headroom || slot_rate.is_some() => 1.0,
-            Some(busy) if busy > 0.6 => BUSY_HEADROOM,
-            _ => IDLE_HEADROOM,
+        let mut headroom = if !has_headroom || slot_rate.is_some() {
+            1.0
+        } else if gpu_busy.is_some_and(|busy| busy > BUSY_UTILISATION) {
+            BUSY_HEADROOM
+        } else {
+            IDLE_HEADROOM
         };
-        let headroom = limit.map_or(headroom, |limit| {
-            (f64::from(limit) / size).clamp(1.0, headroom)
-        });
+        if let Some(limit) = limit {
+            headroom = (f64::from(limit) / size).clamp(1.0, headroom);
+        }
+
         let (delivered, seconds) = self.saturated;
         let (rate, assumed) = if delivered >= MIN_SATURATED_REQUESTS {
             (delivered / seconds, 1.0)
@@ -333,12 +344,8 @@ mod tests {
         let mut capacity = CapacityEstimator::default();
         for in_flight in 1..=max_in_flight {
             let seconds = (f64::from(in_flight) / f64::from(slots)).max(1.0);
-            capacity.record(
-                in_flight,
-                300,
-                if seconds > 2.5 { 300 } else { 0 },
-                300.0 * seconds,
-            );
+            let late = if seconds > 2.5 { 300 } else { 0 };
+            capacity.record(in_flight, 300, late, 300.0 * seconds);
         }
         capacity.estimate(gpu_busy).unwrap()
     }
@@ -349,7 +356,9 @@ mod tests {
         let mut after_polls = CapacityEstimator::default();
         after_polls.record(1, 400, 0, 0.4);
         assert!(rpm(&after_polls) > 10_000.0);
-        (1..=4).for_each(|in_flight| after_polls.record(in_flight, 2, 0, 12.0));
+        for in_flight in 1..=4 {
+            after_polls.record(in_flight, 2, 0, 12.0);
+        }
         assert!(rpm(&after_polls) <= 60.0, "{}", rpm(&after_polls));
 
         let mut mixed = CapacityEstimator::default();

@@ -10,6 +10,14 @@ pub const MIN_HISTORY_MINUTES: usize = 360;
 /// Only this many of the newest minutes are fitted.
 const MAX_FIT_MINUTES: usize = 14 * MINUTES_PER_DAY;
 const RIDGE_PENALTY: f64 = 3e-4;
+const BOUND_PENALTY: f64 = 10.0 * RIDGE_PENALTY;
+/// The period assumed if the history is too short to detect one.
+const DEFAULT_PERIOD_MINUTES: usize = 30;
+/// Indexes of the three regression targets, which are the fields of [`LoadForecast`].
+const AT_READY: usize = 0;
+const STARTUP_PEAK: usize = 1;
+const HORIZON_PEAK: usize = 2;
+const TARGETS: [usize; 3] = [AT_READY, STARTUP_PEAK, HORIZON_PEAK];
 /// How far [`LoadForecast::horizon_peak`] looks beyond a replica's start-up.
 const HORIZON_MINUTES: usize = 10;
 /// Windows, in minutes, for the mean and the peak features.
@@ -17,11 +25,14 @@ const MEAN_WINDOWS: [usize; 6] = [1, 2, 5, 15, 60, 240];
 const PEAK_WINDOWS: [usize; 3] = [5, 15, 60];
 /// Number of seasonal feature sets, which cover the hour, the service's own period, the day and the week.
 const CYCLES: usize = 6;
+/// Features for the means: a constant, the current level, the windows, and four values per cycle.
 const COLUMNS: usize = 2 + MEAN_WINDOWS.len() + PEAK_WINDOWS.len() + 4 * CYCLES;
 /// For each level, how much more an underestimate weighs than an overestimate.
 const EXPECTILE_ODDS: [f32; LEVELS] = [1.0, 4.0, 16.0, 64.0, 300.0, 2_000.0];
 /// Number of values in a `LoadEstimate`.
 pub const LEVELS: usize = 6;
+/// The relative change of a bound for each level beyond the fitted ones.
+const EXTRAPOLATION_RATE: f32 = 0.06;
 /// Features for the bounds: a constant, the forecast, recent errors, and the load's past and expected volatility.
 const ERROR_COLUMNS: usize = 8;
 /// Weight of the newest error in the fast, medium and slow moving averages.
@@ -46,7 +57,8 @@ impl LoadEstimate {
         let clamped = level.clamp(0.0, (LEVELS - 1) as f32);
         let below = (clamped as usize).min(LEVELS - 2);
         let step = self.0[below + 1] - self.0[below];
-        (self.0[below] + (clamped - below as f32) * step) * (1.0 + 0.06 * (level - clamped))
+        let interpolated = self.0[below] + (clamped - below as f32) * step;
+        interpolated * (1.0 + EXTRAPOLATION_RATE * (level - clamped))
     }
 }
 
@@ -103,8 +115,9 @@ fn dominant_period(past: &[f32]) -> usize {
         |lag: usize| dot(&changes, &changes[lag..]) / (changes.len() - lag) as f32;
     let lags =
         (3..=(MINUTES_PER_DAY / 2).min(changes.len() / 4)).map(|lag| (autocorrelation(lag), lag));
-    let best = lags.max_by(|a, b| a.0.total_cmp(&b.0).then(b.1.cmp(&a.1)));
-    best.map_or(30, |(_, lag)| lag)
+    // Ties go to the shorter lag.
+    let best = lags.max_by(|(a, lag_a), (b, lag_b)| a.total_cmp(b).then(lag_b.cmp(lag_a)));
+    best.map_or(DEFAULT_PERIOD_MINUTES, |(_, lag)| lag)
 }
 
 impl FeatureLayout {
@@ -117,19 +130,18 @@ impl FeatureLayout {
 
     /// Averages the preceding level and the targets over earlier cycles. Without any, returns the current level.
     fn seasonal(self, past: &[f32], period: usize, cycles: usize) -> [f32; 4] {
+        // Go back by enough whole periods that all targets lie in the past.
         let step = period * (self.lead + HORIZON_MINUTES + 1).div_ceil(period);
         let starts = (1..=cycles).map_while(|back| past.len().checked_sub(back * step + 2));
         let mut sums = [0.0; 4];
         let mut count = 0.0;
         for from in starts {
             let [at_ready, startup_peak, horizon_peak] = self.targets(&past[from + 2..]);
-            let values = [
-                mean(&past[from..from + 2]),
-                at_ready,
-                startup_peak,
-                horizon_peak,
-            ];
-            (0..4).for_each(|index| sums[index] += values[index]);
+            let level = mean(&past[from..from + 2]);
+            let values = [level, at_ready, startup_peak, horizon_peak];
+            for (sum, value) in sums.iter_mut().zip(values) {
+                *sum += value;
+            }
             count += 1.0;
         }
         if count > 0.0 {
@@ -140,6 +152,7 @@ impl FeatureLayout {
     }
 
     fn row(self, past: &[f32]) -> [f32; COLUMNS] {
+        // The period in minutes, and the number of cycles averaged.
         let cycles: [_; CYCLES] = [
             (60, 12),
             (self.period, 1),
@@ -151,15 +164,9 @@ impl FeatureLayout {
         let seasonal = cycles.map(|(period, cycles)| self.seasonal(past, period, cycles));
         // Features are relative to the current level, so that the penalty pulls towards no change.
         let level = mean(tail(past, 5));
-        let values = MEAN_WINDOWS
-            .iter()
-            .map(|minutes| mean(tail(past, *minutes)))
-            .chain(
-                PEAK_WINDOWS
-                    .iter()
-                    .map(|minutes| peak(tail(past, *minutes))),
-            )
-            .chain(seasonal.into_iter().flatten());
+        let means = MEAN_WINDOWS.map(|minutes| mean(tail(past, minutes)));
+        let peaks = PEAK_WINDOWS.map(|minutes| peak(tail(past, minutes)));
+        let values = means.iter().chain(&peaks).chain(seasonal.as_flattened());
         let mut row = [1.0; COLUMNS];
         row[1] = level;
         for (column, value) in row[2..].iter_mut().zip(values) {
@@ -192,6 +199,15 @@ fn track_error(recent: &mut [f32; 3], error: f32) {
     }
 }
 
+/// Fits each level's expectile, starting from the weights of the level below. The first level is the mean itself.
+fn fit_bounds(rows: &[[f32; ERROR_COLUMNS]], residuals: &[f32]) -> [[f32; ERROR_COLUMNS]; LEVELS] {
+    let mut weights = [[0.0; ERROR_COLUMNS]; LEVELS];
+    for (level, odds) in EXPECTILE_ODDS.into_iter().enumerate().skip(1) {
+        weights[level] = expectile(rows, residuals, (odds, BOUND_PENALTY), weights[level - 1]);
+    }
+    weights
+}
+
 impl LoadForecaster {
     /// Fits for a start-up time of `lead` minutes. Returns `None` if the history is too short.
     pub fn fit(past: &[f32], lead: usize) -> Option<Self> {
@@ -200,6 +216,7 @@ impl LoadForecaster {
         if past.len() < MIN_HISTORY_MINUTES || minutes.len() < MIN_HISTORY_MINUTES / 2 {
             return None;
         }
+
         let layout = FeatureLayout {
             lead,
             period: dominant_period(past),
@@ -210,32 +227,21 @@ impl LoadForecaster {
         let column = |table: &[[f32; 3]], index: usize| {
             table.iter().map(|row| row[index]).collect::<Vec<_>>()
         };
-        let mean_weights = [0, 1, 2].map(|index| ridge.solve(&rows, &column(&targets, index)));
+        let mean_weights = TARGETS.map(|index| ridge.solve(&rows, &column(&targets, index)));
         let next_weights = ridge.solve(&rows, &past[minutes.clone()]);
+
+        // Replay the history to fit the bounds to the errors of those means.
         let mut recent_errors = [0.0; 3];
         let mut error_rows = Vec::new();
         let mut residuals = Vec::new();
         for ((row, target), actual) in rows.iter().zip(&targets).zip(&past[minutes]) {
             let expected = mean_weights.map(|weights| dot(&weights, row).max(0.0));
             error_rows.push(error_row(row, expected, recent_errors));
-            residuals.push([0, 1, 2].map(|index| target[index] - expected[index]));
+            residuals.push(TARGETS.map(|index| target[index] - expected[index]));
             track_error(&mut recent_errors, actual - dot(&next_weights, row));
         }
-        let bound_weights = [0, 2].map(|index| {
-            let residuals = column(&residuals, index);
-            let mut weights = [0.0; ERROR_COLUMNS];
-            EXPECTILE_ODDS.map(|odds| {
-                if odds > 1.0 {
-                    weights = expectile(
-                        &error_rows,
-                        &residuals,
-                        (odds, 10.0 * RIDGE_PENALTY),
-                        weights,
-                    );
-                }
-                weights
-            })
-        });
+        let bound_weights = [AT_READY, HORIZON_PEAK]
+            .map(|index| fit_bounds(&error_rows, &column(&residuals, index)));
         Some(Self {
             layout,
             mean_weights,
@@ -261,18 +267,19 @@ impl LoadForecaster {
             .mean_weights
             .map(|weights| dot(&weights, &row).max(0.0));
         let errors = error_row(&row, means, self.recent_errors);
-        let [at_ready, horizon_peak] = [0, 1].map(|index| {
+        let estimate = |mean: f32, levels: [[f32; ERROR_COLUMNS]; LEVELS]| {
+            // A running maximum keeps the bounds ascending.
             let mut bound = 0.0f32;
-            LoadEstimate(self.bound_weights[index].map(|weights| {
-                bound = bound.max(means[2 * index] + dot(&weights, &errors));
+            LoadEstimate(levels.map(|weights| {
+                bound = bound.max(mean + dot(&weights, &errors));
                 bound
             }))
-        });
-        let startup_peak = means[1];
+        };
+        let [at_ready_weights, horizon_weights] = self.bound_weights;
         LoadForecast {
-            at_ready,
-            startup_peak,
-            horizon_peak,
+            at_ready: estimate(means[AT_READY], at_ready_weights),
+            startup_peak: means[STARTUP_PEAK],
+            horizon_peak: estimate(means[HORIZON_PEAK], horizon_weights),
         }
     }
 }

@@ -8,13 +8,13 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_state::health::GpuTelemetry;
+use berth_state::{LearnedState, State};
 use berth_types::{ExpectedStart, JobId, NodeId, NodeSpec, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 
 use crate::estimate::JobEstimates;
 use crate::{GpuModel, PlacementScorer, RuntimePredictions};
-use berth_state::health::GpuTelemetry;
-use berth_state::{LearnedState, State};
 
 pub use verdict::{FallbackReason, GuardVerdict};
 
@@ -142,9 +142,9 @@ pub fn belongs_to_pool(pool: &str, node: &NodeSpec) -> bool {
 
 /// True if `node` has the form `<pool>-<number>`, which the leader uses for a pool's nodes.
 pub fn is_pool_node_name(pool: &str, node: &str) -> bool {
-    let number = node.strip_prefix(pool);
-    let number = number.and_then(|rest| rest.strip_prefix('-'));
-    number.is_some_and(|number| number.parse::<u32>().is_ok())
+    node.strip_prefix(pool)
+        .and_then(|rest| rest.strip_prefix('-'))
+        .is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
 /// A policy's answer: what should run, most important first.
@@ -167,7 +167,7 @@ pub struct Proposal {
     pub verdict: Option<Box<GuardVerdict>>,
     /// True if the policy sizes the jobs that report their speed, so that the planner lends GPUs only to the others.
     pub sizes_jobs: bool,
-    /// Whether a higher priority preempts. The planner needs to know for queues at their limit, where it chooses the victims.
+    /// Whether a higher priority preempts. The planner needs this to choose victims in queues at their limit.
     pub priority_preemption: PriorityPreemption,
     /// Under [`PolicyScope::Background`], the bundles that [`PolicyScope::Starts`] omits.
     pub resizes: Vec<ProposedBundle>,
@@ -175,7 +175,8 @@ pub struct Proposal {
     pub approval: Option<GuardApproval>,
     /// Chooses the placement of GPU starts whose slots are missing or invalid. The default is the tightest fit.
     pub scorer: Option<Arc<dyn PlacementScorer>>,
-    /// GPU models on which a job should neither start nor get a backfill reservation, [if it may wait](crate::may_avoid_models).
+    /// GPU models on which a job should neither start nor get a backfill reservation,
+    /// [if it may wait](crate::may_avoid_models).
     pub avoided_models: BTreeMap<JobId, Vec<GpuModel>>,
     /// Predictions for backfill.
     pub runtimes: Option<RuntimePredictions>,

@@ -17,14 +17,17 @@ pub(crate) mod traversal;
 pub(crate) mod usage;
 mod users;
 
+use berth_state::{Job, State, USAGE_WINDOW_MS, allocated_milligpu, milligpu_of};
 use berth_types::units::pluralise;
-use berth_types::{DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueQuota, TaskPlacement, TeamId};
+use berth_types::{DEFAULT_QUEUE, GroupSpec, JobSpec, NO_LIMIT, QueueQuota, TaskPlacement, TeamId};
 
 use crate::JobIndex;
-use crate::explain::reason::{self, WaitCode, WaitReason};
+use crate::explain::reason::{WaitCode, WaitReason, format_milli};
 use crate::teams::TeamAccounts;
 use crate::teams::shares::SkippedHead;
-use berth_state::{Job, State, USAGE_WINDOW_MS, allocated_milligpu, milligpu_of};
+
+/// Fixed-point bits that keep usage precise when it is divided by a queue's weight.
+const FRACTION_BITS: u32 = 32;
 
 /// One queue's usage during a round. GPU amounts are in milli-GPUs.
 #[derive(Clone, Debug)]
@@ -120,8 +123,7 @@ impl<'a> QueueAccounts<'a> {
                 .binary_search_by(|queue| queue.name.cmp(name))
                 .ok()
         };
-        let found = find(queue).or_else(|| find(DEFAULT_QUEUE));
-        found.map(QueueIndex)
+        find(queue).or_else(|| find(DEFAULT_QUEUE)).map(QueueIndex)
     }
 
     fn account(&self, spec: &JobSpec) -> Option<&QueueAccount<'a>> {
@@ -149,9 +151,9 @@ impl<'a> QueueAccounts<'a> {
     pub(crate) fn allocate(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
         if let Some(queue) = self.account_mut(spec) {
             queue.added += milligpu_of(tasks);
-            if let Some(users) = &mut queue.users {
-                users.adjust(&spec.user, milligpu_of(tasks), 0);
-            }
+        }
+        if let Some(user) = self.user_mut(spec) {
+            user.milligpu += milligpu_of(tasks);
         }
     }
 
@@ -159,9 +161,9 @@ impl<'a> QueueAccounts<'a> {
     pub(crate) fn release(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
         if let Some(queue) = self.account_mut(spec) {
             queue.released += milligpu_of(tasks);
-            if let Some(users) = &mut queue.users {
-                users.adjust(&spec.user, 0, milligpu_of(tasks));
-            }
+        }
+        if let Some(user) = self.user_mut(spec) {
+            user.milligpu = user.milligpu.saturating_sub(milligpu_of(tasks));
         }
     }
 
@@ -216,7 +218,7 @@ impl<'a> QueueAccounts<'a> {
             + u128::from(account.committed()) * u128::from(USAGE_WINDOW_MS);
         FairShareRank {
             borrows: !account.quota_covers(milligpu),
-            weighted_usage: (usage << 32) / u128::from(account.quota.weight.max(1)),
+            weighted_usage: (usage << FRACTION_BITS) / u128::from(account.quota.weight.max(1)),
             queue,
         }
     }
@@ -224,21 +226,17 @@ impl<'a> QueueAccounts<'a> {
     /// Describes a job's queue, such as `queue night: 20 GPUs in use, 16 guaranteed by its quota, a limit of 64`.
     pub(crate) fn describe(&self, spec: &JobSpec) -> Option<String> {
         let queue = self.account(spec)?;
-        let mut text = format!(
-            "queue {}: {} in use, {}",
-            queue.name,
-            pluralise(reason::format_milli(queue.allocated()), "GPU"),
-            match queue.quota.quota_milligpu {
-                0 => "none of them guaranteed".to_owned(),
-                quota => format!("{} guaranteed by its quota", reason::format_milli(quota)),
-            }
-        );
+        let in_use = pluralise(format_milli(queue.allocated()), "GPU");
+        let guaranteed = match queue.quota.quota_milligpu {
+            0 => "none of them guaranteed".to_owned(),
+            quota => format!("{} guaranteed by its quota", format_milli(quota)),
+        };
+        let mut text = format!("queue {}: {in_use} in use, {guaranteed}", queue.name);
         if queue.borrowed > 0 {
-            text = format!("{text}, {} borrowed", reason::format_milli(queue.borrowed));
+            text += &format!(", {} borrowed", format_milli(queue.borrowed));
         }
         if queue.quota.limit_milligpu != NO_LIMIT {
-            let limit = reason::format_milli(queue.quota.limit_milligpu);
-            text = format!("{text}, a limit of {limit}");
+            text += &format!(", a limit of {}", format_milli(queue.quota.limit_milligpu));
         }
         Some(text)
     }
@@ -246,12 +244,8 @@ impl<'a> QueueAccounts<'a> {
     /// Returns the wait reason of a job whose `milligpu` would exceed its queue's limit.
     pub(crate) fn limit_wait_reason(&self, spec: &JobSpec, milligpu: u64) -> WaitReason {
         let text = self.account(spec).map_or_else(String::new, |queue| {
-            describe_limit(
-                queue.name,
-                queue.quota.limit_milligpu,
-                queue.allocated(),
-                milligpu,
-            )
+            let limit = queue.quota.limit_milligpu;
+            describe_limit(queue.name, limit, queue.allocated(), milligpu)
         });
         WaitReason::new(WaitCode::QosGrpGres, text)
     }
@@ -281,16 +275,11 @@ pub(crate) fn base_milligpu(job: &Job) -> u64 {
 
 /// Returns text such as `queue night is at its limit of 64 GPUs: 60 in use, it needs 8`.
 pub(crate) fn describe_limit(name: &str, limit: u64, in_use: u64, needed: u64) -> String {
-    let gpus = if limit == u64::from(MILLI) {
-        "GPU"
-    } else {
-        "GPUs"
-    };
     format!(
-        "queue {name} is at its limit of {} {gpus}: {} in use, it needs {}",
-        reason::format_milli(limit),
-        reason::format_milli(in_use),
-        reason::format_milli(needed)
+        "queue {name} is at its limit of {}: {} in use, it needs {}",
+        pluralise(format_milli(limit), "GPU"),
+        format_milli(in_use),
+        format_milli(needed)
     )
 }
 
@@ -298,7 +287,7 @@ pub(crate) fn describe_limit(name: &str, limit: u64, in_use: u64, needed: u64) -
 /// without a limit.
 pub(crate) fn max_sizes_within(spec: &JobSpec, milligpu: u64) -> Vec<u32> {
     let mut left = milligpu.saturating_sub(spec.min_milligpu());
-    let grow = |group: &berth_types::GroupSpec| {
+    let grow = |group: &GroupSpec| {
         let max_extra = group.max_workers.saturating_sub(group.min_workers);
         let per_worker = u64::from(group.resources.milligpu);
         let fit = left.checked_div(per_worker).map_or(max_extra, |fit| {

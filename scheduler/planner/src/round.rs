@@ -19,6 +19,7 @@ use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::guarantees::holds::CapacityHolds;
 use crate::guarantees::overload::QueueOverload;
 use crate::index::pending::{PendingTeamQueue, RequestGroupRef};
+use crate::node_reservations::reservation_or_suspension_wait;
 use crate::place::JobPlacement;
 use crate::policy::{ClusterSnapshot, PolicyAction, PriorityPreemption, Proposal, ProposedBundle};
 use crate::queues::depth::QuickPass;
@@ -53,6 +54,15 @@ pub(crate) struct ShapeMemo {
     pub(crate) borrowed_insufficient: bool,
     /// True once a job of this shape has a deferred reservation. Later jobs of the shape get none.
     pub(crate) deferred: bool,
+}
+
+impl ShapeMemo {
+    /// True if the shape is known not to fit with this mask.
+    pub(crate) fn has_failed_with(&self, mask: BackfillMask) -> bool {
+        self.failed_masks
+            .iter()
+            .any(|failed| failed.is_superset(mask))
+    }
 }
 
 /// The working state of a round. Most modules of this crate add methods to it.
@@ -134,7 +144,6 @@ impl<'a> SchedulingRound<'a> {
             max_free_memory: MaxFreeMemory::default(),
             last_shape: None,
             reservations: Vec::new(),
-
             deferred: Vec::new(),
             index,
             decided: BTreeSet::new(),
@@ -164,15 +173,17 @@ impl<'a> SchedulingRound<'a> {
 
     pub(crate) fn run(mut self, proposal: &'a Proposal, skipped: SkippedWork) -> Plan {
         self.explains_waits = self.limits.explain && skipped.full_pass_until_ms.is_none();
-        self.quick_pass = skipped
-            .full_pass_until_ms
-            .filter(|_| skipped.lending)
-            .map(|at_ms| QuickPass::new(proposal, at_ms));
+        if skipped.lending
+            && let Some(next_full_ms) = skipped.full_pass_until_ms
+        {
+            self.quick_pass = Some(QuickPass::new(proposal, next_full_ms));
+        }
         self.priority_preemption = proposal.priority_preemption;
         self.scorer = proposal.scorer.as_deref();
         self.avoided_models = Some(&proposal.avoided_models);
         self.runtimes = proposal.runtimes.as_ref();
         self.plan.expedited.clone_from(&proposal.expedited);
+
         if self.view.state.alarm.is_none() {
             self.start_nominated(Some(proposal));
             self.evict_drained();
@@ -193,19 +204,24 @@ impl<'a> SchedulingRound<'a> {
                 self.lend_idle_gpus(proposal.sizes_jobs);
             }
         }
+
         self.set_pool_targets_and_wake(proposal);
         self.wake_for_node_reservations();
-        let begin_ms = self.index.next_begin_ms(&self.view.state);
-        let needs_follow_up = self.plan.stats.starts > 0
-            && self
-                .scorer
-                .is_some_and(PlacementScorer::needs_round_after_start);
-        let follow_up_ms = needs_follow_up.then_some(self.view.now_ms + 1);
-        self.plan.wake_ms = [self.plan.wake_ms, begin_ms, follow_up_ms]
-            .into_iter()
-            .flatten()
-            .min();
+        if let Some(begin_ms) = self.index.next_begin_ms(&self.view.state) {
+            self.request_round_by(begin_ms);
+        }
+        if self.plan.stats.starts > 0
+            && let Some(scorer) = self.scorer
+            && scorer.needs_round_after_start()
+        {
+            self.request_round_by(self.view.now_ms + 1);
+        }
         self.finish()
+    }
+
+    /// Asks for another round no later than `at_ms`.
+    pub(crate) fn request_round_by(&mut self, at_ms: u64) {
+        self.plan.wake_ms = Some(self.plan.wake_ms.map_or(at_ms, |ms| ms.min(at_ms)));
     }
 
     pub(crate) fn finish(mut self) -> Plan {
@@ -260,7 +276,7 @@ impl<'a> SchedulingRound<'a> {
             [PolicyAction::Unshare(job)] => self.unshare(*job, &bundle.reason),
             // The policy cannot know what is reserved for pending jobs, so a refusal does not count against it.
             actions @ [PolicyAction::Move { .. }] => {
-                drop(self.plan_actions(actions, &bundle.reason))
+                let _ = self.plan_actions(actions, &bundle.reason);
             }
             actions => {
                 for action in actions {
@@ -303,7 +319,8 @@ impl<'a> SchedulingRound<'a> {
             let preempts = actions
                 .iter()
                 .any(|action| matches!(action, PolicyAction::Stop(id) if is_lower(*id)));
-            if !(preempts && self.preempt_behind_holds(job)) {
+            let started = preempts && self.preempt_behind_holds(job);
+            if !started {
                 self.start_unproposed(job, proposal);
             }
         }
@@ -320,15 +337,14 @@ impl<'a> SchedulingRound<'a> {
             self.plan.pools.insert(name.clone(), target);
         }
         self.plan.keep_nodes.clone_from(&proposal.keep_nodes);
-        let wake_ms = proposal.wake_ms.filter(|&at_ms| at_ms > self.view.now_ms);
-        // Without a pause, a policy whose starts were not made would request rounds in a busy loop.
-        let pause_ms = if self.plan.bundles.is_empty() {
-            IDLE_PAUSE_MS
-        } else {
-            0
+        let Some(mut wake_ms) = proposal.wake_ms.filter(|&at_ms| at_ms > self.view.now_ms) else {
+            return;
         };
-        let wake_ms = wake_ms.map(|at_ms| at_ms.max(self.view.now_ms.saturating_add(pause_ms)));
-        self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(wake_ms).min();
+        // Without a pause, a policy whose starts were not made would request rounds in a busy loop.
+        if self.plan.bundles.is_empty() {
+            wake_ms = wake_ms.max(self.view.now_ms.saturating_add(IDLE_PAUSE_MS));
+        }
+        self.request_round_by(wake_ms);
     }
 
     fn wait_by_policy(&mut self, job: JobId, reason: &str) {
@@ -349,26 +365,24 @@ impl<'a> SchedulingRound<'a> {
         self.check_startable(self.view.state.job(job)?)
     }
 
-    pub(crate) fn check_startable(&mut self, record: &'a Job) -> Option<&'a Job> {
+    pub(crate) fn check_startable(&mut self, job: &'a Job) -> Option<&'a Job> {
         let state = &self.view.state;
-        let job = record.id;
-        if !record.is_pending()
-            || state.nominations.contains_key(&job)
-            || self.decided.contains(&job)
-            || self.declined.jobs.contains(&job)
-            || record.not_before_ms > self.view.now_ms
+        if !job.is_pending()
+            || state.nominations.contains_key(&job.id)
+            || self.decided.contains(&job.id)
+            || self.declined.jobs.contains(&job.id)
+            || job.not_before_ms > self.view.now_ms
         {
             return None;
         }
-        let spec = state.next_spec(record);
-        if let Some(reason) =
-            crate::node_reservations::reservation_or_suspension_wait(state, spec, self.view.now_ms)
-                .or_else(|| self.queues.user_limit_reason(spec))
-        {
-            self.wait_or_reject(record, reason);
+        let spec = state.next_spec(job);
+        let blocker = reservation_or_suspension_wait(state, spec, self.view.now_ms)
+            .or_else(|| self.queues.user_limit_reason(spec));
+        if let Some(reason) = blocker {
+            self.wait_or_reject(job, reason);
             return None;
         }
-        Some(record)
+        Some(job)
     }
 
     pub(crate) fn pending_in(&self, team_queue: TeamQueueKey<'_>) -> Option<&'a PendingTeamQueue> {
@@ -391,11 +405,9 @@ impl<'a> SchedulingRound<'a> {
     ) -> impl Iterator<Item = RequestGroupRef<'a>> {
         let team_queues = self.overdue_groups.get_or_insert_with(|| {
             let mut team_queues: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for group in self.index.overdue(&self.view.state) {
-                team_queues
-                    .entry(group.0.team_queue())
-                    .or_default()
-                    .push(group);
+            for (request, jobs) in self.index.overdue(&self.view.state) {
+                let groups = team_queues.entry(request.team_queue()).or_default();
+                groups.push((request, jobs));
             }
             team_queues
         });
@@ -429,7 +441,8 @@ impl<'a> SchedulingRound<'a> {
         if let Some((_, shape)) = self.last_shape.filter(|(id, _)| *id == job.id) {
             return shape;
         }
-        let spec = self.view.state.next_spec(job);
+        let state = &self.view.state;
+        let spec = state.next_spec(job);
         let shape = self.shapes.intern_cached(spec, &mut self.capacity);
         let shape = self.shapes.with_exclusions(shape, self.exclusions_of(job));
         let fixed =
@@ -439,9 +452,7 @@ impl<'a> SchedulingRound<'a> {
         // If the job's required size can never fit, it takes another size of its range rather than wait for ever.
         let is_possible = |fixed: &ShapeId| {
             self.shapes.get(*fixed).min_milligpu() <= self.queues.max_milligpu(spec)
-                && self
-                    .view
-                    .state
+                && state
                     .standalone_excess(spec, &self.min_allocation(job, *fixed))
                     .is_none()
                 && self.fits_when_empty(*fixed)
@@ -514,9 +525,9 @@ impl<'a> SchedulingRound<'a> {
     fn explain_start(&self, job: &Job, placement: &JobPlacement, reason: &str) -> String {
         let groups = &self.view.state.next_spec(job).groups;
         let mut text = reason::explain_placement(&self.capacity, groups, placement);
-        if let Some(choice) = self
-            .choice_of(job, placement)
-            .filter(|choice| !choice.waits && !choice.reason.is_empty())
+        if let Some(choice) = self.choice_of(job, placement)
+            && !choice.waits
+            && !choice.reason.is_empty()
         {
             if choice.index > 0 {
                 text = text.replacen("best fit: ", "", 1);
@@ -528,10 +539,8 @@ impl<'a> SchedulingRound<'a> {
         if let Some(reservation) =
             reservations.find(|reservation| reservation.covers_any_class(&self.capacity, &classes))
         {
-            text.push_str(&format!(
-                "; does not delay job {} ahead of it",
-                reservation.details.job
-            ));
+            let ahead = reservation.details.job;
+            text += &format!("; does not delay job {ahead} ahead of it");
         }
         if reason.is_empty() {
             text
@@ -541,45 +550,38 @@ impl<'a> SchedulingRound<'a> {
     }
 
     pub(crate) fn record_wait(&mut self, job: JobId, mut reason: WaitReason) {
-        if self.wants_wait_reason() {
-            if matches!(reason.code, WaitCode::Resources | WaitCode::Priority)
-                && self.plan.declined.contains(&job)
-                && let Some(avoided) = self.avoided_models.and_then(|by_job| by_job.get(&job))
-            {
-                let names = avoided
-                    .iter()
-                    .map(|model| &*model.name)
-                    .collect::<Vec<_>>()
-                    .join(" or ");
-                reason = WaitReason::new(
-                    WaitCode::Policy,
-                    format!(
-                        "waits for faster GPUs than {names} (`gpu_types` chooses the model instead): {}",
-                        reason.text
-                    ),
-                );
-            }
-            // Keep the first reason, which is why the job did not start.
-            self.plan.wait_reasons.entry(job).or_insert(reason);
+        if !self.wants_wait_reason() {
+            return;
         }
+        if matches!(reason.code, WaitCode::Resources | WaitCode::Priority)
+            && self.plan.declined.contains(&job)
+            && let Some(avoided) = self.avoided_models.and_then(|by_job| by_job.get(&job))
+        {
+            let names: Vec<_> = avoided.iter().map(|model| &*model.name).collect();
+            let text = format!(
+                "waits for faster GPUs than {} (`gpu_types` chooses the model instead): {}",
+                names.join(" or "),
+                reason.text
+            );
+            reason = WaitReason::new(WaitCode::Policy, text);
+        }
+        // Keep the first reason, which is why the job did not start.
+        self.plan.wait_reasons.entry(job).or_insert(reason);
     }
 
+    /// Adds a bundle to the plan, and accounts for it in usage, holds and statistics.
     pub(crate) fn push_bundle(&mut self, bundle: PlanBundle) {
         let state = &self.view.state;
         let usage = &mut self.preemptions.usage;
-        for job in bundle
-            .evictions
-            .iter()
-            .filter_map(|eviction| state.job(eviction.job))
-        {
-            usage.add(&job.spec, -usage_weight(base_milligpu(job)));
+        for eviction in &bundle.evictions {
+            if let Some(job) = state.job(eviction.job) {
+                usage.add(&job.spec, -usage_weight(base_milligpu(job)));
+            }
         }
-        for start in bundle
-            .starts
-            .iter()
-            .filter(|start| !state.nominations.contains_key(&start.job))
-        {
-            if let Some(job) = state.job(start.job) {
+        for start in &bundle.starts {
+            if !state.nominations.contains_key(&start.job)
+                && let Some(job) = state.job(start.job)
+            {
                 self.queues.count_start(state, job);
                 usage.add(&job.spec, usage_weight(milligpu_of(&start.placements)));
             }
@@ -587,6 +589,7 @@ impl<'a> SchedulingRound<'a> {
         if let Some(teams) = &mut self.queues.teams {
             teams.record_bundle(&bundle);
         }
+
         self.budget_baseline
             .get_or_insert((self.plan.stats.examined, self.checks));
         self.open_backfill_windows(&bundle.starts);
@@ -602,6 +605,7 @@ impl<'a> SchedulingRound<'a> {
 }
 
 /// A start that a policy asks for.
+#[derive(Clone, Copy)]
 pub(crate) struct StartRequest<'w> {
     pub(crate) job: JobId,
     pub(crate) workers: Option<&'w [u32]>,
@@ -610,25 +614,34 @@ pub(crate) struct StartRequest<'w> {
 }
 
 impl StartRequest<'_> {
+    /// Leaves the size and placement to the planner.
+    pub(crate) fn any_size(job: JobId) -> Self {
+        Self {
+            job,
+            workers: None,
+            slots: None,
+            reason: "",
+        }
+    }
+
     /// Drops the size and slots if they exceed `headroom`, so that the largest size within it is used. Policies that
     /// choose sizes are unaware of limits.
     pub(crate) fn capped_to(&self, spec: &JobSpec, headroom: u64) -> Self {
-        let is_within = self.milligpu(spec) <= headroom;
+        if self.milligpu(spec) <= headroom {
+            return *self;
+        }
         Self {
-            workers: self.workers.filter(|_| is_within),
-            slots: self.slots.filter(|_| is_within),
+            workers: None,
+            slots: None,
             ..*self
         }
     }
 
     /// True if a failure of this request implies that no size of the job fits.
     pub(crate) fn is_min_size(&self, spec: &JobSpec) -> bool {
-        self.workers.is_none_or(|workers| {
-            self.slots.is_none()
-                && workers
-                    .iter()
-                    .eq(spec.groups.iter().map(|group| &group.min_workers))
-        })
+        let min_sizes = spec.groups.iter().map(|group| &group.min_workers);
+        self.workers
+            .is_none_or(|workers| self.slots.is_none() && workers.iter().eq(min_sizes))
     }
 
     /// Returns the requested milli-GPUs, but at least the job's minimum, since invalid slots are replaced.

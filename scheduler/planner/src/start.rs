@@ -22,20 +22,20 @@ const MEMORY_CHECK_MIN_SHAPES: usize = 256;
 const RECONSIDER_MS: u64 = 120_000;
 
 impl<'a> SchedulingRound<'a> {
+    /// Starts a requested job if its limits allow it and it fits. Otherwise records why it waits.
     pub(crate) fn try_start(&mut self, request: &StartRequest<'_>, backfill: BackfillMode) {
         let Some(job) = self.startable(request.job) else {
             // Proposing a job that waits for its nomination or back-off is not an error.
             let job = self.view.state.jobs.get(&request.job);
-            let may_start = job.is_some_and(|job| job.is_pending());
-            let is_valid = may_start || self.decided.contains(&request.job);
-            self.plan.stats.refused += usize::from(!is_valid);
+            let is_pending = job.is_some_and(|job| job.is_pending());
+            if !is_pending && !self.decided.contains(&request.job) {
+                self.plan.stats.refused += 1;
+            }
             return;
         };
         if self.is_head_blocking {
-            return self.wait_or_reject(
-                job,
-                WaitReason::new(WaitCode::Priority, "a job ahead of it does not fit"),
-            );
+            let reason = WaitReason::new(WaitCode::Priority, "a job ahead of it does not fit");
+            return self.wait_or_reject(job, reason);
         }
         let shape = self.shape_of(job);
         if self.queues.teams.is_some() && self.handle_team_limit(job, shape) {
@@ -58,49 +58,63 @@ impl<'a> SchedulingRound<'a> {
             return self.on_held_back(job, shape);
         }
         self.rule_out_by_memory(shape);
-        let request = &self.cap_to_team_limits(job, shape, request.capped_to(&job.spec, headroom));
+        let request = self.cap_to_team_limits(job, shape, request.capped_to(&job.spec, headroom));
+        self.place_and_start(job, shape, &request, backfill);
+    }
+
+    /// Starts a job that is within its limits, on free resources or else on reclaimed ones.
+    fn place_and_start(
+        &mut self,
+        job: &'a Job,
+        shape: ShapeId,
+        request: &StartRequest<'_>,
+        backfill: BackfillMode,
+    ) {
         let (mut mask, mut found) = self.place_unless_blocked(job, shape, request);
         let fits = matches!(found, Ok(Some(_)));
         if fits && !self.deferred.is_empty() {
+            // The blocked jobs ahead get their reservations now, which may rule out the placement.
             self.reserve_deferred();
             (mask, found) = self.place_unless_blocked(job, shape, request);
         }
-        if let Ok(Some(placement)) = found {
+        let Ok(found) = found else {
+            self.plan.stats.refused += 1;
+            return;
+        };
+        if let Some(placement) = found {
             let Some(placement) = self.place_behind_holds(job, shape, request, placement) else {
                 return self.on_held_back(job, shape);
             };
-            found = Ok(Some(placement));
-        }
-        match found {
-            Ok(Some(placement)) if self.decline_if_waiting(job, &placement) => {}
-            Ok(Some(placement)) if self.push_start(job, &placement, mask, request.reason) => {}
-            Ok(_) => {
-                if request.is_min_size(&job.spec) {
-                    self.record_failed_search(shape, mask, fits);
-                }
-                if self.reclaim(job, shape) {
-                    // The next job of this shape may get a backfill reservation, so it must be examined too.
-                    self.memos[shape.index()].failed_masks.clear();
-                    return;
-                }
-                self.on_blocked(job, shape, backfill);
+            if self.decline_if_waiting(job, &placement)
+                || self.push_start(job, &placement, mask, request.reason)
+            {
+                return;
             }
-            Err(RequestRefused) => self.plan.stats.refused += 1,
         }
+
+        if request.is_min_size(&job.spec) {
+            self.record_failed_search(shape, mask, fits);
+        }
+        if self.reclaim(job, shape) {
+            // The next job of this shape may get a backfill reservation, so it must be examined too.
+            self.memos[shape.index()].failed_masks.clear();
+            return;
+        }
+        self.on_blocked(job, shape, backfill);
     }
 
     /// Records that a shape did not start under `mask`, so that the round does not repeat the search. `did_fit` is true
     /// if an earlier search for the same start found a placement.
     fn record_failed_search(&mut self, shape: ShapeId, mask: BackfillMask, did_fit: bool) {
-        let failed = &mut self.memos[shape.index()].failed_masks;
-        if failed.iter().any(|failed| failed.is_superset(mask)) {
+        let memo = &mut self.memos[shape.index()];
+        if memo.has_failed_with(mask) {
             return;
         }
         let shape = self.shapes.get(shape);
         if !did_fit && self.capacity.fits_nowhere(shape, &mut self.checks) {
-            failed.push(BackfillMask::ALL)
+            memo.failed_masks.push(BackfillMask::ALL);
         } else {
-            failed.push(mask)
+            memo.failed_masks.push(mask);
         }
     }
 
@@ -115,13 +129,8 @@ impl<'a> SchedulingRound<'a> {
         let mask = self.backfill_mask(job);
         let shape = self.shapes.get(shape);
         self.capacity.set_closed(avoided, true);
-        let found = place(
-            &self.capacity,
-            shape,
-            &shape.min_sizes(),
-            mask,
-            &mut self.checks,
-        );
+        let sizes = shape.min_sizes();
+        let found = place(&self.capacity, shape, &sizes, mask, &mut self.checks);
         self.capacity.set_closed(avoided, false);
         found.is_some_and(|placement| self.push_start(job, &placement, mask, ""))
     }
@@ -157,6 +166,7 @@ impl<'a> SchedulingRound<'a> {
         if holds.is_empty() || self.fits_beside_holds(&holds, job, &placement.tasks) {
             return Some(placement);
         }
+
         self.has_overruled = true;
         let mask = self.backfill_mask(job);
         let headroom = self.headroom(job);
@@ -169,6 +179,7 @@ impl<'a> SchedulingRound<'a> {
         if found.is_none()
             && let Some(claims) = self.exact_hold_placements(&holds)
         {
+            // Search again, excluding only the exact resources that the jobs ahead would take.
             self.prepare_search(job);
             for (other, tasks) in &claims {
                 self.capacity
@@ -196,8 +207,10 @@ impl<'a> SchedulingRound<'a> {
         shape: ShapeId,
         mask: BackfillMask,
     ) -> Option<&[usize]> {
-        let failures =
-            Some(&self.memos[shape.index()].held_back).filter(|failures| !failures.is_empty())?;
+        let failures = &self.memos[shape.index()].held_back;
+        if failures.is_empty() {
+            return None;
+        }
         let active = self.holds_against(job);
         let found = failures.iter().find(|(failed, holds)| {
             failed.is_superset(mask) && holds.iter().all(|hold| active.binary_search(hold).is_ok())
@@ -206,8 +219,10 @@ impl<'a> SchedulingRound<'a> {
     }
 
     fn on_held_back(&mut self, job: &'a Job, shape: ShapeId) {
-        if !self.reclaim(job, shape)
-            && (self.wants_wait_reason() || job.spec.start_now)
+        if self.reclaim(job, shape) {
+            return;
+        }
+        if (self.wants_wait_reason() || job.spec.start_now)
             && let Some(reason) = self.hold_wait_reason(job, &self.holds_against(job))
         {
             self.wait_or_reject(job, reason);
@@ -222,9 +237,8 @@ impl<'a> SchedulingRound<'a> {
         request: &StartRequest<'_>,
     ) -> (BackfillMask, Result<Option<JobPlacement>, RequestRefused>) {
         let mask = self.backfill_mask(job);
-        let failed = &self.memos[shape.0 as usize].failed_masks;
         let is_min_size = request.is_min_size(&job.spec);
-        if is_min_size && failed.iter().any(|failed| failed.is_superset(mask)) {
+        if is_min_size && self.memos[shape.index()].has_failed_with(mask) {
             return (mask, Ok(None));
         }
         self.prepare_search(job);
@@ -248,6 +262,7 @@ impl<'a> SchedulingRound<'a> {
         request: &StartRequest<'_>,
         mask: BackfillMask,
     ) -> Result<Option<JobPlacement>, RequestRefused> {
+        // The final, empty tier avoids only the failed nodes.
         for mut avoided in self.replica_node_tiers(job).into_iter().chain([Vec::new()]) {
             avoided.extend(recently_failed_nodes(job));
             if avoided.is_empty() {
@@ -280,7 +295,7 @@ impl<'a> SchedulingRound<'a> {
         let planned = starts.filter(|start| service.replicas.contains(&start.job));
         let running = state
             .replicas_of(service)
-            .filter_map(|other| Some(other.endpoint()?.0));
+            .filter_map(|replica| replica.endpoint().map(|(node, _port)| node));
         let mut counts = BTreeMap::<NodeId, u32>::new();
         for node in running.chain(planned.filter_map(|start| Some(start.placements.first()?.node)))
         {
@@ -315,11 +330,13 @@ impl<'a> SchedulingRound<'a> {
         let shape = self.shapes.get(shape);
         let has_gpus = found.tasks.iter().any(|task| !task.gpus.is_empty());
         let can_choose = request.slots != Some(&found.tasks) && has_gpus;
-        let Some(scorer) = self.scorer.filter(|_| can_choose) else {
+        let scorer = if can_choose { self.scorer } else { None };
+        let Some(scorer) = scorer else {
             let search = (&mut self.capacity, mask, &mut self.checks);
             let near = place_near_datasets(search, &view.state, job, shape, &found);
             return Ok(Some(near.unwrap_or(found)));
         };
+
         let search = CandidateSearch {
             capacity: &mut self.capacity,
             state: &view.state,
@@ -345,15 +362,12 @@ impl<'a> SchedulingRound<'a> {
         let Some(choice) = self.choice_of(job, placement).filter(|choice| choice.waits) else {
             return false;
         };
-        self.record_wait(
-            job.id,
-            WaitReason::new(WaitCode::Policy, choice.reason.as_str()),
-        );
+        let reason = WaitReason::new(WaitCode::Policy, choice.reason.as_str());
+        self.record_wait(job.id, reason);
         self.declined.add(job);
         // The policy may have assumed that this job starts first.
         self.has_overruled = true;
-        let retry_ms = self.view.now_ms.saturating_add(RECONSIDER_MS);
-        self.plan.wake_ms = Some(self.plan.wake_ms.map_or(retry_ms, |ms| ms.min(retry_ms)));
+        self.request_round_by(self.view.now_ms.saturating_add(RECONSIDER_MS));
         true
     }
 
@@ -390,33 +404,21 @@ impl<'a> SchedulingRound<'a> {
             let max_sizes = self.max_sizes_for_team(job, id, max_sizes);
             let shape = self.shapes.get(id);
             let checks = &mut self.checks;
-            return Ok(place_largest_up_to(
-                &self.capacity,
-                shape,
-                max_sizes,
-                mask,
-                checks,
-            ));
+            let largest = place_largest_up_to(&self.capacity, shape, max_sizes, mask, checks);
+            return Ok(largest);
         };
-        let groups = shape.groups.iter();
-        let bounds = groups.map(|group| group.min_workers..=group.max_workers);
-        let is_within = bounds.len() == workers.len()
-            && bounds.zip(workers).all(|(bounds, n)| bounds.contains(n));
-        if !is_within {
+
+        if workers.len() != shape.groups.len() {
             return Err(RequestRefused);
         }
-        let supported = shape
-            .groups
-            .iter()
-            .zip(workers)
-            .map(|(group, size)| group.round_down(*size));
-        Ok(place(
-            capacity,
-            shape,
-            &Vec::from_iter(supported),
-            mask,
-            checks,
-        ))
+        let mut sizes = Vec::with_capacity(workers.len());
+        for (group, size) in shape.groups.iter().zip(workers) {
+            if !(group.min_workers..=group.max_workers).contains(size) {
+                return Err(RequestRefused);
+            }
+            sizes.push(group.round_down(*size));
+        }
+        Ok(place(capacity, shape, &sizes, mask, checks))
     }
 
     /// Adds a bundle with one start. Returns false if a team limit or a lack of ports prevents it.
@@ -434,7 +436,9 @@ impl<'a> SchedulingRound<'a> {
             return false;
         };
         self.allocate(job, &placement.tasks, mask);
-        self.plan.stats.backfilled += usize::from(!self.reservations.is_empty());
+        if !self.reservations.is_empty() {
+            self.plan.stats.backfilled += 1;
+        }
         self.push_bundle(PlanBundle {
             evictions: Vec::new(),
             starts: vec![start],

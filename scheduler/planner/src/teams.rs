@@ -10,9 +10,11 @@ pub(crate) mod shares;
 use std::collections::BTreeMap;
 
 use berth_state::command::PlanBundle;
-use berth_state::teams::{ResourceTotals, TeamCapacity, TeamNode};
+use berth_state::teams::{LimitExcess, ResourceTotals, TeamCapacity, TeamNode};
 use berth_state::{Job, State};
 use berth_types::{JobSpec, MILLI, TeamId, TrackedResource};
+
+const MS_PER_HOUR: f64 = 3.6e6;
 
 /// The usage of all teams, including what the round has planned so far.
 #[derive(Clone, Debug)]
@@ -42,12 +44,15 @@ fn generic_quota_usage(team: &TeamNode, usage: &ResourceTotals) -> (u64, u64) {
 
 /// True if `allocation`, which is part of the team's `usage`, is at least partly beyond its quota.
 fn is_over_quota(team: &TeamNode, usage: &ResourceTotals, allocation: &ResourceTotals) -> bool {
-    let within = TrackedResource::entries(&team.quota).filter(|(resource, quota)| {
-        *resource != TrackedResource::Gpus && usage.get(*resource) <= *quota
-    });
     let (used, quota) = generic_quota_usage(team, usage);
-    used > quota
-        && within.map(|(model, _)| allocation.get(model)).sum::<u64>() < allocation.milligpu
+    if used <= quota {
+        return false;
+    }
+    let covered_by_model_quotas: u64 = TrackedResource::entries(&team.quota)
+        .filter(|&(model, quota)| model != TrackedResource::Gpus && usage.get(model) <= quota)
+        .map(|(model, _)| allocation.get(model))
+        .sum();
+    covered_by_model_quotas < allocation.milligpu
 }
 
 impl<'a> TeamAccounts<'a> {
@@ -64,14 +69,9 @@ impl<'a> TeamAccounts<'a> {
 
     /// Charges a starting job to its teams.
     pub(crate) fn allocate(&mut self, spec: &JobSpec, amount: ResourceTotals) {
-        if self.state.teams.tree.has_quotas && self.state.is_preemptible(spec) != Some(true) {
-            adjust_quota_usage(
-                self.state,
-                &mut self.quota_usage,
-                spec.team(),
-                &amount,
-                true,
-            );
+        let state = self.state;
+        if state.teams.tree.has_quotas && state.is_preemptible(spec) != Some(true) {
+            adjust_quota_usage(state, &mut self.quota_usage, spec.team(), &amount, true);
         }
         self.headroom.adjust(spec, amount, true);
     }
@@ -79,22 +79,17 @@ impl<'a> TeamAccounts<'a> {
     /// Accounts for a bundle that was added to the plan.
     pub(crate) fn record_bundle(&mut self, bundle: &PlanBundle) {
         let state = self.state;
-        for charge in bundle
-            .evictions
-            .iter()
-            .filter_map(|eviction| state.teams.charges.get(&eviction.job))
-        {
-            adjust_quota_usage(state, &mut self.surviving, charge.team, &charge.firm, false);
+        for eviction in &bundle.evictions {
+            if let Some(charge) = state.teams.charges.get(&eviction.job) {
+                adjust_quota_usage(state, &mut self.surviving, charge.team, &charge.firm, false);
+            }
         }
         for start in &bundle.starts {
-            if let Some(job) = state
-                .job(start.job)
-                .filter(|job| !state.nominations.contains_key(&job.id))
+            if let Some(job) = state.job(start.job)
+                && !state.nominations.contains_key(&job.id)
             {
-                self.allocate(
-                    &job.spec,
-                    ResourceTotals::placed(state, &job.spec, &start.placements),
-                );
+                let amount = ResourceTotals::placed(state, &job.spec, &start.placements);
+                self.allocate(&job.spec, amount);
             }
         }
     }
@@ -118,23 +113,16 @@ impl<'a> TeamAccounts<'a> {
         );
         let model_headroom = model_quotas
             .map(|(model, quota)| quota.saturating_sub(usage.get(model)))
-            .max();
+            .max()
+            .unwrap_or(0);
         let (used, quota) = generic_quota_usage(team, usage);
-        milligpu
-            <= quota
-                .saturating_sub(used)
-                .saturating_add(model_headroom.unwrap_or(0))
+        milligpu <= quota.saturating_sub(used).saturating_add(model_headroom)
     }
 
     /// Returns a limit that a pending job would exceed at its minimum size, on any nodes.
-    pub(crate) fn violation_at_min_size(
-        &self,
-        job: &Job,
-    ) -> Option<berth_state::teams::LimitExcess<'a>> {
-        self.headroom.excess(
-            job,
-            &ResourceTotals::minimum(self.state, self.state.next_spec(job)),
-        )
+    pub(crate) fn violation_at_min_size(&self, job: &Job) -> Option<LimitExcess<'a>> {
+        let minimum = ResourceTotals::minimum(self.state, self.state.next_spec(job));
+        self.headroom.excess(job, &minimum)
     }
 
     /// Describes a job's team and each ancestor, such as `team vision: 20 GPUs in use, weight 2, a quota of 16 GPUs`.
@@ -144,17 +132,17 @@ impl<'a> TeamAccounts<'a> {
             let used = TrackedResource::Gpus.format_amount(record.running.milligpu);
             let mut text = format!("team {}: {used} in use, weight {}", team.name, team.weight);
             for (label, amounts) in [("quota", &team.quota), ("limit", &team.limit)] {
-                let amounts = Vec::from_iter(
-                    TrackedResource::entries(amounts)
-                        .map(|(resource, amount)| resource.format_amount(amount)),
-                );
+                let amounts: Vec<_> = TrackedResource::entries(amounts)
+                    .map(|(resource, amount)| resource.format_amount(amount))
+                    .collect();
                 if !amounts.is_empty() {
                     text += &format!(", a {label} of {}", amounts.join(" and "));
                 }
             }
             if let Some(budget) = team.budget {
-                let spent = record.spent_at(budget.period, self.now_ms) / u64::from(MILLI);
-                let [spent, total] = [spent, budget.gpu_ms].map(|gpu_ms| gpu_ms as f64 / 3.6e6);
+                let spent_gpu_ms = record.spent_at(budget.period, self.now_ms) / u64::from(MILLI);
+                let spent = spent_gpu_ms as f64 / MS_PER_HOUR;
+                let total = budget.gpu_ms as f64 / MS_PER_HOUR;
                 text += &format!(", {spent:.1} of {total:.1} GPU-hours spent");
             }
             text

@@ -19,16 +19,18 @@ mod virtual_nodes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::estimate::WorkerConfiguration;
-use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::fleet::{
     DecisionTimer, GpuFleet, ManagedJob, transition_bundles, unplaced_bundles, waits_for_capacity,
 };
 use berth_policy::options::{PolicyNameError, PolicyOptions};
 use berth_types::JobId;
-use problem::{AllocationMatrix, AllocationProblem, RESTART_MS, SearchJob, SplitMix64};
+use problem::{AllocationMatrix, AllocationProblem, RESTART_MS, SearchJob, SplitMix64, total_gpus};
 use rand_chacha::ChaCha8Rng;
 use search::search;
 use virtual_nodes::VirtualNodes;
+
+use crate::proposals::{min_gpus, sizing_proposal};
 
 const DEFAULT_INTERVAL_MS: u64 = 60_000;
 
@@ -80,20 +82,15 @@ impl Pollux {
         let nodes = problem.nodes();
         let current: BTreeSet<JobId> = jobs.iter().map(|job| job.job.id).collect();
         let previous: BTreeSet<JobId> = self.row_jobs.iter().copied().collect();
-        let surviving = self
-            .row_jobs
-            .iter()
-            .enumerate()
-            .filter(|(_, job)| current.contains(job));
-        let from: Vec<usize> = surviving.map(|(row, _)| row).collect();
-        let carried = jobs
-            .iter()
-            .enumerate()
-            .filter(|(_, job)| previous.contains(&job.job.id));
-        let to: Vec<usize> = carried.map(|(row, _)| row).collect();
+        let old_rows: Vec<usize> = (0..self.row_jobs.len())
+            .filter(|&row| current.contains(&self.row_jobs[row]))
+            .collect();
+        let new_rows: Vec<usize> = (0..jobs.len())
+            .filter(|&row| previous.contains(&jobs[row].job.id))
+            .collect();
         let seed = |old: &AllocationMatrix| {
             let mut seed = vec![0; jobs.len() * nodes];
-            for (from, to) in from.iter().zip(&to) {
+            for (from, to) in old_rows.iter().zip(&new_rows) {
                 let row = &old[from * nodes..(from + 1) * nodes];
                 seed[to * nodes..(to + 1) * nodes].copy_from_slice(row);
             }
@@ -115,47 +112,27 @@ impl Policy for Pollux {
     }
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
-        let mut proposal = Proposal {
-            bundles: Vec::new(),
-            backfill: BackfillMode::Greedy,
-            sizes_jobs: true,
-            ..Proposal::default()
-        };
         let due = self.timer.restart_if_due(view.now_ms);
-        proposal.wake_ms = self.timer.wake_ms();
+        let mut proposal = sizing_proposal(&self.timer);
         if !due {
             return proposal;
         }
         let fleet = GpuFleet::from_view(view).pin_unprofiled();
         let vnodes = VirtualNodes::new(&fleet);
-        let mut jobs: Vec<&ManagedJob<'_>> = fleet.jobs.iter().filter(|job| !job.pinned).collect();
-        // Jobs with the least attained service go first, and so keep contested GPUs.
-        jobs.sort_by_key(|job| (attained_gpu_ms(job, view.now_ms), job.job.submitted_ms));
-        let mut allocations: BTreeMap<JobId, AllocationMatrix> = BTreeMap::new();
-        let mut chosen: Vec<usize> = Vec::new();
-        if !jobs.is_empty() && vnodes.count() > 0 {
-            let problem = self.build_problem(&fleet, &vnodes, &jobs, view.now_ms);
-            let seeds = self.seeds(&jobs, &problem);
-            let solutions = search(&problem, seeds, &mut SplitMix64::new(rng));
-            let best = solutions.first().map_or(&[][..], Vec::as_slice);
-            let rows = best.chunks_exact(problem.nodes()).map(<[u8]>::to_vec);
-            allocations = jobs.iter().map(|job| job.job.id).zip(rows).collect();
-            self.row_jobs = jobs.iter().map(|job| job.job.id).collect();
-            self.solutions = solutions;
-            allocations.retain(|_, row| row.iter().any(|count| *count > 0));
-            chosen.extend(allocations.keys().filter_map(|id| fleet.position(*id)));
-            for (index, row) in chosen.iter().zip(allocations.values_mut()) {
-                vnodes.keep_commonest(row, &fleet, &fleet.jobs[*index]);
-            }
+        let mut allocations = self.search_allocations(&fleet, &vnodes, view.now_ms, rng);
+        let chosen: Vec<usize> = allocations
+            .keys()
+            .filter_map(|id| fleet.position(*id))
+            .collect();
+        for (index, row) in chosen.iter().zip(allocations.values_mut()) {
+            vnodes.keep_commonest(row, &fleet, &fleet.jobs[*index]);
         }
-        let has_min_size = |job: &ManagedJob<'_>, row: &AllocationMatrix| {
-            row.iter().map(|count| u32::from(*count)).sum::<u32>() >= job.gpu_range.0
-        };
         allocations.retain(|id, row| {
             fleet
                 .position(*id)
-                .is_some_and(|index| has_min_size(&fleet.jobs[index], row))
+                .is_some_and(|index| total_gpus(row) >= min_gpus(&fleet.jobs[index]))
         });
+
         let placements = vnodes.place(&fleet, &allocations);
         self.allocations = allocations;
         proposal.bundles = transition_bundles(&fleet, &placements, |_| String::new());
@@ -163,8 +140,9 @@ impl Policy for Pollux {
         // the search seldom finds enough GPUs at once.
         let is_idle =
             placements.is_empty() && fleet.jobs.iter().all(|job| job.allocation.is_none());
-        let waits = waits_for_capacity(&fleet, &placements, chosen.into_iter());
-        let waits = |index: usize| !is_idle && fleet.jobs[index].gpu_range.0 == 1 && waits(index);
+        let lacks_capacity = waits_for_capacity(&fleet, &placements, chosen.into_iter());
+        let waits =
+            |index: usize| !is_idle && min_gpus(&fleet.jobs[index]) == 1 && lacks_capacity(index);
         proposal
             .bundles
             .extend(unplaced_bundles(&fleet, &placements, waits, WAIT_REASON));
@@ -173,6 +151,32 @@ impl Policy for Pollux {
 }
 
 impl Pollux {
+    /// Runs the search and keeps its solutions for the next round. Returns the non-empty rows of the best one.
+    fn search_allocations(
+        &mut self,
+        fleet: &GpuFleet<'_>,
+        vnodes: &VirtualNodes,
+        now_ms: u64,
+        rng: &mut ChaCha8Rng,
+    ) -> BTreeMap<JobId, AllocationMatrix> {
+        let mut jobs: Vec<&ManagedJob<'_>> = fleet.jobs.iter().filter(|job| !job.pinned).collect();
+        if jobs.is_empty() || vnodes.count() == 0 {
+            return BTreeMap::new();
+        }
+        // Jobs with the least attained service go first, and so keep contested GPUs.
+        jobs.sort_by_key(|job| (attained_gpu_ms(job, now_ms), job.job.submitted_ms));
+        let problem = self.build_problem(fleet, vnodes, &jobs, now_ms);
+        let seeds = self.seeds(&jobs, &problem);
+        self.solutions = search(&problem, seeds, &mut SplitMix64::new(rng));
+        self.row_jobs = jobs.iter().map(|job| job.job.id).collect();
+
+        let best = self.solutions.first().map_or(&[][..], Vec::as_slice);
+        let rows = self.row_jobs.iter().zip(best.chunks_exact(problem.nodes()));
+        rows.filter(|(_, row)| total_gpus(row) > 0)
+            .map(|(job, row)| (*job, row.to_vec()))
+            .collect()
+    }
+
     fn build_problem(
         &self,
         fleet: &GpuFleet<'_>,
@@ -181,27 +185,20 @@ impl Pollux {
         now_ms: u64,
     ) -> AllocationProblem {
         let capacity = vnodes.capacities();
-        let gpus: u32 = capacity.iter().map(|gpus| u32::from(*gpus)).sum();
-        let smallest = fleet
-            .kinds
-            .iter()
-            .map(|kind| kind.gpus())
-            .min()
-            .unwrap_or(0);
+        let gpus = total_gpus(&capacity);
+        let kind_sizes = fleet.kinds.iter().map(|kind| kind.gpus());
+        let smallest_kind = kind_sizes.min().unwrap_or(0);
         let max_gpus_of = |job: &ManagedJob<'_>| {
             let limit = job.estimate.map_or(0, |estimate| estimate.max_workers);
             let limit = if limit == 0 { u32::MAX } else { limit };
-            limit
-                .min(job.gpu_range.1)
-                .min(smallest)
-                .max(job.gpu_range.0)
-                .min(gpus)
+            let (min, max) = job.gpu_range;
+            limit.min(max).min(smallest_kind).max(min).min(gpus)
         };
         let stride = jobs.iter().map(|job| max_gpus_of(job)).max().unwrap_or(0) as usize + 1;
         let fair_gpus = gpus.div_ceil(jobs.len().max(1) as u32).max(1);
         let search_jobs = jobs.iter().map(|job| SearchJob {
             speedups: speedups(job, capacity.len(), stride, fair_gpus),
-            min_gpus: job.gpu_range.0,
+            min_gpus: min_gpus(job),
             max_gpus: max_gpus_of(job),
             restart_factor: restart_factor(job, now_ms),
         });
@@ -231,12 +228,10 @@ fn restart_factor(job: &ManagedJob<'_>, now_ms: u64) -> f64 {
 fn speedups(job: &ManagedJob<'_>, node_count: usize, stride: usize, fair_gpus: u32) -> Vec<f64> {
     let speed = job.estimate.and_then(|estimate| estimate.speed.as_ref());
     let goodput = |nodes: usize, gpus: u32| {
-        speed.and_then(|speed| {
-            speed.goodput(&WorkerConfiguration {
-                gpu_model: "",
-                nodes: nodes as u32,
-                workers: gpus,
-            })
+        speed?.goodput(&WorkerConfiguration {
+            gpu_model: "",
+            nodes: nodes as u32,
+            workers: gpus,
         })
     };
     let base = goodput(1, fair_gpus).filter(|base| *base > 0.0);
@@ -255,12 +250,9 @@ fn speedups(job: &ManagedJob<'_>, node_count: usize, stride: usize, fair_gpus: u
 }
 
 fn attained_gpu_ms(job: &ManagedJob<'_>, now_ms: u64) -> u64 {
-    let current = job.job.attempt.as_ref().map_or(0, |attempt| {
-        now_ms.saturating_sub(attempt.started_ms)
-            * job
-                .allocation
-                .as_ref()
-                .map_or(0, |allocation| allocation.gpus.len() as u64)
-    });
-    job.job.attained_gpu_ms + current
+    let mut gpu_ms = job.job.attained_gpu_ms;
+    if let (Some(attempt), Some(allocation)) = (&job.job.attempt, &job.allocation) {
+        gpu_ms += now_ms.saturating_sub(attempt.started_ms) * allocation.gpus.len() as u64;
+    }
+    gpu_ms
 }

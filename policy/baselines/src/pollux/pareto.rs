@@ -23,12 +23,11 @@ pub(super) fn fronts(values: &[ObjectiveValues]) -> Vec<Vec<usize>> {
     for index in order {
         // Checking a front's last member suffices: it has the front's lowest second objective, and no higher first one
         // than this solution.
-        let accepts = |front: &Vec<usize>| {
+        let position = fronts.partition_point(|front| {
             front
                 .last()
-                .is_some_and(|&last| !dominates(values[last], values[index]))
-        };
-        let position = fronts.partition_point(|front| !accepts(front));
+                .is_none_or(|&last| dominates(values[last], values[index]))
+        });
         match fronts.get_mut(position) {
             Some(front) => front.push(index),
             None => fronts.push(vec![index]),
@@ -41,15 +40,8 @@ pub(super) fn fronts(values: &[ObjectiveValues]) -> Vec<Vec<usize>> {
 pub(super) fn crowding_distances(values: &[ObjectiveValues], front: &[usize]) -> Vec<f64> {
     let mut distance = vec![0.0; front.len()];
     // In a front, ascending in one objective is descending in the other.
-    let mut distinct: Vec<usize> = Vec::with_capacity(front.len());
-    for position in 0..front.len() {
-        let is_new = distinct
-            .last()
-            .is_none_or(|&last| values[front[last]] != values[front[position]]);
-        if is_new {
-            distinct.push(position);
-        }
-    }
+    let mut distinct: Vec<usize> = (0..front.len()).collect();
+    distinct.dedup_by_key(|position| values[front[*position]]);
     let (Some(&first), Some(&last)) = (distinct.first(), distinct.last()) else {
         return distance;
     };
@@ -86,19 +78,15 @@ mod tests {
 
     #[test]
     fn each_front_is_undominated_and_dominated_by_previous_one() {
+        // Primes scatter the points over a small grid.
         let value = |i: u32| [f64::from(i * 7919 % 23), f64::from(i * 104_729 % 19)];
         let values: Vec<ObjectiveValues> = (0..60).map(value).collect();
         let fronts = fronts(&values);
         for (rank, front) in fronts.iter().enumerate() {
-            for &a in front {
-                assert!(!front.iter().any(|&b| dominates(values[b], values[a])));
-                if let Some(previous) = rank.checked_sub(1) {
-                    assert!(
-                        fronts[previous]
-                            .iter()
-                            .any(|&b| dominates(values[b], values[a]))
-                    );
-                }
+            for &member in front {
+                let beats_member = |&other: &usize| dominates(values[other], values[member]);
+                assert!(!front.iter().any(beats_member));
+                assert!(rank == 0 || fronts[rank - 1].iter().any(beats_member));
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Pollux's search space: allocation matrices, with their fitness, mutation and repair.
 //!
-//! Source: Qiao et al., OSDI 2021, section 4.2 (fitness, equations 15 and 16; interference; restarts), with the operators
-//! of its artifact.
+//! Source: Qiao et al., OSDI 2021, section 4.2 (fitness, equations 15 and 16; interference; restarts), with the
+//! operators of its artifact.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng;
@@ -19,6 +19,10 @@ const THIN_PROBABILITY: f64 = 0.1;
 
 /// GPU counts in row-major order, with one row per job and one column per node.
 pub(super) type AllocationMatrix = Vec<u8>;
+
+pub(super) fn total_gpus(row: &[u8]) -> u32 {
+    row.iter().copied().map(u32::from).sum()
+}
 
 #[derive(Debug)]
 pub(super) struct SearchJob {
@@ -105,21 +109,26 @@ impl AllocationProblem {
                 }
             }
         }
+        self.hand_out_free_gpus(genes, rng);
+    }
+
+    /// Gives GPUs of each underused node to random jobs, favouring those that are already there.
+    fn hand_out_free_gpus(&self, genes: &mut [u8], rng: &mut SplitMix64) {
+        let nodes = self.nodes();
         let jobs = self.jobs.len().max(1) as f64;
         for node in 0..nodes {
             let cell = |row: usize| row * nodes + node;
             let counts = (0..self.jobs.len()).map(|row| genes[cell(row)]);
-            let (used, holders) = counts.fold((0u32, 0u32), |(used, holders), count| {
-                (used + u32::from(count), holders + u32::from(count > 0))
-            });
+            let used: u32 = counts.clone().map(u32::from).sum();
             if used >= u32::from(self.capacity[node]) {
                 continue;
             }
             let p_any = 1.0 / jobs;
-            let p_holder = 1.0 / f64::from(holders.max(1));
+            let holders = counts.filter(|count| *count > 0).count();
+            let p_per_holder = 1.0 / holders.max(1) as f64;
             for row in 0..self.jobs.len() {
                 let count = genes[cell(row)];
-                let p_holder = if count > 0 { p_holder } else { 0.0 };
+                let p_holder = if count > 0 { p_per_holder } else { 0.0 };
                 if rng.chance(p_any + p_holder - p_any * p_holder) {
                     let max_gpus = self.capacity[node].max(count);
                     genes[cell(row)] = count + rng.below(u32::from(max_gpus - count) + 1) as u8;
@@ -133,20 +142,23 @@ impl AllocationProblem {
     pub(super) fn repair(&self, genes: &mut [u8], rng: &mut SplitMix64) {
         let nodes = self.nodes();
         // As in the artifact, a node's second multi-node job loses its GPUs there, and so does every later job.
-        let mut spread = vec![0u32; nodes];
+        let mut spread_jobs = vec![0u32; nodes];
         for row in genes.chunks_exact_mut(nodes) {
             let is_spread = row.iter().filter(|count| **count > 0).count() > 1;
-            for (count, spread) in row.iter_mut().zip(&mut spread) {
-                *spread += u32::from(is_spread && *count > 0);
-                if *spread > 1 {
+            for (count, on_node) in row.iter_mut().zip(&mut spread_jobs) {
+                if is_spread && *count > 0 {
+                    *on_node += 1;
+                }
+                if *on_node > 1 {
                     *count = 0;
                 }
             }
         }
+
+        // Trim jobs to their maximum size, on random nodes.
         let mut order: Vec<usize> = (0..nodes).collect();
         for (job, row) in self.jobs.iter().zip(genes.chunks_exact_mut(nodes)) {
-            let gpus: u32 = row.iter().map(|count| u32::from(*count)).sum();
-            if gpus <= job.max_gpus {
+            if total_gpus(row) <= job.max_gpus {
                 continue;
             }
             rng.shuffle(&mut order);
@@ -157,6 +169,8 @@ impl AllocationProblem {
                 remaining -= keep;
             }
         }
+
+        // Trim nodes to their capacity, then drop the jobs that are left below their minimum size.
         for node in 0..nodes {
             let mut remaining = self.capacity[node];
             for row in genes.chunks_exact_mut(nodes) {
@@ -165,7 +179,7 @@ impl AllocationProblem {
             }
         }
         for (job, row) in self.jobs.iter().zip(genes.chunks_exact_mut(nodes)) {
-            if row.iter().map(|count| u32::from(*count)).sum::<u32>() < job.min_gpus {
+            if total_gpus(row) < job.min_gpus {
                 row.fill(0);
             }
         }
@@ -191,6 +205,7 @@ impl SplitMix64 {
     }
 
     pub(super) fn chance(&mut self, probability: f64) -> bool {
+        // The top 53 bits fit exactly into an `f64`.
         ((self.next_u64() >> 11) as f64) < probability * (1u64 << 53) as f64
     }
 
@@ -258,17 +273,20 @@ mod tests {
         assert!((fitness([2, 0, 0, 2]) - 2.001).abs() < 1e-9);
         assert!(
             fitness([3, 0, 0, 3]) < fitness([2, 0, 0, 2]),
-            "half of three is less than two"
+            "restarting halves the speed-up of three GPUs"
         );
-        assert!(fitness([2, 2, 0, 0]) < 0.01, "one has nothing");
-        assert!((-problem.evaluate(&[4, 0, 0, 0])[1] - 1.0).abs() < 1e-9);
+        assert!(fitness([2, 2, 0, 0]) < 0.01, "the second job has no GPUs");
+        let [_, negated_efficiency] = problem.evaluate(&[4, 0, 0, 0]);
+        assert!((negated_efficiency + 1.0).abs() < 1e-9);
     }
 
     #[test]
     fn rng_is_uniform() {
         let mut rng = SplitMix64::new(&mut ChaCha8Rng::seed_from_u64(7));
         let mut counts = [0u32; 5];
-        (0..50_000).for_each(|_| counts[rng.below(5) as usize] += 1);
+        for _ in 0..50_000 {
+            counts[rng.below(5) as usize] += 1;
+        }
         assert!(
             counts.iter().all(|count| (9_500..10_500).contains(count)),
             "{counts:?}"

@@ -38,39 +38,47 @@ pub(super) fn search(
     }
     population = survivors(population, rng);
     for _ in 1..GENERATIONS {
-        seen = population
-            .iter()
-            .map(|solution| solution.genes.clone())
-            .collect();
-        let mut offspring: Vec<RankedSolution> = Vec::with_capacity(POPULATION);
-        let mut duplicates = 0;
-        for _ in 0..MAX_MATING_ROUNDS {
-            let found = offspring.len();
-            let missing = POPULATION - offspring.len();
-            for genes in breed(problem, &population, missing, rng) {
-                add_if_new(problem, genes, &mut seen, &mut offspring);
-            }
-            duplicates = if offspring.len() > found {
-                0
-            } else {
-                duplicates + missing
-            };
-            if offspring.len() == POPULATION || duplicates >= MAX_DUPLICATES {
-                break;
-            }
-        }
+        let mut offspring = new_offspring(problem, &population, rng);
         if offspring.is_empty() {
             break;
         }
         population.append(&mut offspring);
         population = survivors(population, rng);
     }
+
     let values: Vec<ObjectiveValues> = population.iter().map(|solution| solution.values).collect();
     let front = fronts(&values).into_iter().next().unwrap_or_default();
     front
         .into_iter()
         .map(|index| std::mem::take(&mut population[index].genes))
         .collect()
+}
+
+/// Breeds up to a population's worth of solutions that differ from their parents and from each other.
+fn new_offspring(
+    problem: &AllocationProblem,
+    parents: &[RankedSolution],
+    rng: &mut SplitMix64,
+) -> Vec<RankedSolution> {
+    let mut seen = parents.iter().map(|parent| parent.genes.clone()).collect();
+    let mut offspring = Vec::with_capacity(POPULATION);
+    let mut duplicates = 0;
+    for _ in 0..MAX_MATING_ROUNDS {
+        let found = offspring.len();
+        let missing = POPULATION - found;
+        for genes in breed(problem, parents, missing, rng) {
+            add_if_new(problem, genes, &mut seen, &mut offspring);
+        }
+        if offspring.len() > found {
+            duplicates = 0;
+        } else {
+            duplicates += missing;
+        }
+        if offspring.len() == POPULATION || duplicates >= MAX_DUPLICATES {
+            break;
+        }
+    }
+    offspring
 }
 
 fn add_if_new(
@@ -196,14 +204,10 @@ mod tests {
     fn search_finds_optimum_deterministically() {
         // Two jobs that gain from each GPU up to four, and two nodes of four: one node each is best.
         let search_job = || SearchJob {
-            speedups: (0..3)
-                .flat_map(|span| {
-                    (0..9).map(move |gpus| match (span, gpus) {
-                        (0, _) => 0.0,
-                        (1, gpus) => f64::from(gpus),
-                        (_, gpus) => f64::from(gpus) / 2.0,
-                    })
-                })
+            // The speed-up per GPU on no node, one node and two nodes.
+            speedups: [0.0, 1.0, 0.5]
+                .into_iter()
+                .flat_map(|per_gpu: f64| (0..9).map(move |gpus| f64::from(gpus) * per_gpu))
                 .collect(),
             min_gpus: 1,
             max_gpus: 8,
@@ -218,15 +222,14 @@ mod tests {
             power: -1.0,
         };
         for seed in 0..5 {
-            let mut rng = SplitMix64::new(&mut ChaCha8Rng::seed_from_u64(seed));
-            let best = search(&problem, vec![vec![0; 4]], &mut rng);
-            let mut same_rng = SplitMix64::new(&mut ChaCha8Rng::seed_from_u64(seed));
-            assert_eq!(best, search(&problem, vec![vec![0; 4]], &mut same_rng));
-            assert!(
-                best[0] == [4, 0, 0, 4] || best[0] == [0, 4, 4, 0],
-                "{:?}",
-                best[0]
-            );
+            let run = || {
+                let mut rng = SplitMix64::new(&mut ChaCha8Rng::seed_from_u64(seed));
+                search(&problem, vec![vec![0; 4]], &mut rng)
+            };
+            let front = run();
+            assert_eq!(front, run());
+            let best = front[0].as_slice();
+            assert!(matches!(best, [4, 0, 0, 4] | [0, 4, 4, 0]), "{best:?}");
         }
     }
 }

@@ -1,11 +1,13 @@
 //! Splits nodes into the equal-sized virtual nodes that Pollux expects, and maps allocations back to real GPUs.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_policy::fleet::{GpuFleet, GpuPlacement, HostResources, ManagedJob};
 use berth_types::{JobId, NodeId};
 
 use super::problem::AllocationMatrix;
+use crate::proposals::min_gpus;
 
 #[derive(Clone, Copy, Debug)]
 struct VirtualNode {
@@ -14,8 +16,12 @@ struct VirtualNode {
     gpus: u8,
 }
 
-/// A job, the number of GPUs that it still needs on each node, and the GPUs that it has so far.
-type PartialPlacement<'f, 'a> = (&'f ManagedJob<'a>, BTreeMap<NodeId, u8>, Vec<(NodeId, u16)>);
+fn held_gpus<'j>(job: &'j ManagedJob<'_>) -> &'j [(NodeId, u16)] {
+    match &job.allocation {
+        Some(allocation) => &allocation.gpus,
+        None => &[],
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct VirtualNodes {
@@ -26,23 +32,15 @@ pub(super) struct VirtualNodes {
 impl VirtualNodes {
     /// Splits every node to the size of the smallest one, leaving out the GPUs of pinned jobs.
     pub(super) fn new(fleet: &GpuFleet<'_>) -> Self {
-        let size = fleet
-            .kinds
-            .iter()
-            .map(|kind| kind.gpus_per_node)
-            .min()
-            .unwrap_or(1)
-            .max(1);
+        let node_sizes = fleet.kinds.iter().map(|kind| kind.gpus_per_node);
+        let size = node_sizes.min().unwrap_or(1).max(1);
         let mut pinned: BTreeMap<NodeId, u32> = BTreeMap::new();
         for job in fleet.jobs.iter().filter(|job| job.pinned) {
-            for (node, _) in job
-                .allocation
-                .iter()
-                .flat_map(|allocation| &allocation.gpus)
-            {
+            for (node, _) in held_gpus(job) {
                 *pinned.entry(*node).or_default() += 1;
             }
         }
+
         let mut vnodes = Vec::new();
         for (index, kind) in fleet.kinds.iter().enumerate() {
             for node in &kind.nodes {
@@ -80,29 +78,23 @@ impl VirtualNodes {
         allocations: &BTreeMap<JobId, AllocationMatrix>,
     ) -> AllocationMatrix {
         let mut counts: BTreeMap<NodeId, u8> = BTreeMap::new();
-        for (node, _) in job
-            .allocation
-            .iter()
-            .flat_map(|allocation| &allocation.gpus)
-        {
+        for (node, _) in held_gpus(job) {
             *counts.entry(*node).or_default() += 1;
         }
-        if let Some(row) = allocations
-            .get(&job.job.id)
-            .filter(|row| row.len() == self.vnodes.len())
+        if let Some(row) = allocations.get(&job.job.id)
+            && row.len() == self.vnodes.len()
             && self.by_node(row) == counts
         {
             return row.clone();
         }
-        let part = |vnode: &VirtualNode| {
-            let on_node = counts.get_mut(&vnode.node);
-            on_node.map_or(0, |remaining| {
-                let part = vnode.gpus.min(*remaining);
-                *remaining -= part;
-                part
-            })
-        };
-        self.vnodes.iter().map(part).collect()
+        let mut row = vec![0; self.vnodes.len()];
+        for (vnode, count) in self.vnodes.iter().zip(&mut row) {
+            if let Some(remaining) = counts.get_mut(&vnode.node) {
+                *count = vnode.gpus.min(*remaining);
+                *remaining -= *count;
+            }
+        }
+        row
     }
 
     fn by_node(&self, row: &[u8]) -> BTreeMap<NodeId, u8> {
@@ -124,13 +116,7 @@ impl VirtualNodes {
         for (vnode, count) in self.vnodes.iter().zip(row.iter()) {
             counts[vnode.kind] += u32::from(*count);
         }
-        let rank = |kind: &usize| {
-            (
-                counts[*kind],
-                std::cmp::Reverse(self.gpus_by_kind[*kind]),
-                *kind,
-            )
-        };
+        let rank = |&kind: &usize| (counts[kind], Reverse(self.gpus_by_kind[kind]), kind);
         let kept = (0..counts.len())
             .filter(|kind| job.suits(&fleet.kinds[*kind]))
             .max_by_key(rank);
@@ -162,49 +148,51 @@ impl VirtualNodes {
         let mut reserve_host = |node: NodeId, gpus: usize, needed: &HostResources| {
             let host = host.entry(node).or_default();
             let gpus = gpus.min(host.fit_count(needed));
-            (0..gpus).for_each(|_| *host = host.minus(*needed));
+            for _ in 0..gpus {
+                *host = host.minus(*needed);
+            }
             gpus
         };
+
+        // First, all jobs keep the GPUs that they still need.
         for job in fleet.jobs.iter().filter(|job| job.pinned) {
-            for (node, gpu) in job
-                .allocation
-                .iter()
-                .flat_map(|allocation| &allocation.gpus)
-            {
+            for (node, gpu) in held_gpus(job) {
                 take(*node, *gpu);
                 reserve_host(*node, 1, &job.worker_request());
             }
         }
-        let mut partial: Vec<PartialPlacement<'_, '_>> = Vec::new();
+        let mut partial = Vec::new();
         for job in fleet.jobs.iter().filter(|job| !job.pinned) {
             let Some(row) = allocations.get(&job.job.id) else {
                 continue;
             };
-            let mut counts = self.by_node(row);
+            let mut missing = self.by_node(row);
             let mut gpus = Vec::new();
-            for (node, gpu) in job
-                .allocation
-                .iter()
-                .flat_map(|allocation| &allocation.gpus)
-            {
-                if let Some(remaining) = counts.get_mut(node).filter(|remaining| **remaining > 0) {
+            for (node, gpu) in held_gpus(job) {
+                if let Some(remaining) = missing.get_mut(node)
+                    && *remaining > 0
+                {
                     *remaining -= 1;
-                    gpus.extend(take(*node, *gpu));
+                    if let Some(kept) = take(*node, *gpu) {
+                        gpus.push(kept);
+                    }
                     reserve_host(*node, 1, &job.worker_request());
                 }
             }
-            partial.push((job, counts, gpus));
+            partial.push((job, missing, gpus));
         }
+
+        // Then they get their missing GPUs from those left free.
         let mut placements = BTreeMap::new();
-        for (job, counts, mut gpus) in partial {
-            for (node, remaining) in counts {
-                let free = free.get_mut(&node).map(|free| {
-                    let count = usize::from(remaining).min(free.len());
-                    free.drain(..reserve_host(node, count, &job.worker_request()))
-                });
-                gpus.extend(free.into_iter().flatten().map(|gpu| (node, gpu)));
+        for (job, missing, mut gpus) in partial {
+            for (node, count) in missing {
+                if let Some(on_node) = free.get_mut(&node) {
+                    let available = usize::from(count).min(on_node.len());
+                    let granted = reserve_host(node, available, &job.worker_request());
+                    gpus.extend(on_node.drain(..granted).map(|gpu| (node, gpu)));
+                }
             }
-            if gpus.len() >= job.gpu_range.0 as usize {
+            if gpus.len() >= min_gpus(job) as usize {
                 gpus.sort_unstable();
                 placements.insert(job.job.id, GpuPlacement(gpus));
             }

@@ -1,16 +1,16 @@
 //! `sia`: goodput-optimal shares on several GPU models, from an integer program.
 //!
-//! Source: Jayaram Subramanya, Arfeen, Lin, Qiao, Jia and Ganger, "Sia: Heterogeneity-aware, goodput-optimized ML-cluster
-//! scheduling", SOSP 2023, sections 3.2 to 3.4. Each round, every job gets one configuration (a GPU model, and 1, 2, 4, ..
-//! GPUs of one node or whole nodes) or none, so that the sum of normalised goodputs to the power of p is best. Changing
-//! costs a factor that grows with the restarts that a job has had.
+//! Source: Jayaram Subramanya, Arfeen, Lin, Qiao, Jia and Ganger, "Sia: Heterogeneity-aware, goodput-optimized
+//! ML-cluster scheduling", SOSP 2023, sections 3.2 to 3.4. Each round, every job gets one configuration (a GPU model,
+//! and 1, 2, 4, .. GPUs of one node or whole nodes) or none, so that the sum of normalised goodputs to the power of p
+//! is best. Changing costs a factor that grows with the restarts that a job has had.
 //!
 //! Deviations from the paper's simulator, whose rules it otherwise keeps:
 //! - The integer program is solved by an exact method of Berth's own (`fleet::assign`).
-//! - Of configurations that the rounding makes equal, a job keeps the one it has, or takes the one with the fewest GPUs; a
-//!   job without GPUs starts on the most plentiful kind.
-//! - Jobs that need not move stay where they are, since a move would cost a restart; the paper's simulator places all jobs
-//!   anew each round and does not charge for it.
+//! - Of configurations that the rounding makes equal, a job keeps the one it has, or takes the one with the fewest
+//!   GPUs; a job without GPUs starts on the most plentiful kind.
+//! - Jobs that need not move stay where they are, since a move would cost a restart; the paper's simulator places all
+//!   jobs anew each round and does not charge for it.
 //! - A running job of unknown speed keeps its GPUs until it ends.
 //! - Jobs other than one gang of single-GPU workers are left to the planner, behind the others.
 
@@ -18,7 +18,7 @@ mod rows;
 
 use std::collections::BTreeSet;
 
-use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::fleet::{
     AssignmentOption, DecisionTimer, GpuFleet, PlacementStrategy, TargetAllocation, assign,
     place_jobs, transition_bundles, unplaced_bundles, waits_for_capacity,
@@ -26,6 +26,8 @@ use berth_policy::fleet::{
 use berth_policy::options::{PolicyNameError, PolicyOptions};
 use rand_chacha::ChaCha8Rng;
 use rows::RowCache;
+
+use crate::proposals::sizing_proposal;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SiaConfig {
@@ -95,14 +97,8 @@ impl Policy for Sia {
     }
 
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
-        let mut proposal = Proposal {
-            bundles: Vec::new(),
-            backfill: BackfillMode::Greedy,
-            sizes_jobs: true,
-            ..Proposal::default()
-        };
         let due = self.timer.restart_if_due(view.now_ms);
-        proposal.wake_ms = self.timer.wake_ms();
+        let mut proposal = sizing_proposal(&self.timer);
         if !due {
             return proposal;
         }
@@ -111,41 +107,40 @@ impl Policy for Sia {
         for job in &mut fleet.jobs {
             job.pinned |= job.estimate.is_some_and(|estimate| estimate.is_starting);
         }
-        let fleet = fleet;
         self.rows.drop_stale(&fleet);
+
+        // Pinned jobs keep their GPUs, and the integer program assigns the rest.
         let mut capacity: Vec<u32> = fleet.kinds.iter().map(|kind| kind.gpus()).collect();
         let mut targets: Vec<(usize, TargetAllocation)> = Vec::with_capacity(fleet.jobs.len());
         let mut unpinned: Vec<usize> = Vec::with_capacity(fleet.jobs.len());
         for (index, job) in fleet.jobs.iter().enumerate() {
-            match (job.pinned, job.kind_and_gpus()) {
-                (true, Some((kind, gpus))) => {
-                    capacity[kind] = capacity[kind].saturating_sub(gpus);
-                    targets.push((index, TargetAllocation { kind, gpus }));
-                }
-                (true, None) => {}
-                (false, _) => unpinned.push(index),
+            if !job.pinned {
+                unpinned.push(index);
+            } else if let Some((kind, gpus)) = job.kind_and_gpus() {
+                capacity[kind] = capacity[kind].saturating_sub(gpus);
+                targets.push((index, TargetAllocation { kind, gpus }));
             }
         }
-        let rows = unpinned.iter();
-        let rows = rows.map(|&job| self.rows.candidates(&fleet, job, view.now_ms, &self.config));
-        let candidates: Vec<Vec<AssignmentOption>> = rows.collect();
-        let chosen = assign(&candidates, &capacity, 0.0);
-        for ((index, candidates), chosen) in unpinned.iter().zip(&candidates).zip(&chosen) {
-            if let Some(chosen) = chosen {
-                let AssignmentOption { kind, gpus, .. } = candidates[*chosen];
+        let candidates: Vec<Vec<AssignmentOption>> = unpinned
+            .iter()
+            .map(|&job| self.rows.candidates(&fleet, job, view.now_ms, &self.config))
+            .collect();
+        let choices = assign(&candidates, &capacity, 0.0);
+        let mut infeasible = BTreeSet::new();
+        for ((index, options), choice) in unpinned.iter().zip(&candidates).zip(&choices) {
+            if let Some(choice) = choice {
+                let AssignmentOption { kind, gpus, .. } = options[*choice];
                 targets.push((*index, TargetAllocation { kind, gpus }));
+            } else if options.is_empty() {
+                infeasible.insert(*index);
             }
         }
+
         let placements = place_jobs(&fleet, &targets, PlacementStrategy::Packed);
         proposal.bundles = transition_bundles(&fleet, &placements, |_| String::new());
         let chosen = targets.iter().map(|(job, _)| *job);
-        let waits = waits_for_capacity(&fleet, &placements, chosen);
-        let infeasible = unpinned
-            .iter()
-            .zip(&candidates)
-            .filter(|(_, c)| c.is_empty());
-        let infeasible: BTreeSet<usize> = infeasible.map(|(index, _)| *index).collect();
-        let waits = |index: usize| !infeasible.contains(&index) && waits(index);
+        let lacks_capacity = waits_for_capacity(&fleet, &placements, chosen);
+        let waits = |index: usize| !infeasible.contains(&index) && lacks_capacity(index);
         proposal
             .bundles
             .extend(unplaced_bundles(&fleet, &placements, waits, WAIT_REASON));

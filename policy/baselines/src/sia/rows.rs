@@ -7,11 +7,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_planner::estimate::{JobSpeed, WorkerConfiguration};
+use berth_planner::estimate::JobSpeed;
 use berth_policy::fleet::{self, AssignmentOption, GpuFleet, GpuKind, ManagedJob};
 use berth_types::JobId;
 
 use super::{COST_SCALE, SiaConfig};
+use crate::proposals::{configuration, min_gpus};
 
 /// Goodputs below this count as zero.
 const MIN_GOODPUT: f64 = 1e-4;
@@ -46,9 +47,9 @@ struct GoodputOption {
 impl RowCache {
     /// Drops the rows of ended jobs, or all rows if the GPUs have changed.
     pub(super) fn drop_stale(&mut self, fleet: &GpuFleet<'_>) {
-        let kinds = fleet.kinds.iter();
-        let kinds = kinds.map(|kind| (kind.gpu_model.clone(), kind.gpus(), kind.candidate_sizes()));
-        let kinds: Vec<KindSignature> = kinds.collect();
+        let signature =
+            |kind: &GpuKind| (kind.gpu_model.clone(), kind.gpus(), kind.candidate_sizes());
+        let kinds: Vec<KindSignature> = fleet.kinds.iter().map(signature).collect();
         if kinds != self.kinds {
             self.by_job.clear();
             self.kinds = kinds;
@@ -86,12 +87,16 @@ impl RowCache {
             }
         };
         let mut candidates: Vec<AssignmentOption> = options.iter().map(candidate).collect();
-        // A job without GPUs starts on the most plentiful kind, leaving scarce kinds to jobs that are known to benefit.
-        let kind_rank = |c: &AssignmentOption| match current {
-            None => (Reverse(fleet.kinds[c.kind].gpus()), Reverse(c.kind)),
-            Some(_) => (Reverse(0), Reverse(usize::MAX - c.kind)),
-        };
-        candidates.sort_by_key(|c| (current != Some((c.kind, c.gpus)), kind_rank(c), c.gpus));
+        if let Some(current) = current {
+            candidates.sort_by_key(|&AssignmentOption { kind, gpus, .. }| {
+                ((kind, gpus) != current, kind, gpus)
+            });
+        } else {
+            // A job without GPUs starts on the most plentiful kind, leaving scarce kinds to jobs known to benefit.
+            candidates.sort_by_key(|&AssignmentOption { kind, gpus, .. }| {
+                (Reverse((fleet.kinds[kind].gpus(), kind)), gpus)
+            });
+        }
         fleet::undominated(&candidates)
     }
 
@@ -100,13 +105,13 @@ impl RowCache {
         let speed = job.estimate.and_then(|estimate| estimate.speed.as_ref());
         let max_gpus = job.estimate.map_or(0, |estimate| estimate.max_workers);
         let Some(speed) = speed else {
-            return normalise(uniform_options(fleet, job));
+            return uniform_options(fleet, job);
         };
-        let usable_gpus = fleet
+        let usable_gpus: Vec<u32> = fleet
             .kinds
             .iter()
-            .map(|kind| kind.usable_gpus(&job.worker_request()));
-        let usable_gpus: Vec<u32> = usable_gpus.collect();
+            .map(|kind| kind.usable_gpus(&job.worker_request()))
+            .collect();
         if let Some(cached) = self.by_job.get(&id)
             && cached.max_gpus == max_gpus
             && cached.usable_gpus == usable_gpus
@@ -156,46 +161,38 @@ fn compute_options(
         max_gpus.clamp(min_gpus, limit)
     };
     let mut goodputs = Vec::new();
-    for (index, kind) in fleet
-        .kinds
-        .iter()
-        .enumerate()
-        .filter(|(_, kind)| job.suits(kind))
-    {
+    for (index, kind) in fleet.kinds.iter().enumerate() {
+        if !job.suits(kind) {
+            continue;
+        }
         let max_gpus = max_gpus.min(kind.usable_gpus(&job.worker_request()));
-        for gpus in kind
-            .candidate_sizes()
-            .into_iter()
-            .filter(|gpus| (min_gpus..=max_gpus).contains(gpus))
-        {
-            let configuration = WorkerConfiguration {
-                gpu_model: &kind.gpu_model,
-                nodes: kind.nodes_spanned(gpus),
-                workers: gpus,
-            };
-            let goodput = speed.goodput(&configuration);
-            if let Some(goodput) = goodput.filter(|goodput| *goodput > MIN_GOODPUT) {
+        for gpus in kind.candidate_sizes() {
+            if (min_gpus..=max_gpus).contains(&gpus)
+                && let Some(goodput) = speed.goodput(&configuration(kind, gpus))
+                && goodput > MIN_GOODPUT
+            {
                 goodputs.push((index, gpus, goodput));
             }
         }
     }
-    if goodputs.is_empty() {
-        return normalise(uniform_options(fleet, job));
-    }
-    normalise(goodputs)
+    normalise(goodputs).unwrap_or_else(|| uniform_options(fleet, job))
 }
 
 /// True if the job's minimum size fits on `kind`, including its CPUs and memory.
 fn fits_min_size(kind: &GpuKind, job: &ManagedJob<'_>) -> bool {
-    job.suits(kind) && kind.usable_gpus(&job.worker_request()) >= job.gpu_range.0
+    job.suits(kind) && kind.usable_gpus(&job.worker_request()) >= min_gpus(job)
 }
 
 /// Fallback without a speed model: the minimum size, with equal goodput on every kind.
-fn uniform_options(fleet: &GpuFleet<'_>, job: &ManagedJob<'_>) -> Vec<(usize, u32, f64)> {
-    let min_gpus = job.gpu_range.0;
-    let kinds = fleet.kinds.iter().enumerate();
-    let kinds = kinds.filter(|(_, kind)| fits_min_size(kind, job));
-    kinds.map(|(index, _)| (index, min_gpus, 1.0)).collect()
+fn uniform_options(fleet: &GpuFleet<'_>, job: &ManagedJob<'_>) -> Vec<GoodputOption> {
+    (0..fleet.kinds.len())
+        .filter(|&kind| fits_min_size(&fleet.kinds[kind], job))
+        .map(|kind| GoodputOption {
+            kind,
+            gpus: min_gpus(job),
+            relative_goodput: 1.0,
+        })
+        .collect()
 }
 
 /// Returns a fixed-size job's speed on each kind, scaled so that the slowest equals its GPU count.
@@ -204,39 +201,33 @@ fn rigid_options(
     job: &ManagedJob<'_>,
     speed: &dyn JobSpeed,
 ) -> Vec<GoodputOption> {
-    let gpus = job.gpu_range.0;
-    let kinds = fleet.kinds.iter().enumerate();
-    let kinds = kinds.filter(|(_, kind)| fits_min_size(kind, job));
-    let speeds = kinds.filter_map(|(index, kind)| {
-        let configuration = WorkerConfiguration {
-            gpu_model: &kind.gpu_model,
-            nodes: kind.nodes_spanned(gpus),
-            workers: gpus,
-        };
-        let steps = speed.steps_per_s(&configuration)?;
-        (steps > 0.0).then_some((index, gpus, steps))
-    });
-    let mut goodputs: Vec<(usize, u32, f64)> = speeds.collect();
-    if goodputs.is_empty() {
-        goodputs = uniform_options(fleet, job);
+    let gpus = min_gpus(job);
+    let mut speeds = Vec::new();
+    for (index, kind) in fleet.kinds.iter().enumerate() {
+        if fits_min_size(kind, job)
+            && let Some(steps) = speed.steps_per_s(&configuration(kind, gpus))
+            && steps > 0.0
+        {
+            speeds.push((index, gpus, steps));
+        }
     }
-    let mut options = normalise(goodputs);
+    let mut options = normalise(speeds).unwrap_or_else(|| uniform_options(fleet, job));
     for option in &mut options {
         option.relative_goodput *= f64::from(gpus);
     }
     options
 }
 
-/// Divides the goodputs by the lowest one.
-fn normalise(goodputs: Vec<(usize, u32, f64)>) -> Vec<GoodputOption> {
+/// Divides the goodput of each (kind, GPUs, goodput) by the lowest one. Returns `None` if there are none.
+fn normalise(goodputs: Vec<(usize, u32, f64)>) -> Option<Vec<GoodputOption>> {
     let lowest = goodputs
         .iter()
         .map(|(.., goodput)| *goodput)
-        .fold(f64::INFINITY, f64::min);
+        .reduce(f64::min)?;
     let option = |(kind, gpus, goodput): (usize, u32, f64)| GoodputOption {
         kind,
         gpus,
         relative_goodput: goodput / lowest,
     };
-    goodputs.into_iter().map(option).collect()
+    Some(goodputs.into_iter().map(option).collect())
 }

@@ -10,17 +10,20 @@ use crate::{TICK_S, TICKS_PER_MINUTE};
 
 /// The values in a sliding window, and their sum.
 #[derive(Clone, Debug, Default)]
-struct SlidingMean(VecDeque<f64>, f64);
+struct SlidingMean {
+    values: VecDeque<f64>,
+    sum: f64,
+}
 
 impl SlidingMean {
     fn push(&mut self, value: f64, window_s: u64) -> f64 {
-        self.0.push_back(value);
-        self.1 += value;
-        if self.0.len() as u64 > (window_s / TICK_S).max(1) {
-            self.1 -= self.0.pop_front().unwrap_or(0.0);
+        self.values.push_back(value);
+        self.sum += value;
+        if self.values.len() as u64 > (window_s / TICK_S).max(1) {
+            self.sum -= self.values.pop_front().unwrap_or(0.0);
         }
         // Subtract any rounding residue.
-        (self.1 / self.0.len() as f64 - 1e-9).max(0.0)
+        (self.sum / self.values.len() as f64 - 1e-9).max(0.0)
     }
 }
 
@@ -30,15 +33,16 @@ struct SlidingMax(VecDeque<(usize, u32)>);
 
 impl SlidingMax {
     fn push(&mut self, tick: usize, value: u32, window_s: u64) -> u32 {
-        while self.0.pop_back_if(|last| last.1 <= value).is_some() {}
-        self.0.push_back((tick, value));
+        let Self(queue) = self;
+        while queue.back().is_some_and(|&(_, last)| last <= value) {
+            queue.pop_back();
+        }
+        queue.push_back((tick, value));
         let ticks = (window_s / TICK_S) as usize;
-        while self
-            .0
-            .pop_front_if(|first| first.0 + ticks < tick)
-            .is_some()
-        {}
-        self.0.front().map_or(value, |first| first.1)
+        while queue.front().is_some_and(|&(at, _)| at + ticks < tick) {
+            queue.pop_front();
+        }
+        queue.front().map_or(value, |&(_, max)| max)
     }
 }
 
@@ -75,6 +79,8 @@ pub struct HpaBaseline {
 impl HpaBaseline {
     /// The default `(metric_s, window_s)`.
     pub const DEFAULT_SETTINGS: (u64, u64) = (60, 300);
+    const SYNC_PERIOD_S: u64 = 15;
+    const TOLERANCE: f64 = 0.1;
 
     pub fn new(target: f64, min_replicas: u32, (metric_s, window_s): (u64, u64)) -> Self {
         Self {
@@ -96,20 +102,19 @@ impl ScalingController for HpaBaseline {
             / self.target;
         let current = stats.desired.max(1);
         let now_s = tick as u64 * TICK_S;
-        if now_s / 15 == (now_s + TICK_S) / 15 {
+        if now_s / Self::SYNC_PERIOD_S == (now_s + TICK_S) / Self::SYNC_PERIOD_S {
             return current;
         }
-        let desired = if (needed / f64::from(current) - 1.0).abs() <= 0.1 {
+        let desired = if (needed / f64::from(current) - 1.0).abs() <= Self::TOLERANCE {
             current
         } else {
             needed.ceil() as u32
         };
         let stable = self.recommendations.push(tick, desired, self.window_s);
         let max_step = (current + 4).max(2 * current);
-        current.clamp(desired, stable).min(max_step).clamp(
-            self.min_replicas.clamp(1, load.params.max_replicas),
-            load.params.max_replicas,
-        )
+        let max_replicas = load.params.max_replicas;
+        let next = current.clamp(desired, stable).min(max_step);
+        next.clamp(self.min_replicas.clamp(1, max_replicas), max_replicas)
     }
 }
 
@@ -133,6 +138,7 @@ pub struct KpaBaseline {
 
 impl KpaBaseline {
     pub const DEFAULT_SETTINGS: (u64, u64, u64) = (60, 0, 200);
+    const MAX_SCALE_UP_RATE: u32 = 1_000;
 
     pub fn new(target: f64, min_replicas: u32, settings: (u64, u64, u64)) -> Self {
         Self {
@@ -152,25 +158,25 @@ impl ScalingController for KpaBaseline {
         let (window_s, delay_s, threshold) = self.settings;
         let concurrency = stats.in_flight + in_replicas(load, stats.queued);
         let ready = stats.ready.max(1);
-        let [stable, panic] = [
-            (&mut self.stable, window_s),
-            (&mut self.panic, window_s / 10),
-        ]
-        .map(|(mean, window_s)| (mean.push(concurrency, window_s) / self.target).ceil() as u32);
+        let stable = (self.stable.push(concurrency, window_s) / self.target).ceil() as u32;
+        let panic = (self.panic.push(concurrency, window_s / 10) / self.target).ceil() as u32;
         if u64::from(panic) * 100 >= u64::from(ready) * threshold {
             self.panic_mode = Some((tick, self.panic_mode.map_or(0, |(_, peak)| peak)));
         }
-        self.panic_mode
-            .take_if(|(last_tick, _)| (tick - *last_tick) as u64 * TICK_S > window_s);
+        if let Some((last_tick, _)) = self.panic_mode
+            && (tick - last_tick) as u64 * TICK_S > window_s
+        {
+            self.panic_mode = None;
+        }
+
         let mut desired = stable.max(ready / 2);
         if let Some((_, peak)) = &mut self.panic_mode {
             *peak = desired.max(panic).max(*peak);
             desired = *peak;
         }
-        let desired =
-            self.recommendations
-                .push(tick, desired.min(ready.saturating_mul(1_000)), delay_s);
-        desired.max(self.min_replicas).min(load.params.max_replicas)
+        desired = desired.min(ready.saturating_mul(Self::MAX_SCALE_UP_RATE));
+        let delayed = self.recommendations.push(tick, desired, delay_s);
+        delayed.max(self.min_replicas).min(load.params.max_replicas)
     }
 }
 
@@ -185,12 +191,14 @@ impl OracleScaler {
         let requests = &load.requests;
         let next = |tick: usize| requests.get(tick + 1).copied().unwrap_or(0.0);
         // A request may complete in the next tick.
-        let needs = (0..requests.len()).map(|tick| f64::from(requests[tick] + next(tick)) / 2.0);
-        let needs =
-            Vec::from_iter(needs.map(|need| (in_replicas(load, need) / target).ceil() as u32));
+        let needs: Vec<u32> = (0..requests.len())
+            .map(|tick| f64::from(requests[tick] + next(tick)) / 2.0)
+            .map(|mean| (in_replicas(load, mean) / target).ceil() as u32)
+            .collect();
         let lookahead_s = (load.params.startup_s / TICK_S as f64).ceil() as u64 * TICK_S;
         let mut window = SlidingMax::default();
         let mut plan = vec![0; needs.len()];
+        // Going backwards in time turns the sliding window into a look-ahead.
         for (step, tick) in (1..needs.len()).rev().enumerate() {
             plan[tick - 1] = window.push(step, needs[tick], lookahead_s);
         }

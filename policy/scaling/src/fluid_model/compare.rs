@@ -7,7 +7,7 @@ use super::baselines::{FixedReplicas, HpaBaseline, KpaBaseline, OracleScaler};
 use super::load::LoadTrace;
 use super::{BerthController, ScalingController, ScalingOutcome, simulate, training};
 use crate::network::ScalerNetwork;
-use crate::scaler::{ReplicaScaler, SafetyMargin};
+use crate::scaler::ReplicaScaler;
 use crate::{MINUTES_PER_DAY, TICK_S, TICKS_PER_MINUTE};
 
 const BISECTION_STEPS: usize = 10;
@@ -80,16 +80,9 @@ pub fn run_with_margin(
     margin: f64,
     ticks: &Range<usize>,
 ) -> ScalingOutcome {
-    let mut scaler = ReplicaScaler::default();
-    scaler.margin = SafetyMargin(margin);
-    scaler.is_margin_fixed = true;
+    let mut controller = BerthController::with_fixed_margin(network, margin);
     let from = ticks.start.saturating_sub(WARM_UP_TICKS);
-    simulate(
-        load,
-        &mut BerthController(Some(network), scaler),
-        from,
-        ticks.clone(),
-    )
+    simulate(load, &mut controller, from, ticks.clone())
 }
 
 /// Finds, in hindsight, the margin that meets the miss budget.
@@ -114,9 +107,11 @@ fn tuned_outcome<C: ScalingController>(
     ticks: &Range<usize>,
     build: impl Fn(f64) -> C,
 ) -> ScalingOutcome {
-    tune_target(load, ticks, build).1
+    let (_, outcome) = tune_target(load, ticks, build);
+    outcome
 }
 
+/// Finds the cheapest target utilisation within the miss budget, and returns it as `ln(replicas / load)`.
 fn tune_target<C: ScalingController>(
     load: &LoadTrace,
     ticks: &Range<usize>,
@@ -128,24 +123,24 @@ fn tune_target<C: ScalingController>(
     tune_to_budget(LOG_HEADROOM_RANGE, load.params.miss_budget, outcome)
 }
 
-/// The cheapest trial within the miss budget, or else the one with the fewest misses.
-fn cheapest<T>(
-    load: &LoadTrace,
-    trials: impl Iterator<Item = (ScalingOutcome, T)>,
-) -> Option<(ScalingOutcome, T)> {
+/// An outcome, and the setting that produced it.
+#[derive(Clone, Copy)]
+struct TuningTrial<S> {
+    setting: S,
+    outcome: ScalingOutcome,
+}
+
+/// Returns the cheaper trial within the miss budget, or else the one with fewer misses. Ties keep `best`.
+fn better<S>(load: &LoadTrace, best: TuningTrial<S>, trial: TuningTrial<S>) -> TuningTrial<S> {
     let cost = |outcome: &ScalingOutcome| {
-        (
-            outcome.miss_rate.max(load.params.miss_budget),
-            outcome.replica_hours,
-        )
+        let miss_rate = outcome.miss_rate.max(load.params.miss_budget);
+        (miss_rate, outcome.replica_hours)
     };
-    trials.reduce(|best, trial| {
-        if cost(&trial.0) < cost(&best.0) {
-            trial
-        } else {
-            best
-        }
-    })
+    if cost(&trial.outcome) < cost(&best.outcome) {
+        trial
+    } else {
+        best
+    }
 }
 
 /// Finds the best minimum replica count. Without a minimum, no target utilisation copes with a burst after an idle
@@ -154,26 +149,28 @@ fn tune_minimum<C: ScalingController>(
     load: &LoadTrace,
     ticks: &Range<usize>,
     build: impl Fn(f64, u32) -> C,
-) -> Option<(ScalingOutcome, u32)> {
+) -> TuningTrial<u32> {
+    let try_minimum = |minimum: u32| TuningTrial {
+        setting: minimum,
+        outcome: tuned_outcome(load, ticks, |target| build(target, minimum)),
+    };
     let mean = mean_replicas(load);
-    let minimums = MIN_REPLICA_FACTORS
+    let [lowest, higher @ ..] = MIN_REPLICA_FACTORS
         .map(|factor| ((factor * mean).round() as u32).max(load.params.min_replicas));
-    let mut best: Option<(ScalingOutcome, u32)> = None;
-    for minimum in minimums {
+    let mut best = try_minimum(lowest);
+    for minimum in higher {
         let min_hours = f64::from(minimum) * (ticks.len() as u64 * TICK_S) as f64 / 3_600.0;
-        if best.is_none_or(|(best, _)| {
-            best.miss_rate > load.params.miss_budget || min_hours < best.replica_hours
-        }) {
-            let outcome = tuned_outcome(load, ticks, |target| build(target, minimum));
-            best = cheapest(load, best.into_iter().chain([(outcome, minimum)]));
+        let is_over_budget = best.outcome.miss_rate > load.params.miss_budget;
+        if is_over_budget || min_hours < best.outcome.replica_hours {
+            best = better(load, best, try_minimum(minimum));
         }
     }
+
     // The grid is coarse, and the minimum can be all of the cost.
-    let mut step = best?.1 / 5;
+    let mut step = best.setting / 5;
     while step > 0 {
-        let minimum = best?.1.saturating_sub(step).max(load.params.min_replicas);
-        let outcome = tuned_outcome(load, ticks, |target| build(target, minimum));
-        best = cheapest(load, best.into_iter().chain([(outcome, minimum)]));
+        let lower = best.setting.saturating_sub(step);
+        best = better(load, best, try_minimum(lower.max(load.params.min_replicas)));
         step /= 2;
     }
     best
@@ -186,39 +183,31 @@ pub fn best_settings<C: ScalingController>(
     build: impl Fn(f64, u32) -> C,
 ) -> Option<(f64, u32)> {
     let [_, evaluated] = load.halves();
-    let (_, minimum) = tune_minimum(load, &evaluated, &build)?;
-    Some((
-        tune_target(load, &evaluated, |target| build(target, minimum)).0,
-        minimum,
-    ))
+    let minimum = tune_minimum(load, &evaluated, &build).setting;
+    let (log_headroom, _) = tune_target(load, &evaluated, |target| build(target, minimum));
+    Some((log_headroom, minimum))
 }
 
 /// Evaluates a baseline with the windows that were cheapest in the first half.
 fn tune_windows<S: Copy, C: ScalingController>(
     load: &LoadTrace,
-    (defaults, grid): (S, impl Iterator<Item = S>),
+    defaults: S,
+    grid: impl Iterator<Item = S>,
     build: impl Fn(f64, u32, S) -> C,
 ) -> Option<ScalingOutcome> {
     let [past, evaluated] = load.halves();
     let past = past.start + WARM_UP_TICKS.min(past.len() / 4)..past.end;
-    let (_, minimum) = tune_minimum(load, &past, |target, minimum| {
-        build(target, minimum, defaults)
-    })?;
+    let with_defaults = |target, minimum| build(target, minimum, defaults);
+    let minimum = tune_minimum(load, &past, with_defaults).setting;
     let minimums = BTreeSet::from([load.params.min_replicas, minimum]);
     let pairs = grid.flat_map(|windows| minimums.iter().map(move |minimum| (windows, *minimum)));
-    let trials = pairs.map(|(windows, minimum)| {
-        (
-            tuned_outcome(load, &past, |target| build(target, minimum, windows)),
-            windows,
-        )
+    let trials = pairs.map(|(windows, minimum)| TuningTrial {
+        setting: windows,
+        outcome: tuned_outcome(load, &past, |target| build(target, minimum, windows)),
     });
-    let (_, windows) = cheapest(load, trials)?;
-    Some(
-        tune_minimum(load, &evaluated, |target, minimum| {
-            build(target, minimum, windows)
-        })?
-        .0,
-    )
+    let best = trials.reduce(|best, trial| better(load, best, trial))?;
+    let with_best = |target, minimum| build(target, minimum, best.setting);
+    Some(tune_minimum(load, &evaluated, with_best).outcome)
 }
 
 /// Evaluates one of [`SCALERS`] on the second half. All but the last two are tuned in hindsight to the same miss
@@ -232,12 +221,12 @@ pub fn evaluate_scaler(
     let [past, evaluated] = load.halves();
     let forecast = ScalerNetwork::zeros();
     let run_untuned = |network| {
-        simulate(
-            load,
-            &mut BerthController(network, ReplicaScaler::default()),
-            0,
-            evaluated.clone(),
-        )
+        let mut controller = BerthController(network, ReplicaScaler::default());
+        simulate(load, &mut controller, 0, evaluated.clone())
+    };
+    let run_tuned = |network: &ScalerNetwork| {
+        let (_, outcome) = tune_margin(load, network, &evaluated);
+        outcome
     };
     Some(match name {
         "fixed" => {
@@ -247,33 +236,21 @@ pub fn evaluate_scaler(
             })
         }
         "hpa" => {
-            tune_minimum(load, &evaluated, |target, minimum| {
-                HpaBaseline::new(target, minimum, HpaBaseline::DEFAULT_SETTINGS)
-            })?
-            .0
+            let build = |target, min| HpaBaseline::new(target, min, HpaBaseline::DEFAULT_SETTINGS);
+            tune_minimum(load, &evaluated, build).outcome
         }
         "kpa" => {
-            tune_minimum(load, &evaluated, |target, minimum| {
-                KpaBaseline::new(target, minimum, KpaBaseline::DEFAULT_SETTINGS)
-            })?
-            .0
+            let build = |target, min| KpaBaseline::new(target, min, KpaBaseline::DEFAULT_SETTINGS);
+            tune_minimum(load, &evaluated, build).outcome
         }
         "hpa-tuned" => tune_hpa(load)?,
         "kpa-tuned" => tune_kpa(load)?,
-        "forecast" => tune_margin(load, &ScalerNetwork::zeros(), &evaluated).1,
-        "learned" => tune_margin(load, shipped, &evaluated).1,
-        "learned-own" => {
-            let tuned = training::fine_tune(load, (None, shipped), past, seed);
-            let adopted = tuned
-                .filter(|tuned| tuned.is_improvement())
-                .map(|tuned| tuned.network);
-            tune_margin(
-                load,
-                &adopted.unwrap_or_else(ScalerNetwork::zeros),
-                &evaluated,
-            )
-            .1
-        }
+        "forecast" => run_tuned(&forecast),
+        "learned" => run_tuned(shipped),
+        "learned-own" => match training::fine_tune(load, (None, shipped), past, seed) {
+            Some(tuned) if tuned.is_improvement() => run_tuned(&tuned.network),
+            _ => run_tuned(&forecast),
+        },
         "clairvoyant" => tuned_outcome(load, &evaluated, |target| OracleScaler::new(load, target)),
         "learned-untuned" => run_untuned(Some(&forecast)),
         "reactive" => run_untuned(None),
@@ -283,25 +260,21 @@ pub fn evaluate_scaler(
 
 fn tune_hpa(load: &LoadTrace) -> Option<ScalingOutcome> {
     let windows = [0, 60, 300, 900, 1_800, 3_600];
-    let grid = [10, 60, 180, 600].map(|metric_s| windows.map(|window_s| (metric_s, window_s)));
-    tune_windows(
-        load,
-        (HpaBaseline::DEFAULT_SETTINGS, grid.into_iter().flatten()),
-        HpaBaseline::new,
-    )
+    let grid = [10, 60, 180, 600]
+        .into_iter()
+        .flat_map(|metric_s| windows.map(|window_s| (metric_s, window_s)));
+    tune_windows(load, HpaBaseline::DEFAULT_SETTINGS, grid, HpaBaseline::new)
 }
 
 fn tune_kpa(load: &LoadTrace) -> Option<ScalingOutcome> {
-    let grid_for = |window_s| {
-        [0, 300, 900, 3_600].map(|delay_s| [200, 1_000].map(|panic| (window_s, delay_s, panic)))
-    };
-    let grid = [20, 60, 180, 600, 3_600].map(grid_for);
-    tune_windows(
-        load,
-        (
-            KpaBaseline::DEFAULT_SETTINGS,
-            grid.into_iter().flatten().flatten(),
-        ),
-        KpaBaseline::new,
-    )
+    let mut grid = Vec::new();
+    for window_s in [20, 60, 180, 600, 3_600] {
+        for delay_s in [0, 300, 900, 3_600] {
+            for panic_percent in [200, 1_000] {
+                grid.push((window_s, delay_s, panic_percent));
+            }
+        }
+    }
+    let defaults = KpaBaseline::DEFAULT_SETTINGS;
+    tune_windows(load, defaults, grid.into_iter(), KpaBaseline::new)
 }

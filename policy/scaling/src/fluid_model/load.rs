@@ -7,6 +7,10 @@ use crate::random::ScalingRng;
 use crate::scaler::ScalingParams;
 use crate::{TICK_S, TICKS_PER_MINUTE};
 
+/// From this many trials, a binomial draw uses the normal approximation.
+const NORMAL_MIN_TRIALS: f64 = 50.0;
+const RNG_STREAM: u64 = 2;
+
 /// Request counts, with the load statistics and forecasts precomputed for each tick.
 #[derive(Clone, Debug)]
 pub struct LoadTrace {
@@ -56,7 +60,7 @@ impl LoadTrace {
 
 /// Distributes request counts, each covering `step_s`, over ticks, assuming independent arrivals.
 pub fn spread_over_ticks(counts: &[f64], step_s: f64, seed: u64) -> Vec<f32> {
-    let mut rng = ScalingRng::new(seed, 2);
+    let mut rng = ScalingRng::new(seed, RNG_STREAM);
     let tick_s = TICK_S as f64;
     let mut ticks = vec![0.0; (counts.len() as f64 * step_s / tick_s).ceil() as usize];
     for (row, count) in counts.iter().enumerate() {
@@ -71,16 +75,17 @@ pub fn spread_over_ticks(counts: &[f64], step_s: f64, seed: u64) -> Vec<f32> {
                 *sum += part as f32;
             }
             at_s = until_s;
-            remaining = remaining - part;
+            remaining -= part;
         }
     }
     ticks
 }
 
+/// Draws the number of successes in `count` trials. A fractional `count` gives the expected value.
 fn binomial(count: f64, probability: f64, rng: &mut ScalingRng) -> f64 {
     if probability >= 1.0 || count.fract() != 0.0 {
         count * probability.min(1.0)
-    } else if count < 50.0 {
+    } else if count < NORMAL_MIN_TRIALS {
         (0..count as u32)
             .filter(|_| rng.uniform() < probability)
             .count() as f64

@@ -6,8 +6,11 @@ use std::ops::Range;
 
 use super::load::LoadTrace;
 use crate::network::ScalerNetwork;
-use crate::scaler::{ReplicaScaler, ServiceTickStats};
+use crate::scaler::{ReplicaScaler, SafetyMargin, ServiceTickStats};
 use crate::{TICK_S, TICKS_PER_MINUTE};
+
+/// A simulation begins with this multiple of the replicas that its first minute needs.
+const INITIAL_HEADROOM: f64 = 1.3;
 
 /// Waiting requests, indexed by their age in ticks.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -16,15 +19,16 @@ pub struct FluidQueue([f64; TICKS_PER_MINUTE]);
 impl FluidQueue {
     /// Adds a tick's requests and serves up to `capacity`. Returns `(served, newly missed)`.
     pub fn tick(&mut self, requests: f64, capacity: f64) -> (f64, f64) {
-        self.0.copy_within(..TICKS_PER_MINUTE - 1, 1);
-        self.0[0] = requests;
+        let Self(by_age) = self;
+        by_age.copy_within(..TICKS_PER_MINUTE - 1, 1);
+        by_age[0] = requests;
         let mut remaining = capacity;
-        for waiting in self.0.iter_mut().rev() {
+        for waiting in by_age.iter_mut().rev() {
             let served = waiting.min(remaining);
-            *waiting = *waiting - served;
-            remaining = remaining - served;
+            *waiting -= served;
+            remaining -= served;
         }
-        (capacity - remaining, self.0[1])
+        (capacity - remaining, by_age[1])
     }
 
     pub fn waiting(&self) -> f64 {
@@ -49,11 +53,19 @@ pub trait ScalingController {
 #[derive(Clone, Debug)]
 pub struct BerthController<'n>(pub Option<&'n ScalerNetwork>, pub ReplicaScaler);
 
+impl<'n> BerthController<'n> {
+    pub(super) fn with_fixed_margin(network: &'n ScalerNetwork, margin: f64) -> Self {
+        let mut scaler = ReplicaScaler::default();
+        scaler.margin = SafetyMargin(margin);
+        scaler.is_margin_fixed = true;
+        Self(Some(network), scaler)
+    }
+}
+
 impl ScalingController for BerthController<'_> {
     fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32 {
-        let decision = self
-            .1
-            .decide(self.0, &load.params, &load.observations[tick], stats);
+        let Self(network, scaler) = self;
+        let decision = scaler.decide(*network, &load.params, &load.observations[tick], stats);
         decision.replicas
     }
 }
@@ -65,6 +77,27 @@ pub struct ScalingOutcome {
     pub replica_hours: f64,
     pub miss_rate: f64,
     pub starts: u64,
+}
+
+/// Replicas that were started in the same tick.
+struct StartingReplicas {
+    ready_tick: usize,
+    count: u32,
+}
+
+/// Cancels up to `surplus` starts, newest first. Returns the surplus that is left.
+fn cancel_starts(starting: &mut VecDeque<StartingReplicas>, mut surplus: u32) -> u32 {
+    while surplus > 0
+        && let Some(newest) = starting.back_mut()
+    {
+        let stopped = surplus.min(newest.count);
+        newest.count -= stopped;
+        surplus -= stopped;
+        if newest.count == 0 {
+            starting.pop_back();
+        }
+    }
+    surplus
 }
 
 /// Simulates from tick `from`, beginning with enough replicas for the load there. A scale-down stops starting replicas
@@ -81,16 +114,18 @@ pub fn simulate(
         .iter()
         .take(TICKS_PER_MINUTE)
         .sum::<f32>();
-    let mut ready = ((1.3 * f64::from(first_minute) / load.params.replica_rpm).ceil() as u32)
-        .min(load.params.max_replicas);
+    let needed = INITIAL_HEADROOM * f64::from(first_minute) / load.params.replica_rpm;
+    let mut ready = (needed.ceil() as u32).min(load.params.max_replicas);
     let mut desired = ready;
     let mut queue = FluidQueue::default();
-    let mut starting = VecDeque::<(usize, u32)>::new();
+    let mut starting = VecDeque::<StartingReplicas>::new();
     let mut outcome = ScalingOutcome::default();
     let mut total_requests = 0.0;
+    let mut total_missed: f64 = 0.0;
+    let mut replica_ticks = 0.0;
     for tick in from..evaluated.end {
-        while let Some((_, count)) = starting.pop_front_if(|(ready_tick, _)| *ready_tick <= tick) {
-            ready += count;
+        while let Some(batch) = starting.pop_front_if(|batch| batch.ready_tick <= tick) {
+            ready += batch.count;
         }
         let requests = f64::from(load.requests[tick]);
         let capacity = f64::from(ready) * replica_capacity;
@@ -110,29 +145,26 @@ pub fn simulate(
             gpu_power: Some(gpu_power),
             gpu_price: load.gpu_price,
         };
+
         let next = controller.desired_replicas(load, tick, &stats);
         let starts = next.saturating_sub(desired);
-        let mut surplus = desired.saturating_sub(next);
-        starting.extend((starts > 0).then_some((tick + 1 + start_ticks, starts)));
-        while let Some((_, count)) = starting.back_mut()
-            && surplus > 0
-        {
-            let stopped = surplus.min(*count);
-            *count = *count - stopped;
-            surplus = surplus - stopped;
-            starting.pop_back_if(|(_, count)| *count == 0);
+        if starts > 0 {
+            starting.push_back(StartingReplicas {
+                ready_tick: tick + 1 + start_ticks,
+                count: starts,
+            });
         }
-        ready -= surplus;
-        let replicas = std::mem::replace(&mut desired, next);
+        ready -= cancel_starts(&mut starting, desired.saturating_sub(next));
         if tick >= evaluated.start {
-            outcome.replica_hours += f64::from(replicas);
-            outcome.miss_rate += missed;
-            outcome.starts += u64::from(starts);
+            replica_ticks += f64::from(desired);
+            total_missed += missed;
             total_requests += requests;
+            outcome.starts += u64::from(starts);
         }
+        desired = next;
     }
-    outcome.replica_hours *= TICK_S as f64 / 3_600.0;
-    outcome.miss_rate = (outcome.miss_rate / total_requests.max(f64::MIN_POSITIVE)).min(1.0);
+    outcome.replica_hours = replica_ticks * (TICK_S as f64 / 3_600.0);
+    outcome.miss_rate = (total_missed / total_requests.max(f64::MIN_POSITIVE)).min(1.0);
     outcome
 }
 
@@ -146,7 +178,9 @@ mod tests {
         assert_eq!(queue.tick(25.0, 10.0), (10.0, 0.0));
         assert_eq!(queue.tick(0.0, 10.0), (10.0, 5.0));
         assert_eq!(queue.tick(0.0, 10.0), (5.0, 0.0));
-        let missed = [9.0, 0.0, 0.0, 0.0, 0.0, 0.0].map(|requests| queue.tick(requests, 0.0).1);
-        assert_eq!((missed.iter().sum::<f64>(), queue.waiting()), (9.0, 0.0));
+
+        let stalled = [9.0, 0.0, 0.0, 0.0, 0.0, 0.0].map(|requests| queue.tick(requests, 0.0));
+        assert_eq!(stalled.iter().map(|(_, missed)| missed).sum::<f64>(), 9.0);
+        assert_eq!(queue.waiting(), 0.0);
     }
 }

@@ -1,7 +1,17 @@
 //! Synthetic loads: random mixtures of daily and weekly cycles, drift, periodic and random bursts, and noise.
 
+use std::f64::consts::TAU;
+
 use crate::MINUTES_PER_DAY;
 use crate::random::ScalingRng;
+
+const RNG_STREAM: u64 = 4;
+/// The share of burst patterns that follow a timer.
+const PERIODIC_SHARE: f64 = 0.4;
+/// Timer periods. Hourly and daily ones are twice as likely as the others.
+const PERIODS_MINUTES: [f64; 10] = [
+    5.0, 10.0, 15.0, 30.0, 60.0, 60.0, 120.0, 360.0, 1_440.0, 1_440.0,
+];
 
 /// Recurring bursts on top of the base load.
 struct BurstPattern {
@@ -14,12 +24,9 @@ struct BurstPattern {
 
 impl BurstPattern {
     fn sample(rng: &mut ScalingRng) -> Self {
-        let is_periodic = rng.uniform() < 0.4;
-        let periods = [
-            5.0, 10.0, 15.0, 30.0, 60.0, 60.0, 120.0, 360.0, 1_440.0, 1_440.0,
-        ];
+        let is_periodic = rng.uniform() < PERIODIC_SHARE;
         let gap_minutes = if is_periodic {
-            periods[rng.index(periods.len())]
+            PERIODS_MINUTES[rng.index(PERIODS_MINUTES.len())]
         } else {
             rng.log_uniform(20.0, 1_500.0)
         };
@@ -31,6 +38,7 @@ impl BurstPattern {
         }
     }
 
+    /// Adds the bursts, with log-normal variation in their heights, durations and irregular gaps.
     fn add_to(&self, load: &mut [f64], rng: &mut ScalingRng) {
         let spread = if self.is_periodic {
             rng.log_uniform(0.03, 0.5)
@@ -53,36 +61,39 @@ impl BurstPattern {
     }
 }
 
-pub fn requests_per_minute(days: usize, seed: u64) -> Vec<f64> {
-    let mut rng = ScalingRng::new(seed, 4);
+/// Returns the relative load per minute without bursts.
+fn base_load(days: usize, rng: &mut ScalingRng) -> Vec<f64> {
     let amplitude = rng.log_uniform(0.05, 1.5);
     let phase = rng.uniform();
     let weekend = rng.log_uniform(0.4, 1.0);
     let drift = rng.log_uniform(0.02, 0.5);
     let noise = rng.log_uniform(0.005, 0.5);
     let persistence = 1.0 - 1.0 / rng.log_uniform(3.0, 300.0);
+
     let mut level = 0.0;
-    let mut load: Vec<_> = (0..days * MINUTES_PER_DAY)
-        .map(|minute| {
-            let angle = std::f64::consts::TAU * (minute as f64 / MINUTES_PER_DAY as f64 + phase);
-            level = persistence * level
-                + drift * (1.0 - persistence * persistence).sqrt() * rng.normal();
-            let day_factor = if minute / MINUTES_PER_DAY % 7 >= 5 {
-                weekend
-            } else {
-                1.0
-            };
-            day_factor
-                * (amplitude * (angle.sin() + 0.3 * (2.0 * angle).cos())
-                    + level
-                    + noise * rng.normal())
-                .exp()
-        })
-        .collect();
+    let mut load = Vec::with_capacity(days * MINUTES_PER_DAY);
+    for minute in 0..days * MINUTES_PER_DAY {
+        let angle = TAU * (minute as f64 / MINUTES_PER_DAY as f64 + phase);
+        let daily_cycle = amplitude * (angle.sin() + 0.3 * (2.0 * angle).cos());
+        // An AR(1) process whose standard deviation is `drift`.
+        level =
+            persistence * level + drift * (1.0 - persistence * persistence).sqrt() * rng.normal();
+        let is_weekend = minute / MINUTES_PER_DAY % 7 >= 5;
+        let day_factor = if is_weekend { weekend } else { 1.0 };
+        load.push(day_factor * (daily_cycle + level + noise * rng.normal()).exp());
+    }
+    load
+}
+
+/// Generates the request counts of a random service.
+pub fn requests_per_minute(days: usize, seed: u64) -> Vec<f64> {
+    let mut rng = ScalingRng::new(seed, RNG_STREAM);
+    let mut load = base_load(days, &mut rng);
     for _ in 0..rng.index(3) {
         BurstPattern::sample(&mut rng).add_to(&mut load, &mut rng);
     }
     let scale = rng.log_uniform(30.0, 100_000.0) * load.len() as f64 / load.iter().sum::<f64>();
+    // The normal approximation of Poisson arrivals.
     let sample_count = |mean: f64| (mean + mean.sqrt() * rng.normal()).round().max(0.0);
     load.into_iter()
         .map(|value| value * scale)

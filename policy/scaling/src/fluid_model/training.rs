@@ -13,7 +13,6 @@ use super::{BerthController, ScalingOutcome, simulate};
 use crate::forecast::MIN_HISTORY_MINUTES;
 use crate::network::{ScalerNetwork, WEIGHTS};
 use crate::random::ScalingRng;
-use crate::scaler::{ReplicaScaler, SafetyMargin};
 use crate::{MINUTES_PER_DAY, TICK_S, TICKS_PER_MINUTE};
 
 /// The cost of a start in replica-seconds, beyond its loading time.
@@ -27,8 +26,12 @@ const MARGIN_STEP: f64 = 0.4;
 const EPISODE_TICKS: usize = MINUTES_PER_DAY / 6 * TICKS_PER_MINUTE;
 /// Unscored ticks before each episode.
 const SETTLING_TICKS: usize = 30 * TICKS_PER_MINUTE;
-/// `(gradient steps, episode pairs per step, learning rate)` for fine-tuning on one service.
-const FINE_TUNING: (usize, usize, f32) = (100, 48, 0.004);
+/// The schedule for fine-tuning on one service.
+const GRADIENT_STEPS: usize = 100;
+const PAIRS_PER_STEP: usize = 48;
+const LEARNING_RATE: f32 = 0.004;
+const STEPS_PER_CALIBRATION: usize = 10;
+const RNG_STREAM: u64 = 3;
 /// The share of the cost that fine-tuned weights must save.
 const MIN_GAIN: f64 = 0.005;
 
@@ -68,9 +71,9 @@ pub fn gradient(pairs: &[AntitheticPair]) -> Vec<f32> {
     let mut sums = vec![0.0; WEIGHTS];
     for AntitheticPair { noise, advantage } in pairs {
         let scale = advantage / (2.0 * NOISE_STD * NOISE_STD * pairs.len() as f32);
-        sums.iter_mut()
-            .zip(noise)
-            .for_each(|(sum, noise)| *sum += scale * noise);
+        for (sum, noise) in sums.iter_mut().zip(noise) {
+            *sum += scale * noise;
+        }
     }
     sums
 }
@@ -78,17 +81,19 @@ pub fn gradient(pairs: &[AntitheticPair]) -> Vec<f32> {
 impl<'l> ScalingEnv<'l> {
     /// Returns `None` unless at least a day of `ticks` has a forecast.
     pub fn new(load: &'l LoadTrace, network: &ScalerNetwork, ticks: Range<usize>) -> Option<Self> {
-        let ticks = ticks
-            .start
-            .max((MIN_HISTORY_MINUTES + 1) * TICKS_PER_MINUTE)..ticks.end;
-        let mut env = (ticks.len() >= MINUTES_PER_DAY * TICKS_PER_MINUTE).then_some(Self {
+        let first_forecast = (MIN_HISTORY_MINUTES + 1) * TICKS_PER_MINUTE;
+        let ticks = ticks.start.max(first_forecast)..ticks.end;
+        if ticks.len() < MINUTES_PER_DAY * TICKS_PER_MINUTE {
+            return None;
+        }
+        let (margin, _) = tune_margin(load, network, &ticks);
+        let mut env = Self {
             load,
             ticks,
-            margin: 0.0,
+            margin,
             mean_tick_cost: 0.0,
             miss_price: 0.0,
-        })?;
-        env.margin = tune_margin(load, network, &env.ticks).0;
+        };
         env.recalibrate(network);
         Some(env)
     }
@@ -98,19 +103,22 @@ impl<'l> ScalingEnv<'l> {
         let load = self.load;
         let ticks = &self.ticks;
         let budget = self.load.params.miss_budget;
-        let [narrow, wide] = [-MARGIN_STEP, MARGIN_STEP]
-            .map(|step| run_with_margin(load, network, self.margin + step, ticks));
-        let [high, low] = [narrow, wide].map(|outcome| (outcome.miss_rate / budget).max(0.01).ln());
+        let narrow = run_with_margin(load, network, self.margin - MARGIN_STEP, ticks);
+        let wide = run_with_margin(load, network, self.margin + MARGIN_STEP, ticks);
+
         // Interpolate to the margin at which the misses equal the budget.
-        let share = (high / (high - low).max(0.05)).clamp(-1.0, 2.0);
-        let [narrow, wide] = [narrow, wide].map(|outcome| cost(load, &outcome));
-        let hours = narrow + share * (wide - narrow);
+        let log_misses = |outcome: &ScalingOutcome| (outcome.miss_rate / budget).max(0.01).ln();
+        let log_drop = (log_misses(&narrow) - log_misses(&wide)).max(0.05);
+        let share = (log_misses(&narrow) / log_drop).clamp(-1.0, 2.0);
+        let extra_hours = cost(load, &wide) - cost(load, &narrow);
+        let hours = cost(load, &narrow) + share * extra_hours;
+
         let ticks_per_hour = 3_600.0 / TICK_S as f64;
         let requests: f32 = load.requests[ticks.clone()].iter().sum();
-        let misses_avoided = (high - low).max(0.05) * budget * f64::from(requests);
+        let misses_avoided = log_drop * budget * f64::from(requests);
         self.margin += MARGIN_STEP * (2.0 * share - 1.0);
         self.miss_price =
-            ticks_per_hour * (wide - narrow).max(0.0) / misses_avoided.max(f64::MIN_POSITIVE);
+            ticks_per_hour * extra_hours.max(0.0) / misses_avoided.max(f64::MIN_POSITIVE);
         self.mean_tick_cost = (ticks_per_hour * hours / ticks.len() as f64).max(0.01);
         hours
     }
@@ -124,36 +132,26 @@ impl<'l> ScalingEnv<'l> {
         let noise: Vec<_> = (0..WEIGHTS)
             .map(|_| NOISE_STD * rng.normal() as f32)
             .collect();
-        let [plus_cost, minus_cost] = [1.0, -1.0].map(|sign| {
+        let cost_with_noise = |sign: f32| {
             let mut perturbed = network.clone();
-            perturbed
-                .0
-                .iter_mut()
-                .zip(&noise)
-                .for_each(|(weight, noise)| *weight += sign * noise);
-            let mut scaler = ReplicaScaler::default();
-            scaler.margin = SafetyMargin(self.margin);
-            scaler.is_margin_fixed = true;
-            let outcome = simulate(
-                load,
-                &mut BerthController(Some(&perturbed), scaler),
-                from,
-                evaluated.clone(),
-            );
+            for (weight, noise) in perturbed.0.iter_mut().zip(&noise) {
+                *weight += sign * noise;
+            }
+            let mut controller = BerthController::with_fixed_margin(&perturbed, self.margin);
+            let outcome = simulate(load, &mut controller, from, evaluated.clone());
             let miss_cost = self.miss_price * outcome.miss_rate * f64::from(requests);
             cost(load, &outcome) * 3_600.0 / TICK_S as f64 + miss_cost
-        });
-        AntitheticPair {
-            noise,
-            advantage: ((minus_cost - plus_cost) / self.mean_tick_cost / EPISODE_TICKS as f64)
-                as f32,
-        }
+        };
+        let saving = cost_with_noise(-1.0) - cost_with_noise(1.0);
+        let advantage = (saving / self.mean_tick_cost / EPISODE_TICKS as f64) as f32;
+        AntitheticPair { noise, advantage }
     }
 }
 
 /// Adam (Kingma and Ba, 2015), for gradient ascent.
 #[derive(Clone, Debug, Default)]
 pub struct AdamAscent {
+    /// Moving averages of each weight's gradient and of its square.
     moments: Vec<(f32, f32)>,
     steps: i32,
 }
@@ -164,12 +162,11 @@ impl AdamAscent {
         self.steps += 1;
         let unbiased = |moment: f32, beta: f32| moment / (1.0 - beta.powi(self.steps));
         for ((weight, moments), grad) in network.0.iter_mut().zip(&mut self.moments).zip(gradient) {
-            *moments = (
-                0.9 * moments.0 + 0.1 * grad,
-                0.99 * moments.1 + 0.01 * grad * grad,
-            );
-            *weight += learning_rate * unbiased(moments.0, 0.9)
-                / (unbiased(moments.1, 0.99).sqrt() + 1e-9);
+            let (mean, square) = moments;
+            *mean = 0.9 * *mean + 0.1 * grad;
+            *square = 0.99 * *square + 0.01 * grad * grad;
+            *weight +=
+                learning_rate * unbiased(*mean, 0.9) / (unbiased(*square, 0.99).sqrt() + 1e-9);
         }
     }
 }
@@ -198,19 +195,15 @@ fn train(
     let mut env = ScalingEnv::new(load, current, ticks)?;
     let mut network = current.clone();
     let mut adam = AdamAscent::default();
-    let mut rng = ScalingRng::new(seed, 3);
-    let (steps, episodes, learning_rate) = FINE_TUNING;
-    for step in 1..=steps {
-        let pairs: Vec<_> = (0..episodes)
+    let mut rng = ScalingRng::new(seed, RNG_STREAM);
+    for step in 1..=GRADIENT_STEPS {
+        let pairs: Vec<_> = (0..PAIRS_PER_STEP)
             .map(|_| env.run_pair(&network, &mut rng))
             .collect();
-        let gradient = gradient(&pairs);
-        adam.step(
-            &mut network,
-            &gradient,
-            learning_rate * (1.1 - step as f32 / steps as f32),
-        );
-        if step.is_multiple_of(10) {
+        // The rate decays linearly to a tenth.
+        let learning_rate = LEARNING_RATE * (1.1 - step as f32 / GRADIENT_STEPS as f32);
+        adam.step(&mut network, &gradient(&pairs), learning_rate);
+        if step.is_multiple_of(STEPS_PER_CALIBRATION) {
             env.recalibrate(&network);
         }
     }
@@ -229,15 +222,11 @@ pub fn fine_tune(
     seed: u64,
 ) -> Option<FineTunedNetwork> {
     let validation = past.start + past.len() * 3 / 4..past.end;
-    let network = train(
-        load,
-        current.unwrap_or(shipped),
-        past.start..validation.start,
-        seed,
-    )?;
+    let training = past.start..validation.start;
+    let network = train(load, current.unwrap_or(shipped), training, seed)?;
     let current = current.cloned().unwrap_or_else(ScalerNetwork::zeros);
-    let [before, after] =
-        [&current, &network].map(|weights| tune_margin(load, weights, &validation).1);
+    let (_, before) = tune_margin(load, &current, &validation);
+    let (_, after) = tune_margin(load, &network, &validation);
     let cost_ratio = if after.miss_rate > before.miss_rate.max(load.params.miss_budget) {
         f64::INFINITY
     } else {

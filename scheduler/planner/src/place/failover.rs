@@ -4,8 +4,10 @@
 //! to one that would still not fit.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use berth_types::{AttemptEnd, AttemptPhase, JobId, NodeId};
+use berth_state::{Job, Node, State};
+use berth_types::{AttemptEnd, AttemptPhase, JobId, NodeId, TeamId};
 
 use crate::capacity::free::CapacityMode;
 use crate::capacity::shape::{ShapeId, ShapeTable};
@@ -13,7 +15,6 @@ use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::evict::live_placements;
 use crate::place::{JobPlacement, place_largest_up_to};
 use crate::queues::{QueueAccounts, QueueIndex, max_sizes_within};
-use berth_state::{Job, Node, State};
 
 /// Maximum number of restarting jobs accounted for. Each costs a placement search.
 const MAX_MOVING_JOBS: usize = 256;
@@ -35,9 +36,8 @@ impl<'a> FailoverPlanner<'a> {
     /// Considers the schedulable nodes and the `incoming` ones that pools would add, whose ids must be above all
     /// others. Returns `None` while too many jobs are restarting to predict the free capacity.
     pub fn new(state: &'a State, incoming: &'a [Node]) -> Option<Self> {
-        let records: Vec<_> = incoming.iter().cloned().map(std::sync::Arc::new).collect();
-        let existing = state.nodes.values();
-        let existing = existing.filter(|node| node.is_schedulable());
+        let records: Vec<_> = incoming.iter().cloned().map(Arc::new).collect();
+        let existing = state.nodes.values().filter(|node| node.is_schedulable());
         let mut planner = Self {
             state,
             capacity: ClusterCapacity::from_nodes(existing.chain(&records), CapacityMode::Current),
@@ -45,13 +45,10 @@ impl<'a> FailoverPlanner<'a> {
             queues: QueueAccounts::new(state, state.time_ms),
             incoming: incoming.iter().map(|node| node.id).collect(),
         };
-        let active = state.active.iter();
-        let queued = state
-            .pending
-            .iter()
-            .take(MAX_PENDING_JOBS)
-            .map(|key| &key.job);
-        let jobs = active.chain(queued).filter_map(|id| state.jobs.get(id));
+
+        let queued = state.pending.iter().take(MAX_PENDING_JOBS);
+        let ids = state.active.iter().chain(queued.map(|key| &key.job));
+        let jobs = ids.filter_map(|id| state.jobs.get(id));
         let mut examined = 0;
         let mut blocked = BTreeSet::new();
         for job in jobs.filter(|job| is_moving(state, job)) {
@@ -96,22 +93,22 @@ impl<'a> FailoverPlanner<'a> {
             if victims.is_empty() || blocked.len() == MAX_BLOCKED_SHAPES {
                 break;
             }
-            let is_ready = |job: &&'a std::sync::Arc<Job>| {
-                job.not_before_ms <= state.time_ms && !state.nominations.contains_key(&job.id)
-            };
-            let Some(queued) = state.jobs.get(&key.job).filter(is_ready) else {
+            let Some(queued) = state.jobs.get(&key.job) else {
                 continue;
             };
+            if queued.not_before_ms > state.time_ms || state.nominations.contains_key(&queued.id) {
+                continue;
+            }
             // Later jobs have no higher priority, so a request that failed once would fail again.
-            let key = self.demand_key(queued);
-            if blocked.contains(&key) {
+            let demand = self.demand_key(queued);
+            if blocked.contains(&demand) {
                 continue;
             }
             let candidates = victims.iter().copied();
             let candidates: Vec<&Job> = candidates.filter(|job| yields(job, queued)).collect();
             let leaving = self.evict_for(queued, &candidates);
             if leaving.is_empty() {
-                blocked.insert(key);
+                blocked.insert(demand);
             }
             victims.retain(|job| !leaving.contains(&job.id));
             evicted.extend(leaving);
@@ -130,6 +127,8 @@ impl<'a> FailoverPlanner<'a> {
             candidates.iter().for_each(|job| self.allocate(job));
             return Vec::new();
         }
+
+        // Spare every candidate that the job can do without, starting with the least preferred victim.
         let mut leaving = Vec::new();
         for job in candidates.iter().rev() {
             self.allocate(job);
@@ -143,7 +142,7 @@ impl<'a> FailoverPlanner<'a> {
     }
 
     /// Returns a job's request shape and team queue.
-    fn demand_key(&mut self, job: &'a Job) -> (ShapeId, (QueueIndex, berth_types::TeamId)) {
+    fn demand_key(&mut self, job: &'a Job) -> (ShapeId, (QueueIndex, TeamId)) {
         let spec = self.state.next_spec(job);
         let shape = self.shapes.intern(spec, &self.capacity);
         (shape, self.queues.team_queue_of(&job.spec))
@@ -164,18 +163,15 @@ impl<'a> FailoverPlanner<'a> {
     fn find_placement(&mut self, job: &'a Job) -> Option<JobPlacement> {
         let spec = self.state.next_spec(job);
         let headroom = self.queues.headroom(&job.spec);
+        let teams = self.queues.teams.as_ref();
         let is_blocked = job.attempt.is_none()
             && (self.state.suspension_reason(spec).is_some()
-                || self
-                    .queues
-                    .teams
-                    .as_ref()
-                    .is_some_and(|teams| teams.violation_at_min_size(job).is_some()));
+                || teams.is_some_and(|teams| teams.violation_at_min_size(job).is_some()));
         if is_blocked || spec.min_milligpu() > headroom {
             return None;
         }
-        let shape = self.shapes.intern(spec, &self.capacity);
-        let shape = self.shapes.get(shape);
+        let shape_id = self.shapes.intern(spec, &self.capacity);
+        let shape = self.shapes.get(shape_id);
         let max_sizes = max_sizes_within(spec, headroom);
         place_largest_up_to(&self.capacity, shape, max_sizes, BackfillMask::ALL, &mut 0)
     }

@@ -1,9 +1,10 @@
 //! Chooses GPUs within one node. Whole GPUs come from one NVLink group where possible, and fractions go to GPUs that
 //! are already in use.
 
-use berth_types::ResourceCounts;
+use std::cmp::Reverse;
+
 use berth_types::custom_resources::NO_COUNTS;
-use berth_types::{GpuInfo, GpuShare, GroupSpec, MILLI, WorkerResources};
+use berth_types::{GpuInfo, GpuShare, GroupSpec, MILLI, ResourceCounts, WorkerResources};
 
 use crate::capacity::class::NodeClass;
 use crate::capacity::free::{WHOLE_GPU, signed_bytes, signed_milli};
@@ -79,7 +80,10 @@ impl NodeFreeResources {
         }
         self.cpu -= i64::from(resources.millicpu) * i64::from(count);
         self.mem -= signed_bytes(resources.mem_bytes).saturating_mul(i64::from(count));
-        (0..count).for_each(|_| self.counted.remove(&resources.counted));
+        for _ in 0..count {
+            self.counted.remove(&resources.counted);
+        }
+
         let devices = resources.devices() as usize;
         if devices == 0 {
             out.extend((0..count).map(|_| Vec::new()));
@@ -137,11 +141,11 @@ impl NodeFreeResources {
         gpu_match: &GpuMatch,
         count: usize,
     ) -> Vec<u16> {
-        let link_groups = class
+        let mut link_groups: Vec<Vec<u16>> = class
             .nvlink_groups
             .iter()
-            .map(|link_group| self.free_gpus_in(link_group, gpu_match));
-        let mut link_groups: Vec<Vec<u16>> = link_groups.collect();
+            .map(|link_group| self.free_gpus_in(link_group, gpu_match))
+            .collect();
         keep_one_model(class, &mut link_groups, count);
         link_groups.retain(|free| !free.is_empty());
         let tightest = link_groups
@@ -151,7 +155,7 @@ impl NodeFreeResources {
         if let Some(free) = tightest {
             return free[..count].to_vec();
         }
-        link_groups.sort_by_key(|free| std::cmp::Reverse(free.len()));
+        link_groups.sort_by_key(|free| Reverse(free.len()));
         link_groups.into_iter().flatten().take(count).collect()
     }
 
@@ -159,11 +163,7 @@ impl NodeFreeResources {
         let is_free = |&gpu: &u16| {
             self.gpus[usize::from(gpu)] >= WHOLE_GPU && gpu_match.accepts(usize::from(gpu))
         };
-        link_group
-            .iter()
-            .copied()
-            .filter(|gpu| is_free(gpu))
-            .collect()
+        link_group.iter().copied().filter(is_free).collect()
     }
 }
 
@@ -184,7 +184,7 @@ fn keep_one_model(class: &NodeClass, link_groups: &mut [Vec<u16>], count: usize)
         |candidate: &&GpuInfo| free().filter(|gpu| gpu.model == candidate.model).count() >= count;
     let best = free()
         .filter(has_enough)
-        .min_by_key(|gpu| std::cmp::Reverse(gpu.mem_bytes));
+        .min_by_key(|gpu| Reverse(gpu.mem_bytes));
     if let Some(best) = best {
         for link_group in link_groups {
             link_group.retain(|gpu| gpus[usize::from(*gpu)].model == best.model);
@@ -215,12 +215,12 @@ pub(crate) fn worker_slots(
 ) -> u32 {
     let max_workers = max_workers.min(resources.max_per_node());
     // Free amounts are negative while a nomination overlaps its victims.
-    let fit_count = |free: i64, need: i64| match need {
-        _ if free < 0 => 0,
-        0 => max_workers,
-        need => u32::try_from(free / need)
-            .unwrap_or(max_workers)
-            .min(max_workers),
+    let fit_count = |free: i64, need: i64| {
+        if free < 0 {
+            return 0;
+        }
+        let fit = free.checked_div(need).unwrap_or(i64::MAX);
+        u32::try_from(fit).unwrap_or(max_workers).min(max_workers)
     };
     let host_slots = fit_count(cpu, i64::from(resources.millicpu))
         .min(fit_count(mem, signed_bytes(resources.mem_bytes)));
@@ -231,16 +231,15 @@ pub(crate) fn worker_slots(
     if need == 0 {
         return host_slots;
     }
-    let matching = || {
-        gpus.iter()
-            .enumerate()
-            .filter(|(gpu, _)| gpu_match.accepts(*gpu))
-            .map(|(_, &free)| free)
-    };
+    let matching = gpus
+        .iter()
+        .enumerate()
+        .filter(|(gpu, _)| gpu_match.accepts(*gpu))
+        .map(|(_, &free)| free);
     let fit = if need < WHOLE_GPU {
-        matching().map(|free| i64::from(free.max(0) / need)).sum()
+        matching.map(|free| i64::from(free.max(0) / need)).sum()
     } else {
-        let whole = matching().filter(|&free| free >= WHOLE_GPU).count();
+        let whole = matching.filter(|&free| free >= WHOLE_GPU).count();
         i64::try_from(whole).unwrap_or(0) / i64::from(resources.devices())
     };
     host_slots.min(u32::try_from(fit).unwrap_or(max_workers))
@@ -255,7 +254,7 @@ mod tests {
 
     #[test]
     fn display_gpu_is_picked_last() {
-        let gpu = |(model, mem_bytes, nvlink_group): (&str, u64, u16)| GpuInfo {
+        let gpu = |model: &str, mem_bytes: u64, nvlink_group: u16| GpuInfo {
             model: model.into(),
             mem_bytes,
             nvlink_group,
@@ -263,9 +262,7 @@ mod tests {
             numa: 0,
         };
         let spec = NodeSpec {
-            gpus: [("a100", 80, 0), ("display", 4, 1), ("a100", 80, 2)]
-                .map(gpu)
-                .into(),
+            gpus: [gpu("a100", 80, 0), gpu("display", 4, 1), gpu("a100", 80, 2)].into(),
             ..NodeSpec::default()
         };
         let class = NodeClass {

@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use berth_types::ResourceCounts;
-use berth_types::{GpuShare, GroupSpec, MILLI, TopologyLayer};
+use berth_types::{GpuShare, GroupSpec, MILLI, ResourceCounts, TopologyLayer};
 
 use crate::capacity::free::{signed_bytes, signed_milli};
 use crate::capacity::shape::{GpuMatch, RequestShape};
@@ -24,12 +23,14 @@ pub(crate) type AssignedWorkers = Vec<(u32, Vec<GpuShare>)>;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CandidateNode {
     pub(crate) slots: u32,
+    /// True if the job already has workers on this node.
     touched: bool,
     whole_gpus: u16,
     node_index: u32,
 }
 
 /// The resources that all workers of a job need together.
+#[derive(Default)]
 struct TotalDemand {
     whole_gpus: u32,
     /// The largest fractional request, in milli-GPUs.
@@ -42,14 +43,7 @@ struct TotalDemand {
 
 impl TotalDemand {
     fn new(groups: &[GroupSpec], sizes: &[u32]) -> Self {
-        let mut demand = Self {
-            whole_gpus: 0,
-            max_fraction: 0,
-            milligpu: 0,
-            cpu: 0,
-            mem: 0,
-            counted: ResourceCounts::default(),
-        };
+        let mut demand = Self::default();
         for (group, &size) in groups.iter().zip(sizes) {
             let resources = &group.resources;
             if resources.milligpu >= MILLI {
@@ -109,6 +103,8 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         order
     }
 
+    /// Places all workers on the node with the fewest free GPUs that fits them. A single fractional worker prefers a
+    /// GPU that is already in use.
     pub(crate) fn on_one_node(&mut self, sizes: &[u32]) -> Option<Vec<AssignedWorkers>> {
         let demand = TotalDemand::new(self.shape.groups, sizes);
         if let ([group], [1]) = (self.shape.groups, sizes)
@@ -116,9 +112,10 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
             && let Some(node_index) =
                 self.fullest_shared_node(signed_milli(group.resources.milligpu), &demand)
         {
-            return self.assign_all(node_index, sizes);
+            return self.assign_groups(node_index, sizes, &self.largest_first());
         }
-        let whole = u16::try_from(demand.whole_gpus).ok()?;
+
+        let needed_gpus = u16::try_from(demand.whole_gpus).ok()?;
         let order = self.largest_first();
         let mut best: Option<((u16, u32), Vec<AssignedWorkers>)> = None;
         for class in (0u32..).take(self.capacity.classes.len()) {
@@ -126,11 +123,10 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                 continue;
             }
             let free = self.capacity.free_for(class, self.mask);
-            for (whole, node_index) in free.nodes_with(class, whole, demand.max_fraction) {
-                if best
-                    .as_ref()
-                    .is_some_and(|(key, _)| *key <= (whole, node_index))
-                {
+            for (free_gpus, node_index) in free.nodes_with(class, needed_gpus, demand.max_fraction)
+            {
+                let key = (free_gpus, node_index);
+                if best.as_ref().is_some_and(|(best_key, _)| *best_key <= key) {
                     break;
                 }
                 *self.checks += 1;
@@ -138,7 +134,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                     continue;
                 }
                 if let Some(assigned) = self.assign_groups(node_index, sizes, &order) {
-                    best = Some(((whole, node_index), assigned));
+                    best = Some((key, assigned));
                     break;
                 }
             }
@@ -155,14 +151,16 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                 continue;
             }
             let free = self.capacity.free_for(class, self.mask);
-            let found = free.partial_gpus[class as usize]
-                .range((need, 0, 0)..)
-                .find(|(_, node_index, gpu)| {
-                    *self.checks += 1;
-                    gpu_match.accepts(usize::from(*gpu)) && self.node_may_fit(*node_index, demand)
-                });
-            let found = found.map(|&(milligpu, node_index, _)| (milligpu, node_index));
-            best = best.into_iter().chain(found).min();
+            for &(milligpu, node_index, gpu) in
+                free.partial_gpus[class as usize].range((need, 0, 0)..)
+            {
+                *self.checks += 1;
+                if gpu_match.accepts(usize::from(gpu)) && self.node_may_fit(node_index, demand) {
+                    let found = (milligpu, node_index);
+                    best = Some(best.map_or(found, |best| best.min(found)));
+                    break;
+                }
+            }
         }
         best.map(|(_, node_index)| node_index)
     }
@@ -175,10 +173,6 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
             && amounts.mem[node_index as usize] >= demand.mem
             && amounts.counted_fit(node_index, node, &demand.counted) > 0
             && u64::from(node.gpu_count) * u64::from(MILLI) >= demand.milligpu
-    }
-
-    fn assign_all(&self, node_index: u32, sizes: &[u32]) -> Option<Vec<AssignedWorkers>> {
-        self.assign_groups(node_index, sizes, &self.largest_first())
     }
 
     /// Assigns all workers to one node, or returns `None`.
@@ -214,6 +208,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         let domains = &*self.capacity.domains;
         let is_near = |layer: &TopologyLayer| max_layer.is_none_or(|max_layer| *layer <= max_layer);
         let mut layers = domains.layers().filter(is_near).peekable();
+        // Without an eligible layer, skip the search for candidates.
         layers.peek()?;
         let largest_group = *self.largest_first().first()?;
         let candidates = self.candidates(largest_group, None, sizes[largest_group]);
@@ -244,14 +239,11 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
             if total < u64::from(sizes[largest_group]) {
                 continue;
             }
-            slots.sort_unstable_by_key(|&n| Reverse(n));
-            let mut missing = sizes[largest_group];
-            let used = slots.iter().take_while(|&&n| {
-                let needed = missing > 0;
-                missing = missing.saturating_sub(n);
-                needed
-            });
-            domains.push((used.count(), total, domain));
+            domains.push((
+                nodes_needed(&mut slots, sizes[largest_group]),
+                total,
+                domain,
+            ));
         }
         domains.sort_unstable();
         domains
@@ -319,6 +311,8 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                 node.node_index,
             )
         });
+
+        // Fill the largest nodes until one node can take all remaining workers, then use the tightest such node.
         let mut workers = AssignedWorkers::with_capacity(size as usize);
         let mut remaining = size;
         let mut largest = candidates.iter();
@@ -328,10 +322,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
             let tightest = rest[..enough]
                 .iter()
                 .min_by_key(|node| (node.slots, !node.touched, node.whole_gpus, node.node_index));
-            let candidate = match tightest {
-                Some(candidate) => candidate,
-                None => largest.next()?,
-            };
+            let candidate = tightest.or_else(|| largest.next())?;
             let count = candidate.slots.min(remaining);
             self.assign_workers(candidate.node_index, index, count, &mut workers)?;
             remaining -= count;
@@ -368,14 +359,12 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         max_workers: u32,
     ) -> Vec<CandidateNode> {
         let resources = &self.shape.groups[index].resources;
-        let is_whole = resources.milligpu >= MILLI;
-        let whole = if is_whole { resources.devices() } else { 0 };
-        let share = if is_whole {
-            0
+        let (needed_gpus, share) = if resources.milligpu >= MILLI {
+            (resources.devices(), 0)
         } else {
-            signed_milli(resources.milligpu)
+            (0, signed_milli(resources.milligpu))
         };
-        let Ok(whole) = u16::try_from(whole) else {
+        let Ok(needed_gpus) = u16::try_from(needed_gpus) else {
             return Vec::new();
         };
         let mut candidates = Vec::new();
@@ -385,7 +374,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                 continue;
             }
             let free = self.capacity.free_for(class, self.mask);
-            for (whole, node_index) in free.nodes_with(class, whole, share) {
+            for (whole_gpus, node_index) in free.nodes_with(class, needed_gpus, share) {
                 *self.checks += 1;
                 let node = &self.capacity.nodes[node_index as usize];
                 let is_near = within.is_none_or(|(layer, domain)| {
@@ -401,11 +390,9 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                         let gpus = &free.amounts.gpus[node.gpu_range()];
                         let cpu = free.amounts.cpu[node_index as usize];
                         let mem = free.amounts.mem[node_index as usize];
-                        let max_workers = max_workers.min(free.amounts.counted_fit(
-                            node_index,
-                            node,
-                            &resources.counted,
-                        ));
+                        let counted = &resources.counted;
+                        let max_workers =
+                            max_workers.min(free.amounts.counted_fit(node_index, node, counted));
                         gpu_pick::worker_slots(gpus, cpu, mem, resources, gpu_match, max_workers)
                     }
                 };
@@ -413,7 +400,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                     candidates.push(CandidateNode {
                         slots,
                         touched: touched.is_some(),
-                        whole_gpus: whole,
+                        whole_gpus,
                         node_index,
                     });
                 }
@@ -421,6 +408,17 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         }
         candidates
     }
+}
+
+/// Returns how many nodes `workers` need if those with the most `slots` are filled first.
+fn nodes_needed(slots: &mut [u32], mut workers: u32) -> usize {
+    slots.sort_unstable_by_key(|&count| Reverse(count));
+    let mut nodes = 0;
+    while workers > 0 && nodes < slots.len() {
+        workers = workers.saturating_sub(slots[nodes]);
+        nodes += 1;
+    }
+    nodes
 }
 
 fn total_slots(candidates: &[CandidateNode]) -> u64 {

@@ -1,7 +1,7 @@
 //! Data locality: a job prefers nodes that have its datasets if it fits there equally well. It never waits for them.
 
 use berth_state::{Job, State};
-use berth_types::NodeId;
+use berth_types::{NodeId, TaskPlacement};
 
 use crate::capacity::shape::RequestShape;
 use crate::capacity::{BackfillMask, ClusterCapacity};
@@ -24,11 +24,8 @@ pub(crate) fn place_near_datasets(
     shape: &RequestShape<'_>,
     baseline: &JobPlacement,
 ) -> Option<JobPlacement> {
-    if baseline
-        .tasks
-        .iter()
-        .all(|task| has_datasets(state, job, task.node))
-    {
+    let is_local = |task: &TaskPlacement| has_datasets(state, job, task.node);
+    if baseline.tasks.iter().all(is_local) {
         return None;
     }
     let open = capacity.nodes.iter().filter(|node| !node.closed);
@@ -40,14 +37,13 @@ pub(crate) fn place_near_datasets(
     capacity.set_closed(&uncached, true);
     let local = place(capacity, shape, &baseline.sizes, mask, checks);
     capacity.set_closed(&uncached, false);
-    let models = |placement: &JobPlacement| -> Vec<_> {
-        let tasks = placement.tasks.iter();
-        tasks
-            .map(|task| {
-                let gpus = &state.nodes.get(&task.node)?.spec.gpus;
-                Some(&gpus.get(usize::from(task.gpus.first()?.gpu))?.model)
-            })
-            .collect()
+
+    let model = |task: &TaskPlacement| {
+        let gpus = &state.nodes.get(&task.node)?.spec.gpus;
+        Some(&gpus.get(usize::from(task.gpus.first()?.gpu))?.model)
     };
-    local.filter(|local| local.spread <= baseline.spread && models(local) == models(baseline))
+    let baseline_models = baseline.tasks.iter().map(model);
+    local.filter(|local| {
+        local.spread <= baseline.spread && local.tasks.iter().map(model).eq(baseline_models)
+    })
 }

@@ -1,14 +1,14 @@
 //! Moves a running job away from given or lost nodes.
 
-use berth_types::{NodeId, TaskPlacement};
+use berth_state::command::{Eviction, JobStart, PlanBundle};
+use berth_state::{Job, State};
+use berth_types::NodeId;
 
 use crate::capacity::shape::ShapeTable;
 use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::evict::{is_evictable, live_placements};
 use crate::guarantees::preemption::{can_move, needs_checkpoint};
 use crate::place::place;
-use berth_state::command::{Eviction, JobStart, PlanBundle};
-use berth_state::{Job, State};
 
 /// Plans a move off the `avoided` nodes at the same size, counting the job's own resources as free. No user asked for
 /// the move, so it happens at a checkpoint or not at all.
@@ -19,7 +19,8 @@ pub fn relocate(
     reason: &str,
     now_ms: u64,
 ) -> Option<PlanBundle> {
-    if !is_evictable(state, job) || !can_move(state, job, false, now_ms) {
+    let known_to_checkpoint = false;
+    if !is_evictable(state, job) || !can_move(state, job, known_to_checkpoint, now_ms) {
         return None;
     }
     let attempt = job.attempt.as_ref()?;
@@ -27,19 +28,15 @@ pub fn relocate(
     for task in attempt.workers() {
         *sizes.get_mut(usize::from(task.placement.group))? += 1;
     }
-    let current: Vec<TaskPlacement> = live_placements(job);
+
     let mut capacity = ClusterCapacity::from_state(state);
-    capacity.release(&job.spec.groups, &current);
+    capacity.release(&job.spec.groups, &live_placements(job));
     capacity.set_closed(avoided, true);
     let mut shapes = ShapeTable::new();
-    let shape = shapes.intern(&job.spec, &capacity);
-    let placement = place(
-        &capacity,
-        shapes.get(shape),
-        &sizes,
-        BackfillMask::ALL,
-        &mut 0,
-    )?;
+    let shape_id = shapes.intern(&job.spec, &capacity);
+    let shape = shapes.get(shape_id);
+    let placement = place(&capacity, shape, &sizes, BackfillMask::ALL, &mut 0)?;
+
     let eviction = Eviction {
         job: job.id,
         epoch: attempt.epoch,

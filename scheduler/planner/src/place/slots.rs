@@ -18,8 +18,12 @@ pub(crate) fn validate(
     slots: &[TaskPlacement],
     mask: BackfillMask,
 ) -> Option<JobPlacement> {
-    let sizes =
-        group_sizes(shape, slots).filter(|_| respects_per_node_limit(shape.groups, slots))?;
+    let sizes = group_sizes(shape, slots)?;
+    if !respects_per_node_limit(shape.groups, slots) {
+        return None;
+    }
+
+    let needs_port = slots.len() > 1;
     let mut free_by_node: BTreeMap<u32, NodeFreeResources> = BTreeMap::new();
     let within = shape.within();
     let first = &capacity.nodes[capacity.node_index(slots.first()?.node)? as usize].record;
@@ -31,8 +35,7 @@ pub(crate) fn validate(
         let gpu_match = &shape.matches[group][node.class as usize];
         let is_near =
             within.is_none_or(|within| within.is_same_domain(&first.spec, &node.record.spec));
-        if !node.is_open(capacity.access, slots.len() > 1) || *gpu_match == GpuMatch::No || !is_near
-        {
+        if !node.is_open(capacity.access, needs_port) || *gpu_match == GpuMatch::No || !is_near {
             return None;
         }
         let free = free_by_node
@@ -42,6 +45,7 @@ pub(crate) fn validate(
             return None;
         }
     }
+
     let spread = if free_by_node.len() == 1 {
         PlacementSpread::Node
     } else {
@@ -64,15 +68,18 @@ pub(crate) fn validate(
 /// True if no node has more workers of a group than the group's `per_node` allows.
 pub(crate) fn respects_per_node_limit(groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
     let mut counts = BTreeMap::new();
-    tasks.iter().all(|task| {
-        let group = groups.get(usize::from(task.group));
-        let limit = group.map_or(0, |group| group.resources.per_node);
-        limit == 0 || {
+    for task in tasks {
+        if let Some(group) = groups.get(usize::from(task.group))
+            && group.resources.per_node > 0
+        {
             let count = counts.entry((task.group, task.node)).or_insert(0);
             *count += 1;
-            *count <= limit
+            if *count > group.resources.per_node {
+                return false;
+            }
         }
-    })
+    }
+    true
 }
 
 /// Returns the workers per group, provided that ranks count from 0, groups are in spec order, and the sizes are
@@ -92,6 +99,7 @@ fn group_sizes(shape: &RequestShape<'_>, slots: &[TaskPlacement]) -> Option<Vec<
     sizes_valid.then_some(sizes)
 }
 
+/// Subtracts a task from `free`. Returns false if it is invalid or does not fit, in which case `free` is unusable.
 fn allocate_task(
     free: &mut NodeFreeResources,
     resources: &WorkerResources,
@@ -102,19 +110,18 @@ fn allocate_task(
     free.mem -= signed_bytes(resources.mem_bytes);
     let counted_fit = resources.counted.fit_count(&free.counted, &NO_COUNTS) > 0;
     free.counted.remove(&resources.counted);
-    let share = resources.milligpu.min(MILLI);
-    let shares_valid = task.gpus.len() == resources.devices() as usize
-        && task.gpus.is_sorted_by(|a, b| a.gpu < b.gpu)
-        && task
-            .gpus
-            .iter()
-            .all(|s| s.milligpu == share && gpu_match.accepts(usize::from(s.gpu)));
-    let gpus_fit = task.gpus.iter().all(|s| {
-        let Some(gpu_free) = free.gpus.get_mut(usize::from(s.gpu)) else {
+    for share in &task.gpus {
+        let gpu = usize::from(share.gpu);
+        let Some(gpu_free) = free.gpus.get_mut(gpu) else {
             return false;
         };
-        *gpu_free -= signed_milli(s.milligpu).min(WHOLE_GPU);
-        *gpu_free >= 0
-    });
-    shares_valid && gpus_fit && counted_fit && free.cpu >= 0 && free.mem >= 0
+        *gpu_free -= signed_milli(share.milligpu).min(WHOLE_GPU);
+        let is_requested_size = share.milligpu == resources.milligpu.min(MILLI);
+        if *gpu_free < 0 || !is_requested_size || !gpu_match.accepts(gpu) {
+            return false;
+        }
+    }
+    let gpus_valid = task.gpus.len() == resources.devices() as usize
+        && task.gpus.is_sorted_by(|a, b| a.gpu < b.gpu);
+    gpus_valid && counted_fit && free.cpu >= 0 && free.mem >= 0
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use berth_state::{Job, PendingKey, State};
 use berth_types::{Attempt, GroupSpec, JobSpec, NodeId, TaskPhase, TaskPlacement};
 
 use crate::capacity::shape::ShapeTable;
 use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::place::place;
-use berth_state::{Job, PendingKey, State};
 
 /// A job that has been pending for less than this may just be waiting for the next round.
 const MIN_WAIT_MS: u64 = 2_000;
@@ -26,18 +26,16 @@ pub fn uncontended_capacity(state: &State, now_ms: u64) -> SpareCapacity<'_> {
     let mut shapes = ShapeTable::new();
     let mut contended = BTreeSet::new();
     let has_waited = |key: &PendingKey| {
-        let since_ms = state
-            .job(key.job)
-            .map(|job| job.submitted_ms.max(job.not_before_ms));
-        since_ms.is_some_and(|since_ms| since_ms.saturating_add(MIN_WAIT_MS) <= now_ms)
+        state.job(key.job).is_some_and(|job| {
+            let since_ms = job.submitted_ms.max(job.not_before_ms);
+            since_ms.saturating_add(MIN_WAIT_MS) <= now_ms
+        })
     };
-    for (request, _) in state
-        .request_groups
-        .iter()
-        .filter(|(_, group)| group.iter().any(has_waited))
-    {
-        let shape = shapes.intern(request.spec(), &capacity);
-        contended.extend(shapes.get(shape).classes());
+    for (request, group) in state.request_groups.iter() {
+        if group.iter().any(has_waited) {
+            let shape = shapes.intern(request.spec(), &capacity);
+            contended.extend(shapes.get(shape).classes());
+        }
     }
     for entry in &mut capacity.nodes {
         entry.closed = contended.contains(&entry.class);
@@ -62,7 +60,7 @@ impl SpareCapacity<'_> {
     /// True if a pending job could use this node, were it free.
     pub fn is_contended(&self, node: NodeId) -> bool {
         let node_index = self.capacity.node_index(node);
-        let entry = node_index.and_then(|entry| self.capacity.nodes.get(entry as usize));
+        let entry = node_index.and_then(|index| self.capacity.nodes.get(index as usize));
         entry.is_some_and(|entry| self.contended.contains(&entry.class))
     }
 
@@ -73,22 +71,23 @@ impl SpareCapacity<'_> {
         attempt: &Attempt,
         original: &TaskPlacement,
     ) -> Option<TaskPlacement> {
-        let copies = self
-            .state
-            .speculations_of(job.id)
-            .map(|(_, copy)| &copy.task);
+        let state = self.state;
+        let copies = || state.speculations_of(job.id).map(|(_, copy)| copy);
         let failed = attempt
             .tasks
             .iter()
-            .chain(copies)
+            .chain(copies().map(|copy| &copy.task))
             .filter(|task| matches!(task.phase, TaskPhase::Ended { code, .. } if code != 0));
         // An agent that has stopped one rank's lost copy never starts another rank of that attempt.
-        let copies = self.state.speculations_of(job.id);
-        let avoided = failed
+        let earlier_nodes = copies().flat_map(|copy| copy.nodes_before.iter().copied());
+        let avoided: Vec<NodeId> = failed
             .map(|task| task.placement.node)
-            .chain(copies.flat_map(|(_, copy)| copy.nodes_before.iter().copied()))
-            .chain([original.node]);
-        let avoided: Vec<NodeId> = avoided.filter(|node| !self.is_contended(*node)).collect();
+            .chain(earlier_nodes)
+            .chain([original.node])
+            // Contended nodes are already closed, and must not be reopened below.
+            .filter(|node| !self.is_contended(*node))
+            .collect();
+
         let group = job.spec.groups.get(usize::from(original.group))?;
         let single_worker = JobSpec {
             groups: vec![GroupSpec {
@@ -100,14 +99,9 @@ impl SpareCapacity<'_> {
         };
         self.capacity.set_closed(&avoided, true);
         let mut shapes = ShapeTable::new();
-        let shape = shapes.intern(&single_worker, &self.capacity);
-        let placement = place(
-            &self.capacity,
-            shapes.get(shape),
-            &[1],
-            BackfillMask::ALL,
-            &mut 0,
-        );
+        let shape_id = shapes.intern(&single_worker, &self.capacity);
+        let shape = shapes.get(shape_id);
+        let placement = place(&self.capacity, shape, &[1], BackfillMask::ALL, &mut 0);
         self.capacity.set_closed(&avoided, false);
         let found = placement?.tasks.into_iter().next()?;
         Some(TaskPlacement {

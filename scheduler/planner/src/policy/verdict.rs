@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{JobId, PolicyChange, PolicyExplanation, PolicyStats};
-
 use berth_state::command::{Command, PolicyCommand};
+use berth_types::{JobId, PolicyChange, PolicyExplanation, PolicyStats};
 
 /// The evaluation of the learned policy in one round.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -61,6 +60,7 @@ impl FallbackReason {
 }
 
 impl GuardVerdict {
+    /// Counts this verdict in the policy's running statistics.
     pub fn add_to(&self, tally: &mut PolicyStats) {
         tally.decisions += 1;
         if let Some(fallback) = self.fallback {

@@ -1,6 +1,7 @@
 //! On a large cluster, most rounds stop at a queue depth, as with Slurm's `default_queue_depth`.
 //!
-//! Such a quick pass plans a prefix of what a full pass would, so no job overtakes another. Deeper jobs backfill in the next full pass.
+//! Such a quick pass plans a prefix of what a full pass would, so no job overtakes another. Deeper jobs backfill in the
+//! next full pass.
 
 use super::team_queue::QueueItem;
 use crate::policy::{PolicyAction, Proposal, ProposedBundle};
@@ -15,6 +16,7 @@ pub(crate) struct QuickPass {
     /// might not propose them again.
     changes_left: usize,
     bundles_planned: usize,
+    /// Number of items examined since the plan last grew.
     depth: usize,
 }
 
@@ -53,13 +55,16 @@ impl SchedulingRound<'_> {
             pass.depth = 0;
         }
         if pass.depth >= QUEUE_DEPTH && pass.changes_left == 0 {
-            self.plan.wake_ms = Some(self.plan.wake_ms.unwrap_or(u64::MAX).min(pass.next_full_ms));
+            let next_full_ms = pass.next_full_ms;
+            self.request_round_by(next_full_ms);
             return true;
         }
         pass.depth += 1;
-        pass.changes_left -= usize::from(
-            matches!(item, QueueItem::Bundle(bundle, _) if changes_running_jobs(bundle)),
-        );
+        if let QueueItem::Bundle(bundle, _) = item
+            && changes_running_jobs(bundle)
+        {
+            pass.changes_left -= 1;
+        }
         false
     }
 }

@@ -4,6 +4,7 @@
 //! under all limits and guarantees. Only then is it moved, and the real round sees it in its new queue.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use berth_state::{Job, Node, State, resolve};
 use berth_types::{GroupSpec, JobId, JobSpec, MILLI};
@@ -23,6 +24,7 @@ impl Planner {
         limits: &PlanLimits,
     ) -> Vec<(JobId, String)> {
         let mut moves = Vec::new();
+        // The jobs that start given `moves`. Computed on first use, since it costs a trial round.
         let mut started = None;
         let groups = multi_queue_groups(view);
         let choices = groups
@@ -30,18 +32,18 @@ impl Planner {
             .map(|group| group[0].spec.queues().count())
             .max()
             .unwrap_or(0);
+        // Try every group's first queue, then every group's second, and so on.
         for choice in 0..choices {
             let mut trial_moves = Vec::new();
             for group in &groups {
-                let Some(queue) = group[0]
-                    .spec
-                    .queues()
-                    .nth(choice)
-                    .filter(|queue| *queue != group[0].spec.queue)
-                else {
+                let head = group[0];
+                let Some(queue) = head.spec.queues().nth(choice) else {
                     continue;
                 };
-                let max_jobs = resolve::moved_spec(&view.state, group[0], queue)
+                if queue == head.spec.queue {
+                    continue;
+                }
+                let max_jobs = resolve::moved_spec(&view.state, head, queue)
                     .map_or(0, |spec| max_fitting_jobs(&view.state, &spec));
                 if max_jobs > 0 {
                     let started = started.get_or_insert_with(|| self.trial_starts(view, limits));
@@ -68,14 +70,11 @@ impl Planner {
             remaining: RemainingJobs::InQueueOrder,
             ..Proposal::default()
         };
-        let plan = self.plan(
-            view,
-            &proposal,
-            &PlanLimits {
-                explain: false,
-                ..limits.clone()
-            },
-        );
+        let limits = PlanLimits {
+            explain: false,
+            ..limits.clone()
+        };
+        let plan = self.plan(view, &proposal, &limits);
         plan.bundles
             .iter()
             .flat_map(|bundle| &bundle.starts)
@@ -90,16 +89,15 @@ fn multi_queue_groups(view: &ClusterSnapshot) -> Vec<Vec<&Job>> {
     if state.queues.len() < 2 || !state.keeps_requests() {
         return Vec::new();
     }
-    let groups = state
+    let mut groups: Vec<_> = state
         .request_groups
         .iter()
-        .filter(|(request, _)| request.spec().has_several_queues());
-    let mut groups = Vec::from_iter(groups.map(|(_, group)| group));
+        .filter(|(request, _)| request.spec().has_several_queues())
+        .map(|(_, group)| group)
+        .collect();
     groups.sort_by_key(|group| group.get_min());
-    if let Some(rest) = groups
-        .get_mut(GROUPS_PER_ROUND..)
-        .filter(|rest| !rest.is_empty())
-    {
+    if groups.len() > GROUPS_PER_ROUND {
+        let rest = &mut groups[GROUPS_PER_ROUND..];
         rest.rotate_left((view.round as usize).wrapping_mul(GROUPS_PER_ROUND) % rest.len());
     }
     let is_eligible =
@@ -116,23 +114,26 @@ fn multi_queue_groups(view: &ClusterSnapshot) -> Vec<Vec<&Job>> {
 
 /// Returns an upper bound on how many jobs with this spec fit into free or borrowed resources.
 fn max_fitting_jobs(state: &State, spec: &JobSpec) -> usize {
-    let jobs = |group: &GroupSpec| {
-        let named = group.nodes.iter().filter_map(|name| state.node_named(name));
-        let nodes = named.chain(state.nodes.values().take_while(|_| group.nodes.is_empty()));
-        let workers = nodes
-            .filter(|node| node.is_schedulable())
-            .map(|node| workers_on(state, node, group));
-        workers.fold(0, u64::saturating_add) / u64::from(group.min_workers.max(1))
+    let fitting_jobs = |group: &GroupSpec| {
+        let add_node =
+            |sum: u64, node: &Arc<Node>| sum.saturating_add(workers_on(state, node, group));
+        let workers = if group.nodes.is_empty() {
+            state.nodes.values().fold(0, add_node)
+        } else {
+            let named = group.nodes.iter().filter_map(|name| state.node_named(name));
+            named.fold(0, add_node)
+        };
+        workers / u64::from(group.min_workers.max(1))
     };
-    spec.groups
-        .iter()
-        .map(jobs)
-        .min()
-        .unwrap_or(0)
-        .min(MAX_MOVES as u64) as usize
+    let jobs = spec.groups.iter().map(fitting_jobs).min().unwrap_or(0);
+    jobs.min(MAX_MOVES as u64) as usize
 }
 
+/// Returns an upper bound on the workers that fit on a node. A node where some job borrows GPUs counts as empty.
 fn workers_on(state: &State, node: &Node, group: &GroupSpec) -> u64 {
+    if !node.is_schedulable() {
+        return 0;
+    }
     let spec = &*node.spec;
     let borrows = |id: &JobId| {
         state.resizable.contains(id)
@@ -143,20 +144,17 @@ fn workers_on(state: &State, node: &Node, group: &GroupSpec) -> u64 {
     if node.jobs.keys().any(borrows) {
         return group.max_workers_on(spec, spec.millicpu, spec.mem_bytes);
     }
-    let free = node
+    let free_milligpu: u64 = node
         .gpus
         .iter()
-        .map(|gpu| u64::from(MILLI).saturating_sub(gpu.milligpu.into()));
-    match free
-        .sum::<u64>()
-        .checked_div(group.resources.milligpu.into())
-        .unwrap_or(u64::MAX)
-    {
-        0 => 0,
-        gpu_fit => gpu_fit.min(group.max_workers_on(
-            spec,
-            spec.millicpu.saturating_sub(node.used_millicpu),
-            spec.mem_bytes.saturating_sub(node.used_mem_bytes),
-        )),
+        .map(|gpu| u64::from(MILLI).saturating_sub(gpu.milligpu.into()))
+        .sum();
+    let per_worker = u64::from(group.resources.milligpu);
+    let gpu_fit = free_milligpu.checked_div(per_worker).unwrap_or(u64::MAX);
+    if gpu_fit == 0 {
+        return 0;
     }
+    let free_millicpu = spec.millicpu.saturating_sub(node.used_millicpu);
+    let free_mem_bytes = spec.mem_bytes.saturating_sub(node.used_mem_bytes);
+    gpu_fit.min(group.max_workers_on(spec, free_millicpu, free_mem_bytes))
 }

@@ -8,7 +8,7 @@ use berth_state::{Job, State};
 use berth_types::JobId;
 
 use super::QueueAccounts;
-use super::team_queue::{QueueItem, TeamQueue, is_start};
+use super::team_queue::{AdvancePast, QueueItem, TeamQueue, is_start};
 use super::tournament::{FairShareTournament, QueueHead};
 use super::usage::{UsageTracker, usage_weight};
 use crate::policy::{ClusterSnapshot, PolicyAction, Proposal, ProposedBundle, RemainingJobs};
@@ -31,20 +31,24 @@ pub fn order_pending(view: &ClusterSnapshot, ranked: impl Iterator<Item = JobId>
         .iter()
         .map(|team_queue| head_of(state, &queues, team_queue));
     let mut tournament = FairShareTournament::new(state, &queues, heads.collect());
+
     let nominated = state
         .nominations
         .keys()
         .filter(|id| !state.active.contains(*id));
     let mut order = Vec::from_iter(nominated.copied());
     let mut seen: BTreeSet<_> = order.iter().copied().collect();
-    while let Some(index) = tournament.pop()
+    while let Some(winner) = tournament.pop()
         && order.len() < MAX_WAIT_REASONS
     {
-        let team_queue = &mut team_queues[index];
+        let team_queue = &mut team_queues[winner];
         let Some(item) = team_queue.peek() else { break };
-        if let Some(job) = item.job().filter(|job| {
-            job.is_pending() && job.not_before_ms <= view.now_ms && seen.insert(job.id)
-        }) {
+        if let Some(job) = item.job()
+            && job.is_pending()
+            && job.not_before_ms <= view.now_ms
+            && seen.insert(job.id)
+        {
+            // Charge the job as if it started, so that fair share moves on to others.
             order.push(job.id);
             usage.add(&job.spec, usage_weight(job.spec.min_milligpu()));
             if let Some(teams) = &mut queues.teams {
@@ -54,11 +58,11 @@ pub fn order_pending(view: &ClusterSnapshot, ranked: impl Iterator<Item = JobId>
                 account.added += job.spec.min_milligpu();
             }
         }
-        team_queue.advance(item, false, &mut usage);
+        team_queue.advance(item, AdvancePast::Item, &mut usage);
         if let QueueItem::Overdue(_) = item {
             team_queue.rerank(&mut usage);
         }
-        tournament.put_back(&queues, index, head_of(state, &queues, team_queue));
+        tournament.put_back(&queues, winner, head_of(state, &queues, team_queue));
     }
     order
 }
@@ -68,11 +72,10 @@ fn head_of<'a>(
     queues: &QueueAccounts<'a>,
     team_queue: &TeamQueue<'a>,
 ) -> Option<QueueHead<'a>> {
-    let head = team_queue
-        .peek()?
-        .job()
-        .map(|job| QueueHead::for_job(state, queues, job));
-    Some(head.unwrap_or_default())
+    Some(match team_queue.peek()?.job() {
+        Some(job) => QueueHead::for_job(state, queues, job),
+        None => QueueHead::default(),
+    })
 }
 
 /// Returns the pending jobs that a proposal names, in its order.
@@ -127,9 +130,11 @@ impl QueueOrder {
                         && state.team_queue_of(&job.spec) == state.team_queue_of(&next.spec)
                 })
             };
-            let other =
-                unranked.next_if(|key| ranked.peek().is_none_or(|next| outranks(key.job, next)));
-            other.map(|key| key.job).or_else(|| Some(ranked.next()?.id))
+            // An unranked job goes last, unless it outranks the next ranked job within their team queue.
+            match unranked.next_if(|key| ranked.peek().is_none_or(|next| outranks(key.job, next))) {
+                Some(key) => Some(key.job),
+                None => ranked.next().map(|job| job.id),
+            }
         })
     }
 

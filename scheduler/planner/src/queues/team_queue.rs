@@ -26,6 +26,13 @@ pub(crate) enum QueueItem<'a> {
     Pending(&'a Job),
 }
 
+/// How far [`TeamQueue::advance`] moves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AdvancePast {
+    Item,
+    RequestGroup,
+}
+
 /// The jobs of one user, or of all users if the queue has no fair share.
 #[derive(Default)]
 struct UserQueue<'a> {
@@ -45,8 +52,14 @@ enum UserPrecedence {
     Usage(i128),
 }
 
-/// Priority, precedence, the user's first job and the user queue's index. The smallest goes first.
-type UserRank = (Reverse<i32>, UserPrecedence, JobId, usize);
+/// A user's position within a team queue. The smallest goes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct UserRank {
+    priority: Reverse<i32>,
+    precedence: UserPrecedence,
+    first_job: JobId,
+    index: usize,
+}
 
 /// The items of one queue and team that a round has yet to examine.
 pub(crate) struct TeamQueue<'a> {
@@ -94,38 +107,39 @@ fn primary_job<'a>(state: &'a State, bundle: &ProposedBundle) -> Option<&'a Job>
 }
 
 impl<'a> UserQueue<'a> {
-    fn advance_cursor(&mut self, skip_group: bool) {
+    fn advance_cursor(&mut self, past: AdvancePast) {
         let groups = self.user.iter().flat_map(|(_, user)| &user.groups);
         let cursor = self
             .cursor
             .get_or_insert_with(|| PendingCursor::new(groups, None).into());
         if let Some((_, group)) = cursor.pop()
-            && !skip_group
+            && past == AdvancePast::Item
         {
             cursor.advance(group);
         }
     }
 
+    /// Returns the user's next bundle, or else their next pending job. With guarantees, a pending job of a higher
+    /// priority goes before the bundle.
     fn peek(&self, state: &'a State) -> Option<QueueItem<'a>> {
-        let first = self
-            .user
-            .filter(|_| self.cursor.is_none())
-            .and_then(|(_, user)| user.first_job(state));
+        let first = match (self.user, &self.cursor) {
+            (Some((_, user)), None) => user.first_job(state),
+            _ => None,
+        };
         let next_key = first
             .map(|(rank, _)| rank.key)
             .or_else(|| self.cursor.as_ref()?.peek());
-        match self.bundles.front() {
-            Some((bundle, job))
-                if !state.has_guarantees()
-                    || next_key.is_none_or(|key| key.priority.0 <= priority(*job)) =>
-            {
-                Some(QueueItem::Bundle(bundle, *job))
+        if let Some(&(bundle, job)) = self.bundles.front() {
+            let is_outranked = state.has_guarantees()
+                && next_key.is_some_and(|key| key.priority.0 > priority(job));
+            if !is_outranked {
+                return Some(QueueItem::Bundle(bundle, job));
             }
-            _ => Some(QueueItem::Pending(match first {
-                Some((_, job)) => job,
-                None => state.job(next_key?.job)?,
-            })),
         }
+        Some(QueueItem::Pending(match first {
+            Some((_, job)) => job,
+            None => state.job(next_key?.job)?,
+        }))
     }
 }
 
@@ -150,48 +164,38 @@ impl<'a> TeamQueue<'a> {
         };
         let mut team_queues = BTreeMap::new();
         if proposal.remaining == RemainingJobs::InQueueOrder
-            || state.has_guarantees() && !proposal.bundles.is_empty()
+            || (state.has_guarantees() && !proposal.bundles.is_empty())
         {
             for ((queue, team), pending) in index.pending(state).team_queues() {
                 let key = (queues.index_by_name(queue).unwrap_or_default(), team);
-                team_queues
-                    .entry(key)
-                    .or_insert_with(|| new_queue(key))
-                    .set_pending(queue, pending, index);
+                let team_queue = team_queues.entry(key).or_insert_with(|| new_queue(key));
+                team_queue.set_pending(queue, pending, index);
             }
         }
+
         let mut by_user: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for bundle in &proposal.bundles {
             let job = primary_job(state, bundle);
             let key = job.map(|Job { spec, .. }| {
                 let has_fair_share = state.has_fair_share(state.queue_name(spec));
-                (
-                    queues.team_queue_of(spec),
-                    has_fair_share.then_some(spec.user.as_str()),
-                )
+                let user = has_fair_share.then_some(spec.user.as_str());
+                (queues.team_queue_of(spec), user)
             });
-            by_user
-                .entry(key.unwrap_or_default())
-                .or_default()
-                .push((bundle, job));
+            let bundles = by_user.entry(key.unwrap_or_default()).or_default();
+            bundles.push((bundle, job));
         }
         for ((key, user), mut bundles) in by_user {
             if state.has_guarantees() || user.is_some() {
                 bundles.sort_by_key(|(_, job)| Reverse(priority(*job)));
             }
-            team_queues
-                .entry(key)
-                .or_insert_with(|| new_queue(key))
-                .user_queue_mut(user)
-                .bundles = bundles.into();
+            let team_queue = team_queues.entry(key).or_insert_with(|| new_queue(key));
+            team_queue.user_queue_mut(user).bundles = bundles.into();
         }
-        for group in index.overdue(state) {
-            let key = queues.team_queue_of(group.0.spec());
-            team_queues
-                .entry(key)
-                .or_insert_with(|| new_queue(key))
-                .overdue
-                .push(group);
+
+        for (request, jobs) in index.overdue(state) {
+            let key = queues.team_queue_of(request.spec());
+            let team_queue = team_queues.entry(key).or_insert_with(|| new_queue(key));
+            team_queue.overdue.push((request, jobs));
         }
         for team_queue in team_queues.values_mut() {
             team_queue.rank_users(usage);
@@ -208,23 +212,21 @@ impl<'a> TeamQueue<'a> {
     fn set_pending(&mut self, queue: &'a str, pending: &'a PendingTeamQueue, index: &JobIndex) {
         self.queue = queue;
         if !self.state.has_fair_share(queue) {
-            let cursor = Some(PendingCursor::new(pending.groups(), None).into());
-            return self.user_queues.push(UserQueue {
-                cursor,
+            self.user_queues.push(UserQueue {
+                cursor: Some(PendingCursor::new(pending.groups(), None).into()),
+                ..UserQueue::default()
+            });
+            return;
+        }
+        self.user_queues.reserve(pending.users.len());
+        for (name, user) in &pending.users {
+            let first = user.first_job(self.state);
+            self.user_queues.push(UserQueue {
+                user: Some((name, user)),
+                first_job: first.map(|(rank, _)| rank.key.job).unwrap_or_default(),
                 ..UserQueue::default()
             });
         }
-        self.user_queues
-            .extend(pending.users.iter().map(|(name, user)| {
-                UserQueue {
-                    user: Some((name, user)),
-                    first_job: user
-                        .first_job(self.state)
-                        .map(|(first, _)| first.key.job)
-                        .unwrap_or_default(),
-                    ..UserQueue::default()
-                }
-            }));
         self.fair_share = self.equal_share(pending, index);
     }
 
@@ -265,9 +267,9 @@ impl<'a> TeamQueue<'a> {
         let is_within_share = self
             .fair_share
             .is_some_and(|share| past <= share.past && current < share.current);
-        match self.expedited.get(&job).filter(|_| is_within_share) {
-            Some(position) => UserPrecedence::Expedited(*position),
-            None => UserPrecedence::Usage(past + current),
+        match self.expedited.get(&job) {
+            Some(position) if is_within_share => UserPrecedence::Expedited(*position),
+            _ => UserPrecedence::Usage(past + current),
         }
     }
 
@@ -276,43 +278,46 @@ impl<'a> TeamQueue<'a> {
         self.user_queues.len() > 1 || self.overdue.peek().is_some()
     }
 
+    /// Ranks a user by their next item, or returns `None` if they have none left.
     fn rank(&self, index: usize, usage: &mut UsageTracker<'a>) -> Option<UserRank> {
         let user_queue = &self.user_queues[index];
+        let user_rank = |priority, precedence| UserRank {
+            priority,
+            precedence,
+            first_job: user_queue.first_job,
+            index,
+        };
         let (next, spec) = match user_queue.user {
             Some((_, user)) if user_queue.bundles.is_empty() && user_queue.cursor.is_none() => {
-                (user.first_job(self.state)?.0, &user.spec)
+                let (first, _) = user.first_job(self.state)?;
+                (first, &user.spec)
             }
             _ => match user_queue.peek(self.state)?.job() {
                 Some(job) => (PendingRank::for_job(job), &job.spec),
-                None => {
-                    return Some((
-                        Reverse(i32::MAX),
-                        UserPrecedence::Exempt,
-                        user_queue.first_job,
-                        index,
-                    ));
-                }
+                None => return Some(user_rank(Reverse(i32::MAX), UserPrecedence::Exempt)),
             },
         };
-        let precedence = match user_queue.user {
-            _ if self.user_queues.len() < 2 || next.is_replica => UserPrecedence::Exempt,
-            Some((name, user)) => self.precedence(
-                next.key.job,
-                usage.for_pending_user((name, self.queue), user),
-            ),
-            None => self.precedence(next.key.job, usage.for_job(spec)),
+        if self.user_queues.len() < 2 || next.is_replica {
+            return Some(user_rank(next.key.priority, UserPrecedence::Exempt));
+        }
+        let used = match user_queue.user {
+            Some((name, user)) => usage.for_pending_user((name, self.queue), user),
+            None => usage.for_job(spec),
         };
-        Some((next.key.priority, precedence, user_queue.first_job, index))
+        let precedence = self.precedence(next.key.job, used);
+        Some(user_rank(next.key.priority, precedence))
     }
 
     fn push_user(&mut self, index: usize, usage: &mut UsageTracker<'a>) {
-        self.heap.extend(self.rank(index, usage).map(Reverse));
+        if let Some(rank) = self.rank(index, usage) {
+            self.heap.push(Reverse(rank));
+        }
     }
 
     /// Ranks all users again, after the allocations of several have changed.
     pub(crate) fn rerank(&mut self, usage: &mut UsageTracker<'a>) {
-        for Reverse((.., index)) in std::mem::take(&mut self.heap) {
-            self.push_user(index, usage);
+        for Reverse(rank) in std::mem::take(&mut self.heap) {
+            self.push_user(rank.index, usage);
         }
     }
 
@@ -321,40 +326,37 @@ impl<'a> TeamQueue<'a> {
         let next = self
             .heap
             .peek()
-            .and_then(|Reverse((.., index))| self.user_queues[*index].peek(self.state));
+            .and_then(|Reverse(rank)| self.user_queues[rank.index].peek(self.state));
         let rank = |job: &Job| (job.spec.priority, job.replica.is_some());
-        let goes_first = |overdue: &&Job| {
-            next.and_then(QueueItem::job)
-                .is_none_or(|job| rank(overdue) >= rank(job))
-        };
-        self.overdue
-            .peek()
-            .and_then(|key| self.state.job(key.job))
-            .map(AsRef::as_ref)
-            .filter(goes_first)
-            .map(QueueItem::Overdue)
-            .or(next)
+        let next_job = next.and_then(QueueItem::job);
+        if let Some(key) = self.overdue.peek()
+            && let Some(overdue) = self.state.job(key.job)
+            && next_job.is_none_or(|job| rank(overdue) >= rank(job))
+        {
+            return Some(QueueItem::Overdue(overdue));
+        }
+        next
     }
 
-    /// Moves past the item from `peek`. With `skip_group`, also skips the rest of its request group.
+    /// Moves past the item from `peek`, or past its whole request group.
     pub(crate) fn advance(
         &mut self,
         item: QueueItem<'a>,
-        skip_group: bool,
+        past: AdvancePast,
         usage: &mut UsageTracker<'a>,
     ) {
         if let QueueItem::Overdue(_) = item {
             if let Some((_, group)) = self.overdue.pop()
-                && !skip_group
+                && past == AdvancePast::Item
             {
                 self.overdue.advance(group);
             }
-        } else if let Some(Reverse((.., index))) = self.heap.pop() {
+        } else if let Some(Reverse(UserRank { index, .. })) = self.heap.pop() {
             let user_queue = &mut self.user_queues[index];
             if let QueueItem::Bundle(..) = item {
                 user_queue.bundles.pop_front();
             } else {
-                user_queue.advance_cursor(skip_group);
+                user_queue.advance_cursor(past);
             }
             self.push_user(index, usage);
         }

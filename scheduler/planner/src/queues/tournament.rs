@@ -8,15 +8,17 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
 use berth_state::{Job, State};
-use berth_types::TeamId;
+use berth_types::{JobId, TeamId};
 
 use super::{FairShareRank, QueueAccounts, QueueIndex};
+use crate::teams::diverging_ancestors;
 use crate::teams::models::UsableModels;
 
 /// A team queue's next job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QueueHead<'a> {
-    pub(crate) team_queue: (QueueIndex, TeamId),
+    pub(crate) queue: QueueIndex,
+    pub(crate) team: TeamId,
     pub(crate) job: Option<&'a Job>,
     pub(crate) milligpu: u64,
     pub(crate) models: UsableModels<'a>,
@@ -33,7 +35,7 @@ struct TournamentEntry {
     weighted_usage: u128,
     queue_rank: Option<FairShareRank>,
     /// Among equals, the oldest job goes first.
-    job: berth_types::JobId,
+    job: JobId,
     index: usize,
 }
 
@@ -58,20 +60,18 @@ impl<'a> FairShareTournament<'a> {
             heaps: vec![BinaryHeap::new(); tree.id_count()],
         };
         let mut teams = BTreeSet::new();
-        for (index, head) in heads
-            .into_iter()
-            .enumerate()
-            .filter_map(|(index, head)| Some((index, head?)))
-        {
-            teams.insert((tree.lineage(head.team_queue.1).count(), head.team_queue.1));
+        for (index, head) in heads.into_iter().enumerate() {
+            let Some(head) = head else { continue };
+            teams.insert((tree.lineage(head.team).count(), head.team));
             tournament.push_team_queue(queues, index, head);
         }
-        while let Some((depth @ 1.., team)) = teams.pop_last() {
-            teams.extend(
-                tournament
-                    .push_team(queues, team)
-                    .map(|parent| (depth - 1, parent)),
-            );
+        // The deepest teams go first, so that each heap is complete before its best entry moves up.
+        while let Some((depth, team)) = teams.pop_last()
+            && depth > 0
+        {
+            if let Some(parent) = tournament.push_team(queues, team) {
+                teams.insert((depth - 1, parent));
+            }
         }
         tournament
     }
@@ -85,18 +85,17 @@ impl<'a> FairShareTournament<'a> {
     }
 
     fn push_team_queue(&mut self, queues: &QueueAccounts<'a>, index: usize, head: QueueHead<'a>) {
-        let (queue, team) = head.team_queue;
+        let QueueHead { queue, team, .. } = head;
         let teams = queues.teams.as_ref();
         let queue_rank = (!queues.is_empty()).then(|| queues.fair_share_rank(queue, head.milligpu));
         let entry = TournamentEntry {
             may_fit: !head.models.all_busy,
             borrows: queue_rank.is_none_or(|queue_rank| queue_rank.borrows)
-                || teams.is_some() && self.claimed_milligpu(&head) == 0,
-            class: Reverse(
-                teams
-                    .and(head.job)
-                    .map_or((0, 0), |job| self.state.priority_class(&job.spec)),
-            ),
+                || (teams.is_some() && self.claimed_milligpu(&head) == 0),
+            class: Reverse(match head.job {
+                Some(job) if teams.is_some() => self.state.priority_class(&job.spec),
+                _ => (0, 0),
+            }),
             weighted_usage: teams.map_or(0, |teams| teams.direct_usage(team, &head.models).total),
             queue_rank,
             job: head.job.map(|job| job.id).unwrap_or_default(),
@@ -108,14 +107,14 @@ impl<'a> FairShareTournament<'a> {
 
     /// Pushes a team's best entry into its parent's heap, and returns the parent.
     fn push_team(&mut self, queues: &QueueAccounts<'a>, team: TeamId) -> Option<TeamId> {
-        let (team, teams) = self.state.teams.tree.get(team).zip(queues.teams.as_ref())?;
+        let team = self.state.teams.tree.get(team)?;
+        let teams = queues.teams.as_ref()?;
         if let Some(Reverse(mut entry)) = self.heap(team.id).peek().copied() {
             let head = &self.heads[entry.index];
             let is_usable = |model: &str| head.models.names.contains(&model);
             entry.borrows =
                 entry.borrows && !teams.quota_covers(team, self.claimed_milligpu(head), is_usable);
-            entry.weighted_usage =
-                teams.rank(team, head.team_queue.1, &head.models, &queues.skipped);
+            entry.weighted_usage = teams.rank(team, head.team, &head.models, &queues.skipped);
             entry.queue_rank = None;
             self.heap(team.parent).push(Reverse(entry));
         }
@@ -123,23 +122,14 @@ impl<'a> FairShareTournament<'a> {
     }
 
     fn heap(&mut self, team: TeamId) -> &mut BinaryHeap<Reverse<TournamentEntry>> {
-        &mut self.heaps[self
-            .state
-            .teams
-            .tree
-            .get(team)
-            .map_or(0, |team| team.id.index())]
+        let team = self.state.teams.tree.get(team);
+        &mut self.heaps[team.map_or(0, |team| team.id.index())]
     }
 
     /// Returns the index of the next team queue. The caller must then call [`put_back`](Self::put_back).
     pub(crate) fn pop(&mut self) -> Option<usize> {
         let Reverse(TournamentEntry { index, .. }) = self.heap(TeamId::ROOT).pop()?;
-        for team in self
-            .state
-            .teams
-            .tree
-            .lineage(self.heads[index].team_queue.1)
-        {
+        for team in self.state.teams.tree.lineage(self.heads[index].team) {
             self.heap(team.id).pop();
         }
         Some(index)
@@ -152,7 +142,7 @@ impl<'a> FairShareTournament<'a> {
         index: usize,
         head: Option<QueueHead<'a>>,
     ) {
-        let mut team = self.heads[index].team_queue.1;
+        let mut team = self.heads[index].team;
         if let Some(head) = head {
             self.push_team_queue(queues, index, head);
         }
@@ -189,9 +179,11 @@ impl<'a> FairShareTournament<'a> {
                 .pop()
                 .map(|Reverse(entry)| entry)
         };
+        // The job itself has index 0.
         let jobs: Vec<_> = [job].into_iter().chain(competitors).collect();
         let job_entry = best(&jobs[..1])?;
         let winner = best(&jobs).filter(|winner| winner.index > 0)?;
+
         let reason = if job_entry.borrows && !winner.borrows {
             "whose quota covers what it asks for"
         } else if winner.class < job_entry.class {
@@ -200,26 +192,24 @@ impl<'a> FairShareTournament<'a> {
             "which has used less of its fair share"
         };
         let other = &jobs[winner.index].spec;
-        let level = crate::teams::diverging_ancestors(state, other.team(), team_queue.1).last();
-        Some(
-            match level.or(state
-                .teams
-                .tree
-                .get(other.team())
-                .filter(|team| team.id != team_queue.1))
-            {
-                Some(team) => format!("behind team {}, {reason}", team.name),
-                None => format!("behind queue {}, {reason}", queues.name_of(other)),
-            },
-        )
+        let other_team = state.teams.tree.get(other.team());
+        let competing_team = diverging_ancestors(state, other.team(), job.spec.team())
+            .last()
+            .or(other_team.filter(|team| team.id != job.spec.team()));
+        Some(match competing_team {
+            Some(team) => format!("behind team {}, {reason}", team.name),
+            None => format!("behind queue {}, {reason}", queues.name_of(other)),
+        })
     }
 }
 
 impl<'a> QueueHead<'a> {
     /// Builds a head from the job's spec alone, without examining nodes.
     pub(crate) fn for_job(state: &'a State, queues: &QueueAccounts<'a>, job: &'a Job) -> Self {
+        let (queue, team) = queues.team_queue_of(&job.spec);
         Self {
-            team_queue: queues.team_queue_of(&job.spec),
+            queue,
+            team,
             job: Some(job),
             milligpu: job.spec.min_milligpu(),
             models: UsableModels::from_spec(state, &job.spec),

@@ -1,9 +1,9 @@
 //! Walks pending jobs in queue order without examining each one.
 //!
-//! Jobs with equal requests form a request group (see [`PendingCursor`](berth_state::PendingCursor)). If its head does not fit, and no
-//! later job of the group may backfill into more reservations, the rest of the group is skipped: nothing is freed
-//! within a round, and reservations only reduce capacity. Every job is examined only while the plan still collects wait
-//! reasons.
+//! Jobs with equal requests form a request group (see [`PendingCursor`](berth_state::PendingCursor)). If its head does
+//! not fit, and no later job of the group may backfill into more reservations, the rest of the group is skipped:
+//! nothing is freed within a round, and reservations only reduce capacity. Every job is examined only while the plan
+//! still collects wait reasons.
 //!
 //! Each queue and team has its own [team queue](super::team_queue), and after each job the
 //! [tournament](super::tournament) picks the next one. Jobs that can no longer start in this round do not enter the
@@ -11,13 +11,14 @@
 
 use berth_state::{Job, JobKind};
 
-use super::team_queue::{QueueItem, TeamQueue, is_start};
+use super::team_queue::{AdvancePast, QueueItem, TeamQueue, is_start};
 use super::tournament::{FairShareTournament, QueueHead};
 use crate::MAX_WAIT_REASONS;
 use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
 use crate::policy::{PolicyAction, Proposal, ProposedBundle, RemainingJobs};
 use crate::round::{SchedulingRound, StartRequest};
+use crate::teams::models::UsableModels;
 
 impl<'a> SchedulingRound<'a> {
     /// True if the next job that does not start gets a wait reason.
@@ -38,11 +39,14 @@ impl<'a> SchedulingRound<'a> {
             .filter(|bundle| bundle.actions.iter().any(is_start))
             .count();
         if let [team_queue] = team_queues.as_mut_slice() {
-            while team_queue.peek().is_some_and(|item| {
-                !self.is_beyond_depth(item) && self.examine_item(team_queue, item, proposal)
-            }) {}
+            while let Some(item) = team_queue.peek() {
+                if self.is_beyond_depth(item) || !self.examine_item(team_queue, item, proposal) {
+                    break;
+                }
+            }
             return;
         }
+
         let heads = team_queues
             .iter_mut()
             .map(|team_queue| self.next_head(team_queue, proposal))
@@ -50,14 +54,13 @@ impl<'a> SchedulingRound<'a> {
         let mut tournament = FairShareTournament::new(&self.view.state, &self.queues, heads);
         while let Some(index) = tournament.pop() {
             let team_queue = &mut team_queues[index];
-            let item = team_queue.peek();
-            if item.is_some_and(|item| {
-                self.is_beyond_depth(item) || !self.examine_item(team_queue, item, proposal)
-            }) {
-                return;
-            }
-            if let Some(job) = item.and_then(QueueItem::job) {
-                self.record_if_skipped(job);
+            if let Some(item) = team_queue.peek() {
+                if self.is_beyond_depth(item) || !self.examine_item(team_queue, item, proposal) {
+                    return;
+                }
+                if let Some(job) = item.job() {
+                    self.record_if_skipped(job);
+                }
             }
             let head = self.next_head(team_queue, proposal);
             tournament.put_back(&self.queues, index, head);
@@ -72,43 +75,52 @@ impl<'a> SchedulingRound<'a> {
     ) -> Option<QueueHead<'a>> {
         loop {
             let item = team_queue.peek()?;
-            let is_plain_start =
-                !matches!(item, QueueItem::Bundle(bundle, _) if !is_plain_start_bundle(bundle));
+            let job = item.job();
+            let is_plain_start = match item {
+                QueueItem::Bundle(bundle, _) => is_plain_start_bundle(bundle),
+                QueueItem::Overdue(_) | QueueItem::Pending(_) => true,
+            };
             // A job that cannot start regardless of free capacity must not determine its queue's rank.
             let is_ineligible = self.is_omitted_by_policy(item, proposal)
-                || is_plain_start
-                    && item
-                        .job()
-                        .is_none_or(|job| self.check_startable(job).is_none());
-            let is_blocked = !is_ineligible
-                && is_plain_start
-                && item
-                    .job()
-                    .is_some_and(|job| self.is_request_group_blocked(job));
-            if is_blocked && matches!(item, QueueItem::Pending(job) if self.can_skip_blocked(job)) {
-                self.plan.stats.examined += 1;
-                self.has_overruled |= self.proposed_starts_left > 0;
-                team_queue.advance(item, true, &mut self.preemptions.usage);
-                continue;
-            }
-            if !is_ineligible && !is_blocked {
-                let state = &self.view.state;
-                let job = item.job();
-                let shape = job
-                    .filter(|_| state.teams.is_active())
-                    .map(|job| self.shape_of(job));
-                return Some(QueueHead {
-                    team_queue: team_queue.key,
-                    job,
-                    milligpu: job.map_or(0, |job| state.next_spec(job).min_milligpu()),
-                    models: shape
-                        .map(|shape| self.usable_models(shape))
-                        .unwrap_or_default(),
-                });
+                || (is_plain_start && job.is_none_or(|job| self.check_startable(job).is_none()));
+            if !is_ineligible {
+                let is_blocked =
+                    is_plain_start && job.is_some_and(|job| self.is_request_group_blocked(job));
+                if !is_blocked {
+                    return Some(self.queue_head(team_queue, job));
+                }
+                if let QueueItem::Pending(job) = item
+                    && self.can_skip_blocked(job)
+                {
+                    self.plan.stats.examined += 1;
+                    self.has_overruled |= self.proposed_starts_left > 0;
+                    let usage = &mut self.preemptions.usage;
+                    team_queue.advance(item, AdvancePast::RequestGroup, usage);
+                    continue;
+                }
             }
             if !self.examine_item(team_queue, item, proposal) {
                 return None;
             }
+        }
+    }
+
+    fn queue_head(&mut self, team_queue: &TeamQueue<'a>, job: Option<&'a Job>) -> QueueHead<'a> {
+        let state = &self.view.state;
+        let (queue, team) = team_queue.key;
+        let models = match job {
+            Some(job) if state.teams.is_active() => {
+                let shape = self.shape_of(job);
+                self.usable_models(shape)
+            }
+            _ => UsableModels::default(),
+        };
+        QueueHead {
+            queue,
+            team,
+            job,
+            milligpu: job.map_or(0, |job| state.next_spec(job).min_milligpu()),
+            models,
         }
     }
 
@@ -138,7 +150,7 @@ impl<'a> SchedulingRound<'a> {
         proposal: &Proposal,
     ) -> bool {
         if self.is_omitted_by_policy(item, proposal) {
-            team_queue.advance(item, true, &mut self.preemptions.usage);
+            team_queue.advance(item, AdvancePast::RequestGroup, &mut self.preemptions.usage);
             return true;
         }
         if self.is_budget_exhausted() {
@@ -147,21 +159,31 @@ impl<'a> SchedulingRound<'a> {
         }
         self.plan.stats.examined += 1;
         let before = self.plan.stats;
+        let mut past = AdvancePast::Item;
         match item {
             QueueItem::Bundle(bundle, _) => {
-                self.proposed_starts_left -= usize::from(bundle.actions.iter().any(is_start));
+                if bundle.actions.iter().any(is_start) {
+                    self.proposed_starts_left -= 1;
+                }
                 self.plan_proposed_bundle(bundle, proposal);
             }
             QueueItem::Overdue(job) | QueueItem::Pending(job) => {
                 self.has_overruled |= self.proposed_starts_left > 0;
                 self.start_unproposed(job, proposal);
+                if !self.wants_wait_reason() && self.is_request_group_blocked(job) {
+                    past = AdvancePast::RequestGroup;
+                }
             }
         }
-        let skip_group = matches!(item, QueueItem::Pending(job) | QueueItem::Overdue(job) if !self.wants_wait_reason() && self.is_request_group_blocked(job));
-        team_queue.advance(item, skip_group, &mut self.preemptions.usage);
-        let expected_starts = usize::from(!matches!(item, QueueItem::Overdue(_)));
+        team_queue.advance(item, past, &mut self.preemptions.usage);
+
+        // `advance` reranks only the item's own user, and nobody for an overdue job.
+        let ranked_starts = match item {
+            QueueItem::Overdue(_) => 0,
+            QueueItem::Bundle(..) | QueueItem::Pending(_) => 1,
+        };
         if self.plan.stats.evictions > before.evictions
-            || self.plan.stats.starts > before.starts + expected_starts
+            || self.plan.stats.starts > before.starts + ranked_starts
         {
             team_queue.rerank(&mut self.preemptions.usage);
         }
@@ -176,18 +198,13 @@ impl<'a> SchedulingRound<'a> {
             && proposal.remaining == RemainingJobs::Skip
             && groups
                 .iter()
-                .any(|group| group.min_workers < group.max_workers);
-        let min_sizes = (is_sized && crate::may_resize(self.view, job)).then(|| {
-            groups
-                .iter()
-                .map(|group| group.min_workers)
-                .collect::<Vec<_>>()
-        });
+                .any(|group| group.min_workers < group.max_workers)
+            && crate::may_resize(self.view, job);
+        let min_sizes: Option<Vec<u32>> =
+            is_sized.then(|| groups.iter().map(|group| group.min_workers).collect());
         let request = StartRequest {
-            job: job.id,
             workers: min_sizes.as_deref(),
-            slots: None,
-            reason: "",
+            ..StartRequest::any_size(job.id)
         };
         self.try_start(&request, proposal.backfill);
     }
@@ -206,24 +223,25 @@ impl<'a> SchedulingRound<'a> {
             return true;
         }
         let milligpu = self.view.state.next_spec(job).min_milligpu();
-        if milligpu > self.queues.queue_headroom(&job.spec) {
-            return milligpu
-                > self
-                    .queues
-                    .queue_headroom(&job.spec)
-                    .saturating_add(self.queues.borrowed_by_jobs(&job.spec));
+        let queue_headroom = self.queues.queue_headroom(&job.spec);
+        if milligpu > queue_headroom {
+            let reclaimable = self.queues.borrowed_by_jobs(&job.spec);
+            return milligpu > queue_headroom.saturating_add(reclaimable);
         }
+
         let shape = self.shape_of(job);
         let memo = &self.memos[shape.index()];
         let is_untried = memo.failed_masks.is_empty() && memo.held_back.is_empty();
-        if is_untried && (self.queues.is_empty() || milligpu <= self.headroom(job))
+        let may_fit = is_untried && (self.queues.is_empty() || milligpu <= self.headroom(job));
+        if may_fit
             || self.may_reclaim(job, shape)
             || self.may_reclaim_for_team(job, shape)
             || !self.represents_request_group(job, shape)
         {
             return false;
         }
-        let memo = &self.memos[shape.0 as usize];
+
+        let memo = &self.memos[shape.index()];
         if memo.failed_masks.contains(&BackfillMask::ALL) {
             return true;
         }
@@ -231,9 +249,7 @@ impl<'a> SchedulingRound<'a> {
             return self.holds_block_request_group(&self.holds_against(job), job);
         }
         let widest = self.widest_mask(job);
-        memo.failed_masks
-            .iter()
-            .any(|failed| failed.is_superset(widest))
+        memo.has_failed_with(widest)
             || self
                 .known_blocking_holds(job, shape, widest)
                 .is_some_and(|holds| self.holds_block_request_group(holds, job))

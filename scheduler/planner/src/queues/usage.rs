@@ -9,8 +9,10 @@ use berth_types::JobSpec;
 use crate::JobIndex;
 use crate::index::pending::{PendingUser, RecordedUsage};
 
-/// Usage keyed by (user, queue), in the unit of [`Queue::usage`](berth_state::Queue::usage).
-type UsageByUser<'a> = BTreeMap<(&'a str, &'a str), i128>;
+/// A user's name and a queue's name.
+type UsageKey<'a> = (&'a str, &'a str);
+/// Usage in the unit of [`Queue::usage`](berth_state::Queue::usage).
+type UsageByUser<'a> = BTreeMap<UsageKey<'a>, i128>;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct UserUsage {
@@ -24,7 +26,7 @@ pub(crate) struct UsageTracker<'a> {
     state: &'a State,
     pub(crate) index: Cow<'a, JobIndex>,
     /// Cached usage from before the round, for users looked up through a job.
-    recorded: BTreeMap<(&'a str, &'a str), RecordedUsage>,
+    recorded: BTreeMap<UsageKey<'a>, RecordedUsage>,
     /// Usage added by nominations and by this round, computed on first use.
     planned: Option<UsageByUser<'a>>,
 }
@@ -59,16 +61,12 @@ impl<'a> UsageTracker<'a> {
         self.with_planned(key, &recorded)
     }
 
-    /// Like `for_job`, but reads the pending index's cache. `key` is (user, queue).
-    pub(crate) fn for_pending_user(
-        &mut self,
-        key: (&'a str, &'a str),
-        user: &PendingUser,
-    ) -> UserUsage {
+    /// Like `for_job`, but reads the pending index's cache.
+    pub(crate) fn for_pending_user(&mut self, key: UsageKey<'a>, user: &PendingUser) -> UserUsage {
         self.with_planned(key, user.usage(self.state, &self.index))
     }
 
-    fn with_planned(&mut self, key: (&'a str, &'a str), recorded: &RecordedUsage) -> UserUsage {
+    fn with_planned(&mut self, key: UsageKey<'a>, recorded: &RecordedUsage) -> UserUsage {
         UserUsage {
             past: recorded.past(self.index.now_ms),
             current: recorded.running.weight + self.planned().get(&key).unwrap_or(&0),
@@ -87,18 +85,16 @@ impl<'a> UsageTracker<'a> {
     }
 }
 
-fn usage_key<'a>(state: &'a State, spec: &'a JobSpec) -> (&'a str, &'a str) {
+fn usage_key<'a>(state: &'a State, spec: &'a JobSpec) -> UsageKey<'a> {
     (&spec.user, state.queue_name(spec))
 }
 
 fn nominated_usage(state: &State) -> UsageByUser<'_> {
     let mut usage = UsageByUser::new();
-    for nomination in state
-        .nominations
-        .values()
-        .filter(|nomination| !nomination.joins)
-    {
-        if let Some(job) = state.job(nomination.job) {
+    for nomination in state.nominations.values() {
+        if !nomination.joins
+            && let Some(job) = state.job(nomination.job)
+        {
             *usage.entry(usage_key(state, &job.spec)).or_default() +=
                 usage_weight(milligpu_of(&nomination.placements));
         }

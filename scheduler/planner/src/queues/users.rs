@@ -7,6 +7,7 @@ use berth_types::units::pluralise;
 use berth_types::{JobSpec, NO_LIMIT, QueueLimits};
 
 use super::QueueAccounts;
+use crate::JobIndex;
 use crate::explain::reason::{self, WaitCode, WaitReason};
 
 /// Usage per user in a queue that has per-user limits.
@@ -17,43 +18,32 @@ pub(super) struct UserAccounts<'a> {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct UserAccount {
-    milligpu: u64,
+pub(super) struct UserAccount {
+    pub(super) milligpu: u64,
     jobs: u32,
 }
 
 impl<'a> UserAccounts<'a> {
-    pub(super) fn for_queue(
-        state: &'a State,
-        index: &crate::JobIndex,
-        queue: &str,
-    ) -> Option<Self> {
+    pub(super) fn for_queue(state: &'a State, index: &JobIndex, queue: &str) -> Option<Self> {
         let (_, limits) = state.queue_limits(queue)?;
-        let has_limits = limits.user_limit_jobs > 0 || limits.user_limit_milligpu > 0;
+        if limits.user_limit_jobs == 0 && limits.user_limit_milligpu == 0 {
+            return None;
+        }
         let allocations = index.allocations(state).get(queue).into_iter().flatten();
-        has_limits.then(|| Self {
-            limits,
-            by_name: allocations
-                .map(|(name, totals)| {
-                    (
-                        name.clone(),
-                        UserAccount {
-                            milligpu: totals.allocated,
-                            jobs: totals.jobs,
-                        },
-                    )
-                })
-                .collect(),
-        })
+        let by_name = allocations
+            .map(|(name, totals)| {
+                let account = UserAccount {
+                    milligpu: totals.allocated,
+                    jobs: totals.jobs,
+                };
+                (name.clone(), account)
+            })
+            .collect();
+        Some(Self { limits, by_name })
     }
 
     fn get(&self, name: &str) -> UserAccount {
         self.by_name.get(name).copied().unwrap_or_default()
-    }
-
-    pub(super) fn adjust(&mut self, name: &str, added: u64, freed: u64) {
-        let user = self.by_name.entry(name.to_owned()).or_default();
-        user.milligpu = (user.milligpu + added).saturating_sub(freed);
     }
 }
 
@@ -62,7 +52,7 @@ impl QueueAccounts<'_> {
         self.account(spec)?.users.as_ref()
     }
 
-    fn user_mut(&mut self, spec: &JobSpec) -> Option<&mut UserAccount> {
+    pub(super) fn user_mut(&mut self, spec: &JobSpec) -> Option<&mut UserAccount> {
         let users = self.account_mut(spec)?.users.as_mut()?;
         Some(users.by_name.entry(spec.user.clone()).or_default())
     }
@@ -77,7 +67,9 @@ impl QueueAccounts<'_> {
             {
                 user.milligpu +=
                     milligpu_of(&nomination.placements).saturating_sub(allocated_milligpu(job));
-                user.jobs += u32::from(job.attempt.is_none());
+                if job.attempt.is_none() {
+                    user.jobs += 1;
+                }
             }
         }
     }
@@ -86,35 +78,31 @@ impl QueueAccounts<'_> {
     pub(crate) fn count_start(&mut self, state: &State, job: &Job) {
         if job.attempt.is_none()
             && let Some(user) = self.user_mut(&job.spec)
+            && !state.nominations.contains_key(&job.id)
         {
-            user.jobs += u32::from(!state.nominations.contains_key(&job.id));
+            user.jobs += 1;
         }
     }
 
     /// Returns how many more jobs the user may run, or `NO_LIMIT`.
     pub(crate) fn free_job_slots(&self, spec: &JobSpec) -> u64 {
-        let limited = self
-            .users(spec)
-            .filter(|users| users.limits.user_limit_jobs > 0);
-        limited.map_or(NO_LIMIT, |users| {
-            users
-                .limits
-                .user_limit_jobs
-                .saturating_sub(users.get(&spec.user).jobs)
-                .into()
-        })
+        let Some(users) = self.users(spec) else {
+            return NO_LIMIT;
+        };
+        match users.limits.user_limit_jobs {
+            0 => NO_LIMIT,
+            limit => limit.saturating_sub(users.get(&spec.user).jobs).into(),
+        }
     }
 
     pub(crate) fn user_headroom(&self, spec: &JobSpec) -> u64 {
-        let limited = self
-            .users(spec)
-            .filter(|users| users.limits.user_limit_milligpu > 0);
-        limited.map_or(NO_LIMIT, |users| {
-            users
-                .limits
-                .user_limit_milligpu
-                .saturating_sub(users.get(&spec.user).milligpu)
-        })
+        let Some(users) = self.users(spec) else {
+            return NO_LIMIT;
+        };
+        match users.limits.user_limit_milligpu {
+            0 => NO_LIMIT,
+            limit => limit.saturating_sub(users.get(&spec.user).milligpu),
+        }
     }
 
     /// Returns the wait reason if a per-user limit blocks the job.
@@ -123,22 +111,21 @@ impl QueueAccounts<'_> {
         let user = users.get(&spec.user);
         let limits = users.limits;
         let queue = self.name_of(spec);
-        if (1..=user.jobs).contains(&limits.user_limit_jobs) {
-            let text = format!(
-                "queue {queue} runs at most {} jobs of one user",
-                limits.user_limit_jobs
-            );
+        let max_jobs = limits.user_limit_jobs;
+        if max_jobs > 0 && user.jobs >= max_jobs {
+            let text = format!("queue {queue} runs at most {max_jobs} jobs of one user");
             return Some(WaitReason::new(WaitCode::QosMaxJobsPerUser, text));
         }
-        (spec.min_milligpu() > self.user_headroom(spec)).then(|| {
-            let limit = pluralise(reason::format_milli(limits.user_limit_milligpu), "GPU");
-            let in_use = reason::format_milli(user.milligpu);
-            let text = format!(
-                "queue {queue} gives one user at most {limit}, and {} has {in_use}",
-                spec.user
-            );
-            WaitReason::new(WaitCode::QosMaxGresPerUser, text)
-        })
+        if spec.min_milligpu() <= self.user_headroom(spec) {
+            return None;
+        }
+        let limit = pluralise(reason::format_milli(limits.user_limit_milligpu), "GPU");
+        let in_use = reason::format_milli(user.milligpu);
+        let text = format!(
+            "queue {queue} gives one user at most {limit}, and {} has {in_use}",
+            spec.user
+        );
+        Some(WaitReason::new(WaitCode::QosMaxGresPerUser, text))
     }
 
     /// Returns the largest allocation that a job's queue and user limits could ever allow.

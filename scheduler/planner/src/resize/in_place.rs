@@ -17,10 +17,10 @@ pub(crate) fn worker_placements(job: &Job) -> Vec<TaskPlacement> {
 
 /// Rounds `workers` down to a size that the job's gang supports.
 pub(crate) fn supported_size(job: &Job, workers: usize) -> usize {
-    let group = job.sole_gang().zip(u32::try_from(workers).ok());
-    group.map_or(workers, |(group, workers)| {
-        group.round_down(workers) as usize
-    })
+    match (job.sole_gang(), u32::try_from(workers)) {
+        (Some(group), Ok(workers)) => group.round_down(workers) as usize,
+        _ => workers,
+    }
 }
 
 /// Numbers the ranks from 0, as a start requires.
@@ -38,8 +38,9 @@ pub(crate) fn keep_running_tasks(
     min_workers: u32,
     placements: &mut Vec<TaskPlacement>,
 ) -> Vec<Rank> {
-    let Some(generation) = job.generation().filter(|_| job.can_regroup(false)) else {
-        return Vec::new();
+    let generation = match job.generation() {
+        Some(generation) if job.can_regroup(false) => generation,
+        _ => return Vec::new(),
     };
     let workers = worker_placements(job);
     let mut added = placements.clone();
@@ -51,18 +52,19 @@ pub(crate) fn keep_running_tasks(
             kept.push(old.clone());
         }
     }
+
     let kept_ranks: Vec<Rank> = kept.iter().map(|task| task.rank).collect();
     let members = generation
         .members
         .iter()
         .filter(|rank| kept_ranks.contains(rank))
         .count();
-    let is_possible = kept_ranks.first() == generation.members.first()
-        && (kept.len() < workers.len() || !added.is_empty())
-        && job.can_regroup(!added.is_empty())
-        && (members == generation.members.len()
-            || members >= min_workers as usize && supported_size(job, members) == members);
-    if !is_possible {
+    let grows = !added.is_empty();
+    let is_changed = grows || kept.len() < workers.len();
+    let keeps_first_member = kept_ranks.first() == generation.members.first();
+    let has_valid_size = members == generation.members.len()
+        || (members >= min_workers as usize && supported_size(job, members) == members);
+    if !(is_changed && keeps_first_member && has_valid_size && job.can_regroup(grows)) {
         return Vec::new();
     }
     kept.append(&mut added);
@@ -141,18 +143,19 @@ impl SchedulingRound<'_> {
         let shape = self.shapes.get(shape);
         let mut groups = shape.groups.to_vec();
         let extra = max_workers.saturating_sub(u32::try_from(current.len()).unwrap_or(u32::MAX));
-        let Some(group) = groups.first_mut().filter(|_| extra > 0) else {
+        if extra == 0 || groups.is_empty() {
             return Vec::new();
-        };
+        }
+        let group = &mut groups[0];
         group.min_workers = 1;
         group.max_workers = extra;
         group.sizes.clear();
-        let per_node = group.resources.per_node as usize;
-        let mut occupied: Vec<_> = current
-            .iter()
-            .map(|task| task.node)
-            .filter(|_| per_node > 0)
-            .collect();
+
+        // The search cannot count current workers towards a per-node limit, so it skips their nodes.
+        let mut occupied = Vec::new();
+        if group.resources.per_node > 0 {
+            occupied.extend(current.iter().map(|task| task.node));
+        }
         occupied.sort_unstable();
         occupied.dedup();
         self.capacity.set_closed(&occupied, true);
@@ -177,12 +180,7 @@ impl SchedulingRound<'_> {
                 continue;
             };
             let reason = "gets the workers that it lacks";
-            let request = StartRequest {
-                job: *id,
-                workers: None,
-                slots: None,
-                reason: "",
-            };
+            let request = StartRequest::any_size(*id);
             let _ = self.try_bundle(&[job], &[(job, request)], &[], reason);
         }
     }

@@ -7,6 +7,7 @@ use berth_state::{Job, allocated_milligpu};
 use berth_types::{AttemptPhase, TaskPlacement};
 
 use super::in_place::{renumber_ranks, supported_size, worker_placements};
+use crate::capacity::shape::ShapeId;
 use crate::estimate::WorkerConfiguration;
 use crate::evict::cost::resize_cost_ms;
 use crate::guarantees::preemption::can_restart_losslessly;
@@ -39,11 +40,13 @@ impl<'a> SchedulingRound<'a> {
         };
         jobs.retain(|job| !(policy_sizes_jobs && reports_speed(job)));
         jobs.sort_by_cached_key(|job| (allocated_milligpu(job), job.id));
+
+        // Shapes for which no further worker fits anywhere.
         let mut exhausted = BTreeSet::new();
         for job in jobs {
             let due_ms = self.earliest_growth_ms(job);
             if due_ms > self.view.now_ms {
-                self.plan.wake_ms = Some(self.plan.wake_ms.unwrap_or(u64::MAX).min(due_ms));
+                self.request_round_by(due_ms);
                 continue;
             }
             let shape = self.shape_of(job);
@@ -53,11 +56,7 @@ impl<'a> SchedulingRound<'a> {
             self.reserve_deferred();
             self.add_holds_ahead_of(job);
             let mut placements = worker_placements(job);
-            let headroom = self.headroom(job).saturating_add(allocated_milligpu(job));
-            let max_sizes = max_sizes_within(&job.spec, headroom);
-            self.set_team_charges(&[job], false);
-            let max_workers = self.max_sizes_for_team(job, shape, max_sizes)[0];
-            self.set_team_charges(&[job], true);
+            let max_workers = self.max_workers_within_limits(job, shape);
             let extra = self.place_extra_workers(job, shape, &placements, max_workers);
             if extra.is_empty()
                 && self.holds_against(job).is_empty()
@@ -74,6 +73,16 @@ impl<'a> SchedulingRound<'a> {
                 self.grow(job, &renumber_ranks(placements));
             }
         }
+    }
+
+    /// Returns the largest size that a running job's limits allow, not counting its current allocation against them.
+    fn max_workers_within_limits(&mut self, job: &'a Job, shape: ShapeId) -> u32 {
+        let headroom = self.headroom(job).saturating_add(allocated_milligpu(job));
+        let max_sizes = max_sizes_within(&job.spec, headroom);
+        self.set_team_charges(&[job], false);
+        let max_workers = self.max_sizes_for_team(job, shape, max_sizes)[0];
+        self.set_team_charges(&[job], true);
+        max_workers
     }
 
     fn grow(&mut self, job: &'a Job, placements: &[TaskPlacement]) {
@@ -103,12 +112,10 @@ impl<'a> SchedulingRound<'a> {
         since_ms.saturating_add(run_ms.max(min_run_ms))
     }
 
+    /// True if `after` gives at least [`MIN_SPEEDUP`], or if either speed is unknown.
     fn is_faster(&self, job: &Job, before: &[TaskPlacement], after: &[TaskPlacement]) -> bool {
-        let speed = self
-            .view
-            .estimates
-            .get(&job.id)
-            .and_then(|estimate| estimate.speed.as_ref());
+        let estimate = self.view.estimates.get(&job.id);
+        let speed = estimate.and_then(|estimate| estimate.speed.as_ref());
         let goodput = |placements: &[TaskPlacement]| {
             let last = placements.last()?;
             let gpus = &self.view.state.nodes.get(&last.node)?.spec.gpus;
@@ -139,22 +146,16 @@ impl<'a> SchedulingRound<'a> {
         let mut jobs: Vec<_> = ids.filter_map(|id| self.evictable(*id)).collect();
         jobs.retain(|job| !state.next_specs.contains_key(&job.id));
         jobs.sort_by_cached_key(|job| {
-            (
-                !self.can_resize_losslessly(job),
-                resize_cost_ms(job, self.view),
-                job.id,
-            )
+            let loses_work = !self.can_resize_losslessly(job);
+            (loses_work, resize_cost_ms(job, self.view), job.id)
         });
-        let tasks = jobs.into_iter().flat_map(|job| {
-            let borrowed = worker_placements(job)
-                .into_iter()
-                .skip(job.spec.min_workers() as usize);
-            Vec::from_iter(borrowed)
-                .into_iter()
-                .rev()
-                .map(move |task| (job, vec![task]))
-        });
-        tasks.collect()
+        let mut victims = Vec::new();
+        for job in jobs {
+            let workers = worker_placements(job).into_iter();
+            let borrowed = workers.skip(job.spec.min_workers() as usize);
+            victims.extend(borrowed.rev().map(|task| (job, vec![task])));
+        }
+        victims
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::teams::{LimitExcess, LimitScope, ResourceTotals};
 use berth_state::{Job, State};
-use berth_types::{JobId, MILLI, TaskPlacement, TeamId, TrackedResource};
+use berth_types::{GpuBudget, JobId, MILLI, TaskPlacement, TeamId, TrackedResource};
 
 use super::models::UsableModels;
 use crate::capacity::BackfillMask;
@@ -17,12 +17,19 @@ use crate::explain::reason::{WaitCode, WaitReason};
 use crate::index::RuntimeMeasure;
 use crate::round::{SchedulingRound, StartRequest};
 
+/// The jobs that have claimed a limit.
+struct LimitClaim<'a> {
+    /// The first job that waits for the limit.
+    first: &'a Job,
+    /// The first job that has waited for its maximum delay.
+    overdue: Option<&'a Job>,
+}
+
 /// Results about team limits and quotas, memoised for the round.
 #[derive(Default)]
 pub(crate) struct TeamMemo<'a> {
     models: BTreeMap<ShapeId, UsableModels<'a>>,
-    /// For each limit, the first job that waits for it and the first that has waited for its maximum delay.
-    claims: BTreeMap<(LimitScope, TrackedResource<'a>), (&'a Job, Option<&'a Job>)>,
+    claims: BTreeMap<(LimitScope, TrackedResource<'a>), LimitClaim<'a>>,
     /// The last job that a limit blocked, if the rest of its request group is blocked too.
     pub(crate) blocked_group_head: Option<JobId>,
     /// The (shape, queue, QOS, team) keys for which no victims were found. A team of `None` stands for all teams
@@ -65,7 +72,7 @@ impl<'a> SchedulingRound<'a> {
             return Ok(shape);
         }
         let usable = self.usable_models(shape).names;
-        let Some(teams) = self.queues.teams.as_ref().filter(|_| !usable.is_empty()) else {
+        let Some(teams) = &self.queues.teams else {
             return Ok(shape);
         };
         let (exhausted, mut limits) =
@@ -77,9 +84,10 @@ impl<'a> SchedulingRound<'a> {
             .shapes
             .without_models(shape, exhausted, &self.capacity.classes);
         self.memos.resize_with(self.shapes.len(), Default::default);
-        self.fits_when_empty(narrowed)
-            .then_some(narrowed)
-            .ok_or(limit)
+        if !self.fits_when_empty(narrowed) {
+            return Err(limit);
+        }
+        Ok(narrowed)
     }
 
     /// Returns a job's allocation at the minimum size of its shape.
@@ -95,31 +103,19 @@ impl<'a> SchedulingRound<'a> {
 
     /// Returns the limit that keeps a job from starting anywhere, if any.
     pub(crate) fn team_violation(&mut self, job: &Job, shape: ShapeId) -> Option<LimitExcess<'a>> {
-        let violation = self
-            .queues
-            .teams
-            .as_ref()?
-            .headroom
-            .excess(job, &self.min_allocation(job, shape));
+        let headroom = &self.queues.teams.as_ref()?.headroom;
+        let violation = headroom.excess(job, &self.min_allocation(job, shape));
         violation.or_else(|| self.within_model_limits(job, shape).err())
     }
 
     /// True if a limit blocks every job of this job's request group.
     pub(crate) fn is_group_at_team_limit(&self, job: &Job) -> bool {
-        let violation = self
-            .queues
-            .teams
-            .as_ref()
-            .and_then(|teams| teams.violation_at_min_size(job));
-        violation.is_some_and(|violation| {
-            !matches!(
-                violation,
-                LimitExcess::Budget {
-                    left_gpu_ms: Some(_),
-                    ..
-                }
-            )
-        })
+        let teams = self.queues.teams.as_ref();
+        match teams.and_then(|teams| teams.violation_at_min_size(job)) {
+            // A shorter job of the group may fit into what is left of a budget.
+            Some(LimitExcess::Budget { left_gpu_ms, .. }) => left_gpu_ms.is_none(),
+            violation => violation.is_some(),
+        }
     }
 
     /// If a limit blocks the job, makes it wait or frees enough of the limit to start it. Returns false if no limit
@@ -140,6 +136,7 @@ impl<'a> SchedulingRound<'a> {
             }
             return true;
         };
+
         let mut blocks_group = self.shapes.get(shape).fixed_size.is_none();
         match &violation {
             LimitExcess::Shared {
@@ -149,10 +146,9 @@ impl<'a> SchedulingRound<'a> {
                 requested,
                 ..
             } if requested <= limit => {
-                if *resource == TrackedResource::Nodes
-                    && self.start_on_counted_nodes(job, shape, scope)
-                    || self.reclaim_within_team_limit(job, shape, scope, *resource)
-                {
+                let started = *resource == TrackedResource::Nodes
+                    && self.start_on_counted_nodes(job, shape, scope);
+                if started || self.reclaim_within_team_limit(job, shape, scope, *resource) {
                     return true;
                 }
                 self.claim_limit(job, shape, (scope.clone(), *resource));
@@ -162,25 +158,8 @@ impl<'a> SchedulingRound<'a> {
                 left_gpu_ms,
                 ..
             } => {
-                let min_gpu_ms = if budget.is_strict && job.replica.is_none() {
-                    job.spec
-                        .min_milligpu()
-                        .saturating_mul(job.spec.time_limit_ms)
-                        .div_ceil(MILLI.into())
-                } else {
-                    1
-                };
-                let renews_ms = Some(budget.period.containing(self.view.now_ms).end)
-                    .filter(|ms| *ms < u64::MAX && (1..=budget.gpu_ms).contains(&min_gpu_ms));
-                self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(renews_ms).min();
-                blocks_group &= left_gpu_ms.is_none_or(|left| {
-                    let shortest_ms =
-                        self.index
-                            .shortest_ms(&self.view.state, job, RuntimeMeasure::TimeLimit);
-                    shortest_ms.is_none_or(|ms| {
-                        ms.saturating_mul(job.spec.min_milligpu()) / u64::from(MILLI) > left
-                    })
-                });
+                self.wake_for_budget_renewal(job, budget);
+                blocks_group &= left_gpu_ms.is_none_or(|left| self.group_exceeds_budget(job, left));
             }
             LimitExcess::Shared { .. } | LimitExcess::Job { .. } => {}
         }
@@ -191,21 +170,40 @@ impl<'a> SchedulingRound<'a> {
         true
     }
 
+    /// Asks for a round when the budget renews, provided that a full budget would let the job start.
+    fn wake_for_budget_renewal(&mut self, job: &Job, budget: &GpuBudget) {
+        let min_gpu_ms = if budget.is_strict && job.replica.is_none() {
+            job.spec
+                .min_milligpu()
+                .saturating_mul(job.spec.time_limit_ms)
+                .div_ceil(MILLI.into())
+        } else {
+            1
+        };
+        let renews_ms = budget.period.containing(self.view.now_ms).end;
+        if renews_ms < u64::MAX && (1..=budget.gpu_ms).contains(&min_gpu_ms) {
+            self.request_round_by(renews_ms);
+        }
+    }
+
+    /// True if even the shortest time limit in a job's request group would cost more than `left_gpu_ms`.
+    fn group_exceeds_budget(&self, job: &Job, left_gpu_ms: u64) -> bool {
+        let gpu_ms = |ms: u64| ms.saturating_mul(job.spec.min_milligpu()) / u64::from(MILLI);
+        self.index
+            .shortest_ms(&self.view.state, job, RuntimeMeasure::TimeLimit)
+            .is_none_or(|ms| gpu_ms(ms) > left_gpu_ms)
+    }
+
     /// Tries to start a job that is at a node-count limit on the nodes that already count towards it.
     fn start_on_counted_nodes(&mut self, job: &'a Job, shape: ShapeId, scope: &LimitScope) -> bool {
         let mut requested = self.min_allocation(job, shape);
         requested.nodes = 0;
-        let Some(teams) = self
-            .queues
-            .teams
-            .as_ref()
-            .filter(|teams| teams.headroom.excess(job, &requested).is_none())
-        else {
+        let Some(teams) = &self.queues.teams else {
             return false;
         };
-        if self.memos[shape.index()]
-            .failed_masks
-            .contains(&BackfillMask::ALL)
+        let failed_masks = &self.memos[shape.index()].failed_masks;
+        if teams.headroom.excess(job, &requested).is_some()
+            || failed_masks.contains(&BackfillMask::ALL)
             || self.earlier_claimant(job, shape).is_some()
         {
             return false;
@@ -223,12 +221,9 @@ impl<'a> SchedulingRound<'a> {
         shape: ShapeId,
         limit: (LimitScope, TrackedResource<'a>),
     ) {
-        let is_settled = self
-            .team_memo
-            .claims
-            .get(&limit)
-            .is_some_and(|(_, overdue)| overdue.is_some());
-        if is_settled
+        let existing = self.team_memo.claims.get(&limit);
+        let first = existing.map_or(job, |claim| claim.first);
+        if existing.is_some_and(|claim| claim.overdue.is_some())
             || job.spec.start_now
             || !self.fits_when_empty(shape)
             || self.is_blocked_by_reservations(job, shape)
@@ -236,32 +231,43 @@ impl<'a> SchedulingRound<'a> {
             return;
         }
         let overdue = self.has_waited_max_delay(job).then_some(job);
-        self.team_memo.claims.entry(limit).or_insert((job, None)).1 = overdue;
+        self.team_memo
+            .claims
+            .insert(limit, LimitClaim { first, overdue });
     }
 
     /// Returns a job that has claimed a limit which `job` would use, and the limit's scope.
     fn earlier_claimant(&self, job: &Job, shape: ShapeId) -> Option<(&'a Job, LimitScope)> {
         let state = &self.view.state;
         let claims = &self.team_memo.claims;
-        let requested = (!claims.is_empty()).then(|| self.min_allocation(job, shape))?;
-        let outranks = |first: &&Job| {
+        if claims.is_empty() {
+            return None;
+        }
+        let requested = self.min_allocation(job, shape);
+        let outranks = |first: &Job| {
             if state.team_queue_of(&first.spec) == state.team_queue_of(&job.spec) {
                 first.spec.priority > job.spec.priority
             } else {
                 state.priority_class(&first.spec) > state.priority_class(&job.spec)
             }
         };
-        state.limit_scopes(&job.spec).find_map(|(scope, limits)| {
-            let mut needed = TrackedResource::entries(limits)
-                .filter(|(resource, _)| requested.get(*resource) > 0);
-            let claimant = needed.find_map(|(resource, _)| {
-                let (first, overdue) = claims.get(&(scope.clone(), resource))?;
-                Some(*first)
-                    .filter(outranks)
-                    .or(overdue.filter(|_| job.replica.is_none()))
-            });
-            Some((claimant?, scope))
-        })
+        for (scope, limits) in state.limit_scopes(&job.spec) {
+            for (resource, _) in TrackedResource::entries(limits) {
+                if requested.get(resource) > 0
+                    && let Some(claim) = claims.get(&(scope.clone(), resource))
+                {
+                    if outranks(claim.first) {
+                        return Some((claim.first, scope));
+                    }
+                    if let Some(overdue) = claim.overdue
+                        && job.replica.is_none()
+                    {
+                        return Some((overdue, scope));
+                    }
+                }
+            }
+        }
+        None
     }
 
     /// True if the limits of a job's teams and QOS allow these placements.
@@ -278,11 +284,10 @@ impl<'a> SchedulingRound<'a> {
         let state = &self.view.state;
         let mut requested =
             ResourceTotals::requested(state, state.next_spec(job), workers.iter().copied());
-        requested.models.extend(
-            usable
-                .into_iter()
-                .map(|model| (model.to_owned(), requested.milligpu)),
-        );
+        let milligpu = requested.milligpu;
+        for model in usable {
+            requested.models.insert(model.to_owned(), milligpu);
+        }
         self.queues
             .teams
             .as_ref()
@@ -314,29 +319,30 @@ impl<'a> SchedulingRound<'a> {
         max_sizes: Vec<u32>,
     ) -> Vec<u32> {
         let groups = self.shapes.get(shape).groups.iter().zip(&max_sizes);
-        let extra = groups
+        let max_extra = groups
             .clone()
-            .map(|(group, max)| max.saturating_sub(group.min_workers));
-        let Some(mut high) = extra
+            .map(|(group, max)| max.saturating_sub(group.min_workers))
             .max()
-            .filter(|extra| *extra > 0 && self.queues.teams.is_some())
-        else {
+            .unwrap_or(0);
+        if max_extra == 0 || self.queues.teams.is_none() {
             return max_sizes;
+        }
+        let sizes_with = |extra: u32| -> Vec<u32> {
+            groups
+                .clone()
+                .map(|(group, max)| group.min_workers.saturating_add(extra).min(*max))
+                .collect()
         };
-        let sizes_with = |extra: u32| {
-            Vec::from_iter(
-                groups
-                    .clone()
-                    .map(|(group, max)| group.min_workers.saturating_add(extra).min(*max)),
-            )
-        };
+
+        // Binary search for the most extra workers per group that the limits allow.
         let mut low = 0;
+        let mut high = max_extra;
         while low < high {
             let middle = low + (high - low).div_ceil(2);
             if self.team_allows_workers(job, shape, &sizes_with(middle)) {
-                low = middle
+                low = middle;
             } else {
-                high = middle - 1
+                high = middle - 1;
             }
         }
         sizes_with(low)

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use berth_state::teams::{LimitExcess, ResourceTotals};
 use berth_state::{Job, State};
-use berth_types::JobSpec;
 use berth_types::limits::matches_model;
+use berth_types::{JobSpec, MILLI};
 
 use super::TeamAccounts;
 use crate::capacity::ClusterCapacity;
@@ -47,17 +47,18 @@ impl<'a> UsableModels<'a> {
 
     /// Uses the GPU types that a job requests, without examining nodes.
     pub(crate) fn from_spec(state: &'a State, spec: &JobSpec) -> Self {
-        let types = spec
+        let types: BTreeSet<&str> = spec
             .groups
             .iter()
-            .flat_map(|group| &group.resources.gpu_types);
-        let configured = state.teams.tree.models.iter();
-        match BTreeSet::from_iter(types.map(String::as_str)) {
-            types if types.is_empty() => Self {
-                names: configured.map(String::as_str).collect(),
-                ..Self::default()
-            },
-            types => Self::matching(state, &types),
+            .flat_map(|group| &group.resources.gpu_types)
+            .map(String::as_str)
+            .collect();
+        if !types.is_empty() {
+            return Self::matching(state, &types);
+        }
+        Self {
+            names: state.teams.tree.models.iter().map(String::as_str).collect(),
+            ..Self::default()
         }
     }
 
@@ -69,34 +70,31 @@ impl<'a> UsableModels<'a> {
     ) -> Self {
         let class_bits = shape
             .classes()
-            .fold(0, |bits, class| bits | 1 << (class % 64));
+            .fold(0, |bits, class| bits | (1 << (class % u64::BITS)));
         if state.teams.tree.models.is_empty() {
             return Self {
                 class_bits,
                 ..Self::default()
             };
         }
+
         let mut models = BTreeSet::new();
-        for (_, by_class) in shape
-            .groups
-            .iter()
-            .zip(&*shape.matches)
-            .filter(|(group, _)| group.resources.milligpu > 0)
-        {
+        for (group, by_class) in shape.groups.iter().zip(&*shape.matches) {
+            if group.resources.milligpu == 0 {
+                continue;
+            }
             for (class, gpu_match) in capacity.classes.iter().zip(by_class) {
-                let gpus = class
-                    .spec
-                    .gpus
-                    .iter()
-                    .enumerate()
-                    .filter(|(index, _)| gpu_match.accepts(*index));
-                models.extend(gpus.map(|(_, gpu)| gpu.model.as_str()));
+                for (index, gpu) in class.spec.gpus.iter().enumerate() {
+                    if gpu_match.accepts(index) {
+                        models.insert(gpu.model.as_str());
+                    }
+                }
             }
         }
         let needs_whole_gpus = shape
             .groups
             .iter()
-            .any(|group| group.resources.milligpu >= berth_types::MILLI);
+            .any(|group| group.resources.milligpu >= MILLI);
         Self {
             class_bits,
             all_busy: needs_whole_gpus

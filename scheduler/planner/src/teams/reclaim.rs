@@ -6,7 +6,7 @@
 
 use berth_state::Job;
 use berth_state::teams::{LimitExcess, LimitScope, ResourceTotals};
-use berth_types::TrackedResource;
+use berth_types::{JobId, TrackedResource};
 
 use super::{adjust_quota_usage, diverging_ancestors, is_over_quota};
 use crate::capacity::shape::ShapeId;
@@ -20,6 +20,22 @@ use crate::place::JobPlacement;
 use crate::policy::PriorityPreemption;
 use crate::round::SchedulingRound;
 
+/// What a job could evict, in order of preference.
+struct TeamVictims<'a> {
+    candidates: Vec<VictimTasks<'a>>,
+    /// The number of leading candidates that are borrowed workers. The others are whole jobs.
+    borrowed_count: usize,
+}
+
+impl<'a> TeamVictims<'a> {
+    fn from_borrowed(candidates: Vec<VictimTasks<'a>>) -> Self {
+        Self {
+            borrowed_count: candidates.len(),
+            candidates,
+        }
+    }
+}
+
 impl<'a> SchedulingRound<'a> {
     /// True if the quota of a job's team or of an ancestor covers the job.
     pub(crate) fn is_within_team_quota(&mut self, job: &Job, shape: ShapeId) -> bool {
@@ -29,23 +45,17 @@ impl<'a> SchedulingRound<'a> {
         }
         let usable = self.usable_models(shape).names;
         let needed = missing_milligpu(job, self.shapes.get(shape).min_milligpu());
+        let mut lineage = state.teams.tree.lineage(job.spec.team());
         self.queues.teams.as_ref().is_some_and(|teams| {
-            state
-                .teams
-                .tree
-                .lineage(job.spec.team())
-                .any(|team| teams.quota_covers(team, needed, |model| usable.contains(&model)))
+            lineage.any(|team| teams.quota_covers(team, needed, |model| usable.contains(&model)))
         })
     }
 
     /// True if some running job may be of a preemptible class below that of `job`.
     fn may_preempt_by_class(&self, job: &Job) -> bool {
         let state = &self.view.state;
-        state
-            .teams
-            .tree
-            .lowest_preemptible
-            .is_some_and(|lowest| state.priority_class(&job.spec) > lowest)
+        let lowest = state.teams.tree.lowest_preemptible;
+        lowest.is_some_and(|lowest| state.priority_class(&job.spec) > lowest)
             && !self.index.preemptible(state).is_empty()
     }
 
@@ -54,19 +64,16 @@ impl<'a> SchedulingRound<'a> {
         if self.queues.teams.is_none() || job.spec.start_now || !may_preempt(job) {
             return false;
         }
-        let has_borrowers = self
-            .team_memo
-            .borrowers
-            .as_ref()
-            .is_none_or(|jobs| !jobs.is_empty());
+        let borrowers = self.team_memo.borrowers.as_ref();
+        let has_borrowers = borrowers.is_none_or(|jobs| !jobs.is_empty());
         let has_quota = has_borrowers && self.is_within_team_quota(job, shape);
         let has_failed = |team| {
             self.team_memo
                 .without_victims
                 .contains(&(shape, &job.spec.queue, job.spec.qos(), team))
         };
-        (has_quota || self.may_preempt_by_class(job) && !has_failed(None))
-            && !has_failed(Some(job.spec.team()))
+        let is_entitled = has_quota || (self.may_preempt_by_class(job) && !has_failed(None));
+        is_entitled && !has_failed(Some(job.spec.team()))
     }
 
     /// Starts a job by preempting for its class or team quota. Returns false if that is impossible or the job is not
@@ -75,8 +82,7 @@ impl<'a> SchedulingRound<'a> {
         if !self.may_reclaim_for_team(job, shape) {
             return false;
         }
-        let mut candidates = self.borrowed_workers();
-        let borrowed_count = candidates.len();
+        let mut pool = TeamVictims::from_borrowed(self.borrowed_workers());
         let classes = Vec::from_iter(self.shapes.get(shape).classes());
         let victims = self.team_victims(job, shape, |round, victim| {
             let victim_classes = round.capacity.classes_of(&live_placements(victim));
@@ -84,27 +90,21 @@ impl<'a> SchedulingRound<'a> {
                 .iter()
                 .any(|class| classes.binary_search(class).is_ok())
         });
-        add_whole_jobs(&mut candidates, victims);
-        let started = candidates.len() > borrowed_count
-            && self
-                .find_victims(job, shape, &candidates)
-                .is_some_and(|(evicted, placement)| {
-                    self.preempt_for_team(
-                        job,
-                        Some(&placement),
-                        (&candidates, borrowed_count),
-                        &evicted,
-                    )
-                });
-        if !started {
-            let is_team_specific =
-                self.is_within_team_quota(job, shape) || !self.holds_against(job).is_empty();
-            let team = is_team_specific.then_some(job.spec.team());
-            self.team_memo
-                .without_victims
-                .insert((shape, &job.spec.queue, job.spec.qos(), team));
+        add_whole_jobs(&mut pool.candidates, victims);
+        if pool.candidates.len() > pool.borrowed_count
+            && let Some((evicted, placement)) = self.find_victims(job, shape, &pool.candidates)
+            && self.preempt_for_team(job, Some(&placement), &pool, &evicted)
+        {
+            return true;
         }
-        started
+
+        let is_team_specific =
+            self.is_within_team_quota(job, shape) || !self.holds_against(job).is_empty();
+        let team = is_team_specific.then_some(job.spec.team());
+        self.team_memo
+            .without_victims
+            .insert((shape, &job.spec.queue, job.spec.qos(), team));
+        false
     }
 
     /// Starts a job that waits for a limit by preempting others under the same limit. For a user or QOS limit, only
@@ -118,38 +118,30 @@ impl<'a> SchedulingRound<'a> {
     ) -> bool {
         let state = &self.view.state;
         let spec = &*job.spec;
-        let team = if let LimitScope::Team(team) = scope {
-            *team
-        } else {
-            spec.team()
+        let team = match scope {
+            LimitScope::Team(team) => *team,
+            _ => spec.team(),
         };
+        let teams = self.queues.teams.as_ref();
         // Evictions under way may free enough, so wait for them before preempting more.
         let has_stopping = state.teams.record(team).leaving.get(resource) > 0
-            || self
-                .queues
-                .teams
-                .as_ref()
-                .is_some_and(|teams| teams.surviving.contains_key(&team));
+            || teams.is_some_and(|teams| teams.surviving.contains_key(&team));
         let preempts = matches!(scope, LimitScope::Team(_)) && may_preempt(job) && !spec.start_now;
-        if has_stopping
-            || !preempts && state.resizable.is_empty()
-            || !self.team_memo.tried_at_limit.insert((
-                shape,
-                &spec.queue,
-                spec.qos(),
-                spec.team(),
-                scope.clone(),
-            ))
-        {
+        if has_stopping || (!preempts && state.resizable.is_empty()) {
             return false;
         }
+        let key = (shape, &*spec.queue, spec.qos(), spec.team(), scope.clone());
+        let is_first_try = self.team_memo.tried_at_limit.insert(key);
+        if !is_first_try {
+            return false;
+        }
+
         let is_in_scope = |other: &Job| {
             state
                 .limit_scopes(&other.spec)
                 .any(|(job_scope, _)| job_scope == *scope)
         };
-        let mut candidates = self.borrowed_workers();
-        let borrowed_count = candidates.len();
+        let mut pool = TeamVictims::from_borrowed(self.borrowed_workers());
         if preempts {
             let mut victims = self.team_victims(job, shape, |_, victim| is_in_scope(victim));
             if self.priority_preemption != PriorityPreemption::Never {
@@ -157,53 +149,60 @@ impl<'a> SchedulingRound<'a> {
                 victims
                     .extend(outranked.filter(|victim| !state.yields_to_class(&victim.spec, spec)));
             }
-            add_whole_jobs(&mut candidates, victims);
+            add_whole_jobs(&mut pool.candidates, victims);
         }
+
         let mut requested = self.min_allocation(job, shape);
         if let TrackedResource::Model(model) = resource {
             requested
                 .models
                 .insert(model.to_owned(), requested.milligpu);
         }
-        let pool = (&candidates[..], borrowed_count);
-        let Some(evicted) = self.victims_for_limits(job, &requested, pool, Vec::new()) else {
+        let Some(evicted) = self.victims_for_limits(job, &requested, &pool, Vec::new()) else {
             return false;
         };
         self.reserve_deferred();
         self.add_holds_ahead_of(job);
-        self.preempt_for_team(job, None, pool, &evicted)
-            || self
-                .find_victims(job, shape, &candidates)
-                .and_then(|(blocking, _)| self.victims_for_limits(job, &requested, pool, blocking))
-                .is_some_and(|evicted| self.preempt_for_team(job, None, pool, &evicted))
+        if self.preempt_for_team(job, None, &pool, &evicted) {
+            return true;
+        }
+        // Freeing the limit was not enough, so start from the victims that free a placement.
+        let Some((blocking, _)) = self.find_victims(job, shape, &pool.candidates) else {
+            return false;
+        };
+        self.victims_for_limits(job, &requested, &pool, blocking)
+            .is_some_and(|evicted| self.preempt_for_team(job, None, &pool, &evicted))
     }
 
-    /// Extends `evicted` with the earliest candidates needed to bring the job within all limits. The first
-    /// `borrowed_count` candidates are borrowed workers, which free no job slot.
+    /// Extends `evicted` with the earliest candidates needed to bring the job within all limits.
     fn victims_for_limits(
         &self,
         job: &Job,
         requested: &ResourceTotals,
-        (candidates, borrowed_count): (&[VictimTasks<'a>], usize),
+        pool: &TeamVictims<'a>,
         mut evicted: Vec<usize>,
     ) -> Option<Vec<usize>> {
         let state = &self.view.state;
-        let mut headroom = self
-            .queues
-            .teams
-            .as_ref()
-            .filter(|_| !candidates.is_empty())?
-            .headroom
-            .clone();
-        let spec = |index: usize| &candidates[index].0.spec;
+        let candidates = &pool.candidates;
+        if candidates.is_empty() {
+            return None;
+        }
+        let mut headroom = self.queues.teams.as_ref()?.headroom.clone();
+        let spec = |index: usize| {
+            let (victim, _) = candidates[index];
+            &victim.spec
+        };
         let size = |index: usize| {
-            let mut size = ResourceTotals::placed(state, spec(index), &candidates[index].1);
-            size.jobs = (index >= borrowed_count).into();
+            let (victim, tasks) = &candidates[index];
+            let mut size = ResourceTotals::placed(state, &victim.spec, tasks);
+            // Borrowed workers free no job slot.
+            size.jobs = if index < pool.borrowed_count { 0 } else { 1 };
             size
         };
-        evicted
-            .iter()
-            .for_each(|index| headroom.adjust(spec(*index), size(*index), false));
+        for &index in &evicted {
+            headroom.adjust(spec(index), size(index), false);
+        }
+
         let mut added = Vec::new();
         while let Some(violation) = headroom.excess(job, requested) {
             let LimitExcess::Shared {
@@ -238,30 +237,27 @@ impl<'a> SchedulingRound<'a> {
         &mut self,
         job: &'a Job,
         placement: Option<&JobPlacement>,
-        (candidates, borrowed_count): (&[VictimTasks<'a>], usize),
+        pool: &TeamVictims<'a>,
         evicted: &[usize],
     ) -> bool {
         let state = &self.view.state;
         let spec = &job.spec;
-        let reason = match evicted
+        // The least preferred victim determines the reason.
+        let last_whole_job = evicted
             .iter()
             .max()
-            .filter(|index| **index >= borrowed_count)
-            .map(|index| &candidates[*index].0.spec)
-        {
+            .filter(|index| **index >= pool.borrowed_count)
+            .map(|index| &pool.candidates[*index]);
+        let reason = match last_whole_job {
             None => reclaim_reason(job),
-            Some(victim) if state.yields_to_class(victim, spec) => {
-                format!(
-                    "it is preemptible, and job {} has a higher QOS or queue tier",
-                    job.label()
-                )
-            }
-            Some(victim) if victim.team() == spec.team() => {
-                format!(
-                    "job {} has a higher priority, and their team is at its limit",
-                    job.label()
-                )
-            }
+            Some((victim, _)) if state.yields_to_class(&victim.spec, spec) => format!(
+                "it is preemptible, and job {} has a higher QOS or queue tier",
+                job.label()
+            ),
+            Some((victim, _)) if victim.spec.team() == spec.team() => format!(
+                "job {} has a higher priority, and their team is at its limit",
+                job.label()
+            ),
             Some(_) => format!(
                 "team {} needs its quota",
                 state.teams.tree.name(spec.team())
@@ -269,7 +265,7 @@ impl<'a> SchedulingRound<'a> {
         };
         let evicted: Vec<_> = evicted
             .iter()
-            .map(|index| candidates[*index].clone())
+            .map(|index| pool.candidates[*index].clone())
             .collect();
         self.preempt_and_start(job, placement, &evicted, &reason)
     }
@@ -292,17 +288,20 @@ impl<'a> SchedulingRound<'a> {
         };
         let needed = missing_milligpu(job, self.shapes.get(shape).min_milligpu());
         let mut surviving = teams.surviving.clone();
+        // Each accepted victim is subtracted from `surviving`, so that its team loses jobs only while over its quota.
         let mut try_reclaim = |victim: &Job| {
-            let charge = state
-                .teams
-                .charges
-                .get(&victim.id)
-                .filter(|charge| charge.running.milligpu > 0)?;
+            let Some(charge) = state.teams.charges.get(&victim.id) else {
+                return false;
+            };
             let has_model = |model: &str| charge.running.models.contains_key(model);
-            diverging_ancestors(state, job.spec.team(), charge.team)
-                .find(|team| teams.quota_covers(team, needed, has_model))?;
+            let is_covered = charge.running.milligpu > 0
+                && diverging_ancestors(state, job.spec.team(), charge.team)
+                    .any(|team| teams.quota_covers(team, needed, has_model));
+            if !is_covered {
+                return false;
+            }
             if state.is_preemptible(&victim.spec) == Some(true) {
-                return Some(());
+                return true;
             }
             let quota_usage = |team| {
                 surviving
@@ -314,23 +313,24 @@ impl<'a> SchedulingRound<'a> {
             let is_unguaranteed = self.queues.index_of(&victim.spec)
                 == self.queues.index_of(&job.spec)
                 || self.queues.over_quota(&victim.spec) > 0;
-            (is_excess && is_unguaranteed).then(|| {
-                adjust_quota_usage(state, &mut surviving, charge.team, &charge.firm, false)
-            })
+            if !is_excess || !is_unguaranteed {
+                return false;
+            }
+            adjust_quota_usage(state, &mut surviving, charge.team, &charge.firm, false);
+            true
         };
-        let borrowers = self.team_memo.borrowers.iter().filter(|_| has_quota);
-        let candidates = self
-            .team_memo
-            .preemptible
-            .iter()
+
+        let borrowers = match &self.team_memo.borrowers {
+            Some(jobs) if has_quota => jobs.as_slice(),
+            _ => &[],
+        };
+        let preemptible = self.team_memo.preemptible.iter().flatten();
+        preemptible
             .chain(borrowers)
-            .flatten()
-            .copied();
-        candidates
+            .copied()
             .filter(|victim| !self.decided.contains(&victim.id) && is_relevant(self, victim))
             .filter(|victim| {
-                state.yields_to_class(&victim.spec, &job.spec)
-                    || has_quota && try_reclaim(victim).is_some()
+                state.yields_to_class(&victim.spec, &job.spec) || (has_quota && try_reclaim(victim))
             })
             .take(MAX_VICTIM_CANDIDATES)
             .collect()
@@ -339,7 +339,7 @@ impl<'a> SchedulingRound<'a> {
     fn cache_victim_candidates(&mut self, with_borrowers: bool) {
         let view = self.view;
         let state = &self.view.state;
-        let ranked = |ids: &mut dyn Iterator<Item = &berth_types::JobId>| {
+        let ranked = |ids: &mut dyn Iterator<Item = &JobId>| {
             let jobs = ids.filter_map(|id| state.job(*id)).map(AsRef::as_ref);
             let mut jobs = Vec::from_iter(
                 jobs.filter(|job| is_evictable(state, job) && !is_protected(view, job)),

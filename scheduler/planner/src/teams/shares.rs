@@ -4,14 +4,16 @@ use berth_state::teams::{LimitScope, TeamNode};
 use berth_state::{Job, USAGE_WINDOW_MS};
 use berth_types::{TeamId, TrackedResource};
 
-use super::TeamAccounts;
 use super::models::UsableModels;
+use super::{TeamAccounts, diverging_ancestors};
 
 /// Weight of past average usage relative to the current allocation. A team of large jobs falls below its share while it
 /// waits for nodes, and recovers this many parts of the deficit for each part that it loses.
 const PAST_WEIGHT: u128 = 8;
 /// Past usage counts as lower only if it is lower by more than one part in this many.
 const TOLERANCE_DIVISOR: u128 = 100;
+/// Fixed-point bits that keep usage precise when it is divided by a team's weight.
+const FRACTION_BITS: u32 = 20;
 
 /// The first job of a team queue that was examined but did not start.
 #[derive(Clone, Debug)]
@@ -22,7 +24,7 @@ pub(crate) struct SkippedHead<'a> {
     pub(crate) milligpu: u64,
 }
 
-/// GPU usage, in the unit of [`Queue::usage`](berth_state::Queue::usage) times a constant.
+/// GPU usage in the unit of [`Queue::usage`](berth_state::Queue::usage), shifted left by [`FRACTION_BITS`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FairShareUsage {
     /// The past average.
@@ -67,22 +69,22 @@ impl TeamAccounts<'_> {
                 .saturating_sub(record.borrowed_milligpu + record.leaving.milligpu),
         };
         let past = u128::from(record.usage_at(model, self.now_ms));
+        let total = PAST_WEIGHT * past + u128::from(current) * u128::from(USAGE_WINDOW_MS);
         FairShareUsage {
-            past: past << 20,
-            total: (PAST_WEIGHT * past + u128::from(current) * u128::from(USAGE_WINDOW_MS)) << 20,
+            past: past << FRACTION_BITS,
+            total: total << FRACTION_BITS,
         }
     }
 
     /// Returns the usage that ranks a job. A model with its own weights counts only for jobs that can use it.
     fn usage(&self, team: TeamId, models: &UsableModels<'_>) -> FairShareUsage {
-        let weighted = self.state.teams.tree.weighted_models.iter();
-        weighted
-            .filter(|model| models.weighted.is_none() && !models.names.contains(&model.as_str()))
-            .map(|model| self.model_usage(team, Some(model)))
-            .fold(
-                self.model_usage(team, models.weighted),
-                FairShareUsage::saturating_sub,
-            )
+        let mut usage = self.model_usage(team, models.weighted);
+        for model in &self.state.teams.tree.weighted_models {
+            if models.weighted.is_none() && !models.names.contains(&model.as_str()) {
+                usage = usage.saturating_sub(self.model_usage(team, Some(model)));
+            }
+        }
+        usage
     }
 
     /// Returns a team's usage divided by its weight. Among siblings, the lowest goes first.
@@ -99,7 +101,7 @@ impl TeamAccounts<'_> {
     pub(crate) fn direct_usage(&self, team: TeamId, models: &UsableModels<'_>) -> FairShareUsage {
         let tree = &self.state.teams.tree;
         let children = tree.get(team).map_or(&[][..], |team| &team.children);
-        if tree.ids.is_empty() || children.is_empty() && team != TeamId::ROOT {
+        if tree.ids.is_empty() || (children.is_empty() && team != TeamId::ROOT) {
             return FairShareUsage::default();
         }
         children
@@ -117,27 +119,28 @@ impl TeamAccounts<'_> {
         models: &UsableModels<'_>,
         skipped: &[SkippedHead<'_>],
     ) -> u128 {
-        let skipped = if level.children.is_empty() {
-            &[]
-        } else {
-            skipped
-        };
-        let unmet = skipped.iter().filter_map(|skipped| {
-            let other = skipped.job.spec.team();
-            self.state.teams.tree.lineage(other).find(|ancestor| {
-                ancestor.id == level.id && models.class_bits & !skipped.models.class_bits == 0
-            })?;
+        if level.children.is_empty() {
+            return self.weighted_usage(level, models).total;
+        }
+        let mut usage = self.usage(level.id, models).total;
+        for head in skipped {
+            let other = head.job.spec.team();
+            let can_use_same_nodes = (models.class_bits & !head.models.class_bits) == 0;
+            let mut ancestors = self.state.teams.tree.lineage(other);
+            if !can_use_same_nodes || !ancestors.any(|ancestor| ancestor.id == level.id) {
+                continue;
+            }
             let behind = self.usage_against(other, team, models);
             let ahead = self.usage_against(team, other, models);
-            let weight = super::diverging_ancestors(self.state, other, team)
-                .last()
-                .map_or(1, |sibling| team_weight(sibling, models));
-            let demand = (u128::from(skipped.milligpu) * u128::from(USAGE_WINDOW_MS)) << 20;
-            behind
-                .is_lower_than(ahead)
-                .then(|| demand.min((ahead.total - behind.total).saturating_mul(weight)))
-        });
-        (self.usage(level.id, models).total + unmet.sum::<u128>()) / team_weight(level, models)
+            if behind.is_lower_than(ahead) {
+                let sibling = diverging_ancestors(self.state, other, team).last();
+                let weight = sibling.map_or(1, |sibling| team_weight(sibling, models));
+                let deficit = (ahead.total - behind.total).saturating_mul(weight);
+                let demand = u128::from(head.milligpu) * u128::from(USAGE_WINDOW_MS);
+                usage += deficit.min(demand << FRACTION_BITS);
+            }
+        }
+        usage / team_weight(level, models)
     }
 
     /// Returns a team's usage per weight at the level where it competes with `other`.
@@ -147,7 +150,7 @@ impl TeamAccounts<'_> {
         other: TeamId,
         models: &UsableModels<'_>,
     ) -> FairShareUsage {
-        match super::diverging_ancestors(self.state, team, other).last() {
+        match diverging_ancestors(self.state, team, other).last() {
             Some(level) => self.weighted_usage(level, models),
             None => self.direct_usage(team, models),
         }

@@ -2,26 +2,20 @@
 
 use std::sync::Arc;
 
-use berth_planner::{BackfillMode, Plan, PlanLimits, Planner, Proposal, RemainingJobs};
+use berth_planner::{BackfillMode, Plan, PlanLimits, Planner};
 use berth_state::Command;
 use berth_types::{JobAccounting, JobId, JobSpec, NodeReservation};
 
-use crate::lab::{TestCluster, job, node};
+use crate::lab::{HOUR_MS, TestCluster, in_queue_order, job, node, started_jobs};
+
+const MIB: u64 = 1 << 20;
 
 fn run_round(cluster: &mut TestCluster, planner: &mut Planner, backfill: BackfillMode) -> Plan {
-    let proposal = Proposal {
-        remaining: RemainingJobs::InQueueOrder,
-        backfill,
-        ..Proposal::default()
+    let limits = PlanLimits {
+        explain: false,
+        ..PlanLimits::default()
     };
-    let plan = planner.plan(
-        &cluster.view(),
-        &proposal,
-        &PlanLimits {
-            explain: false,
-            ..PlanLimits::default()
-        },
-    );
+    let plan = planner.plan(&cluster.view(), &in_queue_order(backfill), &limits);
     cluster.apply_plan(&plan);
     plan
 }
@@ -36,30 +30,16 @@ fn blocked_request_is_not_searched_until_node_frees_up() {
         cluster.add_node(node(&format!("n{number}"), 0, ""));
         cluster.submit(all_cpus.clone()).unwrap();
     }
-    assert_eq!(
-        run_round(&mut cluster, &mut planner, BackfillMode::Greedy)
-            .stats
-            .starts,
-        50
-    );
+    let mut round =
+        |cluster: &mut TestCluster| run_round(cluster, &mut planner, BackfillMode::Greedy);
+    assert_eq!(round(&mut cluster).stats.starts, 50);
+
     let waiting = cluster.submit(all_cpus).unwrap();
-    assert!(
-        run_round(&mut cluster, &mut planner, BackfillMode::Greedy)
-            .stats
-            .node_checks
-            >= 50
-    );
-    assert_eq!(
-        run_round(&mut cluster, &mut planner, BackfillMode::Greedy)
-            .stats
-            .node_checks,
-        0
-    );
+    assert!(round(&mut cluster).stats.node_checks >= 50);
+    assert_eq!(round(&mut cluster).stats.node_checks, 0);
+
     cluster.report_exit(JobId(17), 0);
-    assert_eq!(
-        run_round(&mut cluster, &mut planner, BackfillMode::Greedy).bundles[0].starts[0].job,
-        waiting
-    );
+    assert_eq!(started_jobs(&round(&mut cluster))[0], waiting);
 }
 
 #[test]
@@ -71,24 +51,18 @@ fn backfill_skips_request_group_until_it_has_short_job() {
         ..job(1, 1_000)
     };
     cluster.add_node(node("n1", 2, "a100"));
-    for spec in [with_time_limit(60), job(2, 1_000)]
-        .into_iter()
-        .chain(vec![with_time_limit(120); 200])
-    {
-        cluster.submit(spec).unwrap();
+    cluster.submit(with_time_limit(60)).unwrap();
+    cluster.submit(job(2, 1_000)).unwrap();
+    for _ in 0..200 {
+        cluster.submit(with_time_limit(120)).unwrap();
     }
     run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation);
     let stats = run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation).stats;
     assert_eq!((stats.starts, stats.examined), (0, 2));
     let short = cluster.submit(with_time_limit(10)).unwrap();
-    assert_eq!(
-        run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation).bundles[0].starts[0]
-            .job,
-        short
-    );
+    let plan = run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation);
+    assert_eq!(started_jobs(&plan)[0], short);
 }
-
-const HOUR_MS: u64 = 3_600_000;
 
 /// Returns a cluster of two single-GPU nodes with 200 pending single-GPU jobs, each modified by `edit`.
 fn cluster_with_backlog(edit: impl Fn(&mut JobSpec, u64)) -> (TestCluster, Planner) {
@@ -117,11 +91,8 @@ fn reserve_nodes(cluster: &mut TestCluster, nodes: &[&str]) {
 /// Runs a round. Returns the ids of the started jobs and the number of jobs examined.
 fn started_and_examined(cluster: &mut TestCluster, planner: &mut Planner) -> (Vec<u64>, usize) {
     let plan = run_round(cluster, planner, BackfillMode::BehindReservation);
-    let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
-    (
-        starts.map(|start| start.job.0).collect(),
-        plan.stats.examined,
-    )
+    let ids = started_jobs(&plan).into_iter().map(|JobId(id)| id);
+    (ids.collect(), plan.stats.examined)
 }
 
 #[test]
@@ -144,18 +115,16 @@ fn delayed_jobs_are_ignored_until_begin_time_then_form_one_group() {
 
 #[test]
 fn group_blocked_by_reservation_is_skipped_until_it_has_short_job() {
+    // Reserved nodes (none means all), then the started jobs and the number examined.
     for (nodes, expected) in [(&["n1"][..], (vec![1], 2)), (&[], (vec![], 1))] {
         let (mut cluster, mut planner) = cluster_with_backlog(|_, _| {});
         reserve_nodes(&mut cluster, nodes);
         assert_eq!(started_and_examined(&mut cluster, &mut planner), expected);
-        cluster
-            .submit(JobSpec {
-                time_limit_ms: HOUR_MS,
-                ..job(1, 1_000)
-            })
-            .unwrap();
+        let mut short = job(1, 1_000);
+        short.time_limit_ms = HOUR_MS;
+        cluster.submit(short).unwrap();
         let plan = run_round(&mut cluster, &mut planner, BackfillMode::Greedy);
-        assert_eq!(plan.bundles[0].starts[0].job, JobId(201));
+        assert_eq!(started_jobs(&plan)[0], JobId(201));
     }
 }
 
@@ -177,14 +146,14 @@ fn jobs_awaiting_their_reservation_form_separate_group() {
 
 #[test]
 fn job_starts_behind_any_number_of_requests_differing_in_memory() {
-    let checks = |requests: u64| {
+    let node_checks = |requests: u64| {
         let mut cluster = TestCluster::new();
         let with_memory = |mem_bytes| {
             let mut spec = job(1, 0);
             spec.groups[0].resources.mem_bytes = mem_bytes;
             spec
         };
-        let max_mem = node("any", 0, "").mem_bytes - (1 << 20);
+        let max_mem = node("any", 0, "").mem_bytes - MIB;
         for number in 0..20 {
             cluster.add_node(node(&format!("n{number}"), 0, ""));
             cluster.submit(with_memory(max_mem)).unwrap();
@@ -193,26 +162,19 @@ fn job_starts_behind_any_number_of_requests_differing_in_memory() {
         for number in 0..requests {
             cluster.submit(with_memory(max_mem - number)).unwrap();
         }
-        let proposal = Proposal {
-            remaining: RemainingJobs::InQueueOrder,
-            backfill: BackfillMode::Greedy,
-            ..Proposal::default()
-        };
+
+        let proposal = in_queue_order(BackfillMode::Greedy);
         let limits = PlanLimits {
             explain: false,
             max_examined: 10,
             max_node_checks: 10,
             ..PlanLimits::default()
         };
-        let checks = berth_planner::plan(&cluster.view(), &proposal, &limits)
-            .stats
-            .node_checks;
-        let small = cluster.submit(with_memory(1 << 20)).unwrap();
-        assert_eq!(
-            berth_planner::plan(&cluster.view(), &proposal, &limits).bundles[0].starts[0].job,
-            small
-        );
-        checks
+        let blocked = berth_planner::plan(&cluster.view(), &proposal, &limits);
+        let small = cluster.submit(with_memory(MIB)).unwrap();
+        let plan = berth_planner::plan(&cluster.view(), &proposal, &limits);
+        assert_eq!(started_jobs(&plan)[0], small);
+        blocked.stats.node_checks
     };
-    assert_eq!(checks(300), checks(600));
+    assert_eq!(node_checks(300), node_checks(600));
 }

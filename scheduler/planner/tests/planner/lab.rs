@@ -4,23 +4,23 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_planner::ClusterSnapshot;
 use berth_planner::estimate::JobEstimates;
 use berth_planner::policy::{
     BackfillMode, NodePool, POOL_LABEL, Proposal, ProposedBundle, RemainingJobs,
 };
-use berth_planner::{Plan, PlanLimits, Planner, plan};
-use berth_state::Node;
+use berth_planner::{ClusterSnapshot, Plan, PlanLimits, Planner, plan};
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::{CLUSTER_VERSION, PlanBundle, ProposalTag};
-use berth_state::{Command, LogEntry, State};
+use berth_state::{Command, LogEntry, Node, State};
 use berth_types::{
-    AttemptPhase, CheckpointRecord, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, TaskExit,
-    TaskInventory, TaskKey, TaskPhase, WorkerResources,
+    AttemptPhase, CheckpointRecord, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec,
+    QueueChange, TaskExit, TaskInventory, TaskKey, TaskPhase, WorkerResources,
 };
 
 pub(crate) const GIB: u64 = 1 << 30;
 pub(crate) const START_MS: u64 = 1_000_000;
+pub(crate) const HOUR_MS: u64 = 3_600_000;
+pub(crate) const SIGTERM_EXIT: i32 = 143;
 
 pub(crate) fn node(name: &str, gpus: u16, model: &str) -> NodeSpec {
     let gpu = |index: u16| GpuInfo {
@@ -53,7 +53,6 @@ pub(crate) fn group(workers: u32, milligpu: u32) -> GroupSpec {
             milligpu,
             ..WorkerResources::default()
         },
-        node_labels: BTreeMap::new(),
         ..GroupSpec::default()
     }
 }
@@ -75,6 +74,24 @@ pub(crate) fn propose_all(state: &State, backfill: BackfillMode) -> Proposal {
         backfill,
         ..Proposal::default()
     }
+}
+
+/// Proposes nothing, and leaves all pending jobs to the planner.
+pub(crate) fn in_queue_order(backfill: BackfillMode) -> Proposal {
+    Proposal {
+        remaining: RemainingJobs::InQueueOrder,
+        backfill,
+        ..Proposal::default()
+    }
+}
+
+pub(crate) fn started_jobs(plan: &Plan) -> Vec<JobId> {
+    let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
+    starts.map(|start| start.job).collect()
+}
+
+fn rejected_jobs(plan: &Plan) -> Vec<JobId> {
+    plan.rejects.iter().map(|(job, _)| *job).collect()
 }
 
 pub(crate) struct TestCluster {
@@ -124,24 +141,44 @@ impl TestCluster {
         applied.results.into_iter().next().expect("one command")
     }
 
+    /// Commits a command that must succeed.
+    #[track_caller]
+    pub(crate) fn commit_ok(&mut self, command: Command) {
+        assert_eq!(self.commit(command), CommandResult::Done);
+    }
+
     pub(crate) fn add_node(&mut self, spec: NodeSpec) {
-        let spec = Arc::new(spec);
-        let result = self.commit(Command::RegisterNode {
-            spec,
+        self.commit_ok(Command::RegisterNode {
+            spec: Arc::new(spec),
             incarnation: 1,
         });
-        assert_eq!(result, CommandResult::Done);
+    }
+
+    pub(crate) fn set_queue(&mut self, name: &str, change: QueueChange) -> CommandResult {
+        let name = name.to_owned();
+        self.commit(Command::SetQueue { name, change })
+    }
+
+    pub(crate) fn scale_job(&mut self, job: JobId, min_workers: u32, max_workers: u32) {
+        self.commit(Command::ScaleJob {
+            job,
+            group: 0,
+            min_workers,
+            max_workers,
+            user: String::new(),
+        });
     }
 
     pub(crate) fn submit(&mut self, spec: JobSpec) -> Result<JobId, String> {
         self.submission_count += 1;
+        // A UUIDv7: timestamp, version, variant, and a counter in place of the random bits.
         let key = (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | self.submission_count;
         let hash = berth_state::codec::spec_hash(&spec);
         let spec = Arc::new(spec);
         match self.commit(Command::SubmitJob { key, hash, spec }) {
             CommandResult::Submitted { job, .. } => Ok(job),
             CommandResult::Rejected(rejection) => Err(rejection.to_string()),
-            other => panic!("no answer to a submission: {other:?}"),
+            other => panic!("unexpected result of a submission: {other:?}"),
         }
     }
 
@@ -165,7 +202,7 @@ impl TestCluster {
         let is_in_pool = |node: &Node| node.spec.labels.get(POOL_LABEL) == Some(&pool.name);
         let nodes = self.state.nodes.values().filter(|node| is_in_pool(node));
         NodePool {
-            nodes: u32::try_from(nodes.count()).expect("few nodes"),
+            nodes: u32::try_from(nodes.count()).expect("the node count fits in u32"),
             ..pool.clone()
         }
     }
@@ -178,10 +215,7 @@ impl TestCluster {
         let mut explained = planners.explaining.plan(&view, proposal, &self.limits);
         // Caching is meant to save node checks, so that count may differ.
         explained.stats.node_checks = fresh.stats.node_checks;
-        assert_eq!(
-            explained, fresh,
-            "a planner remembers something that matters"
-        );
+        assert_eq!(explained, fresh, "caching changes the plan");
         let limits = PlanLimits {
             explain: false,
             ..self.limits.clone()
@@ -195,13 +229,14 @@ impl TestCluster {
         fresh
     }
 
+    /// Plans a start for every pending job, with the default backfill mode.
+    pub(crate) fn plan_all(&self) -> Plan {
+        self.plan(&propose_all(&self.state, BackfillMode::BehindReservation))
+    }
+
     /// Asserts that `InQueueOrder` gives the same plan as proposing each pending job, with and without explanations.
     pub(crate) fn assert_queue_order_matches(&self, backfill: BackfillMode, expected: &Plan) {
-        let proposal = Proposal {
-            remaining: RemainingJobs::InQueueOrder,
-            backfill,
-            ..Proposal::default()
-        };
+        let proposal = in_queue_order(backfill);
         for explain in [true, false] {
             let limits = PlanLimits {
                 explain,
@@ -219,21 +254,15 @@ impl TestCluster {
                 };
                 assert_eq!(starts(a), starts(b), "explained: {explain}");
             }
-            let jobs = |plan: &Plan| -> Vec<JobId> { plan.rejects.iter().map(|r| r.0).collect() };
-            assert_eq!(jobs(&actual), jobs(expected));
+            assert_eq!(rejected_jobs(&actual), rejected_jobs(expected));
             assert_eq!(actual.wake_ms, expected.wake_ms);
         }
     }
 
     /// Commits a plan: every bundle must be accepted, since nothing happened in between.
     pub(crate) fn apply_plan(&mut self, plan: &Plan) {
-        for (job, reason) in &plan.rejects {
-            let job = *job;
-            let reason = reason.clone();
-            assert_eq!(
-                self.commit(Command::RejectJob { job, reason }),
-                CommandResult::Done
-            );
+        for (job, reason) in plan.rejects.clone() {
+            self.commit_ok(Command::RejectJob { job, reason });
         }
         self.commit(Command::RecordTurns(plan.fifo_starts.clone()));
         self.commit(Command::OpenBackfillWindows(
@@ -242,11 +271,29 @@ impl TestCluster {
         let bundles = plan.bundles.clone();
         let result = self.commit(Command::ApplyPlan { plan: 1, bundles });
         let CommandResult::Bundles(results) = result else {
-            panic!("no answer to a plan: {result:?}");
+            panic!("unexpected result of a plan: {result:?}");
         };
         for (bundle, result) in plan.bundles.iter().zip(results) {
             assert_eq!(result, Ok(()), "apply refused {bundle:#?}");
         }
+    }
+
+    /// Commits a plan, and reports the jobs that wait for no eviction as running.
+    pub(crate) fn apply_and_run(&mut self, plan: &Plan) {
+        self.apply_plan(plan);
+        let bundles = plan.bundles.iter();
+        let immediate = bundles.filter(|bundle| bundle.evictions.is_empty());
+        for start in immediate.flat_map(|bundle| &bundle.starts) {
+            self.report_running(start.job);
+        }
+    }
+
+    /// Completes the jobs whose end time has come, and removes them from `end_times`.
+    pub(crate) fn finish_due_jobs(&mut self, end_times: &mut BTreeMap<JobId, u64>, now: u64) {
+        for (job, _) in end_times.iter().filter(|(_, end)| **end <= now) {
+            self.report_exit(*job, 0);
+        }
+        end_times.retain(|_, end| *end > now);
     }
 
     /// Reports all tasks of a job's attempt as running.
@@ -268,14 +315,11 @@ impl TestCluster {
             manifest_sha256: String::new(),
             save_ms: 0,
         };
-        assert_eq!(
-            self.commit(Command::RecordCheckpoint {
-                job,
-                record,
-                trains_on: false
-            }),
-            CommandResult::Done
-        );
+        self.commit_ok(Command::RecordCheckpoint {
+            job,
+            record,
+            trains_on: false,
+        });
     }
 
     /// Reports that all tasks of a job's attempt exited with `code`.
@@ -310,9 +354,7 @@ impl TestCluster {
         }
         let stopping: Vec<JobId> = self
             .state
-            .active
-            .iter()
-            .filter_map(|id| self.state.job(*id))
+            .active_jobs()
             .filter(|job| {
                 let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
                 matches!(phase, Some(AttemptPhase::Stopping(_)))
@@ -320,13 +362,13 @@ impl TestCluster {
             .map(|job| job.id)
             .collect();
         for job in stopping {
-            self.report_exit(job, 143);
+            self.report_exit(job, SIGTERM_EXIT);
         }
     }
 
     pub(crate) fn report_tasks(&mut self, job: JobId, status: impl Fn(Epoch) -> TaskInventory) {
-        let record = Arc::clone(self.state.job(job).expect("the job is there"));
-        let attempt = record.attempt.as_ref().expect("it is placed");
+        let record = Arc::clone(self.state.job(job).expect("the job is unfinished"));
+        let attempt = record.attempt.as_ref().expect("the job has an attempt");
         for task in &attempt.tasks {
             if matches!(task.phase, TaskPhase::Ended { .. }) {
                 continue;
@@ -338,8 +380,7 @@ impl TestCluster {
             };
             let tasks = vec![(key, status(attempt.epoch))];
             let node = task.placement.node;
-            let result = self.commit(Command::RecordTasks { node, tasks });
-            assert_eq!(result, CommandResult::Done);
+            self.commit_ok(Command::RecordTasks { node, tasks });
         }
     }
 }
@@ -350,7 +391,6 @@ fn decisions(plan: &Plan) -> (Vec<PlanBundle>, Vec<JobId>, Option<u64>, [usize; 
     for start in bundles.iter_mut().flat_map(|bundle| &mut bundle.starts) {
         start.reason.clear();
     }
-    let rejects = plan.rejects.iter().map(|(job, _)| *job).collect();
     let stats = &plan.stats;
     let counts = [
         stats.starts,
@@ -358,5 +398,5 @@ fn decisions(plan: &Plan) -> (Vec<PlanBundle>, Vec<JobId>, Option<u64>, [usize; 
         stats.backfilled,
         stats.replaced,
     ];
-    (bundles, rejects, plan.wake_ms, counts)
+    (bundles, rejected_jobs(plan), plan.wake_ms, counts)
 }

@@ -1,23 +1,9 @@
 //! Tests that a job cannot indirectly overtake one that precedes it.
 
-use berth_planner::Plan;
-use berth_planner::policy::{BackfillMode, PolicyAction, Proposal, ProposedBundle};
-use berth_state::Command;
-use berth_types::{JobId, JobSpec, QueueChange};
+use berth_planner::policy::{PolicyAction, Proposal, ProposedBundle};
+use berth_types::{JobSpec, QueueChange};
 
-use crate::lab::{self, TestCluster};
-
-fn plan_in_order(cluster: &TestCluster) -> Plan {
-    cluster.plan(&lab::propose_all(
-        &cluster.state,
-        BackfillMode::BehindReservation,
-    ))
-}
-
-fn started_jobs(plan: &Plan) -> Vec<JobId> {
-    let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
-    starts.map(|start| start.job).collect()
-}
+use crate::lab::{self, TestCluster, started_jobs};
 
 #[test]
 fn refused_two_user_bundle_preserves_order_between_users() {
@@ -49,48 +35,46 @@ fn borrower_is_not_restarted_if_new_time_limit_delays_higher_priority() {
     };
     spec.groups[0].max_workers = 4;
     let borrower = cluster.submit(spec).unwrap();
-    cluster.apply_plan(&plan_in_order(&cluster));
+    cluster.apply_plan(&cluster.plan_all());
     cluster.report_running(borrower);
     cluster.now_ms += 500_000;
     cluster.report_checkpoint(borrower);
 
-    let short = JobSpec {
+    let short_spec = JobSpec {
         time_limit_ms: 60_000,
         ..lab::job(1, 1_000)
     };
-    let short = cluster.submit(short).unwrap();
-    assert_eq!(started_jobs(&plan_in_order(&cluster)), [borrower, short]);
+    let short = cluster.submit(short_spec).unwrap();
+    assert_eq!(started_jobs(&cluster.plan_all()), [borrower, short]);
+
     // The short job itself would end long before the node is free for the urgent one.
     let urgent = JobSpec {
         priority: 1,
         ..lab::job(4, 1_000)
     };
     cluster.submit(urgent).unwrap();
-    assert_eq!(plan_in_order(&cluster).bundles, []);
+    assert_eq!(cluster.plan_all().bundles, []);
 }
 
 /// Otherwise the queue would reclaim its GPU at once, and the two queues would preempt each other for ever.
 #[test]
 fn job_within_quota_is_not_evicted_along_with_borrower() {
-    for (quota_milligpu, expected) in [(0, 2), (1_000, 0)] {
+    for (quota_milligpu, evictions) in [(0, 2), (1_000, 0)] {
         let mut cluster = TestCluster::new();
         cluster.add_node(lab::node("n1", 8, "a100"));
         let change = QueueChange {
             quota_milligpu: Some(quota_milligpu),
             ..QueueChange::default()
         };
-        cluster.commit(Command::SetQueue {
-            name: "vision".into(),
-            change,
-        });
+        cluster.set_queue("vision", change);
         let vision = |milligpu, priority| JobSpec {
             queue: "vision".into(),
             priority,
             ..lab::job(1, milligpu)
         };
         let victims = [1_000, 6_000].map(|milligpu| cluster.submit(vision(milligpu, 0)).unwrap());
-        cluster.apply_plan(&plan_in_order(&cluster));
-        victims.iter().for_each(|job| cluster.report_running(*job));
+        cluster.apply_and_run(&cluster.plan_all());
+
         // The policy may stop the victims only if the bundle starts a higher priority of their own queue.
         let urgent = cluster.submit(vision(0, 1)).unwrap();
         let outsider = cluster.submit(lab::job(1, 8_000)).unwrap();
@@ -103,6 +87,6 @@ fn job_within_quota_is_not_evicted_along_with_borrower() {
             bundles: vec![bundle],
             ..Proposal::default()
         });
-        assert_eq!(plan.stats.evictions, expected, "quota {quota_milligpu}");
+        assert_eq!(plan.stats.evictions, evictions, "quota {quota_milligpu}");
     }
 }

@@ -2,23 +2,16 @@
 
 use std::sync::Arc;
 
-use berth_planner::policy::BackfillMode;
 use berth_state::Command;
 use berth_state::apply::CommandResult;
 use berth_types::{JobAccounting, JobId, JobSpec, NodeReservation, QueueChange};
 
-use crate::lab::{self, TestCluster};
-
-const HOUR_MS: u64 = 3_600_000;
+use crate::lab::{self, HOUR_MS, TestCluster};
 
 fn cluster_with_queue(change: QueueChange) -> TestCluster {
     let mut cluster = TestCluster::new();
     cluster.add_node(lab::node("n1", 4, "a100"));
-    let name = "default".to_owned();
-    assert_eq!(
-        cluster.commit(Command::SetQueue { name, change }),
-        CommandResult::Done
-    );
+    assert_eq!(cluster.set_queue("default", change), CommandResult::Done);
     cluster
 }
 
@@ -28,24 +21,20 @@ fn submit(cluster: &mut TestCluster, user: &str, edit: impl FnOnce(&mut JobSpec)
         ..lab::job(1, 1_000)
     };
     edit(&mut spec);
-    cluster.submit(spec).expect("a sound job")
+    cluster.submit(spec).expect("a valid job")
 }
 
 /// Runs a round. Returns the started jobs and the time at which the next round is due.
 fn run_round(cluster: &mut TestCluster) -> (Vec<JobId>, Option<u64>) {
-    let plan = cluster.plan(&lab::propose_all(
-        &cluster.state,
-        BackfillMode::BehindReservation,
-    ));
-    cluster.apply_plan(&plan);
-    let started: Vec<_> = plan
-        .bundles
-        .iter()
-        .flat_map(|bundle| &bundle.starts)
-        .map(|start| start.job)
-        .collect();
-    started.iter().for_each(|job| cluster.report_running(*job));
-    (started, plan.wake_ms)
+    let plan = cluster.plan_all();
+    cluster.apply_and_run(&plan);
+    (lab::started_jobs(&plan), plan.wake_ms)
+}
+
+/// Runs a round, and returns the started jobs.
+fn start_jobs(cluster: &mut TestCluster) -> Vec<JobId> {
+    let (started, _) = run_round(cluster);
+    started
 }
 
 #[test]
@@ -63,10 +52,7 @@ fn reservation_admits_only_its_jobs_and_those_that_end_before_it() {
         users: vec!["ada".into()],
         ..NodeReservation::default()
     };
-    assert_eq!(
-        cluster.commit(Command::SetWindow(Arc::new(reservation))),
-        CommandResult::Done
-    );
+    cluster.commit_ok(Command::SetWindow(Arc::new(reservation)));
     let unlimited = submit(&mut cluster, "bob", |_| {});
     let long = submit(&mut cluster, "bob", |spec| spec.time_limit_ms = HOUR_MS + 1);
     let short = submit(&mut cluster, "bob", |spec| spec.time_limit_ms = HOUR_MS / 2);
@@ -77,11 +63,12 @@ fn reservation_admits_only_its_jobs_and_those_that_end_before_it() {
     let reserved = submit(&mut cluster, "ada", |spec| {
         spec.accounting = Some(Arc::new(accounting))
     });
+
     assert_eq!(run_round(&mut cluster), (vec![short], Some(from_ms)));
     cluster.now_ms = from_ms;
     assert_eq!(run_round(&mut cluster), (vec![reserved], Some(until_ms)));
     cluster.now_ms = until_ms;
-    assert_eq!(run_round(&mut cluster).0, [unlimited, long]);
+    assert_eq!(start_jobs(&mut cluster), [unlimited, long]);
 }
 
 #[test]
@@ -96,11 +83,12 @@ fn user_at_limit_does_not_block_other_users() {
     };
     for change in [by_jobs, by_gpus] {
         let mut cluster = cluster_with_queue(change);
-        let jobs = ["ada", "ada", "ada", "bob"].map(|user| submit(&mut cluster, user, |_| {}));
-        assert_eq!(run_round(&mut cluster).0, [jobs[0], jobs[3], jobs[1]]);
-        assert_eq!(run_round(&mut cluster).0, []);
-        cluster.report_exit(jobs[0], 0);
-        assert_eq!(run_round(&mut cluster).0, [jobs[2]]);
+        let [ada_1, ada_2, ada_3, bob] =
+            ["ada", "ada", "ada", "bob"].map(|user| submit(&mut cluster, user, |_| {}));
+        assert_eq!(start_jobs(&mut cluster), [ada_1, bob, ada_2]);
+        assert_eq!(start_jobs(&mut cluster), []);
+        cluster.report_exit(ada_1, 0);
+        assert_eq!(start_jobs(&mut cluster), [ada_3]);
     }
 }
 
@@ -111,14 +99,15 @@ fn fair_share_starts_user_with_lower_usage_first() {
         ..QueueChange::default()
     });
     let whole_node = |spec: &mut JobSpec| spec.groups[0].resources.milligpu = 4_000;
-    let [first, second] = [(); 2].map(|()| submit(&mut cluster, "ada", whole_node));
-    assert_eq!(run_round(&mut cluster).0, [first]);
+    let first = submit(&mut cluster, "ada", whole_node);
+    let second = submit(&mut cluster, "ada", whole_node);
+    assert_eq!(start_jobs(&mut cluster), [first]);
     cluster.now_ms += HOUR_MS;
     let other = submit(&mut cluster, "bob", whole_node);
     cluster.report_exit(first, 0);
-    assert_eq!(run_round(&mut cluster).0, [other]);
+    assert_eq!(start_jobs(&mut cluster), [other]);
     cluster.report_exit(other, 0);
-    assert_eq!(run_round(&mut cluster).0, [second]);
+    assert_eq!(start_jobs(&mut cluster), [second]);
 }
 
 #[test]
@@ -134,11 +123,12 @@ fn repeating_reservation_protects_its_next_occurrence() {
         ..NodeReservation::default()
     };
     cluster.commit(Command::SetWindow(Arc::new(reservation)));
-    let [_, short] = [23, 22].map(|hours| {
+    let [_too_long, short] = [23, 22].map(|hours| {
         submit(&mut cluster, "bob", |spec| {
             spec.time_limit_ms = hours * HOUR_MS
         })
     });
+    // Three days later, 22 hours remain until the next occurrence.
     cluster.now_ms += 3 * repeat_ms + 2 * HOUR_MS;
     cluster.commit(Command::RenewWindows);
     assert_eq!(

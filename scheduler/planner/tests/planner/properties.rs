@@ -4,42 +4,62 @@
 //! - Equal snapshots give equal plans.
 //! - No job that fits is left pending.
 
-use std::collections::BTreeMap;
-
 use berth_planner::Plan;
 use berth_planner::policy::{BackfillMode, PolicyAction, Proposal, ProposedBundle};
-use berth_state::Command;
-use berth_state::{Job, Node, State};
+use berth_state::{Command, Job, Node, State};
 use berth_types::{
-    JobId, JobSpec, MILLI, NodeDrain, NodeId, QueueChange, TaskPlacement, WorkerResources,
+    GpuShare, JobId, JobSpec, MILLI, NodeDrain, NodeId, QueueChange, Rank, TaskPlacement,
+    WorkerResources,
 };
 use proptest::prelude::*;
 
 use crate::lab::{self, GIB, TestCluster};
 
+/// Queue names. The last one is never configured.
+const QUEUES: [&str; 4] = ["default", "nlp", "vision", "other"];
+/// More workers than any generated job has.
+const MAX_WORKERS: u32 = 64;
+
+/// Jobs and nodes are chosen by an index, modulo their number.
 #[derive(Clone, Debug)]
 enum TestEvent {
     Submit(SubmitParams),
-    Round(u8),
+    Round(BackfillMode),
     /// Proposes one bundle of (kind, job, workers) actions.
     Propose(Vec<(u8, u8, u8)>),
-    EndJob(u8, bool),
+    EndJob {
+        job: u8,
+        code: i32,
+    },
     FinishEvictions,
-    Drain(u8, u8),
+    SetDrain(u8, Option<NodeDrain>),
     LoseNode(u8),
-    /// Configures a queue: index, quota, weight and limit.
-    SetQueue(u8, u8, u8, u8),
+    SetQueue {
+        queue: u8,
+        quota: u8,
+        weight: u8,
+        limit: u8,
+    },
     AdvanceClock(u16),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
+enum JobConstraint {
+    #[default]
+    Any,
+    GpuModel,
+    GpuMemory,
+    Zone,
+}
+
+#[derive(Clone, Debug, Default)]
 struct SubmitParams {
     workers: u8,
     extra_workers: u8,
     milligpu: u32,
     cpus: u8,
     mem_gib: u8,
-    kind: u8,
+    constraint: JobConstraint,
     limit: u8,
     expected: u8,
     second_group: bool,
@@ -49,49 +69,60 @@ struct SubmitParams {
 }
 
 fn arb_job() -> impl Strategy<Value = SubmitParams> {
+    use JobConstraint::{Any, GpuMemory, GpuModel, Zone};
     let milligpu = prop::sample::select(vec![0, 250, 400, 500, 1000, 1000, 2000, 4000]);
-    let sizes = (1u8..5, 0u8..4, milligpu, 0u8..12, 0u8..32);
-    let rest = (
-        0u8..6,
-        0u8..3,
-        0u8..3,
-        any::<bool>(),
-        0u8..10,
-        0u8..3,
-        0u8..4,
-    );
-    (sizes, rest).prop_map(
-        |((workers, extra_workers, milligpu, cpus, mem_gib), rest)| {
-            let (kind, limit, expected, second, start_now, priority, queue) = rest;
-            SubmitParams {
-                workers,
-                extra_workers,
-                milligpu,
-                cpus,
-                mem_gib,
-                kind,
-                limit,
-                expected,
-                second_group: second && start_now % 3 == 0,
-                start_now: start_now == 0,
-                priority,
-                queue,
-            }
-        },
-    )
+    let constraint = prop::sample::select(vec![GpuModel, GpuMemory, Zone, Any, Any, Any]);
+    let request = (1u8..5, 0u8..4, milligpu, 0u8..12, 0u8..32, constraint);
+    let options = (0u8..3, 0u8..3, any::<bool>(), 0u8..10, 0u8..3, 0u8..4);
+    (request, options).prop_map(|(request, options)| {
+        let (workers, extra_workers, milligpu, cpus, mem_gib, constraint) = request;
+        let (limit, expected, second, roll, priority, queue) = options;
+        SubmitParams {
+            workers,
+            extra_workers,
+            milligpu,
+            cpus,
+            mem_gib,
+            constraint,
+            limit,
+            expected,
+            second_group: second && roll % 3 == 0,
+            start_now: roll == 0,
+            priority,
+            queue,
+        }
+    })
+}
+
+fn evicting_drain() -> NodeDrain {
+    NodeDrain {
+        reason: String::new(),
+        evict: true,
+    }
 }
 
 fn arb_event() -> impl Strategy<Value = TestEvent> {
     let action = (0u8..5, any::<u8>(), 0u8..6);
+    let backfill = prop::sample::select(vec![
+        BackfillMode::BehindReservation,
+        BackfillMode::Greedy,
+        BackfillMode::Strict,
+    ]);
+    let waiting_drain = NodeDrain {
+        evict: false,
+        ..evicting_drain()
+    };
+    let drain = prop::sample::select(vec![None, Some(waiting_drain), Some(evicting_drain())]);
     prop_oneof![
         5 => arb_job().prop_map(TestEvent::Submit),
-        5 => (0u8..3).prop_map(TestEvent::Round),
+        5 => backfill.prop_map(TestEvent::Round),
         3 => prop::collection::vec(action, 1..4).prop_map(TestEvent::Propose),
-        3 => (any::<u8>(), any::<bool>()).prop_map(|(job, ok)| TestEvent::EndJob(job, ok)),
+        3 => (any::<u8>(), 0i32..2).prop_map(|(job, code)| TestEvent::EndJob { job, code }),
         1 => Just(TestEvent::FinishEvictions),
-        1 => (any::<u8>(), 0u8..3).prop_map(|(node, mode)| TestEvent::Drain(node, mode)),
+        1 => (any::<u8>(), drain).prop_map(|(node, drain)| TestEvent::SetDrain(node, drain)),
         1 => any::<u8>().prop_map(TestEvent::LoseNode),
-        1 => (0u8..3, 0u8..6, 0u8..4, 0u8..16).prop_map(|(q, a, b, c)| TestEvent::SetQueue(q, a, b, c)),
+        1 => (0u8..3, 0u8..6, 0u8..4, 0u8..16)
+            .prop_map(|(queue, quota, weight, limit)| TestEvent::SetQueue { queue, quota, weight, limit }),
         2 => (0u16..20_000).prop_map(TestEvent::AdvanceClock),
     ]
 }
@@ -103,10 +134,10 @@ fn job_spec(params: &SubmitParams) -> JobSpec {
     let resources = &mut group.resources;
     resources.millicpu = 1_000 * u32::from(params.cpus);
     resources.mem_bytes = GIB * u64::from(params.mem_gib);
-    match params.kind {
-        0 if params.milligpu > 0 => resources.gpu_types = vec!["H100".to_owned()],
-        1 if params.milligpu > 0 => resources.gpu_mem_bytes = 64 * GIB,
-        2 => {
+    match params.constraint {
+        JobConstraint::GpuModel if params.milligpu > 0 => resources.gpu_types = vec!["H100".into()],
+        JobConstraint::GpuMemory if params.milligpu > 0 => resources.gpu_mem_bytes = 64 * GIB,
+        JobConstraint::Zone => {
             group.node_labels.insert("zone".to_owned(), "a".to_owned());
         }
         _ => {}
@@ -126,9 +157,7 @@ fn job_spec(params: &SubmitParams) -> JobSpec {
     spec
 }
 
-/// Queue names. The last one is never configured.
-const QUEUES: [&str; 4] = ["default", "nlp", "vision", "other"];
-
+/// Builds each node from its GPU count and an arbitrary number, from which its other properties derive.
 fn build_cluster(nodes: &[(u8, u8)]) -> TestCluster {
     let mut cluster = TestCluster::new();
     for (index, (gpus, kind)) in nodes.iter().enumerate() {
@@ -159,6 +188,7 @@ fn pick<T: Copy>(items: &[T], index: u8) -> Option<T> {
 }
 
 fn apply_event(cluster: &mut TestCluster, event: &TestEvent) {
+    let nodes: Vec<NodeId> = cluster.state.nodes.keys().copied().collect();
     match event {
         TestEvent::Submit(params) => {
             // A job that can never fit is rejected before it reaches the planner.
@@ -166,31 +196,27 @@ fn apply_event(cluster: &mut TestCluster, event: &TestEvent) {
         }
         TestEvent::Round(backfill) => run_round(cluster, *backfill),
         TestEvent::Propose(actions) => propose(cluster, actions),
-        TestEvent::EndJob(job, ok) => {
+        TestEvent::EndJob { job, code } => {
             let active: Vec<JobId> = cluster.state.active.iter().copied().collect();
             if let Some(job) = pick(&active, *job) {
-                cluster.report_exit(job, i32::from(!*ok));
+                cluster.report_exit(job, *code);
             }
         }
         TestEvent::FinishEvictions => cluster.finish_evictions(),
-        TestEvent::Drain(node, mode) => {
-            let nodes: Vec<NodeId> = cluster.state.nodes.keys().copied().collect();
+        TestEvent::SetDrain(node, drain) => {
             if let Some(node) = pick(&nodes, *node) {
-                let drain = (*mode > 0).then(|| NodeDrain {
-                    reason: String::new(),
-                    evict: *mode > 1,
-                });
+                let drain = drain.clone();
                 cluster.commit(Command::SetDrain { node, drain });
             }
         }
         TestEvent::LoseNode(node) => {
-            let nodes: Vec<NodeId> = cluster.state.nodes.keys().copied().collect();
             let Some(node) = pick(&nodes, *node) else {
                 return;
             };
             let spec = cluster.state.nodes[&node].spec.clone();
             let reason = String::new();
             cluster.commit(Command::MarkNodeLost { node, reason });
+            // Every other node comes back at once.
             if node.0.is_multiple_of(2) {
                 cluster.commit(Command::RegisterNode {
                     spec,
@@ -198,16 +224,16 @@ fn apply_event(cluster: &mut TestCluster, event: &TestEvent) {
                 });
             }
         }
-        TestEvent::SetQueue(queue, quota, weight, limit) => {
+        TestEvent::SetQueue {
+            queue,
+            quota,
+            weight,
+            limit,
+        } => {
             let change = QueueChange {
                 quota_milligpu: Some(1_000 * u64::from(*quota)),
                 weight: Some(u32::from(*weight)),
                 limit_milligpu: (*limit > 0).then(|| 1_000 * u64::from(*limit)),
-                time_limit_ms: None,
-                max_priority: None,
-                users: None,
-                idle_limit_ms: None,
-                share_gpus: None,
                 ..Default::default()
             };
             let name = QUEUES[usize::from(*queue)].to_owned();
@@ -222,31 +248,13 @@ fn apply_event(cluster: &mut TestCluster, event: &TestEvent) {
     }
 }
 
-fn run_round(cluster: &mut TestCluster, backfill: u8) {
-    let backfill = match backfill {
-        0 => BackfillMode::BehindReservation,
-        1 => BackfillMode::Greedy,
-        _ => BackfillMode::Strict,
-    };
+fn run_round(cluster: &mut TestCluster, backfill: BackfillMode) {
     let proposal = lab::propose_all(&cluster.state, backfill);
     let plan = cluster.plan(&proposal);
-    assert_eq!(
-        plan,
-        cluster.plan(&proposal),
-        "equal views give equal plans"
-    );
+    assert_eq!(plan, cluster.plan(&proposal), "plans are deterministic");
     cluster.assert_queue_order_matches(backfill, &plan);
     check_plan(&cluster.state, &plan);
-    cluster.apply_plan(&plan);
-    for bundle in plan
-        .bundles
-        .iter()
-        .filter(|bundle| bundle.evictions.is_empty())
-    {
-        for start in &bundle.starts {
-            cluster.report_running(start.job);
-        }
-    }
+    cluster.apply_and_run(&plan);
     if backfill == BackfillMode::Greedy {
         assert_no_pending_job_fits(cluster);
     }
@@ -304,10 +312,10 @@ fn propose(cluster: &mut TestCluster, actions: &[(u8, u8, u8)]) {
 fn arbitrary_slots(workers: u32, seed: u8) -> Vec<TaskPlacement> {
     (0..workers.max(1))
         .map(|rank| TaskPlacement {
-            rank: berth_types::Rank(rank),
+            rank: Rank(rank),
             group: 0,
             node: NodeId(1 + u32::from(seed % 7)),
-            gpus: vec![berth_types::GpuShare {
+            gpus: vec![GpuShare {
                 gpu: u16::from(seed % 3) + u16::try_from(rank).unwrap_or(0),
                 milligpu: MILLI,
             }],
@@ -319,7 +327,7 @@ fn arbitrary_slots(workers: u32, seed: u8) -> Vec<TaskPlacement> {
 /// Asserts that group sizes are within bounds, that starts and waits have reasons, and that no job does both.
 fn check_plan(state: &State, plan: &Plan) {
     for start in plan.bundles.iter().flat_map(|bundle| &bundle.starts) {
-        let job = state.job(start.job).expect("it exists");
+        let job = &state.jobs[&start.job];
         let mut sizes = vec![0; job.spec.groups.len()];
         for task in &start.placements {
             sizes[usize::from(task.group)] += 1;
@@ -330,54 +338,44 @@ fn check_plan(state: &State, plan: &Plan) {
         assert!(!start.reason.is_empty());
         assert!(
             !plan.wait_reasons.contains_key(&start.job),
-            "started, and told to wait"
+            "a started job has a wait reason"
         );
     }
-    assert!(
-        plan.wait_reasons
-            .values()
-            .all(|reason| !reason.text.is_empty())
-    );
+    for reason in plan.wait_reasons.values() {
+        assert!(!reason.text.is_empty());
+    }
 }
 
 /// Asserts by an independent count that no pending single-group job fits.
 fn assert_no_pending_job_fits(cluster: &TestCluster) {
-    for key in &cluster.state.pending {
-        let job = cluster.state.job(key.job).expect("it is pending");
+    let state = &cluster.state;
+    for key in &state.pending {
+        let job = &state.jobs[&key.job];
         let [group] = job.spec.groups.as_slice() else {
             continue;
         };
-        let is_nominated = cluster.state.nominations.contains_key(&job.id);
-        let queue = cluster.state.queue_of(&job.spec);
+        let is_nominated = state.nominations.contains_key(&job.id);
+        let queue = state.queue_of(&job.spec);
         let is_full = queue.is_some_and(|name| {
-            let queue = &cluster.state.queues[name];
+            let queue = &state.queues[name];
             let limit = queue.quota.limit_milligpu;
             job.spec.min_milligpu() > limit.saturating_sub(queue.allocated_milligpu())
         });
-        let mut waiting = cluster
-            .state
-            .pending
-            .iter()
-            .map(|key| &cluster.state.jobs[&key.job].spec);
-        let is_outranked = waiting.any(|other| {
-            other.priority > job.spec.priority && cluster.state.queue_of(other) == queue
+        let is_outranked = state.pending.iter().any(|key| {
+            let other = &state.jobs[&key.job].spec;
+            other.priority > job.spec.priority && state.queue_of(other) == queue
         });
         if job.not_before_ms > cluster.now_ms || is_nominated || is_full || is_outranked {
             continue;
         }
         let needs_port = group.max_workers > 1;
-        let slots: u32 = cluster
-            .state
+        let slots: u32 = state
             .nodes
             .values()
             .filter(|node| !needs_port || node.ports.len() < usize::from(node.spec.port_count))
             .map(|node| workers_on(node, job))
             .sum();
-        assert!(
-            slots < group.min_workers,
-            "job {} fits and was left",
-            job.id
-        );
+        assert!(slots < group.min_workers, "pending job {} fits", job.id);
     }
 }
 
@@ -391,25 +389,18 @@ fn workers_on(node: &Node, job: &Job) -> u32 {
         return 0;
     }
     let resources = &group.resources;
-    let free: BTreeMap<usize, u32> = node
-        .spec
-        .gpus
-        .iter()
-        .enumerate()
-        .filter(|(_, gpu)| {
+    let gpus = node.spec.gpus.iter().zip(&node.gpus);
+    let free = gpus
+        .filter(|(gpu, _)| {
             gpu.mem_bytes >= resources.gpu_mem_bytes && matches_gpu_type(resources, &gpu.model)
         })
-        .map(|(index, _)| {
-            let used = node.gpus[index];
-            (index, MILLI.saturating_sub(used.milligpu + used.reserved))
-        })
-        .collect();
-    let mut workers = 64;
+        .map(|(_, used)| MILLI.saturating_sub(used.milligpu + used.reserved));
+    let mut workers = MAX_WORKERS;
     if resources.milligpu >= MILLI {
-        let whole = free.values().filter(|free| **free == MILLI).count();
+        let whole = free.filter(|free| *free == MILLI).count();
         workers = workers.min(u32::try_from(whole).unwrap_or(0) / resources.devices());
     } else if resources.milligpu > 0 {
-        workers = workers.min(free.values().map(|free| free / resources.milligpu).sum());
+        workers = workers.min(free.map(|free| free / resources.milligpu).sum());
     }
     let (Some(cpu), Some(mem)) = (
         node.spec.millicpu.checked_sub(node.used_millicpu),
@@ -418,15 +409,13 @@ fn workers_on(node: &Node, job: &Job) -> u32 {
         return 0;
     };
     workers = workers.min(cpu.checked_div(resources.millicpu).unwrap_or(workers));
-    workers.min(u32::try_from(mem.checked_div(resources.mem_bytes).unwrap_or(64)).unwrap_or(64))
+    let mem_fit = mem.checked_div(resources.mem_bytes).unwrap_or(u64::MAX);
+    workers.min(u32::try_from(mem_fit).unwrap_or(workers))
 }
 
 fn matches_gpu_type(resources: &WorkerResources, model: &str) -> bool {
-    resources.gpu_types.is_empty()
-        || resources
-            .gpu_types
-            .iter()
-            .any(|t| t.eq_ignore_ascii_case(model))
+    let types = &resources.gpu_types;
+    types.is_empty() || types.iter().any(|name| name.eq_ignore_ascii_case(model))
 }
 
 fn assert_all_jobs_explained(cluster: &TestCluster, plan: &Plan) {
@@ -446,82 +435,61 @@ fn assert_all_jobs_explained(cluster: &TestCluster, plan: &Plan) {
 /// port.
 #[test]
 fn nominated_start_takes_no_port_from_gang() {
-    let submit = |workers: u8, milligpu: u32, start_now: bool| {
-        TestEvent::Submit(SubmitParams {
+    let cpu_job = |workers: u8| {
+        job_spec(&SubmitParams {
             workers,
-            extra_workers: 0,
-            milligpu,
-            cpus: 0,
-            mem_gib: 0,
-            kind: 3,
-            limit: 0,
-            expected: 0,
-            second_group: false,
-            start_now,
-            priority: 0,
-            queue: 0,
+            ..SubmitParams::default()
         })
     };
     let mut cluster = build_cluster(&[(0, 0), (2, 12)]);
-    apply_event(&mut cluster, &submit(1, 0, false));
-    run_round(&mut cluster, 0);
-    let job = cluster
-        .state
-        .jobs
-        .values()
-        .next()
-        .expect("it was submitted");
-    let node = job.attempt.as_ref().expect("it fits").tasks[0]
-        .placement
-        .node;
-    cluster.commit(Command::SetDrain {
-        node,
-        drain: Some(NodeDrain {
-            reason: String::new(),
-            evict: true,
-        }),
-    });
-    apply_event(&mut cluster, &submit(2, 0, false));
-    run_round(&mut cluster, 1);
+    let job = cluster.submit(cpu_job(1)).unwrap();
+    run_round(&mut cluster, BackfillMode::BehindReservation);
+
+    let attempt = cluster.state.jobs[&job].attempt.as_ref().unwrap();
+    let node = attempt.tasks[0].placement.node;
+    let drain = Some(evicting_drain());
+    cluster.commit(Command::SetDrain { node, drain });
+    cluster.submit(cpu_job(2)).unwrap();
+    run_round(&mut cluster, BackfillMode::Greedy);
 }
 
 /// Regression test: a job stayed pending below its queue's limit because a trial placement had counted another job's
 /// GPUs twice.
 #[test]
 fn trial_placement_leaves_queue_usage_unchanged() {
-    let submit = |workers: u8, extra_workers: u8, milligpu: u32, cpus: u8, kind: u8| {
+    let submit = |workers, extra_workers, milligpu, cpus, constraint| {
         TestEvent::Submit(SubmitParams {
             workers,
             extra_workers,
             milligpu,
             cpus,
-            mem_gib: 0,
-            kind,
-            limit: 0,
-            expected: 0,
-            second_group: false,
+            constraint,
             start_now: true,
-            priority: 0,
-            queue: 0,
+            ..SubmitParams::default()
         })
     };
     let mut cluster = build_cluster(&[(4, 188), (4, 218), (0, 0), (4, 123), (4, 18)]);
     for event in [
-        submit(3, 1, 400, 0, 0),
-        submit(1, 3, 250, 9, 2),
-        submit(1, 0, 0, 0, 0),
+        submit(3, 1, 400, 0, JobConstraint::GpuModel),
+        submit(1, 3, 250, 9, JobConstraint::Zone),
+        submit(1, 0, 0, 0, JobConstraint::Any),
         TestEvent::LoseNode(71),
-        submit(2, 0, 500, 0, 1),
-        submit(1, 2, 2000, 0, 3),
-        TestEvent::Round(0),
-        TestEvent::SetQueue(0, 0, 1, 7),
-        submit(1, 0, 0, 0, 0),
-        TestEvent::Drain(105, 2),
+        submit(2, 0, 500, 0, JobConstraint::GpuMemory),
+        submit(1, 2, 2000, 0, JobConstraint::Any),
+        TestEvent::Round(BackfillMode::BehindReservation),
+        TestEvent::SetQueue {
+            queue: 0,
+            quota: 0,
+            weight: 1,
+            limit: 7,
+        },
+        submit(1, 0, 0, 0, JobConstraint::Any),
+        TestEvent::SetDrain(105, Some(evicting_drain())),
         TestEvent::LoseNode(153),
     ] {
         apply_event(&mut cluster, &event);
     }
-    run_round(&mut cluster, 1);
+    run_round(&mut cluster, BackfillMode::Greedy);
 }
 
 proptest! {
@@ -536,6 +504,6 @@ proptest! {
         for event in &events {
             apply_event(&mut cluster, event);
         }
-        run_round(&mut cluster, 1);
+        run_round(&mut cluster, BackfillMode::Greedy);
     }
 }

@@ -4,32 +4,21 @@
 use std::collections::BTreeMap;
 
 use berth_planner::policy::BackfillMode;
-use berth_state::Command;
-use berth_state::allocated_milligpu;
 use berth_state::apply::CommandResult;
 use berth_state::command::CLUSTER_VERSION;
+use berth_state::{Command, allocated_milligpu};
 use berth_types::{CheckpointRecord, Epoch, JobId, JobProgress, JobSpec, QueueChange};
 use proptest::prelude::*;
 
-use crate::lab::{self, TestCluster};
-
-const HOUR_MS: u64 = 3_600_000;
+use crate::lab::{self, HOUR_MS, TestCluster};
 
 fn set_queue(cluster: &mut TestCluster, name: &str, quota: u64, weight: u32) {
     let change = QueueChange {
         quota_milligpu: Some(1_000 * quota),
         weight: Some(weight),
-        limit_milligpu: None,
-        time_limit_ms: None,
-        max_priority: None,
-        users: None,
-        idle_limit_ms: None,
-        share_gpus: None,
         ..Default::default()
     };
-    let name = name.to_owned();
-    let result = cluster.commit(Command::SetQueue { name, change });
-    assert_eq!(result, CommandResult::Done);
+    assert_eq!(cluster.set_queue(name, change), CommandResult::Done);
 }
 
 fn job(queue: &str, gpus: u32) -> JobSpec {
@@ -41,22 +30,19 @@ fn job(queue: &str, gpus: u32) -> JobSpec {
 
 /// Runs a round in queue order. Returns each preemption as (victims, preemptor).
 fn run_round(cluster: &mut TestCluster) -> Vec<(Vec<JobId>, JobId)> {
-    let backfill = BackfillMode::BehindReservation;
-    let plan = cluster.plan(&lab::propose_all(&cluster.state, backfill));
-    cluster.assert_queue_order_matches(backfill, &plan);
-    cluster.apply_plan(&plan);
-    let mut evicted = Vec::new();
+    let plan = cluster.plan_all();
+    cluster.assert_queue_order_matches(BackfillMode::BehindReservation, &plan);
+    cluster.apply_and_run(&plan);
+    let mut preemptions = Vec::new();
     for bundle in &plan.bundles {
-        let victims: Vec<JobId> = bundle.evictions.iter().map(|e| e.job).collect();
-        for start in &bundle.starts {
-            if victims.is_empty() {
-                cluster.report_running(start.job)
-            } else {
-                evicted.push((victims.clone(), start.job))
+        let victims: Vec<JobId> = bundle.evictions.iter().map(|victim| victim.job).collect();
+        if !victims.is_empty() {
+            for start in &bundle.starts {
+                preemptions.push((victims.clone(), start.job));
             }
         }
     }
-    evicted
+    preemptions
 }
 
 /// Three queues stay backlogged for three weeks.
@@ -69,33 +55,26 @@ fn saturated_queues_share_gpu_time_by_weight() {
     for (queue, weight) in weights {
         set_queue(&mut cluster, queue, 0, weight);
     }
+
     let mut ends: BTreeMap<JobId, u64> = BTreeMap::new();
     let mut usage: BTreeMap<String, u64> = BTreeMap::new();
     for hour in 0..21 * 24 {
         cluster.now_ms += HOUR_MS;
-        let finished: Vec<JobId> = ends
-            .iter()
-            .filter(|(_, end)| **end <= hour)
-            .map(|(job, _)| *job)
-            .collect();
-        for job in finished {
-            ends.remove(&job);
-            cluster.report_exit(job, 0);
-        }
-        for (number, (queue, _)) in weights.iter().enumerate() {
-            // Jobs of one queue are larger than those of the others, which must not matter.
-            let gpus = 1 + u32::from(number == 2);
+        cluster.finish_due_jobs(&mut ends, hour);
+        // Jobs of one queue are larger than those of the others, which must not matter.
+        for (queue, gpus) in [("a", 1), ("b", 1), ("c", 2)] {
             while pending_count(&cluster, queue) < 10 {
-                cluster.submit(job(queue, gpus)).expect("it is sound");
+                cluster.submit(job(queue, gpus)).unwrap();
             }
         }
         run_round(&mut cluster);
         for id in cluster.state.active.clone() {
-            let running = cluster.state.job(id).expect("it runs");
+            let running = &cluster.state.jobs[&id];
             *usage.entry(running.spec.queue.clone()).or_default() += allocated_milligpu(running);
             ends.entry(id).or_insert(hour + 2 + id.0 % 9);
         }
     }
+
     let total: u64 = usage.values().sum();
     for (queue, weight) in weights {
         let share = usage[queue] as f64 / total as f64;
@@ -121,22 +100,14 @@ fn large_gang_does_not_starve_behind_other_queues() {
     set_queue(&mut cluster, "small", 0, 100);
     set_queue(&mut cluster, "other", 0, 100);
     set_queue(&mut cluster, "large", 0, 1);
-    let gang = cluster.submit(job("large", 8)).expect("it is sound");
+    let gang = cluster.submit(job("large", 8)).unwrap();
     let mut ends: BTreeMap<JobId, u64> = BTreeMap::new();
     for minute in 0..6_000 {
         cluster.now_ms += 60_000;
-        let finished: Vec<JobId> = ends
-            .iter()
-            .filter(|(_, end)| **end <= minute)
-            .map(|(job, _)| *job)
-            .collect();
-        for job in finished {
-            ends.remove(&job);
-            cluster.report_exit(job, 0);
-        }
+        cluster.finish_due_jobs(&mut ends, minute);
         for queue in ["small", "other"] {
             while pending_count(&cluster, queue) < 4 {
-                cluster.submit(job(queue, 1)).expect("it is sound");
+                cluster.submit(job(queue, 1)).unwrap();
             }
         }
         run_round(&mut cluster);
@@ -158,11 +129,12 @@ fn recently_checkpointed_job_is_evicted_first() {
     cluster.commit(Command::SetClusterVersion { version });
     cluster.add_node(lab::node("n1", 2, "a100"));
     set_queue(&mut cluster, "owner", 1, 1);
-    let old = cluster.submit(job("guest", 1)).expect("it is sound");
+    let old = cluster.submit(job("guest", 1)).unwrap();
     run_round(&mut cluster);
     cluster.now_ms += 2 * HOUR_MS;
-    cluster.submit(job("guest", 1)).expect("it is sound");
+    cluster.submit(job("guest", 1)).unwrap();
     run_round(&mut cluster);
+
     cluster.now_ms += HOUR_MS;
     let epoch = Epoch(1);
     let progress = JobProgress {
@@ -182,13 +154,13 @@ fn recently_checkpointed_job_is_evicted_first() {
         manifest_sha256: "ab".repeat(32),
         save_ms: 1,
     };
-    let result = cluster.commit(Command::RecordCheckpoint {
+    cluster.commit_ok(Command::RecordCheckpoint {
         job: old,
         record,
         trains_on: false,
     });
-    assert_eq!(result, CommandResult::Done);
-    let owner = cluster.submit(job("owner", 1)).expect("it is sound");
+
+    let owner = cluster.submit(job("owner", 1)).unwrap();
     assert_eq!(run_round(&mut cluster), [(vec![old], owner)]);
 }
 
@@ -221,17 +193,17 @@ fn assert_no_needless_eviction(
     run_round(&mut cluster);
     cluster.finish_evictions();
     run_round(&mut cluster);
+
     cluster.now_ms += HOUR_MS;
     submit_all(&mut cluster, owners);
     let before = cluster.state.clone();
     let evicted = run_round(&mut cluster);
     for job in evicted.iter().flat_map(|(victims, _)| victims) {
-        let queue = before
-            .queue_of(&before.jobs[job].spec)
-            .expect("queues have rules");
-        let queue = &before.queues[queue];
+        let name = before.queue_of(&before.jobs[job].spec);
+        let queue = &before.queues[name.expect("queues are configured")];
         assert!(queue.used_milligpu > queue.quota.quota_milligpu);
     }
+
     cluster.finish_evictions();
     run_round(&mut cluster);
     for (_, started) in evicted {

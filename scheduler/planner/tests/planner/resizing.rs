@@ -1,15 +1,16 @@
 //! Tests of borrowed GPUs and in-place resizing. Plans are applied to a real state, whose invariants the test cluster
 //! checks.
 
-use berth_planner::policy::BackfillMode;
 use berth_state::Command;
 use berth_state::command::{RegroupCommand, RegroupStep};
 use berth_types::{
-    AttemptEnd, Generation, JobId, JobSpec, JobState, QueueChange, Rank, TaskExit, TaskInventory,
-    TaskKey,
+    AttemptEnd, Epoch, Generation, JobId, JobSpec, JobState, QueueChange, Rank, TaskExit,
+    TaskInventory, TaskKey,
 };
 
-use crate::lab::{self, TestCluster};
+use crate::lab::{self, SIGTERM_EXIT, TestCluster};
+
+const SIGKILL_EXIT: i32 = 137;
 
 /// Returns a cluster of two nodes with two GPUs each, and an elastic job that has run there for a minute.
 fn start_elastic_job(
@@ -24,7 +25,7 @@ fn start_elastic_job(
     let mut spec = lab::job(min_workers, 1_000);
     spec.groups[0].max_workers = max_workers;
     edit(&mut spec);
-    let job = cluster.submit(spec).expect("it is sound");
+    let job = cluster.submit(spec).expect("a valid job");
     run_round(&mut cluster);
     cluster.report_running(job);
     cluster.now_ms += 60_000;
@@ -38,10 +39,7 @@ fn start_regrouping_job(min_workers: u32, max_workers: u32) -> (TestCluster, Job
 }
 
 fn run_round(cluster: &mut TestCluster) {
-    let plan = cluster.plan(&lab::propose_all(
-        &cluster.state,
-        BackfillMode::BehindReservation,
-    ));
+    let plan = cluster.plan_all();
     cluster.apply_plan(&plan);
 }
 
@@ -68,7 +66,10 @@ fn finish_regroup(cluster: &mut TestCluster, job: JobId) {
 }
 
 fn exit_task(cluster: &mut TestCluster, job: JobId, rank: u32, code: i32) {
-    let attempt = cluster.state.jobs[&job].attempt.as_ref().expect("it runs");
+    let attempt = cluster.state.jobs[&job]
+        .attempt
+        .as_ref()
+        .expect("the job is running");
     let node = attempt.tasks[rank as usize].placement.node;
     let key = TaskKey {
         job,
@@ -102,17 +103,15 @@ fn borrowed_gpus_are_reclaimed_as_needed_and_lent_again() {
     exit_task(&mut cluster, job, 3, 0);
     finish_regroup(&mut cluster, job);
     run_round(&mut cluster);
-    assert_eq!(
-        (worker_count(&cluster, job), worker_count(&cluster, pending)),
-        (3, 1)
-    );
+    assert_eq!(worker_count(&cluster, job), 3);
+    assert_eq!(worker_count(&cluster, pending), 1);
+
+    // Freeing two more GPUs would take the job below its minimum size.
     let large = cluster.submit(lab::job(2, 1_000)).unwrap();
     run_round(&mut cluster);
-    assert_eq!(
-        (worker_count(&cluster, job), worker_count(&cluster, large)),
-        (3, 0),
-        "never below two"
-    );
+    assert_eq!(worker_count(&cluster, job), 3);
+    assert_eq!(worker_count(&cluster, large), 0);
+
     cluster.commit(Command::CancelJob {
         job: large,
         user: String::new(),
@@ -121,7 +120,7 @@ fn borrowed_gpus_are_reclaimed_as_needed_and_lent_again() {
     cluster.now_ms += 3_000;
     run_round(&mut cluster);
     assert_eq!(generation(&cluster, job).joining, [Rank(4)]);
-    assert_eq!(cluster.state.jobs[&job].epoch.0, 1);
+    assert_eq!(cluster.state.jobs[&job].epoch, Epoch(1));
 }
 
 #[test]
@@ -148,14 +147,9 @@ fn borrowed_gpus_are_exempt_from_fair_share_and_yield_at_limit() {
         limit_milligpu: Some(3_000),
         ..QueueChange::default()
     };
-    cluster.commit(Command::SetQueue {
-        name: "default".into(),
-        change,
-    });
-    assert_eq!(
-        cluster.state.queues["default"].fair_share_milligpu(cluster.now_ms),
-        1_000
-    );
+    cluster.set_queue("default", change);
+    let queue = &cluster.state.queues["default"];
+    assert_eq!(queue.fair_share_milligpu(cluster.now_ms), 1_000);
     let pending = cluster.submit(lab::job(1, 1_000)).unwrap();
     run_round(&mut cluster);
     assert_eq!(worker_count(&cluster, job), 2);
@@ -165,23 +159,22 @@ fn borrowed_gpus_are_exempt_from_fair_share_and_yield_at_limit() {
 #[test]
 fn too_few_survivors_wait_for_a_replacement() {
     let (mut cluster, job) = start_regrouping_job(2, 2);
-    exit_task(&mut cluster, job, 0, 137);
+    exit_task(&mut cluster, job, 0, SIGKILL_EXIT);
     assert_eq!(generation(&cluster, job).number, 1);
     run_round(&mut cluster);
     regroup(&mut cluster, job, RegroupStep::Admit(vec![Rank(2)]));
     finish_regroup(&mut cluster, job);
     let current = generation(&cluster, job);
-    assert_eq!(
-        (current.number, current.members, current.loss),
-        (2, vec![Rank(1), Rank(2)], None)
-    );
+    assert_eq!(current.number, 2);
+    assert_eq!(current.members, [Rank(1), Rank(2)]);
+    assert_eq!(current.loss, None);
     assert_eq!(cluster.state.jobs[&job].restarts, 1);
 }
 
 #[test]
 fn second_worker_failure_restarts_job_and_counts_once() {
     let (mut cluster, job) = start_regrouping_job(1, 3);
-    for (rank, code) in [(1, 7), (0, 1), (2, 143)] {
+    for (rank, code) in [(1, 7), (0, 1), (2, SIGTERM_EXIT)] {
         exit_task(&mut cluster, job, rank, code);
     }
     let record = &cluster.state.jobs[&job];
@@ -203,47 +196,27 @@ fn late_failure_is_not_hidden_by_successful_workers() {
 #[test]
 fn failed_joining_worker_costs_no_restart_and_stops_growth() {
     let (mut cluster, job) = start_regrouping_job(2, 2);
-    let min_workers = 2;
-    let max_workers = 4;
-    let user = String::new();
-    cluster.commit(Command::ScaleJob {
-        job,
-        group: 0,
-        min_workers,
-        max_workers,
-        user,
-    });
+    cluster.scale_job(job, 2, 4);
     cluster.now_ms += 60_000;
     run_round(&mut cluster);
     assert_eq!(worker_count(&cluster, job), 4);
     exit_task(&mut cluster, job, 2, 1);
-    exit_task(&mut cluster, job, 3, 143);
+    exit_task(&mut cluster, job, 3, SIGTERM_EXIT);
     cluster.now_ms += 60_000;
     run_round(&mut cluster);
-    assert_eq!(
-        (
-            worker_count(&cluster, job),
-            cluster.state.jobs[&job].restarts
-        ),
-        (2, 0)
-    );
+    assert_eq!(worker_count(&cluster, job), 2);
+    assert_eq!(cluster.state.jobs[&job].restarts, 0);
 }
 
 #[test]
 fn only_consecutive_regroup_failures_are_counted() {
     let (mut cluster, job) = start_regrouping_job(4, 4);
-    let mut shrink = |workers: u32, fails: bool| {
-        cluster.commit(Command::ScaleJob {
-            job,
-            group: 0,
-            min_workers: workers,
-            max_workers: workers,
-            user: String::new(),
-        });
+    for (workers, fails, failure_count) in [(3, true, 1), (2, false, 0), (1, true, 1)] {
+        cluster.scale_job(job, workers, workers);
         run_round(&mut cluster);
         if fails {
             regroup(&mut cluster, job, RegroupStep::GiveUp("late".into()));
-            cluster.report_exit(job, 143);
+            cluster.report_exit(job, SIGTERM_EXIT);
             run_round(&mut cluster);
             cluster.report_running(job);
             regroup(&mut cluster, job, RegroupStep::Open { survives: true });
@@ -251,24 +224,17 @@ fn only_consecutive_regroup_failures_are_counted() {
             exit_task(&mut cluster, job, workers, 0);
             finish_regroup(&mut cluster, job);
         }
-        cluster.state.jobs[&job].failed_regroups
-    };
-    assert_eq!(
-        [shrink(3, true), shrink(2, false), shrink(1, true)],
-        [1, 0, 1]
-    );
+        assert_eq!(cluster.state.jobs[&job].failed_regroups, failure_count);
+    }
 }
 
 #[test]
 fn backfill_reservation_counts_surviving_worker_once() {
     let (mut cluster, job) = start_regrouping_job(2, 2);
-    exit_task(&mut cluster, job, 0, 137);
-    cluster.submit(lab::job(6, 500)).expect("it is sound");
-    let plan = cluster.plan(&lab::propose_all(
-        &cluster.state,
-        BackfillMode::BehindReservation,
-    ));
-    let tasks = plan.reservation.expect("it has to wait").placements;
+    exit_task(&mut cluster, job, 0, SIGKILL_EXIT);
+    cluster.submit(lab::job(6, 500)).unwrap();
+    let tasks = cluster.plan_all().reservation.unwrap().placements;
+    // A node's two GPUs hold four half-GPU workers.
     let on_node = |node| tasks.iter().filter(|task| task.node == node).count();
     assert!(
         tasks.iter().all(|task| on_node(task.node) <= 4),

@@ -1,7 +1,8 @@
 //! The interpreter for the planner's golden scripts.
 //!
 //! ```text
-//! node NAME [count=N: NAME1 to NAMEN] [gpus=8] [model=a100] [rack=R] [links=4] [cpus=64] [mem=512] [label.K=V] [ports=100] [fpga=0]
+//! node NAME [count=N: NAME1 to NAMEN] [gpus=8] [model=a100] [rack=R] [links=4] [cpus=64] [mem=512] [label.K=V]
+//!           [ports=100] [fpga=0]
 //! job NAME [workers=1|MIN..MAX] [gpus=1] [cpus=0] [mem=0] [types=a,b] [gpumem=0] [label.K=V] [prio=0] [fpga=0]
 //!          [limit=S] [expected=S] [now] [borrow] [queue=default] [+ workers=… for another group]
 //! policy NAME                 sets the policy of later rounds, if the crate has any; the default is queue order
@@ -13,7 +14,7 @@
 //! at S                        moves the clock to S seconds
 //! end JOB [CODE] | fault JOB   the tasks exit, or fail to start through the node's fault
 //! save JOB                    the job completes a checkpoint
-
+//! scale JOB WORKERS | cancel JOB
 //! stopped                     tasks that were asked to stop end
 //! drain NODE [evict] | undrain NODE | lose NODE
 //! why JOB | use
@@ -21,17 +22,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use berth_planner::policy::{
     BackfillMode, NodePool, POOL_LABEL, Policy, PolicyAction, Proposal, ProposedBundle,
 };
 use berth_planner::{BackfillReservation, Plan, explain_job};
-use berth_state::Job;
 use berth_state::apply::CommandResult;
 use berth_state::{Command, JobStart};
 use berth_types::{
-    GpuShare, GroupSpec, JobId, JobSpec, NO_LIMIT, NodeDrain, NodeId, NodeSpec, QueueChange,
+    GpuShare, GroupSpec, JobId, JobSpec, NO_LIMIT, NodeDrain, NodeId, QueueChange, ResourceCounts,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
@@ -41,14 +42,11 @@ use crate::lab::{self, GIB, START_MS, TestCluster};
 const MAX_PRINTED_ITEMS: usize = 16;
 
 fn abbreviate(items: &[String]) -> String {
-    match items.get(MAX_PRINTED_ITEMS..) {
-        None | Some([]) => items.join(" "),
-        Some(_) => format!(
-            "{} … {} in all",
-            items[..MAX_PRINTED_ITEMS].join(" "),
-            items.len()
-        ),
+    if items.len() <= MAX_PRINTED_ITEMS {
+        return items.join(" ");
     }
+    let shown = items[..MAX_PRINTED_ITEMS].join(" ");
+    format!("{shown} … {} in all", items.len())
 }
 
 pub(crate) struct PlannerScript {
@@ -71,92 +69,86 @@ impl PlannerScript {
     /// Runs one script line and returns its output.
     pub(crate) fn run_line(&mut self, line: &str) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let (verb, args) = words.split_first().expect("a line has a word");
+        let (verb, args) = words.split_first().expect("the line is not blank");
         match *verb {
-            "node" => self.add_node(args),
             "job" => self.submit_job(args),
-            "pool" => self.set_pool(args),
-            "policy" => {
-                self.policy = Some(crate::policy(args[0]));
-                String::new()
+            "plan" => {
+                let proposal = self.round_proposal(args);
+                self.show_plan(&proposal)
             }
-            "plan" => self.run_round(args, false),
-            "scale" => self.scale(args),
-            "round" => self.run_round(args, true),
+            "round" => {
+                let proposal = self.round_proposal(args);
+                self.run_round(&proposal)
+            }
             "propose" => self.propose(args),
             "queue" => self.set_queue(args),
             "queues" => self.show_queues(),
-            "at" => {
-                self.cluster.now_ms = START_MS + 1_000 * parse_number(args[0]);
+            "why" => self.explain(args[0]),
+            "use" => self.show_gpu_usage(),
+            _ => {
+                self.run_silent(verb, args);
                 String::new()
             }
+        }
+    }
+
+    /// Runs a command that prints nothing.
+    fn run_silent(&mut self, verb: &str, args: &[&str]) {
+        match verb {
+            "node" => self.add_node(args),
+            "pool" => self.set_pool(args),
+            "policy" => self.policy = Some(crate::policy(args[0])),
+            "scale" => {
+                let workers = parse_number(args[1]);
+                self.cluster.scale_job(self.jobs[args[0]], workers, workers);
+            }
+            "at" => self.cluster.now_ms = START_MS + 1_000 * parse_number::<u64>(args[0]),
             "end" => {
                 let code = args.get(1).map_or(0, |code| parse_number(code));
-                let job = self.jobs[args[0]];
-                self.cluster
-                    .report_exit(job, i32::try_from(code).expect("a code"));
-                String::new()
+                self.cluster.report_exit(self.jobs[args[0]], code);
             }
             "cancel" => {
                 let job = self.jobs[args[0]];
                 let user = String::new();
                 self.cluster.commit(Command::CancelJob { job, user });
-                String::new()
             }
-            "save" => {
-                self.cluster.report_checkpoint(self.jobs[args[0]]);
-                String::new()
-            }
-
-            "fault" => {
-                self.cluster.report_node_fault(self.jobs[args[0]]);
-                String::new()
-            }
-            "stopped" => {
-                self.cluster.finish_evictions();
-                String::new()
-            }
+            "save" => self.cluster.report_checkpoint(self.jobs[args[0]]),
+            "fault" => self.cluster.report_node_fault(self.jobs[args[0]]),
+            "stopped" => self.cluster.finish_evictions(),
             "drain" | "undrain" => self.drain(verb, args),
             "lose" => {
                 let node = self.node_id(args[0]);
                 let reason = "silent".to_owned();
                 self.cluster.commit(Command::MarkNodeLost { node, reason });
-                String::new()
             }
-            "why" => self.explain(args[0]),
-            "use" => self.show_gpu_usage(),
             other => panic!("no such verb: {other}"),
         }
     }
 
-    fn add_node(&mut self, words: &[&str]) -> String {
+    fn add_node(&mut self, words: &[&str]) {
         let options = ScriptOptions::parse(&words[1..]);
-        let gpus = u16::try_from(options.number("gpus", 8)).expect("few GPUs");
-        let mut spec: NodeSpec = lab::node(words[0], gpus, options.text("model", "a100"));
-        let links = u16::try_from(options.number("links", 4)).expect("few links");
+        let gpus = options.number("gpus", 8);
+        let mut spec = lab::node(words[0], gpus, options.text("model", "a100"));
+        let links: u16 = options.number("links", 4);
         for (index, gpu) in (0u16..).zip(&mut spec.gpus) {
             gpu.nvlink_group = index / links;
-            gpu.mem_bytes = options.number("gpumem", 40) * GIB;
+            gpu.mem_bytes = options.number("gpumem", 40u64) * GIB;
         }
         spec.rack = options.text("rack", "").to_owned();
-        spec.millicpu = u32::try_from(1_000 * options.number("cpus", 64)).expect("few CPUs");
-        spec.mem_bytes = options.number("mem", 512) * GIB;
-        spec.counted = [("fpga".to_owned(), options.number("fpga", 0))]
-            .into_iter()
-            .collect();
-        spec.port_count = u16::try_from(options.number("ports", 100)).expect("few ports");
+        spec.millicpu = 1_000 * options.number("cpus", 64u32);
+        spec.mem_bytes = options.number("mem", 512u64) * GIB;
+        spec.counted = options.counted();
+        spec.port_count = options.number("ports", 100);
         spec.labels = options.labels();
-        match options.number("count", 0) {
-            0 => self.cluster.add_node(spec),
-            count => (1..=count).for_each(|n| {
-                let name = format!("{}{n}", words[0]);
-                self.cluster.add_node(NodeSpec {
-                    name,
-                    ..spec.clone()
-                });
-            }),
+
+        let count: u32 = options.number("count", 0);
+        if count == 0 {
+            return self.cluster.add_node(spec);
         }
-        String::new()
+        for number in 1..=count {
+            spec.name = format!("{}{number}", words[0]);
+            self.cluster.add_node(spec.clone());
+        }
     }
 
     fn submit_job(&mut self, words: &[&str]) -> String {
@@ -172,9 +164,9 @@ impl PlannerScript {
         }
         let options = ScriptOptions::parse(&words[1..]);
         spec.name = words[0].to_owned();
-        spec.priority = i32::try_from(options.number("prio", 0)).expect("small");
-        spec.time_limit_ms = 1_000 * options.number("limit", 0);
-        spec.expected_ms = 1_000 * options.number("expected", 0);
+        spec.priority = options.number("prio", 0);
+        spec.time_limit_ms = 1_000 * options.number("limit", 0u64);
+        spec.expected_ms = 1_000 * options.number("expected", 0u64);
         spec.start_now = words.contains(&"now");
         spec.borrow = words.contains(&"borrow").then_some(true);
         spec.queue = options.text("queue", "default").to_owned();
@@ -191,21 +183,15 @@ impl PlannerScript {
         let options = ScriptOptions::parse(&words[1..]);
         let milligpu = |key, default| match options.text(key, "") {
             "" => default,
-            gpus => 1_000 * parse_number(gpus),
+            gpus => 1_000 * parse_number::<u64>(gpus),
         };
         let change = QueueChange {
             quota_milligpu: Some(milligpu("quota", 0)),
-            weight: Some(u32::try_from(options.number("weight", 1)).expect("small")),
+            weight: Some(options.number("weight", 1)),
             limit_milligpu: Some(milligpu("limit", NO_LIMIT)),
-            time_limit_ms: None,
-            max_priority: None,
-            users: None,
-            idle_limit_ms: None,
-            share_gpus: None,
             ..Default::default()
         };
-        let name = words[0].to_owned();
-        match self.cluster.commit(Command::SetQueue { name, change }) {
+        match self.cluster.set_queue(words[0], change) {
             CommandResult::Done => String::new(),
             refused => format!("{refused:?}\n"),
         }
@@ -228,24 +214,21 @@ impl PlannerScript {
         out
     }
 
-    fn run_round(&mut self, words: &[&str], should_apply: bool) -> String {
+    fn round_proposal(&mut self, words: &[&str]) -> Proposal {
         let backfill = match words.first() {
             Some(&"greedy") => BackfillMode::Greedy,
             Some(&"strict") => BackfillMode::Strict,
             _ => BackfillMode::BehindReservation,
         };
-        let proposal = match &mut self.policy {
+        match &mut self.policy {
             Some(policy) => policy.propose(&self.cluster.view(), &mut ChaCha8Rng::seed_from_u64(1)),
             None => lab::propose_all(&self.cluster.state, backfill),
-        };
-        self.plan_and_show(&proposal, should_apply)
+        }
     }
 
-    fn set_pool(&mut self, words: &[&str]) -> String {
+    fn set_pool(&mut self, words: &[&str]) {
         let options = ScriptOptions::parse(&words[1..]);
-        let count = |key, default| u32::try_from(options.number(key, default)).expect("few");
-        let gpus = u16::try_from(options.number("gpus", 8)).expect("few GPUs");
-        let mut node = lab::node("imagined", gpus, "a100");
+        let mut node = lab::node("imagined", options.number("gpus", 8), "a100");
         node.labels
             .insert(POOL_LABEL.to_owned(), words[0].to_owned());
         self.cluster.pools.retain(|pool| pool.name != words[0]);
@@ -253,23 +236,20 @@ impl PlannerScript {
             name: words[0].to_owned(),
             node: Arc::new(node),
             nodes: 0,
-            provisioning: count("coming", 0),
+            provisioning: options.number("coming", 0),
             min_nodes: 0,
-            max_nodes: count("max", 9),
+            max_nodes: options.number("max", 9),
             boot_ms: 60_000,
             price_per_hour: 1.0,
             denied_until_ms: 0,
         });
-        String::new()
     }
 
     fn propose(&mut self, words: &[&str]) -> String {
         let action = |word: &&str| {
             let parts: Vec<&str> = word.split(':').collect();
             let job = self.jobs[parts[1]];
-            let workers = parts
-                .get(2)
-                .map(|n| vec![u32::try_from(parse_number(n)).expect("small")]);
+            let workers = parts.get(2).map(|count| vec![parse_number(count)]);
             match parts[0] {
                 "start" => PolicyAction::Start {
                     job,
@@ -297,24 +277,17 @@ impl PlannerScript {
             backfill: BackfillMode::BehindReservation,
             ..Proposal::default()
         };
-        self.plan_and_show(&proposal, true)
+        self.run_round(&proposal)
     }
 
-    fn plan_and_show(&mut self, proposal: &Proposal, should_apply: bool) -> String {
-        let plan = self.cluster.plan(proposal);
-        let text = self.format_plan(&plan);
-        if should_apply {
-            self.cluster.apply_plan(&plan);
-            for start in plan
-                .bundles
-                .iter()
-                .filter(|bundle| bundle.evictions.is_empty())
-                .flat_map(|bundle| &bundle.starts)
-            {
-                self.cluster.report_running(start.job);
-            }
-        }
-        self.last_plan = plan;
+    fn show_plan(&mut self, proposal: &Proposal) -> String {
+        self.last_plan = self.cluster.plan(proposal);
+        self.format_plan(&self.last_plan)
+    }
+
+    fn run_round(&mut self, proposal: &Proposal) -> String {
+        let text = self.show_plan(proposal);
+        self.cluster.apply_and_run(&self.last_plan);
         text
     }
 
@@ -322,12 +295,8 @@ impl PlannerScript {
         let mut out = String::new();
         for bundle in &plan.bundles {
             for eviction in &bundle.evictions {
-                let _ = writeln!(
-                    out,
-                    "evict {}: {}",
-                    self.job_name(eviction.job),
-                    eviction.reason
-                );
+                let name = self.job_name(eviction.job);
+                let _ = writeln!(out, "evict {name}: {}", eviction.reason);
             }
             let verb = if bundle.evictions.is_empty() {
                 "start"
@@ -348,13 +317,8 @@ impl PlannerScript {
             let _ = writeln!(out, "promise {}", self.format_reservation(reservation));
         }
         for (job, reason) in &plan.wait_reasons {
-            let _ = writeln!(
-                out,
-                "wait {}: {}: {}",
-                self.job_name(*job),
-                reason.code,
-                reason.text
-            );
+            let name = self.job_name(*job);
+            let _ = writeln!(out, "wait {name}: {}: {}", reason.code, reason.text);
         }
         if plan.stats.refused > 0 {
             let _ = writeln!(out, "refused {}", plan.stats.refused);
@@ -371,18 +335,11 @@ impl PlannerScript {
             } else {
                 String::new()
             };
-            tasks.push(format!(
-                "{group}{}[{}]",
-                self.node_name(task.node),
-                gpus.join(",")
-            ));
+            let node = self.node_name(task.node);
+            tasks.push(format!("{group}{node}[{}]", gpus.join(",")));
         }
-        format!(
-            "{}: {}\n  {}",
-            self.job_name(start.job),
-            abbreviate(&tasks),
-            start.reason
-        )
+        let name = self.job_name(start.job);
+        format!("{name}: {}\n  {}", abbreviate(&tasks), start.reason)
     }
 
     fn format_reservation(&self, reservation: &BackfillReservation) -> String {
@@ -404,35 +361,17 @@ impl PlannerScript {
         )
     }
 
-    fn drain(&mut self, verb: &str, words: &[&str]) -> String {
+    fn drain(&mut self, verb: &str, words: &[&str]) {
         let node = self.node_id(words[0]);
         let drain = (verb == "drain").then(|| NodeDrain {
             reason: "repair".to_owned(),
             evict: words.contains(&"evict"),
         });
         self.cluster.commit(Command::SetDrain { node, drain });
-        String::new()
-    }
-
-    /// `scale NAME WORKERS`
-    fn scale(&mut self, words: &[&str]) -> String {
-        let workers = u32::try_from(parse_number(words[1])).expect("a small number");
-        self.cluster.commit(Command::ScaleJob {
-            job: self.jobs[words[0]],
-            group: 0,
-            min_workers: workers,
-            max_workers: workers,
-            user: String::new(),
-        });
-        String::new()
     }
 
     fn explain(&self, name: &str) -> String {
-        let job: &Job = self
-            .cluster
-            .state
-            .job(self.jobs[name])
-            .expect("it is unfinished");
+        let job = &self.cluster.state.jobs[&self.jobs[name]];
         let plan_reason = self.last_plan.wait_reasons.get(&job.id);
         let explanation = explain_job(&self.cluster.state, job, plan_reason, self.cluster.now_ms);
         let mut out = format!("{}: {}\n", explanation.reason, explanation.text);
@@ -471,19 +410,13 @@ impl PlannerScript {
     }
 
     fn node_id(&self, name: &str) -> NodeId {
-        self.cluster
-            .state
-            .node_named(name)
-            .expect("a known node")
-            .id
+        let node = self.cluster.state.node_named(name);
+        node.expect("the script names an existing node").id
     }
 
     fn node_name(&self, node: NodeId) -> &str {
-        self.cluster
-            .state
-            .nodes
-            .get(&node)
-            .map_or("?", |node| node.spec.name.as_str())
+        let node = self.cluster.state.nodes.get(&node);
+        node.map_or("?", |node| node.spec.name.as_str())
     }
 }
 
@@ -496,28 +429,26 @@ fn format_share(share: &GpuShare) -> String {
 
 fn parse_group(words: &[&str]) -> GroupSpec {
     let options = ScriptOptions::parse(words);
-    let gpus: f64 = options.text("gpus", "1").parse().expect("a number of GPUs");
+    let gpus: f64 = options.number("gpus", 1.0);
     let mut group = lab::group(1, (gpus * 1_000.0).round() as u32);
     let workers = options.text("workers", "1");
     let (min, max) = workers.split_once("..").unwrap_or((workers, workers));
-    group.min_workers = u32::try_from(parse_number(min)).expect("small");
-    group.max_workers = u32::try_from(parse_number(max)).expect("small");
+    group.min_workers = parse_number(min);
+    group.max_workers = parse_number(max);
     let resources = &mut group.resources;
-    resources.millicpu = u32::try_from(1_000 * options.number("cpus", 0)).expect("few CPUs");
-    resources.mem_bytes = options.number("mem", 0) * GIB;
-    resources.counted = [("fpga".to_owned(), options.number("fpga", 0))]
-        .into_iter()
-        .collect();
-    resources.gpu_mem_bytes = options.number("gpumem", 0) * GIB;
+    resources.millicpu = 1_000 * options.number("cpus", 0u32);
+    resources.mem_bytes = options.number("mem", 0u64) * GIB;
+    resources.counted = options.counted();
+    resources.gpu_mem_bytes = options.number("gpumem", 0u64) * GIB;
     let types = options.text("types", "").split(',');
     resources.gpu_types = types.filter(|t| !t.is_empty()).map(str::to_owned).collect();
     group.node_labels = options.labels();
     group
 }
 
-fn parse_number(text: &str) -> u64 {
+fn parse_number<T: FromStr>(text: &str) -> T {
     text.parse()
-        .unwrap_or_else(|_| panic!("`{text}` is no number"))
+        .unwrap_or_else(|_| panic!("`{text}` is not a valid number"))
 }
 
 /// Words of the form `key=value`.
@@ -525,20 +456,20 @@ struct ScriptOptions<'w>(BTreeMap<&'w str, &'w str>);
 
 impl<'w> ScriptOptions<'w> {
     fn parse(words: &[&'w str]) -> Self {
-        Self(
-            words
-                .iter()
-                .filter_map(|word| word.split_once('='))
-                .collect(),
-        )
+        let pairs = words.iter().filter_map(|word| word.split_once('='));
+        Self(pairs.collect())
     }
 
     fn text(&self, key: &str, default: &'w str) -> &'w str {
         self.0.get(key).copied().unwrap_or(default)
     }
 
-    fn number(&self, key: &str, default: u64) -> u64 {
+    fn number<T: FromStr>(&self, key: &str, default: T) -> T {
         self.0.get(key).map_or(default, |text| parse_number(text))
+    }
+
+    fn counted(&self) -> ResourceCounts {
+        ResourceCounts::from_iter([("fpga".to_owned(), self.number("fpga", 0u64))])
     }
 
     fn labels(&self) -> BTreeMap<String, String> {

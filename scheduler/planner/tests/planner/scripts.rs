@@ -19,12 +19,10 @@ fn run_script(text: &str) -> String {
             out.push('\n');
             if line.starts_with("==") {
                 script = PlannerScript::new();
+            } else if !line.is_empty() && !line.starts_with('#') {
+                has_commands = true;
+                printed += &script.run_line(line);
             }
-            if line.is_empty() || line.starts_with('#') || line.starts_with("==") {
-                continue;
-            }
-            has_commands = true;
-            printed += &script.run_line(line);
         }
         if has_commands {
             out += "----\n";
@@ -37,37 +35,36 @@ fn run_script(text: &str) -> String {
 
 #[test]
 fn scripts_match_golden_output() {
-    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(concat!(
-        "tests/",
-        env!("CARGO_CRATE_NAME"),
-        "/scripts"
-    ));
+    // The policy crate's tests include this file too, with scripts of their own.
+    let relative = concat!("tests/", env!("CARGO_CRATE_NAME"), "/scripts");
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(relative);
     let update = std::env::var_os("UPDATE_GOLDEN").is_some();
     let mut files: Vec<PathBuf> = fs::read_dir(&directory)
-        .expect("the directory of scripts")
-        .map(|entry| entry.expect("readable").path())
-        .filter(|path| path.extension().is_some_and(|e| e == "txt"))
+        .expect("the script directory exists")
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .collect();
     files.sort();
     assert!(!files.is_empty(), "scripts are missing");
+
     for file in files {
-        let text = fs::read_to_string(&file).expect("readable");
+        let text = fs::read_to_string(&file).expect("the script is readable");
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         let actual = run_script(&text);
         if update {
-            fs::write(&file, actual).expect("writable");
+            fs::write(&file, actual).expect("the script is writable");
             continue;
         }
-        let mut pairs = (1..).zip(actual.lines().zip(text.lines()));
-        if let Some((line_number, (actual, expected))) = pairs.find(|(_, (a, b))| a != b) {
-            panic!(
+        for (line_number, (actual, expected)) in (1..).zip(actual.lines().zip(text.lines())) {
+            assert!(
+                actual == expected,
                 "{name}:{line_number}: expected\n  {expected}\nbut got\n  {actual}\n(UPDATE_GOLDEN=1 rewrites)"
             );
         }
         assert_eq!(
             actual.lines().count(),
             text.lines().count(),
-            "{name}: length"
+            "{name}: the line counts differ"
         );
     }
 }

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::PlanLimits;
-use berth_planner::policy::BackfillMode;
+use berth_planner::policy::{BackfillMode, PolicyAction, Proposal, ProposedBundle};
 use berth_types::{JobId, JobSpec, QueueChange};
 use proptest::prelude::*;
 
@@ -16,6 +15,10 @@ const PATIENCE_MS: u64 = 60_000;
 const MAX_RUNTIME_MS: u64 = 40_000;
 const GRACE_MS: u64 = 1_000;
 const STEP_MS: u64 = 1_000;
+const QUEUE_LENGTH: usize = 12;
+const WARM_UP_STEPS: usize = 30;
+/// A gang that has not started after this many steps counts as starved.
+const MAX_STEPS: usize = 2_000;
 
 /// A backfill candidate, with its actual and its declared runtime.
 #[derive(Clone, Copy, Debug)]
@@ -76,74 +79,65 @@ struct JobStream<'s> {
 impl JobStream<'_> {
     /// Keeps a few more small jobs waiting than could run.
     fn refill_queue(&mut self) {
-        while self.cluster.state.pending.len() < 12 {
+        while self.cluster.state.pending.len() < QUEUE_LENGTH {
             let small_job = self.small_jobs[self.next % self.small_jobs.len()];
             self.next += 1;
-            let job = self.cluster.submit(spec(small_job)).expect("it fits");
+            let job = self.cluster.submit(spec(small_job)).expect("a valid job");
             self.runtimes_ms.insert(job, small_job.runtime_ms);
         }
     }
 
     fn step(&mut self, backfill: BackfillMode) {
-        let finished: Vec<JobId> = self
-            .end_times_ms
-            .iter()
-            .filter(|(_, end)| **end <= self.cluster.now_ms)
-            .map(|(job, _)| *job)
-            .collect();
-        for job in finished {
-            self.end_times_ms.remove(&job);
-            self.cluster.report_exit(job, 0);
-        }
+        let now_ms = self.cluster.now_ms;
+        self.cluster.finish_due_jobs(&mut self.end_times_ms, now_ms);
         self.refill_queue();
         let proposal = lab::propose_all(&self.cluster.state, backfill);
         let plan = self.cluster.plan(&proposal);
         self.cluster.apply_plan(&plan);
-        for start in plan.bundles.iter().flat_map(|bundle| &bundle.starts) {
-            self.cluster.report_running(start.job);
-            if let Some(runtime_ms) = self.runtimes_ms.get(&start.job) {
-                self.end_times_ms
-                    .insert(start.job, self.cluster.now_ms + runtime_ms);
+        for job in lab::started_jobs(&plan) {
+            self.cluster.report_running(job);
+            if let Some(runtime_ms) = self.runtimes_ms.get(&job) {
+                self.end_times_ms.insert(job, now_ms + runtime_ms);
             }
         }
         self.cluster.now_ms += STEP_MS;
     }
 }
 
-fn new_cluster(is_strict: bool) -> TestCluster {
+fn new_cluster() -> TestCluster {
     let mut cluster = TestCluster::new();
-    cluster.limits = PlanLimits {
-        trust_expected_ms: PATIENCE_MS,
-        ..PlanLimits::default()
+    cluster.limits.trust_expected_ms = PATIENCE_MS;
+    cluster
+}
+
+/// Returns a cluster that defaults to strict backfill, because an old release created it.
+fn strict_cluster() -> TestCluster {
+    let mut cluster = new_cluster();
+    cluster.state.initial_version = 0;
+    cluster
+}
+
+/// Returns a cluster whose first delay window lasts `PATIENCE_MS` plus four predicted waits.
+fn windowed_cluster() -> TestCluster {
+    let mut cluster = new_cluster();
+    let change = QueueChange {
+        max_delay_ms: Some(12 * PATIENCE_MS),
+        ..QueueChange::default()
     };
-    if is_strict {
-        cluster.state.initial_version = 0;
-    } else {
-        // This makes the first delay window last `PATIENCE_MS` plus four predicted waits.
-        let change = QueueChange {
-            max_delay_ms: Some(12 * PATIENCE_MS),
-            ..QueueChange::default()
-        };
-        cluster.commit(berth_state::Command::SetQueue {
-            name: "default".into(),
-            change,
-        });
-    }
-    for index in 0..NODES {
-        cluster.add_node(lab::node(&format!("n{index}"), GPUS, "a100"));
-    }
+    cluster.set_queue("default", change);
     cluster
 }
 
 /// Returns a gang's wait in an endless stream of small jobs, minus four predicted waits, or `None` if the gang starves.
 fn gang_excess_wait_ms(
+    mut cluster: TestCluster,
     small_jobs: &[SmallJob],
-    workers: u32,
-    gpus: u32,
+    gang_spec: JobSpec,
     backfill: BackfillMode,
-    is_strict: bool,
 ) -> Option<u64> {
-    let cluster = new_cluster(is_strict);
+    for index in 0..NODES {
+        cluster.add_node(lab::node(&format!("n{index}"), GPUS, "a100"));
+    }
     let mut stream = JobStream {
         cluster,
         small_jobs,
@@ -151,39 +145,28 @@ fn gang_excess_wait_ms(
         runtimes_ms: BTreeMap::new(),
         end_times_ms: BTreeMap::new(),
     };
-    for _ in 0..30 {
+    for _ in 0..WARM_UP_STEPS {
         stream.step(backfill);
     }
-    let gang = stream
-        .cluster
-        .submit(lab::job(workers, 1_000 * gpus))
-        .expect("it fits");
+
+    let gang = stream.cluster.submit(gang_spec).expect("a valid job");
     // Earlier jobs go first, so the wait counts from when the gang reaches the head of the queue.
     let mut head_since = None;
     let mut predicted_ms = 0;
-    for _ in 0..2_000 {
-        let is_head = stream
-            .cluster
-            .state
-            .pending
-            .iter()
-            .next()
-            .is_some_and(|key| key.job == gang);
-        if is_head && head_since.is_none() {
-            head_since = Some(stream.cluster.now_ms);
+    for _ in 0..MAX_STEPS {
+        let state = &stream.cluster.state;
+        let now_ms = stream.cluster.now_ms;
+        let head = state.pending.iter().next().map(|key| key.job);
+        if head == Some(gang) && head_since.is_none() {
+            head_since = Some(now_ms);
         }
-        let Some(job) = stream.cluster.state.job(gang) else {
-            panic!("it is gone")
-        };
+        let job = &state.jobs[&gang];
         if job.attempt.is_some() {
-            let waited_ms = stream.cluster.now_ms - head_since.unwrap_or(stream.cluster.now_ms);
+            let waited_ms = now_ms - head_since.unwrap_or(now_ms);
             return Some(waited_ms.saturating_sub(4 * predicted_ms));
         }
-        predicted_ms = job
-            .delay
-            .window
-            .as_ref()
-            .map_or(0, |window| window.predicted_wait_ms);
+        let window = job.delay.window.as_ref();
+        predicted_ms = window.map_or(0, |window| window.predicted_wait_ms);
         stream.step(backfill);
     }
     None
@@ -199,63 +182,54 @@ proptest! {
         gpus in 3u32..=4,
         is_strict: bool,
     ) {
-        let waited = gang_excess_wait_ms(&small_jobs, workers, gpus, BackfillMode::BehindReservation, is_strict);
-        let waited = waited.expect("it starved");
+        let cluster = if is_strict { strict_cluster() } else { windowed_cluster() };
+        let gang = lab::job(workers, 1_000 * gpus);
+        let waited = gang_excess_wait_ms(cluster, &small_jobs, gang, BackfillMode::BehindReservation)
+            .expect("the gang starts");
         let bound = PATIENCE_MS + MAX_RUNTIME_MS + (MAX_RUNTIME_MS + GRACE_MS) + 2 * STEP_MS;
         prop_assert!(waited <= bound, "waited {waited} ms of at most {bound}");
     }
 }
 
-/// Small jobs that declare no runtime and never leave the cluster empty.
-fn jobs_without_estimates() -> [SmallJob; 5] {
-    [7, 11, 13, 17, 40].map(|seconds| SmallJob {
+/// Returns the wait of a cluster-wide gang among small jobs that declare no runtime and never leave the cluster empty.
+fn cluster_wide_wait_ms(cluster: TestCluster, backfill: BackfillMode) -> Option<u64> {
+    let small_jobs = [7, 11, 13, 17, 40].map(|seconds| SmallJob {
         gpus: 1,
         runtime_ms: seconds * 1_000,
         declared: DeclaredRuntime::Nothing,
-    })
+    });
+    let gang = lab::job(NODES, 1_000 * u32::from(GPUS));
+    gang_excess_wait_ms(cluster, &small_jobs, gang, backfill)
 }
 
 #[test]
 fn jobs_without_estimates_do_not_starve_cluster_wide_gang() {
-    let small_jobs = jobs_without_estimates();
-    let backfill = BackfillMode::BehindReservation;
-    let waited = gang_excess_wait_ms(&small_jobs, NODES, u32::from(GPUS), backfill, false)
-        .expect("it starved");
+    let waited = cluster_wide_wait_ms(windowed_cluster(), BackfillMode::BehindReservation)
+        .expect("the gang starts");
     assert!(waited <= MAX_RUNTIME_MS + 2 * STEP_MS, "waited {waited} ms");
 }
 
 /// Control case: without a backfill reservation, the tests above would fail.
 #[test]
 fn greedy_backfill_starves_cluster_wide_gang() {
-    let small_jobs = jobs_without_estimates();
-    let waited = gang_excess_wait_ms(
-        &small_jobs,
-        NODES,
-        u32::from(GPUS),
-        BackfillMode::Greedy,
-        true,
-    );
+    let waited = cluster_wide_wait_ms(strict_cluster(), BackfillMode::Greedy);
     assert_eq!(waited, None);
 }
 
 #[test]
 fn backfill_reservation_blocks_preemption_only_on_its_nodes() {
-    use crate::lab::{job, node, propose_all};
-    use berth_planner::policy::{PolicyAction, Proposal, ProposedBundle};
     let mut cluster = TestCluster::new();
     let victims = ["n1", "n2"].map(|name| {
-        cluster.add_node(node(name, 2, "a100"));
-        cluster.submit(job(1, 2_000)).unwrap()
+        cluster.add_node(lab::node(name, 2, "a100"));
+        cluster.submit(lab::job(1, 2_000)).unwrap()
     });
-    cluster.apply_plan(&cluster.plan(&propose_all(&cluster.state, BackfillMode::Greedy)));
+    cluster.apply_plan(&cluster.plan(&lab::propose_all(&cluster.state, BackfillMode::Greedy)));
     let [head, later] = [2_000, 1_000].map(|milligpu| {
-        cluster
-            .submit(berth_types::JobSpec {
-                priority: 1,
-                ..job(1, milligpu)
-            })
-            .unwrap()
+        let mut spec = lab::job(1, milligpu);
+        spec.priority = 1;
+        cluster.submit(spec).unwrap()
     });
+
     let evictions = victims.map(|victim| {
         let mut preempting = ProposedBundle::start(later);
         preempting.actions.insert(0, PolicyAction::Stop(victim));
