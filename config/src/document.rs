@@ -72,8 +72,12 @@ impl<'t> ConfigDocument<'t> {
         let collector = Rc::new(self.collector);
         let mut root = ConfigSection::new(&collector, String::new(), 1, self.root.into_inner());
         let value = read(&mut root);
+        // Dropping a section reports its unread keys as unknown.
         drop(root);
         let errors = collector.errors.take();
-        value.filter(|_| errors.is_empty()).ok_or(errors)
+        match value {
+            Some(value) if errors.is_empty() => Ok(value),
+            _ => Err(errors),
+        }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! let text = "port = 7101\n[timeouts]\nelektion = '1s'";
 //! let errors = ConfigDocument::parse(text)
-//!     .expect("it is TOML")
+//!     .expect("valid TOML")
 //!     .read(|root| {
 //!         let port = root.count("port", 1..=65_535)?;
 //!         let election = root.table("timeouts").duration("election");

@@ -73,10 +73,8 @@ impl<'t> ConfigSection<'t> {
             .iter()
             .find(|(known, _)| Some(*known) == base_key);
         let line = entry.map_or(self.line, |(_, line)| *line);
-        self.collector.add(
-            line,
-            ValidationError::new(self.key_path(key), problem, hint),
-        );
+        let error = ValidationError::new(self.key_path(key), problem, hint);
+        self.collector.add(line, error);
     }
 
     pub fn has_error(&self, key: &str) -> bool {
@@ -90,8 +88,8 @@ impl<'t> ConfigSection<'t> {
             .ok()
     }
 
-    /// Removes a key, marks it as known, and returns its line and value.
-    fn take(&mut self, key: &'static str) -> Option<(u64, DeValue<'t>)> {
+    /// Consumes a key, marks it as known, and returns its line and untyped value.
+    pub fn value(&mut self, key: &'static str) -> Option<(u64, DeValue<'t>)> {
         let entry = self.table.remove_entry(key).map(|(name, value)| {
             let line = self.collector.line_at(name.span().start);
             (line, value.into_inner())
@@ -103,11 +101,6 @@ impl<'t> ConfigSection<'t> {
         entry
     }
 
-    /// The line and value of a key whose type the caller checks.
-    pub fn value(&mut self, key: &'static str) -> Option<(u64, DeValue<'t>)> {
-        self.take(key)
-    }
-
     /// Converts a key's value with `read`. If that fails, records an error with `hint`.
     fn read<T>(
         &mut self,
@@ -115,7 +108,7 @@ impl<'t> ConfigSection<'t> {
         hint: &str,
         read: impl FnOnce(&DeValue<'t>) -> Option<T>,
     ) -> Option<T> {
-        let (_, value) = self.take(key)?;
+        let (_, value) = self.value(key)?;
         let parsed = read(&value);
         if parsed.is_none() {
             self.add_error(key, describe_invalid(&value), hint);
@@ -168,13 +161,10 @@ impl<'t> ConfigSection<'t> {
 
     /// Consumes the key only if its value is `text`. Otherwise it can still be read as another type.
     pub fn take_if_equals(&mut self, key: &'static str, text: &str) -> bool {
-        let is_equal = self
-            .table
-            .get(key)
-            .and_then(|value| value.get_ref().as_str())
-            == Some(text);
+        let value = self.table.get(key);
+        let is_equal = value.is_some_and(|value| value.get_ref().as_str() == Some(text));
         if is_equal {
-            self.take(key);
+            self.value(key);
         }
         is_equal
     }
@@ -197,9 +187,10 @@ impl<'t> ConfigSection<'t> {
     /// Reads a list of strings.
     pub fn texts(&mut self, key: &'static str) -> Option<Vec<String>> {
         self.read(key, "a list of strings", |value| {
-            let texts = value.as_array()?.iter();
-            texts
-                .map(|t| Some(t.get_ref().as_str()?.to_owned()))
+            value
+                .as_array()?
+                .iter()
+                .map(|item| item.get_ref().as_str().map(str::to_owned))
                 .collect()
         })
     }
@@ -223,17 +214,12 @@ impl<'t> ConfigSection<'t> {
 
     /// Reads a table of subtables with arbitrary keys. Empty if absent.
     pub fn table_map(&mut self, key: &'static str) -> BTreeMap<String, ConfigSection<'t>> {
-        let read = |parent: &Self, name: &str, line, value| match value {
-            DeValue::Table(table) => Ok(ConfigSection::new(
-                &parent.collector,
-                parent.key_path(name),
-                line,
-                table,
-            )),
-            other => Err((
-                describe_invalid(&other),
-                format!("a table: [{}]", parent.key_path(name)),
-            )),
+        let read = |parent: &Self, name: &str, line, value| {
+            let path = parent.key_path(name);
+            match value {
+                DeValue::Table(table) => Ok(Self::new(&parent.collector, path, line, table)),
+                other => Err((describe_invalid(&other), format!("a table: [{path}]"))),
+            }
         };
         self.table(key).read_entries(read).collect()
     }
@@ -298,9 +284,8 @@ impl<'t> ConfigSection<'t> {
     pub fn duration(&mut self, key: &'static str) -> Option<Duration> {
         const HINT: &str = "a duration with its unit, such as \"250ms\", \"4s\" or \"30days\"";
         let text = self.read(key, HINT, |value| value.as_str().map(str::to_owned))?;
-        let parsed = humantime::parse_duration(&text);
-        let result =
-            parsed.map_err(|error| (format!("`{text}` is no duration: {error}"), HINT.into()));
+        let result = humantime::parse_duration(&text)
+            .map_err(|error| (format!("`{text}` is no duration: {error}"), HINT.into()));
         self.ok_or_report(key, result)
     }
 
@@ -313,9 +298,9 @@ impl<'t> ConfigSection<'t> {
         if range.contains(&duration) {
             return Some(duration);
         }
-        let [duration, min, max] = [duration, *range.start(), *range.end()]
-            .map(|d| humantime::format_duration(d).to_string());
-        let problem = format!("{duration} is not possible");
+        let min = humantime::format_duration(*range.start());
+        let max = humantime::format_duration(*range.end());
+        let problem = format!("{} is not possible", humantime::format_duration(duration));
         self.add_error(key, problem, describe_range(&min, Some(&max)));
         None
     }
@@ -323,7 +308,7 @@ impl<'t> ConfigSection<'t> {
     /// Reads a subtable. Empty if absent.
     pub fn table(&mut self, key: &'static str) -> ConfigSection<'t> {
         let path = self.key_path(key);
-        let (line, table) = match self.take(key) {
+        let (line, table) = match self.value(key) {
             None => (self.line, DeTable::new()),
             Some((line, DeValue::Table(table))) => (line, table),
             Some((line, other)) => {
@@ -338,7 +323,7 @@ impl<'t> ConfigSection<'t> {
     pub fn tables(&mut self, key: &'static str) -> Vec<ConfigSection<'t>> {
         let path = self.key_path(key);
         let hint = format!("tables: [[{path}]]");
-        let list = match self.take(key) {
+        let list = match self.value(key) {
             None => return Vec::new(),
             Some((_, DeValue::Array(list))) => list,
             Some((_, other)) => {
@@ -365,18 +350,15 @@ impl<'t> ConfigSection<'t> {
 
 impl Drop for ConfigSection<'_> {
     fn drop(&mut self) {
-        for name in std::mem::take(&mut self.table)
-            .into_iter()
-            .map(|(name, _)| name)
-        {
+        for (name, _) in std::mem::take(&mut self.table) {
             let known = self.known_keys.iter().map(|(known, _)| *known);
             let hint = match closest_match(name.get_ref(), known.clone()) {
                 Some(suggestion) => format!("did you mean `{suggestion}`?"),
                 None => format!("known keys: {}", known.collect::<Vec<_>>().join(", ")),
             };
             let error = ValidationError::new(self.key_path(name.get_ref()), "unknown key", hint);
-            self.collector
-                .add(self.collector.line_at(name.span().start), error);
+            let line = self.collector.line_at(name.span().start);
+            self.collector.add(line, error);
         }
     }
 }

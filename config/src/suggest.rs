@@ -9,19 +9,23 @@ const VERY_SIMILAR: f64 = 0.85;
 /// list all names.
 pub fn closest_match<'n>(name: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
     let name = name.to_lowercase();
-    let scored = names.into_iter().map(|candidate| {
+    let mut best: Option<((usize, f64), &str)> = None;
+    for candidate in names {
         let lower = candidate.to_lowercase();
         let edits = strsim::damerau_levenshtein(&name, &lower);
-        (edits, strsim::jaro_winkler(&name, &lower), candidate)
-    });
-    scored
-        .filter(|(edits, similarity, _)| match edits {
+        let similarity = strsim::jaro_winkler(&name, &lower);
+        let is_close = match edits {
             0 | 1 => true,
-            2 => *similarity > SIMILAR,
-            _ => *similarity > VERY_SIMILAR,
-        })
-        .min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)))
-        .map(|(_, _, candidate)| candidate)
+            2 => similarity > SIMILAR,
+            _ => similarity > VERY_SIMILAR,
+        };
+        // The fewest edits win, then the highest similarity.
+        let distance = (edits, -similarity);
+        if is_close && best.is_none_or(|(best_distance, _)| distance < best_distance) {
+            best = Some((distance, candidate));
+        }
+    }
+    best.map(|(_, candidate)| candidate)
 }
 
 #[cfg(test)]

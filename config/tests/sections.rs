@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use berth_config::{ConfigDocument, ConfigSection};
 
+/// Reads `text`, and renders each error on a line that starts with its line number.
 fn read<T>(
     text: &str,
     read: impl FnOnce(&mut ConfigSection<'_>) -> Option<T>,
 ) -> Result<T, String> {
-    let document = ConfigDocument::parse(text).expect("it is TOML");
+    let document = ConfigDocument::parse(text).expect("valid TOML");
     document.read(read).map_err(|errors| {
         let lines = errors.iter().map(|e| format!("{} {}\n", e.line, e.error));
         lines.collect()
@@ -41,7 +42,8 @@ fn every_value_type_is_parsed() {
         assert_eq!(root.bytes_or_count("bare"), Some(7));
         assert_eq!(root.duration("lasts"), Some(Duration::from_secs(90)));
         assert_eq!(root.choice("word", &["text", "json"]), Some("json"));
-        assert!(!root.take_if_equals("mode", "off") && root.take_if_equals("mode", "auto"));
+        assert!(!root.take_if_equals("mode", "off"));
+        assert!(root.take_if_equals("mode", "auto"));
         assert_eq!(root.texts("dirs").map(|dirs| dirs.len()), Some(2));
         assert_eq!(root.flag("is_on"), Some(true));
         assert_eq!(root.text_map("labels")["zone"], "a");
@@ -51,7 +53,8 @@ fn every_value_type_is_parsed() {
         let model = models.get_mut("t4")?;
         assert_eq!((model.line(), model.bytes("memory")), (13, Some(16 << 30)));
         assert_eq!(root.tables("pools").len(), 2);
-        assert_eq!((root.text("absent"), root.tables("none").len()), (None, 0));
+        assert_eq!(root.text("absent"), None);
+        assert!(root.tables("none").is_empty());
         Some(())
     });
     assert_eq!(result, Ok(()));
@@ -102,23 +105,19 @@ bandwith = "1MiB"
 11 timeouts: `5` is not possible (a table: [timeouts])
 13 copies.bandwith: unknown key (did you mean `bandwidth`?)
 ";
-    assert_eq!(result.expect_err("it has faults"), expected);
+    assert_eq!(result.unwrap_err(), expected);
 }
 
 #[test]
 fn unread_keys_are_errors_unless_ignored() {
     let text = "kind = 'a'\nonly_of_a = 1";
-    let error_count = |ignores_rest: bool| {
-        read::<()>(text, |root| {
-            root.choice("kind", &["b"]);
-            if ignores_rest {
-                root.ignore_remaining();
-            }
-            None
-        })
-        .expect_err("it has faults")
-        .lines()
-        .count()
-    };
-    assert_eq!((error_count(true), error_count(false)), (1, 2));
+    let unread = read(text, |root| root.choice("kind", &["b"]));
+    assert_eq!(unread.unwrap_err().lines().count(), 2);
+
+    let ignored = read(text, |root| {
+        let kind = root.choice("kind", &["b"]);
+        root.ignore_remaining();
+        kind
+    });
+    assert_eq!(ignored.unwrap_err().lines().count(), 1);
 }

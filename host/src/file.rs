@@ -92,16 +92,19 @@ mod tests {
     fn unfinished_file_leaves_the_old_contents() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
+        let entry_count = || fs::read_dir(dir.path()).unwrap().count();
         write_atomically(&path, b"first").unwrap();
         let mut second = AtomicFile::create(&path).unwrap();
         second.write_all(b"sec").unwrap();
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+        assert_eq!(entry_count(), 2);
         drop(second);
         assert_eq!(fs::read(&path).unwrap(), b"first");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        assert_eq!(entry_count(), 1);
+
+        // A failed rename leaves no temporary file either.
         fs::create_dir(dir.path().join("taken")).unwrap();
         assert!(write_atomically(&dir.path().join("taken"), b"x").is_err());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+        assert_eq!(entry_count(), 2);
     }
 
     #[test]

@@ -5,7 +5,8 @@ use std::io::{self, Read};
 use std::path::Path;
 
 /// Far more than any configuration file or list of nodes has.
-const MAX_BYTES: u64 = 16 << 20;
+const MAX_MIB: u64 = 16;
+const MAX_BYTES: u64 = MAX_MIB << 20;
 
 /// Reads a configuration file or a list, which may be a pipe.
 ///
@@ -17,10 +18,7 @@ pub fn read_small(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         .take(MAX_BYTES + 1)
         .read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_BYTES {
-        let message = format!(
-            "larger than {} MiB; is this the right file?",
-            MAX_BYTES >> 20
-        );
+        let message = format!("larger than {MAX_MIB} MiB; is this the right file?");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
     Ok(bytes)
@@ -41,9 +39,7 @@ mod tests {
         std::fs::write(&file, "n1").unwrap();
         assert_eq!(read_small_text(&file).unwrap(), "n1");
         file.as_file().set_len(8 << 30).unwrap();
-        assert_eq!(
-            read_small(&file).unwrap_err().kind(),
-            io::ErrorKind::FileTooLarge
-        );
+        let error = read_small(&file).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
     }
 }

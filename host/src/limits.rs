@@ -1,8 +1,12 @@
 //! Propagates soft resource limits to a node through environment variables, as Slurm's `--propagate` does.
 
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub const VARIABLE_PREFIX: &str = "SLURM_RLIMIT_";
+const UNLIMITED: u64 = u64::MAX;
 
 const RESOURCES: [(&str, Resource); 10] = [
     ("AS", Resource::As),
@@ -20,15 +24,12 @@ const RESOURCES: [(&str, Resource); 10] = [
 /// Returns this process's limits as variables. `selector` is a name such as `STACK`, or `ALL`. An unknown name selects
 /// nothing.
 pub fn variables(selector: &str) -> Vec<(String, String)> {
-    let selected = RESOURCES
+    RESOURCES
         .into_iter()
-        .filter(|(name, _)| ["ALL", name].contains(&selector));
-    selected
+        .filter(|(name, _)| selector == "ALL" || selector == *name)
         .map(|(name, resource)| {
-            (
-                format!("{VARIABLE_PREFIX}{name}"),
-                getrlimit(resource).current.unwrap_or(u64::MAX).to_string(),
-            )
+            let soft = getrlimit(resource).current.unwrap_or(UNLIMITED);
+            (format!("{VARIABLE_PREFIX}{name}"), soft.to_string())
         })
         .collect()
 }
@@ -37,33 +38,33 @@ pub fn variables(selector: &str) -> Vec<(String, String)> {
 /// yields a warning.
 #[allow(unsafe_code)]
 pub fn apply(
-    command: &mut std::process::Command,
+    command: &mut Command,
     mut take_variable: impl FnMut(&str) -> Option<String>,
 ) -> Vec<String> {
     let mut limits = Vec::new();
     let mut warnings = Vec::new();
     for (name, resource) in RESOURCES {
-        let Some(requested) = take_variable(&format!("{VARIABLE_PREFIX}{name}"))
-            .and_then(|text| text.parse::<u64>().ok())
-        else {
+        let variable = take_variable(&format!("{VARIABLE_PREFIX}{name}"));
+        let Some(requested) = variable.and_then(|text| text.parse::<u64>().ok()) else {
             continue;
         };
         let maximum = getrlimit(resource).maximum;
-        let soft = requested.min(maximum.unwrap_or(u64::MAX));
+        let soft = requested.min(maximum.unwrap_or(UNLIMITED));
         if soft < requested {
             warnings.push(format!(
                 "cannot propagate RLIMIT_{name}: the node allows {soft}"
             ));
         }
-        let current = (soft < u64::MAX).then_some(soft);
+        let current = (soft != UNLIMITED).then_some(soft);
         limits.push((resource, Rlimit { current, maximum }));
     }
     let set_limits = move || {
-        Ok(limits
-            .iter()
-            .try_for_each(|(resource, limit)| setrlimit(*resource, *limit))?)
+        for &(resource, limit) in &limits {
+            setrlimit(resource, limit)?;
+        }
+        Ok(())
     };
     // SAFETY: the closure runs between fork and exec, and only makes system calls.
-    unsafe { std::os::unix::process::CommandExt::pre_exec(command, set_limits) };
+    unsafe { command.pre_exec(set_limits) };
     warnings
 }

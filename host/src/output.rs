@@ -28,12 +28,9 @@ impl OutputTarget {
         match fs::metadata(path) {
             Ok(metadata) if metadata.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
             Ok(metadata) if !metadata.is_file() => {
-                Ok(Self::Stream(File::options().write(true).open(path)?))
+                File::options().write(true).open(path).map(Self::Stream)
             }
-            _ => Ok(Self::File(AtomicFile::with_mode(
-                &resolve_symlinks(path),
-                mode,
-            )?)),
+            _ => AtomicFile::with_mode(&resolve_symlinks(path), mode).map(Self::File),
         }
     }
 
@@ -105,6 +102,6 @@ mod tests {
         write(&path("null")).unwrap();
         let null = fs::metadata("/dev/null").unwrap().file_type();
         assert!(path("null").is_symlink() && null.is_char_device());
-        assert!(write(dir.path()).is_err(), "a directory");
+        assert!(write(dir.path()).is_err(), "a directory must be rejected");
     }
 }

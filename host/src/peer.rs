@@ -17,9 +17,13 @@ const ESTABLISHED: u8 = 1;
 /// `nlmsghdr` and `inet_diag_req_v2`, see sock_diag(7).
 const REQUEST_BYTES: u32 = 16 + 56;
 /// Offsets in the reply, which is an `nlmsghdr` followed by an `inet_diag_msg`.
+const TYPE_OFFSET: usize = 4;
 const STATE_OFFSET: usize = 17;
 const UID_OFFSET: usize = 80;
 const INODE_OFFSET: usize = 84;
+/// Columns of `/proc/net/tcp`.
+const UID_COLUMN: usize = 7;
+const INODE_COLUMN: usize = 9;
 
 /// Returns the uid that owns the socket at `peer` that is connected to `local`.
 pub fn peer_uid(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
@@ -34,77 +38,73 @@ fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-fn uid_from_netlink(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
+fn sock_diag_request(local: SocketAddr, peer: SocketAddr) -> Vec<u8> {
     let family = if peer.is_ipv4() {
         AddressFamily::INET
     } else {
         AddressFamily::INET6
     };
     let mut request = Vec::from(REQUEST_BYTES.to_ne_bytes());
-    request.extend(
-        [SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST]
-            .map(u16::to_ne_bytes)
-            .concat(),
-    );
-    request.extend([0; 8]);
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend(NLM_F_REQUEST.to_ne_bytes());
+    request.extend([0; 8]); // sequence number and port id
+
     request.extend([family.as_raw() as u8, IPPROTO_TCP, 0, 0]);
     request.extend((1u32 << ESTABLISHED).to_ne_bytes());
-    request.extend([peer.port(), local.port()].map(u16::to_be_bytes).concat());
+    request.extend(peer.port().to_be_bytes());
+    request.extend(local.port().to_be_bytes());
     for address in [peer, local] {
-        request.extend(
-            octets(address.ip())
-                .into_iter()
-                .chain(std::iter::repeat(0))
-                .take(16),
-        );
+        let padded = octets(address.ip()).into_iter().chain(std::iter::repeat(0));
+        request.extend(padded.take(16));
     }
-    // Any interface, and no cookie.
-    request.extend([0, u32::MAX, u32::MAX].map(u32::to_ne_bytes).concat());
+    request.extend([0; 4]); // any interface
+    request.extend([u8::MAX; 8]); // no cookie
+    request
+}
+
+fn uid_from_netlink(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
     let kernel = socket_with(
         AddressFamily::NETLINK,
         SocketType::DGRAM,
         SocketFlags::CLOEXEC,
         Some(netlink::SOCK_DIAG),
     )?;
-    send(&kernel, &request, SendFlags::empty())?;
+    send(&kernel, &sock_diag_request(local, peer), SendFlags::empty())?;
     let mut reply = [0; 512];
     recv(&kernel, &mut reply, RecvFlags::DONTWAIT)?;
-    if reply[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+    if !reply[TYPE_OFFSET..].starts_with(&SOCK_DIAG_BY_FAMILY.to_ne_bytes()) {
         return Err(io::ErrorKind::Unsupported.into());
     }
     let read_u32 = |offset: usize| u32::from_ne_bytes(std::array::from_fn(|i| reply[offset + i]));
-    Ok(
-        (reply[STATE_OFFSET] == ESTABLISHED && read_u32(INODE_OFFSET) != 0)
-            .then(|| read_u32(UID_OFFSET)),
-    )
+    let is_open = reply[STATE_OFFSET] == ESTABLISHED && read_u32(INODE_OFFSET) != 0;
+    Ok(is_open.then(|| read_u32(UID_OFFSET)))
+}
+
+/// Formats an address as `/proc/net/{table}` does: in hexadecimal, as native-endian 32-bit words.
+fn procfs_address(table: &str, address: SocketAddr) -> String {
+    let bytes = octets(match address.ip() {
+        IpAddr::V4(ip) if table == "tcp6" => ip.to_ipv6_mapped().into(),
+        ip => ip,
+    });
+    let (words, _) = bytes.as_chunks::<4>();
+    let hex = words
+        .iter()
+        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
+    format!("{}:{:04X}", hex.collect::<String>(), address.port())
 }
 
 fn uid_from_procfs(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
     ["tcp", "tcp6"].into_iter().find_map(|table| {
-        let format_address = |address: SocketAddr| {
-            let bytes = octets(match address.ip() {
-                IpAddr::V4(ip) if table == "tcp6" => ip.to_ipv6_mapped().into(),
-                ip => ip,
-            });
-            let words = bytes
-                .as_chunks()
-                .0
-                .iter()
-                .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
-            format!("{}:{:04X}", words.collect::<String>(), address.port())
-        };
-        let pattern = format!(
-            ": {} {} {ESTABLISHED:02X} ",
-            format_address(peer),
-            format_address(local)
-        );
+        let peer = procfs_address(table, peer);
+        let local = procfs_address(table, local);
+        let pattern = format!(": {peer} {local} {ESTABLISHED:02X} ");
         let text = std::fs::read_to_string(format!("/proc/self/net/{table}")).ok()?;
-        let fields: Vec<&str> = text
-            .lines()
-            .find(|line| line.contains(&pattern))?
-            .split_whitespace()
-            .collect();
-        (*fields.get(9)? != "0").then(|| fields[7].parse().ok())?
+        let line = text.lines().find(|line| line.contains(&pattern))?;
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        if *columns.get(INODE_COLUMN)? == "0" {
+            return None;
+        }
+        columns[UID_COLUMN].parse().ok()
     })
 }
 

@@ -12,8 +12,12 @@ const TICK_MS: u64 = 10;
 /// Sampling walks page tables, so the pause after a sample is this multiple of its CPU time.
 const PAUSE_FACTOR: u32 = 200;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// Indices into the fields of [`stat_after_name`].
+const PPID_FIELD: usize = 1;
+const UTIME_FIELD: usize = 11;
 
-/// Takes a sample, and returns the pause before the next. That depends on CPU time, so a busy host gets no fewer samples.
+/// Takes a sample, and returns the pause before the next. That depends on CPU time, so a busy host gets no fewer
+/// samples.
 pub fn sample_throttled(min_pause: Duration, sample: impl FnOnce()) -> Duration {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let before = cpu_time();
@@ -28,16 +32,13 @@ fn raw_pid(pid: Pid) -> u32 {
 }
 
 fn parent(pid: Pid) -> Option<Pid> {
-    Pid::from_raw(
-        stat_after_name(raw_pid(pid))?
-            .split_whitespace()
-            .nth(1)?
-            .parse()
-            .ok()?,
-    )
+    let stat = stat_after_name(raw_pid(pid))?;
+    let ppid = stat.split_whitespace().nth(PPID_FIELD)?;
+    Pid::from_raw(ppid.parse().ok()?)
 }
 
-/// The children of all ancestors of a process. Its orphaned descendants are among them, since only an ancestor can adopt them.
+/// The children of all ancestors of a process. Its orphaned descendants are among them, since only an ancestor can
+/// adopt them.
 pub fn children_of_ancestors(pid: Pid) -> Vec<Pid> {
     std::iter::successors(parent(pid), |pid| parent(*pid))
         .flat_map(children)
@@ -62,19 +63,13 @@ impl ProcessTree {
 
     /// User and system time, including that of children that were waited for.
     pub fn cpu_ms(&self) -> u64 {
-        let ticks = |stat: String| {
-            stat.split_whitespace()
-                .skip(11)
-                .take(4)
-                .flat_map(str::parse::<u64>)
-                .sum::<u64>()
-        };
-        self.0
-            .iter()
-            .filter_map(|pid| stat_after_name(*pid))
-            .map(ticks)
-            .sum::<u64>()
-            * TICK_MS
+        let mut ticks = 0;
+        for stat in self.0.iter().copied().filter_map(stat_after_name) {
+            // utime, stime, cutime and cstime.
+            let times = stat.split_whitespace().skip(UTIME_FIELD).take(4);
+            ticks += times.flat_map(str::parse::<u64>).sum::<u64>();
+        }
+        ticks * TICK_MS
     }
 
     /// Anonymous and shared memory. Pages that processes share, as the workers of a data loader do, count once.
@@ -91,16 +86,16 @@ impl ProcessTree {
 
 /// Returns a process's children, including unreaped ones. Empty if the kernel does not list them.
 pub fn children(pid: Pid) -> Vec<Pid> {
-    let pid = pid.as_raw_nonzero();
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
-    let lists = threads.into_iter().flatten().flatten();
-    let lists =
-        lists.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
-    let numbers = lists.flat_map(|list| {
-        let numbers = list.split_whitespace().map(str::parse);
-        numbers.filter_map(Result::ok).collect::<Vec<i32>>()
-    });
-    numbers.filter_map(Pid::from_raw).collect()
+    let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", raw_pid(pid))) else {
+        return Vec::new();
+    };
+    let mut children = Vec::new();
+    for thread in threads.flatten() {
+        let list = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        let pids = list.split_whitespace().flat_map(str::parse::<i32>);
+        children.extend(pids.filter_map(Pid::from_raw));
+    }
+    children
 }
 
 /// Returns `/proc/PID/stat` from the state field on. The process name before it may contain brackets, spaces and
@@ -116,7 +111,9 @@ pub fn sum_fields(path: &Path, names: &[&str]) -> Option<u64> {
     let text = std::fs::read_to_string(path).ok()?;
     let parse_line = |line: &str| {
         let mut words = line.split_whitespace();
-        words.next().filter(|name| names.contains(name))?;
+        if !names.contains(&words.next()?) {
+            return None;
+        }
         words.next()?.parse::<u64>().ok()
     };
     text.lines()

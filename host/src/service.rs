@@ -29,11 +29,12 @@ impl ServiceWatchdog {
     /// Sends a ping if one is due. Call this in every iteration of the main loop.
     pub fn feed(&mut self) {
         let now = Instant::now();
-        let Some(interval) = self.interval.filter(|_| now >= self.due) else {
-            return;
-        };
-        self.due = now + interval;
-        notify(&[NotifyState::Watchdog]);
+        if let Some(interval) = self.interval
+            && now >= self.due
+        {
+            self.due = now + interval;
+            notify(&[NotifyState::Watchdog]);
+        }
     }
 }
 
@@ -68,7 +69,7 @@ pub fn remove_socket(name: &str) {
 pub fn take_stored_socket(name: &str) -> Option<OwnedFd> {
     static TAKEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut taken = TAKEN.lock().ok()?;
-    if taken.iter().any(|taken| taken == name) {
+    if taken.iter().any(|taken_name| taken_name == name) {
         return None;
     }
     taken.push(name.to_owned());

@@ -1,4 +1,5 @@
-//! Runs an operator's hook with a timeout. Its output is always drained, so a verbose hook neither blocks nor dies of `SIGPIPE`.
+//! Runs an operator's hook with a timeout. Its output is always drained, so a verbose hook neither blocks nor dies of
+//! `SIGPIPE`.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -107,10 +108,11 @@ impl Subprocess<'_> {
             command.process_group(0);
         }
         let mut child = command.stderr(stderr_writer).kill_on_drop(true).spawn()?;
-        let leader = child.id().filter(|_| self.kill_group);
-        let group = leader
-            .and_then(|pid| Pid::from_raw(pid.cast_signed()))
-            .map(KillGroupOnDrop);
+        let group = match child.id() {
+            Some(pid) if self.kill_group => Pid::from_raw(pid.cast_signed()).map(KillGroupOnDrop),
+            _ => None,
+        };
+
         let stdin = child.stdin.take();
         let write = async move {
             if let Some(mut stdin) = stdin {
@@ -118,10 +120,12 @@ impl Subprocess<'_> {
             }
             Ok(())
         };
+        // Only an error of the I/O branch ends the wait, since a process may close its pipes and keep running.
         let status = tokio::select! {
             status = tokio::time::timeout(self.timeout, child.wait()) => status,
             Err(error) = async { tokio::try_join!(write, stdout.drain(), stderr.drain()) } => return Err(error),
         };
+
         drop(group);
         stderr.read_buffered()?;
         stdout.read_buffered()?;
@@ -165,15 +169,13 @@ impl<'a> PipeCapture<'a> {
 
     fn append(&mut self, chunk: &[u8]) -> Result<(), SubprocessError> {
         self.buffer.extend_from_slice(chunk);
-        match self.mode {
-            StdoutMode::AtMost(max) if self.buffer.len() > max => {
+        if let StdoutMode::AtMost(max) = self.mode {
+            if self.buffer.len() > max {
                 return Err(SubprocessError::TooMuchOutput);
             }
-            StdoutMode::AtMost(_) => {}
-            _ => drop(
-                self.buffer
-                    .drain(..self.buffer.len().saturating_sub(TAIL_BYTES)),
-            ),
+        } else {
+            let excess = self.buffer.len().saturating_sub(TAIL_BYTES);
+            self.buffer.drain(..excess);
         }
         Ok(())
     }

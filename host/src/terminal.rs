@@ -1,10 +1,9 @@
 //! Pseudo-terminals for child processes.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use rustix::fs::OFlags;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
@@ -36,11 +35,10 @@ pub fn resize(terminal: impl AsFd, (rows, columns): (u32, u32)) -> io::Result<()
 
 /// Connects all three standard streams of `command` to the terminal.
 pub fn attach(command: &mut Command, terminal: OwnedFd) -> io::Result<()> {
-    let terminal = File::from(terminal);
     command
-        .stdin(Stdio::from(terminal.try_clone()?))
-        .stdout(Stdio::from(terminal.try_clone()?))
-        .stderr(Stdio::from(terminal));
+        .stdin(terminal.try_clone()?)
+        .stdout(terminal.try_clone()?)
+        .stderr(terminal);
     Ok(())
 }
 
@@ -54,9 +52,7 @@ pub fn start_new_session(command: &mut Command, has_terminal: bool) {
         }
         Ok(())
     };
-    // SAFETY: the closure runs between fork and exec. It makes one setsid(2) and one ioctl(2) on a descriptor that is open there,
-    // allocates nothing, takes no lock, and its error is a bare number.
-    unsafe {
-        command.pre_exec(set_up);
-    }
+    // SAFETY: the closure runs between fork and exec. It makes one setsid(2) and one ioctl(2) on a descriptor that is
+    // open there, allocates nothing, takes no lock, and its error is a bare number.
+    unsafe { command.pre_exec(set_up) };
 }

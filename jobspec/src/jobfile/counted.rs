@@ -17,20 +17,15 @@ pub(super) fn read(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> 
     ];
     for (name, text) in table.map("custom_resources", errors).unwrap_or_default() {
         let field = format!("{}.{name}", table.path("custom_resources"));
-        match text.trim().parse() {
-            _ if BUILT_IN.contains(&name.as_str()) => {
-                let hint = format!("use the key `{name}`");
-                errors.push(ValidationError::new(field, "is no custom resource", hint));
-            }
-            Ok(amount) => amounts.push((name, amount)),
-            Err(_) => {
-                let message = format!("`{}` is no count", text.escape_debug());
-                errors.push(ValidationError::new(
-                    field,
-                    message,
-                    "a whole number, such as 1",
-                ));
-            }
+        if BUILT_IN.contains(&name.as_str()) {
+            let hint = format!("use the key `{name}`");
+            errors.push(ValidationError::new(field, "is no custom resource", hint));
+        } else if let Ok(amount) = text.trim().parse() {
+            amounts.push((name, amount));
+        } else {
+            let message = format!("`{}` is no count", text.escape_debug());
+            let hint = "a whole number, such as 1";
+            errors.push(ValidationError::new(field, message, hint));
         }
     }
     ResourceCounts::from_iter(amounts)

@@ -38,6 +38,7 @@ impl JobFileFormat {
         let Some(first) = lines.find(|line| !line.is_empty() && !line.starts_with('#')) else {
             return JobFileFormat::Toml;
         };
+        // Every second piece lies between quotes.
         let unquoted = first.split(['"', '\'']).step_by(2);
         let delimiter = unquoted
             .flat_map(str::chars)
@@ -98,21 +99,23 @@ pub fn parse(bytes: &[u8], format: JobFileFormat) -> Result<JobDocument, Vec<Val
 /// Decodes UTF-8 or UTF-16, and normalises line endings to LF. Windows editors and shells write CRLF, a byte order mark
 /// and UTF-16; old Mac editors write CR.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let pairs = bytes[2..].chunks_exact(2);
-        let is_even = pairs.remainder().is_empty();
-        let units: Vec<u16> = pairs.map(|pair| unit([pair[0], pair[1]])).collect();
-        let text = String::from_utf16(&units).ok().filter(|_| is_even);
-        text.ok_or_else(|| "not UTF-8, and no valid UTF-16 either".to_owned())
-    };
     let text = match bytes {
-        [0xff, 0xfe, ..] => Cow::from(utf16(u16::from_le_bytes)?),
-        [0xfe, 0xff, ..] => Cow::from(utf16(u16::from_be_bytes)?),
+        [0xff, 0xfe, rest @ ..] => Cow::from(decode_utf16(rest, u16::from_le_bytes)?),
+        [0xfe, 0xff, rest @ ..] => Cow::from(decode_utf16(rest, u16::from_be_bytes)?),
         _ => Cow::from(std::str::from_utf8(bytes).map_err(|e| format!("not UTF-8: {e}"))?),
     };
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let line_end = if text.contains('\n') { "\r\n" } else { "\r" };
     Ok(text.replace(line_end, "\n"))
+}
+
+fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+    let (pairs, odd_byte) = bytes.as_chunks::<2>();
+    let units: Vec<u16> = pairs.iter().copied().map(to_unit).collect();
+    match String::from_utf16(&units) {
+        Ok(text) if odd_byte.is_empty() => Ok(text),
+        _ => Err("not UTF-8, and no valid UTF-16 either".to_owned()),
+    }
 }
 
 impl JobDocument {
@@ -124,9 +127,10 @@ impl JobDocument {
     /// Prefixes the error's field with its line number, if the field comes from the file.
     pub(super) fn with_line_number(&self, mut error: ValidationError) -> ValidationError {
         let is_overridden = |path: &String| error.field.starts_with(path.as_str());
-        let tree = self.syntax_tree.as_ref();
-        let tree = tree.filter(|_| !self.overridden.iter().any(is_overridden));
-        if let Some(line) = tree.and_then(|tree| tree.line_of(&error.field)) {
+        if let Some(tree) = &self.syntax_tree
+            && !self.overridden.iter().any(is_overridden)
+            && let Some(line) = tree.line_of(&error.field)
+        {
             error.field = format!("line {line}: {}", error.field);
         }
         error
@@ -159,9 +163,9 @@ pub fn apply_override(document: &mut JobDocument, assignment: &str) -> Result<()
         };
         rest = tail;
         kind = kind.and_then(|kind| child_kind(kind, part));
-        let list_len = target.as_array().map(Vec::len);
+        let list_len = target.as_array().map_or(0, Vec::len);
         target = match (target, part.parse::<usize>()) {
-            (Value::Array(list), Ok(index)) if Some(index) < list_len => {
+            (Value::Array(list), Ok(index)) if index < list_len => {
                 field.push_str(&format!("[{index}]"));
                 &mut list[index]
             }
@@ -200,13 +204,15 @@ fn child_kind(kind: ValueKind, part: &str) -> Option<ValueKind> {
 /// Parses a `--set` value. Strings need no quotes, since the shell has removed them.
 fn parse_value(text: &str, kind: Option<ValueKind>) -> Value {
     let verbatim = || Value::String(text.to_owned());
-    let line = format!("v = {text}");
-    // `[adam,sgd]` is a list in YAML.
     let is_list = matches!(kind, Some(ValueKind::StringList | ValueKind::Sizes))
         && text.starts_with('[')
         && text.ends_with(']');
-    let as_yaml = || is_list.then(|| syntax::yaml::parse(&format!("v: {text}")).ok())?;
-    let Some(tree) = syntax::toml::parse(&line).ok().or_else(as_yaml) else {
+    let mut parsed = syntax::toml::parse(&format!("v = {text}")).ok();
+    if parsed.is_none() && is_list {
+        // `[adam,sgd]` is a list in YAML.
+        parsed = syntax::yaml::parse(&format!("v: {text}")).ok();
+    }
+    let Some(tree) = parsed else {
         return verbatim();
     };
     let mut value = tree.to_value()["v"].take();

@@ -6,43 +6,50 @@ use std::sync::Arc;
 
 use berth_template::reject_url;
 use berth_types::{BindMount, ContainerImage, DirectoryUpload, JobEnvironment, ValidationError};
+use ignore::gitignore::GitignoreBuilder;
 
 use super::SubmitterContext;
 use super::paths::{ExpansionScope, PathExpander};
 use super::reader::KeyReader;
 
+/// Endings that mark `image` as a local file or directory.
+const IMAGE_SUFFIXES: [&str; 5] = [".sif", ".simg", ".sqsh", ".tar", "/"];
+
 /// Returns `None` if the job sets none of these keys, so that masters of every version accept it.
 pub(super) fn read(
     table: &KeyReader<'_>,
-    (submitter, paths): (&SubmitterContext<'_>, &PathExpander<'_>),
+    submitter: &SubmitterContext<'_>,
+    paths: &PathExpander<'_>,
     errors: &mut Vec<ValidationError>,
 ) -> Option<Arc<JobEnvironment>> {
     let mut read_expanded = |key: &str, scope| {
         let text = table.string(key, errors)?;
         if text.trim().is_empty() {
-            errors.push(ValidationError::new(
-                key,
-                "empty",
-                "give a value, or drop the key",
-            ));
+            let hint = "give a value, or drop the key";
+            errors.push(ValidationError::new(key, "empty", hint));
             return None;
         }
-        Some(paths.expand((key, scope), &text, errors))
+        Some(paths.expand(key, scope, &text, errors))
     };
-    let [output, error] = ["output", "error"].map(|key| read_expanded(key, ExpansionScope::Job));
-    let [upload, image] =
-        ["upload", "image"].map(|key| read_expanded(key, ExpansionScope::Submission));
-    errors.extend(output.iter().filter_map(|path| reject_url("output", path)));
-    errors.extend(error.iter().filter_map(|path| reject_url("error", path)));
-    let [download, secrets, secret_files, mounts] =
-        ["download", "secrets", "secret_files", "mounts"]
-            .map(|key| table.strings(key, errors).unwrap_or_default());
+    let output = read_expanded("output", ExpansionScope::Job);
+    let error = read_expanded("error", ExpansionScope::Job);
+    let upload = read_expanded("upload", ExpansionScope::Submission);
+    let image = read_expanded("image", ExpansionScope::Submission);
+    for (key, path) in [("output", &output), ("error", &error)] {
+        if let Some(path) = path
+            && let Some(rejection) = reject_url(key, path)
+        {
+            errors.push(rejection);
+        }
+    }
+
+    let download = table.strings("download", errors).unwrap_or_default();
+    let secrets = table.strings("secrets", errors).unwrap_or_default();
+    let secret_files = table.strings("secret_files", errors).unwrap_or_default();
+    let mounts = table.strings("mounts", errors).unwrap_or_default();
     if !mounts.is_empty() && !table.has("image") {
-        errors.push(ValidationError::new(
-            "mounts",
-            "there is no image",
-            "add `image`; without one, tasks see all files of the node",
-        ));
+        let hint = "add `image`; without one, tasks see all files of the node";
+        errors.push(ValidationError::new("mounts", "there is no image", hint));
     }
     let mounts = mounts
         .iter()
@@ -50,6 +57,7 @@ pub(super) fn read(
         .collect();
     let datasets = read_datasets(table, paths, errors);
     let download = expand_download_patterns(&download, paths, errors);
+
     let environment = JobEnvironment {
         output: output.unwrap_or_default(),
         error: error.unwrap_or_default(),
@@ -77,22 +85,19 @@ fn expand_download_patterns(
     paths: &PathExpander<'_>,
     errors: &mut Vec<ValidationError>,
 ) -> Vec<String> {
-    let download = download.iter().map(|pattern| {
+    let mut patterns = Vec::new();
+    for pattern in download {
         let pattern = pattern.trim_start_matches("./");
-        paths.expand(("download", ExpansionScope::Job), pattern, errors)
-    });
-    let download: Vec<String> = download.collect();
-    let mut patterns = ignore::gitignore::GitignoreBuilder::new("/");
-    for pattern in &download {
-        if let Err(error) = patterns.add_line(None, pattern) {
-            errors.push(ValidationError::new(
-                "download",
-                error.to_string(),
-                "a pattern as in .gitignore, such as \"out/**\"",
-            ));
+        patterns.push(paths.expand("download", ExpansionScope::Job, pattern, errors));
+    }
+    let mut validator = GitignoreBuilder::new("/");
+    for pattern in &patterns {
+        if let Err(error) = validator.add_line(None, pattern) {
+            let hint = "a pattern as in .gitignore, such as \"out/**\"";
+            errors.push(ValidationError::new("download", error.to_string(), hint));
         }
     }
-    download
+    patterns
 }
 
 fn read_datasets(
@@ -103,30 +108,26 @@ fn read_datasets(
     let mut datasets = table.map("datasets", errors).unwrap_or_default();
     for (name, source) in datasets.iter_mut().filter(|(_, source)| !source.is_empty()) {
         // A URL's query string is passed to its server unexpanded.
-        let query = source.find('?').filter(|_| source.contains("://"));
-        let (location, query) = source.split_at(query.unwrap_or(source.len()));
-        let location = paths.expand(
-            (&format!("datasets.{name}"), ExpansionScope::Job),
-            location,
-            errors,
-        );
+        let (location, query) = match source.find('?') {
+            Some(index) if source.contains("://") => source.split_at(index),
+            _ => (source.as_str(), ""),
+        };
+        let field = format!("datasets.{name}");
+        let location = paths.expand(&field, ExpansionScope::Job, location, errors);
         *source = if location.contains("://") || paths.starts_with_absolute_parameter(&location) {
             location + query
         } else {
             paths.make_absolute(&location)
         };
     }
+
     let mut variables = BTreeSet::new();
-    for name in datasets
-        .keys()
-        .filter(|name| !variables.insert(name.to_uppercase()))
-    {
-        let message = format!("two of them would be BERTH_DATASET_{}", name.to_uppercase());
-        errors.push(ValidationError::new(
-            "datasets",
-            message,
-            "names must differ in more than case",
-        ));
+    for name in datasets.keys() {
+        if !variables.insert(name.to_uppercase()) {
+            let message = format!("two of them would be BERTH_DATASET_{}", name.to_uppercase());
+            let hint = "names must differ in more than case";
+            errors.push(ValidationError::new("datasets", message, hint));
+        }
     }
     datasets
 }
@@ -138,41 +139,40 @@ fn image_source(
     submitter: &SubmitterContext<'_>,
     paths: &PathExpander<'_>,
 ) -> String {
-    let path = paths.make_absolute(&text);
-    let is_file = [".sif", ".simg", ".sqsh", ".tar", "/"]
-        .iter()
-        .any(|suffix| text.ends_with(suffix));
     if text.contains("://") || text.starts_with("sha256:") {
-        text
-    } else if is_file
-        || text.starts_with(['/', '.'])
-        || submitter.files.exists(&Path::new(&path).join("bin"))
-    {
+        return text;
+    }
+    let path = paths.make_absolute(&text);
+    let looks_like_path =
+        text.starts_with(['/', '.']) || IMAGE_SUFFIXES.iter().any(|end| text.ends_with(end));
+    if looks_like_path || submitter.files.exists(&Path::new(&path).join("bin")) {
         path
     } else {
         format!("docker://{text}")
     }
 }
 
+/// Reads `SOURCE[:TARGET][:ro]`.
 fn read_mount(
     text: &str,
     paths: &PathExpander<'_>,
     errors: &mut Vec<ValidationError>,
 ) -> BindMount {
-    let key = ("mounts", ExpansionScope::Submission);
+    let scope = ExpansionScope::Submission;
     let mapping = text
         .strip_suffix(":ro")
         .or(text.strip_suffix(":rw"))
         .unwrap_or(text);
-    let (source, target) = mapping
-        .split_once(':')
-        .map_or((mapping, None), |(source, target)| (source, Some(target)));
-    let source = paths.expand_absolute(key, source, errors);
+    let (source, target) = match mapping.split_once(':') {
+        Some((source, target)) => (source, Some(target)),
+        None => (mapping, None),
+    };
+    let source = paths.expand_absolute("mounts", scope, source, errors);
     BindMount {
-        target: target.map_or_else(
-            || source.clone(),
-            |target| paths.expand(key, target, errors),
-        ),
+        target: match target {
+            Some(target) => paths.expand("mounts", scope, target, errors),
+            None => source.clone(),
+        },
         source,
         read_only: text.ends_with(":ro"),
     }

@@ -88,15 +88,11 @@ pub(super) fn hint(name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::EQUIVALENTS;
-    use crate::jobfile::JobFileFormat;
     use crate::jobfile::keys::{JOB, ValueKind};
-    use crate::jobfile::tests::read_text;
+    use crate::jobfile::tests::read_with;
 
     fn errors(keys: &str) -> String {
-        let text = format!("command = 't'\n{keys}");
-        read_text(&text, JobFileFormat::Toml)
-            .unwrap_err()
-            .join("\n")
+        read_with(keys).unwrap_err().join("\n")
     }
 
     fn exists(path: &str) -> bool {
@@ -137,7 +133,7 @@ mod tests {
 
     #[test]
     fn number_in_nodes_is_a_node_name() {
-        let spec = read_text("command = 't'\nnodes = 2", JobFileFormat::Toml).unwrap();
+        let spec = read_with("nodes = 2").unwrap();
         assert_eq!(spec.groups[0].nodes, ["2"]);
     }
 }

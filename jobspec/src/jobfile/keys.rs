@@ -3,6 +3,7 @@
 
 mod recovery;
 
+use super::{layout, notify, role};
 pub use recovery::{CHECKPOINT, LOST_NODE, RESTART};
 
 /// The type of a key's value.
@@ -323,14 +324,14 @@ pub static GROUP: &[KeySpec] = &[
     NODES,
     EXCLUDE_NODES,
     WITHIN_KEY,
-    super::layout::LAYOUT,
-    super::role::KEYS[0],
-    super::role::KEYS[1],
-    super::role::KEYS[2],
-    super::role::KEYS[3],
-    super::role::KEYS[4],
-    super::role::KEYS[5],
-    super::role::KEYS[6],
+    layout::LAYOUT,
+    role::KEYS[0],
+    role::KEYS[1],
+    role::KEYS[2],
+    role::KEYS[3],
+    role::KEYS[4],
+    role::KEYS[5],
+    role::KEYS[6],
 ];
 
 /// The allowed values of `if_unmet`.
@@ -360,7 +361,7 @@ pub static SHORT_FORM: &[KeySpec] = &[
     NODES,
     EXCLUDE_NODES,
     WITHIN_KEY,
-    super::layout::LAYOUT,
+    layout::LAYOUT,
 ];
 
 /// All top-level keys, including those of the short form.
@@ -383,8 +384,8 @@ pub static JOB: &[KeySpec] = &[
         "`default`",
         "The job's [queue](../operate/queues.md) (partition, in Slurm)",
     ),
-    super::layout::ACCOUNTING,
-    super::layout::BOOKING,
+    layout::ACCOUNTING,
+    layout::BOOKING,
     key(
         "priority",
         ValueKind::Integer {
@@ -426,7 +427,7 @@ pub static JOB: &[KeySpec] = &[
     NODES,
     EXCLUDE_NODES,
     WITHIN_KEY,
-    super::layout::LAYOUT,
+    layout::LAYOUT,
     key(
         "array",
         ValueKind::String,
@@ -621,7 +622,7 @@ pub static JOB: &[KeySpec] = &[
     ),
     key(
         "notify",
-        ValueKind::Table(super::notify::KEYS),
+        ValueKind::Table(notify::KEYS),
         "as `berth notify` shows",
         "A table of [notification settings](#notify)",
     ),
@@ -704,7 +705,8 @@ pub static JOB: &[KeySpec] = &[
 
 /// Names the table in which a misplaced key belongs.
 pub(super) fn table_for_key(name: &str) -> Option<&'static str> {
-    if name != "world" && super::role::KEYS.iter().any(|key| key.name == name) {
+    // Except for `world`, a role's keys are also keys of the job or of a service.
+    if name != "world" && role::KEYS.iter().any(|key| key.name == name) {
         return Some("the top level");
     }
     let tables: [(&str, &[KeySpec]); 5] = [

@@ -146,20 +146,17 @@ pub(super) fn read(
     group: &KeyReader<'_>,
     errors: &mut Vec<ValidationError>,
 ) -> Option<Arc<SlurmLayout>> {
-    group.get("layout")?;
-    let is_set = |name: &&str| {
-        group.has(name)
-            || group
-                .get("resources")
-                .is_some_and(|resources| resources.get(name).is_some())
-    };
-    for name in DERIVED_KEYS.into_iter().filter(is_set) {
-        errors.push(ValidationError::new(
-            group.path("layout"),
-            format!("given beside `{name}`"),
-            "move it into the layout, or drop the layout",
-        ));
+    if !group.has("layout") {
+        return None;
     }
+    let resources = group.get("resources");
+    for name in DERIVED_KEYS {
+        if group.has(name) || resources.is_some_and(|table| table.get(name).is_some()) {
+            let hint = "move it into the layout, or drop the layout";
+            errors.push(group.error("layout", format!("given beside `{name}`"), hint));
+        }
+    }
+
     let table = group.table("layout", errors);
     let mut count = |name| table.integer(name, errors).unwrap_or(0);
     Some(Arc::new(SlurmLayout {
@@ -189,7 +186,9 @@ pub(super) fn read_accounting(
     errors: &mut Vec<ValidationError>,
 ) -> Option<Arc<JobAccounting>> {
     let name_used = job.name_or_alias("accounting", "booking", errors);
-    job.get(name_used)?;
+    if !job.has(name_used) {
+        return None;
+    }
     let table = job.table(name_used, errors);
     let mut text = |name| table.string(name, errors).unwrap_or_default();
     Some(Arc::new(JobAccounting {

@@ -1,6 +1,6 @@
 //! Tests that job files may follow the conventions of other tools, of Windows, and of loosely typed languages.
 
-use berth_types::{LostNodePolicy, ValidationError};
+use berth_types::LostNodePolicy;
 
 use super::tests::{read_text, submitter};
 use super::*;
@@ -70,7 +70,8 @@ restart: { on_lost_node: Wait, max_restarts: 2.0 }
 "#;
     let spec = read_text(text, JobFileFormat::Yaml).unwrap();
     let group = &spec.groups[0];
-    assert_eq!((group.min_workers, group.gang), (4, false));
+    assert_eq!(group.min_workers, 4);
+    assert!(!group.gang);
     assert_eq!(group.resources.milligpu, 500);
     assert_eq!(group.resources.millicpu, 1_500);
     assert_eq!(group.resources.mem_bytes, 16 << 30);
@@ -119,8 +120,7 @@ fn windows_encodings_and_line_endings_are_accepted() {
 
 fn error_fields(document: &JobDocument) -> Vec<String> {
     let errors = read(document, &submitter()).unwrap_err();
-    let field = |error: ValidationError| error.field;
-    errors.into_iter().map(field).collect()
+    errors.into_iter().map(|error| error.field).collect()
 }
 
 #[test]

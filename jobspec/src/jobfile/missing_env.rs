@@ -12,9 +12,10 @@ const PROVIDED_VARIABLES: &str =
     "PATH HOME USER LOGNAME SHELL LANG LC_ALL LC_CTYPE TZ TMPDIR PWD OLDPWD SHLVL HOSTNAME IFS _
     OMP_NUM_THREADS PYTHONUNBUFFERED SLURMD_NODENAME";
 /// Variables that frameworks read without the command mentioning them.
-const WELL_KNOWN_VARIABLES: &str = "HF_HOME HF_TOKEN HF_ENDPOINT HF_HUB_CACHE HF_HUB_OFFLINE HF_DATASETS_CACHE HF_DATASETS_OFFLINE
-    HUGGING_FACE_HUB_TOKEN HUGGINGFACE_HUB_CACHE TRANSFORMERS_CACHE TRANSFORMERS_OFFLINE TORCH_HOME PYTORCH_CUDA_ALLOC_CONF
-    PYTORCH_ALLOC_CONF CUBLAS_WORKSPACE_CONFIG CUDA_LAUNCH_BLOCKING KERAS_BACKEND TFDS_DATA_DIR PYTHONHASHSEED";
+const WELL_KNOWN_VARIABLES: &str = "HF_HOME HF_TOKEN HF_ENDPOINT HF_HUB_CACHE HF_HUB_OFFLINE
+    HF_DATASETS_CACHE HF_DATASETS_OFFLINE HUGGING_FACE_HUB_TOKEN HUGGINGFACE_HUB_CACHE
+    TRANSFORMERS_CACHE TRANSFORMERS_OFFLINE TORCH_HOME PYTORCH_CUDA_ALLOC_CONF PYTORCH_ALLOC_CONF
+    CUBLAS_WORKSPACE_CONFIG CUDA_LAUNCH_BLOCKING KERAS_BACKEND TFDS_DATA_DIR PYTHONHASHSEED";
 const WELL_KNOWN_PREFIXES: [&str; 9] = [
     "WANDB_", "MLFLOW_", "COMET_", "NEPTUNE_", "CLEARML_", "NCCL_", "JAX_", "XLA_", "VLLM_",
 ];
@@ -28,6 +29,9 @@ const READ_PREFIXES: [&str; 7] = [
     "getenv(",
     "oc.env:",
 ];
+/// Shell words that assign to the name that follows them.
+const ASSIGN_PREFIXES: [&str; 3] = ["for", "read", "read -r"];
+const SCRIPT_SUFFIXES: [&str; 4] = [".sh", ".bash", ".py", ".env"];
 
 /// The missing variables of the jobs of one submission.
 #[derive(Debug, Default)]
@@ -42,47 +46,45 @@ impl MissingEnv {
         read_script: &mut dyn FnMut(&str) -> Option<String>,
     ) {
         // Batch scripts get the variables that `--export` names, by default all.
-        for group in spec.groups.iter().filter(|_| spec.batch.is_none()) {
+        if spec.batch.is_some() {
+            return;
+        }
+        for group in &spec.groups {
             let command = group.command.join(" ");
             let words = command.split(|c: char| c.is_whitespace() || ";&|()'\"".contains(c));
-            let scripts = words.filter(|word| {
-                [".sh", ".bash", ".py", ".env"]
-                    .iter()
-                    .any(|suffix| word.ends_with(suffix))
-            });
-            let scripts: Vec<_> = scripts.filter_map(&mut *read_script).collect();
+            let script_paths = words.filter(|word| ends_with_any(word, &SCRIPT_SUFFIXES));
+            let scripts: Vec<_> = script_paths.filter_map(&mut *read_script).collect();
             let uses = first_uses([&command].into_iter().chain(&scripts));
-            let missing = submitter.iter().filter(|(name, value)| {
-                let is_needed = uses
-                    .get(name.as_str())
-                    .map_or_else(|| is_well_known(name), |first| *first == VariableUse::Read);
-                is_needed && !value.is_empty() && !is_provided(spec, group, name)
-            });
-            self.0.extend(missing.map(|(name, _)| name.clone()));
+            for (name, value) in submitter {
+                let is_needed = match uses.get(name.as_str()) {
+                    Some(first_use) => *first_use == VariableUse::Read,
+                    None => is_well_known(name),
+                };
+                if is_needed && !value.is_empty() && !is_provided(spec, group, name) {
+                    self.0.insert(name.clone());
+                }
+            }
         }
     }
 
     /// Returns at most two warnings, which contain names but no values. Credentials belong in secrets, because a job's
     /// record shows its `env`.
     pub fn warnings(&self) -> Vec<String> {
-        let (secret, plain): (Vec<_>, Vec<_>) = self
-            .0
-            .iter()
-            .map(String::as_str)
-            .partition(|name| is_credential(name));
-        let kinds = [
+        let missing = self.0.iter().map(String::as_str);
+        let (secret, plain): (Vec<_>, Vec<_>) = missing.partition(|name| is_credential(name));
+        let mut warnings = Vec::new();
+        for (names, fix) in [
             (plain, "set `env_from_submitter"),
             (secret, "use `berth secret set` and `secrets"),
-        ];
-        let kinds = kinds.into_iter().filter(|(names, _)| !names.is_empty());
-        kinds
-            .map(|(names, fix)| {
-                format!(
-                    "warning: the job does not inherit your {}; {fix} = {names:?}`",
-                    names.join(", ")
-                )
-            })
-            .collect()
+        ] {
+            if !names.is_empty() {
+                let list = names.join(", ");
+                warnings.push(format!(
+                    "warning: the job does not inherit your {list}; {fix} = {names:?}`"
+                ));
+            }
+        }
+        warnings
     }
 }
 
@@ -111,14 +113,11 @@ fn first_uses<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeMap<&'a str, 
             }
             let before = before.trim_end_matches([' ', '"', '\'']);
             if after.trim_start_matches(['"', '\'']).starts_with("] = ") {
+                // Python's `os.environ["NAME"] = value`.
                 assigned.push(name);
-            } else if READ_PREFIXES.iter().any(|prefix| before.ends_with(prefix)) {
+            } else if ends_with_any(before, &READ_PREFIXES) {
                 uses.entry(name).or_insert(VariableUse::Read);
-            } else if after.starts_with('=')
-                || ["for", "read", "read -r"]
-                    .iter()
-                    .any(|word| before.ends_with(word))
-            {
+            } else if after.starts_with('=') || ends_with_any(before, &ASSIGN_PREFIXES) {
                 assigned.push(name);
             }
         }
@@ -130,37 +129,32 @@ fn first_uses<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeMap<&'a str, 
     uses
 }
 
+fn ends_with_any(text: &str, endings: &[&str]) -> bool {
+    endings.iter().any(|ending| text.ends_with(ending))
+}
+
+fn contains_word(list: &str, name: &str) -> bool {
+    list.split_whitespace().any(|word| word == name)
+}
+
 fn is_well_known(name: &str) -> bool {
-    // Container images describe themselves in variables such as `NCCL_VERSION`.
     let has_prefix = WELL_KNOWN_PREFIXES
         .iter()
-        .any(|prefix| name.starts_with(prefix))
-        && !name.ends_with("_VERSION");
-    has_prefix
-        || WELL_KNOWN_VARIABLES
-            .split_whitespace()
-            .any(|candidate| candidate == name)
+        .any(|prefix| name.starts_with(prefix));
+    // Container images describe themselves in variables such as `NCCL_VERSION`.
+    (has_prefix && !name.ends_with("_VERSION")) || contains_word(WELL_KNOWN_VARIABLES, name)
 }
 
 fn is_provided(spec: &JobSpec, group: &GroupSpec, name: &str) -> bool {
-    let parameters = spec
-        .array
-        .iter()
-        .flat_map(|array| &array.axes)
-        .flat_map(|axis| &axis.names);
+    let axes = spec.array.iter().flat_map(|array| &array.axes);
+    let parameters = axes.flat_map(|axis| &axis.names);
     let secrets = spec.setup.iter().flat_map(|setup| setup.secret_names());
     let role_names = group.role.iter().flat_map(|role| role.env.keys());
+    let mut declared = role_names.chain(parameters).chain(secrets);
     is_set_by_berth(name)
-        || PROVIDED_VARIABLES
-            .split_whitespace()
-            .any(|provided| provided == name)
-        || spec
-            .env
-            .keys()
-            .chain(role_names)
-            .chain(parameters)
-            .chain(secrets)
-            .any(|set| set == name)
+        || contains_word(PROVIDED_VARIABLES, name)
+        || spec.env.contains_key(name)
+        || declared.any(|variable| variable == name)
 }
 
 fn is_credential(name: &str) -> bool {
@@ -178,36 +172,33 @@ mod tests {
             .split(' ')
             .map(|name| (name.into(), "value".into()))
             .collect();
+        let spec = read_text(file, JobFileFormat::Toml).unwrap();
         let mut missing = MissingEnv::default();
-        missing.add(
-            &read_text(file, JobFileFormat::Toml).unwrap(),
-            &submitter,
-            &mut |_| Some(script.into()),
-        );
+        missing.add(&spec, &submitter, &mut |_| Some(script.into()));
         missing.warnings()
     }
 
     #[test]
     fn variable_is_missing_if_read_before_assignment() {
-        for (command, keys, script, is_missing) in [
-            ("mkdir größe/$RUN", "", "", true),
-            ("RUN=${RUN:-a}; echo $RUN", "", "", true),
-            ("sh go.sh; date", "", "cd \"${RUN}\"", true),
-            ("python a.py", "", "RUN = os.environ['RUN']", true),
-            ("python a.py", "", "os.getenv(\"RUN\", 1)", true),
-            ("python a.py", "", "os.environ['RUN'] = 'a'", false),
-            ("RUN=a python a.py", "", "os.getenv('RUN')", false),
-            ("sh go.sh", "", "# $RUN", false),
-            ("echo RUN $RUNS $HOME $RANK $UNSET", "", "", false),
-            ("export RUN=a && echo $RUN", "", "", false),
-            ("for RUN in a b; do echo $RUN; done", "", "", false),
-            ("echo $RUN", "env.RUN = 'a'", "", false),
-            ("echo $RUN", "parameters.RUN = [1, 2]", "", false),
-            ("echo $RUN", "secrets = ['RUN']", "", false),
+        for (command, keys, script, warning_count) in [
+            ("mkdir größe/$RUN", "", "", 1),
+            ("RUN=${RUN:-a}; echo $RUN", "", "", 1),
+            ("sh go.sh; date", "", "cd \"${RUN}\"", 1),
+            ("python a.py", "", "RUN = os.environ['RUN']", 1),
+            ("python a.py", "", "os.getenv(\"RUN\", 1)", 1),
+            ("python a.py", "", "os.environ['RUN'] = 'a'", 0),
+            ("RUN=a python a.py", "", "os.getenv('RUN')", 0),
+            ("sh go.sh", "", "# $RUN", 0),
+            ("echo RUN $RUNS $HOME $RANK $UNSET", "", "", 0),
+            ("export RUN=a && echo $RUN", "", "", 0),
+            ("for RUN in a b; do echo $RUN; done", "", "", 0),
+            ("echo $RUN", "env.RUN = 'a'", "", 0),
+            ("echo $RUN", "parameters.RUN = [1, 2]", "", 0),
+            ("echo $RUN", "secrets = ['RUN']", "", 0),
         ] {
             let file = format!("command = '{command}'\n{keys}");
             let lines = warnings(&file, script, "RUN HOME RANK NCCL_VERSION");
-            assert_eq!(lines.len(), usize::from(is_missing), "{file} {script}");
+            assert_eq!(lines.len(), warning_count, "{file} {script}");
         }
     }
 

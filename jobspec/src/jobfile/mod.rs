@@ -33,16 +33,17 @@ mod workflow;
 mod workflow_tests;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_types::legacy_labels::DASHBOARD_LABEL;
 use berth_types::{
-    CheckpointSpec, CheckpointWatch, GroupSpec, JobSpec, LostNodePolicy, MILLI, NamedDependency,
-    RestartSpec, ValidationError, WorkerResources, WorkflowJob,
+    CheckpointSpec, CheckpointWatch, GradientCompression, GroupSpec, JobSpec, LostNodePolicy,
+    MILLI, NamedDependency, RestartSpec, ValidationError, WorkerResources, WorkflowJob,
 };
+use serde_json::Value;
 
 use crate::SubmitterFiles;
 use crate::launchers::{self, LauncherFile, LauncherRegistry};
@@ -50,7 +51,6 @@ pub use document::{JobDocument, JobFileFormat, MAX_FILE_BYTES, apply_override, d
 use paths::{ExpansionScope, PathExpander};
 use reader::KeyReader;
 pub use scheduling::parse_dependency;
-use serde_json::Value;
 pub use syntax::error::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
 pub(crate) use units::memory_bytes;
 pub use units::{duration_ms, is_minutes_or_months, thousandths};
@@ -88,11 +88,8 @@ pub fn read(
         [job] => Ok(JobSpec::clone(&job.spec)),
         jobs => {
             let message = format!("{} jobs", jobs.len());
-            Err(vec![ValidationError::new(
-                "jobs",
-                message,
-                "give a file with one",
-            )])
+            let hint = "give a file with one";
+            Err(vec![ValidationError::new("jobs", message, hint)])
         }
     }
 }
@@ -113,52 +110,53 @@ fn read_job(
     if job_value.get("name").is_none() && !key.is_empty() {
         key.clone_into(&mut spec.name);
     }
-    let is_short_form = job_value.get("groups").is_none();
+
     if let Some(launcher) = &launcher {
-        launcher.attach(
-            &mut spec,
-            &launchers::derive_secret(&submitter.secret_seed, key),
-        );
+        let secret = launchers::derive_secret(&submitter.secret_seed, key);
+        launcher.attach(&mut spec, &secret);
     }
-    let groups = job_value
-        .get("groups")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten();
-    for (index, group) in groups.enumerate() {
-        let mut group_errors: Vec<ValidationError> = Vec::new();
-        if let Some(file) = read_launcher(group, submitter, &mut group_errors) {
-            let secret = launchers::derive_secret(&submitter.secret_seed, key);
-            group_errors.extend(
-                launchers::apply_launcher_file(&mut spec, Some(index), &file, &secret)
-                    .err()
-                    .into_iter()
-                    .flatten(),
-            );
-        }
-        errors.extend(
-            group_errors
-                .into_iter()
-                .map(|error| error.nested_in(&format!("groups[{index}]"))),
-        );
+    if let Some(Value::Array(groups)) = job_value.get("groups") {
+        attach_group_launchers(&mut spec, groups, key, submitter, &mut errors);
     }
     spec.normalise_roles();
+
+    let is_short_form = job_value.get("groups").is_none();
     if is_short_form && job_value.get("command").is_none() && !spec.has_head() {
+        let message = "no command and no [[groups]]";
         let hint = "give a list such as [\"python3\", \"train.py\"]";
-        errors.push(ValidationError::new(
-            "command",
-            "no command and no [[groups]]",
-            hint,
-        ));
+        errors.push(ValidationError::new("command", message, hint));
     }
     spec.split_off_head();
     validate_spec(&spec, is_short_form, &mut errors);
-    let key = key.to_owned();
-    let spec = Arc::new(spec);
-    if errors.is_empty() {
-        Ok(WorkflowJob { key, spec, after })
-    } else {
-        Err(errors)
+    if !errors.is_empty() {
+        return Err(errors);
+    }
+    Ok(WorkflowJob {
+        key: key.to_owned(),
+        spec: Arc::new(spec),
+        after,
+    })
+}
+
+fn attach_group_launchers(
+    spec: &mut JobSpec,
+    groups: &[Value],
+    job_key: &str,
+    submitter: &SubmitterContext<'_>,
+    errors: &mut Vec<ValidationError>,
+) {
+    for (index, group) in groups.iter().enumerate() {
+        let mut group_errors = Vec::new();
+        if let Some(file) = read_launcher(group, submitter, &mut group_errors) {
+            let secret = launchers::derive_secret(&submitter.secret_seed, job_key);
+            if let Err(invalid) = launchers::apply_launcher_file(spec, Some(index), &file, &secret)
+            {
+                group_errors.extend(invalid);
+            }
+        }
+        for error in group_errors {
+            errors.push(error.nested_in(&format!("groups[{index}]")));
+        }
     }
 }
 
@@ -177,30 +175,20 @@ pub(crate) fn read_keys(
     let array = scheduling::read_array(&table, errors);
     let paths = PathExpander::new(submitter, &env, array.as_ref());
     for group in &mut groups {
-        let mut env = Cow::Borrowed(&env);
-        if let Some(role) = group.role.as_mut().map(Arc::make_mut) {
-            role.env = paths.expand_role_env(&role.env);
-            env.to_mut().extend(role.env.clone());
-        }
-        if !submitter.from_shell {
-            paths.with_env(&env, |paths| paths.expand_arguments(group));
-        }
+        paths.expand_group(group);
     }
+    let mut expanded_env = env.clone();
+    expanded_env.extend(paths.expand_env(&file_env));
+
+    let name = table.string("name", errors);
+    let user = table.string("user", errors);
     let mut spec = JobSpec {
-        name: table
-            .string("name", errors)
-            .unwrap_or_else(|| submitter.job_name.clone()),
-        user: table
-            .string("user", errors)
-            .unwrap_or_else(|| submitter.user.clone()),
+        name: name.unwrap_or_else(|| submitter.job_name.clone()),
+        user: user.unwrap_or_else(|| submitter.user.clone()),
         queue: table.string("queue", errors).unwrap_or(defaults.queue),
         priority: table.integer("priority", errors).unwrap_or(0),
         groups,
-        env: env
-            .clone()
-            .into_iter()
-            .chain(paths.expand_env(&file_env))
-            .collect(),
+        env: expanded_env,
         work_dir: read_path(&table, "work_dir", &paths, errors),
         checkpoint: read_checkpoint(&table.table("checkpoint", errors), &paths, errors),
         restart: read_restart(&table.table("restart", errors), errors),
@@ -216,12 +204,12 @@ pub(crate) fn read_keys(
         preemptible: table.boolean("preemptible", errors),
         gradient_compression: table
             .string("gradient_compression", errors)
-            .and_then(|name| berth_types::GradientCompression::from_name(&name)),
+            .and_then(|name| GradientCompression::from_name(&name)),
         share_gpus: table.boolean("share_gpus", errors),
         starts: scheduling::read_start_rules(&table, submitter, errors),
         ends_with: table.string("ends_with", errors),
         tasks: scheduling::read_task_rules(&table, errors),
-        setup: environment::read(&table, (submitter, &paths), errors),
+        setup: environment::read(&table, submitter, &paths, errors),
         dashboard: table.integer("dashboard", errors),
         array: array.map(Box::new),
         service: service::read(&table, errors).map(Arc::new),
@@ -252,42 +240,57 @@ fn read_launcher(
 ) -> Option<LauncherFile> {
     // A value that is not a string is reported later, with the other keys.
     let name = document.get("launcher")?.as_str()?;
-    let key = ("launcher", ExpansionScope::Submission);
-    let name = PathExpander::new(submitter, &BTreeMap::new(), None).expand(key, name, errors);
+    let no_env = BTreeMap::new();
+    let paths = PathExpander::new(submitter, &no_env, None);
+    let name = paths.expand("launcher", ExpansionScope::Submission, name, errors);
     let result = submitter
         .launchers
         .load(&name, &submitter.directory, submitter.files);
     result.map_err(|error| errors.push(error)).ok()
 }
 
+/// Where a group's keys are written.
+#[derive(Clone, Copy)]
+enum GroupForm {
+    /// At the top level, together with its resources.
+    Short,
+    /// In `[[groups]]`, with a name, a role and a table of resources.
+    Long,
+}
+
 fn read_groups(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<GroupSpec> {
     if !table.has("groups") {
-        return vec![read_short_form(table, errors)];
+        return vec![read_group(table, GroupForm::Short, errors)];
     }
     reject_short_form_keys(table, errors);
-    let tables = table.tables("groups", errors);
-    tables
+    table
+        .tables("groups", errors)
         .iter()
-        .map(|group| read_group(group, errors))
+        .map(|group| read_group(group, GroupForm::Long, errors))
         .collect()
 }
 
 fn reject_short_form_keys(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) {
     for key in keys::SHORT_FORM.iter().filter(|key| table.has(key.name)) {
         let hint = format!("move `{}` into [[groups]], or drop the groups", key.name);
-        errors.push(ValidationError::new(
-            key.name,
-            "given beside [[groups]]",
-            hint,
-        ));
+        errors.push(table.error(key.name, "given beside [[groups]]", hint));
     }
 }
 
-fn read_short_form(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> GroupSpec {
+fn read_group(
+    table: &KeyReader<'_>,
+    form: GroupForm,
+    errors: &mut Vec<ValidationError>,
+) -> GroupSpec {
     let sizes = read_sizes(table, errors);
     let (min_workers, max_workers) = read_workers(table, &sizes, errors);
+    let (role, name) = match form {
+        GroupForm::Short => (None, None),
+        GroupForm::Long => (role::read(table, errors), table.string("name", errors)),
+    };
     GroupSpec {
-        name: "worker".into(),
+        role,
+        name: name.unwrap_or_else(|| "worker".into()),
         command: table.command("command", errors).unwrap_or_default(),
         min_workers,
         max_workers,
@@ -295,7 +298,10 @@ fn read_short_form(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> 
         gang: table.boolean("gang", errors).unwrap_or(true),
         resources: WorkerResources {
             per_node: table.integer("workers_per_node", errors).unwrap_or(0),
-            ..read_resources(table, errors)
+            ..match form {
+                GroupForm::Short => read_resources(table, errors),
+                GroupForm::Long => read_resources(&table.table("resources", errors), errors),
+            }
         },
         node_labels: table.map("node_labels", errors).unwrap_or_default(),
         nodes: scheduling::read_nodes(table, "nodes", errors),
@@ -306,90 +312,51 @@ fn read_short_form(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> 
     }
 }
 
-fn read_group(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> GroupSpec {
-    let sizes = read_sizes(table, errors);
-    let (min_workers, max_workers) = read_workers(table, &sizes, errors);
-    GroupSpec {
-        role: role::read(table, errors),
-        name: table
-            .string("name", errors)
-            .unwrap_or_else(|| "worker".into()),
-        command: table.command("command", errors).unwrap_or_default(),
-        min_workers,
-        max_workers,
-        sizes,
-        gang: table.boolean("gang", errors).unwrap_or(true),
-        resources: WorkerResources {
-            per_node: table.integer("workers_per_node", errors).unwrap_or(0),
-            ..read_resources(&table.table("resources", errors), errors)
-        },
-        node_labels: table.map("node_labels", errors).unwrap_or_default(),
-        nodes: scheduling::read_nodes(table, "nodes", errors),
-        exclude_nodes: scheduling::read_nodes(table, "exclude_nodes", errors),
-        within: scheduling::read_within(table, errors),
-        layout: layout::read(table, errors),
-        ..GroupSpec::default()
-    }
-}
-
+/// Reads `sizes` in ascending order. It may be a list, a number, or a string such as `"1,2,4"`.
 fn read_sizes(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<u32> {
-    let text = |item: &Value| {
-        item.as_str()
-            .map_or_else(|| item.to_string(), str::to_owned)
+    let items = match table.get("sizes") {
+        None => return Vec::new(),
+        Some(Value::Array(items)) => items.as_slice(),
+        Some(single) => std::slice::from_ref(single),
     };
-    let texts: Vec<String> = match table.get("sizes") {
-        Some(Value::Array(items)) => items.iter().map(text).collect(),
-        single => Vec::from_iter(single.map(text)),
-    };
-    if table.has("sizes") && texts.is_empty() {
+    if items.is_empty() {
         let hint = "list worker counts such as [1, 2, 4], or drop the key to allow any";
-        errors.push(ValidationError::new(
-            table.path("sizes"),
-            "the list is empty",
-            hint,
-        ));
+        errors.push(table.error("sizes", "the list is empty", hint));
     }
-    let mut sizes = std::collections::BTreeSet::new();
-    for text in texts.iter().flat_map(|text| text.split(',')) {
-        match text.trim().parse() {
-            Ok(size @ 1..) => _ = sizes.insert(size),
-            _ => {
+    let mut sizes = BTreeSet::new();
+    for item in items {
+        for text in reader::to_text(item).split(',') {
+            if let Ok(size @ 1..) = text.trim().parse::<u32>() {
+                sizes.insert(size);
+            } else {
                 let message = format!("`{}` is no number of workers", text.escape_debug());
-                errors.push(ValidationError::new(
-                    table.path("sizes"),
-                    message,
-                    "such as [1, 2, 4]",
-                ));
+                errors.push(table.error("sizes", message, "such as [1, 2, 4]"));
             }
         }
     }
     sizes.into_iter().collect()
 }
 
+/// Returns the minimum and maximum number of workers.
 fn read_workers(
     table: &KeyReader<'_>,
     sizes: &[u32],
     errors: &mut Vec<ValidationError>,
 ) -> (u32, u32) {
     let workers = table.integer("workers", errors);
-    let min = table
-        .integer("min_workers", errors)
-        .or(sizes.first().copied());
-    let max = table
-        .integer("max_workers", errors)
-        .or(sizes.last().copied());
+    let min = table.integer("min_workers", errors);
+    let max = table.integer("max_workers", errors);
     if table.has("workers") && (table.has("min_workers") || table.has("max_workers")) {
-        errors.push(ValidationError::new(
-            table.path("workers"),
-            "given beside min_workers or max_workers",
-            "one number, or a range",
-        ));
+        let message = "given beside min_workers or max_workers";
+        errors.push(table.error("workers", message, "one number, or a range"));
     }
-    match workers {
-        Some(n) => (n, n),
-        // An invalid bound has already been reported, and must not be reported again as an empty range.
-        None => (min.unwrap_or(1), max.unwrap_or(min.unwrap_or(1))),
+    if let Some(count) = workers {
+        return (count, count);
     }
+    // An invalid bound has already been reported, and must not be reported again as an empty range.
+    let min = min.or(sizes.first().copied()).unwrap_or(1);
+    let max = max.or(sizes.last().copied()).unwrap_or(min);
+    (min, max)
 }
 
 fn read_resources(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> WorkerResources {
@@ -434,12 +401,7 @@ fn read_resume(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<
         return command;
     };
     shlex::split(text).unwrap_or_else(|| {
-        let hint = "close it, or give a list";
-        errors.push(ValidationError::new(
-            table.path("resume"),
-            "has an open quote",
-            hint,
-        ));
+        errors.push(table.error("resume", "has an open quote", "close it, or give a list"));
         Vec::new()
     })
 }
@@ -447,16 +409,11 @@ fn read_resume(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<
 /// Reads `watch` and `complete`. The pattern's `~` and variables are expanded later, on the node.
 fn read_watch(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Option<CheckpointWatch> {
     let complete = table.string("complete", errors);
-    let field = table.path("complete");
     if table.has("complete") && !table.has("watch") {
         let hint = "add `watch`, such as \"output/checkpoint-*\", or drop this key";
-        errors.push(ValidationError::new(field, "given without `watch`", hint));
+        errors.push(table.error("complete", "given without `watch`", hint));
     } else if complete.as_deref() == Some("") {
-        errors.push(ValidationError::new(
-            field,
-            "empty",
-            "name a file, or drop the key",
-        ));
+        errors.push(table.error("complete", "empty", "name a file, or drop the key"));
     }
     Some(CheckpointWatch {
         pattern: table.string("watch", errors)?,
@@ -499,11 +456,10 @@ fn read_path(
         return String::new();
     };
     if text.is_empty() {
-        let hint = "give a directory, or drop the key";
-        errors.push(ValidationError::new(table.path(key), "empty", hint));
+        errors.push(table.error(key, "empty", "give a directory, or drop the key"));
         return text;
     }
-    paths.expand_absolute((&table.path(key), ExpansionScope::Job), &text, errors)
+    paths.expand_absolute(&table.path(key), ExpansionScope::Job, &text, errors)
 }
 
 /// Copies the variables that the file names from the submitter's environment. The file's own values win.

@@ -1,5 +1,7 @@
 //! The `notify` table: when and where a job's notifications are sent.
 
+use std::collections::BTreeSet;
+
 use berth_types::ValidationError;
 use berth_types::notifications::{NotifySettings, NotifyTrigger};
 
@@ -37,25 +39,32 @@ pub(super) fn read(
     job: &KeyReader<'_>,
     errors: &mut Vec<ValidationError>,
 ) -> Option<NotifySettings> {
-    job.get("notify")?;
+    if !job.has("notify") {
+        return None;
+    }
     let table = job.table("notify", errors);
     let default = NotifySettings::default();
-    let on = table.strings("on", errors).map(|names| {
-        let triggers = names.iter().filter_map(|name| {
-            let trigger = NotifyTrigger::from_name(name);
-            if trigger.is_none() {
-                let message = format!("`{}` is not known", truncate(name));
-                let hint = "one of end, failure, wait and idle";
-                errors.push(ValidationError::new(table.path("on"), message, hint));
-            }
-            trigger
-        });
-        Vec::from_iter(std::collections::BTreeSet::from_iter(triggers))
-    });
     Some(NotifySettings {
-        on: on.unwrap_or(default.on),
+        on: read_triggers(&table, errors).unwrap_or(default.on),
         to: table.strings("to", errors).unwrap_or_default(),
         wait_ms: table.duration_ms("wait", errors).unwrap_or(default.wait_ms),
         idle_ms: table.duration_ms("idle", errors).unwrap_or(default.idle_ms),
     })
+}
+
+/// Reads `on`, sorted and without duplicates.
+fn read_triggers(
+    table: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<Vec<NotifyTrigger>> {
+    let mut triggers = BTreeSet::new();
+    for name in table.strings("on", errors)? {
+        if let Some(trigger) = NotifyTrigger::from_name(&name) {
+            triggers.insert(trigger);
+        } else {
+            let message = format!("`{}` is not known", truncate(&name));
+            errors.push(table.error("on", message, "one of end, failure, wait and idle"));
+        }
+    }
+    Some(Vec::from_iter(triggers))
 }

@@ -3,18 +3,21 @@
 //! A name is looked up among the parameters, Berth's job-wide variables, `env` and the submitter's variables, in that
 //! order. The first two kinds are left unexpanded, for the leader to fill in.
 
+use std::borrow::Cow;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use berth_config::closest_match;
 use berth_template::placeholder::{self, Placeholder, is_identifier, is_path};
-use berth_template::{JOB_VARIABLES, MAX_EXPANDED_BYTES, is_script_argument};
+use berth_template::{JOB_VARIABLES, MAX_EXPANDED_BYTES, is_script_argument, reject_url};
 use berth_types::job::MAX_TEXT_BYTES;
 use berth_types::{ArraySpec, GroupSpec, ValidationError};
 
 use super::SubmitterContext;
 use super::scheduling::is_set_by_berth;
+use super::units::MessageAndHint;
 
 /// The recursion limit for `env` variables that refer to each other.
 const MAX_DEPTH: usize = 8;
@@ -43,12 +46,11 @@ impl<'a> PathExpander<'a> {
         env: &'a BTreeMap<String, String>,
         array: Option<&'a ArraySpec>,
     ) -> Self {
-        let expanded_bytes = Cell::new(0);
         Self {
             submitter,
             env,
             array,
-            expanded_bytes,
+            expanded_bytes: Cell::new(0),
         }
     }
 
@@ -57,25 +59,33 @@ impl<'a> PathExpander<'a> {
         axes.flat_map(|axis| &axis.names)
     }
 
+    fn is_parameter(&self, name: &str) -> bool {
+        self.parameters().any(|parameter| parameter == name)
+    }
+
     /// True for a variable that has a value only once the job exists.
     fn is_deferred(&self, name: &str) -> bool {
-        is_set_by_berth(name) || self.parameters().any(|parameter| parameter == name)
+        is_set_by_berth(name) || self.is_parameter(name)
     }
 
     /// Returns the value of `$name`. `defining` names the `env` variable that is being expanded, and is empty for other
     /// keys.
     fn lookup(&self, name: &str, defining: &str, depth: usize) -> Option<String> {
-        let is_deferred = self.is_deferred(name);
-        let value = match self.env.get(name).filter(|_| name != defining) {
-            _ if self.expanded_bytes.get() > MAX_EXPANDED_BYTES => String::new(),
-            Some(value) if depth < MAX_DEPTH && !is_deferred => {
-                self.expand_lenient(value, name, depth + 1)
+        let value = if self.expanded_bytes.get() > MAX_EXPANDED_BYTES {
+            String::new()
+        } else if self.is_deferred(name) {
+            return None;
+        } else if name != defining
+            && let Some(value) = self.env.get(name)
+        {
+            if depth >= MAX_DEPTH {
+                return None;
             }
-            None if !is_deferred => (self.submitter.env_var)(name)?,
-            _ => return None,
+            self.expand_lenient(value, name, depth + 1)
+        } else {
+            (self.submitter.env_var)(name)?
         };
-        self.expanded_bytes
-            .set(self.expanded_bytes.get() + value.len() + 1);
+        self.expanded_bytes.update(|bytes| bytes + value.len() + 1);
         Some(value)
     }
 
@@ -108,6 +118,7 @@ impl<'a> PathExpander<'a> {
         if let Some(home) = self.home()
             && is_path
         {
+            // A temporary leading colon lets the first path of a list match like the others.
             text = format!(":{text}")
                 .replace(":~/", &format!(":{home}/"))
                 .split_off(1);
@@ -115,9 +126,11 @@ impl<'a> PathExpander<'a> {
         placeholder::replace(&text, |reference| {
             let is_env_reference =
                 is_word && reference.name != defining && self.env.contains_key(reference.name);
-            let reference = Some(reference)
-                .filter(|reference| reference.has_dollar() && (is_path || is_env_reference))?;
-            self.resolve(reference, defining, depth)
+            if reference.has_dollar() && (is_path || is_env_reference) {
+                self.resolve(reference, defining, depth)
+            } else {
+                None
+            }
         })
     }
 
@@ -130,30 +143,37 @@ impl<'a> PathExpander<'a> {
         variables.iter().map(variable).collect()
     }
 
+    /// Expands a group's variables, and then its arguments, unless a shell has expanded those already.
+    pub(super) fn expand_group(&self, group: &mut GroupSpec) {
+        let mut env = Cow::Borrowed(self.env);
+        if let Some(role) = group.role.as_mut().map(Arc::make_mut) {
+            role.env = self.expand_role_env(&role.env);
+            env.to_mut().extend(role.env.clone());
+        }
+        if !self.submitter.from_shell {
+            self.with_env(&env, |paths| paths.expand_arguments(group));
+        }
+    }
+
     /// Expands a role's variables. A self-reference, as in `PATH = "/opt/bin:$PATH"`, means the job's variable if there
     /// is one.
-    pub(super) fn expand_role_env(
-        &self,
-        role: &BTreeMap<String, String>,
-    ) -> BTreeMap<String, String> {
-        let inherit = |(name, text): (&String, &String)| {
-            let is_inherited = |reference: &Placeholder<'_>| {
-                reference.has_dollar() && reference.name == name && self.env.contains_key(name)
-            };
-            (
-                name.clone(),
-                placeholder::replace(text, |reference| {
-                    is_inherited(&reference).then(|| self.lookup(name, "", 0))?
-                }),
-            )
-        };
-        let role: BTreeMap<String, String> = role.iter().map(inherit).collect();
+    fn expand_role_env(&self, role: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let mut role = role.clone();
+        for (name, text) in &mut role {
+            *text = placeholder::replace(text, |reference| {
+                if reference.has_dollar() && reference.name == name && self.env.contains_key(name) {
+                    self.lookup(name, "", 0)
+                } else {
+                    None
+                }
+            });
+        }
         let merged = self.env.clone().into_iter().chain(role.clone()).collect();
         self.with_env(&merged, |paths| paths.expand_env(&role))
     }
 
     /// Runs `read` with a different `env`, sharing this expander's byte limit.
-    pub(super) fn with_env<T>(
+    fn with_env<T>(
         &self,
         env: &BTreeMap<String, String>,
         read: impl FnOnce(&PathExpander<'_>) -> T,
@@ -170,14 +190,17 @@ impl<'a> PathExpander<'a> {
     }
 
     /// Expands the command's arguments, except those that a shell will interpret.
-    pub(super) fn expand_arguments(&self, group: &mut GroupSpec) {
+    fn expand_arguments(&self, group: &mut GroupSpec) {
         for index in 0..group.command.len() {
             if is_script_argument(group.command[..index].iter().rev().map(String::as_str)) {
                 continue;
             }
             let text = &group.command[index];
-            let option = text.find('=').filter(|index| !text[..*index].contains('/'));
-            let (option, path) = text.split_at(option.map_or(0, |index| index + 1));
+            // In `--out=~/x`, the path begins after the equals sign.
+            let (option, path) = match text.find('=') {
+                Some(equals) if !text[..equals].contains('/') => text.split_at(equals + 1),
+                _ => ("", text.as_str()),
+            };
             group.command[index] = option.to_owned() + &self.expand_lenient(path, "", 0);
         }
     }
@@ -185,11 +208,13 @@ impl<'a> PathExpander<'a> {
     /// Expands a path, and reports an error if a variable is unknown. `$$` is a literal dollar sign.
     pub(super) fn expand(
         &self,
-        (field, scope): (&str, ExpansionScope),
+        field: &str,
+        scope: ExpansionScope,
         text: &str,
         errors: &mut Vec<ValidationError>,
     ) -> String {
         let (first, _) = text.split_once('/').unwrap_or((text, ""));
+        // Only the first problem is reported.
         let mut problem = None;
         let (home, rest) = match self.home() {
             Some(home) if first == "~" => (home, &text[1..]),
@@ -200,43 +225,42 @@ impl<'a> PathExpander<'a> {
             }
             _ => (String::new(), text),
         };
-        let mut piece = |piece: &str| {
+
+        let expand_piece = |piece: &str| {
             placeholder::replace(piece, |reference| {
-                let is_parameter = self
-                    .parameters()
-                    .any(|parameter| parameter == reference.name);
                 let is_job_variable =
                     scope == ExpansionScope::Job && self.is_job_variable(reference.name);
-                if !reference.has_dollar() || is_parameter || is_job_variable {
+                if !reference.has_dollar() || self.is_parameter(reference.name) || is_job_variable {
                     return None;
                 }
-                let value = self.resolve(reference, "", 0);
-                let value =
-                    value.filter(|value| !value.is_empty() || reference.name.contains(":-"));
+                let has_default = reference.name.contains(":-");
+                let resolved = self.resolve(reference, "", 0);
+                let value = resolved.filter(|value| has_default || !value.is_empty());
                 if value.is_none() && problem.is_none() {
                     problem = Some(self.unknown_variable_error(reference));
                 }
                 value
             })
         };
-        let pieces: Vec<String> = rest.split("$$").map(&mut piece).collect();
-        let problem = problem.or_else(|| {
-            self.ambiguous_dollar_error(rest)
-                .filter(|_| scope == ExpansionScope::Job)
-        });
-        errors.extend(problem.map(|(message, hint)| ValidationError::new(field, message, hint)));
+        let pieces: Vec<String> = rest.split("$$").map(expand_piece).collect();
+
+        if problem.is_none() && scope == ExpansionScope::Job {
+            problem = self.ambiguous_dollar_error(rest);
+        }
+        if let Some((message, hint)) = problem {
+            errors.push(ValidationError::new(field, message, hint));
+        }
         home + &pieces.join("$")
     }
 
     /// Detects `$$NAME` where the leader knows `NAME`. The leader receives a single dollar sign, and would substitute
     /// the variable.
-    fn ambiguous_dollar_error(&self, path: &str) -> Option<(String, String)> {
+    fn ambiguous_dollar_error(&self, path: &str) -> Option<MessageAndHint> {
         let signs = path.match_indices("$$");
         let mut references =
             signs.filter_map(|(index, _)| Placeholder::parse_prefix(&path[index + 1..]));
         let is_defined = |name: &str| {
-            let is_parameter = self.parameters().any(|parameter| parameter == name);
-            is_parameter || self.env.contains_key(name) || self.is_job_variable(name)
+            self.is_parameter(name) || self.env.contains_key(name) || self.is_job_variable(name)
         };
         let written = references.find(|reference| is_defined(reference.name))?.raw;
         let message = format!("`${written}` would be read as `{written}`");
@@ -247,37 +271,42 @@ impl<'a> PathExpander<'a> {
         JOB_VARIABLES.contains(&name) && (self.array.is_some() || !name.contains("ARRAY"))
     }
 
-    fn unknown_variable_error(&self, reference: Placeholder<'_>) -> (String, String) {
+    fn unknown_variable_error(&self, reference: Placeholder<'_>) -> MessageAndHint {
         let written = reference.raw.escape_debug();
+        let error = |problem: &str, hint: &str| (format!("`{written}` {problem}"), hint.to_owned());
         let names = self.parameters().chain(self.env.keys());
-        let (message, hint) = match closest_match(reference.name, names.map(String::as_str)) {
-            _ if self.expanded_bytes.get() > MAX_EXPANDED_BYTES => {
-                ("makes the path too long", "put large values into files".into())
-            }
-            _ if !is_identifier(reference.name) => ("is more than a name", "write $NAME, ${NAME} or, unless it is a parameter, ${NAME:-DEFAULT}".into()),
-            _ if is_set_by_berth(reference.name) => (
-                "has no value here",
-                "paths of a job may have $BERTH_JOB_ID, and those of an array $BERTH_ARRAY_INDEX; `output` has %t for the rank".into(),
-            ),
-            Some(suggestion) if suggestion != reference.name => ("is not set", format!("did you mean `${suggestion}`?")),
-            _ => (
-                "is not set, or empty",
-                "set it before you submit, or in `env`; write $$ for a dollar sign".into(),
-            ),
-        };
-        (format!("`{written}` {message}"), hint)
+        if self.expanded_bytes.get() > MAX_EXPANDED_BYTES {
+            error("makes the path too long", "put large values into files")
+        } else if !is_identifier(reference.name) {
+            let hint = "write $NAME, ${NAME} or, unless it is a parameter, ${NAME:-DEFAULT}";
+            error("is more than a name", hint)
+        } else if is_set_by_berth(reference.name) {
+            let hint = "paths of a job may have $BERTH_JOB_ID, and those of an array \
+                $BERTH_ARRAY_INDEX; `output` has %t for the rank";
+            error("has no value here", hint)
+        } else if let Some(suggestion) = closest_match(reference.name, names.map(String::as_str))
+            && suggestion != reference.name
+        {
+            error("is not set", &format!("did you mean `${suggestion}`?"))
+        } else {
+            let hint = "set it before you submit, or in `env`; write $$ for a dollar sign";
+            error("is not set, or empty", hint)
+        }
     }
 
     /// Expands a path and resolves it against the job file's directory. The result is normalised, so that jobs share
     /// what it refers to.
     pub(super) fn expand_absolute(
         &self,
-        key: (&str, ExpansionScope),
+        field: &str,
+        scope: ExpansionScope,
         text: &str,
         errors: &mut Vec<ValidationError>,
     ) -> String {
-        let path = self.expand(key, text, errors);
-        errors.extend(berth_template::reject_url(key.0, &path));
+        let path = self.expand(field, scope, text, errors);
+        if let Some(error) = reject_url(field, &path) {
+            errors.push(error);
+        }
         if self.starts_with_absolute_parameter(&path) {
             path
         } else {

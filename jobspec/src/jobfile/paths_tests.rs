@@ -1,5 +1,6 @@
 //! Tests the expansion of `~` and `$NAME` in every key.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use berth_types::{JobSpec, WorkflowSpec};
@@ -9,19 +10,14 @@ use crate::launchers::LauncherRegistry;
 
 /// Reads a job file as the user `ada` in the directory `/project`.
 pub(super) fn read_file(text: &str, from_shell: bool) -> Result<WorkflowSpec, Vec<String>> {
-    let variable = |name: &str| {
-        let variables = [
-            ("HOME", "/home/ada"),
-            ("SCRATCH", "/scratch"),
-            ("PATH", "/bin"),
-            ("EMPTY", ""),
-            ("BERTH_JOB_ID", "41"),
-        ];
-        let found = variables
-            .into_iter()
-            .find(|(candidate, _)| *candidate == name);
-        found.map(|(_, value)| value.to_owned())
-    };
+    let variables = BTreeMap::from([
+        ("HOME", "/home/ada"),
+        ("SCRATCH", "/scratch"),
+        ("PATH", "/bin"),
+        ("EMPTY", ""),
+        ("BERTH_JOB_ID", "41"),
+    ]);
+    let variable = |name: &str| variables.get(name).map(|&value| value.to_owned());
     let submitter = SubmitterContext {
         user: "ada".into(),
         job_name: "night".into(),
@@ -61,9 +57,8 @@ const KEYS: [PathKey; 8] = [
         spec.setup.unwrap().image.clone().unwrap().source
     }),
     ("image = 'python'\nmounts = ['@:/m']", |spec| {
-        spec.setup.unwrap().image.clone().unwrap().mounts[0]
-            .source
-            .clone()
+        let image = spec.setup.unwrap().image.clone().unwrap();
+        image.mounts[0].source.clone()
     }),
 ];
 
@@ -92,10 +87,8 @@ fn paths_expand_identically_in_every_key() {
             assert!(errors[0].contains(message), "{key}: {errors:?}");
         }
     }
-    assert_eq!(
-        read("work_dir = '${NONE:-$SCRATCH/t}/x'").unwrap().work_dir,
-        "/scratch/t/x"
-    );
+    let spec = read("work_dir = '${NONE:-$SCRATCH/t}/x'").unwrap();
+    assert_eq!(spec.work_dir, "/scratch/t/x");
 }
 
 #[test]
@@ -109,12 +102,8 @@ fn per_job_variables_are_left_to_the_leader() {
         ("${LR}/x", "/project/${LR}/x"),
         ("{D}/x", "{D}/x"),
     ] {
-        assert_eq!(
-            read(&format!("work_dir = '{path}'{sweep}"))
-                .unwrap()
-                .work_dir,
-            expected
-        );
+        let spec = read(&format!("work_dir = '{path}'{sweep}")).unwrap();
+        assert_eq!(spec.work_dir, expected);
     }
     for (keys, message) in [
         ("work_dir = '$lr'", "did you mean `$LR`?"),
@@ -144,34 +133,23 @@ fn env_and_arguments_expand_only_paths() {
         ("cd $HOME/x", "cd $HOME/x"),
         ("https://u:$HOME@host/", "https://u:$HOME@host/"),
     ] {
-        assert_eq!(
-            read(&format!("env.X = '{text}'")).unwrap().env["X"],
-            expected
-        );
+        let spec = read(&format!("env.X = '{text}'")).unwrap();
+        assert_eq!(spec.env["X"], expected);
+
         let file = format!("command = ['train', '{text}', '--out={text}', 'sh', '-c', '{text}']");
         let command = |from_shell| {
-            read_file(&file, from_shell).unwrap().jobs[0].spec.groups[0]
-                .command
-                .clone()
+            let workflow = read_file(&file, from_shell).unwrap();
+            workflow.jobs[0].spec.groups[0].command.clone()
         };
-        assert_eq!(
-            command(false),
-            [
-                "train",
-                expected,
-                &format!("--out={expected}"),
-                "sh",
-                "-c",
-                text
-            ]
-        );
-        assert_eq!(command(true)[1], text);
+        let option = format!("--out={expected}");
+        let expanded = ["train", expected, &option, "sh", "-c", text];
+        assert_eq!(command(false), expanded);
+        assert_eq!(command(true)[1], text, "expanded again after the shell");
     }
-    let env = read("env = { PATH = '/x:$PATH', A = 'run-${B}', B = 'b$A$A' }")
-        .unwrap()
-        .env;
-    assert_eq!(env["PATH"], "/x:/bin");
-    assert!(env["A"].starts_with("run-b"), "a circle ends");
+    let spec = read("env = { PATH = '/x:$PATH', A = 'run-${B}', B = 'b$A$A' }").unwrap();
+    assert_eq!(spec.env["PATH"], "/x:/bin");
+    // The expansion of a cycle terminates.
+    assert!(spec.env["A"].starts_with("run-b"));
 }
 
 #[test]
@@ -189,10 +167,9 @@ fn url_is_rejected_as_directory_even_after_expansion() {
         "checkpoint.dir = '{out}/run'\nparameters.out = ['/a', 'hdfs://b']",
     ] {
         let errors = read(keys).unwrap_err();
-        assert!(
-            errors.len() == 1 && errors[0].contains("is a URL") && errors[0].contains("mount"),
-            "{errors:?}"
-        );
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert!(errors[0].contains("is a URL"), "{errors:?}");
+        assert!(errors[0].contains("mount"), "{errors:?}");
     }
     assert!(read("work_dir = 's3://b'").is_err());
     assert!(read("checkpoint.dir = 'runs/12:30'").is_ok());

@@ -10,9 +10,6 @@ use super::keys::{KeySpec, ValueKind, table_for_key};
 use super::syntax_tree::TOML_DATE;
 use super::units::{self, MessageAndHint};
 
-/// Prefixes of top-level keys that only hold YAML anchors, as in Docker Compose and GitLab CI files.
-const EXTENSION_PREFIXES: [&str; 2] = ["x-", "."];
-
 /// A memory amount without a unit can only mean bytes if it is at least this large.
 const MIN_BARE_BYTES: f64 = 1e7;
 
@@ -40,11 +37,8 @@ impl<'a> KeyReader<'a> {
                 } else {
                     prefix
                 };
-                errors.push(ValidationError::new(
-                    field,
-                    type_mismatch(other),
-                    "a table of keys",
-                ));
+                let hint = "a table of keys";
+                errors.push(ValidationError::new(field, type_mismatch(other), hint));
                 None
             }
         };
@@ -54,13 +48,9 @@ impl<'a> KeyReader<'a> {
             map,
         };
         for name in map.iter().flat_map(|m| m.keys()) {
-            let is_extension = prefix.is_empty()
-                && EXTENSION_PREFIXES
-                    .iter()
-                    .any(|start| name.starts_with(start));
+            let is_extension = prefix.is_empty() && is_extension_key(name);
             if !is_extension && !keys.iter().any(|spec| spec.name == name) {
-                let hint = unknown_key_hint(name, keys);
-                errors.push(ValidationError::new(table.path(name), "unknown key", hint));
+                errors.push(table.error(name, "unknown key", unknown_key_hint(name, keys)));
             }
         }
         table
@@ -80,6 +70,16 @@ impl<'a> KeyReader<'a> {
         } else {
             format!("{}.{key}", self.prefix)
         }
+    }
+
+    /// Builds an error about one of this table's keys.
+    pub(super) fn error(
+        &self,
+        key: &str,
+        message: impl Into<String>,
+        hint: impl Into<String>,
+    ) -> ValidationError {
+        ValidationError::new(self.path(key), message, hint)
     }
 
     /// The raw value of a key.
@@ -102,15 +102,14 @@ impl<'a> KeyReader<'a> {
         if self.has(name) && self.has(alias) {
             let message = format!("given together with `{name}`");
             let hint = "they are the same setting: use one name throughout";
-            errors.push(ValidationError::new(self.path(alias), message, hint));
+            errors.push(self.error(alias, message, hint));
         }
         if self.has(alias) { alias } else { name }
     }
 
     fn kind(&self, key: &str) -> ValueKind {
         let spec = self.keys.iter().find(|spec| spec.name == key);
-        spec.expect("the reader asks only for keys of its table")
-            .kind
+        spec.expect("the key is declared for this table").kind
     }
 
     /// Converts a key's value with `read`. Returns `None` if the key is absent, or after recording an error.
@@ -125,7 +124,7 @@ impl<'a> KeyReader<'a> {
         match read(kind, value) {
             Ok(value) => Some(value),
             Err((message, hint)) => {
-                errors.push(ValidationError::new(self.path(key), message, hint));
+                errors.push(self.error(key, message, hint));
                 None
             }
         }
@@ -150,33 +149,8 @@ impl<'a> KeyReader<'a> {
             let ValueKind::Integer { min, max } = kind else {
                 unreachable!("{key} is declared as a number")
             };
-            let range = || format!("a whole number from {min} to {max}");
-            let number = match value {
-                Value::Number(number) => number.clone(),
-                Value::String(text) => match text.trim().parse::<i64>() {
-                    Ok(number) => number.into(),
-                    Err(_) => return Err((type_mismatch(value), range())),
-                },
-                _ => return Err((type_mismatch(value), range())),
-            };
-            let Some(number) = number.as_i64().or_else(|| exact_integer(number.as_f64()?)) else {
-                let message = if number.is_u64() {
-                    format!("{number} is too large")
-                } else {
-                    format!("{number} is no whole number")
-                };
-                return Err((message, range()));
-            };
-            let problem = if number < 0 && min >= 0 {
-                "is negative"
-            } else if number < min {
-                "is too small"
-            } else {
-                "is too large"
-            };
-            let fits = (min..=max).contains(&number).then_some(number);
-            fits.and_then(|n| T::try_from(n).ok())
-                .ok_or_else(|| (format!("{number} {problem}"), range()))
+            parse_integer(value, min, max)
+                .map_err(|message| (message, format!("a whole number from {min} to {max}")))
         })
     }
 
@@ -251,11 +225,7 @@ impl<'a> KeyReader<'a> {
     ) -> Option<Vec<String>> {
         if let Some(Value::String(line)) = self.get(key) {
             if line.trim().is_empty() {
-                errors.push(ValidationError::new(
-                    self.path(key),
-                    "empty",
-                    "give a program",
-                ));
+                errors.push(self.error(key, "empty", "give a program"));
                 return None;
             }
             return Some(vec!["/bin/sh".into(), "-c".into(), line.clone()]);
@@ -281,14 +251,7 @@ impl<'a> KeyReader<'a> {
         for (index, item) in list.iter().enumerate() {
             match item {
                 Value::String(text) => strings.push(text.clone()),
-                other => {
-                    let field = format!("{}[{index}]", self.path(key));
-                    errors.push(ValidationError::new(
-                        field,
-                        type_mismatch(other),
-                        quoted_hint(other),
-                    ));
-                }
+                other => errors.push(not_a_string(format!("{}[{index}]", self.path(key)), other)),
             }
         }
         (strings.len() == list.len()).then_some(strings)
@@ -309,14 +272,7 @@ impl<'a> KeyReader<'a> {
                 Value::String(text) => {
                     map.insert(name.clone(), text.clone());
                 }
-                other => {
-                    let field = format!("{}.{name}", self.path(key));
-                    errors.push(ValidationError::new(
-                        field,
-                        type_mismatch(other),
-                        quoted_hint(other),
-                    ));
-                }
+                other => errors.push(not_a_string(format!("{}.{name}", self.path(key)), other)),
             }
         }
         (map.len() == table.len()).then_some(map)
@@ -346,11 +302,40 @@ impl<'a> KeyReader<'a> {
                 format!("a list of tables ([[{key}]])"),
             )),
         });
-        let list = list.into_iter().flatten().enumerate();
-        list.map(|(i, v)| {
-            KeyReader::open(&format!("{}[{i}]", self.path(key)), keys, Some(v), errors)
-        })
-        .collect()
+        let mut tables = Vec::new();
+        for (index, value) in list.into_iter().flatten().enumerate() {
+            let prefix = format!("{}[{index}]", self.path(key));
+            tables.push(KeyReader::open(&prefix, keys, Some(value), errors));
+        }
+        tables
+    }
+}
+
+/// True for a top-level key that only holds YAML anchors, as in Docker Compose and GitLab CI files.
+pub(super) fn is_extension_key(name: &str) -> bool {
+    name.starts_with("x-") || name.starts_with('.')
+}
+
+/// Accepts a number or a numeric string from `min` to `max`.
+fn parse_integer<T: TryFrom<i64>>(value: &Value, min: i64, max: i64) -> Result<T, String> {
+    let number: i64 = match value {
+        Value::String(text) => text.trim().parse().map_err(|_| type_mismatch(value))?,
+        Value::Number(raw) => match raw.as_i64().or_else(|| exact_integer(raw.as_f64()?)) {
+            Some(number) => number,
+            None if raw.is_u64() => return Err(format!("{raw} is too large")),
+            None => return Err(format!("{raw} is no whole number")),
+        },
+        _ => return Err(type_mismatch(value)),
+    };
+    if number < 0 && min >= 0 {
+        return Err(format!("{number} is negative"));
+    }
+    if number < min {
+        return Err(format!("{number} is too small"));
+    }
+    match T::try_from(number) {
+        Ok(converted) if number <= max => Ok(converted),
+        _ => Err(format!("{number} is too large")),
     }
 }
 
@@ -364,10 +349,10 @@ fn parse_choice(text: &str, choices: &'static [&'static str]) -> Result<String, 
     if let Some(word) = choices.iter().find(|word| word.eq_ignore_ascii_case(text)) {
         return Ok((*word).to_owned());
     }
-    let hint = closest_match(text, choices.iter().copied()).map_or_else(
-        || one_of(choices),
-        |n| format!("did you mean `{n}`? {}", one_of(choices)),
-    );
+    let hint = match closest_match(text, choices.iter().copied()) {
+        Some(suggestion) => format!("did you mean `{suggestion}`? {}", one_of(choices)),
+        None => one_of(choices),
+    };
     Err((format!("`{text}` is not known"), hint))
 }
 
@@ -387,11 +372,20 @@ fn type_mismatch(value: &Value) -> String {
     }
 }
 
-fn quoted_hint(value: &Value) -> String {
-    match value {
+fn not_a_string(field: String, value: &Value) -> ValidationError {
+    let hint = match value {
         Value::Bool(_) | Value::Number(_) => format!("put it into quotes: \"{value}\""),
         Value::Null => "give it here or with --set; \"\" is an empty string".into(),
         _ => "a quoted string".into(),
+    };
+    ValidationError::new(field, type_mismatch(value), hint)
+}
+
+/// A string without its quotes, or any other value as JSON.
+pub(super) fn to_text(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
     }
 }
 
@@ -411,14 +405,9 @@ fn unknown_key_hint(name: &str, keys: &'static [KeySpec]) -> String {
     if let Some(hint) = super::foreign::hint(name) {
         return hint;
     }
-    match closest_match(name, keys.iter().map(|spec| spec.name)) {
+    let names = keys.iter().map(|spec| spec.name);
+    match closest_match(name, names.clone()) {
         Some(suggestion) => format!("did you mean `{suggestion}`?"),
-        None => format!(
-            "known keys: {}",
-            keys.iter()
-                .map(|spec| spec.name)
-                .collect::<Vec<_>>()
-                .join(", ")
-        ),
+        None => format!("known keys: {}", names.collect::<Vec<_>>().join(", ")),
     }
 }

@@ -73,24 +73,23 @@ pub(super) fn read(
 
 #[cfg(test)]
 mod tests {
-    use berth_types::JobSpec;
+    use berth_types::{GroupSpec, JobSpec};
 
     use crate::jobfile::JobFileFormat;
     use crate::jobfile::tests::read_text;
 
+    /// Reads a job with the groups `a` and `b`. The arguments are extra keys for the job and for each group.
     fn read(job: &str, first: &str, second: &str) -> Result<JobSpec, Vec<String>> {
         let group = |name: &str, keys: &str| {
             format!("[[groups]]\nname = '{name}'\ncommand = 'x'\n{keys}\n")
         };
-        read_text(
-            &format!("{job}\n{}{}", group("a", first), group("b", second)),
-            JobFileFormat::Toml,
-        )
+        let text = format!("{job}\n{}{}", group("a", first), group("b", second));
+        read_text(&text, JobFileFormat::Toml)
     }
 
     #[test]
     fn worlds_follow_from_the_keys() {
-        for (first, second, worlds) in [
+        for (first, second, expected) in [
             ("env.STAGE = 0", "env.STAGE = 1", [false, false]),
             ("launcher = 'torchrun'", "", [true, false]),
             ("", "ready = 'port'", [false, true]),
@@ -103,11 +102,8 @@ mod tests {
             ("world = 'group'", "", [true, false]),
         ] {
             let spec = read("", first, second).unwrap();
-            assert_eq!(
-                [0, 1].map(|index| spec.groups[index].has_own_world()),
-                worlds,
-                "{first} {second}"
-            );
+            let own_worlds: Vec<_> = spec.groups.iter().map(GroupSpec::has_own_world).collect();
+            assert_eq!(own_worlds, expected, "{first} {second}");
             assert_eq!(spec.min_cluster_version(), 17);
         }
         assert_eq!(read("", "", "").unwrap().min_cluster_version(), 1);
@@ -115,22 +111,18 @@ mod tests {
 
     #[test]
     fn launcher_sets_keys_only_for_groups_that_it_starts() {
-        let spec = read(
-            "env.LIBS = '/b'",
-            "launcher = 'ray'\nenv.LIBS = '/a:$LIBS'",
-            "",
-        )
-        .unwrap();
-        let env = &spec.groups[0].role.as_ref().unwrap().env;
-        assert_eq!((env["RAY_AUTH_TOKEN"].len(), &*env["LIBS"]), (64, "/a:/b"));
-        assert_eq!(spec.env.len(), 1);
-        for spec in [
-            spec,
-            read("launcher = 'ray'", "", "ready = 'port'").unwrap(),
-        ] {
-            let [a, b] =
-                [0, 1].map(|index| (spec.groups[index].resources.ports, spec.groups[index].gang));
-            assert_eq!((a, b), ((3, true), (0, true)));
+        let role_keys = "launcher = 'ray'\nenv.LIBS = '/a:$LIBS'";
+        let on_group = read("env.LIBS = '/b'", role_keys, "").unwrap();
+        let env = &on_group.groups[0].role.as_ref().unwrap().env;
+        assert_eq!(env["RAY_AUTH_TOKEN"].len(), 64);
+        assert_eq!(env["LIBS"], "/a:/b");
+        assert_eq!(on_group.env.len(), 1);
+
+        let on_job = read("launcher = 'ray'", "", "ready = 'port'").unwrap();
+        for spec in [on_group, on_job] {
+            assert_eq!(spec.groups[0].resources.ports, 3);
+            assert_eq!(spec.groups[1].resources.ports, 0);
+            assert!(spec.groups[0].gang && spec.groups[1].gang);
         }
     }
 

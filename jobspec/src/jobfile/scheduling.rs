@@ -22,9 +22,7 @@ pub(super) fn read_after(
     for text in table.strings("after", errors).unwrap_or_default() {
         match parse_dependency(&text) {
             Ok(dependency) => after.push(dependency),
-            Err((message, hint)) => {
-                errors.push(ValidationError::new(table.path("after"), message, hint))
-            }
+            Err((message, hint)) => errors.push(table.error("after", message, hint)),
         }
     }
     after
@@ -37,19 +35,12 @@ pub(super) fn read_after(
 pub fn parse_dependency(text: &str) -> Result<NamedDependency, (String, String)> {
     // Job names may contain colons, but conditions do not.
     let (job, condition) = text.rsplit_once(':').unwrap_or((text, "ok"));
-    let when = parse_condition(condition).ok_or_else(|| {
-        let message = format!(
-            "`{}` is not a dependency condition",
-            condition.escape_debug()
-        );
-        (
-            message,
-            format!(
-                "one of {}",
-                DependencyKind::ALL.map(|(name, _)| name).join(", ")
-            ),
-        )
-    })?;
+    let Some(when) = parse_condition(condition) else {
+        let condition = condition.escape_debug();
+        let message = format!("`{condition}` is not a dependency condition");
+        let names = DependencyKind::ALL.map(|(name, _)| name).join(", ");
+        return Err((message, format!("one of {names}")));
+    };
     Ok(NamedDependency {
         name: job.trim().to_owned(),
         when,
@@ -58,18 +49,19 @@ pub fn parse_dependency(text: &str) -> Result<NamedDependency, (String, String)>
 
 /// Accepts both Berth's and Slurm's names for a condition.
 fn parse_condition(text: &str) -> Option<DependencyKind> {
-    let text = text.trim().to_ascii_lowercase();
-    let entry = DependencyKind::ALL
-        .into_iter()
-        .find(|(name, _)| *name == text);
-    entry.map(|(_, when)| when).or(match text.as_str() {
+    match text.trim().to_ascii_lowercase().as_str() {
         "afterok" => Some(DependencyKind::Ok),
         "afterany" => Some(DependencyKind::Any),
         "afternotok" => Some(DependencyKind::Failed),
         "after" => Some(DependencyKind::Started),
         "aftercorr" => Some(DependencyKind::Each),
-        _ => None,
-    })
+        name => find_by_name(&DependencyKind::ALL, name),
+    }
+}
+
+fn find_by_name<T: Copy>(entries: &[(&str, T)], name: &str) -> Option<T> {
+    let (_, value) = entries.iter().find(|(candidate, _)| *candidate == name)?;
+    Some(*value)
 }
 
 pub(super) fn read_start_rules(
@@ -107,20 +99,17 @@ pub(super) fn read_array(
         if max_failures > 0 {
             let message = "counts the elements of an array, and this job is none";
             let hint = "`restart.max_restarts` is for one job";
-            errors.push(ValidationError::new(
-                table.path("max_failures"),
-                message,
-                hint,
-            ));
+            errors.push(table.error("max_failures", message, hint));
         }
         return None;
     }
+
     let text = text.unwrap_or_default();
     let (indices, limit) = text.split_once('%').unwrap_or((&text, "0"));
     let limit = limit.trim().parse().unwrap_or_else(|_| {
         let message = format!("`{}` is no number", limit.escape_debug());
         let hint = "such as \"0-99%10\": at most 10 elements at a time";
-        errors.push(ValidationError::new(table.path("array"), message, hint));
+        errors.push(table.error("array", message, hint));
         0
     });
     let mut array = ArraySpec {
@@ -132,9 +121,9 @@ pub(super) fn read_array(
     array.indices = match (indices.trim(), array.combinations()) {
         // Without explicit indices, use all parameter combinations.
         ("", Some(count)) => IndexRanges::below(u32::try_from(count).unwrap_or(u32::MAX)),
-        (text, _) => text.parse().unwrap_or_else(|message: String| {
+        (ranges, _) => ranges.parse().unwrap_or_else(|message: String| {
             let hint = "such as \"0-99\", \"1,3,7\", \"0-20:5\" or \"0-99%10\"";
-            errors.push(ValidationError::new(table.path("array"), message, hint));
+            errors.push(table.error("array", message, hint));
             IndexRanges::below(1)
         }),
     };
@@ -165,17 +154,16 @@ pub(super) fn is_set_by_berth(name: &str) -> bool {
 
 /// Reads `parameters`. A table of lists is a grid, and a list of tables gives one array element per table.
 fn read_axes(path: &str, value: &Value, errors: &mut Vec<ValidationError>) -> Vec<ParameterAxis> {
-    let axes = parse_axes(path, value).map_err(|error| errors.push(error));
-    let axes = axes.unwrap_or_default();
+    let axes = parse_axes(path, value).unwrap_or_else(|error| {
+        errors.push(error);
+        Vec::new()
+    });
     let mut names = axes.iter().flat_map(|axis| &axis.names);
     if let Some(name) = names.find(|name| is_set_by_berth(name)) {
+        let field = format!("{path}.{name}");
         let message = "is a variable that Berth sets itself";
         let hint = format!("call it `my_{}`, for example", name.to_lowercase());
-        errors.push(ValidationError::new(
-            format!("{path}.{name}"),
-            message,
-            hint,
-        ));
+        errors.push(ValidationError::new(field, message, hint));
     }
     axes
 }
@@ -184,12 +172,10 @@ fn parse_axes(path: &str, value: &Value) -> Result<Vec<ParameterAxis>, Validatio
     let hint = "a table of lists, or a list of tables";
     let type_error = || ValidationError::new(path, "is of the wrong type", hint);
     match value {
-        Value::Object(grid) => {
-            let axes = grid
-                .iter()
-                .map(|(name, values)| axis_from_values(path, name, values));
-            axes.collect()
-        }
+        Value::Object(grid) => grid
+            .iter()
+            .map(|(name, values)| axis_from_values(path, name, values))
+            .collect(),
         Value::Array(rows) => {
             let tables: Option<Vec<_>> = rows.iter().map(Value::as_object).collect();
             Ok(vec![axis_from_rows(path, &tables.ok_or_else(type_error)?)?])
@@ -203,17 +189,17 @@ fn axis_from_values(
     name: &str,
     values: &Value,
 ) -> Result<ParameterAxis, ValidationError> {
-    let row = |value, path: &dyn Fn() -> String| Ok(vec![parameter_value(value, path)?]);
-    let rows: Result<_, ValidationError> = match values {
-        Value::Array(values) => values
-            .iter()
-            .enumerate()
-            .map(|(index, value)| row(value, &|| format!("{path}.{name}[{index}]")))
-            .collect(),
-        single => row(single, &|| format!("{path}.{name}")).map(|row| vec![row]),
-    };
+    let mut rows = Vec::new();
+    if let Value::Array(list) = values {
+        for (index, value) in list.iter().enumerate() {
+            let field = || format!("{path}.{name}[{index}]");
+            rows.push(vec![parameter_value(value, &field)?]);
+        }
+    } else {
+        rows.push(vec![parameter_value(values, &|| format!("{path}.{name}"))?]);
+    }
     let names = vec![name.to_owned()];
-    Ok(ParameterAxis { names, rows: rows? })
+    Ok(ParameterAxis { names, rows })
 }
 
 fn axis_from_rows(
@@ -224,24 +210,20 @@ fn axis_from_rows(
     let names: Vec<String> = names.cloned().collect();
     let mut rows = Vec::with_capacity(tables.len());
     for (index, table) in tables.iter().enumerate() {
-        let missing = names.iter().find(|name| !table.contains_key(*name));
-        let extra = table.keys().find(|name| !tables[0].contains_key(*name));
-        let message = match (missing, extra) {
-            (Some(name), _) => format!("has no `{name}`, which the first row has"),
-            (_, Some(name)) => format!("has `{name}`, which the first row has not"),
-            (None, None) => {
-                let value =
-                    |name| parameter_value(&table[name], &|| format!("{path}[{index}].{name}"));
-                rows.push(names.iter().map(value).collect::<Result<_, _>>()?);
-                continue;
-            }
+        let mismatch = |message: String| {
+            let hint = "give every row the same keys";
+            ValidationError::new(format!("{path}[{index}]"), message, hint)
         };
-        let hint = "give every row the same keys";
-        return Err(ValidationError::new(
-            format!("{path}[{index}]"),
-            message,
-            hint,
-        ));
+        if let Some(name) = names.iter().find(|name| !table.contains_key(*name)) {
+            let message = format!("has no `{name}`, which the first row has");
+            return Err(mismatch(message));
+        }
+        if let Some(name) = table.keys().find(|name| !tables[0].contains_key(*name)) {
+            let message = format!("has `{name}`, which the first row has not");
+            return Err(mismatch(message));
+        }
+        let value = |name| parameter_value(&table[name], &|| format!("{path}[{index}].{name}"));
+        rows.push(names.iter().map(value).collect::<Result<_, _>>()?);
     }
     Ok(ParameterAxis { names, rows })
 }
@@ -306,8 +288,7 @@ fn read_signal(
     let name = name.trim().to_ascii_uppercase();
     let name = name.strip_prefix("B:").unwrap_or(&name);
     let name = name.strip_prefix("SIG").unwrap_or(name);
-    let entry = SIGNALS.iter().find(|(entry, _)| *entry == name);
-    let signal = entry.map(|(_, number)| *number).or(name.parse().ok());
+    let signal = find_by_name(&SIGNALS, name).or(name.parse().ok());
     // As in Slurm, a bare number is in seconds.
     let before_ms = match lead_time.trim().parse::<u64>() {
         Ok(seconds) => Ok(seconds.saturating_mul(1_000)),
@@ -318,7 +299,7 @@ fn read_signal(
         _ => {
             let message = format!("`{}` is no signal and time", text.escape_debug());
             let hint = "such as \"USR1@120s\": 120 s before the time limit";
-            errors.push(ValidationError::new(table.path("signal"), message, hint));
+            errors.push(table.error("signal", message, hint));
             None
         }
     }
@@ -341,7 +322,7 @@ pub(super) fn read_nodes(
             Err(HostlistError::TooMany(_)) => {
                 let message = format!("more than {MAX_ITEMS} nodes");
                 let hint = "give them a label, and ask for it with `node_labels`";
-                errors.push(ValidationError::new(table.path(key), message, hint));
+                errors.push(table.error(key, message, hint));
                 break;
             }
             Err(reason) => {
@@ -350,7 +331,7 @@ pub(super) fn read_nodes(
                     truncate(&list).escape_debug()
                 );
                 let hint = "such as \"n1,n3\" or \"gpu[01-16]\"";
-                errors.push(ValidationError::new(table.path(key), message, hint));
+                errors.push(table.error(key, message, hint));
             }
         }
     }
@@ -361,22 +342,13 @@ pub(super) fn read_within(
     table: &KeyReader<'_>,
     errors: &mut Vec<ValidationError>,
 ) -> Option<TopologyScope> {
-    let name = table.string("within", errors)?;
-    let entry = TopologyScope::ALL
-        .into_iter()
-        .find(|(entry, _)| *entry == name);
-    entry.map(|(_, within)| within)
+    find_by_name(&TopologyScope::ALL, &table.string("within", errors)?)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::read_text;
-    use super::super::{JobFileFormat, JobSpec};
     use super::*;
-
-    fn read(keys: &str) -> Result<JobSpec, Vec<String>> {
-        read_text(&format!("command = \"true\"\n{keys}"), JobFileFormat::Toml)
-    }
+    use crate::jobfile::tests::read_with as read;
 
     #[test]
     fn arrays_use_slurm_syntax() {
@@ -419,9 +391,8 @@ mod tests {
 
     #[test]
     fn dependencies_are_read_with_conditions() {
-        let starts = read("after = [\"41:ok\", \"42:any\", 43]\nif_unmet = \"hold\"\nhold = true")
-            .unwrap()
-            .starts;
+        let keys = "after = [\"41:ok\", \"42:any\", 43]\nif_unmet = \"hold\"\nhold = true";
+        let starts = read(keys).unwrap().starts;
         let jobs: Vec<(u64, DependencyKind)> =
             starts.after.iter().map(|d| (d.job.0, d.when)).collect();
         assert_eq!(
@@ -432,10 +403,8 @@ mod tests {
                 (43, DependencyKind::Ok)
             ]
         );
-        assert_eq!(
-            (starts.unmet, starts.held),
-            (UnmetDependencyAction::Hold, true)
-        );
+        assert_eq!(starts.unmet, UnmetDependencyAction::Hold);
+        assert!(starts.held);
         assert!(read("after = \"41:later\"").is_err());
     }
 
@@ -444,14 +413,13 @@ mod tests {
         let spec = read("signal = \"USR1@120\"\ntime_limit = \"1h\"").unwrap();
         let signal = spec.tasks.signal.unwrap();
         assert_eq!((signal.signal, signal.before_ms), (10, 120_000));
-        assert!(read("signal = \"USR1@120s\"").is_err(), "there is no limit");
+        assert!(read("signal = \"USR1@120s\"").is_err(), "needs time_limit");
+
         // The submitter's clock says 2026-12-24 12:00.
+        const NOW_S: u64 = 1_798_113_600;
         let hours = |text: &str| {
-            let begin_ms = read(&format!("begin = \"{text}\""))
-                .unwrap()
-                .starts
-                .begin_ms;
-            (begin_ms / 1_000 - 1_798_113_600) / 3_600
+            let spec = read(&format!("begin = \"{text}\"")).unwrap();
+            (spec.starts.begin_ms / 1_000 - NOW_S) / 3_600
         };
         assert_eq!(hours("2h"), 2);
         assert_eq!(hours("now+3h"), 3);
@@ -472,9 +440,8 @@ mod tests {
 
     #[test]
     fn node_lists_are_expanded() {
-        let spec =
-            read("nodes = \"n[1-3],x\"\nexclude_nodes = [\"n2\"]\nwithin = \"rack\"\nports = 2")
-                .unwrap();
+        let keys = "nodes = \"n[1-3],x\"\nexclude_nodes = [\"n2\"]\nwithin = \"rack\"\nports = 2";
+        let spec = read(keys).unwrap();
         let group = &spec.groups[0];
         assert_eq!(group.nodes, ["n1", "n2", "n3", "x"]);
         let allows = |name: &str| {

@@ -13,32 +13,34 @@ const MEMORY_PATTERN: &str =
 
 pub fn document() -> Value {
     let mut schema = table_schema(keys::JOB);
-    let short: Vec<&str> = keys::SHORT_FORM.iter().map(|key| key.name).collect();
-    let short_form_keys: Vec<Value> = short
-        .iter()
-        .map(|key| json!({ "required": [key] }))
-        .collect();
+    let short_form: Vec<&str> = keys::SHORT_FORM.iter().map(|key| key.name).collect();
     // Allow extension keys, which only hold YAML anchors.
     schema["patternProperties"] = json!({ "^(x-|\\.)": true });
     schema["$schema"] = "https://json-schema.org/draft/2020-12/schema".into();
     schema["title"] = "Berth job file".into();
     schema["oneOf"] = json!([
-        { "required": ["groups"], "not": { "anyOf": short_form_keys } },
-        { "required": ["command"], "not": { "anyOf": [{ "required": ["groups"] }, { "required": ["jobs"] }] } },
+        { "required": ["groups"], "not": requires_any(&short_form) },
+        { "required": ["command"], "not": requires_any(&["groups", "jobs"]) },
         { "required": ["jobs"] },
         // Some launchers serve until the job is cancelled.
-        { "required": ["launcher"], "not": { "anyOf": [{ "required": ["command"] }, { "required": ["groups"] }, { "required": ["jobs"] }] } },
+        { "required": ["launcher"], "not": requires_any(&["command", "groups", "jobs"]) },
     ]);
+    // Unless the job has a launcher, each group needs a command or its own launcher.
+    let runnable_group = requires_any(&["command", "launcher"]);
     schema["if"] = json!({ "not": { "required": ["launcher"] } });
-    schema["then"] = json!({ "properties": { "groups": { "items": { "anyOf": [{ "required": ["command"] }, { "required": ["launcher"] }] } } } });
+    schema["then"] = json!({ "properties": { "groups": { "items": runnable_group } } });
     schema
+}
+
+/// Matches a table that has at least one of these keys.
+fn requires_any(names: &[&str]) -> Value {
+    let alternatives = names.iter().map(|name| json!({ "required": [name] }));
+    json!({ "anyOf": Value::from_iter(alternatives) })
 }
 
 /// The schema as published in `docs/schema/job.schema.json`.
 pub fn text() -> String {
-    let mut text = serde_json::to_string_pretty(&document()).unwrap_or_default();
-    text.push('\n');
-    text
+    serde_json::to_string_pretty(&document()).unwrap_or_default() + "\n"
 }
 
 fn table_schema(keys: &[KeySpec]) -> Value {
@@ -64,7 +66,7 @@ fn property_schema(key: &KeySpec) -> Value {
     schema
 }
 
-/// `[text](parse_target)` becomes `text`: an editor cannot follow links into the manual.
+/// `[text](target)` becomes `text`: an editor cannot follow links into the manual.
 fn without_links(markdown: &str) -> String {
     let mut text = String::new();
     let mut rest = markdown;
@@ -80,8 +82,7 @@ fn without_links(markdown: &str) -> String {
 
 fn value_schema(kind: ValueKind) -> Value {
     match kind {
-        ValueKind::String => json!({ "type": "string", "minLength": 1 }),
-        ValueKind::Path => json!({ "type": "string", "minLength": 1 }),
+        ValueKind::String | ValueKind::Path => json!({ "type": "string", "minLength": 1 }),
         ValueKind::Integer { min, max } => {
             json!({ "type": "integer", "minimum": min, "maximum": max })
         }

@@ -5,7 +5,7 @@ use berth_types::{ServiceProbe, ServiceSpec, ValidationError};
 use serde_json::Value;
 
 use super::keys::SERVICE;
-use super::reader::{KeyReader, truncate};
+use super::reader::{KeyReader, to_text, truncate};
 use super::units::duration_ms;
 
 pub(super) fn read(
@@ -13,18 +13,17 @@ pub(super) fn read(
     errors: &mut Vec<ValidationError>,
 ) -> Option<ServiceSpec> {
     if table.string("kind", errors).as_deref() != Some("service") {
-        let service_key = SERVICE.iter().find(|key| table.has(key.name));
-        errors.extend(service_key.map(|key| {
-            ValidationError::new(key.name, "only for a service", "add kind = \"service\"")
-        }));
+        if let Some(key) = SERVICE.iter().find(|key| table.has(key.name)) {
+            errors.push(table.error(key.name, "only for a service", "add kind = \"service\""));
+        }
         return None;
     }
     let defaults = ServiceSpec::default();
     let hint = "a number, or a range such as \"0-8\"";
     let (min_replicas, max_replicas) =
-        read_parsed(table, ("replicas", hint), parse_replicas, errors).unwrap_or((1, 1));
+        read_parsed(table, "replicas", hint, parse_replicas, errors).unwrap_or((1, 1));
     let hint = "such as \"99% within 2s\"";
-    let (share_ppm, within_ms) = read_parsed(table, ("target", hint), parse_target, errors)
+    let (share_ppm, within_ms) = read_parsed(table, "target", hint, parse_target, errors)
         .unwrap_or((defaults.share_ppm, defaults.within_ms));
     Some(ServiceSpec {
         min_replicas,
@@ -47,22 +46,17 @@ pub(super) fn read(
 
 fn read_parsed<T>(
     table: &KeyReader<'_>,
-    (key, hint): (&str, &str),
+    key: &str,
+    hint: &str,
     parse: fn(&str) -> Option<T>,
     errors: &mut Vec<ValidationError>,
 ) -> Option<T> {
-    let text = match table.get(key)? {
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
+    let text = to_text(table.get(key)?);
     let parsed = parse(&text);
-    errors.extend(parsed.is_none().then(|| {
-        ValidationError::new(
-            key,
-            format!("`{}` cannot be read", truncate(&text).escape_debug()),
-            hint,
-        )
-    }));
+    if parsed.is_none() {
+        let message = format!("`{}` cannot be read", truncate(&text).escape_debug());
+        errors.push(table.error(key, message, hint));
+    }
     parsed
 }
 
@@ -82,13 +76,8 @@ fn parse_target(text: &str) -> Option<(u32, u64)> {
         .into_iter()
         .find_map(|separator| text.split_once(separator))?;
     let share = share.trim();
-    let percent: f64 = share
-        .strip_suffix('%')
-        .or(share.strip_prefix('p'))?
-        .trim()
-        .replace(',', ".")
-        .parse()
-        .ok()?;
+    let number = share.strip_suffix('%').or(share.strip_prefix('p'))?;
+    let percent: f64 = number.trim().replace(',', ".").parse().ok()?;
     let share_ppm = (percent * f64::from(MILLION / 100)).round() as u32;
     Some((share_ppm, duration_ms(time.trim()).ok()?))
 }
@@ -105,22 +94,18 @@ pub(super) fn read_probe(
             ServiceProbe::Http(path.clone())
         });
     }
-    let field = table.path(key);
-    let error_count = errors.len();
-    let table = table.table(key, errors);
+    let errors_before = errors.len();
+    let probe = table.table(key, errors);
     let probes = [
-        table.string("http", errors).map(ServiceProbe::Http),
-        table.string("grpc", errors).map(ServiceProbe::Grpc),
-        table.command("command", errors).map(ServiceProbe::Command),
+        probe.string("http", errors).map(ServiceProbe::Http),
+        probe.string("grpc", errors).map(ServiceProbe::Grpc),
+        probe.command("command", errors).map(ServiceProbe::Command),
     ];
     let mut probes: Vec<_> = probes.into_iter().flatten().collect();
-    if probes.len() != 1 && errors.len() == error_count {
-        let message = format!("{} checks", probes.len());
-        errors.push(ValidationError::new(
-            field,
-            message,
-            "give one of `http`, `grpc` and `command`, or a path such as \"/health\"",
-        ));
+    // The count is misleading if one of the probe's keys was invalid.
+    if probes.len() != 1 && errors.len() == errors_before {
+        let hint = "give one of `http`, `grpc` and `command`, or a path such as \"/health\"";
+        errors.push(table.error(key, format!("{} checks", probes.len()), hint));
     }
     probes.pop()
 }
@@ -134,16 +119,15 @@ mod tests {
         for text in ["0-8", "0 - 8", "0..8", "0 to 8", "0–8"] {
             assert_eq!(parse_replicas(text), Some((0, 8)), "{text}");
         }
-        assert_eq!(
-            ["3", "-1", "2.5", "many", "1-"].map(parse_replicas),
-            [Some((3, 3)), None, None, None, None]
-        );
+        assert_eq!(parse_replicas("3"), Some((3, 3)));
+        for text in ["-1", "2.5", "many", "1-"] {
+            assert_eq!(parse_replicas(text), None, "{text}");
+        }
         for text in ["99.9% within 1.5s", "99,9 % under 1500ms", "P99.9 < 1.5s"] {
             assert_eq!(parse_target(text), Some((999_000, 1_500)), "{text}");
         }
-        assert_eq!(
-            ["99%", "2s", "0.99 within 2s", "99% within 2"].map(parse_target),
-            [None; 4]
-        );
+        for text in ["99%", "2s", "0.99 within 2s", "99% within 2"] {
+            assert_eq!(parse_target(text), None, "{text}");
+        }
     }
 }

@@ -70,20 +70,22 @@ impl SyntaxNode {
     /// Replaces numbers, booleans and dates with their source text wherever `kind` expects a string.
     pub(super) fn coerce_strings(&self, value: &mut Value, kind: ValueKind) {
         match (kind, value) {
-            (ValueKind::String | ValueKind::Path, value) => coerce_to_string(value, Some(self)),
-            // `command: true` is the program of that name.
-            (ValueKind::Command, value @ Value::Bool(_)) => coerce_to_string(value, Some(self)),
-            (ValueKind::StringList, value @ Value::Number(_)) => {
-                coerce_to_string(value, Some(self))
+            // A boolean is accepted as a command, since `true` is also a program.
+            (ValueKind::String | ValueKind::Path, value)
+            | (ValueKind::Command, value @ Value::Bool(_))
+            | (ValueKind::StringList, value @ Value::Number(_)) => {
+                if let SyntaxValue::Literal(_, text) = &self.value
+                    && !value.is_null()
+                {
+                    *value = Value::String(text.clone());
+                }
             }
             (ValueKind::StringList | ValueKind::Command, Value::Array(items)) => {
-                for (index, item) in items.iter_mut().enumerate() {
-                    coerce_to_string(item, self.item(index));
-                }
+                self.coerce_items(items, ValueKind::String);
             }
             (ValueKind::Map, Value::Object(map)) if !map.contains_key(TOML_DATE) => {
                 for (name, item) in map {
-                    coerce_to_string(item, self.child(name));
+                    self.coerce_strings_at(name, item, ValueKind::String);
                 }
             }
             (ValueKind::Parameters, Value::Object(map)) => {
@@ -91,13 +93,7 @@ impl SyntaxNode {
                     self.coerce_strings_at(name, values, ValueKind::StringList);
                 }
             }
-            (ValueKind::Parameters, Value::Array(rows)) => {
-                for (index, row) in rows.iter_mut().enumerate() {
-                    if let Some(node) = self.item(index) {
-                        node.coerce_strings(row, ValueKind::Map);
-                    }
-                }
-            }
+            (ValueKind::Parameters, Value::Array(rows)) => self.coerce_items(rows, ValueKind::Map),
             (ValueKind::Jobs, Value::Object(jobs)) => {
                 for (name, job) in jobs {
                     self.coerce_strings_at(name, job, ValueKind::Table(JOB));
@@ -111,11 +107,7 @@ impl SyntaxNode {
                 }
             }
             (ValueKind::TableList(keys), Value::Array(tables)) => {
-                for (index, table) in tables.iter_mut().enumerate() {
-                    if let Some(node) = self.item(index) {
-                        node.coerce_strings(table, ValueKind::Table(keys));
-                    }
-                }
+                self.coerce_items(tables, ValueKind::Table(keys));
             }
             _ => {}
         }
@@ -123,22 +115,19 @@ impl SyntaxNode {
 
     /// Applies `coerce_strings` to the value of the key `name` in this table.
     pub(super) fn coerce_strings_at(&self, name: &str, value: &mut Value, kind: ValueKind) {
-        if let Some(node) = self.child(name) {
-            node.coerce_strings(value, kind);
+        if let SyntaxValue::Table(entries) = &self.value
+            && let Some(entry) = entries.get(name)
+        {
+            entry.node.coerce_strings(value, kind);
         }
     }
 
-    fn child(&self, name: &str) -> Option<&SyntaxNode> {
-        match &self.value {
-            SyntaxValue::Table(entries) => entries.get(name).map(|entry| &*entry.node),
-            _ => None,
-        }
-    }
-
-    fn item(&self, index: usize) -> Option<&SyntaxNode> {
-        match &self.value {
-            SyntaxValue::List(items) => items.get(index).map(|item| &**item),
-            _ => None,
+    /// Applies `coerce_strings` to each item of this list.
+    fn coerce_items(&self, values: &mut [Value], kind: ValueKind) {
+        if let SyntaxValue::List(nodes) = &self.value {
+            for (node, value) in nodes.iter().zip(values) {
+                node.coerce_strings(value, kind);
+            }
         }
     }
 }
@@ -148,21 +137,17 @@ fn split_first_key<'e, 'p>(
     entries: &'e BTreeMap<String, TableEntry>,
     path: &'p str,
 ) -> Option<(&'e TableEntry, &'p str)> {
-    let ends = path.rmatch_indices(['.', '[']).map(|(index, _)| index);
-    let mut ends = [path.len()].into_iter().chain(ends).filter(|end| *end > 0);
-    let bare = ends.find_map(|end| Some((entries.get(&path[..end])?, &path[end..])));
-    bare.or_else(|| {
-        let mut quoted = serde_json::Deserializer::from_str(path).into_iter::<String>();
-        let name = quoted.next()?.ok()?;
-        Some((entries.get(&name)?, &path[quoted.byte_offset()..]))
-    })
-}
-
-/// Replaces a number, boolean or date with its source text.
-fn coerce_to_string(value: &mut Value, node: Option<&SyntaxNode>) {
-    if let Some(SyntaxValue::Literal(_, text)) = node.map(|node| &node.value)
-        && !value.is_null()
-    {
-        *value = Value::String(text.clone());
+    let separators = path.rmatch_indices(['.', '[']).map(|(index, _)| index);
+    for end in std::iter::once(path.len()).chain(separators) {
+        let (key, rest) = path.split_at(end);
+        if !key.is_empty()
+            && let Some(entry) = entries.get(key)
+        {
+            return Some((entry, rest));
+        }
     }
+    // An unusual key appears in quotes, as in `"a b".gpus`.
+    let mut quoted = serde_json::Deserializer::from_str(path).into_iter::<String>();
+    let name = quoted.next()?.ok()?;
+    Some((entries.get(&name)?, &path[quoted.byte_offset()..]))
 }

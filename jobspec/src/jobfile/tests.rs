@@ -13,10 +13,10 @@ pub(super) fn submitter() -> SubmitterContext<'static> {
         user: "ada".into(),
         job_name: "train".into(),
         directory: PathBuf::from("/home/ada/jobs"),
-        now: std::time::Duration::from_secs(1_798_113_600),
+        now: Duration::from_secs(1_798_113_600), // 2026-12-24 12:00 UTC
         env_var: &|name| (name == "WANDB_MODE").then(|| "offline".to_owned()),
         secret_seed: "secret".into(),
-        launchers: crate::launchers::LauncherRegistry::default(),
+        launchers: LauncherRegistry::default(),
         files: &crate::NoFiles,
         from_shell: false,
     }
@@ -28,10 +28,22 @@ pub(super) fn read_text(text: &str, format: JobFileFormat) -> Result<JobSpec, Ve
         .map_err(|errors| errors.iter().map(without_line).collect())
 }
 
+/// Reads a TOML job file that has a command and these keys.
+pub(super) fn read_with(keys: &str) -> Result<JobSpec, Vec<String>> {
+    read_text(&format!("command = \"true\"\n{keys}"), JobFileFormat::Toml)
+}
+
 fn without_line(error: &ValidationError) -> String {
     let text = error.to_string();
     let parts = text.strip_prefix("line ").and_then(|t| t.split_once(": "));
     parts.map_or(text.clone(), |(_, rest)| rest.to_owned())
+}
+
+#[track_caller]
+fn assert_only_error(result: Result<JobSpec, Vec<String>>, prefix: &str) {
+    let errors = result.expect_err(prefix);
+    assert_eq!(errors.len(), 1, "{errors:#?}");
+    assert!(errors[0].starts_with(prefix), "{prefix}\n{errors:#?}");
 }
 
 const DIGITS_JOB: &str = r#"
@@ -108,13 +120,9 @@ resources = { gpus = 0.5, memory = "1GiB" }
 
 #[test]
 fn speculation_requires_independent_tasks() {
-    let sweep = "command = \"true\"\nworkers = 8\nspeculation = true\n";
-    let errors = read_text(sweep, JobFileFormat::Toml).unwrap_err();
-    assert!(
-        errors.len() == 1 && errors[0].starts_with("speculation: the ranks of a gang"),
-        "{errors:?}"
-    );
-    let spec = read_text(&format!("{sweep}gang = false"), JobFileFormat::Toml).unwrap();
+    let sweep = "workers = 8\nspeculation = true\n";
+    assert_only_error(read_with(sweep), "speculation: the ranks of a gang");
+    let spec = read_with(&format!("{sweep}gang = false")).unwrap();
     assert_eq!(spec.speculation, Some(true));
 }
 
@@ -186,117 +194,94 @@ const BAD_TOML: &[(&str, &str)] = &[
     ),
     ("command = \"\"", "command: empty"),
     ("command = [\"\"]", "command: no program"),
-    ("command = \"true\"\nworkers = 0", "workers: 0 is too small"),
-    (
-        "command = \"true\"\nworkers = 99999",
-        "workers: 99999 is too large",
-    ),
-    (
-        "command = \"true\"\nworkers = 1.5",
-        "workers: 1.5 is no whole number",
-    ),
-    (
-        "command = \"true\"\nworkers = 2\nmin_workers = 1",
-        "workers: given beside",
-    ),
-    (
-        "command = \"true\"\nmin_workers = 3\nmax_workers = 2",
-        "max_workers: 2 is less than",
-    ),
-    ("command = \"true\"\ngpus = -1", "gpus: -1 is negative"),
-    ("command = \"true\"\ngpus = 1e300", "gpus: 1"),
-    ("command = \"true\"\ngpus = nan", "gpus: NaN is no amount"),
-    (
-        "command = \"true\"\ngpu_types = [\"a100\"]",
-        "gpus: the kind of GPU is given, but no number",
-    ),
-    (
-        "command = \"true\"\nmemory = \"-1GiB\"",
-        "memory: `-1GiB` is negative",
-    ),
-    ("command = \"true\"\nmemory = 5", "memory: 5 has no unit"),
-    (
-        "command = \"true\"\ngang = \"maybe\"",
-        "gang: the text `maybe` is of the wrong type (true or false)",
-    ),
-    ("command = \"true\"\nname = \"a/b\"", "name: "),
-    ("command = \"true\"\nname = \"\"", "name: empty"),
-    (
-        "command = \"true\"\nexpected = 2026-01-01",
-        "expected: a date is of the wrong type",
-    ),
-    (
-        "command = \"true\"\nlabels = 2026-01-01",
-        "labels: a date is of the wrong type",
-    ),
-    (
-        "command = \"true\"\n[env]\nA = [3]",
-        "env.A: a list is of the wrong type (a quoted string)",
-    ),
-    (
-        "command = \"true\"\n[env]\n\"A=B\" = \"\"",
-        "env: `A=B` is no variable name",
-    ),
-    (
-        "command = \"true\"\nenv_from_submitter = [\"NO_SUCH\"]",
-        "env_from_submitter: `NO_SUCH` is not set",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nkeep = 0",
-        "checkpoint.keep: 0 is too small",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nwatch = ''",
-        "checkpoint.watch: empty",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nwatch = [3]",
-        "checkpoint.watch: a list is of the wrong type",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nwatch = './'",
-        "checkpoint.watch: `./` names no checkpoint",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nwatch = 'out/**/*.ckpt'",
-        "checkpoint.watch: has `**`",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nwatch = 'step-[0-9'",
-        "checkpoint.watch: has `[` without `]`",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nwatch = 's3://bucket/*'",
-        "checkpoint.watch: is a URL",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nwatch = '*/../a'",
-        "checkpoint.watch: has `..` behind a wildcard",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\ncomplete = 'done'",
-        "checkpoint.complete: given without `watch`",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nwatch = 'a'\ncomplete = '/done'",
-        "checkpoint.complete: `/done` is no plain relative path",
-    ),
-    (
-        "command = \"true\"\n[checkpoint]\nwatch = 'a'\n[env]\nBERTH_PROGRESS = 'off'",
-        "checkpoint.watch: given beside env.BERTH_PROGRESS",
-    ),
-    (
-        "command = \"true\"\ncheckpoint = 3",
-        "checkpoint: 3 is of the wrong type",
-    ),
-    ("command = \"true\"\nwork_dir = \"\"", "work_dir: empty"),
     ("groups = []", "groups: no group of workers"),
     ("groups = 3", "groups: 3 is of the wrong type"),
     ("groups = [3]", "groups[0]: 3 is of the wrong type"),
     ("[[groups]]\nname = \"a\"", "groups[0].command: no program"),
-    ("command = \"true\"\n\"\" = 1", "\"\": unknown key"),
     ("a = 1\na = 2", "job file: no valid TOML"),
     ("command = [", "job file: no valid TOML"),
+];
+
+/// Invalid keys of a file with a valid command, and the start of the only error that each must produce.
+const BAD_KEYS: &[(&str, &str)] = &[
+    ("workers = 0", "workers: 0 is too small"),
+    ("workers = 99999", "workers: 99999 is too large"),
+    ("workers = 1.5", "workers: 1.5 is no whole number"),
+    ("workers = 2\nmin_workers = 1", "workers: given beside"),
+    (
+        "min_workers = 3\nmax_workers = 2",
+        "max_workers: 2 is less than",
+    ),
+    ("gpus = -1", "gpus: -1 is negative"),
+    ("gpus = 1e300", "gpus: 1"),
+    ("gpus = nan", "gpus: NaN is no amount"),
+    (
+        "gpu_types = [\"a100\"]",
+        "gpus: the kind of GPU is given, but no number",
+    ),
+    ("memory = \"-1GiB\"", "memory: `-1GiB` is negative"),
+    ("memory = 5", "memory: 5 has no unit"),
+    (
+        "gang = \"maybe\"",
+        "gang: the text `maybe` is of the wrong type (true or false)",
+    ),
+    ("name = \"a/b\"", "name: "),
+    ("name = \"\"", "name: empty"),
+    (
+        "expected = 2026-01-01",
+        "expected: a date is of the wrong type",
+    ),
+    ("labels = 2026-01-01", "labels: a date is of the wrong type"),
+    (
+        "[env]\nA = [3]",
+        "env.A: a list is of the wrong type (a quoted string)",
+    ),
+    ("[env]\n\"A=B\" = \"\"", "env: `A=B` is no variable name"),
+    (
+        "env_from_submitter = [\"NO_SUCH\"]",
+        "env_from_submitter: `NO_SUCH` is not set",
+    ),
+    ("[checkpoint]\nkeep = 0", "checkpoint.keep: 0 is too small"),
+    ("[checkpoint]\nwatch = ''", "checkpoint.watch: empty"),
+    (
+        "[checkpoint]\nwatch = [3]",
+        "checkpoint.watch: a list is of the wrong type",
+    ),
+    (
+        "[checkpoint]\nwatch = './'",
+        "checkpoint.watch: `./` names no checkpoint",
+    ),
+    (
+        "[checkpoint]\nwatch = 'out/**/*.ckpt'",
+        "checkpoint.watch: has `**`",
+    ),
+    (
+        "[checkpoint]\nwatch = 'step-[0-9'",
+        "checkpoint.watch: has `[` without `]`",
+    ),
+    (
+        "[checkpoint]\nwatch = 's3://bucket/*'",
+        "checkpoint.watch: is a URL",
+    ),
+    (
+        "[checkpoint]\nwatch = '*/../a'",
+        "checkpoint.watch: has `..` behind a wildcard",
+    ),
+    (
+        "[checkpoint]\ncomplete = 'done'",
+        "checkpoint.complete: given without `watch`",
+    ),
+    (
+        "[checkpoint]\nwatch = 'a'\ncomplete = '/done'",
+        "checkpoint.complete: `/done` is no plain relative path",
+    ),
+    (
+        "[checkpoint]\nwatch = 'a'\n[env]\nBERTH_PROGRESS = 'off'",
+        "checkpoint.watch: given beside env.BERTH_PROGRESS",
+    ),
+    ("checkpoint = 3", "checkpoint: 3 is of the wrong type"),
+    ("work_dir = \"\"", "work_dir: empty"),
+    ("\"\" = 1", "\"\": unknown key"),
 ];
 
 /// Mistakes that only YAML allows, and the start of the first error.
@@ -318,9 +303,10 @@ const BAD_YAML: &[(&str, &str)] = &[
 #[test]
 fn invalid_documents_get_one_clear_error() {
     for (text, expected) in BAD_TOML {
-        let errors = read_text(text, JobFileFormat::Toml).unwrap_err();
-        assert!(errors[0].starts_with(expected), "{text}\n{errors:#?}");
-        assert_eq!(errors.len(), 1, "{text}\n{errors:#?}");
+        assert_only_error(read_text(text, JobFileFormat::Toml), expected);
+    }
+    for (keys, expected) in BAD_KEYS {
+        assert_only_error(read_with(keys), expected);
     }
     for (text, expected) in BAD_YAML {
         let errors = read_text(text, JobFileFormat::Yaml).unwrap_err();
@@ -437,35 +423,26 @@ fn is_service_key(name: &str) -> bool {
 
 #[test]
 fn reader_accepts_every_declared_key() {
-    let is_short = |name: &str| keys::SHORT_FORM.iter().any(|k| k.name == name);
-    let without = |drop: &dyn Fn(&str) -> bool| -> Value {
-        let keys: Vec<KeySpec> = keys::JOB
-            .iter()
-            .filter(|k| !drop(k.name) && !is_service_key(k.name))
-            .copied()
-            .collect();
-        sample_table(&keys)
+    let read_without = |omitted: &[&str]| {
+        let mut keys = keys::JOB.to_vec();
+        keys.retain(|key| !omitted.contains(&key.name) && !is_service_key(key.name));
+        read(&sample_table(&keys).into(), &submitter()).unwrap()
     };
-    let long = without(&is_short);
-    let spec = read(&long.into(), &submitter()).unwrap();
-    assert_eq!(spec.groups[0].resources.gpu_mem_bytes, 1 << 30);
-    assert_eq!(spec.time_limit_ms, 90_000);
-    let short = without(&|name| ["groups", "ends_with"].contains(&name));
-    let short = read(&short.into(), &submitter()).unwrap();
-    assert_eq!(short.groups[0].resources, spec.groups[0].resources);
-    assert_eq!(short.groups[0].node_labels, spec.groups[0].node_labels);
+    let short_form: Vec<&str> = keys::SHORT_FORM.iter().map(|key| key.name).collect();
+    let long = read_without(&short_form);
+    assert_eq!(long.groups[0].resources.gpu_mem_bytes, 1 << 30);
+    assert_eq!(long.time_limit_ms, 90_000);
+    let short = read_without(&["groups", "ends_with"]);
+    assert_eq!(short.groups[0].resources, long.groups[0].resources);
+    assert_eq!(short.groups[0].node_labels, long.groups[0].node_labels);
 }
 
 /// Catches keys that are declared but never read: each one alone must change the job.
 #[test]
 fn every_key_has_an_effect() {
-    let base = json!({ "command": ["x"], "gpus": 2, "time_limit": "1h" });
-    let before = read(&base.clone().into(), &submitter()).unwrap();
-    for key in keys::JOB
-        .iter()
-        .filter(|k| !["groups", "jobs"].contains(&k.name))
-    {
+    for key in keys::JOB {
         let value = match key.name {
+            "groups" | "jobs" => continue,
             "gang" => json!(false),
             "workers" | "min_workers" | "max_workers" | "priority" => json!(7),
             "checkpoint" => json!({ "keep": 9 }),
@@ -484,6 +461,15 @@ fn every_key_has_an_effect() {
             "speculation" => continue,
             _ => sample_value(key),
         };
+
+        // Some keys are valid only together with another one.
+        let mut base = json!({ "command": ["x"], "gpus": 2, "time_limit": "1h" });
+        match key.name {
+            "mounts" => base["image"] = json!("python"),
+            "max_failures" => base["array"] = json!("1-9"),
+            name if is_service_key(name) => base["kind"] = json!("service"),
+            _ => {}
+        }
         let mut changed = base.clone();
         changed[key.name] = value;
         if key.name == "layout" {
@@ -492,23 +478,8 @@ fn every_key_has_an_effect() {
         if key.name == "min_workers" {
             changed["max_workers"] = json!(9);
         }
-        let mut before = before.clone();
-        let prerequisites = [
-            ("mounts", "image", "python"),
-            ("max_failures", "array", "1-9"),
-        ];
-        let prerequisites = prerequisites
-            .into_iter()
-            .chain(keys::SERVICE.map(|key| (key.name, "kind", "service")));
-        if let Some((_, other, value)) = prerequisites
-            .into_iter()
-            .find(|(name, ..)| *name == key.name)
-        {
-            let mut with_other = base.clone();
-            with_other[other] = json!(value);
-            changed[other] = json!(value);
-            before = read(&with_other.into(), &submitter()).unwrap();
-        }
+
+        let before = read(&base.into(), &submitter()).unwrap();
         let after = read(&changed.into(), &submitter()).unwrap();
         assert_ne!(before, after, "{}", key.name);
     }
@@ -588,27 +559,22 @@ fn set_keeps_values_of_string_keys_verbatim() {
 
 #[test]
 fn image_mount_and_dataset_paths_become_absolute() {
-    let environment = |keys: &str| {
-        read_text(&format!("command = 'true'\r\n{keys}"), JobFileFormat::Toml)
-            .unwrap()
-            .setup
+    let read_environment = |keys: &str| {
+        let text = format!("command = 'true'\r\n{keys}");
+        read_text(&text, JobFileFormat::Toml).unwrap().setup
     };
-    assert_eq!(environment(""), None);
+    assert_eq!(read_environment(""), None);
     for (input, source) in [
         ("python:3.12", "docker://python:3.12"),
         ("./a.sif", "/home/ada/jobs/a.sif"),
         ("root/", "/home/ada/jobs/root"),
     ] {
-        let environment = environment(&format!(
-            "image = '{input}'\nmounts = ['d:/d:ro']\ndatasets.a = './a/'"
-        ))
-        .unwrap();
+        let keys = format!("image = '{input}'\nmounts = ['d:/d:ro']\ndatasets.a = './a/'");
+        let environment = read_environment(&keys).unwrap();
         let image = environment.image.as_ref().unwrap();
         assert_eq!(image.source, source);
-        assert_eq!(
-            (image.mounts[0].source.as_str(), image.mounts[0].read_only),
-            ("/home/ada/jobs/d", true)
-        );
+        assert_eq!(image.mounts[0].source, "/home/ada/jobs/d");
+        assert!(image.mounts[0].read_only);
         assert_eq!(environment.datasets["a"], "/home/ada/jobs/a");
     }
 }
@@ -631,13 +597,10 @@ fn environment_errors_name_their_key() {
         "datasets = { a = '' }",
         "datasets = { a = '/a', A = '/b' }",
     ] {
-        let errors =
-            read_text(&format!("command = 'true'\n{line}"), JobFileFormat::Toml).expect_err(line);
+        let errors = read_with(line).expect_err(line);
         let key = line.split(' ').next().unwrap();
-        assert!(
-            errors[0].starts_with(key) && !errors[0].contains("p4ss"),
-            "{line}: {errors:?}"
-        );
+        assert!(errors[0].starts_with(key), "{line}: {errors:?}");
+        assert!(!errors[0].contains("p4ss"), "a secret leaked: {errors:?}");
     }
 }
 
@@ -653,28 +616,21 @@ fn watch_pattern_must_be_shared_by_tasks_but_not_by_elements() {
         ("*.pt", "array = '1-2'\nupload = '.'", true),
         ("/nfs/*.pt", "array = '1-2'\nupload = '.'", false),
     ] {
-        let text = format!("command = 'true'\ncheckpoint.watch = '{watch}'\n{extra_keys}");
-        let errors = read_text(&text, JobFileFormat::Toml)
-            .err()
-            .unwrap_or_default();
+        let text = format!("checkpoint.watch = '{watch}'\n{extra_keys}");
+        let errors = read_with(&text).err().unwrap_or_default();
         assert_eq!(errors.is_empty(), is_valid, "{text}: {errors:?}");
-        assert!(
-            errors
-                .iter()
-                .all(|error| error.starts_with("checkpoint.watch"))
-        );
+        for error in errors {
+            assert!(error.starts_with("checkpoint.watch"), "{error}");
+        }
     }
 }
 
 #[test]
 fn sizes_give_the_range_and_must_list_its_bounds() {
-    let read = |keys: &str| read_text(&format!("command = 't'\n{keys}"), JobFileFormat::Toml);
     for sizes in ["[2, 4, 8]", "[8, 2, 4, 4]", "'2, 4,8'"] {
-        let group = &read(&format!("sizes = {sizes}")).unwrap().groups[0];
-        assert_eq!(
-            (group.min_workers, group.max_workers, &group.sizes[..]),
-            (2, 8, &[2, 4, 8][..])
-        );
+        let group = &read_with(&format!("sizes = {sizes}")).unwrap().groups[0];
+        assert_eq!((group.min_workers, group.max_workers), (2, 8));
+        assert_eq!(group.sizes, [2, 4, 8]);
     }
     for keys in [
         "sizes = []",
@@ -682,13 +638,12 @@ fn sizes_give_the_range_and_must_list_its_bounds() {
         "sizes = [1.5]",
         "sizes = [1, 4]\nmax_workers = 3",
     ] {
-        assert!(read(keys).unwrap_err()[0].contains("sizes"), "{keys}");
+        assert!(read_with(keys).unwrap_err()[0].contains("sizes"), "{keys}");
     }
 }
 
 #[test]
 fn key_alias_is_the_same_setting() {
-    let read = |keys: &str| read_text(&format!("command = 't'\n{keys}"), JobFileFormat::Toml);
     for (name, alias) in [
         ("accounting.account = 7", "booking.account = 7"),
         (
@@ -696,9 +651,9 @@ fn key_alias_is_the_same_setting() {
             "restart.cure_slow = false",
         ),
     ] {
-        assert_eq!(read(name).unwrap(), read(alias).unwrap());
-        assert_ne!(read(name), read(""));
-        let errors = read(&format!("{name}\n{alias}")).unwrap_err();
+        assert_eq!(read_with(name).unwrap(), read_with(alias).unwrap());
+        assert_ne!(read_with(name), read_with(""));
+        let errors = read_with(&format!("{name}\n{alias}")).unwrap_err();
         assert!(errors[0].contains("the same setting"), "{errors:?}");
     }
 }

@@ -1,21 +1,22 @@
 //! Parses amounts with units: durations, memory, and numbers in thousandths.
 
+const SECOND_MS: u64 = 1_000;
+const MINUTE_MS: u64 = 60 * SECOND_MS;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
 /// The longest duration that a job file may specify: ten years.
-const MAX_DURATION_MS: u64 = 10 * 365 * 24 * 3_600_000;
+const MAX_DURATION_MS: u64 = 10 * 365 * DAY_MS;
 
 /// Lower-case time units, with their lengths in milliseconds. A capital `M` is rejected, since it could mean minutes or
 /// months.
 const TIME_UNITS: &[(&[&str], u64)] = &[
     (&["ms", "msec", "msecs", "millisecond", "milliseconds"], 1),
     (&["s", "sec", "secs", "second", "seconds"], SECOND_MS),
-    (&["m", "min", "mins", "minute", "minutes"], 60 * SECOND_MS),
+    (&["m", "min", "mins", "minute", "minutes"], MINUTE_MS),
     (&["h", "hr", "hrs", "hour", "hours"], HOUR_MS),
-    (&["d", "day", "days"], 24 * HOUR_MS),
-    (&["w", "wk", "wks", "week", "weeks"], 7 * 24 * HOUR_MS),
+    (&["d", "day", "days"], DAY_MS),
+    (&["w", "wk", "wks", "week", "weeks"], 7 * DAY_MS),
 ];
-
-const SECOND_MS: u64 = 1_000;
-const HOUR_MS: u64 = 3_600 * SECOND_MS;
 
 /// Lower-case memory units. A single letter is binary, as in Slurm, Docker and the agent's configuration.
 const MEMORY_UNITS: &[(&[&str], u64)] = &[
@@ -32,8 +33,10 @@ const MEMORY_UNITS: &[(&[&str], u64)] = &[
 
 fn unit_scale(units: &[(&[&str], u64)], name: &str) -> Option<u64> {
     let name = name.to_ascii_lowercase();
-    let found = units.iter().find(|(names, _)| names.contains(&&*name));
-    found.map(|(_, scale)| *scale)
+    let (_, scale) = units
+        .iter()
+        .find(|(names, _)| names.contains(&name.as_str()))?;
+    Some(*scale)
 }
 
 /// A parse error: a description of the problem, and a hint on how to fix it.
@@ -42,43 +45,40 @@ pub(super) type MessageAndHint = (String, String);
 /// Parses a duration such as `1h 30m`, `90min`, or Slurm's `1-12:00:00`.
 pub fn duration_ms(text: &str) -> Result<u64, MessageAndHint> {
     let trimmed = text.trim();
-    let hint = || "a number with a unit, such as \"90s\", \"15m\" or \"1h 30m\"".to_owned();
+    let invalid = |problem: &str, hint: &str| (format!("`{text}` {problem}"), hint.to_owned());
     if trimmed == "0" {
         return Ok(0);
     }
     if !trimmed.is_empty() && trimmed.chars().all(|c| c.is_ascii_digit() || c == '.') {
         let hint = format!("such as \"{trimmed}s\" or \"{trimmed}m\"");
-        return Err((format!("`{text}` has no unit"), hint));
+        return Err(invalid("has no unit", &hint));
     }
     if let Some((a, b)) = ambiguous_time(trimmed) {
-        let message = format!("`{text}` may mean hours or minutes");
-        return Err((message, format!("\"{a}h {b}m\" or \"{a}m {b}s\"")));
+        let hint = format!("\"{a}h {b}m\" or \"{a}m {b}s\"");
+        return Err(invalid("may mean hours or minutes", &hint));
     }
     if is_minutes_or_months(trimmed) {
-        let hint = format!(
-            "\"{}\" for minutes, or give days",
-            trimmed.replace('M', "m")
-        );
-        return Err((format!("`{text}` may mean minutes or months"), hint));
+        let minutes = trimmed.replace('M', "m");
+        let hint = format!("\"{minutes}\" for minutes, or give days");
+        return Err(invalid("may mean minutes or months", &hint));
     }
-    let parsed = humantime::parse_duration(trimmed).map(|d| (d.as_millis(), d.is_zero()));
-    let (ms, is_zero) = parsed.or_else(|error| {
-        let ms = slurm_time_ms(trimmed).or_else(|| verbose_duration_ms(trimmed));
-        let invalid = || (format!("`{text}` is no duration: {error}"), hint());
-        ms.map(|ms| (ms, ms == 0)).ok_or_else(invalid)
-    })?;
+
+    let ms = match humantime::parse_duration(trimmed) {
+        Ok(duration) if duration.as_millis() == 0 && !duration.is_zero() => {
+            return Err(invalid("is shorter than a millisecond", "at least \"1ms\""));
+        }
+        Ok(duration) => duration.as_millis(),
+        Err(error) => {
+            let hint = "a number with a unit, such as \"90s\", \"15m\" or \"1h 30m\"";
+            slurm_time_ms(trimmed)
+                .or_else(|| verbose_duration_ms(trimmed))
+                .ok_or_else(|| invalid(&format!("is no duration: {error}"), hint))?
+        }
+    };
     let ms = u64::try_from(ms).unwrap_or(u64::MAX);
     if ms > MAX_DURATION_MS {
-        return Err((
-            format!("`{text}` is longer than 10 years"),
-            "leave it out if there is no limit".into(),
-        ));
-    }
-    if ms == 0 && !is_zero {
-        return Err((
-            format!("`{text}` is shorter than a millisecond"),
-            "at least \"1ms\"".into(),
-        ));
+        let hint = "leave it out if there is no limit";
+        return Err(invalid("is longer than 10 years", hint));
     }
     Ok(ms)
 }
@@ -97,21 +97,18 @@ fn ambiguous_time(text: &str) -> Option<(u32, u32)> {
 
 /// Parses `12:00:00`, `1-12`, `1-12:00` or `1-12:00:00`.
 fn slurm_time_ms(text: &str) -> Option<u128> {
-    let (days, time) = match text.split_once('-') {
-        Some((days, time)) => (Some(days), time),
-        None => (None, text),
-    };
+    let (days, time) = text.split_once('-').unwrap_or(("0", text));
     let parts: Vec<&str> = time.split(':').collect();
-    if parts.len() > 3 || (days.is_none() && parts.len() < 3) {
+    // Minutes and seconds are optional only after a number of days.
+    let min_parts = if text.contains('-') { 1 } else { 3 };
+    if !(min_parts..=3).contains(&parts.len()) || text.contains('.') {
         return None;
     }
-    let scales = [HOUR_MS, 60 * SECOND_MS, SECOND_MS];
-    let mut parts = parts.into_iter().zip(scales).collect::<Vec<_>>();
-    parts.extend(days.map(|days| (days, 24 * HOUR_MS)));
-    parts.into_iter().try_fold(0, |sum: u128, (number, scale)| {
-        let is_integer = !number.contains('.');
-        Some(sum + scaled_decimal(number, scale).filter(|_| is_integer)?)
-    })
+    let mut ms = scaled_decimal(days, DAY_MS)?;
+    for (number, scale) in parts.into_iter().zip([HOUR_MS, MINUTE_MS, SECOND_MS]) {
+        ms += scaled_decimal(number, scale)?;
+    }
+    Some(ms)
 }
 
 /// Parses forms such as `1.5 hours`, `2H` and `1 day, 12 hours`.
@@ -163,11 +160,9 @@ pub(crate) fn memory_bytes(text: &str) -> Result<u64, MessageAndHint> {
             (format!("`{name}` is no unit of memory"), hint)
         })?,
     };
-    scaled_decimal(number, scale)
-        .ok_or_else(|| (format!("`{text}` is no whole number of bytes"), hint()))
-        .and_then(|bytes| {
-            u64::try_from(bytes).map_err(|_| (format!("`{text}` is too large"), hint()))
-        })
+    let bytes = scaled_decimal(number, scale)
+        .ok_or_else(|| (format!("`{text}` is no whole number of bytes"), hint()))?;
+    u64::try_from(bytes).map_err(|_| (format!("`{text}` is too large"), hint()))
 }
 
 /// Parses a plain number, or thousandths in Kubernetes' notation, such as `500m`.
@@ -184,11 +179,8 @@ fn scaled_decimal(number: &str, scale: u64) -> Option<u128> {
     // Long enough for every sensible amount, short enough not to overflow below.
     const MAX_DIGITS: usize = 18;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.is_empty()
-        || number.contains('+')
-        || whole.len() > MAX_DIGITS
-        || fraction.len() > MAX_DIGITS
-    {
+    let is_too_long = whole.len() > MAX_DIGITS || fraction.len() > MAX_DIGITS;
+    if whole.is_empty() || number.contains('+') || is_too_long {
         return None;
     }
     let whole: u128 = whole.parse().ok()?;

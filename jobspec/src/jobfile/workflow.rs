@@ -9,16 +9,16 @@ use berth_types::{
 };
 use serde_json::{Map, Value};
 
+use super::reader::is_extension_key;
 use super::{JobDocument, SubmitterContext, read_job};
 
 /// Reading stops after this many invalid jobs, since the rest probably have the same errors.
 const MAX_INVALID_JOBS: usize = 100;
 /// The top-level keys that jobs do not inherit.
 const FILE_LEVEL_KEYS: [&str; 2] = ["jobs", "name"];
-/// The prefixes of keys that only hold YAML anchors.
-const ANCHOR_PREFIXES: [&str; 2] = ["x-", "."];
 /// The two ways to size a job. A job that uses one does not inherit the shared keys of the other.
-const SIZE_KEYS: [&[&str]; 2] = [&["workers"], &["min_workers", "max_workers"]];
+const FIXED_SIZE_KEYS: &[&str] = &["workers"];
+const ELASTIC_SIZE_KEYS: &[&str] = &["min_workers", "max_workers"];
 
 /// Reads all jobs of a document in dependency order. A file without `jobs` yields an unnamed workflow with one job,
 /// whose key is empty.
@@ -51,12 +51,12 @@ pub fn read_all(
     if !errors.is_empty() {
         return Err(add_lines(errors));
     }
+
     let order = graph.order;
-    let mut jobs = std::mem::take(&mut workflow.jobs);
-    let in_order = order
-        .into_iter()
-        .map(|index| std::mem::take(&mut jobs[index]));
-    workflow.jobs = in_order.collect();
+    let mut unordered = std::mem::take(&mut workflow.jobs);
+    for index in order {
+        workflow.jobs.push(std::mem::take(&mut unordered[index]));
+    }
     Ok(workflow)
 }
 
@@ -72,21 +72,20 @@ fn read_jobs(
     if jobs.len() > MAX_WORKFLOW_JOBS {
         return Err(vec![job_count_error(jobs.len())]);
     }
-    let is_shared = |key: &str| {
-        !FILE_LEVEL_KEYS.contains(&key)
-            && !ANCHOR_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
-    };
-    let shared = file.iter().filter(|(key, _)| is_shared(key));
-    let shared: Map<String, Value> = shared.map(|(k, v)| (k.clone(), v.clone())).collect();
+    let shared: Map<String, Value> = file
+        .iter()
+        .filter(|(key, _)| !FILE_LEVEL_KEYS.contains(&key.as_str()) && !is_extension_key(key))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
+
     let mut parsed = Vec::new();
     let mut errors = Vec::new();
     let mut reported = BTreeSet::new();
     let mut bytes = 0;
     let mut invalid_jobs = 0;
     for (key, job_keys) in jobs {
-        match merge_shared_keys(&shared, job_keys, key)
-            .and_then(|value| read_job(&value, key, submitter))
-        {
+        let merged = merge_shared_keys(&shared, job_keys, key);
+        match merged.and_then(|value| read_job(&value, key, submitter)) {
             Ok(job) => {
                 bytes += job.spec.text_bytes()
                     + job.after.iter().map(|a| a.name.len() + 2).sum::<usize>();
@@ -94,10 +93,13 @@ fn read_jobs(
             }
             Err(job_errors) => {
                 invalid_jobs += 1;
-                let job_errors = job_errors
-                    .into_iter()
-                    .map(|error| with_source_path(error, &shared, (key, job_keys)));
-                errors.extend(job_errors.filter(|error| reported.insert(error.to_string())));
+                for error in job_errors {
+                    let error = with_source_path(error, &shared, key, job_keys);
+                    // An error in a shared key recurs in every job.
+                    if reported.insert(error.to_string()) {
+                        errors.push(error);
+                    }
+                }
             }
         }
         if bytes > MAX_WORKFLOW_BYTES {
@@ -105,8 +107,9 @@ fn read_jobs(
             let hint =
                 format!("at most {MAX_WORKFLOW_BYTES} for all; an array holds its texts once");
             errors.push(ValidationError::new("jobs", message, hint));
+            break;
         }
-        if bytes > MAX_WORKFLOW_BYTES || invalid_jobs >= MAX_INVALID_JOBS {
+        if invalid_jobs >= MAX_INVALID_JOBS {
             break;
         }
     }
@@ -123,32 +126,33 @@ fn merge_shared_keys(
     job_keys: &Value,
     key: &str,
 ) -> Result<Value, Vec<ValidationError>> {
-    let Some(job_keys) = job_keys
-        .as_object()
-        .filter(|job_keys| !job_keys.contains_key("jobs"))
-    else {
-        let message = if job_keys.is_object() {
-            "has `jobs` of its own"
-        } else {
-            "is no table"
-        };
+    let invalid = |message: &str| {
         let hint = format!("write its keys below [jobs.{key}]; jobs are not nested");
-        return Err(vec![ValidationError::new("", message, hint)]);
+        vec![ValidationError::new("", message, hint)]
     };
-    let mut merged = shared.clone();
-    for [present, dropped] in [SIZE_KEYS, [SIZE_KEYS[1], SIZE_KEYS[0]]] {
-        if present.iter().any(|key| job_keys.contains_key(*key)) {
-            merged.retain(|key, _| !dropped.contains(&key.as_str()));
-        }
+    let job_keys = job_keys.as_object().ok_or_else(|| invalid("is no table"))?;
+    if job_keys.contains_key("jobs") {
+        return Err(invalid("has `jobs` of its own"));
     }
-    for (key, value) in job_keys {
-        match (merged.get_mut(key), value) {
+
+    let mut merged = shared.clone();
+    let sets_any = |names: &[&str]| names.iter().any(|name| job_keys.contains_key(*name));
+    if sets_any(FIXED_SIZE_KEYS) {
+        merged.retain(|name, _| !ELASTIC_SIZE_KEYS.contains(&name.as_str()));
+    }
+    if sets_any(ELASTIC_SIZE_KEYS) {
+        merged.retain(|name, _| !FIXED_SIZE_KEYS.contains(&name.as_str()));
+    }
+    for (name, value) in job_keys {
+        match (merged.get_mut(name), value) {
             (Some(Value::Object(table)), Value::Object(overrides))
-                if !overrides.is_empty() && key != "begin" =>
+                if !overrides.is_empty() && name != "begin" =>
             {
                 table.extend(overrides.clone());
             }
-            _ => _ = merged.insert(key.clone(), value.clone()),
+            _ => {
+                merged.insert(name.clone(), value.clone());
+            }
         }
     }
     Ok(Value::Object(merged))
@@ -158,7 +162,8 @@ fn merge_shared_keys(
 fn with_source_path(
     mut error: ValidationError,
     shared: &Map<String, Value>,
-    (key, job_keys): (&str, &Value),
+    key: &str,
+    job_keys: &Value,
 ) -> ValidationError {
     let mut parts = error.field.split(['.', '[']);
     let first = parts.next().unwrap_or_default();
@@ -167,9 +172,10 @@ fn with_source_path(
         (Some(Value::Object(table)), Some(second)) => table.contains_key(second),
         (table, _) => table.is_some(),
     };
+    let is_inherited = is_in(shared.get(first)) && !is_in(job_keys.get(first));
     if error.field.is_empty() {
         error.field = format!("jobs.{key}");
-    } else if is_in(job_keys.get(first)) || !is_in(shared.get(first)) {
+    } else if !is_inherited {
         error = error.nested_in(&format!("jobs.{key}"));
     }
     error
@@ -178,14 +184,13 @@ fn with_source_path(
 /// Moves dependencies by job ID into the spec. A number in `after` is an ID unless the file has a job with that key.
 fn resolve_id_dependencies(mut job: WorkflowJob, keys: &Map<String, Value>) -> WorkflowJob {
     let spec = Arc::make_mut(&mut job.spec);
-    job.after.retain(|NamedDependency { name, when }| {
-        let id = name.parse().ok().filter(|_| !keys.contains_key(name));
-        let dependency = |id| JobDependency {
-            job: JobId(id),
-            when: *when,
-        };
-        spec.starts.after.extend(id.map(dependency));
-        id.is_none()
-    });
+    for NamedDependency { name, when } in std::mem::take(&mut job.after) {
+        match name.parse().map(JobId) {
+            Ok(id) if !keys.contains_key(&name) => {
+                spec.starts.after.push(JobDependency { job: id, when })
+            }
+            _ => job.after.push(NamedDependency { name, when }),
+        }
+    }
     job
 }

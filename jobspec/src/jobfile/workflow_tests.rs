@@ -24,21 +24,22 @@ fn tables_are_merged_with_the_shared_ones() {
     let jobs = read(text).unwrap().jobs;
     let a = &jobs[0].spec;
     let b = &jobs[1].spec;
-    assert_eq!(
-        (a.env["DATA"].as_str(), a.env["LR"].as_str()),
-        ("full", "2")
-    );
+    assert_eq!(a.env["DATA"], "full");
+    assert_eq!(a.env["LR"], "2");
     assert_eq!((a.restart.max_restarts, a.restart.backoff_ms), (9, 1_000));
-    assert!(a.checkpoint.keep == 7 && a.checkpoint.watch.is_some());
+    assert_eq!(a.checkpoint.keep, 7);
+    assert!(a.checkpoint.watch.is_some());
     assert_eq!((a.min_workers(), b.min_workers()), (1, 2));
-    assert!(b.env.is_empty() && b.checkpoint.watch.is_none());
+    assert!(b.env.is_empty());
+    assert!(b.checkpoint.watch.is_none());
 }
 
 #[test]
 fn numeric_dependency_prefers_job_key_over_id() {
     let workflow = read("[jobs.1]\nafter = [2, '3:any', 'old']\n[jobs.2]").unwrap();
     let keys: Vec<&str> = workflow.jobs.iter().map(|job| job.key.as_str()).collect();
-    assert_eq!((workflow.name.as_str(), keys), ("night", vec!["2", "1"]));
+    assert_eq!(workflow.name, "night");
+    assert_eq!(keys, ["2", "1"]);
     let last = &workflow.jobs[1];
     let names: Vec<&str> = last.after.iter().map(|after| after.name.as_str()).collect();
     assert_eq!(names, ["2", "old"]);
@@ -48,8 +49,9 @@ fn numeric_dependency_prefers_job_key_over_id() {
 #[test]
 fn each_job_gets_a_distinct_secret() {
     let jobs = read("launcher = 'ray'\n[jobs.a]\n[jobs.b]").unwrap().jobs;
-    let [a, b] = [0, 1].map(|index| &jobs[index].spec.env["RAY_AUTH_TOKEN"]);
-    assert!(a != b && a.len() == 64);
+    let token = &jobs[0].spec.env["RAY_AUTH_TOKEN"];
+    assert_eq!(token.len(), 64);
+    assert_ne!(token, &jobs[1].spec.env["RAY_AUTH_TOKEN"]);
 }
 
 #[test]
@@ -77,10 +79,8 @@ fn errors_are_reported_once_at_their_source() {
         ),
     ] {
         let errors = read(text).unwrap_err();
-        assert!(
-            errors.len() == 1 && errors[0].contains(expected),
-            "{text}: {errors:?}"
-        );
+        assert_eq!(errors.len(), 1, "{text}: {errors:?}");
+        assert!(errors[0].contains(expected), "{text}: {errors:?}");
     }
 }
 
@@ -89,10 +89,8 @@ fn workflow_job_count_and_size_are_limited() {
     let link = |n: usize| format!("[jobs.j{n}]\nafter = 'j{}'\n", n + 1);
     let chain = |jobs: usize| String::from_iter((0..jobs).map(link));
     let jobs = read(&chain(10_000)).unwrap().jobs;
-    assert_eq!(
-        (jobs[0].key.as_str(), jobs[9_999].key.as_str()),
-        ("j9999", "j0")
-    );
+    assert_eq!(jobs[0].key, "j9999");
+    assert_eq!(jobs[9_999].key, "j0");
     assert!(read(&chain(10_001)).unwrap_err()[0].contains("10001 jobs"));
     let large = format!("env.X = '{}'\n{}", "x".repeat(20_000), chain(1_000));
     assert!(read(&large).unwrap_err()[0].contains("bytes"));
@@ -100,6 +98,7 @@ fn workflow_job_count_and_size_are_limited() {
 
 #[test]
 fn each_dependency_requires_matching_elements() {
+    // Returns the errors of two arrays, of which the second depends on the first element by element.
     let pair = |first: &str, second: &str| {
         let text = format!("[jobs.a]\n{first}\n[jobs.b]\nafter = 'a:each'\n{second}");
         read(&text).err().unwrap_or_default().concat()

@@ -1,8 +1,9 @@
 //! Renders a job as JSON, with its attempts, checkpoints and progress.
 
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, FinalOutcome, JobProgress, JobView,
-    NodeId, PastAttempt, TaskPhase, TaskRecord,
+    NodeId, PastAttempt, StepExit, StepRecord, TaskPhase, TaskRecord,
 };
 use serde_json::{Value, json};
 
@@ -56,6 +57,8 @@ pub fn summary(job: &JobView) -> Value {
 }
 
 fn base_summary(job: &JobView) -> Value {
+    let nodes = current_nodes(job).into_iter();
+    let metrics = job.metrics.iter();
     json!({
         "id": job.id.to_string(),
         "name": job.spec.name,
@@ -73,10 +76,10 @@ fn base_summary(job: &JobView) -> Value {
         "restarts": job.restarts,
         "workers": workers(job),
         "gpus": gpus(milligpu(job)),
-        "nodes": current_nodes(job).into_iter().map(|node| node_name(job, node)).collect::<Vec<_>>(),
+        "nodes": Value::from_iter(nodes.map(|node| node_name(job, node))),
         "step": job.progress.map(|progress| progress.step),
         "usage": usage_value(usage::total(job).as_ref()),
-        "figures": Value::from_iter(job.metrics.iter().map(|(name, metric)| (name.clone(), metric.value()))),
+        "figures": Value::from_iter(metrics.map(|(name, metric)| (name.clone(), metric.value()))),
         "workflow": job.spec.starts.workflow,
         "expected_start_at": job.expected.map(|expected| rfc3339(expected.at_ms)),
     })
@@ -87,24 +90,19 @@ pub fn full(job: &JobView) -> Value {
     let mut value = summary(job);
     value["labels"] = labels_value(&job.spec);
     value["spec"] = spec_value(&job.spec);
-    value["current_attempt"] = job
-        .attempt
-        .as_ref()
-        .map_or(Value::Null, |attempt| attempt_value(job, attempt));
-    value["past_attempts"] = job
-        .past
-        .iter()
-        .map(|past| past_attempt_value(job, past))
-        .collect();
+    let attempt = job.attempt.as_ref();
+    value["current_attempt"] = attempt.map(|attempt| attempt_value(job, attempt)).into();
+    value["past_attempts"] =
+        Value::from_iter(job.past.iter().map(|past| past_attempt_value(job, past)));
     value["checkpoints"] = job
         .checkpoints
         .iter()
         .map(|checkpoint| checkpoint_value(job, checkpoint))
         .collect();
-    value["progress"] = job.progress.as_ref().map_or(Value::Null, progress_value);
+    value["progress"] = job.progress.as_ref().map(progress_value).into();
     value["at_stake_ms"] = json!(job.restart_cost_ms);
-    let advice = usage::advice(job).into_iter();
-    value["better_request"] = advice
+    value["better_request"] = usage::advice(job)
+        .into_iter()
         .map(|advice| json!({ "key": advice.key, "value": advice.value, "because": advice.reason }))
         .collect();
     value["saves_first"] = json!(job.checkpoints_first);
@@ -112,10 +110,10 @@ pub fn full(job: &JobView) -> Value {
     value
 }
 
-fn step_value(step: &berth_types::StepRecord) -> Value {
+fn step_value(step: &StepRecord) -> Value {
     let usage = step.exit.and_then(|exit| exit.usage);
     json!({
-        "number": (step.number != berth_types::slurm_job::SCRIPT_STEP).then_some(step.number),
+        "number": (step.number != SCRIPT_STEP).then_some(step.number),
         "attempt": step.epoch.0,
         "name": step.name,
         "workers": step.workers,
@@ -124,7 +122,7 @@ fn step_value(step: &berth_types::StepRecord) -> Value {
         "gpus": step.gpus,
         "started_at": rfc3339(step.started_ms),
         "ended_at": step.ended_ms.map(rfc3339),
-        "exit_code": step.exit.map(berth_types::StepExit::shell_code),
+        "exit_code": step.exit.map(StepExit::shell_code),
         "timed_out": step.exit.is_some_and(|exit| exit.timed_out),
         "cpu_seconds": usage.map(|usage| seconds(usage.cpu_ms)),
         "memory_peak_bytes": usage.map(|usage| usage.mem_peak_bytes),
@@ -182,11 +180,7 @@ fn task_value(job: &JobView, task: &TaskRecord) -> Value {
 }
 
 fn past_attempt_value(job: &JobView, past: &PastAttempt) -> Value {
-    let nodes: Vec<String> = past
-        .nodes
-        .iter()
-        .map(|&node| node_name(job, node))
-        .collect();
+    let nodes = Value::from_iter(past.nodes.iter().map(|&node| node_name(job, node)));
     let outcome = match &past.end {
         AttemptEnd::NotStarted { .. } => json!({ "kind": "not_started", "exit_code": null }),
         AttemptEnd::GpuFault { node, gpu, .. } => {

@@ -28,25 +28,31 @@ pub(super) fn spec_value(spec: &ServiceSpec) -> Value {
     })
 }
 
+fn replica_value(replica: &ReplicaView) -> Value {
+    json!({
+        "id": replica.job.to_string(),
+        "state": replica.state.name(),
+        "node": replica.node,
+        "address": replica.address,
+        "open": replica.open,
+        "reason_text": replica.text,
+    })
+}
+
 pub(super) fn view_value(view: &ServiceView) -> Value {
-    let replica_value = |replica: &ReplicaView| {
-        json!({
-            "id": replica.job.to_string(),
-            "state": replica.state.name(),
-            "node": replica.node,
-            "address": replica.address,
-            "open": replica.open,
-            "reason_text": replica.text,
-        })
-    };
-    let traffic = view.traffic.map(|traffic| json!({ "seconds": seconds(traffic.span_ms), "requests": traffic.requests, "missed": traffic.missed, "held": traffic.held }));
+    let restart_cause = &view.last_restart_cause;
     json!({
         "wanted": view.desired,
         "ready": view.ready().count(),
         "replicas": Vec::from_iter(view.replicas.iter().map(replica_value)),
         "models": view.models,
         "urls": view.urls,
-        "traffic": traffic,
-        "last_restart_cause": Some(&view.last_restart_cause).filter(|cause| !cause.is_empty()),
+        "traffic": view.traffic.map(|traffic| json!({
+            "seconds": seconds(traffic.span_ms),
+            "requests": traffic.requests,
+            "missed": traffic.missed,
+            "held": traffic.held,
+        })),
+        "last_restart_cause": (!restart_cause.is_empty()).then_some(restart_cause),
     })
 }

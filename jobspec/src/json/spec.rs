@@ -1,9 +1,11 @@
 //! Renders a job spec as JSON.
 
 use berth_types::notifications::{NotifySettings, webhook_origin};
+use berth_types::pods::JobPods;
 use berth_types::{
-    AllocationKind, ArraySpec, BatchSpec, GpuBinding, GroupSpec, JobSpec, LostNodePolicy,
-    SubmitContext, TopologyScope, UnmetDependencyAction, WorkflowJob,
+    AllocationKind, ArraySpec, BatchSpec, CheckpointSpec, GpuBinding, GradientCompression,
+    GroupSpec, JobSpec, LostNodePolicy, RestartSpec, ServiceProbe, SubmitContext, TopologyScope,
+    UnmetDependencyAction, WorkflowJob,
 };
 use serde_json::{Value, json};
 
@@ -12,8 +14,8 @@ use crate::timestamp::rfc3339;
 
 pub fn spec_value(spec: &JobSpec) -> Value {
     let groups: Vec<Value> = spec.groups.iter().map(group_value).collect();
-    let limit = (spec.time_limit_ms > 0).then(|| seconds(spec.time_limit_ms));
-    let watch = spec.checkpoint.watch.as_ref();
+    let dependencies = spec.starts.after.iter();
+    let after = dependencies.map(|after| format!("{}:{}", after.job, after.when.name()));
     let mut value = json!({
         "name": spec.name,
         "user": spec.user,
@@ -22,31 +24,21 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         "groups": groups,
         "env": spec.env,
         "work_dir": spec.work_dir,
-        "checkpoint": {
-            "dir": spec.checkpoint.dir,
-            "keep": spec.checkpoint.keep,
-            "every_seconds": spec.checkpoint.every_ms.map(seconds),
-            "grace_seconds": spec.checkpoint.grace_ms.map(seconds),
-            "copies": spec.checkpoint.copies,
-            "watch": watch.map(|watch| &watch.pattern),
-            "complete": watch.map(|watch| &watch.complete).filter(|file| !file.is_empty()),
-            "resume": spec.checkpoint.resume,
-            "from_jobs": spec.checkpoint.inherits.as_ref().map(|inherited| Vec::from_iter(inherited.from_jobs.iter().map(ToString::to_string))),
-        },
+        "checkpoint": checkpoint_value(&spec.checkpoint),
         "restart": restart_value(&spec.restart),
-        "time_limit_seconds": limit,
+        "time_limit_seconds": (spec.time_limit_ms > 0).then(|| seconds(spec.time_limit_ms)),
         "expected_seconds": (spec.expected_ms > 0).then(|| seconds(spec.expected_ms)),
         "grace_seconds": seconds(spec.grace_ms),
         "start_now": spec.start_now,
         "labels": labels_value(spec),
         "speculation": spec.speculation,
         "borrow": spec.borrow,
-        "gradient_compression": spec.gradient_compression.map(berth_types::GradientCompression::name),
+        "gradient_compression": spec.gradient_compression.map(GradientCompression::name),
         "share_gpus": spec.share_gpus,
         "notify": spec.notify.as_deref().map(notify_value),
         "service": spec.service.as_deref().map(super::service::spec_value),
         "array": spec.array.as_deref().map(array_value),
-        "after": spec.starts.after.iter().map(|dependency| format!("{}:{}", dependency.job, dependency.when.name())).collect::<Vec<_>>(),
+        "after": Vec::from_iter(after),
         "if_unmet": match spec.starts.unmet {
             UnmetDependencyAction::End => "end",
             UnmetDependencyAction::Hold => "hold",
@@ -80,7 +72,26 @@ pub fn spec_value(spec: &JobSpec) -> Value {
     value
 }
 
-fn restart_value(restart: &berth_types::RestartSpec) -> Value {
+fn checkpoint_value(checkpoint: &CheckpointSpec) -> Value {
+    let watch = checkpoint.watch.as_ref();
+    let from_jobs = checkpoint
+        .inherits
+        .as_ref()
+        .map(|inherited| Vec::from_iter(inherited.from_jobs.iter().map(ToString::to_string)));
+    json!({
+        "dir": checkpoint.dir,
+        "keep": checkpoint.keep,
+        "every_seconds": checkpoint.every_ms.map(seconds),
+        "grace_seconds": checkpoint.grace_ms.map(seconds),
+        "copies": checkpoint.copies,
+        "watch": watch.map(|watch| &watch.pattern),
+        "complete": watch.map(|watch| &watch.complete).filter(|file| !file.is_empty()),
+        "resume": checkpoint.resume,
+        "from_jobs": from_jobs,
+    })
+}
+
+fn restart_value(restart: &RestartSpec) -> Value {
     json!({
         "max_restarts": restart.max_restarts,
         "backoff_seconds": seconds(restart.backoff_ms),
@@ -102,11 +113,9 @@ fn restart_value(restart: &berth_types::RestartSpec) -> Value {
 pub fn job_value(job: &WorkflowJob) -> Value {
     let mut value = spec_value(&job.spec);
     if let Some(after) = value["after"].as_array_mut() {
-        let named = job.after.iter();
-        after
-            .extend(named.map(|dependency| {
-                format!("{}:{}", dependency.name, dependency.when.name()).into()
-            }));
+        for dependency in &job.after {
+            after.push(format!("{}:{}", dependency.name, dependency.when.name()).into());
+        }
     }
     value
 }
@@ -193,8 +202,8 @@ fn group_value(group: &GroupSpec) -> Value {
 
 fn role_value(group: &GroupSpec) -> Option<Value> {
     let role = group.role.as_ref()?;
-    let probe = |probe: &berth_types::ServiceProbe| match probe {
-        berth_types::ServiceProbe::Port => json!("port"),
+    let probe = |probe: &ServiceProbe| match probe {
+        ServiceProbe::Port => json!("port"),
         other => super::service::probe_value(other),
     };
     Some(json!({
@@ -227,7 +236,7 @@ fn environment_value(spec: &JobSpec) -> Option<Value> {
     }))
 }
 
-fn pods_value(pods: &berth_types::pods::JobPods) -> Value {
+fn pods_value(pods: &JobPods) -> Value {
     let members = pods
         .members
         .iter()

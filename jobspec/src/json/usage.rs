@@ -10,18 +10,20 @@ pub fn usage_value(usage: Option<&MeasuredUsage>) -> Value {
     let Some(usage) = usage.filter(|usage| **usage != MeasuredUsage::default()) else {
         return Value::Null;
     };
-    let has_memory = usage.gpu_mem_read_ms > 0;
+    let non_zero = |amount: u64| (amount > 0).then_some(amount);
+    let has_gpu_memory = usage.gpu_mem_read_ms > 0;
+    let has_cpu = usage.task_ms > 0;
     json!({
         "gpu_utilisation": usage.utilisation(),
         "gpu_utilisation_peak": (usage.read_ms > 0).then(|| f64::from(usage.peak_pct) / 100.0),
         "gpu_utilisation_shared": usage.shared_utilisation(),
         "gpu_seconds_read": seconds(usage.read_ms.saturating_add(usage.shared_read_ms)),
         "gpu_memory_mean_bytes": usage.gpu_mem_mean_bytes(),
-        "gpu_memory_peak_bytes": has_memory.then_some(usage.gpu_mem_peak_bytes),
-        "gpu_memory_total_bytes": (usage.gpu_mem_total_bytes > 0).then_some(usage.gpu_mem_total_bytes),
-        "gpu_energy_joules": (usage.energy_mj > 0).then(|| usage.energy_mj as f64 / 1000.0),
-        "cpu_seconds": (usage.task_ms > 0).then(|| seconds(usage.cpu_ms)),
-        "cpu_seconds_held": (usage.task_ms > 0).then(|| seconds(usage.held_cpu_ms)),
-        "memory_peak_bytes": (usage.mem_peak_bytes > 0).then_some(usage.mem_peak_bytes),
+        "gpu_memory_peak_bytes": has_gpu_memory.then_some(usage.gpu_mem_peak_bytes),
+        "gpu_memory_total_bytes": non_zero(usage.gpu_mem_total_bytes),
+        "gpu_energy_joules": non_zero(usage.energy_mj).map(|mj| mj as f64 / 1000.0),
+        "cpu_seconds": has_cpu.then(|| seconds(usage.cpu_ms)),
+        "cpu_seconds_held": has_cpu.then(|| seconds(usage.held_cpu_ms)),
+        "memory_peak_bytes": non_zero(usage.mem_peak_bytes),
     })
 }

@@ -1,5 +1,8 @@
 //! Applies a launcher to a job spec: for a role, or for a job submitted without a job file, as over gRPC.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use berth_types::{GroupSpec, JobSpec, ValidationError};
 use serde_json::{Value, json};
 
@@ -10,9 +13,10 @@ use crate::jobfile::{SubmitterContext, read_keys};
 
 /// Copies each listed field from the launcher if the launcher sets it and the job still has the default.
 macro_rules! fill_defaults {
-    ($own:expr, $set:expr, $unset:expr, $default:expr; $($($field:ident).+),* $(,)?) => {$(
-        if $set.$($field).+ != $unset.$($field).+ && $own.$($field).+ == $default.$($field).+ {
-            $own.$($field).+.clone_from(&$set.$($field).+);
+    ($target:expr, $launcher:expr, $baseline:expr, $default:expr; $($($field:ident).+),* $(,)?) => {$(
+        let launcher_sets_it = $launcher.$($field).+ != $baseline.$($field).+;
+        if launcher_sets_it && $target.$($field).+ == $default.$($field).+ {
+            $target.$($field).+.clone_from(&$launcher.$($field).+);
         }
     )*};
 }
@@ -29,23 +33,19 @@ pub fn apply_launcher(
     key: u128,
     job: &str,
 ) -> Result<(), Vec<ValidationError>> {
-    let file =
-        LauncherFile::parse(name, text).map_err(|e| vec![invalid_launcher_error("its file", &e)]);
-    let result = file.and_then(|file| {
-        apply_launcher_file(
-            spec,
-            group,
-            &file,
-            &derive_secret(&format!("{key:032x}"), job),
-        )
-    });
+    let secret = derive_secret(&format!("{key:032x}"), job);
+    let result = match LauncherFile::parse(name, text) {
+        Ok(file) => apply_launcher_file(spec, group, &file, &secret),
+        Err(error) => Err(vec![invalid_launcher_error("its file", &error)]),
+    };
     result.map_err(|errors| match group {
-        Some(index) => errors
-            .into_iter()
-            .map(|error| error.nested_in(&format!("groups[{index}]")))
-            .collect(),
+        Some(index) => nest_errors(errors, &format!("groups[{index}]")),
         None => errors,
     })
+}
+
+fn nest_errors(errors: Vec<ValidationError>, parent: &str) -> Vec<ValidationError> {
+    errors.into_iter().map(|e| e.nested_in(parent)).collect()
 }
 
 pub(crate) fn apply_launcher_file(
@@ -61,31 +61,26 @@ pub(crate) fn apply_launcher_file(
         return Ok(());
     };
     if from_launcher.tasks.allocation {
+        let message = "it takes all workers of a job";
         let hint = "for MPI in one group, use the launcher `pmix` or `pmi`";
-        return Err(vec![ValidationError::new(
-            "launcher",
-            "it takes all workers of a job",
-            hint,
-        )]);
+        return Err(vec![ValidationError::new("launcher", message, hint)]);
     }
+
     if let Some(group) = spec.groups.get_mut(index) {
-        let role = std::sync::Arc::make_mut(group.role.get_or_insert_default());
+        let role = Arc::make_mut(group.role.get_or_insert_default());
         role.launcher = Some(file.template());
-        for (name, value) in std::mem::take(&mut from_launcher.env) {
+        for (name, mut value) in std::mem::take(&mut from_launcher.env) {
+            if value == SECRET_PLACEHOLDER {
+                secret.clone_into(&mut value);
+            }
             if !spec.env.contains_key(&name) {
-                role.env
-                    .entry(name)
-                    .or_insert(if value == SECRET_PLACEHOLDER {
-                        secret.to_owned()
-                    } else {
-                        value
-                    });
+                role.env.entry(name).or_insert(value);
             }
         }
         // The job's dashboard is at the first port of rank 0.
-        from_launcher.dashboard = from_launcher
-            .dashboard
-            .filter(|_| index == 0 && role.ready.is_none());
+        if index != 0 || role.ready.is_some() {
+            from_launcher.dashboard = None;
+        }
     }
     from_launcher.groups[0].gang = true;
     apply_defaults(spec, group, &from_launcher, &baseline);
@@ -97,15 +92,12 @@ fn read_launcher_job(
     spec: &JobSpec,
     file: &LauncherFile,
 ) -> Result<(JobSpec, JobSpec), Vec<ValidationError>> {
+    let directory = spec.origin.as_ref().map_or("/", |origin| &origin.directory);
     let submitter = SubmitterContext {
         user: String::new(),
         job_name: String::new(),
-        directory: spec
-            .origin
-            .as_ref()
-            .map_or("/", |origin| &origin.directory)
-            .into(),
-        now: std::time::Duration::ZERO,
+        directory: directory.into(),
+        now: Duration::ZERO,
         env_var: &|_| None,
         secret_seed: String::new(),
         launchers: LauncherRegistry::default(),
@@ -115,21 +107,13 @@ fn read_launcher_job(
     let mut errors = Vec::new();
     let (from_launcher, _) = read_keys(&Value::Object(file.job.clone()), &submitter, &mut errors);
     let (baseline, _) = read_keys(&json!({}), &submitter, &mut errors);
-    if let Some(key) = ["after", "begin"]
-        .iter()
-        .find(|key| file.job.contains_key(**key))
-    {
-        errors.push(ValidationError::new(
-            *key,
-            "needs a job file",
-            "set it in `starts`",
-        ));
+    let is_set = |key: &&str| file.job.contains_key(*key);
+    if let Some(key) = ["after", "begin"].into_iter().find(is_set) {
+        let hint = "set it in `starts`";
+        errors.push(ValidationError::new(key, "needs a job file", hint));
     }
     if !errors.is_empty() {
-        return Err(errors
-            .into_iter()
-            .map(|error| error.nested_in("launcher.job"))
-            .collect());
+        return Err(nest_errors(errors, "launcher.job"));
     }
     Ok((from_launcher, baseline))
 }
@@ -144,11 +128,15 @@ fn apply_defaults(
 ) {
     let default = JobSpec::default();
     fill_defaults!(spec, from_launcher, baseline, default;
-        queue, priority, work_dir, time_limit_ms, expected_ms, grace_ms, start_now, speculation, array, ends_with, setup, dashboard,
-        share_gpus, service, notify, borrow, preemptible, gradient_compression, restart.standby, restart.requeue, accounting,
-        checkpoint.dir, checkpoint.keep, checkpoint.every_ms, checkpoint.grace_ms, checkpoint.copies, checkpoint.watch, checkpoint.resume,
-        restart.max_restarts, restart.backoff_ms, restart.on_lost_node, restart.hang_timeout_ms, restart.cure_slow,
-        restart.after_time_limit, restart.change_gpu_type, starts.unmet, starts.one_at_a_time, starts.held, starts.one_of, starts.delay_ms,
+        queue, priority, work_dir, time_limit_ms, expected_ms, grace_ms, start_now, speculation,
+        array, ends_with, setup, dashboard, share_gpus, service, notify, borrow, preemptible,
+        gradient_compression, accounting,
+        checkpoint.dir, checkpoint.keep, checkpoint.every_ms, checkpoint.grace_ms,
+        checkpoint.copies, checkpoint.watch, checkpoint.resume,
+        restart.standby, restart.requeue, restart.max_restarts, restart.backoff_ms,
+        restart.on_lost_node, restart.hang_timeout_ms, restart.cure_slow,
+        restart.after_time_limit, restart.change_gpu_type,
+        starts.unmet, starts.one_at_a_time, starts.held, starts.one_of, starts.delay_ms,
         tasks.gpu_binding, tasks.without_slurm, tasks.signal, tasks.allocation,
     );
     for (name, value) in &from_launcher.env {
@@ -157,23 +145,22 @@ fn apply_defaults(
             .or_insert_with(|| value.clone());
     }
     let job_labels = std::mem::take(&mut spec.labels);
-    spec.labels = from_launcher
-        .labels
-        .clone()
-        .into_iter()
-        .chain(job_labels)
-        .collect();
-    let from_launcher = &from_launcher.groups[0];
-    let baseline = &baseline.groups[0];
-    let default = GroupSpec::default();
+    let launcher_labels = from_launcher.labels.clone();
+    spec.labels = launcher_labels.into_iter().chain(job_labels).collect();
+
+    let default_group = GroupSpec::default();
     for (index, group) in spec.groups.iter_mut().enumerate() {
-        if only.map_or(group.has_own_world(), |only| only != index) {
+        let is_launched = match only {
+            Some(only) => index == only,
+            None => !group.has_own_world(),
+        };
+        if !is_launched {
             continue;
         }
-        fill_defaults!(group, from_launcher, baseline, default;
+        fill_defaults!(group, from_launcher.groups[0], baseline.groups[0], default_group;
             min_workers, max_workers, sizes, gang, node_labels, nodes, exclude_nodes, within,
-            resources.milligpu, resources.millicpu, resources.mem_bytes, resources.gpu_types, resources.gpu_mem_bytes, resources.ports,
-            resources.per_node, resources.counted, layout,
+            resources.milligpu, resources.millicpu, resources.mem_bytes, resources.gpu_types,
+            resources.gpu_mem_bytes, resources.ports, resources.per_node, resources.counted, layout,
         );
     }
 }

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
-use crate::jobfile::keys;
+use crate::jobfile::keys::{JOB, KeySpec, RESOURCES, SHORT_FORM};
 
 /// A value in `[job.env]` that is replaced by a per-job secret.
 pub(super) const SECRET_PLACEHOLDER: &str = "{secret}";
@@ -46,18 +46,15 @@ impl LauncherFile {
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, String> {
         let text = crate::jobfile::decode(text.as_bytes())?;
         let mut file: Self = toml::from_str(&text).map_err(|e| e.to_string())?;
-        let is_job_key = |name: &String| keys::JOB.iter().any(|key| key.name == name);
-        if let Some(name) = file.job.keys().find(|name| !is_job_key(name)) {
-            return Err(format!("[job] has `{name}`, which is no key of a job file"));
+        if let Some(key) = file.job.keys().find(|key| !declares(JOB, key)) {
+            return Err(format!("[job] has `{key}`, which is no key of a job file"));
         }
-        if let Some(name) = file
-            .job
-            .keys()
-            .find(|name| FORBIDDEN_KEYS.contains(&name.as_str()))
-        {
-            return Err(format!("[job] has `{name}`, which only a job file sets"));
+        let is_forbidden = |key: &&String| FORBIDDEN_KEYS.contains(&key.as_str());
+        if let Some(key) = file.job.keys().find(is_forbidden) {
+            return Err(format!("[job] has `{key}`, which only a job file sets"));
         }
-        if file.first.is_empty() && !(file.each.is_empty() && file.ready.is_empty()) {
+        let needs_first = !file.each.is_empty() || !file.ready.is_empty();
+        if needs_first && file.first.is_empty() {
             return Err("`each` and `ready` belong to `first`, which is not there".to_owned());
         }
         name.clone_into(&mut file.name);
@@ -72,27 +69,10 @@ impl LauncherFile {
         };
         let has_groups = table.contains_key("groups");
         for (name, value) in &self.job {
-            let has_name = |key: &&keys::KeySpec| key.name == name;
-            if !has_groups || !keys::SHORT_FORM.iter().any(|key| has_name(&key)) {
+            if !has_groups || !declares(SHORT_FORM, name) {
                 insert_default(table, name, value);
-                continue;
-            }
-            let groups = table.get_mut("groups").and_then(Value::as_array_mut);
-            for group in groups
-                .into_iter()
-                .flatten()
-                .filter_map(Value::as_object_mut)
-                .filter(|group| !has_own_world(group))
-            {
-                if !keys::RESOURCES.iter().any(|key| has_name(&key)) {
-                    insert_default(group, name, value);
-                    continue;
-                }
-                let resources = group.entry("resources");
-                let resources = resources.or_insert_with(|| Value::Object(Map::new()));
-                if let Some(resources) = resources.as_object_mut() {
-                    insert_default(resources, name, value);
-                }
+            } else if let Some(Value::Array(groups)) = table.get_mut("groups") {
+                insert_group_default(groups, name, value);
             }
         }
         job
@@ -102,10 +82,8 @@ impl LauncherFile {
     pub(crate) fn attach(&self, spec: &mut JobSpec, secret: &str) {
         let env = self.job.get("env").and_then(Value::as_object);
         for name in env.into_iter().flat_map(Map::keys) {
-            if let Some(value) = spec
-                .env
-                .get_mut(name)
-                .filter(|value| *value == SECRET_PLACEHOLDER)
+            if let Some(value) = spec.env.get_mut(name)
+                && *value == SECRET_PLACEHOLDER
             {
                 secret.clone_into(value);
             }
@@ -127,21 +105,37 @@ impl LauncherFile {
     }
 }
 
+fn declares(keys: &[KeySpec], name: &str) -> bool {
+    keys.iter().any(|key| key.name == name)
+}
+
+/// Inserts a default into each group that the job's launcher starts, or into its `resources` if it belongs there.
+fn insert_group_default(groups: &mut [Value], name: &str, value: &Value) {
+    let tables = groups.iter_mut().filter_map(Value::as_object_mut);
+    for group in tables.filter(|group| !has_own_world(group)) {
+        if declares(RESOURCES, name) {
+            let resources = group.entry("resources").or_insert(Map::new().into());
+            if let Value::Object(resources) = resources {
+                insert_default(resources, name, value);
+            }
+        } else {
+            insert_default(group, name, value);
+        }
+    }
+}
+
 /// True for a group that the job's launcher does not start.
 fn has_own_world(group: &Map<String, Value>) -> bool {
-    let by_default = group.contains_key("launcher") || group.contains_key("ready");
-    group
-        .get("world")
-        .map_or(by_default, |world| world == "group")
+    match group.get("world") {
+        Some(world) => world == "group",
+        None => group.contains_key("launcher") || group.contains_key("ready"),
+    }
 }
 
 pub(super) fn invalid_launcher_error(file: &str, error: &str) -> ValidationError {
     let message = format!("{file} cannot be used: {}", error.trim_end());
-    ValidationError::new(
-        "launcher",
-        message,
-        "`berth launchers show ray` is an example",
-    )
+    let hint = "`berth launchers show ray` is an example";
+    ValidationError::new("launcher", message, hint)
 }
 
 /// Derives the secret of the job with the key `job`. Repeating a submission with the same seed gives the same secret.
@@ -149,19 +143,19 @@ pub(crate) fn derive_secret(seed: &str, job: &str) -> String {
     let hash = Sha256::new()
         .chain_update(seed)
         .chain_update([0])
-        .chain_update(job);
-    hash.finalize()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+        .chain_update(job)
+        .finalize();
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Inserts `value` unless the key is already set. Tables are merged recursively.
 fn insert_default(table: &mut Map<String, Value>, name: &str, value: &Value) {
     match (table.get_mut(name), value) {
-        (None, _) => _ = table.insert(name.to_owned(), value.clone()),
-        (Some(Value::Object(existing)), Value::Object(value)) => {
-            for (name, value) in value {
+        (None, _) => {
+            table.insert(name.to_owned(), value.clone());
+        }
+        (Some(Value::Object(existing)), Value::Object(defaults)) => {
+            for (name, value) in defaults {
                 insert_default(existing, name, value);
             }
         }

@@ -1,10 +1,11 @@
-//! Launchers: small files that describe how a framework starts on the workers of a job. `docs/reference/launchers.md` has their keys.
+//! Launchers: small files that describe how a framework starts on the workers of a job. `docs/reference/launchers.md`
+//! has their keys.
 
 mod apply;
 mod file;
+// The tests run the scripts that launchers generate.
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-// the tests run the scripts that launchers generate
 mod tests;
 
 use std::path::{Path, PathBuf};
@@ -54,6 +55,18 @@ pub struct LauncherSource {
 }
 
 impl LauncherSource {
+    fn read(file: PathBuf, files: &dyn SubmitterFiles) -> Result<Self, ValidationError> {
+        let text = files.read(&file).map_err(|error| {
+            let hint = "a relative path starts at the job file's directory";
+            ValidationError::new("launcher", format!("{}: {error}", file.display()), hint)
+        })?;
+        Ok(Self {
+            name: file.file_stem().unwrap_or_default().display().to_string(),
+            file: Some(file),
+            text,
+        })
+    }
+
     /// The launcher's `about` line, or its parse error.
     pub fn description(&self) -> String {
         match LauncherFile::parse(&self.name, &self.text) {
@@ -82,8 +95,7 @@ impl LauncherRegistry {
         let mut sources: Vec<LauncherSource> = Vec::new();
         for directory in &self.directories {
             for file in files.list(directory) {
-                let name = file.file_stem().and_then(|name| name.to_str());
-                if let Some(name) = name
+                if let Some(name) = file.file_stem().and_then(|stem| stem.to_str())
                     && file.extension().is_some_and(|e| e == "toml")
                     && !sources.iter().any(|source| source.name == name)
                     && let Ok(text) = files.read(&file)
@@ -117,31 +129,18 @@ impl LauncherRegistry {
         files: &dyn SubmitterFiles,
     ) -> Result<LauncherSource, ValidationError> {
         if name.contains('/') || name.to_ascii_lowercase().ends_with(".toml") {
-            let file = directory.join(name);
-            return match files.read(&file) {
-                Ok(text) => Ok(LauncherSource {
-                    name: file.file_stem().unwrap_or_default().display().to_string(),
-                    file: Some(file),
-                    text,
-                }),
-                Err(error) => {
-                    let message = format!("{}: {error}", file.display());
-                    let hint = "a relative path starts at the job file's directory";
-                    Err(ValidationError::new("launcher", message, hint))
-                }
-            };
+            return LauncherSource::read(directory.join(name), files);
         }
-        let sources = self.all(files);
-        let names: Vec<String> = sources.iter().map(|source| source.name.clone()).collect();
-        let source = sources.into_iter().find(|source| source.name == name);
-        source.ok_or_else(|| {
-            let hint = match closest_match(name, names.iter().map(String::as_str)) {
-                Some(name) => format!("did you mean `{name}`? `berth launchers` lists them all"),
-                None => "`berth launchers` lists them".to_owned(),
-            };
-            let message = format!("there is no launcher `{}`", name.escape_debug());
-            ValidationError::new("launcher", message, hint)
-        })
+        let mut sources = self.all(files);
+        if let Some(index) = sources.iter().position(|source| source.name == name) {
+            return Ok(sources.swap_remove(index));
+        }
+        let hint = match closest_match(name, sources.iter().map(|source| source.name.as_str())) {
+            Some(closest) => format!("did you mean `{closest}`? `berth launchers` lists them all"),
+            None => "`berth launchers` lists them".to_owned(),
+        };
+        let message = format!("there is no launcher `{}`", name.escape_debug());
+        Err(ValidationError::new("launcher", message, hint))
     }
 
     /// Finds and parses a launcher.

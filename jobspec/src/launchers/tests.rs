@@ -1,5 +1,7 @@
 //! Tests the built-in launchers, and the loading of custom ones.
-use std::collections::BTreeMap;
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
 
@@ -47,35 +49,31 @@ fn read_with_built_ins(job: Value) -> JobSpec {
 
 /// Runs a worker's script with stub programs that print their arguments, and returns its output.
 fn run_worker(spec: &JobSpec, env: &[(&str, &str)]) -> String {
+    let parameters = spec.array.as_ref().map(|array| array.parameter_map(0));
     let instance = berth_template::JobInstance {
         id: JobId(1),
         element: None,
-        parameters: &spec
-            .array
-            .as_ref()
-            .map(|a| a.parameter_map(0))
-            .unwrap_or_default(),
+        parameters: &parameters.unwrap_or_default(),
     };
     let filled = berth_template::expand_job(spec, instance);
     let command = &filled.commands[0];
+
     let dir = tempfile::tempdir().unwrap();
-    let mut variables: BTreeMap<&str, &str> = env.iter().copied().collect();
-    let path = format!("{}:/usr/bin:/bin", dir.path().display());
-    variables.insert("PATH", &path);
     let task_dir = dir.path().display().to_string();
-    variables.insert("BERTH_TASK_DIR", &task_dir);
     for program in ["torchrun", "deepspeed", "mpirun", "python3"] {
         let file = dir.path().join(program);
         let text = "#!/bin/sh\necho \"$(basename $0)\" \"$@\"\n";
         std::fs::write(&file, text).unwrap();
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(&file, mode).unwrap();
+        std::fs::set_permissions(&file, Permissions::from_mode(0o755)).unwrap();
     }
+
     let output = Command::new(&command[0])
         .args(&command[1..])
         .env_clear()
         .envs(&filled.env)
-        .envs(variables)
+        .envs(env.iter().copied())
+        .env("PATH", format!("{task_dir}:/usr/bin:/bin"))
+        .env("BERTH_TASK_DIR", &task_dir)
         .output()
         .unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -87,17 +85,15 @@ fn run_worker(spec: &JobSpec, env: &[(&str, &str)]) -> String {
 
 #[test]
 fn built_in_launchers_are_valid() {
-    for source in LauncherRegistry::default().all(&DiskFiles) {
+    let sources = LauncherRegistry::default().all(&DiskFiles);
+    assert_eq!(sources.len(), BUILT_IN.len());
+    for source in sources {
         let launcher = LauncherFile::parse(&source.name, &source.text);
         assert!(launcher.is_ok(), "{}: {launcher:?}", source.name);
         read_with_built_ins(
             json!({ "launcher": source.name, "command": "train.py", "workers": 2, "gpus": 1 }),
         );
     }
-    assert_eq!(
-        LauncherRegistry::default().all(&DiskFiles).len(),
-        BUILT_IN.len()
-    );
 }
 
 #[test]
@@ -117,15 +113,10 @@ fn leading_python_or_torchrun_is_dropped_from_command() {
     ] {
         let job = json!({ "launcher": "torchrun", "command": command, "workers": 2, "gpus": 4 });
         let output = run_worker(&read_with_built_ins(job), &env);
-        assert!(
-            output
-                .starts_with("torchrun --nnodes=2 --node-rank=1 --master-addr=h --master-port=9 "),
-            "{output}"
-        );
-        assert!(
-            output.ends_with("--nproc-per-node=4 train.py --name a b\n"),
-            "{output}"
-        );
+        let start = "torchrun --nnodes=2 --node-rank=1 --master-addr=h --master-port=9 ";
+        let end = "--nproc-per-node=4 train.py --name a b\n";
+        assert!(output.starts_with(start), "{output}");
+        assert!(output.ends_with(end), "{output}");
     }
 }
 
@@ -133,15 +124,14 @@ fn leading_python_or_torchrun_is_dropped_from_command() {
 fn deepspeed_receives_its_workers_gpus() {
     let job = json!({ "launcher": "deepspeed", "command": "train.py", "workers": 2, "gpus": 2 });
     let spec = read_with_built_ins(job);
-    let mut env = [("WORLD_SIZE", "2"), ("RANK", "1"), ("BERTH_GPUS", "4,5")];
-    let output = run_worker(&spec, &env);
+    let env = |gpus: &'static str| [("WORLD_SIZE", "2"), ("RANK", "1"), ("BERTH_GPUS", gpus)];
+    let output = run_worker(&spec, &env("4,5"));
     assert!(
         output.contains("--include worker-0:0,1@worker-1:4,5 --no_ssh"),
         "{output}"
     );
-    env[2].1 = "MIG-a,MIG-b";
-    let output = run_worker(&spec, &env);
-    // {"worker-0":["0","1"],"worker-1":["MIG-a","MIG-b"]}
+    let output = run_worker(&spec, &env("MIG-a,MIG-b"));
+    // Base64 of {"worker-0":["0","1"],"worker-1":["MIG-a","MIG-b"]}.
     let world = "eyJ3b3JrZXItMCI6WyIwIiwiMSJdLCJ3b3JrZXItMSI6WyJNSUctYSIsIk1JRy1iIl19";
     assert!(
         output.contains(&format!("--world_info {world} ")),
@@ -165,9 +155,11 @@ fn head_worker_becomes_a_separate_group() {
     assert_eq!(spec.groups[1].resources.ports, 3);
     assert_eq!(spec.dashboard, Some(1));
     assert_eq!(spec.env["RAY_AUTH_TOKEN"], derive_secret("a secret", ""));
+
+    // Without a command, the head only serves.
     let alone = read_with_built_ins(json!({ "launcher": "ray" }));
     assert_eq!(alone.groups.len(), 1);
-    assert!(alone.groups[0].command.is_empty(), "it only serves");
+    assert!(alone.groups[0].command.is_empty());
 }
 
 #[test]
@@ -199,9 +191,7 @@ fn job_file_overrides_launcher_defaults() {
 #[test]
 fn custom_launchers_are_loaded_and_their_errors_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let launchers = || LauncherRegistry {
-        directories: vec![dir.path().to_owned()],
-    };
+    let launchers = || LauncherRegistry::new(vec![dir.path().to_owned()]);
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     write(
         "greet.toml",
@@ -221,11 +211,8 @@ fn custom_launchers_are_loaded_and_their_errors_reported() {
         ("./none.toml", "none.toml"),
     ] {
         let error = read(launchers(), job(name)).unwrap_err().remove(0);
-        let message = error.to_string();
-        assert!(
-            error.field == "launcher" && message.contains(expected),
-            "{message}"
-        );
+        assert_eq!(error.field, "launcher");
+        assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
@@ -257,19 +244,19 @@ fn parameters_with_common_names_pass_through_launcher() {
 #[test]
 fn launcher_gives_same_spec_with_and_without_job_file() {
     for source in LauncherRegistry::default().all(&DiskFiles) {
-        let job = json!({ "command": "train.py", "workers": 3, "gpus": 1, "env": { "A": "1" } });
+        let mut job =
+            json!({ "command": "train.py", "workers": 3, "gpus": 1, "env": { "A": "1" } });
         let mut applied = read_with_built_ins(job.clone());
         apply_launcher(&mut applied, None, &source.name, &source.text, 7, "").unwrap();
         applied.split_off_head();
-        let mut job = job;
+
         job["launcher"] = source.name.clone().into();
         let mut from_file = read_with_built_ins(job);
-        for value in from_file
-            .env
-            .values_mut()
-            .filter(|v| **v == derive_secret("a secret", ""))
-        {
-            *value = derive_secret(&format!("{:032x}", 7), "");
+        // Only the secrets differ: without a job file, their seed is the submission's key.
+        for value in from_file.env.values_mut() {
+            if *value == derive_secret("a secret", "") {
+                *value = derive_secret(&format!("{:032x}", 7), "");
+            }
         }
         assert_eq!(applied, from_file, "{}", source.name);
     }

@@ -49,7 +49,9 @@ pub struct HostLink<B> {
     was_ready: bool,
     is_legacy_host: bool,
     is_cancelled: bool,
+    /// The program and its time limit in milliseconds.
     begin: Option<(B, u64)>,
+    /// The terminal's rows and columns.
     size: Option<(u32, u32)>,
     /// Input that the program has not read, by offset.
     input: VecDeque<(u64, Vec<u8>)>,
@@ -129,7 +131,9 @@ impl<B: Clone> HostLink<B> {
             }
             LinkRequest::Signal(number) => {
                 self.signals.push(number);
-                self.sent_signals += usize::from(self.is_ready);
+                if self.is_ready {
+                    self.sent_signals += 1;
+                }
                 ToStepHost::Signal(number)
             }
             LinkRequest::Cancel => {
@@ -137,13 +141,16 @@ impl<B: Clone> HostLink<B> {
                 return self.cancel();
             }
         };
-        Vec::from_iter(self.is_ready.then_some(LinkEffect::Send(message)))
+        if !self.is_ready {
+            return Vec::new();
+        }
+        vec![LinkEffect::Send(message)]
     }
 
     pub fn on_message(&mut self, message: FromStepHost) -> Vec<LinkEffect<B>> {
         match message {
             FromStepHost::Ready {
-                input_acked: typed,
+                input_acked,
                 begun,
                 signals,
             } => {
@@ -151,7 +158,7 @@ impl<B: Clone> HostLink<B> {
                 self.was_ready = true;
                 self.refused_since_ms = None;
                 self.is_legacy_host = signals.is_none();
-                self.on_read(typed);
+                self.on_read(input_acked);
                 if self.is_cancelled {
                     self.cancel()
                 } else {
@@ -160,10 +167,8 @@ impl<B: Clone> HostLink<B> {
             }
             FromStepHost::Output(output) => {
                 let end = output.offset.saturating_add(output.data.len() as u64);
-                let mut effects = vec![LinkEffect::Print(
-                    skip_received(output.data, output.offset, self.printed_bytes),
-                    output.is_stderr,
-                )];
+                let data = skip_received(output.data, output.offset, self.printed_bytes);
+                let mut effects = vec![LinkEffect::Print(data, output.is_stderr)];
                 self.printed_bytes = self.printed_bytes.max(end);
                 if self.printed_bytes - self.acknowledged_bytes >= ACK_INTERVAL_BYTES {
                     self.acknowledged_bytes = self.printed_bytes;
@@ -183,47 +188,45 @@ impl<B: Clone> HostLink<B> {
     }
 
     fn resend_missed(&mut self, begun: bool, signals: Option<u64>) -> Vec<LinkEffect<B>> {
-        let begin = self.begin.clone().filter(|_| !begun);
-        let mut messages =
-            Vec::from_iter(begin.map(|(program, limit_ms)| ToStepHost::Begin(program, limit_ms)));
-        messages.extend(
-            self.size
-                .map(|(rows, columns)| ToStepHost::Resize(rows, columns)),
-        );
-        messages.extend(
-            self.input
-                .iter()
-                .cloned()
-                .map(|(offset, data)| ToStepHost::Input {
-                    offset,
-                    data,
-                    is_last: false,
-                }),
-        );
-        messages.extend(self.is_input_closed.then(|| self.end_of_input()));
+        let mut messages = Vec::new();
+        if !begun && let Some((program, limit_ms)) = self.begin.clone() {
+            messages.push(ToStepHost::Begin(program, limit_ms));
+        }
+        if let Some((rows, columns)) = self.size {
+            messages.push(ToStepHost::Resize(rows, columns));
+        }
+        for (offset, data) in self.input.iter().cloned() {
+            messages.push(ToStepHost::Input {
+                offset,
+                data,
+                is_last: false,
+            });
+        }
+        if self.is_input_closed {
+            messages.push(self.end_of_input());
+        }
+        // An older host reports no count, so assume that every signal sent has arrived.
         let arrived = signals
             .and_then(|count| usize::try_from(count).ok())
             .unwrap_or(self.sent_signals);
-        messages.extend(
-            self.signals
-                .iter()
-                .skip(arrived)
-                .copied()
-                .map(ToStepHost::Signal),
-        );
+        for &signal in self.signals.iter().skip(arrived) {
+            messages.push(ToStepHost::Signal(signal));
+        }
         self.sent_signals = self.signals.len();
         messages.into_iter().map(LinkEffect::Send).collect()
     }
 
     fn cancel(&self) -> Vec<LinkEffect<B>> {
-        match (self.is_ready, self.is_legacy_host) {
-            (false, _) => Vec::new(),
-            (true, false) => vec![LinkEffect::Send(ToStepHost::Abandon)],
+        if !self.is_ready {
+            Vec::new()
+        } else if self.is_legacy_host {
             // An older host stops its program when the connection closes.
-            (true, true) => vec![
+            vec![
                 LinkEffect::Send(ToStepHost::ExitAck),
                 LinkEffect::Close(None),
-            ],
+            ]
+        } else {
+            vec![LinkEffect::Send(ToStepHost::Abandon)]
         }
     }
 

@@ -5,12 +5,18 @@ use berth_step::engine::{
     CloseReason, EngineConfig, EngineEffect, EngineInput, OnFailure, StepEngine, StepNotice,
     StepStartError,
 };
-use berth_step::host::{self, GUARDED_TIMEOUT_MS, SPOOL_BYTES, StepHost};
-use berth_step::link::{self, HostLink, LinkRequest};
+use berth_step::host::{GUARDED_TIMEOUT_MS, HostEffect, HostInput, SPOOL_BYTES, StepHost};
+use berth_step::link::{HostLink, LinkEffect, LinkRequest};
 use berth_step::{KILL_GRACE_MS, SIGKILL, SIGTERM};
 use berth_types::{ApiError, ErrorKind, StepExit};
 
 const DAY_MS: u64 = 86_400_000;
+const WITH_LEADER: bool = true;
+const NO_LEADER: bool = false;
+const GUARDED: bool = true;
+const UNGUARDED: bool = false;
+const CURRENT_HOST: bool = true;
+const LEGACY_HOST: bool = false;
 
 /// A running host whose caller's connection has closed.
 fn disconnected_host(guarded: bool, limit_ms: u64) -> StepHost {
@@ -23,9 +29,9 @@ fn disconnected_host(guarded: bool, limit_ms: u64) -> StepHost {
         ToStepHost::Begin((), limit_ms),
         ToStepHost::CallerDisconnected,
     ] {
-        host.step(0, host::HostInput::Message(message));
+        host.step(0, HostInput::Message(message));
     }
-    host.step::<()>(0, host::HostInput::Disconnected);
+    host.step::<()>(0, HostInput::Disconnected);
     host
 }
 
@@ -34,13 +40,10 @@ fn next_timer_effect(
     host: &mut StepHost,
     until_ms: u64,
     has_leader: bool,
-) -> Option<(u64, host::HostEffect<()>)> {
+) -> Option<(u64, HostEffect<()>)> {
     loop {
         let now_ms = host.due_ms().filter(|due| *due <= until_ms)?;
-        if let Some(effect) = host
-            .step(now_ms, host::HostInput::Tick { has_leader })
-            .pop()
-        {
+        if let Some(effect) = host.step(now_ms, HostInput::Tick { has_leader }).pop() {
             return Some((now_ms, effect));
         }
     }
@@ -48,32 +51,32 @@ fn next_timer_effect(
 
 #[test]
 fn reconnect_timeout_runs_only_with_leader() {
-    let mut host = disconnected_host(true, 0);
-    assert_eq!(next_timer_effect(&mut host, DAY_MS, false), None);
+    let mut host = disconnected_host(GUARDED, 0);
+    assert_eq!(next_timer_effect(&mut host, DAY_MS, NO_LEADER), None);
     assert_eq!(
-        next_timer_effect(&mut host, 2 * DAY_MS, true),
-        Some((DAY_MS + GUARDED_TIMEOUT_MS, host::HostEffect::Stop))
+        next_timer_effect(&mut host, 2 * DAY_MS, WITH_LEADER),
+        Some((DAY_MS + GUARDED_TIMEOUT_MS, HostEffect::Stop))
     );
     assert_eq!(
-        next_timer_effect(&mut disconnected_host(false, 0), DAY_MS, true),
-        Some((5_000, host::HostEffect::Stop))
+        next_timer_effect(&mut disconnected_host(UNGUARDED, 0), DAY_MS, WITH_LEADER),
+        Some((5_000, HostEffect::Stop))
     );
 }
 
 #[test]
 fn time_limit_applies_without_masters_and_exit_waits_for_caller() {
-    let mut host = disconnected_host(true, 60_000);
+    let mut host = disconnected_host(GUARDED, 60_000);
     assert_eq!(
-        next_timer_effect(&mut host, DAY_MS, false),
-        Some((60_000, host::HostEffect::Stop))
+        next_timer_effect(&mut host, DAY_MS, NO_LEADER),
+        Some((60_000, HostEffect::Stop))
     );
     assert_eq!(
-        next_timer_effect(&mut host, DAY_MS, false),
-        Some((60_000 + KILL_GRACE_MS, host::HostEffect::Signal(SIGKILL)))
+        next_timer_effect(&mut host, DAY_MS, NO_LEADER),
+        Some((60_000 + KILL_GRACE_MS, HostEffect::Signal(SIGKILL)))
     );
-    host.step::<()>(100_000, host::HostInput::Exited(137, String::new()));
-    assert_eq!(next_timer_effect(&mut host, DAY_MS, false), None);
-    let resume = host::HostInput::Message(HostLink::<()>::default().resume());
+    host.step::<()>(100_000, HostInput::Exited(137, String::new()));
+    assert_eq!(next_timer_effect(&mut host, DAY_MS, NO_LEADER), None);
+    let resume = HostInput::Message(HostLink::<()>::default().resume());
     let ended = ProgramExit {
         code: 137,
         timed_out: true,
@@ -81,16 +84,16 @@ fn time_limit_applies_without_masters_and_exit_waits_for_caller() {
     };
     assert_eq!(
         host.step(DAY_MS, resume).pop(),
-        Some(host::HostEffect::Send(FromStepHost::Exited(ended)))
+        Some(HostEffect::Send(FromStepHost::Exited(ended)))
     );
 }
 
 #[test]
 fn output_spool_is_bounded_and_cleared_on_abandon() {
-    let mut host = disconnected_host(true, 0);
+    let mut host = disconnected_host(GUARDED, 0);
     let mut bytes = 0;
     while host.has_spool_space() && bytes < 2 * SPOOL_BYTES {
-        host.step::<()>(0, host::HostInput::Printed(vec![0; 100], false));
+        host.step::<()>(0, HostInput::Printed(vec![0; 100], false));
         bytes += 100;
     }
     assert!(
@@ -98,8 +101,8 @@ fn output_spool_is_bounded_and_cleared_on_abandon() {
         "{bytes}"
     );
     assert_eq!(
-        host.step::<()>(0, host::HostInput::Message(ToStepHost::Abandon)),
-        [host::HostEffect::Stop]
+        host.step::<()>(0, HostInput::Message(ToStepHost::Abandon)),
+        [HostEffect::Stop]
     );
     assert!(host.has_spool_space());
 }
@@ -121,12 +124,11 @@ fn link_gives_up_only_on_error_response() {
             begun: true,
             signals: Some(0),
         });
-        assert!(link.on_broken(0, None, true) && link.on_broken(DAY_MS, None, true));
-        assert_eq!(
-            [1, 2].map(|days| link.on_broken(days * DAY_MS, Some(&error), true)),
-            [retries_first, retries_later],
-            "{reason}"
-        );
+        assert!(link.on_broken(0, None, true));
+        assert!(link.on_broken(DAY_MS, None, true));
+        let mut retries_at = |now_ms| link.on_broken(now_ms, Some(&error), true);
+        assert_eq!(retries_at(DAY_MS), retries_first, "{reason}");
+        assert_eq!(retries_at(2 * DAY_MS), retries_later, "{reason}");
     }
 }
 
@@ -144,7 +146,7 @@ fn legacy_host_gets_no_duplicate_signal() {
     link.on_request(LinkRequest::Signal(12));
     assert_eq!(
         link.on_message(ready),
-        [link::LinkEffect::Send(ToStepHost::Signal(12))]
+        [LinkEffect::Send(ToStepHost::Signal(12))]
     );
 }
 
@@ -167,7 +169,7 @@ fn placing_engine(config: EngineConfig) -> StepEngine {
 
 fn running_engine(config: EngineConfig, enforces_limit: bool) -> StepEngine {
     let mut engine = placing_engine(config);
-    assert_eq!(engine.step(0, EngineInput::Ready(0, true)), []);
+    assert_eq!(engine.step(0, EngineInput::Ready(0, CURRENT_HOST)), []);
     assert_eq!(
         engine.step(0, EngineInput::Ready(1, enforces_limit)),
         [EngineEffect::RecordBegin]
@@ -180,13 +182,11 @@ fn running_engine(config: EngineConfig, enforces_limit: bool) -> StepEngine {
 }
 
 fn ended(host: usize, code: i32) -> EngineInput {
-    EngineInput::Closed(
-        host,
-        CloseReason::Ended(ProgramExit {
-            code,
-            ..ProgramExit::default()
-        }),
-    )
+    let exit = ProgramExit {
+        code,
+        ..ProgramExit::default()
+    };
+    EngineInput::Closed(host, CloseReason::Ended(exit))
 }
 
 #[test]
@@ -214,19 +214,13 @@ fn task_failure_follows_on_failure_setting() {
         (OnFailure::Stop, true, 9),
         (OnFailure::StopWithFirstExit, true, 3),
     ] {
-        let mut engine = running_engine(
-            EngineConfig {
-                on_failure,
-                ..EngineConfig::default()
-            },
-            true,
-        );
-        assert_eq!(
-            engine
-                .step(0, ended(0, 3))
-                .contains(&EngineEffect::Signal(SIGTERM)),
-            stops
-        );
+        let config = EngineConfig {
+            on_failure,
+            ..EngineConfig::default()
+        };
+        let mut engine = running_engine(config, CURRENT_HOST);
+        let effects = engine.step(0, ended(0, 3));
+        assert_eq!(effects.contains(&EngineEffect::Signal(SIGTERM)), stops);
         assert_eq!(
             engine.step(0, ended(1, 9)).pop(),
             Some(EngineEffect::RecordEnd(StepExit::from_code(code)))
@@ -240,10 +234,8 @@ fn caller_enforces_time_limit_only_for_legacy_hosts() {
         time_limit_ms: 60_000,
         ..EngineConfig::default()
     };
-    assert_eq!(running_engine(config.clone(), true).due_ms(), None);
-    let effects = running_engine(config, false).step(60_000, EngineInput::Tick);
-    assert!(
-        effects.contains(&EngineEffect::Notify(StepNotice::TimedOut))
-            && effects.contains(&EngineEffect::Signal(SIGTERM))
-    );
+    assert_eq!(running_engine(config.clone(), CURRENT_HOST).due_ms(), None);
+    let effects = running_engine(config, LEGACY_HOST).step(60_000, EngineInput::Tick);
+    assert!(effects.contains(&EngineEffect::Notify(StepNotice::TimedOut)));
+    assert!(effects.contains(&EngineEffect::Signal(SIGTERM)));
 }

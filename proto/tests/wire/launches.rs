@@ -6,6 +6,8 @@ use berth_proto::{MAX_RESPONSE_BYTES, v1};
 use berth_types::{Epoch, GpuShare, JobId, LostNodePolicy, Rank, TaskKey};
 use prost::Message;
 
+const MAX_PART_BYTES: usize = 8 << 20;
+
 fn key(job: u64, rank: u32) -> TaskKey {
     TaskKey {
         job: JobId(job),
@@ -57,13 +59,12 @@ fn tasks(job: u64, count: u32) -> Vec<LaunchTask> {
 
 /// Returns the encoded size and decoded content of each message that an agent receives.
 fn send_in_parts(directive: &Directive, supports_groups: bool) -> Vec<(usize, Directive)> {
-    let parts = DirectiveParts::new(directive.clone(), supports_groups);
-    parts
+    DirectiveParts::new(directive.clone(), supports_groups)
         .map(|part| {
             let bytes = part.encode_to_vec();
-            let decoded = v1::Directive::decode(bytes.as_slice()).expect("it was just encoded");
+            let decoded = v1::Directive::decode(bytes.as_slice()).expect("valid protobuf");
             assert!(supports_groups || decoded.launch_groups.is_empty());
-            (bytes.len(), decoded.try_into().expect("it is sound"))
+            (bytes.len(), decoded.try_into().expect("a valid directive"))
         })
         .collect()
 }
@@ -92,7 +93,7 @@ fn large_gang_stays_below_message_limit() {
     let unsplit_len = v1::Directive::from(&directive).encoded_len();
     assert!(
         unsplit_len > MAX_RESPONSE_BYTES,
-        "one message would be refused"
+        "the fixture must not fit into one message"
     );
     for supports_groups in [false, true] {
         let parts = send_in_parts(&directive, supports_groups);
@@ -100,18 +101,15 @@ fn large_gang_stays_below_message_limit() {
         let mut received = Vec::new();
         let last = parts.len() - 1;
         for (index, (bytes, part)) in parts.into_iter().enumerate() {
-            assert!(bytes < 8 << 20, "{bytes} bytes");
+            assert!(bytes < MAX_PART_BYTES, "{bytes} bytes");
             assert_eq!((part.cluster_id, part.term, part.applied), (7, 3, 9));
             assert_eq!(part.lease_ms, 8_000);
-            assert_eq!(part.stop.is_empty(), index != 0, "what ends goes first");
+            assert_eq!(part.stop.is_empty(), index != 0, "stops are sent first");
             assert_eq!(part.forget.is_empty(), index != 0);
             assert_eq!(part.show_stacks.is_empty(), index != last);
             received.extend(part.launch);
         }
-        assert!(
-            received == directive.launch,
-            "all tasks, in order, as they were"
-        );
+        assert!(received == directive.launch, "tasks changed in transit");
     }
 }
 
@@ -121,7 +119,8 @@ fn directive_with_many_jobs_is_split() {
     let directive = directive(jobs.collect());
     for supports_groups in [false, true] {
         let parts = send_in_parts(&directive, supports_groups);
-        assert!(parts.len() > 1 && parts.iter().all(|(bytes, _)| *bytes < 8 << 20));
+        assert!(parts.len() > 1);
+        assert!(parts.iter().all(|(bytes, _)| *bytes < MAX_PART_BYTES));
         let received = parts.into_iter().flat_map(|(_, part)| part.launch);
         assert!(received.eq(directive.launch.iter().cloned()));
     }

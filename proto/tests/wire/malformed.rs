@@ -7,13 +7,15 @@ use berth_proto::{DecodeError, v1};
 use berth_types::{Attempt, JobView, NodeSpec, NodeView, PolicyView, QueueView};
 use proptest::prelude::*;
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
+
+const UUID_V4: &str = "9b2b3c1e-8d0f-4c7e-9a51-0d6a1f4b8e11";
+const UUID_V7: &str = "01920000-0000-7000-8000-000000000001";
 
 fn error_field<T: std::fmt::Debug>(result: Result<T, DecodeError>) -> String {
-    let error = result.expect_err("it is malformed");
-    assert!(
-        !error.problem.is_empty() && !error.hint.is_empty(),
-        "{error:?}"
-    );
+    let error = result.expect_err("a malformed message was accepted");
+    assert!(!error.problem.is_empty(), "{error:?}");
+    assert!(!error.hint.is_empty(), "{error:?}");
     error.field
 }
 
@@ -25,7 +27,10 @@ fn submit(key: &str) -> v1::SubmitRequest {
     }
 }
 
-const UUID_V7: &str = "01920000-0000-7000-8000-000000000001";
+#[track_caller]
+fn assert_rejected(request: impl TryInto<Request, Error = DecodeError>, field: &str) {
+    assert_eq!(error_field(request.try_into()), field);
+}
 
 #[test]
 fn errors_name_the_field() {
@@ -37,60 +42,47 @@ fn errors_name_the_field() {
         on_lost_node: 99,
         ..v1::RestartSpec::default()
     };
-    let rule = v1::JobSpec {
+    let spec = v1::JobSpec {
         restart: Some(restart),
         ..v1::JobSpec::default()
     };
-    let bad_rule = v1::SubmitRequest {
-        spec: Some(Box::new(rule)),
+    let bad_restart = v1::SubmitRequest {
+        spec: Some(Box::new(spec)),
         ..submit(UUID_V7)
     };
-    let list = v1::ListJobsRequest {
-        states: vec![1, 99],
+    assert_rejected(submit(""), "key");
+    assert_rejected(submit("no-uuid"), "key");
+    assert_rejected(submit(UUID_V4), "key");
+    assert_rejected(no_spec, "spec");
+    assert_rejected(bad_restart, "spec.restart.on_lost_node");
+
+    let list = |states| v1::ListJobsRequest {
+        states,
         ..v1::ListJobsRequest::default()
     };
-    let unspecified = v1::ListJobsRequest {
-        states: vec![0],
-        ..v1::ListJobsRequest::default()
-    };
-    let add = |id, address: &str, replaces| v1::AddMasterRequest {
+    assert_rejected(list(vec![1, 99]), "states[1]");
+    assert_rejected(list(vec![0]), "states[0]");
+    assert_rejected(v1::GetNodeRequest::default(), "name");
+    assert_rejected(v1::DrainRequest::default(), "name");
+    assert_rejected(v1::FenceRequest::default(), "name");
+
+    let add_master = |id, address: &str, replaces| v1::AddMasterRequest {
         id,
         address: address.into(),
         replaces,
     };
-    let cases = [
-        (Request::try_from(submit("")), "key"),
-        (Request::try_from(submit("no-uuid")), "key"),
-        // A version 4 UUID.
-        (
-            Request::try_from(submit("9b2b3c1e-8d0f-4c7e-9a51-0d6a1f4b8e11")),
-            "key",
-        ),
-        (Request::try_from(no_spec), "spec"),
-        (Request::try_from(bad_rule), "spec.restart.on_lost_node"),
-        (Request::try_from(list), "states[1]"),
-        (Request::try_from(unspecified), "states[0]"),
-        (Request::try_from(v1::GetNodeRequest::default()), "name"),
-        (Request::try_from(v1::DrainRequest::default()), "name"),
-        (Request::try_from(v1::FenceRequest::default()), "name"),
-        (Request::try_from(add(0, "127.0.0.1:1", None)), "id"),
-        (Request::try_from(add(1, "127.0.0.1", None)), "address"),
-        (Request::try_from(add(1, ":80", None)), "address"),
-        (Request::try_from(add(1, "h:0", None)), "address"),
-        (Request::try_from(add(1, "h:99999", None)), "address"),
-        (Request::try_from(add(1, "h:1", Some(0))), "replaces"),
-        (Request::try_from(v1::RemoveMasterRequest { id: 0 }), "id"),
-        (
-            Request::try_from(&v1::LogsRequest {
-                stream: 9,
-                ..v1::LogsRequest::default()
-            }),
-            "stream",
-        ),
-    ];
-    for (result, expected) in cases {
-        assert_eq!(error_field(result), expected);
+    assert_rejected(add_master(0, "127.0.0.1:1", None), "id");
+    for address in ["127.0.0.1", ":80", "h:0", "h:99999"] {
+        assert_rejected(add_master(1, address, None), "address");
     }
+    assert_rejected(add_master(1, "h:1", Some(0)), "replaces");
+    assert_rejected(v1::RemoveMasterRequest { id: 0 }, "id");
+
+    let logs = v1::LogsRequest {
+        stream: 9,
+        ..v1::LogsRequest::default()
+    };
+    assert_rejected(&logs, "stream");
 }
 
 #[test]
@@ -99,39 +91,25 @@ fn rollout_errors_name_the_field() {
     let canary = v1::PolicyMode {
         mode: Some(Mode::Canary(Canary { jobs: None })),
     };
-    let change = v1::change_policy_request::Change::Mode(canary);
-    let canary = v1::ChangePolicyRequest {
-        change: Some(change),
+    let request = v1::ChangePolicyRequest {
+        change: Some(v1::change_policy_request::Change::Mode(canary)),
         ..v1::ChangePolicyRequest::default()
     };
-    let cases = [
-        (
-            Request::try_from(v1::ChangePolicyRequest::default()),
-            "change",
-        ),
-        (Request::try_from(canary), "canary.jobs"),
-    ];
-    for (result, expected) in cases {
-        assert_eq!(error_field(result), expected);
-    }
+    assert_rejected(v1::ChangePolicyRequest::default(), "change");
+    assert_rejected(request, "canary.jobs");
 }
 
 #[test]
 fn queue_errors_name_the_field() {
-    let both = v1::SetQueueRequest {
+    let limited_and_unlimited = v1::SetQueueRequest {
         name: "night".into(),
         limit_milligpu: Some(1),
         unlimited: true,
         ..v1::SetQueueRequest::default()
     };
-    let cases = [
-        (Request::try_from(v1::SetQueueRequest::default()), "name"),
-        (Request::try_from(v1::DeleteQueueRequest::default()), "name"),
-        (Request::try_from(both), "unlimited"),
-    ];
-    for (result, expected) in cases {
-        assert_eq!(error_field(result), expected);
-    }
+    assert_rejected(v1::SetQueueRequest::default(), "name");
+    assert_rejected(v1::DeleteQueueRequest::default(), "name");
+    assert_rejected(limited_and_unlimited, "unlimited");
 }
 
 #[test]
@@ -158,6 +136,7 @@ fn nested_errors_name_the_whole_path() {
         error_field(Attempt::try_from(attempt)),
         "tasks[0].placement.gpus[0].gpu"
     );
+
     let gpu = v1::GpuInfo {
         numa: 65_536,
         ..v1::GpuInfo::default()
@@ -181,6 +160,7 @@ fn nested_errors_name_the_whole_path() {
         error_field(NodeSpec::try_from(v1::NodeSpec::default())),
         "name"
     );
+
     let event = v1::TaskEvent { kind: None };
     let report = v1::AgentReport {
         full_inventory: false,
@@ -222,10 +202,10 @@ fn convert_all(bytes: &[u8]) {
 
 /// Generates well-formed fields with small tags, which prost accepts more often than random bytes.
 fn arbitrary_fields(depth: u32) -> BoxedStrategy<Vec<u8>> {
-    let varint = (1u8..24, any::<u64>()).prop_map(|(tag, n)| {
+    let varint = (1u8..24, any::<u64>()).prop_map(|(tag, value)| {
         let mut out = Vec::new();
-        prost::encoding::encode_varint(u64::from(tag) << 3, &mut out);
-        prost::encoding::encode_varint(n, &mut out);
+        encode_key(u32::from(tag), WireType::Varint, &mut out);
+        encode_varint(value, &mut out);
         out
     });
     let content = if depth == 0 {
@@ -235,8 +215,8 @@ fn arbitrary_fields(depth: u32) -> BoxedStrategy<Vec<u8>> {
     };
     let bytes = (1u8..24, content).prop_map(|(tag, content)| {
         let mut out = Vec::new();
-        prost::encoding::encode_varint(u64::from(tag) << 3 | 2, &mut out);
-        prost::encoding::encode_varint(content.len() as u64, &mut out);
+        encode_key(u32::from(tag), WireType::LengthDelimited, &mut out);
+        encode_varint(content.len() as u64, &mut out);
         out.extend(content);
         out
     });

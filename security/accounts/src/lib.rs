@@ -6,6 +6,5 @@
 mod nss;
 mod rules;
 
-pub use nss::{NSSWITCH_PATH, remote_source};
-pub use nss::{lookup_by_name, lookup_by_uid};
+pub use nss::{NSSWITCH_PATH, lookup_by_name, lookup_by_uid, remote_source};
 pub use rules::{AccountError, AccountRules};

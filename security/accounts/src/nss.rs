@@ -1,5 +1,6 @@
 //! Account lookups through the host's name service: files, LDAP, SSSD or any other source in `nsswitch.conf`.
 
+use std::collections::BTreeSet;
 use std::ffi::{CStr, CString};
 use std::io;
 use std::time::UNIX_EPOCH;
@@ -7,6 +8,8 @@ use std::time::UNIX_EPOCH;
 use berth_types::UnixAccount;
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 
+pub const NSSWITCH_PATH: &str = "/etc/nsswitch.conf";
+const REMOTE_SOURCES: [&str; 5] = ["sss", "ldap", "winbind", "nis", "oslogin"];
 const SHADOW_BUFFER_BYTES: usize = 16 << 10;
 const DAY_S: u64 = 86_400;
 
@@ -24,12 +27,14 @@ pub fn lookup_by_uid(uid: u32) -> io::Result<Option<UnixAccount>> {
 
 /// The sorted names of an account's groups; none if there is no such account.
 pub(crate) fn group_names(account: &str) -> io::Result<Vec<String>> {
-    let mut names = std::collections::BTreeSet::new();
-    for gid in lookup_by_name(account)?
-        .into_iter()
-        .flat_map(|account| account.groups)
-    {
-        names.extend(Group::from_gid(Gid::from_raw(gid))?.map(|group| group.name));
+    let Some(account) = lookup_by_name(account)? else {
+        return Ok(Vec::new());
+    };
+    let mut names = BTreeSet::new();
+    for gid in account.groups {
+        if let Some(group) = Group::from_gid(Gid::from_raw(gid))? {
+            names.insert(group.name);
+        }
     }
     Ok(Vec::from_iter(names))
 }
@@ -63,10 +68,11 @@ pub(crate) fn account_lock(name: &str) -> Option<AccountLock> {
         return Some(AccountLock::Expired);
     }
     // `!` alone is an account that never had a password, and logs in with keys.
-    (password.starts_with('!') && !password.trim_start_matches('!').is_empty())
-        .then_some(AccountLock::Password)
+    let is_locked = password.starts_with('!') && !password.trim_start_matches('!').is_empty();
+    is_locked.then_some(AccountLock::Password)
 }
 
+/// Returns the password hash, and the day since the epoch on which the account expires.
 #[allow(unsafe_code)]
 fn read_shadow_entry(name: &str) -> Option<(String, Option<u64>)> {
     let name = CString::new(name).ok()?;
@@ -89,14 +95,13 @@ fn read_shadow_entry(name: &str) -> Option<(String, Option<u64>)> {
     }
 }
 
-pub const NSSWITCH_PATH: &str = "/etc/nsswitch.conf";
-
 /// Returns the first `passwd` source in the text of `nsswitch.conf` that needs a daemon or the network.
 pub fn remote_source(nsswitch: &str) -> Option<&str> {
     let mut lines = nsswitch.lines().filter_map(|line| line.split('#').next());
     let sources = lines.find_map(|line| line.trim_start().strip_prefix("passwd:"))?;
-    let mut sources = sources.split_whitespace();
-    sources.find(|source| ["sss", "ldap", "winbind", "nis", "oslogin"].contains(source))
+    sources
+        .split_whitespace()
+        .find(|source| REMOTE_SOURCES.contains(source))
 }
 
 #[cfg(test)]

@@ -71,21 +71,7 @@ impl AccountRules {
         let found = nss::lookup_by_name(&name).map_err(|error| {
             AccountError::Unanswered(format!("the account `{name}` cannot be looked up: {error}"))
         })?;
-        let account = found.ok_or_else(|| {
-            let problem = format!("there is no account `{name}`");
-            let hint = format!(
-                "an admin makes it, or names another one for {user} in `account_rules.map`"
-            );
-            // A remote name service that is down also reports no such account.
-            match nss::remote_source(
-                &std::fs::read_to_string(nss::NSSWITCH_PATH).unwrap_or_default(),
-            ) {
-                Some(source) => AccountError::Unanswered(format!(
-                    "{problem}, or {source} does not answer: {hint}"
-                )),
-                None => AccountError::Denied(format!("{problem}: {hint}")),
-            }
-        })?;
+        let account = found.ok_or_else(|| missing_account_error(user, &name))?;
         self.check(&account)?;
         Ok(account)
     }
@@ -109,42 +95,35 @@ impl AccountRules {
                 "the account `{name}` {reason}"
             )))
         };
-        let lock = nss::account_lock(name);
         let is_system = *uid < self.min_uid || RESERVED_UIDS.contains(uid);
+        let is_allowed = self.allow.contains(name);
+        let has_no_login = shell.ends_with("/nologin") || shell.ends_with("/false");
         let unless = "unless an admin names it in `account_rules.allow`";
-        match lock {
+        match nss::account_lock(name) {
             // Passwords of system accounts are locked as a rule.
-            None | Some(AccountLock::Password) if is_system && self.allow.contains(name) => Ok(()),
+            None | Some(AccountLock::Password) if is_system && is_allowed => Ok(()),
             Some(AccountLock::Expired) => denied("has expired: ask an admin".to_owned()),
             _ if *uid == 0 => denied(format!("is root, which runs no tasks {unless}")),
             _ if is_system => denied(format!(
                 "is a system account (uid {uid}), which runs no tasks {unless}"
             )),
             Some(AccountLock::Password) => denied("is locked: ask an admin".to_owned()),
-            None if !self.allow.contains(name)
-                && (shell.ends_with("/nologin") || shell.ends_with("/false")) =>
-            {
-                denied(format!(
-                    "may not log in (its shell is {shell}), and runs no tasks {unless}"
-                ))
-            }
+            None if has_no_login && !is_allowed => denied(format!(
+                "may not log in (its shell is {shell}), and runs no tasks {unless}"
+            )),
             None => Ok(()),
         }
     }
 
     /// The users that `map` or `same_name` assigns to this account.
     pub fn users_of(&self, account: &str) -> Vec<String> {
-        let mapped = self
-            .map
-            .iter()
-            .filter(|(_, target)| *target == account)
-            .map(|(user, _)| user.as_str());
-        let namesake = (self.same_name && !self.map.contains_key(account)).then_some(account);
-        namesake
-            .into_iter()
-            .chain(mapped)
-            .map(str::to_owned)
-            .collect()
+        let mut users = Vec::new();
+        if self.same_name && !self.map.contains_key(account) {
+            users.push(account.to_owned());
+        }
+        let mapped = self.map.iter().filter(|(_, target)| *target == account);
+        users.extend(mapped.map(|(user, _)| user.clone()));
+        users
     }
 
     fn account_name(&self, user: &str) -> Result<String, AccountError> {
@@ -159,37 +138,43 @@ impl AccountRules {
     }
 }
 
+fn missing_account_error(user: &str, name: &str) -> AccountError {
+    let problem = format!("there is no account `{name}`");
+    let hint = format!("an admin makes it, or names another one for {user} in `account_rules.map`");
+    let nsswitch = std::fs::read_to_string(nss::NSSWITCH_PATH).unwrap_or_default();
+    // A remote name service that is down also reports no such account.
+    match nss::remote_source(&nsswitch) {
+        Some(source) => {
+            AccountError::Unanswered(format!("{problem}, or {source} does not answer: {hint}"))
+        }
+        None => AccountError::Denied(format!("{problem}: {hint}")),
+    }
+}
+
 /// The command exits 0 with a name, or 1 with a reason.
 fn run_mapping_command(command: &str, user: &str) -> Result<String, AccountError> {
-    let mut child = Command::new("timeout");
-    child
-        .args(["-s", "KILL", COMMAND_TIMEOUT_S, command, user])
-        .stdin(Stdio::null());
     let unanswered = |detail: String| {
         AccountError::Unanswered(format!(
             "{command} did not name the account of {user}: {detail}"
         ))
     };
-    let output = child
+    let output = Command::new("timeout")
+        .args(["-s", "KILL", COMMAND_TIMEOUT_S, command, user])
+        .stdin(Stdio::null())
         .output()
         .map_err(|error| unanswered(error.to_string()))?;
     let first_line = |bytes: &[u8]| {
-        String::from_utf8_lossy(bytes)
-            .lines()
-            .next()
-            .unwrap_or_default()
-            .trim()
-            .to_owned()
+        let text = String::from_utf8_lossy(bytes);
+        text.lines().next().unwrap_or_default().trim().to_owned()
     };
     let name = first_line(&output.stdout);
     let reason = first_line(&output.stderr);
     match output.status.code() {
         Some(0) if !name.is_empty() => Ok(name),
-        Some(0 | 1) => Err(AccountError::Denied(
-            format!("{command} gives {user} no account. {reason}")
-                .trim_end()
-                .to_owned(),
-        )),
+        Some(0 | 1) => {
+            let message = format!("{command} gives {user} no account. {reason}");
+            Err(AccountError::Denied(message.trim_end().to_owned()))
+        }
         _ => Err(unanswered(format!("{} {reason}", output.status))),
     }
 }
@@ -222,10 +207,8 @@ mod tests {
             (rules(Some("/bin/true"), true), "root", "Denied"),
             (rules(Some("/no/such/program"), true), "root", "Unanswered"),
         ] {
-            let actual = format!(
-                "{:?}",
-                rules.resolve_account(user).map(|account| account.uid)
-            );
+            let uid = rules.resolve_account(user).map(|account| account.uid);
+            let actual = format!("{uid:?}");
             assert!(actual.contains(expected), "{user} by {rules:?}: {actual}");
         }
     }

@@ -104,10 +104,8 @@ impl MasterAcceptor {
     /// expired.
     pub fn tick(&self, now_ms: u64) -> Result<(), TlsError> {
         self.registry.close_expired(now_ms);
-        if self
-            .dialler
-            .leaf()
-            .is_some_and(|leaf| leaf.renew_at_ms() > now_ms)
+        if let Some(leaf) = self.dialler.leaf()
+            && now_ms < leaf.renew_at_ms()
         {
             return Ok(());
         }
@@ -224,11 +222,12 @@ impl ConnectionRegistry {
         let mut state = self.lock();
         state.last_id += 1;
         let id = state.last_id;
-        let valid = leaf
-            .as_ref()
-            .filter(|leaf| !is_revoked(&state.revoked, leaf));
+        let expires_ms = match &leaf {
+            Some(leaf) if !is_revoked(&state.revoked, leaf) => leaf.not_after_ms,
+            _ => cutoff_ms,
+        };
         let connection = OpenConnection {
-            expires_ms: valid.map_or(cutoff_ms, |leaf| leaf.not_after_ms),
+            expires_ms,
             leaf,
             _close: close,
         };
@@ -257,12 +256,10 @@ impl ConnectionRegistry {
 
     fn set_revoked(&self, revoked: BTreeMap<CertIdentity, u64>) {
         let mut state = self.lock();
-        let must_close = |c: &OpenConnection| {
-            c.leaf
-                .as_ref()
-                .is_some_and(|leaf| is_revoked(&revoked, leaf))
-        };
-        state.connections.retain(|_, c| !must_close(c));
+        state.connections.retain(|_, connection| {
+            let leaf = connection.leaf.as_ref();
+            leaf.is_none_or(|leaf| !is_revoked(&revoked, leaf))
+        });
         state.revoked = revoked;
     }
 }
@@ -294,17 +291,14 @@ enum ConnectionStream {
 
 pub type IncomingConnections = ReceiverStream<io::Result<AcceptedConnection>>;
 
-/// Accepts connections until the stream is dropped: with TLS if there is an acceptor, and in the clear otherwise. Must be
-/// called within a tokio runtime.
+/// Accepts connections until the stream is dropped: with TLS if there is an acceptor, and in the clear otherwise. Must
+/// be called within a tokio runtime.
 pub fn incoming(
     listener: TcpListener,
     acceptor: Option<Arc<MasterAcceptor>>,
 ) -> IncomingConnections {
-    spawn_accept_loop(
-        listener,
-        acceptor.map_or(AcceptMode::Local, AcceptMode::Master),
-        None,
-    )
+    let mode = acceptor.map_or(AcceptMode::Local, AcceptMode::Master);
+    spawn_accept_loop(listener, mode, None)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -346,11 +340,8 @@ impl AcceptMode {
             AcceptMode::Local => {
                 let address = stream.peer_addr()?;
                 let uid = berth_host::peer_uid(stream.local_addr()?, address);
-                Ok(AcceptedConnection::local(
-                    ConnectionStream::Plain(stream),
-                    Some(address),
-                    uid,
-                ))
+                let stream = ConnectionStream::Plain(stream);
+                Ok(AcceptedConnection::local(stream, Some(address), uid))
             }
             AcceptMode::Master(acceptor) => acceptor.handshake(stream).await,
             AcceptMode::Node(acceptor) => acceptor.handshake(stream).await,
@@ -370,6 +361,7 @@ pub(crate) async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
 pub(crate) async fn reject_plain_http(mut stream: TcpStream) -> io::Result<TcpStream> {
     let mut first = [0];
     stream.peek(&mut first).await?;
+    // The first letter of GET or HEAD.
     if !matches!(first, [b'G' | b'H']) {
         return Ok(stream);
     }
@@ -406,8 +398,8 @@ async fn accept_loop(
     limits: Option<ConnectionLimits>,
     accepted: mpsc::Sender<io::Result<AcceptedConnection>>,
 ) {
-    let handshakes = limits.map_or(MAX_HANDSHAKES, |limits| limits.max_connections);
-    let handshakes = Arc::new(Semaphore::new(handshakes));
+    let max_permits = limits.map_or(MAX_HANDSHAKES, |limits| limits.max_connections);
+    let permits = Arc::new(Semaphore::new(max_permits));
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -421,19 +413,19 @@ async fn accept_loop(
             // The peer has already disconnected.
             continue;
         }
-        let Ok(permit) = Arc::clone(&handshakes).acquire_owned().await else {
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
             return;
         };
-        let mut permit = Some(permit);
         let accepted = accepted.clone();
         let mode = mode.clone();
         tokio::spawn(async move {
             let from = stream.peer_addr().ok();
             match timeout(HANDSHAKE_TIMEOUT, mode.handshake(stream)).await {
                 Ok(Ok(mut connection)) => {
+                    // With limits, the permit lasts as long as the connection. Otherwise it is released with this task.
                     if let Some(limits) = limits {
                         connection.deadline = Some(Box::pin(sleep(limits.max_age)));
-                        connection._permit = permit.take();
+                        connection._permit = Some(permit);
                     }
                     // The server may be gone.
                     let _ = accepted.send(Ok(connection)).await;
@@ -441,7 +433,6 @@ async fn accept_loop(
                 Ok(Err(error)) => tracing::info!(?from, %error, "a TLS handshake failed"),
                 Err(_) => tracing::info!(?from, "a TLS handshake took too long"),
             }
-            drop(permit);
         });
     }
 }
@@ -522,10 +513,8 @@ impl AsyncRead for AcceptedConnection {
         {
             self.closed = None;
             let message = "the certificate has ended or is revoked";
-            return Poll::Ready(Err(io::Error::new(
-                io::ErrorKind::ConnectionAborted,
-                message,
-            )));
+            let error = io::Error::new(io::ErrorKind::ConnectionAborted, message);
+            return Poll::Ready(Err(error));
         }
         self.check_deadline(cx)?;
         match &mut self.io {
@@ -617,15 +606,9 @@ mod tests {
                 // The client rejects the handshake.
                 drop(TlsAcceptor::from(config).accept(stream).await);
             });
-            let error = dialler
-                .connect(&address, HANDSHAKE_TIMEOUT)
-                .await
-                .unwrap_err();
-            assert!(
-                describe_failure(&error).ends_with(expected),
-                "{}",
-                describe_failure(&error)
-            );
+            let result = dialler.connect(&address, HANDSHAKE_TIMEOUT).await;
+            let message = describe_failure(&result.unwrap_err());
+            assert!(message.ends_with(expected), "{message}");
         }
     }
 }

@@ -8,6 +8,7 @@ use rcgen::{
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
     SerialNumber,
 };
+use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use time::OffsetDateTime;
@@ -19,19 +20,20 @@ use crate::{TlsError, files};
 pub(crate) const MASTER_DNS_NAME: &str = "master.berth";
 /// Name that other nodes verify in a node's certificate.
 pub(crate) const NODE_DNS_NAME: &str = "node.berth";
+const DAY_MS: u64 = 24 * 3_600_000;
 /// Ten years, because replacing the CA invalidates every certificate.
-const CA_LIFETIME_MS: u64 = 10 * 365 * 24 * 3_600_000;
+const CA_LIFETIME_MS: u64 = 10 * 365 * DAY_MS;
 /// A job's certificate is never renewed. It grants no access once the job has ended.
-const JOB_CERT_LIFETIME_MS: u64 = 2 * 365 * 24 * 3_600_000;
+const JOB_CERT_LIFETIME_MS: u64 = 2 * 365 * DAY_MS;
 /// How far certificates are backdated, in case the verifier's clock is behind or the issuing master's clock was ahead.
-pub(crate) const CLOCK_SKEW_MS: u64 = 2 * 24 * 3_600_000;
+pub(crate) const CLOCK_SKEW_MS: u64 = 2 * DAY_MS;
 
 /// Signs certificates and join tokens.
 pub struct CertAuthority {
     /// The signing certificate, followed by any other trusted CAs.
     pub(crate) certificates: Vec<CertificateDer<'static>>,
     issuer: Issuer<'static, KeyPair>,
-    pub(crate) token_key: ring::hmac::Key,
+    pub(crate) token_key: hmac::Key,
 }
 
 impl std::fmt::Debug for CertAuthority {
@@ -68,10 +70,10 @@ impl CertAuthority {
             return Err(TlsError::Certificate("there is no authority".to_owned()));
         };
         // Derive a separate token key from the CA key.
-        let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key.serialized_der());
-        let derived = ring::hmac::sign(&secret, b"berth join token 1");
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, key.serialized_der());
+        let derived = hmac::sign(&secret, b"berth join token 1");
         Ok(Self {
-            token_key: ring::hmac::Key::new(ring::hmac::HMAC_SHA256, derived.as_ref()),
+            token_key: hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()),
             issuer: Issuer::from_ca_cert_der(first, key)?,
             certificates,
         })
@@ -89,8 +91,7 @@ impl CertAuthority {
             hint,
         };
         let key = KeyPair::from_pem(&text).map_err(|_| invalid("holds no private key"))?;
-        let first = &certificates[0];
-        let (_, parsed) = x509_parser::parse_x509_certificate(first)
+        let (_, parsed) = x509_parser::parse_x509_certificate(&certificates[0])
             .map_err(|_| invalid("ca.pem beside it holds no certificate"))?;
         if parsed.public_key().raw != key.subject_public_key_info() {
             return Err(invalid("is not the key of ca.pem beside it"));
@@ -137,13 +138,8 @@ impl CertAuthority {
         let request = CertificateSigningRequestDer::from(request);
         let request = CertificateSigningRequestParams::from_der(&request)
             .map_err(|e| TlsError::Certificate(format!("the signing request: {e}")))?;
-        self.sign(
-            &request.public_key,
-            (identity, None),
-            serial,
-            now_ms,
-            until_ms,
-        )
+        let key = &request.public_key;
+        self.sign(key, identity, None, serial, now_ms, until_ms)
     }
 
     /// Issues a key and certificate without recording them in the Raft log: for a master itself, or for the first
@@ -155,8 +151,8 @@ impl CertAuthority {
         lifetime_ms: u64,
     ) -> Result<IssuedCert, TlsError> {
         let key = KeyPair::generate()?;
-        let until = now_ms.saturating_add(lifetime_ms);
-        let certificate = self.sign(&key, (identity, None), 0, now_ms, until)?;
+        let until_ms = now_ms.saturating_add(lifetime_ms);
+        let certificate = self.sign(&key, identity, None, 0, now_ms, until_ms)?;
         Ok(IssuedCert { certificate, key })
     }
 
@@ -168,45 +164,36 @@ impl CertAuthority {
         now_ms: u64,
     ) -> Result<[(&'static str, String); 2], TlsError> {
         let key = KeyPair::generate()?;
+        let until_ms = now_ms + JOB_CERT_LIFETIME_MS;
         // The maximum serial number, so that revoking a user does not affect their running jobs.
-        let certificate = self.sign(
-            &key,
-            (user, Some(job)),
-            u64::MAX,
-            now_ms,
-            now_ms + JOB_CERT_LIFETIME_MS,
-        )?;
+        let certificate = self.sign(&key, user, Some(job), u64::MAX, now_ms, until_ms)?;
+        let identity_pem = files::identity_pem(&certificate, &key);
         Ok([
             (files::CA_FILE, files::certificates_pem(&self.certificates)),
-            (
-                files::IDENTITY_FILE,
-                files::identity_pem(&certificate, &key),
-            ),
+            (files::IDENTITY_FILE, identity_pem),
         ])
     }
 
     fn sign(
         &self,
         key: &impl PublicKeyData,
-        (identity, job): (&CertIdentity, Option<JobId>),
+        identity: &CertIdentity,
+        job: Option<JobId>,
         serial: u64,
         now_ms: u64,
         until_ms: u64,
     ) -> Result<CertificateDer<'static>, TlsError> {
         let from_ms = now_ms.saturating_sub(CLOCK_SKEW_MS);
-        let lifetime_ms = until_ms.saturating_sub(now_ms);
-        let mut params = base_params(
-            identity.role.as_str(),
-            &identity.name,
-            from_ms,
-            lifetime_ms + CLOCK_SKEW_MS,
-        )?;
+        let lifetime_ms = until_ms.saturating_sub(now_ms) + CLOCK_SKEW_MS;
+        let mut params = base_params(identity.role.as_str(), &identity.name, from_ms, lifetime_ms)?;
         if let Some(job) = job {
             let unit = DnType::OrganizationalUnitName;
             params.distinguished_name.push(unit, job.0.to_string());
         }
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+
+        // Only masters and nodes may act as servers.
         let dns_name = match identity.role {
             AccessRole::Master => Some(MASTER_DNS_NAME),
             AccessRole::Node => Some(NODE_DNS_NAME),
@@ -258,7 +245,7 @@ fn serial_number(serial: u64) -> Result<SerialNumber, TlsError> {
         .fill(&mut bytes[..SERIAL_PREFIX_BYTES])
         .map_err(|_| TlsError::Random)?;
     // Keep the number positive and its length fixed.
-    bytes[0] = bytes[0] & 0x7f | 0x40;
+    bytes[0] = (bytes[0] & 0x7f) | 0x40;
     bytes[SERIAL_PREFIX_BYTES..].copy_from_slice(&serial.to_be_bytes());
     Ok(SerialNumber::from_slice(&bytes))
 }

@@ -40,6 +40,20 @@ pub(crate) enum TrustedUids {
     Owner(u32),
 }
 
+impl TrustedUids {
+    fn check(self, uid: u32) -> io::Result<()> {
+        let required = match self {
+            Self::System(min_uid) if uid >= min_uid => "a system account",
+            Self::Owner(owner) if uid != owner && uid != 0 => "the account of this agent",
+            Self::System(_) | Self::Owner(_) => return Ok(()),
+        };
+        let message = format!(
+            "what listens there runs as uid {uid}: without certificates, a master must run as root or {required}"
+        );
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct TlsCredentials {
     /// Directory of the certificate files; `None` on masters, whose certificate is in memory.
@@ -82,25 +96,22 @@ impl Dialler {
 
     /// Dials with the CA and identity in `dir`, which are reloaded whenever the files are replaced.
     pub fn from_dir(dir: &Path) -> Result<Self, TlsError> {
-        let loaded = Mutex::new(load(dir)?);
-        let dir = Some(dir.to_owned());
-        let tls = Some(Arc::new(TlsCredentials { dir, loaded }));
-        Ok(Self {
-            tls,
-            ..Self::default()
-        })
+        Ok(Self::with_tls(Some(dir.to_owned()), load(dir)?))
     }
 
     pub(crate) fn for_master(
         authority: &CertAuthority,
         signed: &IssuedCert,
     ) -> Result<Self, TlsError> {
-        let loaded = Mutex::new(master_credentials(authority, signed)?);
-        let tls = Some(Arc::new(TlsCredentials { dir: None, loaded }));
-        Ok(Self {
-            tls,
-            ..Self::default()
-        })
+        Ok(Self::with_tls(None, master_credentials(authority, signed)?))
+    }
+
+    fn with_tls(dir: Option<PathBuf>, loaded: LoadedCredentials) -> Self {
+        let loaded = Mutex::new(loaded);
+        Self {
+            tls: Some(Arc::new(TlsCredentials { dir, loaded })),
+            trusted_uids: None,
+        }
     }
 
     /// Installs a master's renewed certificate.
@@ -350,24 +361,11 @@ async fn dial_trusted_uid(uri: Uri, trusted: TrustedUids) -> io::Result<TokioIo<
     // Poll, because the peer's socket has an owner only once accepted, and a server that also speaks HTTP/1 sends
     // nothing before the client does.
     for pause_ms in [1, 2, 5, 20, 100, 400, 1_000] {
-        match berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?) {
-            Some(uid) => {
-                let required = match trusted {
-                    TrustedUids::System(min_uid) if uid >= min_uid => "a system account",
-                    TrustedUids::Owner(owner) if uid != owner && uid != 0 => {
-                        "the account of this agent"
-                    }
-                    TrustedUids::System(_) | TrustedUids::Owner(_) => {
-                        return Ok(TokioIo::new(stream));
-                    }
-                };
-                let message = format!(
-                    "what listens there runs as uid {uid}: without certificates, a master must run as root or {required}"
-                );
-                return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
-            }
-            None => tokio::time::sleep(Duration::from_millis(pause_ms)).await,
+        if let Some(uid) = berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?) {
+            trusted.check(uid)?;
+            return Ok(TokioIo::new(stream));
         }
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
     }
     Err(io::Error::other(
         "the kernel does not say who listens there",

@@ -45,8 +45,7 @@ impl From<tonic::Status> for TlsError {
     }
 }
 
-pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut error = error;
+pub(crate) fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
@@ -56,32 +55,28 @@ pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
 /// Describes a failed connection or call. The text is stable for as long as the cause stays the same.
 pub fn describe_failure(error: &(dyn std::error::Error + 'static)) -> String {
     let mut next = Some(error);
-    while let Some(error) = next {
+    while let Some(cause) = next {
         // `io::Error::source` skips the wrapped error itself.
-        let inner = error
-            .downcast_ref::<std::io::Error>()
-            .and_then(|e| e.get_ref());
-        let tls = error.downcast_ref().or_else(|| inner?.downcast_ref());
+        let io_error = cause.downcast_ref::<std::io::Error>();
+        let wrapped = io_error.and_then(std::io::Error::get_ref);
+        let tls = cause.downcast_ref().or_else(|| wrapped?.downcast_ref());
         if let Some(hint) = tls.and_then(clock_skew_hint) {
             return hint.to_owned();
         }
-        next = error.source();
+        next = cause.source();
     }
     root_cause(error)
 }
 
 /// Explains errors about a certificate's validity period, which may come from a wrong clock.
 fn clock_skew_hint(error: &rustls::Error) -> Option<&'static str> {
-    use rustls::{AlertDescription, CertificateError, Error};
+    use rustls::CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+    use rustls::{AlertDescription, Error};
     match error {
-        Error::InvalidCertificate(
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
-        ) => {
+        Error::InvalidCertificate(NotValidYet | NotValidYetContext { .. }) => {
             Some("by this machine's clock the master's certificate is not valid yet: set the clock")
         }
-        Error::InvalidCertificate(
-            CertificateError::Expired | CertificateError::ExpiredContext { .. },
-        ) => Some(
+        Error::InvalidCertificate(Expired | ExpiredContext { .. }) => Some(
             "by this machine's clock the master's certificate has expired: is the clock right?",
         ),
         Error::AlertReceived(AlertDescription::CertificateExpired) => Some(

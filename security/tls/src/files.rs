@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -39,11 +39,9 @@ fn file_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> TlsE
 }
 
 fn content_error(path: &Path, problem: impl Into<String>, hint: &'static str) -> TlsError {
-    let path = path.to_owned();
-    let problem = problem.into();
     TlsError::Content {
-        path,
-        problem,
+        path: path.to_owned(),
+        problem: problem.into(),
         hint,
     }
 }
@@ -51,33 +49,28 @@ fn content_error(path: &Path, problem: impl Into<String>, hint: &'static str) ->
 pub(crate) fn read(path: &Path) -> Result<String, TlsError> {
     let bytes = fs::metadata(path).map_err(file_error("read", path))?.len();
     if bytes > MAX_FILE_BYTES {
-        return Err(content_error(
-            path,
-            format!("{bytes} bytes are too many"),
-            JOIN_HINT,
-        ));
+        let problem = format!("{bytes} bytes are too many");
+        return Err(content_error(path, problem, JOIN_HINT));
     }
     fs::read_to_string(path).map_err(file_error("read", path))
 }
 
 /// Reads a file, and fails if other users have any access to it.
 pub(crate) fn read_secret(path: &Path) -> Result<String, TlsError> {
-    let mode = fs::metadata(path)
-        .map_err(file_error("read", path))?
-        .permissions()
-        .mode();
+    let mode = fs::metadata(path).map_err(file_error("read", path))?.mode() & 0o777;
     if mode & 0o077 != 0 {
-        let problem = format!(
-            "others may read or write this key (mode {:o})",
-            mode & 0o777
-        );
-        return Err(content_error(
-            path,
-            problem,
-            "chmod 600 it; if others may have read it, make a new one",
-        ));
+        let problem = format!("others may read or write this key (mode {mode:o})");
+        let hint = "chmod 600 it; if others may have read it, make a new one";
+        return Err(content_error(path, problem, hint));
     }
     read(path)
+}
+
+/// The trimmed lines that are neither blank nor comments, each with its 1-based number.
+pub(crate) fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..)
+        .zip(text.lines().map(str::trim))
+        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }
 
 /// Reads the trusted CA certificates. The result is never empty.
@@ -123,8 +116,7 @@ pub(crate) type FileStamp = (SystemTime, u64);
 /// Returns `None` if the file is missing.
 pub(crate) fn stamp(path: &Path) -> Option<FileStamp> {
     let meta = fs::metadata(path).ok()?;
-    let inode = std::os::unix::fs::MetadataExt::ino(&meta);
-    Some((meta.modified().ok()?, inode))
+    Some((meta.modified().ok()?, meta.ino()))
 }
 
 /// Stamps of the CA and identity files.
@@ -153,11 +145,12 @@ fn pem(label: &str, der: &[u8]) -> String {
 
 /// Creates `dir` with mode 0700 if it is missing. Parents get the default mode, because they hold other files too.
 pub(crate) fn create_private_dir(dir: &Path) -> Result<(), TlsError> {
-    let parents = dir.parent().map_or(Ok(()), fs::create_dir_all);
+    if let Some(parent) = dir.parent() {
+        fs::create_dir_all(parent).map_err(file_error("make", dir))?;
+    }
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
-    let created = parents.and_then(|()| builder.create(dir));
-    created.map_err(file_error("make", dir))
+    builder.create(dir).map_err(file_error("make", dir))
 }
 
 pub(crate) fn check_absent(path: &Path) -> Result<(), TlsError> {
@@ -184,11 +177,8 @@ pub(crate) fn write_identity(
     certificate: &CertificateDer<'_>,
     key: &KeyPair,
 ) -> Result<(), TlsError> {
-    replace(
-        &dir.join(IDENTITY_FILE),
-        &identity_pem(certificate, key),
-        0o600,
-    )
+    let text = identity_pem(certificate, key);
+    replace(&dir.join(IDENTITY_FILE), &text, 0o600)
 }
 
 pub(crate) fn identity_pem(certificate: &CertificateDer<'_>, key: &KeyPair) -> String {
@@ -201,12 +191,8 @@ pub fn save_identity(
     authority: &CertAuthority,
     signed: &IssuedCert,
 ) -> Result<(), TlsError> {
-    save(
-        dir,
-        &authority.certificates,
-        &signed.certificate,
-        &signed.key,
-    )
+    let IssuedCert { certificate, key } = signed;
+    save(dir, &authority.certificates, certificate, key)
 }
 
 pub(crate) fn save(

@@ -12,7 +12,6 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
-
 use tonic::transport::Channel;
 
 use crate::authority::MASTER_DNS_NAME;
@@ -47,6 +46,7 @@ pub fn join<'a>(
         let identity = claims.identity(name)?;
         files::create_private_dir(dir)?;
         check_dir(dir, claims.authority, &identity)?;
+
         let channel = connect_pinned(address, claims.authority).await?;
         let request = KeyRequest::new()?;
         let call = v1::JoinRequest {
@@ -55,6 +55,7 @@ pub fn join<'a>(
             signing_request: request.der.clone().into(),
         };
         let response = SecurityClient::new(channel).join(call).await?.into_inner();
+
         let ca_certs = ca_certificates(&response);
         if ca_certs.first().map(|c| fingerprint(c)) != Some(claims.authority) {
             let message = "the master answers with another authority than the token's";
@@ -143,13 +144,13 @@ impl ServerCertVerifier for PinnedCaVerifier {
         let Some(authority) = intermediates.iter().find(is_pinned) else {
             return Err(CertificateError::UnknownIssuer.into());
         };
-        let unknown = |_| rustls::Error::from(CertificateError::UnknownIssuer);
-        let roots =
-            root_store(&[authority.clone().into_owned()]).map_err(|e| unknown(e.to_string()))?;
+        let roots = root_store(&[authority.clone().into_owned()])
+            .map_err(|_| CertificateError::UnknownIssuer)?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()
-            .map_err(|e| unknown(e.to_string()))?;
-        let name = ServerName::try_from(MASTER_DNS_NAME).map_err(|e| unknown(e.to_string()))?;
+            .map_err(|_| CertificateError::UnknownIssuer)?;
+        let name =
+            ServerName::try_from(MASTER_DNS_NAME).map_err(|_| CertificateError::UnknownIssuer)?;
         verifier.verify_server_cert(end_entity, &[], &name, ocsp_response, now)
     }
 

@@ -31,6 +31,7 @@ impl LeafCert {
         if !rest.is_empty() {
             return Err(invalid("is followed by something else"));
         }
+
         let subject = certificate.subject();
         let organisation = single_value(subject.iter_organization());
         let name = single_value(subject.iter_common_name());
@@ -39,12 +40,16 @@ impl LeafCert {
         };
         let role: AccessRole = role.parse().map_err(|reason: String| invalid(&reason))?;
         let identity = CertIdentity::new(role, name).map_err(|reason| invalid(&reason))?;
-        let job =
-            single_value(subject.iter_organizational_unit()).map(|job| job.parse().map(JobId));
-        let job = job.transpose().map_err(|_| invalid("names no job"))?;
+        let job = match single_value(subject.iter_organizational_unit()) {
+            Some(id) => Some(JobId(id.parse().map_err(|_| invalid("names no job"))?)),
+            None => None,
+        };
+
+        // The Raft log's serial is the big-endian number in the last bytes, after the random prefix.
         let raw = certificate.raw_serial();
-        let counter = raw.get(raw.len().saturating_sub(8)..).unwrap_or_default();
-        let serial = counter.iter().fold(0u64, |n, b| (n << 8) | u64::from(*b));
+        let suffix = &raw[raw.len().saturating_sub(size_of::<u64>())..];
+        let serial = suffix.iter().fold(0u64, |n, b| (n << 8) | u64::from(*b));
+
         let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
         let validity = certificate.validity();
         Ok(Self {
@@ -58,9 +63,8 @@ impl LeafCert {
 
     /// When renewal is due: at two thirds of the lifetime, counted from issuance.
     pub fn renew_at_ms(&self) -> u64 {
-        let lifetime_ms = self
-            .not_after_ms
-            .saturating_sub(self.not_before_ms + CLOCK_SKEW_MS);
+        let issued_ms = self.not_before_ms + CLOCK_SKEW_MS;
+        let lifetime_ms = self.not_after_ms.saturating_sub(issued_ms);
         self.not_after_ms.saturating_sub(lifetime_ms / 3)
     }
 }

@@ -44,6 +44,8 @@ mod sealing;
 mod token;
 mod webhooks;
 
+use berth_types::AccessRole;
+
 pub use accept::{
     AcceptedConnection, ConnectionInfo, IncomingConnections, MasterAcceptor, PeerAuth, incoming,
 };
@@ -67,8 +69,7 @@ pub const USER_CERT_LIFETIME_MS: u64 = 30 * 24 * 3_600_000;
 pub const DAEMON_CERT_LIFETIME_MS: u64 = 7 * 24 * 3_600_000;
 
 /// Certificate lifetime for a role.
-pub const fn lifetime_ms(role: berth_types::AccessRole) -> u64 {
-    use berth_types::AccessRole;
+pub const fn lifetime_ms(role: AccessRole) -> u64 {
     match role {
         AccessRole::Admin
         | AccessRole::Submitter

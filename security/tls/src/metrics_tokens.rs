@@ -13,6 +13,7 @@ use berth_types::{AccessRole, CertIdentity};
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::files::FileStamp;
+use crate::token::fingerprint;
 use crate::{TlsError, files};
 
 /// File name within the `tls_dir` of masters and agents.
@@ -24,18 +25,21 @@ type TokenHash = [u8; 32];
 
 /// Generates a token and stores its hash in `dir`, replacing any token of the same name.
 pub fn new_metrics_token(dir: &Path, name: &str) -> Result<String, TlsError> {
-    let name = CertIdentity::new(AccessRole::Viewer, name).map_err(TlsError::Certificate)?;
+    let identity = CertIdentity::new(AccessRole::Viewer, name).map_err(TlsError::Certificate)?;
     let path = dir.join(METRICS_TOKENS_FILE);
     let mut entries = if path.exists() {
         read_hashes(&path)?
     } else {
         BTreeMap::new()
     };
+
     let mut secret = [0; 32];
-    let filled = SystemRandom::new().fill(&mut secret);
-    filled.map_err(|_| TlsError::Random)?;
+    SystemRandom::new()
+        .fill(&mut secret)
+        .map_err(|_| TlsError::Random)?;
     let token = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(secret));
-    entries.insert(name.name, hash(&token));
+    entries.insert(identity.name, hash(&token));
+
     let line = |(name, hash): (&String, &TokenHash)| {
         let digits = hash.iter().map(|byte| format!("{byte:02x}"));
         format!("{name} {}\n", digits.collect::<String>())
@@ -47,30 +51,24 @@ pub fn new_metrics_token(dir: &Path, name: &str) -> Result<String, TlsError> {
 }
 
 fn hash(token: &str) -> TokenHash {
-    let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
-    let mut hash = [0; 32];
-    hash.copy_from_slice(digest.as_ref());
-    hash
+    fingerprint(token.as_bytes())
 }
 
 fn read_hashes(path: &Path) -> Result<BTreeMap<String, TokenHash>, TlsError> {
     let text = files::read(path)?;
-    let lines = text
-        .lines()
-        .enumerate()
-        .map(|(index, line)| (index + 1, line.trim()));
-    let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    let entries = lines.map(|(number, line)| {
-        let parts = line.split_once(char::is_whitespace);
-        let parsed =
-            parts.and_then(|(name, digits)| Some((name.to_owned(), unhex(digits.trim())?)));
-        parsed.ok_or_else(|| TlsError::Content {
+    let entries = files::content_lines(&text).map(|(number, line)| {
+        parse_line(line).ok_or_else(|| TlsError::Content {
             path: path.to_owned(),
             problem: format!("line {number} is no name with a SHA-256"),
             hint: "delete it, and make a new token with `berth token metrics`",
         })
     });
     entries.collect()
+}
+
+fn parse_line(line: &str) -> Option<(String, TokenHash)> {
+    let (name, digits) = line.split_once(char::is_whitespace)?;
+    Some((name.to_owned(), unhex(digits.trim())?))
 }
 
 fn unhex(digits: &str) -> Option<TokenHash> {
@@ -119,13 +117,13 @@ impl MetricsTokens {
         };
         let stamp = files::stamp(path);
         if loaded.stamp != stamp {
-            let hashes = match stamp.map(|_| read_hashes(path)).transpose() {
-                Ok(entries) => entries.unwrap_or_default().into_values().collect(),
-                Err(error) => {
-                    tracing::warn!(%error, "no token can read metrics");
-                    Vec::new()
+            let mut hashes = Vec::new();
+            if stamp.is_some() {
+                match read_hashes(path) {
+                    Ok(entries) => hashes.extend(entries.into_values()),
+                    Err(error) => tracing::warn!(%error, "no token can read metrics"),
                 }
-            };
+            }
             *loaded = LoadedTokens { stamp, hashes };
         }
         loaded
@@ -145,12 +143,13 @@ mod tests {
         let other = new_metrics_token(dir.path(), "backup").unwrap();
         assert!(tokens.contains(&first) && tokens.contains(&other));
         let text = std::fs::read_to_string(dir.path().join(METRICS_TOKENS_FILE)).unwrap();
-        assert!(
-            !text.contains(&first) && text.lines().count() == 2,
-            "{text}"
-        );
+        assert!(!text.contains(&first), "the token is stored in plaintext");
+        assert_eq!(text.lines().count(), 2, "{text}");
+
         let newer = new_metrics_token(dir.path(), "prometheus").unwrap();
-        assert!(!tokens.contains(&first) && tokens.contains(&newer) && tokens.contains(&other));
+        assert!(!tokens.contains(&first));
+        assert!(tokens.contains(&newer) && tokens.contains(&other));
+
         std::fs::remove_file(dir.path().join(METRICS_TOKENS_FILE)).unwrap();
         assert!(!tokens.contains(&newer));
     }
@@ -163,10 +162,8 @@ mod tests {
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, format!("# ours\n\n{text}ada secret\n")).unwrap();
         assert!(!MetricsTokens::new(Some(dir.path())).contains(&token));
-        let error = new_metrics_token(dir.path(), "ada")
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("line 4 is no name"), "{error}");
+        let error = new_metrics_token(dir.path(), "ada").unwrap_err();
+        assert!(error.to_string().contains("line 4 is no name"), "{error}");
         assert!(new_metrics_token(dir.path(), "a b").is_err());
     }
 }

@@ -20,7 +20,9 @@ use tonic::transport::Server;
 
 use crate::accept::{AcceptMode, ConnectionLimits, ConnectionRegistry, spawn_accept_loop};
 use crate::metrics_tokens::MetricsTokens;
-use crate::{LeafCert, METRICS_TOKENS_FILE, MasterAcceptor, NodeAcceptor, PeerAuth, now_ms};
+use crate::{
+    ConnectionInfo, LeafCert, METRICS_TOKENS_FILE, MasterAcceptor, NodeAcceptor, PeerAuth, now_ms,
+};
 
 /// Prometheus needs one connection. Clients beyond the limit wait.
 const MAX_CONNECTIONS: usize = 32;
@@ -82,15 +84,8 @@ impl MonitoringAuth {
     pub fn guard(self, router: Router) -> Router {
         let auth = Arc::new(self);
         router.layer(from_fn(move |request: Request, next: Next| {
-            let remote = request.extensions().get::<crate::ConnectionInfo>();
-            let is_other_user = |remote: &&crate::ConnectionInfo| {
-                let is_other = |owner| ![Some(0), Some(owner)].contains(&remote.uid);
-                matches!(remote.peer, PeerAuth::Local) && auth.owner.is_some_and(is_other)
-            };
-            let peer = remote
-                .filter(|remote| !is_other_user(remote))
-                .map(|remote| &remote.peer);
-            let checked = auth.check(peer, bearer_token(request.headers()));
+            let remote = request.extensions().get::<ConnectionInfo>();
+            let checked = auth.check(remote, bearer_token(request.headers()));
             async move {
                 match checked {
                     Ok(()) => next.run(request).await,
@@ -100,51 +95,55 @@ impl MonitoringAuth {
         }))
     }
 
-    fn check(&self, peer: Option<&PeerAuth>, token: Option<&str>) -> Result<(), AuthRejection> {
-        let by_certificate = match peer {
-            Some(PeerAuth::Local) => return Ok(()),
-            Some(PeerAuth::Certified(leaf)) => self.check_leaf(leaf),
-            Some(PeerAuth::Anonymous) | None => {
-                let roles = self.role_names();
-                let message = format!(
-                    "show a certificate (of role {roles}) or a token from `berth token metrics`"
-                );
-                Err((StatusCode::UNAUTHORIZED, message))
-            }
+    /// A token is considered only if the connection itself grants no access.
+    fn check(
+        &self,
+        remote: Option<&ConnectionInfo>,
+        token: Option<&str>,
+    ) -> Result<(), AuthRejection> {
+        let Err(rejection) = self.check_connection(remote) else {
+            return Ok(());
         };
-        match token {
-            Some(token) if by_certificate.is_err() => {
-                if self.tokens.contains(token) {
-                    Ok(())
-                } else {
-                    let message = format!(
-                        "this token is not known here: {METRICS_TOKENS_FILE} must lie in `tls_dir` of every master and agent"
-                    );
-                    Err((StatusCode::UNAUTHORIZED, message))
-                }
-            }
-            _ => by_certificate,
+        let Some(token) = token else {
+            return Err(rejection);
+        };
+        if self.tokens.contains(token) {
+            return Ok(());
         }
+        let message = format!(
+            "this token is not known here: {METRICS_TOKENS_FILE} must lie in `tls_dir` of every master and agent"
+        );
+        Err((StatusCode::UNAUTHORIZED, message))
+    }
+
+    fn check_connection(&self, remote: Option<&ConnectionInfo>) -> Result<(), AuthRejection> {
+        if let Some(ConnectionInfo { peer, uid, .. }) = remote {
+            let is_allowed_user = self.owner.is_none() || *uid == self.owner || *uid == Some(0);
+            match peer {
+                PeerAuth::Local if is_allowed_user => return Ok(()),
+                PeerAuth::Certified(leaf) => return self.check_leaf(leaf),
+                PeerAuth::Local | PeerAuth::Anonymous => {}
+            }
+        }
+        let roles = self.role_names();
+        let message =
+            format!("show a certificate (of role {roles}) or a token from `berth token metrics`");
+        Err((StatusCode::UNAUTHORIZED, message))
     }
 
     fn check_leaf(&self, leaf: &LeafCert) -> Result<(), AuthRejection> {
         let identity = &leaf.identity;
         let registry = self.registry.as_ref();
-        let problem = match registry.is_some_and(|registry| registry.is_revoked(leaf)) {
-            true => Some("is revoked"),
-            false if leaf.not_after_ms <= now_ms() => Some("has ended"),
-            false => None,
-        };
-        if let Some(problem) = problem {
+        let revoked = registry.is_some_and(|registry| registry.is_revoked(leaf));
+        if revoked || leaf.not_after_ms <= now_ms() {
+            let problem = if revoked { "is revoked" } else { "has ended" };
             let message =
                 format!("the certificate of {identity} {problem}: join again with a new token");
             return Err((StatusCode::UNAUTHORIZED, message));
         }
         if !self.roles.contains(&identity.role) {
-            let message = format!(
-                "{identity} may not read this: it is for {}",
-                self.role_names()
-            );
+            let roles = self.role_names();
+            let message = format!("{identity} may not read this: it is for {roles}");
             return Err((StatusCode::FORBIDDEN, message));
         }
         Ok(())

@@ -39,31 +39,29 @@ pub struct NodeAcceptor {
 impl NodeAcceptor {
     /// Uses the dialler's certificate, or plaintext if it has none.
     pub fn new(dialler: Dialler) -> Self {
-        let registry = Arc::default();
         Self {
             dialler,
-            registry,
+            registry: Arc::default(),
             allows_users: false,
         }
     }
 
     /// Admits any holder of a cluster certificate. The caller must authorise requests separately.
     pub fn allow_users(self) -> Self {
-        let allows_users = true;
         Self {
-            allows_users,
+            allows_users: true,
             ..self
         }
     }
 
     /// Accepts connections until the stream is dropped. Must be called within a tokio runtime.
     pub fn incoming(&self, listener: TcpListener) -> IncomingConnections {
-        let mode = match self.dialler.is_tls() {
-            true => AcceptMode::Node(self.clone()),
-            false if let Some(TrustedUids::Owner(uid)) = self.dialler.trusted_uids => {
-                AcceptMode::OwnerOnly(uid)
-            }
-            false => AcceptMode::Open,
+        let mode = if self.dialler.is_tls() {
+            AcceptMode::Node(self.clone())
+        } else if let Some(TrustedUids::Owner(uid)) = self.dialler.trusted_uids {
+            AcceptMode::OwnerOnly(uid)
+        } else {
+            AcceptMode::Open
         };
         spawn_accept_loop(listener, mode, None)
     }
@@ -140,7 +138,7 @@ impl Dialler {
                 async move {
                     let stream = dial_tls(uri, config, NODE_DNS_NAME).await?;
                     let (_, session) = stream.inner().get_ref();
-                    let leaf = first_leaf(session.peer_certificates())?;
+                    let leaf = first_leaf(session.peer_certificates().unwrap_or_default())?;
                     require_node(&leaf)?;
                     if *leaf.identity.name != *node {
                         let message = format!("{} answers, not node {node}", leaf.identity);
@@ -161,7 +159,7 @@ impl Dialler {
         let config = self.server_configs()?.nodes;
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let (_, session) = stream.get_ref();
-        let leaf = first_leaf(session.peer_certificates())?;
+        let leaf = first_leaf(session.peer_certificates().unwrap_or_default())?;
         Ok((stream, leaf))
     }
 
@@ -173,8 +171,7 @@ impl Dialler {
         let config = self.server_configs()?.metrics;
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let (_, session) = stream.get_ref();
-        let chain = session.peer_certificates();
-        let leaf = chain.map(|chain| first_leaf(Some(chain))).transpose()?;
+        let leaf = session.peer_certificates().map(first_leaf).transpose()?;
         Ok((stream, leaf))
     }
 
@@ -184,9 +181,10 @@ impl Dialler {
     }
 }
 
-fn first_leaf(certificates: Option<&[CertificateDer<'static>]>) -> io::Result<LeafCert> {
-    let first = certificates.and_then(<[_]>::first);
-    let first = first.ok_or_else(|| io::Error::other("no certificate"))?;
+fn first_leaf(chain: &[CertificateDer<'static>]) -> io::Result<LeafCert> {
+    let Some(first) = chain.first() else {
+        return Err(io::Error::other("no certificate"));
+    };
     let leaf = LeafCert::parse(first).map_err(io::Error::other)?;
     match leaf.job {
         None => Ok(leaf),
@@ -217,10 +215,11 @@ impl NodeServerConfigs {
         key: &PrivateKeyDer<'static>,
     ) -> Result<Self, TlsError> {
         let roots = Arc::new(roots);
-        let verifier = || WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
-        let config = |verifier: ClientCertVerifierBuilder, protocols: &[&[u8]]| {
-            let verifier = verifier.build();
-            let verifier = verifier.map_err(|e| TlsError::Certificate(e.to_string()))?;
+        let builder = || WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
+        let config = |builder: ClientCertVerifierBuilder, protocols: &[&[u8]]| {
+            let verifier = builder
+                .build()
+                .map_err(|e| TlsError::Certificate(e.to_string()))?;
             let mut config = ServerConfig::builder_with_provider(provider())
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .with_client_cert_verifier(verifier)
@@ -232,8 +231,8 @@ impl NodeServerConfigs {
             Ok::<_, TlsError>(Arc::new(config))
         };
         Ok(Self {
-            nodes: config(verifier(), &[b"h2"])?,
-            metrics: config(verifier().allow_unauthenticated(), &[b"h2", b"http/1.1"])?,
+            nodes: config(builder(), &[b"h2"])?,
+            metrics: config(builder().allow_unauthenticated(), &[b"h2", b"http/1.1"])?,
         })
     }
 }

@@ -12,35 +12,39 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
+use crate::dial::provider;
+
 /// A TLS acceptor that reloads its files when the certificate file changes, so that renewal needs no restart.
 pub struct PublicAcceptor {
     chain: PathBuf,
     key: PathBuf,
-    loaded: Mutex<(Option<SystemTime>, TlsAcceptor)>,
+    loaded: Mutex<LoadedAcceptor>,
+}
+
+struct LoadedAcceptor {
+    /// Modification time of the certificate file when it was read.
+    modified: Option<SystemTime>,
+    acceptor: TlsAcceptor,
 }
 
 fn modified_time(path: &Path) -> Option<SystemTime> {
-    std::fs::metadata(path)
-        .and_then(|file| file.modified())
-        .ok()
+    std::fs::metadata(path).ok()?.modified().ok()
 }
 
 fn load(chain: &Path, key: &Path) -> Result<TlsAcceptor, String> {
-    let certificates =
-        CertificateDer::pem_file_iter(chain).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let certificates = certificates.map_err(|error| format!("{}: {error}", chain.display()))?;
+    let certificates = CertificateDer::pem_file_iter(chain)
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        .map_err(|error| format!("{}: {error}", chain.display()))?;
     let secret =
         PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
-    let builder =
-        ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let config = builder.with_safe_default_protocol_versions();
-    let config = config.and_then(|builder| {
-        builder
-            .with_no_client_auth()
-            .with_single_cert(certificates, secret)
-    });
-    let mut config =
-        config.map_err(|error| format!("{} and {}: {error}", chain.display(), key.display()))?;
+    let unusable =
+        |error: rustls::Error| format!("{} and {}: {error}", chain.display(), key.display());
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(unusable)?
+        .with_no_client_auth()
+        .with_single_cert(certificates, secret)
+        .map_err(unusable)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
@@ -49,7 +53,10 @@ impl PublicAcceptor {
     /// Loads a PEM certificate chain and its key. An error names the offending file.
     pub fn open(chain: &Path, key: &Path) -> Result<Self, String> {
         Ok(Self {
-            loaded: Mutex::new((modified_time(chain), load(chain, key)?)),
+            loaded: Mutex::new(LoadedAcceptor {
+                modified: modified_time(chain),
+                acceptor: load(chain, key)?,
+            }),
             chain: chain.to_owned(),
             key: key.to_owned(),
         })
@@ -60,17 +67,18 @@ impl PublicAcceptor {
         &self,
         stream: TcpStream,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<>> {
-        let acceptor = {
-            let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-            let modified = modified_time(&self.chain);
-            // If only one of the two files has been replaced so far, loading fails and the old pair stays in use.
-            if modified != loaded.0
-                && let Ok(reloaded) = load(&self.chain, &self.key)
-            {
-                *loaded = (modified, reloaded);
-            }
-            loaded.1.clone()
-        };
-        acceptor.accept(stream).await
+        self.current_acceptor().accept(stream).await
+    }
+
+    fn current_acceptor(&self) -> TlsAcceptor {
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let modified = modified_time(&self.chain);
+        // If only one of the two files has been replaced so far, loading fails and the old pair stays in use.
+        if modified != loaded.modified
+            && let Ok(acceptor) = load(&self.chain, &self.key)
+        {
+            *loaded = LoadedAcceptor { modified, acceptor };
+        }
+        loaded.acceptor.clone()
     }
 }

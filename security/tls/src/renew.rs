@@ -7,7 +7,7 @@ use berth_proto::v1;
 use berth_proto::v1::security_client::SecurityClient;
 use berth_types::CertIdentity;
 use futures_util::future::BoxFuture;
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use rustls::pki_types::CertificateDer;
 use tokio::time::{sleep, timeout};
 
@@ -18,6 +18,8 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest sleep before a retry, or before the clock is checked again, since the machine may be suspended.
 const MAX_SLEEP_MS: u64 = 60_000;
 const MIN_SLEEP_MS: u64 = 200;
+/// A retry waits for the certificate's remaining lifetime divided by this.
+const RETRY_DIVISOR: u64 = 20;
 
 /// A new private key and its certificate signing request. The key never leaves this machine.
 pub struct KeyRequest {
@@ -42,12 +44,8 @@ impl KeyRequest {
         authorities: Vec<Vec<u8>>,
     ) -> Result<(), TlsError> {
         let authorities: Vec<_> = authorities.into_iter().map(CertificateDer::from).collect();
-        files::save(
-            dir,
-            &authorities,
-            &CertificateDer::from(certificate),
-            &self.key,
-        )
+        let certificate = CertificateDer::from(certificate);
+        files::save(dir, &authorities, &certificate, &self.key)
     }
 
     /// Saves the issued credentials, after checking that they match this key and `identity`.
@@ -58,18 +56,15 @@ impl KeyRequest {
         identity: &CertIdentity,
     ) -> Result<(), TlsError> {
         let certificate = CertificateDer::from(response.certificate.to_vec());
-        let invalid = |problem: &str| {
-            Err(TlsError::Certificate(format!(
-                "the new certificate {problem}"
-            )))
-        };
+        let invalid =
+            |problem: &str| TlsError::Certificate(format!("the new certificate {problem}"));
         if LeafCert::parse(&certificate)?.identity != *identity {
-            return invalid("is for somebody else");
+            return Err(invalid("is for somebody else"));
         }
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate)
             .map_err(|e| TlsError::Certificate(e.to_string()))?;
-        if parsed.public_key().raw != rcgen::PublicKeyData::subject_public_key_info(&self.key) {
-            return invalid("is for another key");
+        if parsed.public_key().raw != self.key.subject_public_key_info() {
+            return Err(invalid("is for another key"));
         }
         files::save(dir, &ca_certificates(response), &certificate, &self.key)
     }
@@ -83,14 +78,12 @@ pub(crate) fn ca_certificates(response: &v1::Credentials) -> Vec<CertificateDer<
 /// Renews the dialler's certificate at the master at `address` once two thirds of its lifetime have passed. Returns
 /// true if it did; later connections use the new certificate.
 pub async fn renew_if_due(dialler: &Dialler, address: &str) -> Result<bool, TlsError> {
-    if dialler
-        .leaf()
-        .is_none_or(|leaf| leaf.renew_at_ms() > now_ms())
-    {
-        return Ok(false);
+    let leaf = dialler.leaf();
+    let is_due = leaf.is_some_and(|leaf| leaf.renew_at_ms() <= now_ms());
+    if is_due {
+        renew(dialler, address).await?;
     }
-    renew(dialler, address).await?;
-    Ok(true)
+    Ok(is_due)
 }
 
 /// Renews the dialler's certificate, whether or not renewal is due.
@@ -124,13 +117,15 @@ pub async fn renew_forever(dialler: Dialler, masters: impl Fn() -> Vec<String>) 
         let due = leaf.renew_at_ms();
         let now = now_ms();
         if due > now {
-            let pause = (due - now).clamp(MIN_SLEEP_MS, MAX_SLEEP_MS);
-            sleep(Duration::from_millis(pause)).await;
+            sleep_clamped(due - now).await;
             continue;
         }
-        let masters = masters();
-        let address = masters.get(master_index % masters.len().max(1));
-        let address = address.map(String::as_str).unwrap_or_default();
+        let addresses = masters();
+        let address = if addresses.is_empty() {
+            ""
+        } else {
+            addresses[master_index % addresses.len()].as_str()
+        };
         match renew_if_due(&dialler, address).await {
             Ok(_) => {
                 let until_ms = dialler.leaf().map(|leaf| leaf.not_after_ms);
@@ -140,15 +135,18 @@ pub async fn renew_forever(dialler: Dialler, masters: impl Fn() -> Vec<String>) 
                 tracing::error!(
                     "the certificate has expired: run `berth join` with a new token, and restart"
                 );
-                sleep(Duration::from_millis(MAX_SLEEP_MS)).await;
+                sleep_clamped(MAX_SLEEP_MS).await;
             }
             Err(error) => {
                 let left_ms = leaf.not_after_ms.saturating_sub(now);
                 tracing::warn!(left_ms, %error, "the certificate could not be renewed");
                 master_index += 1;
-                let pause = (left_ms / 20).clamp(MIN_SLEEP_MS, MAX_SLEEP_MS);
-                sleep(Duration::from_millis(pause)).await;
+                sleep_clamped(left_ms / RETRY_DIVISOR).await;
             }
         }
     }
+}
+
+async fn sleep_clamped(ms: u64) {
+    sleep(Duration::from_millis(ms.clamp(MIN_SLEEP_MS, MAX_SLEEP_MS))).await;
 }

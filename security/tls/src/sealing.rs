@@ -29,12 +29,27 @@ struct SealingKey {
     nonce_key: hmac::Key,
 }
 
-fn key_from_bytes(bytes: &[u8]) -> Option<SealingKey> {
-    let nonce_key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes), b"berth nonces 1");
-    Some(SealingKey {
-        cipher: LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, bytes).ok()?),
-        nonce_key: hmac::Key::new(hmac::HMAC_SHA256, nonce_key.as_ref()),
-    })
+impl SealingKey {
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let nonce_key = hmac::sign(&hmac_key(bytes), b"berth nonces 1");
+        Some(Self {
+            cipher: LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, bytes).ok()?),
+            nonce_key: hmac_key(nonce_key.as_ref()),
+        })
+    }
+
+    fn open(&self, user: &str, name: &str, sealed: &SecretValue) -> Option<SecretValue> {
+        let (nonce, body) = sealed.0.strip_prefix(&[VERSION])?.split_first_chunk()?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let aad = associated_data(user, name);
+        let mut body = body.to_vec();
+        let value = self.cipher.open_in_place(nonce, aad, &mut body).ok()?;
+        Some(SecretValue(value.to_vec()))
+    }
+}
+
+fn hmac_key(bytes: &[u8]) -> hmac::Key {
+    hmac::Key::new(hmac::HMAC_SHA256, bytes)
 }
 
 fn random_bytes<const N: usize>() -> [u8; N] {
@@ -52,11 +67,8 @@ pub fn add_sealing_key(file: &Path) -> Result<(), TlsError> {
     } else {
         String::new()
     };
-    files::replace(
-        file,
-        &format!("{}\n{older}", STANDARD.encode(random_bytes::<KEY_BYTES>())),
-        0o600,
-    )
+    let newest = STANDARD.encode(random_bytes::<KEY_BYTES>());
+    files::replace(file, &format!("{newest}\n{older}"), 0o600)
 }
 
 impl SealingKeys {
@@ -67,33 +79,38 @@ impl SealingKeys {
         let mut root = None;
         if let Some(file) = file {
             let text = files::read_secret(file)?;
-            let lines = (1..).zip(text.lines().map(str::trim));
-            for (number, line) in
-                lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
-            {
+            for (number, line) in files::content_lines(&text) {
                 let bytes = STANDARD.decode(line).unwrap_or_default();
-                root.get_or_insert_with(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes));
-                keys.push(key_from_bytes(&bytes).ok_or_else(|| TlsError::Content {
+                root.get_or_insert_with(|| hmac_key(&bytes));
+                let key = SealingKey::from_bytes(&bytes).ok_or_else(|| TlsError::Content {
                     path: file.to_owned(),
                     problem: format!("line {number} is no key"),
                     hint: "`berth secret new-key FILE` makes one",
-                })?);
+                })?;
+                keys.push(key);
             }
         }
         if let Some(authority) = authority {
-            let root = root.insert(hmac::Key::new(hmac::HMAC_SHA256, &authority.key_der()));
-            keys.extend(key_from_bytes(
-                hmac::sign(root, b"berth secrets 1").as_ref(),
-            ));
+            let ca_key = hmac_key(&authority.key_der());
+            let derived = hmac::sign(&ca_key, b"berth secrets 1");
+            if let Some(key) = SealingKey::from_bytes(derived.as_ref()) {
+                keys.push(key);
+            }
+            root = Some(ca_key);
         }
         Ok(Self(keys, root))
+    }
+
+    fn keys(&self) -> &[SealingKey] {
+        &self.0
     }
 
     /// Derives a user's webhook signing key from the CA key, or else from the file's first key. `None` if there is
     /// neither.
     pub fn signing_key(&self, user: &str) -> Option<WebhookSigningKey> {
+        let Self(_, root) = self;
         let context = format!("berth webhooks 1 {user}");
-        let derived = hmac::sign(self.1.as_ref()?, context.as_bytes());
+        let derived = hmac::sign(root.as_ref()?, context.as_bytes());
         Some(WebhookSigningKey(derived.as_ref().to_vec()))
     }
 
@@ -102,14 +119,15 @@ impl SealingKeys {
         self.seal_with(random_bytes(), user, name, value)
     }
 
-    /// Like [`seal`](Self::seal), but equal values of one user give equal bytes. The nonce is a keyed hash of all the input, as in SIV mode.
+    /// Like [`seal`](Self::seal), but equal values of one user give equal bytes. The nonce is a keyed hash of all the
+    /// input, as in SIV mode.
     pub fn seal_deterministic(
         &self,
         user: &str,
         name: &str,
         value: &SecretValue,
     ) -> Option<SecretValue> {
-        let mut hash = hmac::Context::with_key(&self.0.first()?.nonce_key);
+        let mut hash = hmac::Context::with_key(&self.keys().first()?.nonce_key);
         for part in [user.as_bytes(), name.as_bytes(), &value.0] {
             hash.update(&(part.len() as u64).to_be_bytes());
             hash.update(part);
@@ -118,7 +136,7 @@ impl SealingKeys {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.keys().is_empty()
     }
 
     fn seal_with(
@@ -128,11 +146,10 @@ impl SealingKeys {
         name: &str,
         value: &SecretValue,
     ) -> Option<SecretValue> {
+        let cipher = &self.keys().first()?.cipher;
         let mut body = value.0.clone();
         let unique = Nonce::assume_unique_for_key(nonce);
-        self.0
-            .first()?
-            .cipher
+        cipher
             .seal_in_place_append_tag(unique, associated_data(user, name), &mut body)
             .ok()?;
         Some(SecretValue([&[VERSION][..], &nonce, &body].concat()))
@@ -140,23 +157,15 @@ impl SealingKeys {
 
     /// True if the value was sealed with the newest key.
     pub fn uses_current_key(&self, user: &str, name: &str, sealed: &SecretValue) -> bool {
-        Self(self.0.first().cloned().into_iter().collect(), None)
-            .open(user, name, sealed)
-            .is_some()
+        let newest = self.keys().first();
+        newest.is_some_and(|key| key.open(user, name, sealed).is_some())
     }
 
     /// Decrypts a value; `None` unless one of the keys sealed it for this user and name.
     pub fn open(&self, user: &str, name: &str, sealed: &SecretValue) -> Option<SecretValue> {
-        let (nonce, body) = sealed.0.strip_prefix(&[VERSION])?.split_first_chunk()?;
-        self.0.iter().find_map(|key| {
-            let mut body = body.to_vec();
-            let value = key.cipher.open_in_place(
-                Nonce::assume_unique_for_key(*nonce),
-                associated_data(user, name),
-                &mut body,
-            );
-            Some(SecretValue(value.ok()?.to_vec()))
-        })
+        self.keys()
+            .iter()
+            .find_map(|key| key.open(user, name, sealed))
     }
 }
 
@@ -183,9 +192,7 @@ mod tests {
         assert_eq!(both.open("ada", "KEY", &sealed), Some(value.clone()));
         assert_eq!(both.open("bob", "KEY", &sealed), None);
         assert_eq!(both.open("ada", "OTHER", &sealed), None);
-        assert_eq!(
-            old.open("ada", "KEY", &both.seal("ada", "KEY", &value).unwrap()),
-            None
-        );
+        let resealed = both.seal("ada", "KEY", &value).unwrap();
+        assert_eq!(old.open("ada", "KEY", &resealed), None);
     }
 }

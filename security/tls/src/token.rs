@@ -32,7 +32,7 @@ impl NamePattern {
     /// Parses an exact name or, for nodes, a prefix followed by `*`.
     pub fn parse(role: AccessRole, text: &str) -> Result<Self, String> {
         let Some(prefix) = text.strip_suffix('*') else {
-            return CertIdentity::new(role, text).map(|i| NamePattern::Exactly(i.name));
+            return Ok(NamePattern::Exactly(CertIdentity::new(role, text)?.name));
         };
         if role != AccessRole::Node {
             return Err(format!(
@@ -40,8 +40,8 @@ impl NamePattern {
             ));
         }
         // Validate the prefix by way of a name that matches it.
-        CertIdentity::new(role, format!("{prefix}x"))
-            .map(|_| NamePattern::Starting(prefix.to_owned()))
+        CertIdentity::new(role, format!("{prefix}x"))?;
+        Ok(NamePattern::Starting(prefix.to_owned()))
     }
 
     pub fn exact_name(&self) -> Option<&str> {
@@ -76,7 +76,7 @@ pub struct TokenClaims {
 impl TokenClaims {
     /// Parses a token without verifying its MAC, for a joining client.
     pub fn parse_unverified(token: &str) -> Result<Self, TlsError> {
-        decode_token(token).map(|(claims, _, _)| claims)
+        Ok(decode_token(token)?.claims)
     }
 
     /// Returns the identity that joins as `name`, if the token allows it. An empty `name` selects the token's exact
@@ -137,26 +137,31 @@ impl CertAuthority {
 
     /// Verifies a token's MAC and expiry. The use count is enforced by the Raft log.
     pub fn verify_token(&self, token: &str, now_ms: u64) -> Result<TokenClaims, TlsError> {
-        let (claims, payload, mac) = decode_token(token)?;
-        ring::hmac::verify(&self.token_key, &payload, &mac)
+        let decoded = decode_token(token)?;
+        ring::hmac::verify(&self.token_key, &decoded.payload, &decoded.mac)
             .map_err(|_| TlsError::Token("was not made by this cluster"))?;
-        if claims.expires_ms <= now_ms {
+        if decoded.claims.expires_ms <= now_ms {
             return Err(TlsError::Token("has expired"));
         }
-        Ok(claims)
+        Ok(decoded.claims)
     }
 }
 
-/// Returns the claims, their encoded bytes and the MAC.
-fn decode_token(token: &str) -> Result<(TokenClaims, Vec<u8>, Vec<u8>), TlsError> {
+struct DecodedToken {
+    claims: TokenClaims,
+    /// The encoded claims, which the MAC covers.
+    payload: Vec<u8>,
+    mac: Vec<u8>,
+}
+
+fn decode_token(token: &str) -> Result<DecodedToken, TlsError> {
     let token = token.trim();
     let malformed = TlsError::Token("is malformed: a token starts with `berth1.` and is one line");
     if token.len() > MAX_TOKEN_BYTES {
         return Err(malformed);
     }
-    let Some(body) = token.strip_prefix(PREFIX) else {
-        return Err(malformed);
-    };
+    let body = token.strip_prefix(PREFIX).ok_or(malformed)?;
+
     let damaged = TlsError::Token("is damaged: copy the whole line");
     let Ok(mut payload) = URL_SAFE_NO_PAD.decode(body) else {
         return Err(damaged);
@@ -166,13 +171,18 @@ fn decode_token(token: &str) -> Result<(TokenClaims, Vec<u8>, Vec<u8>), TlsError
     };
     let mac = payload.split_off(mac_offset);
     match postcard::take_from_bytes::<TokenClaims>(&payload) {
-        Ok((claims, [])) => Ok((claims, payload, mac)),
+        Ok((claims, [])) => Ok(DecodedToken {
+            claims,
+            payload,
+            mac,
+        }),
         _ => Err(damaged),
     }
 }
 
-pub(crate) fn fingerprint(certificate: &[u8]) -> [u8; 32] {
-    let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
+/// The SHA-256 of a certificate or token.
+pub(crate) fn fingerprint(data: &[u8]) -> [u8; 32] {
+    let digest = ring::digest::digest(&ring::digest::SHA256, data);
     let mut bytes = [0; 32];
     bytes.copy_from_slice(digest.as_ref());
     bytes
@@ -205,11 +215,8 @@ mod tests {
             assert!(claims.identity(invalid).is_err(), "{invalid}");
         }
         assert!(!claims.to_record().exact);
-        assert!(ca.verify_token(&token, NOW + 1_000).is_err(), "it is over");
-        assert!(
-            other_ca.verify_token(&token, NOW).is_err(),
-            "another cluster's"
-        );
+        assert!(ca.verify_token(&token, NOW + 1_000).is_err(), "expired");
+        assert!(other_ca.verify_token(&token, NOW).is_err());
     }
 
     #[test]

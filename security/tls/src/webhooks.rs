@@ -14,6 +14,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use crate::dial::provider;
+
 /// CA bundle paths on Debian, Red Hat and SUSE.
 const SYSTEM_CA_BUNDLES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -45,27 +47,25 @@ pub async fn connect_public(
     extra_ca_file: Option<&Path>,
 ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<>> {
     let mut roots = RootCertStore::empty();
-    for file in SYSTEM_CA_BUNDLES
-        .map(Path::new)
-        .into_iter()
-        .chain(extra_ca_file)
-    {
-        let certificates = CertificateDer::pem_file_iter(file).into_iter().flatten();
-        roots.add_parsable_certificates(certificates.flatten());
+    let bundles = SYSTEM_CA_BUNDLES.map(Path::new);
+    for file in bundles.into_iter().chain(extra_ca_file) {
+        if let Ok(certificates) = CertificateDer::pem_file_iter(file) {
+            roots.add_parsable_certificates(certificates.flatten());
+        }
     }
     if roots.is_empty() {
         let message =
             "this master has no trusted CA certificates; install the package ca-certificates";
         return Err(io::Error::other(message));
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
+    let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .with_root_certificates(roots)
         .with_no_client_auth();
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    (TlsConnector::from(Arc::new(config)).connect(name, stream)).await
+    let connector = TlsConnector::from(Arc::new(config));
+    connector.connect(name, stream).await
 }
 
 #[cfg(test)]

@@ -35,9 +35,8 @@ pub(in crate::jobfile) enum DocumentError {
 impl DocumentError {
     /// Adds a hint about copy-and-paste artefacts in `text`, unless the error already has a hint.
     pub(in crate::jobfile) fn with_paste_hint(mut self, text: &str) -> Self {
-        if let DocumentError::Syntax {
-            hint: hint @ "", ..
-        } = &mut self
+        if let DocumentError::Syntax { hint, .. } = &mut self
+            && hint.is_empty()
         {
             *hint = if text.trim_start().starts_with("```") {
                 "take away the lines with ```, which are Markdown's"

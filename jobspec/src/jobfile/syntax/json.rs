@@ -89,14 +89,9 @@ impl JsonSource<'_> {
             }
             ast::Value::Object(object) => self.table(object, depth)?,
             ast::Value::Array(array) => {
-                let item = |item| self.value(item, depth + 1).map(Arc::new);
-                SyntaxValue::List(
-                    array
-                        .elements
-                        .into_iter()
-                        .map(item)
-                        .collect::<Result<_, _>>()?,
-                )
+                let convert = |item| self.value(item, depth + 1).map(Arc::new);
+                let items = array.elements.into_iter().map(convert);
+                SyntaxValue::List(items.collect::<Result<_, _>>()?)
             }
             ast::Value::StringLit(_) if raw.contains('\n') => {
                 return Err(syntax_error(format!("a text goes on beyond line {line}")));
@@ -125,8 +120,8 @@ impl JsonSource<'_> {
                     line,
                 });
             }
-            let value = Arc::new(self.value(property.value, depth + 1)?);
-            entries.insert(key, TableEntry { line, node: value });
+            let node = Arc::new(self.value(property.value, depth + 1)?);
+            entries.insert(key, TableEntry { line, node });
         }
         yaml::apply_merge_key(&mut entries)?;
         Ok(SyntaxValue::Table(entries))
@@ -140,6 +135,7 @@ fn without_comments(text: &str) -> String {
     let mut quote = None;
     let mut previous = ' ';
     while let Some(c) = rest.chars().next() {
+        // Slashes inside a bare word, as in `http://x`, start no comment.
         let may_start_comment =
             quote.is_none() && (previous.is_whitespace() || ",[]{}\"'".contains(previous));
         let comment_len = match rest.get(..2) {
@@ -156,8 +152,9 @@ fn without_comments(text: &str) -> String {
             previous = ' ';
             continue;
         }
-        let escaped = quote == Some('"') && c == '\\';
-        let length = if escaped {
+
+        // An escape is copied whole, so that `\"` does not end the string.
+        let length = if quote == Some('"') && c == '\\' {
             rest.chars().take(2).map(char::len_utf8).sum()
         } else {
             c.len_utf8()

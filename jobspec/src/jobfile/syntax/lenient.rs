@@ -25,10 +25,11 @@ pub(super) fn repair(text: &str, error: &ScanError, in_flow_style: bool) -> Opti
         // Indentation is insignificant in flow style.
         ErrorKind::TabInBlockIndentation if in_flow_style => {
             let start = before.trim_end_matches([' ', '\t']);
-            let spaces = " ".repeat(before.len() - start.len());
-            before[start.len()..]
-                .contains('\t')
-                .then(|| format!("{start}{spaces}{rest}"))
+            let indent = &before[start.len()..];
+            if !indent.contains('\t') {
+                return None;
+            }
+            Some(format!("{start}{}{rest}", " ".repeat(indent.len())))
         }
         _ => None,
     }

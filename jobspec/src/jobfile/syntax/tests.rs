@@ -3,14 +3,15 @@
 use berth_types::ValidationError;
 use serde_json::{Value, json};
 
+use crate::jobfile::JobFileFormat::{Toml, Yaml};
 use crate::jobfile::tests::read_text;
 use crate::jobfile::{JobFileFormat, MAX_FILE_BYTES, MAX_NESTING, parse};
 
 fn parse_value(text: &str, format: JobFileFormat) -> Value {
-    let document = parse(text.as_bytes(), format);
-    document
-        .unwrap_or_else(|errors| panic!("{text}: {errors:?}"))
-        .value
+    match parse(text.as_bytes(), format) {
+        Ok(document) => document.value,
+        Err(errors) => panic!("{text}: {errors:?}"),
+    }
 }
 
 fn parse_error(text: &str, format: JobFileFormat) -> String {
@@ -22,7 +23,7 @@ fn json_is_read_as_json() {
     let text = r#"{"name": "run \ud83e\udd80", "env": {"A\/B": "\u00e9", "LR": 0.10, "N": 123456789012345678901234567890}}"#;
     let env = json!({ "A/B": "é", "LR": "0.10", "N": "123456789012345678901234567890" });
     assert_eq!(
-        parse_value(text, JobFileFormat::Yaml),
+        parse_value(text, Yaml),
         json!({ "name": "run 🦀", "env": env })
     );
     for (text, expected) in [
@@ -37,7 +38,7 @@ fn json_is_read_as_json() {
         (r#"{"a": "\ud83e"}"#, "no valid JSON"),
         ("{a: 1, b: [}", "no valid YAML"),
     ] {
-        let error = parse_error(text, JobFileFormat::Yaml);
+        let error = parse_error(text, Yaml);
         assert!(error.contains(expected), "{text}: {error}");
     }
 }
@@ -52,7 +53,7 @@ fn near_json_falls_back_to_yaml() {
         "{\"command\": \"a\n  b\", \"gang\": false}",
         "{\"<<\": {\"gang\": false}, \"command\": \"a b\"}",
     ] {
-        assert_eq!(parse_value(text, JobFileFormat::Yaml), expected, "{text}");
+        assert_eq!(parse_value(text, Yaml), expected, "{text}");
     }
 }
 
@@ -88,7 +89,7 @@ fn yaml_is_as_lenient_as_libyaml() {
             json!({ "env": { "1.10": ".inf", "on": "NaN" } }),
         ),
     ] {
-        assert_eq!(parse_value(text, JobFileFormat::Yaml), expected, "{text}");
+        assert_eq!(parse_value(text, Yaml), expected, "{text}");
     }
 }
 
@@ -96,7 +97,7 @@ fn yaml_is_as_lenient_as_libyaml() {
 fn merges_may_build_on_each_other() {
     let text = "a: &a {x: 1, y: 1}\nb: &b {<<: *a, y: 2, z: 2}\nc: {<<: [*b, {x: 3, w: 3}], z: 4}";
     assert_eq!(
-        parse_value(text, JobFileFormat::Yaml)["c"],
+        parse_value(text, Yaml)["c"],
         json!({ "w": 3, "x": 1, "y": 2, "z": 4 })
     );
 }
@@ -121,32 +122,29 @@ fn invalid_yaml_is_rejected_with_its_line() {
         ("```yaml\na: 1\n```", "Markdown"),
         ("a:\u{a0}1\nb: 2", "no-break spaces"),
     ] {
-        let error = parse_error(text, JobFileFormat::Yaml);
+        let error = parse_error(text, Yaml);
         assert!(error.contains(expected), "{text}: {error}");
     }
-    assert!(parse_error(&"- [-]\n".repeat(20_000), JobFileFormat::Yaml).contains("'-'"));
-    assert!(read_text("command: !ENV PROGRAM", JobFileFormat::Yaml).is_err());
+    assert!(parse_error(&"- [-]\n".repeat(20_000), Yaml).contains("'-'"));
+    assert!(read_text("command: !ENV PROGRAM", Yaml).is_err());
 }
 
 #[test]
 fn nesting_has_one_limit_in_all_languages() {
+    // Builds a document with this many levels below its root.
     type Nested = fn(usize) -> String;
     let cases: [(JobFileFormat, Nested); 7] = [
-        (JobFileFormat::Toml, |n| {
-            format!("a = {}{}", "[".repeat(n), "]".repeat(n))
-        }),
-        (JobFileFormat::Toml, |n| format!("{}a = 1", "a.".repeat(n))),
-        (JobFileFormat::Yaml, |n| {
-            format!("a: {}{}", "[".repeat(n), "]".repeat(n))
-        }),
-        (JobFileFormat::Yaml, |n| format!("a:\n{}x", "- ".repeat(n))),
-        (JobFileFormat::Yaml, |n| {
+        (Toml, |n| format!("a = {}{}", "[".repeat(n), "]".repeat(n))),
+        (Toml, |n| format!("{}a = 1", "a.".repeat(n))),
+        (Yaml, |n| format!("a: {}{}", "[".repeat(n), "]".repeat(n))),
+        (Yaml, |n| format!("a:\n{}x", "- ".repeat(n))),
+        (Yaml, |n| {
             format!("{{\"a\": {}{}}}", "[".repeat(n), "]".repeat(n))
         }),
-        (JobFileFormat::Yaml, |n| {
+        (Yaml, |n| {
             format!("{}1{}", "{\"a\":".repeat(n + 1), "}".repeat(n + 1))
         }),
-        (JobFileFormat::Yaml, |n| {
+        (Yaml, |n| {
             let level = |i| format!("a{i}: &a{i} [*a{}]\n", i - 1);
             format!("a0: &a0 x\n{}", String::from_iter((1..=n).map(level)))
         }),
@@ -155,32 +153,27 @@ fn nesting_has_one_limit_in_all_languages() {
         parse_value(&nested(MAX_NESTING - 1), format);
         for levels in [MAX_NESTING, 20_000] {
             let error = parse_error(&nested(levels), format);
-            assert!(
-                error.contains("nested too deeply"),
-                "{}: {error}",
-                nested(2)
-            );
+            let sample = nested(2);
+            assert!(error.contains("nested too deeply"), "{sample}: {error}");
         }
     }
 }
 
 #[test]
 fn alias_expansion_is_limited() {
+    // Each level refers ten times to the one before it.
     let billion_laughs = |first: &str, (open, close): (&str, &str), levels: usize| {
         let level = |i: usize| {
-            format!(
-                "a{i}: &a{i} {open}{}{close}\n",
-                format!("*a{}, ", i - 1).repeat(10)
-            )
+            let aliases = format!("*a{}, ", i - 1).repeat(10);
+            format!("a{i}: &a{i} {open}{aliases}{close}\n")
         };
-        format!(
-            "a0: &a0 {first}\n{}",
-            String::from_iter((1..=levels).map(level))
-        )
+        let rest: String = (1..=levels).map(level).collect();
+        format!("a0: &a0 {first}\n{rest}")
     };
-    let (list, merges) = (("[", "]"), ("{<<: [", "]}"));
+    let list = ("[", "]");
+    let merges = ("{<<: [", "]}");
     assert_eq!(
-        parse_value(&billion_laughs("x", list, 3), JobFileFormat::Yaml)["a3"][9][9][9],
+        parse_value(&billion_laughs("x", list, 3), Yaml)["a3"][9][9][9],
         "x"
     );
     for text in [
@@ -188,7 +181,7 @@ fn alias_expansion_is_limited() {
         billion_laughs("{x: 1}", merges, 15),
         billion_laughs(&"x".repeat(100_000), list, 3),
     ] {
-        let error = parse_error(&text, JobFileFormat::Yaml);
+        let error = parse_error(&text, Yaml);
         assert!(error.contains("aliases stand for too much"), "{error}");
     }
 }
@@ -196,33 +189,21 @@ fn alias_expansion_is_limited() {
 #[test]
 fn file_size_limit_is_inclusive() {
     let text = "#".repeat(MAX_FILE_BYTES + 1);
-    assert_eq!(parse_value(&text[1..], JobFileFormat::Toml), json!({}));
-    assert!(parse_error(&text, JobFileFormat::Toml).contains("at most 16 MiB"));
+    assert_eq!(parse_value(&text[1..], Toml), json!({}));
+    assert!(parse_error(&text, Toml).contains("at most 16 MiB"));
 }
 
 #[test]
 fn line_numbers_are_found_for_thousands_of_errors() {
     const JOBS: usize = 3_000;
     let all_jobs = |job: fn(usize) -> String| String::from_iter((0..JOBS).map(job));
+    let toml_jobs = all_jobs(|i| format!("\"j.{i}\" = {{ \"a b\" = 1 }}\n"));
+    let yaml_jobs = all_jobs(|i| format!("  j.{i}: {{a b: 1}}\n"));
+    let json_jobs = all_jobs(|i| format!("\"j.{i}\": {{\"a b\": 1}},\n"));
     for (format, text) in [
-        (
-            JobFileFormat::Toml,
-            format!(
-                "[jobs]\n{}",
-                all_jobs(|i| format!("\"j.{i}\" = {{ \"a b\" = 1 }}\n"))
-            ),
-        ),
-        (
-            JobFileFormat::Yaml,
-            format!("jobs:\n{}", all_jobs(|i| format!("  j.{i}: {{a b: 1}}\n"))),
-        ),
-        (
-            JobFileFormat::Yaml,
-            format!(
-                "{{\"jobs\": {{\n{}}}}}",
-                all_jobs(|i| format!("\"j.{i}\": {{\"a b\": 1}},\n"))
-            ),
-        ),
+        (Toml, format!("[jobs]\n{toml_jobs}")),
+        (Yaml, format!("jobs:\n{yaml_jobs}")),
+        (Yaml, format!("{{\"jobs\": {{\n{json_jobs}}}}}")),
     ] {
         let document = parse(text.as_bytes(), format).unwrap();
         for i in 0..JOBS {
@@ -237,24 +218,12 @@ fn line_numbers_are_found_for_thousands_of_errors() {
 #[test]
 fn toml_and_yaml_dates_are_valid_start_times() {
     for (text, format) in [
-        (
-            "command = 'x'\nbegin = 2026-12-24T20:00:00+02:00",
-            JobFileFormat::Toml,
-        ),
-        (
-            "command = 'x'\nbegin = 2026-12-24 18:00:00",
-            JobFileFormat::Toml,
-        ),
-        ("command = 'x'\nbegin = 18:00:00", JobFileFormat::Toml),
-        (
-            "command: x\nbegin: 2026-12-24 13:00:00.00 -5",
-            JobFileFormat::Yaml,
-        ),
-        (
-            "command: x\nbegin: !!timestamp 2026-12-24T18:00:00Z",
-            JobFileFormat::Yaml,
-        ),
-        ("command: x\nbegin: 18:00", JobFileFormat::Yaml),
+        ("command = 'x'\nbegin = 2026-12-24T20:00:00+02:00", Toml),
+        ("command = 'x'\nbegin = 2026-12-24 18:00:00", Toml),
+        ("command = 'x'\nbegin = 18:00:00", Toml),
+        ("command: x\nbegin: 2026-12-24 13:00:00.00 -5", Yaml),
+        ("command: x\nbegin: !!timestamp 2026-12-24T18:00:00Z", Yaml),
+        ("command: x\nbegin: 18:00", Yaml),
     ] {
         let begin_ms = read_text(text, format).unwrap().starts.begin_ms;
         assert_eq!(
@@ -272,14 +241,8 @@ fn yaml_output_round_trips() {
     ];
     for (a, b) in FRAGMENTS.iter().flat_map(|a| FRAGMENTS.map(|b| (a, b))) {
         let texts = FRAGMENTS.map(|c| format!("{a}{b}{c}"));
-        let table = Value::from_iter(
-            texts
-                .iter()
-                .map(|text| (text.clone(), json!([text, { "k": text }]))),
-        );
-        assert_eq!(
-            parse_value(&crate::yaml::to_string(&table), JobFileFormat::Yaml),
-            table
-        );
+        let entries = texts.map(|text| (text.clone(), json!([text, { "k": text }])));
+        let table = Value::from_iter(entries);
+        assert_eq!(parse_value(&crate::yaml::to_string(&table), Yaml), table);
     }
 }

@@ -1,5 +1,6 @@
 //! Parses TOML job files into a syntax tree.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Number, Value, json};
@@ -30,15 +31,13 @@ struct TomlSource<'t> {
 
 impl TomlSource<'_> {
     fn table(&self, table: DeTable<'_>, depth: usize) -> Result<SyntaxValue, DocumentError> {
-        let entries = table.into_iter().map(|(name, value)| {
+        let mut entries = BTreeMap::new();
+        for (name, value) in table {
             let line = self.lines.line_at(name.span().start);
-            let value = self.value(value, depth + 1)?;
-            Ok((
-                name.into_inner().into_owned(),
-                TableEntry { line, node: value },
-            ))
-        });
-        entries.collect::<Result<_, _>>().map(SyntaxValue::Table)
+            let node = self.value(value, depth + 1)?;
+            entries.insert(name.into_inner().into_owned(), TableEntry { line, node });
+        }
+        Ok(SyntaxValue::Table(entries))
     }
 
     fn value(
@@ -78,9 +77,8 @@ impl TomlSource<'_> {
     }
 
     fn convert_error(&self, error: &Error) -> DocumentError {
-        let line = self
-            .lines
-            .line_at(error.span().map_or(0, |span| span.start));
+        let offset = error.span().map_or(0, |span| span.start);
+        let line = self.lines.line_at(offset);
         // The parser has its own, higher nesting limit, but no error type for it.
         if error.message().contains("recursion") {
             return DocumentError::TooDeep { line };

@@ -4,14 +4,17 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, StructureStyle, Tag};
+
 use super::error::{DocumentError, MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
 use super::lenient;
 use crate::jobfile::syntax_tree::{SyntaxNode, SyntaxValue, TableEntry};
 use crate::yaml::parse_plain_scalar;
-use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, StructureStyle, Tag};
 
 const LANGUAGE: &str = "YAML";
 const MERGE_KEY: &str = "<<";
+/// The parser's anchor id for a value without an anchor.
+const NO_ANCHOR: usize = 0;
 
 /// The size of a value with all of its aliases expanded.
 #[derive(Clone, Copy, Default)]
@@ -74,6 +77,7 @@ impl YamlTreeBuilder {
     }
 
     fn into_document(self) -> SyntaxNode {
+        // An anchor on the root would keep it shared, and `Arc::into_inner` would fail.
         drop(self.anchors);
         let null_node = || SyntaxNode {
             line: 1,
@@ -146,11 +150,8 @@ impl YamlTreeBuilder {
         if let SyntaxValue::Table(entries) = &mut collection.node.value {
             apply_merge_key(entries)?;
         }
-        self.add(
-            collection.anchor,
-            Arc::new(collection.node),
-            collection.size,
-        )
+        let node = Arc::new(collection.node);
+        self.add(collection.anchor, node, collection.size)
     }
 
     fn alias(&mut self, anchor: usize, line: u64) -> Result<(), DocumentError> {
@@ -166,17 +167,17 @@ impl YamlTreeBuilder {
         if self.open.len() + size.depth > MAX_NESTING {
             return Err(DocumentError::TooDeep { line });
         }
-        self.add(0, node, size)
+        self.add(NO_ANCHOR, node, size)
     }
 
-    /// Adds a complete value to the enclosing table or list. `anchor` is 0 if the value has none.
+    /// Adds a complete value to the enclosing table or list. In a table, keys and values alternate.
     fn add(
         &mut self,
         anchor: usize,
         value: Arc<SyntaxNode>,
         size: ExpandedSize,
     ) -> Result<(), DocumentError> {
-        if anchor > 0 {
+        if anchor != NO_ANCHOR {
             self.anchors.insert(anchor, (Arc::clone(&value), size));
         }
         let Some(parent) = self.open.last_mut() else {
@@ -229,20 +230,18 @@ fn scalar(text: String, is_plain: bool, tag: Option<&Tag>, line: u64) -> SyntaxV
         Some(tag) if tag.handle() == "!" && !tag.suffix().is_empty() => {
             // Another tool's `!ENV x` or `!include x` must not pass as the string `x`. Wrap it in a table, which no job
             // key accepts.
-            let value = Arc::new(SyntaxNode {
+            let node = Arc::new(SyntaxNode {
                 line,
                 value: SyntaxValue::String(text),
             });
-            return SyntaxValue::Table(
-                [(tag.to_string(), TableEntry { line, node: value })].into(),
-            );
+            return SyntaxValue::Table([(tag.to_string(), TableEntry { line, node })].into());
         }
         Some(tag) => matches!(tag.core_suffix(), Some("bool" | "int" | "float" | "null")),
     };
-    match may_be_literal.then(|| parse_plain_scalar(&text)).flatten() {
-        Some(value) => SyntaxValue::Literal(value, text),
-        None => SyntaxValue::String(text),
+    if may_be_literal && let Some(value) = parse_plain_scalar(&text) {
+        return SyntaxValue::Literal(value, text);
     }
+    SyntaxValue::String(text)
 }
 
 fn key_name(node: &SyntaxNode) -> Result<String, DocumentError> {
@@ -260,12 +259,12 @@ fn key_name(node: &SyntaxNode) -> Result<String, DocumentError> {
 pub(super) fn apply_merge_key(
     entries: &mut BTreeMap<String, TableEntry>,
 ) -> Result<(), DocumentError> {
-    let Some(TableEntry { line, node: value }) = entries.remove(MERGE_KEY) else {
+    let Some(TableEntry { line, node }) = entries.remove(MERGE_KEY) else {
         return Ok(());
     };
-    let tables = match &value.value {
+    let tables = match &node.value {
         SyntaxValue::List(tables) => tables.as_slice(),
-        _ => std::slice::from_ref(&value),
+        _ => std::slice::from_ref(&node),
     };
     for table in tables {
         let SyntaxValue::Table(inherited) = &table.value else {
@@ -289,16 +288,14 @@ fn syntax_error(message: String, hint: &'static str) -> DocumentError {
 }
 
 fn convert_error(error: &ScanError, text: &str) -> DocumentError {
-    let line = error.marker().line() as u64;
-    let column = error.marker().col() + 1;
+    let marker = error.marker();
+    let line = marker.line() as u64;
+    let column = marker.col() + 1;
     if *error.kind() == ErrorKind::RecursionLimitExceeded {
         return DocumentError::TooDeep { line };
     }
     let indent = |line: &str| line.len() - line.trim_start().len();
-    let rest = error
-        .marker()
-        .byte_offset()
-        .and_then(|offset| text.get(offset..));
+    let rest = marker.byte_offset().and_then(|offset| text.get(offset..));
     let hint = if rest.is_some_and(|rest| rest.starts_with(['[', '{'])) {
         "put a text with brackets into quotes, such as \"n[1-4]\""
     } else if text.lines().any(|line| line[..indent(line)].contains('\t')) {
@@ -306,8 +303,6 @@ fn convert_error(error: &ScanError, text: &str) -> DocumentError {
     } else {
         ""
     };
-    syntax_error(
-        format!("{} at line {line} column {column}", error.info()),
-        hint,
-    )
+    let message = format!("{} at line {line} column {column}", error.info());
+    syntax_error(message, hint)
 }

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use berth_agent_protocol::{PythonImports, StandbyOrder};
-use berth_types::{Generation, GenerationOrder, MembershipReport};
+use berth_agent_protocol::{EpilogAck, PythonImports, StandbyOrder};
+use berth_types::orphan::TaskDescription;
+use berth_types::{Generation, GenerationOrder, MembershipReport, StepExit};
 
 use super::*;
 
@@ -54,22 +55,19 @@ fn resize_report_round_trips() {
     });
 }
 
-fn completion() -> berth_agent_protocol::EpilogAck {
-    berth_agent_protocol::EpilogAck {
-        job: description().key.job,
-        epoch: description().key.epoch,
-        exit: Some(berth_types::StepExit::from_code(3)),
-        worst_step: Some(berth_types::StepExit::from_signal(9)),
+fn completion() -> EpilogAck {
+    let TaskKey { job, epoch, .. } = description().key;
+    EpilogAck {
+        job,
+        epoch,
+        exit: Some(StepExit::from_code(3)),
+        worst_step: Some(StepExit::from_signal(9)),
     }
 }
 
 #[test]
 fn directive_round_trips() {
-    let key = TaskKey {
-        job: JobId(1),
-        epoch: Epoch(2),
-        rank: Rank(3),
-    };
+    let key = TASK_KEY;
     assert_round_trip::<v1::Directive, _>(&Directive {
         cluster_id: 1,
         term: 2,
@@ -126,8 +124,8 @@ fn directive_round_trips() {
         drop_standbys: vec![JobId(9)],
         check_orders: service::check_orders(key),
         describe: vec![key],
-        deliveries: super::batch::deliveries(),
-        stop_notes: super::batch::stop_notes(),
+        deliveries: batch::deliveries(),
+        stop_notes: batch::stop_notes(),
         reboot: 9,
     });
 }
@@ -150,8 +148,8 @@ fn generation_order() -> GenerationOrder {
     }
 }
 
-fn description() -> berth_types::orphan::TaskDescription {
-    berth_types::orphan::TaskDescription {
+fn description() -> TaskDescription {
+    TaskDescription {
         key: Default::default(),
         job_name: "train".into(),
         user: "ada".into(),

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use berth_proto::v1;
 use berth_types::{
-    AllocationKind, BatchLaunch, BatchSpec, Epoch, HostUsage, JobAccounting, JobId, JobSpec,
-    NodeReservation, QueueChange, SecretValue, SignalDelivery, SignalTarget, SlurmLayout, StepExit,
-    StepRecord,
+    AllocationKind, ArrayView, BatchLaunch, BatchSpec, ComponentNames, DependencyKind,
+    DependencyUpdate, Epoch, HostUsage, JobAccounting, JobDependency, JobId, JobSpec,
+    NodeReservation, OriginalRequest, PendingJobUpdate, QueueChange, RequestedGroup, SecretValue,
+    SignalDelivery, SignalTarget, SlurmLayout, StepExit, StepRecord, StopNotice, TimeLimitSignal,
 };
 
 pub(super) fn layout() -> Arc<SlurmLayout> {
@@ -49,7 +50,7 @@ pub(super) fn batch() -> Arc<BatchSpec> {
         signals_script: true,
         submit_host: "login".into(),
         submit_line: "salloc -N1".into(),
-        components: vec![berth_types::ComponentNames {
+        components: vec![ComponentNames {
             name: "trainer".into(),
             queue: "gpu".into(),
         }],
@@ -125,25 +126,28 @@ pub(super) fn deliveries() -> Vec<SignalDelivery> {
         .into()
 }
 
-pub(super) fn stop_notes() -> Vec<berth_types::StopNotice> {
+pub(super) fn stop_notes() -> Vec<StopNotice> {
     use berth_types::StopCause::{Cancelled, NodeFailure, Preempted, Requeued, TimeLimit};
     let causes = [Cancelled, TimeLimit, Requeued, Preempted, NodeFailure];
-    let (job, epoch) = (JobId(1), Epoch(2));
     causes
-        .map(|cause| berth_types::StopNotice { job, epoch, cause })
+        .map(|cause| StopNotice {
+            job: JobId(1),
+            epoch: Epoch(2),
+            cause,
+        })
         .into()
 }
 
-pub(super) fn requested() -> berth_types::OriginalRequest {
-    berth_types::OriginalRequest {
+pub(super) fn requested() -> OriginalRequest {
+    OriginalRequest {
         queue: "lab".into(),
         default_time: true,
         qos_priority: -3,
-        signal: Some(berth_types::TimeLimitSignal {
+        signal: Some(TimeLimitSignal {
             signal: 10,
             before_ms: 5,
         }),
-        groups: vec![berth_types::RequestedGroup {
+        groups: vec![RequestedGroup {
             nodes: vec!["n1".into()],
             ..Default::default()
         }],
@@ -152,12 +156,13 @@ pub(super) fn requested() -> berth_types::OriginalRequest {
 
 #[test]
 fn revision_drops_leader_only_fields() {
-    use berth_types::{DependencyKind, DependencyUpdate, JobDependency, PendingJobUpdate};
-    let (job, when) = (JobId(1), DependencyKind::Started);
     let expected = PendingJobUpdate {
         other_queues: vec!["shared".into()],
         after: Some(DependencyUpdate {
-            jobs: vec![JobDependency { job, when }],
+            jobs: vec![JobDependency {
+                job: JobId(1),
+                when: DependencyKind::Started,
+            }],
             one_of: true,
             delay_ms: 5,
         }),
@@ -173,8 +178,8 @@ fn revision_drops_leader_only_fields() {
         admitted: Some(Default::default()),
         ..expected.clone()
     };
-    let decoded = PendingJobUpdate::try_from(berth_proto::v1::Revision::from(&sent));
-    assert_eq!(decoded.expect("sound"), expected);
+    let decoded = PendingJobUpdate::try_from(v1::Revision::from(&sent));
+    assert_eq!(decoded.unwrap(), expected);
 }
 
 pub(super) fn partition() -> QueueChange {
@@ -213,8 +218,8 @@ fn node_reservation_round_trips() {
     );
 }
 
-pub(super) fn array_view() -> berth_types::ArrayView {
-    berth_types::ArrayView {
+pub(super) fn array_view() -> ArrayView {
+    ArrayView {
         pending: 1,
         running: 2,
         completed: 3,
@@ -223,6 +228,6 @@ pub(super) fn array_view() -> berth_types::ArrayView {
         timed_out: 6,
         limit: 7,
         jobs: 8,
-        skipped: "3-4".parse().expect("indices"),
+        skipped: "3-4".parse().expect("valid indices"),
     }
 }

@@ -24,33 +24,33 @@ use berth_types::{
     BatchSizeReport, CanaryScope, CertIdentity, CheckpointCopyOrder, CheckpointCopyStore,
     CheckpointHolder, CheckpointLocations, CheckpointRecord, CheckpointSpec, ClusterEvent,
     DependencyKind, Epoch, FinalOutcome, GpuBinding, GpuCondition, GpuDigest, GpuEvent, GpuInfo,
-    GpuShare, GroupSpec, HealthCheck, HealthLogEntry, HealthStage, HealthView, HostLoad,
-    HostReport, IsolationKind, JobDependency, JobFilter, JobId, JobProgress, JobSpec, JobState,
-    JobView, LostNodePolicy, MasterId, MasterInfo, NO_LIMIT, NodeHook, NodeId, NodeSpec, NodeState,
-    NodeView, ParameterAxis, PastAttempt, PolicyArtifact, PolicyChange, PolicyExplanation,
-    PolicyFeature, PolicyMode, PolicyStage, PolicyStats, PolicyView, QueueChange, QueueQuota,
-    QueueView, Rank, RestartSpec, StartRules, StepTimes, TaskExit, TaskInventory, TaskIsolation,
-    TaskKey, TaskPhase, TaskPlacement, TaskProgress, TaskRecord, TaskRules, TimeLimitSignal,
-    TopologyScope, UnmetDependencyAction, WorkerResources,
+    GpuShare, GradientCompression, GroupSpec, HealthCheck, HealthLogEntry, HealthStage, HealthView,
+    HostLoad, HostReport, IsolationKind, JobDependency, JobFilter, JobId, JobProgress, JobSpec,
+    JobState, JobView, LauncherSpec, LostNodePolicy, MasterId, MasterInfo, NO_LIMIT, NodeHook,
+    NodeId, NodeSpec, NodeState, NodeView, ParameterAxis, PastAttempt, PolicyArtifact,
+    PolicyChange, PolicyExplanation, PolicyFeature, PolicyMode, PolicyStage, PolicyStats,
+    PolicyView, QueueChange, QueueQuota, QueueView, Rank, RestartSpec, RoleSpec, ServiceProbe,
+    StartRules, StepTimes, TaskExit, TaskInventory, TaskIsolation, TaskKey, TaskPhase,
+    TaskPlacement, TaskProgress, TaskRecord, TaskRules, TimeLimitSignal, TopologyScope,
+    UnmetDependencyAction, WorkerResources,
 };
 use prost::Message;
 
-/// Encodes to bytes and back.
-fn round_trip<W, D>(value: &D) -> Result<D, DecodeError>
-where
-    W: Message + Default + for<'a> From<&'a D>,
-    D: TryFrom<W, Error = DecodeError>,
-{
-    let bytes = W::from(value).encode_to_vec();
-    D::try_from(W::decode(bytes.as_slice()).expect("just encoded"))
-}
+const TASK_KEY: TaskKey = TaskKey {
+    job: JobId(1),
+    epoch: Epoch(2),
+    rank: Rank(3),
+};
 
+/// Encodes `value` as the wire message `W`, and checks that it decodes unchanged.
 fn assert_round_trip<W, D>(value: &D)
 where
     W: Message + Default + for<'a> From<&'a D>,
     D: TryFrom<W, Error = DecodeError> + Debug + PartialEq,
 {
-    assert_eq!(round_trip::<W, D>(value).as_ref(), Ok(value));
+    let bytes = W::from(value).encode_to_vec();
+    let wire = W::decode(bytes.as_slice()).expect("valid protobuf");
+    assert_eq!(D::try_from(wire).as_ref(), Ok(value));
 }
 
 fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -104,13 +104,13 @@ fn group() -> GroupSpec {
         layout: Some(batch::layout()),
         sizes: vec![2, 4],
         role: Some(
-            berth_types::RoleSpec {
-                launcher: Some(berth_types::LauncherSpec::default()),
+            RoleSpec {
+                launcher: Some(LauncherSpec::default()),
                 env: map(&[("STAGE", "1")]),
                 own_world: Some(false),
                 after: vec!["server".into()],
-                ready: Some(berth_types::ServiceProbe::Port),
-                live: Some(berth_types::ServiceProbe::Http("/health".into())),
+                ready: Some(ServiceProbe::Port),
+                live: Some(ServiceProbe::Http("/health".into())),
                 start_timeout_ms: Some(1),
             }
             .into(),
@@ -168,7 +168,7 @@ fn spec() -> JobSpec {
         service: Some(service::spec().into()),
         setup: Some(environment::with_all_fields()),
         array: Some(Box::new(ArraySpec {
-            indices: "0-9:3,20".parse().expect("they are indices"),
+            indices: "0-9:3,20".parse().expect("valid indices"),
             limit: 2,
             axes: vec![ParameterAxis {
                 names: vec!["lr".into()],
@@ -203,7 +203,7 @@ fn spec() -> JobSpec {
         preemptible: Some(false),
         authorization: None,
         requested: Some(Arc::new(batch::requested())),
-        gradient_compression: Some(berth_types::GradientCompression::PowerSgd),
+        gradient_compression: Some(GradientCompression::PowerSgd),
         batch: Some(batch::batch()),
         accounting: Some(batch::accounting()),
         pods: Some(pods::pods().into()),
@@ -358,7 +358,7 @@ fn absent_field_decodes_to_default() {
         }],
         ..v1::JobSpec::default()
     };
-    let spec = JobSpec::try_from(wire).expect("nothing is malformed");
+    let spec = JobSpec::try_from(wire).unwrap();
     assert_eq!(
         JobSpec {
             groups: vec![],
@@ -366,7 +366,8 @@ fn absent_field_decodes_to_default() {
         },
         JobSpec::default()
     );
-    assert_eq!((spec.groups[0].max_workers, spec.groups[0].gang), (3, true));
+    assert_eq!(spec.groups[0].max_workers, 3);
+    assert!(spec.groups[0].gang);
 }
 
 #[test]
@@ -387,13 +388,10 @@ fn job_round_trips_in_every_state() {
         FinalOutcome::Rejected,
     ];
     for outcome in outcomes {
-        let outcome = Some(outcome);
-        let attempt = None;
-        let progress = None;
         assert_round_trip::<v1::Job, _>(&JobView {
-            outcome,
-            attempt,
-            progress,
+            outcome: Some(outcome),
+            attempt: None,
+            progress: None,
             ..job(Failed)
         });
     }
@@ -625,7 +623,7 @@ fn launch(key: TaskKey) -> LaunchTask {
         }),
         usable_millicpu: 0,
         queue: String::new(),
-        gradient_compression: Some(berth_types::GradientCompression::PowerSgd),
+        gradient_compression: Some(GradientCompression::PowerSgd),
         joins: true,
         batch: Some(batch::launch()),
     }
@@ -642,11 +640,7 @@ fn holder() -> CheckpointHolder {
 
 #[test]
 fn progress_report_round_trips() {
-    let key = TaskKey {
-        job: JobId(1),
-        epoch: Epoch(2),
-        rank: Rank(3),
-    };
+    let key = TASK_KEY;
     let progress = TaskProgress::default();
     let events = vec![
         TaskEvent::Progress { key, progress },
@@ -699,11 +693,7 @@ fn progress_report_round_trips() {
 
 #[test]
 fn agent_report_events_round_trip() {
-    let key = TaskKey {
-        job: JobId(1),
-        epoch: Epoch(2),
-        rank: Rank(3),
-    };
+    let key = TASK_KEY;
     let exit = TaskExit {
         code: 137,
         at_ms: 1,

@@ -53,7 +53,7 @@ fn bridge_requests_round_trip() {
         PodStopKind::Evict,
         PodStopKind::Resume,
     ];
-    let steps = [
+    let transitions = [
         PodTransition::Runs,
         PodTransition::Exited(0),
         PodTransition::Exited(-1),
@@ -81,7 +81,7 @@ fn bridge_requests_round_trip() {
                 reason: "why".into(),
             })
             .into(),
-        tasks: steps
+        tasks: transitions
             .map(|step| PodUpdate {
                 key: TaskKey::default(),
                 step,
@@ -95,6 +95,7 @@ fn bridge_requests_round_trip() {
         Request::try_from(v1::PodReport::from(&report)),
         Ok(Request::ReportPods(report.into()))
     );
+
     let query = PodQuery {
         changed_after: 7,
         reasons_from: Some(JobId(0)),
@@ -122,7 +123,7 @@ fn bridge_response_round_trips() {
         is_used: true,
         is_out: false,
     };
-    let work = PodSync {
+    let sync = PodSync {
         version: 1,
         is_whole: true,
         knows_workloads: true,
@@ -155,6 +156,6 @@ fn bridge_response_round_trips() {
         reasons: vec![(JobId(5), "Resources".into(), "full".into())],
         more_reasons: Some(JobId(6)),
     };
-    let wire = v1::PodWork::try_from(Response::Pods(work.clone().into())).unwrap();
-    assert_eq!(wire.try_into(), Ok(work));
+    let wire = v1::PodWork::try_from(Response::Pods(sync.clone().into())).unwrap();
+    assert_eq!(wire.try_into(), Ok(sync));
 }

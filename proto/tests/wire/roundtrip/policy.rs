@@ -1,12 +1,15 @@
 //! Round trips of queue and policy messages.
 
 use berth_proto::v1;
-use berth_types::{GpuSharing, PolicyTrial, QueueLimits};
+use berth_types::{
+    DegradedHardware, FamilySpeed, GpuSharing, PlacementReport, PolicyTrial, QueueLimits,
+    RuntimePredictionError, WeekReplay,
+};
 
 use super::*;
 
 #[test]
-fn queues_and_queue_changes_round_trip() {
+fn queue_round_trips() {
     for limit_milligpu in [0, 64_000, NO_LIMIT] {
         assert_round_trip::<v1::Queue, _>(&QueueView {
             name: "night".into(),
@@ -26,6 +29,10 @@ fn queues_and_queue_changes_round_trip() {
             averages: [("ada".to_owned(), 1_500)].into(),
         });
     }
+}
+
+#[test]
+fn queue_change_round_trips() {
     for limit_milligpu in [None, Some(0), Some(NO_LIMIT)] {
         let change = QueueChange {
             quota_milligpu: Some(0),
@@ -83,7 +90,7 @@ fn policy_rollout_round_trips() {
             },
             trial: Some(PolicyTrial { stage, since_ms: 4 }),
             learned: [("pairs".into(), 3)].into(),
-            replay: Some(berth_types::WeekReplay {
+            replay: Some(WeekReplay {
                 at_ms: 1,
                 jobs: 2,
                 recorded_ms: 3,
@@ -92,14 +99,13 @@ fn policy_rollout_round_trips() {
             }),
             placement: placement_report(),
         });
-        let reason = "why".to_owned();
-        let user = "ada".to_owned();
+
         let change = PolicyChange::Mode(mode);
-        let wire = v1::ChangePolicyRequest::new(&change, &reason, &user);
+        let wire = v1::ChangePolicyRequest::new(&change, "why", "ada");
         let request = Request::ChangePolicy {
             change,
-            reason,
-            user,
+            reason: "why".into(),
+            user: "ada".into(),
         };
         assert_eq!(Request::try_from(wire), Ok(request));
     }
@@ -126,9 +132,9 @@ fn policy_explanation_round_trips() {
     assert_eq!(PolicyExplanation::from(wire), explanation);
 }
 
-fn placement_report() -> berth_types::PlacementReport {
-    berth_types::PlacementReport {
-        speeds: vec![berth_types::FamilySpeed {
+fn placement_report() -> PlacementReport {
+    PlacementReport {
+        speeds: vec![FamilySpeed {
             family: "ada/train".into(),
             user: "ada".into(),
             gpu_model: "t4".into(),
@@ -136,14 +142,14 @@ fn placement_report() -> berth_types::PlacementReport {
             log_sd: 0.1,
             runs: 3,
         }],
-        degraded: vec![berth_types::DegradedHardware {
+        degraded: vec![DegradedHardware {
             node: "n1".into(),
             gpu: Some(0),
             speed: 0.6,
             faults_per_month: 0.5,
             evidence: "hot".into(),
         }],
-        runtime_errors: vec![berth_types::RuntimePredictionError {
+        runtime_errors: vec![RuntimePredictionError {
             day_ms: 86_400_000,
             jobs: 7,
             factor: 1.5,

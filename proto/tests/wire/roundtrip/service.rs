@@ -59,20 +59,19 @@ pub(super) fn check_orders(key: TaskKey) -> Vec<ProbeOrder> {
         live: Some(ServiceProbe::Port),
         was_ready: true,
     };
-    [
-        ServiceProbe::Port,
-        ServiceProbe::Command(vec!["test".into(), "-e".into()]),
-    ]
-    .map(order)
-    .into()
+    let command = ServiceProbe::Command(vec!["test".into(), "-e".into()]);
+    vec![order(ServiceProbe::Port), order(command)]
+}
+
+fn service_name() -> ServiceName {
+    ServiceName {
+        user: "ada".into(),
+        name: "chat".into(),
+    }
 }
 
 #[test]
 fn gateway_report_round_trips() {
-    let service = ServiceName {
-        user: "ada".into(),
-        name: "chat".into(),
-    };
     let endpoint = ReplicaEndpoint {
         job: JobId(1),
         epoch: Epoch(2),
@@ -84,31 +83,28 @@ fn gateway_report_round_trips() {
         ejections: 6,
         is_canary: true,
     };
-    let answered = vec![
-        BucketStats {
-            requests: 1,
-            late: 2,
-            busy_us: 3
-        };
-        CONCURRENCY_BUCKETS.len()
-    ];
+    let bucket = BucketStats {
+        requests: 1,
+        late: 2,
+        busy_us: 3,
+    };
     let report = GatewayReport {
         gateway: u64::MAX,
         serial: 2,
         url: "https://models".into(),
-        holds: vec![endpoint.clone()],
+        holds: vec![endpoint],
         counts: vec![RequestCounts {
-            service: service.clone(),
+            service: service_name(),
             requests: 4,
             missed: 5,
             held: 6,
-            answered,
+            answered: vec![bucket; CONCURRENCY_BUCKETS.len()],
             light: 7,
             waited_ms: 8,
         }],
         is_last: true,
         usage: vec![KeyUsage {
-            service: service.clone(),
+            service: service_name(),
             key: "laptop".into(),
             tokens: TokenCounts {
                 requests: 4,
@@ -143,10 +139,7 @@ fn routes_hide_restricted_keys_from_older_gateways() {
     };
     let routes = GatewayRoutes {
         routes: vec![ServiceRoute {
-            service: ServiceName {
-                user: "ada".into(),
-                name: "chat".into(),
-            },
+            service: service_name(),
             models: vec!["m".into()],
             within_ms: 1,
             hold_ms: 2,

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use berth_api::Request;
 use berth_proto::v1;
+use berth_types::inheritance::CheckpointInheritance;
 use berth_types::{
-    CheckpointWatch, DependencyKind, LauncherSpec, NamedDependency, SubmitContext, TerminalSpec,
-    WorkflowJob, WorkflowSpec,
+    CheckpointWatch, DependencyKind, JobId, LauncherSpec, NamedDependency, SubmitContext,
+    TerminalSpec, WorkflowJob, WorkflowSpec,
 };
 
 pub(super) fn launcher() -> Arc<LauncherSpec> {
@@ -42,6 +43,13 @@ pub(super) fn watch() -> Arc<CheckpointWatch> {
     })
 }
 
+pub(super) fn inheritance() -> Arc<CheckpointInheritance> {
+    Arc::new(CheckpointInheritance {
+        from_jobs: vec![JobId(3)],
+        checkpoints: Vec::new(),
+    })
+}
+
 #[test]
 fn workflow_round_trips() {
     let after = DependencyKind::ALL.map(|(name, when)| NamedDependency {
@@ -56,7 +64,7 @@ fn workflow_round_trips() {
             after: after.into(),
         }],
     };
-    let key = 0x0190_0000_0000_7000_8000_0000_0000_0001;
+    let key = 0x0190_0000_0000_7000_8000_0000_0000_0001; // a UUIDv7
     let decoded = Request::try_from(v1::SubmitWorkflowRequest::new(key, &workflow));
     let expected = Request::SubmitWorkflow {
         key,
@@ -74,11 +82,4 @@ fn launcher_without_template_is_rejected_with_hint() {
     };
     let error = LauncherSpec::try_from(launcher).unwrap_err();
     assert!(error.hint.contains("berth launchers show"), "{error:?}");
-}
-
-pub(super) fn inheritance() -> Arc<berth_types::inheritance::CheckpointInheritance> {
-    Arc::new(berth_types::inheritance::CheckpointInheritance {
-        from_jobs: vec![berth_types::JobId(3)],
-        checkpoints: Vec::new(),
-    })
 }

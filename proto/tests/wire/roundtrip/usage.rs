@@ -37,18 +37,13 @@ pub(super) fn measured() -> MeasuredUsage {
 
 #[test]
 fn usage_reports_round_trip() {
-    let key = TaskKey {
-        job: JobId(1),
-        epoch: Epoch(2),
-        rank: Rank(3),
-    };
     let report = Box::new(UsageReport {
         usage: measured(),
         idle_ms: 16,
     });
     assert_round_trip::<v1::AgentReport, _>(&AgentReport {
         full_inventory: false,
-        events: vec![TaskEvent::Usage(key, report)],
+        events: vec![TaskEvent::Usage(TASK_KEY, report)],
     });
     assert_round_trip::<v1::ReportRow, _>(&GoodputRow {
         queue: "night".into(),

@@ -1,5 +1,7 @@
 //! Tests of access control and limits on the monitoring endpoints.
+
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use axum::routing::get;
 use berth_types::CertIdentity;
@@ -17,6 +19,27 @@ use crate::{CertAuthority, Dialler, IssuedCert, lifetime_ms, new_metrics_token, 
 
 /// Generous enough that reaching it means a hang.
 const DEADLINE: Duration = Duration::from_secs(20);
+
+/// The first and last lines of an HTTP response.
+#[derive(Debug)]
+struct ScrapeResponse {
+    status: String,
+    body: String,
+}
+
+impl ScrapeResponse {
+    #[track_caller]
+    fn assert_ok(&self) {
+        assert_eq!(self.status, "HTTP/1.1 200 OK");
+        assert_eq!(self.body, "up 1");
+    }
+
+    #[track_caller]
+    fn assert_error(&self, code: &str, message: &str) {
+        assert!(self.status.contains(code), "{self:?}");
+        assert!(self.body.contains(message), "{self:?}");
+    }
+}
 
 /// A node that serves `/metrics`.
 struct MetricsNode {
@@ -47,8 +70,8 @@ impl MetricsNode {
         }
     }
 
-    /// Returns the status line and the last line of the response.
-    async fn scrape(&self, cert: Option<&IssuedCert>, token: &str) -> (String, String) {
+    /// Requests the metrics over TLS. An empty `token` is not sent.
+    async fn scrape(&self, cert: Option<&IssuedCert>, token: &str) -> ScrapeResponse {
         let stream = TcpStream::connect(self.address).await.unwrap();
         let client = TlsConnector::from(client_config(&self.authority, cert));
         let name = ServerName::try_from(NODE_DNS_NAME).unwrap();
@@ -81,7 +104,7 @@ fn client_config(authority: &CertAuthority, cert: Option<&IssuedCert>) -> Arc<Cl
 async fn get_metrics(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     token: &str,
-) -> (String, String) {
+) -> ScrapeResponse {
     let token = match token {
         "" => String::new(),
         token => format!("authorization: Bearer {token}\r\n"),
@@ -91,14 +114,14 @@ async fn get_metrics(
     let mut response = Vec::new();
     // The response is complete even if the server closes without a TLS `close_notify`.
     let read = timeout(DEADLINE, stream.read_to_end(&mut response)).await;
-    let _ = read.expect("an answer");
+    let _ = read.expect("no response before the deadline");
     let response = String::from_utf8(response).unwrap();
-    let line = |line: Option<&str>| line.unwrap_or_default().to_owned();
     let mut lines = response.lines();
-    (line(lines.next()), line(lines.next_back()))
+    ScrapeResponse {
+        status: lines.next().unwrap_or_default().to_owned(),
+        body: lines.next_back().unwrap_or_default().to_owned(),
+    }
 }
-
-const STATUS_OK: &str = "HTTP/1.1 200 OK";
 
 #[tokio::test]
 async fn only_allowed_roles_can_scrape() {
@@ -108,68 +131,55 @@ async fn only_allowed_roles_can_scrape() {
             .await
     };
     for role in [AccessRole::Viewer, AccessRole::Submitter, AccessRole::Admin] {
-        assert_eq!(scrape(role, "ada").await, (STATUS_OK.into(), "up 1".into()));
+        scrape(role, "ada").await.assert_ok();
     }
-    let (status, body) = scrape(AccessRole::Node, "n2").await;
-    assert!(status.contains("403"), "{status}");
+    let forbidden = scrape(AccessRole::Node, "n2").await;
+    assert!(forbidden.status.contains("403"), "{forbidden:?}");
     assert_eq!(
-        body,
+        forbidden.body,
         "node n2 may not read this: it is for admin, submitter, viewer, page"
     );
-    let (status, body) = node.scrape(None, "").await;
-    assert!(
-        status.contains("401") && body.contains("show a certificate"),
-        "{status} {body}"
-    );
+    let anonymous = node.scrape(None, "").await;
+    anonymous.assert_error("401", "show a certificate");
 
     // Another cluster's certificate fails in the handshake.
     let other = CertAuthority::generate(now_ms()).unwrap();
     let stranger = issue(&other, AccessRole::Admin, "eve");
-    let (status, _) = node.scrape(Some(&stranger), "").await;
-    assert_eq!(status, "");
+    assert_eq!(node.scrape(Some(&stranger), "").await.status, "");
 }
 
 #[tokio::test]
 async fn token_grants_access_until_deleted() {
     let node = MetricsNode::start().await;
     let token = new_metrics_token(node.dir.path(), "prometheus").unwrap();
-    assert_eq!(node.scrape(None, &token).await.0, STATUS_OK);
+    node.scrape(None, &token).await.assert_ok();
     // A token also works alongside a certificate whose role is not allowed.
     let n2 = issue(&node.authority, AccessRole::Node, "n2");
-    assert_eq!(node.scrape(Some(&n2), &token).await.0, STATUS_OK);
-    let (status, body) = node.scrape(None, "berthm1.guess").await;
-    assert!(
-        status.contains("401") && body.contains("not known here"),
-        "{status} {body}"
-    );
+    node.scrape(Some(&n2), &token).await.assert_ok();
+    let guessed = node.scrape(None, "berthm1.guess").await;
+    guessed.assert_error("401", "not known here");
+
     std::fs::write(node.dir.path().join(METRICS_TOKENS_FILE), "").unwrap();
-    assert!(node.scrape(None, &token).await.0.contains("401"));
+    assert!(node.scrape(None, &token).await.status.contains("401"));
 }
 
 #[tokio::test]
 async fn revoked_certificate_is_rejected() {
     let node = MetricsNode::start().await;
     let [ada, bob] = ["ada", "bob"].map(|name| issue(&node.authority, AccessRole::Viewer, name));
-    assert_eq!(node.scrape(Some(&ada), "").await.0, STATUS_OK);
+    node.scrape(Some(&ada), "").await.assert_ok();
     let revoked = CertIdentity::new(AccessRole::Viewer, "ada").unwrap();
     node.acceptor.revoke([(revoked, 0)].into());
-    let (status, body) = node.scrape(Some(&ada), "").await;
-    assert!(status.contains("401"), "{status}");
-    assert!(
-        body.contains("the certificate of viewer ada is revoked"),
-        "{body}"
-    );
-    assert_eq!(node.scrape(Some(&bob), "").await.0, STATUS_OK);
+    let response = node.scrape(Some(&ada), "").await;
+    response.assert_error("401", "the certificate of viewer ada is revoked");
+    node.scrape(Some(&bob), "").await.assert_ok();
 }
 
 #[tokio::test]
 async fn plain_http_works_locally_and_gets_hint_on_tls_port() {
     let node = MetricsNode::start().await;
     let stream = TcpStream::connect(node.address).await.unwrap();
-    assert_eq!(
-        get_metrics(stream, "").await,
-        (STATUS_OK.into(), "up 1".into())
-    );
+    get_metrics(stream, "").await.assert_ok();
 
     // A master's port requires TLS even from local clients.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -182,11 +192,8 @@ async fn plain_http_works_locally_and_gets_hint_on_tls_port() {
     let line = b"GET /targets HTTP/1.1\r\nx-next: ";
     stream.write_all(line).await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let (status, body) = get_metrics(stream, "").await;
-    assert!(
-        status.contains("400") && body.contains("write https://"),
-        "{status} {body}"
-    );
+    let response = get_metrics(stream, "").await;
+    response.assert_error("400", "write https://");
 }
 
 #[tokio::test]
@@ -197,30 +204,27 @@ async fn idle_connections_do_not_starve_scrapers() {
         idle.push(TcpStream::connect(node.address).await.unwrap());
     }
     let ada = issue(&node.authority, AccessRole::Viewer, "ada");
-    assert_eq!(node.scrape(Some(&ada), "").await.0, STATUS_OK);
+    node.scrape(Some(&ada), "").await.assert_ok();
     // At the connection limit, a new client waits until the handshake timeout closes an idle connection.
     idle.push(TcpStream::connect(node.address).await.unwrap());
-    assert_eq!(node.scrape(Some(&ada), "").await.0, STATUS_OK);
+    node.scrape(Some(&ada), "").await.assert_ok();
 }
 
 #[tokio::test]
 async fn page_is_rendered_once_within_cache_ttl() {
     let page = CachedPage::default();
-    let renders = std::sync::atomic::AtomicU32::new(0);
+    let renders = AtomicU32::new(0);
     let render = async || {
-        renders.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        renders.fetch_add(1, Ordering::Relaxed);
         Ok::<_, ()>("text".to_owned())
     };
     for _ in 0..3 {
         assert_eq!(page.get_or_render(render()).await.unwrap(), "text");
     }
     assert_eq!(renders.into_inner(), 1);
-    assert!(
-        CachedPage::default()
-            .get_or_render(async { Err::<String, _>(7) })
-            .await
-            == Err(7)
-    );
+
+    let failing = async { Err::<String, _>(7) };
+    assert_eq!(CachedPage::default().get_or_render(failing).await, Err(7));
 }
 
 #[test]
