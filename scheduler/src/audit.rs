@@ -1,4 +1,5 @@
-//! The audit log: who did what, from where, granted or refused. One JSON object a line; `docs/operate/security.md` has the keys.
+//! The audit log: who did what, from where, granted or refused. One JSON object a line; `docs/operate/security.md` has
+//! the keys.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -6,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use axum::response::Response;
@@ -66,27 +67,23 @@ struct CallDetails {
     action: Option<String>,
 }
 
+fn lock(details: &Mutex<CallDetails>) -> MutexGuard<'_, CallDetails> {
+    details.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Records the object of the current call. Never pass a command, a variable's value or a token.
 pub(crate) fn set_object(object: impl FnOnce() -> Option<String>) {
     // The task-local is unset if there is no audit log.
     let _ = CALL_DETAILS.try_with(|details| {
         if let Some(object) = object() {
-            details
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .object = Some(truncated(object));
+            lock(details).object = Some(truncated(object));
         }
     });
 }
 
 /// Records which action a multi-purpose call performs.
 pub(crate) fn set_action(action: impl FnOnce() -> String) {
-    let _ = CALL_DETAILS.try_with(|details| {
-        details
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .action = Some(action());
-    });
+    let _ = CALL_DETAILS.try_with(|details| lock(details).action = Some(action()));
 }
 
 /// Derives the current call's object from its replica request.
@@ -99,11 +96,8 @@ pub(crate) fn describe_request(request: &Request) {
             | Request::ChangeJob { job, .. } => format!("job {job}"),
             Request::Submit { spec, .. } => format!("job `{}` of {}", spec.name, spec.user),
             Request::SubmitWorkflow { workflow, .. } => {
-                format!(
-                    "workflow `{}` with {} jobs",
-                    workflow.name,
-                    workflow.jobs.len()
-                )
+                let jobs = workflow.jobs.len();
+                format!("workflow `{}` with {jobs} jobs", workflow.name)
             }
             Request::SetDrain { name, .. }
             | Request::FenceNode { name }
@@ -154,10 +148,13 @@ struct AuditRecord<'a> {
 
 impl Drop for AuditRecord<'_> {
     fn drop(&mut self) {
-        let mut details = self.details.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.is_quiet {
+            return;
+        }
+        let mut details = lock(&self.details);
         self.fields["object"] = details.object.take().into();
         self.fields["action"] = details.action.take().into();
-        if !self.is_quiet && self.audit.lines.try_send(self.fields.take()).is_err() {
+        if self.audit.lines.try_send(self.fields.take()).is_err() {
             self.audit.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -196,15 +193,18 @@ impl AuditLog {
         path: &str,
         handler: impl Future<Output = Response>,
     ) -> Response {
-        let role = caller
-            .map(|leaf| leaf.identity.role)
-            .or((remote.peer == PeerAuth::Local).then_some(AccessRole::Admin));
+        let role = match caller {
+            Some(leaf) => Some(leaf.identity.role),
+            None if remote.peer == PeerAuth::Local => Some(AccessRole::Admin),
+            None => None,
+        };
         let via = match (&remote.peer, caller) {
             (PeerAuth::Certified(peer), Some(caller)) if peer.identity != caller.identity => {
                 Some(&peer.identity.name)
             }
             _ => None,
         };
+        let method = path.rsplit('/').next().unwrap_or_default();
         let mut line = AuditRecord {
             audit: self,
             fields: json!({
@@ -220,15 +220,13 @@ impl AuditLog {
                 "result": "unanswered",
             }),
             details: Arc::default(),
-            is_quiet: path
-                .rsplit('/')
-                .next()
-                .is_some_and(|method| QUIET_METHODS.contains(&method)),
+            is_quiet: QUIET_METHODS.contains(&method),
         };
+
         let response = CALL_DETAILS.scope(Arc::clone(&line.details), handler).await;
         line.fields["result"] = "granted".into();
-        if let Some(status) =
-            Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
+        if let Some(status) = Status::from_header_map(response.headers())
+            && status.code() != Code::Ok
         {
             let is_refused = matches!(
                 status.code(),
@@ -251,12 +249,11 @@ fn run_writer(path: &Path, receiver: &Receiver<Value>, dropped: &AtomicU64) {
             .chain(receiver.try_iter().take(QUEUE_CAPACITY))
             .collect();
         let lost = dropped.swap(0, Ordering::Relaxed);
-        let gap = (lost > 0).then(|| json!({ "lost_lines": lost }));
-        let text: String = gap
-            .iter()
-            .chain(&lines)
-            .map(|line| line.to_string() + "\n")
-            .collect();
+        let mut text = String::new();
+        if lost > 0 {
+            text = json!({ "lost_lines": lost }).to_string() + "\n";
+        }
+        text.extend(lines.iter().map(|line| line.to_string() + "\n"));
         if let Err(error) = append(path, &text) {
             tracing::error!(%error, "the audit log cannot be written");
             dropped.fetch_add(lost + lines.len() as u64, Ordering::Relaxed);

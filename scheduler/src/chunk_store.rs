@@ -6,6 +6,7 @@
 mod disk;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ use crate::service::forwarded;
 use crate::shared::MasterContext;
 pub(crate) use disk::ChunkStore;
 
-/// The delay before the first maintenance pass, and the interval between passes.
-const MAINTENANCE_DELAYS: [Duration; 2] = [Duration::from_secs(20), Duration::from_secs(300)];
+const FIRST_MAINTENANCE_DELAY: Duration = Duration::from_secs(20);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(300);
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs `work` on this master's store, in a blocking task.
@@ -57,21 +58,21 @@ where
     let mut calls: FuturesUnordered<_> = clients
         .map(|client| tokio::spawn(tokio::time::timeout(PEER_TIMEOUT, call(client))))
         .collect();
+
     let mut responses = Vec::new();
     let mut last_error = "no answer".to_owned();
+    // Without a list of masters, no number of responses is a majority.
     while masters.is_empty() || responses.len() < required(masters.len()) {
+        // From the outside in, the results are those of the task, the timeout and the call.
         match calls.next().await {
             Some(Ok(Ok(Ok(response)))) => responses.push(response.into_inner()),
             Some(Ok(Ok(Err(status)))) => status.message().clone_into(&mut last_error),
             Some(_) => {}
             None => {
                 let message = format!("no majority of masters takes the upload: {last_error}");
-                return Err(to_status(&ApiError::new(
-                    ErrorKind::Unavailable,
-                    "NO_MAJORITY",
-                    message,
-                    "look at `berth masters`",
-                )));
+                let hint = "look at `berth masters`";
+                let error = ApiError::new(ErrorKind::Unavailable, "NO_MAJORITY", message, hint);
+                return Err(to_status(&error));
             }
         }
     }
@@ -104,36 +105,42 @@ pub(crate) async fn get_or_fetch(
     data
 }
 
+/// Fetches the missing chunks of the upload whose index chunk is `index`, and adds all its paths to `needed`.
+async fn fetch_upload(
+    shared: &MasterContext,
+    user: &str,
+    index: String,
+    needed: &mut BTreeSet<PathBuf>,
+) {
+    let index_data = get_or_fetch(shared, user, &index).await.unwrap_or_default();
+    let mut unchecked = v1::ChunkNames {
+        user: user.to_owned(),
+        sha256: Vec::new(),
+    };
+    for name in chunk::parse_index(&index_data).into_iter().chain([index]) {
+        let is_new = needed.insert(shared.chunk_store.path(user, &name));
+        if is_new {
+            unchecked.sha256.push(name);
+        }
+    }
+    let missing = with_local(shared, move |store| store.missing(&unchecked)).await;
+    for name in missing.unwrap_or_default() {
+        get_or_fetch(shared, user, &name).await;
+    }
+}
+
 /// Periodically fetches missing chunks that unfinished jobs need, and deletes unused ones. Never returns.
 pub(crate) async fn maintain(shared: &MasterContext) {
     let _ = with_local(shared, |store| store.sweep(None)).await;
-    tokio::time::sleep(MAINTENANCE_DELAYS[0]).await;
+    tokio::time::sleep(FIRST_MAINTENANCE_DELAY).await;
     loop {
         if let Ok(Response::Uploads(uploads)) = shared.call(Request::ListUploads).await {
             let mut needed = BTreeSet::new();
             for (user, index) in uploads {
-                let chunks = chunk::parse_index(
-                    &get_or_fetch(shared, &user, &index)
-                        .await
-                        .unwrap_or_default(),
-                );
-                let new = chunks
-                    .into_iter()
-                    .chain([index])
-                    .filter(|name| needed.insert(shared.chunk_store.path(&user, name)));
-                let names = v1::ChunkNames {
-                    sha256: new.collect(),
-                    user: user.clone(),
-                };
-                for name in with_local(shared, move |store| store.missing(&names))
-                    .await
-                    .unwrap_or_default()
-                {
-                    get_or_fetch(shared, &user, &name).await;
-                }
+                fetch_upload(shared, &user, index, &mut needed).await;
             }
             let _ = with_local(shared, move |store| store.sweep(Some(&needed))).await;
         }
-        tokio::time::sleep(MAINTENANCE_DELAYS[1]).await;
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
     }
 }

@@ -7,7 +7,7 @@ use berth_types::MasterId;
 use tracing::{error, info, warn};
 
 /// Smallest wall clock jump that is reported to the replica. Smaller steps are normal time synchronisation.
-const MIN_JUMP: Duration = Duration::from_millis(500);
+const MIN_JUMP_MS: u64 = 500;
 
 /// Monotonic milliseconds since the Unix epoch: the wall clock at start-up, plus the steady time since.
 ///
@@ -50,12 +50,11 @@ impl SteadyClock {
     fn poll_jump_at(&mut self, now: Instant, wall: SystemTime) -> Option<u64> {
         let wall_ms = unix_ms(wall);
         let ahead_ms = wall_ms.wrapping_sub(self.ms_at(now)).cast_signed();
-        let has_jumped =
-            u128::from(ahead_ms.abs_diff(self.reported_offset_ms)) >= MIN_JUMP.as_millis();
-        has_jumped.then(|| {
-            self.reported_offset_ms = ahead_ms;
-            wall_ms
-        })
+        if ahead_ms.abs_diff(self.reported_offset_ms) < MIN_JUMP_MS {
+            return None;
+        }
+        self.reported_offset_ms = ahead_ms;
+        Some(wall_ms)
     }
 }
 
@@ -98,15 +97,13 @@ fn skew_warning(local_id: MasterId, report: &ClockReport) -> Option<String> {
             describe_offset(off_ms)
         ));
     }
-    let skewed = report.ahead_ms.iter().find(|(id, ahead_ms)| {
+    let (id, ahead_ms) = report.ahead_ms.iter().find(|(id, ahead_ms)| {
         **id != local_id && ahead_ms.unsigned_abs() > 2 * MAX_CLOCK_DIFFERENCE_MS
-    });
-    skewed.map(|(id, ahead_ms)| {
-        format!(
-            "the clock of master {id} is {} the others': set it, or theirs (`berth masters` shows all)",
-            describe_offset(*ahead_ms)
-        )
-    })
+    })?;
+    Some(format!(
+        "the clock of master {id} is {} the others': set it, or theirs (`berth masters` shows all)",
+        describe_offset(*ahead_ms)
+    ))
 }
 
 /// Formats an offset, for example `1440 min ahead of`.
@@ -159,7 +156,8 @@ mod tests {
 
     #[test]
     fn skew_warning_gives_offset_and_fix() {
-        let (local_id, other) = (MasterId(1), MasterId(2));
+        let local_id = MasterId(1);
+        let other = MasterId(2);
         let mut report = ClockReport {
             skew_ms: Some(86_400_123),
             ahead_ms: [(local_id, 86_400_123), (other, 0)].into(),

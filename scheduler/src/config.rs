@@ -31,6 +31,9 @@ pub const STORAGE_BACKENDS: [&str; 2] = ["redb", "sled"];
 /// Limit on the number of masters: more would only slow every write down.
 pub const MAX_MASTERS: usize = 7;
 
+/// What is wrong with a value, and a hint on how to fix it.
+type ValueError = (String, String);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
     Text,
@@ -277,8 +280,9 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
     Some(config)
 }
 
-fn time_of_day(text: &str) -> Result<jiff::civil::Time, (String, String)> {
+fn time_of_day(text: &str) -> Result<jiff::civil::Time, ValueError> {
     let hint = "hours and minutes of this host's clock, such as \"02:30\"";
+    // Pad `2:30` to `02:30`.
     format!("{text:0>5}")
         .parse()
         .map_err(|_| (format!("`{text}` is not a time of day"), hint.to_owned()))
@@ -354,49 +358,42 @@ fn check_masters(config: &MasterConfig, root: &ConfigSection<'_>) {
         }
         return;
     }
-    let n = config.masters.len();
-    if n.is_multiple_of(2) || n > MAX_MASTERS {
+    let count = config.masters.len();
+    if count.is_multiple_of(2) || count > MAX_MASTERS {
         report(
-            format!("{n} masters"),
+            format!("{count} masters"),
             "list 1, 3 or 5 of them; an even number tolerates no more failures",
         );
     }
+    let id = config.id;
+    let port_suffix = format!(":{}", config.listen.port());
     match own_entry {
         None => report(
-            format!("master {} is not among them", config.id),
+            format!("master {id} is not among them"),
             "list it, or set `join = true` to be added to a running cluster",
         ),
-        Some((_, info))
-            if !info
-                .address
-                .ends_with(&format!(":{}", config.listen.port())) =>
-        {
-            report(
-                format!(
-                    "master {} is listed with the address {}",
-                    config.id, info.address
-                ),
-                "give it the port of `listen`",
-            )
-        }
+        Some((_, info)) if !info.address.ends_with(&port_suffix) => report(
+            format!("master {id} is listed with the address {}", info.address),
+            "give it the port of `listen`",
+        ),
         Some(_) => {}
     }
 }
 
-const ADDRESS_HINT: &str = "give host:port, such as 127.0.0.1:7101";
+fn address_error(message: String) -> ValueError {
+    (message, "give host:port, such as 127.0.0.1:7101".to_owned())
+}
+
+fn resolve_address(text: &str) -> Result<SocketAddr, ValueError> {
+    text.to_socket_addrs()
+        .map_err(|error| address_error(format!("`{text}` is not an address: {error}")))?
+        .next()
+        .ok_or_else(|| address_error(format!("`{text}` resolves to no address")))
+}
 
 /// Resolves a listen address, which must be loopback without TLS.
-fn listen_address(text: &str, tls: bool) -> Result<SocketAddr, (String, String)> {
-    let mut addresses = text.to_socket_addrs().map_err(|error| {
-        (
-            format!("`{text}` is not an address: {error}"),
-            ADDRESS_HINT.to_owned(),
-        )
-    })?;
-    let address = addresses.next().ok_or((
-        format!("`{text}` resolves to no address"),
-        ADDRESS_HINT.to_owned(),
-    ))?;
+fn listen_address(text: &str, tls: bool) -> Result<SocketAddr, ValueError> {
+    let address = resolve_address(text)?;
     if tls || address.ip().is_loopback() {
         return Ok(address);
     }
@@ -404,8 +401,8 @@ fn listen_address(text: &str, tls: bool) -> Result<SocketAddr, (String, String)>
 }
 
 /// Resolves the `metrics` address, which must be loopback. Other hosts read metrics at the `listen` address.
-fn metrics_address(text: &str) -> Result<SocketAddr, (String, String)> {
-    let address = listen_address(text, true)?;
+fn metrics_address(text: &str) -> Result<SocketAddr, ValueError> {
+    let address = resolve_address(text)?;
     if address.ip().is_loopback() {
         return Ok(address);
     }
@@ -415,12 +412,9 @@ fn metrics_address(text: &str) -> Result<SocketAddr, (String, String)> {
 }
 
 /// Checks a master's address, which must be loopback without TLS. The host name need not resolve yet.
-pub(crate) fn check_master_address(text: &str, tls: bool) -> Result<(), (String, String)> {
+pub(crate) fn check_master_address(text: &str, tls: bool) -> Result<(), ValueError> {
     if !channel::is_valid_address(text) {
-        return Err((
-            format!("`{text}` is not an address"),
-            ADDRESS_HINT.to_owned(),
-        ));
+        return Err(address_error(format!("`{text}` is not an address")));
     }
     if tls || channel::is_loopback(text) {
         return Ok(());
@@ -428,7 +422,7 @@ pub(crate) fn check_master_address(text: &str, tls: bool) -> Result<(), (String,
     Err(not_loopback(text))
 }
 
-fn not_loopback(text: &str) -> (String, String) {
+fn not_loopback(text: &str) -> ValueError {
     let message = format!("`{text}` is not a loopback address");
     (message, channel::NEEDS_TLS_HINT.to_owned())
 }

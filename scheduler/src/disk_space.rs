@@ -35,20 +35,17 @@ impl DiskSpaceMonitor {
         let stats = rustix::fs::statvfs(&self.dir).ok()?;
         let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
         let max_reserve = stats.f_blocks.saturating_mul(stats.f_frsize) / RESERVE_DIVISOR;
-        Some((
-            free_bytes,
-            self.reserve_bytes
-                .unwrap_or(DEFAULT_RESERVE_BYTES.min(max_reserve)),
-        ))
+        let default_reserve = DEFAULT_RESERVE_BYTES.min(max_reserve);
+        Some((free_bytes, self.reserve_bytes.unwrap_or(default_reserve)))
     }
 
     /// Returns a flag that is set while the disk is full. A thread updates it every second until it is dropped.
     pub(crate) fn watch(self) -> std::io::Result<Arc<AtomicBool>> {
         let is_full = Arc::new(AtomicBool::new(false));
-        let shared = Arc::downgrade(&is_full);
+        let weak_flag = Arc::downgrade(&is_full);
         let thread = std::thread::Builder::new().name("berth-room".into());
         thread.spawn(move || {
-            while let Some(is_full) = shared.upgrade() {
+            while let Some(is_full) = weak_flag.upgrade() {
                 let is_low = self
                     .free_and_reserve()
                     .is_some_and(|(free, reserve)| free < reserve);

@@ -211,10 +211,10 @@ impl EventLoop {
                 let existing = self.replica.state().submissions.get(&key);
                 let _ = reply.send(existing.map(|submission| submission.job));
             }
-            InboxMessage::PeerReadDone {
-                to,
-                response: answer,
-            } => self.sinks.peers.send(to, OutgoingMessage::Encoded(answer)),
+            InboxMessage::PeerReadDone { to, response } => {
+                let message = OutgoingMessage::Encoded(response);
+                self.sinks.peers.send(to, message);
+            }
             InboxMessage::PeerAddress { from, address } => {
                 self.sinks.peers.record_address(from, address);
                 self.refresh_leader();
@@ -244,12 +244,11 @@ impl EventLoop {
         self.sinks.planning.check_deadline(now);
         self.check_disk();
         self.detect_write_burst(now);
-        if let Some(since) = self.stopping_since
-            && (!self.replica.is_serving()
-                || self.is_only_master()
-                || now.duration_since(since) > HANDOVER_TIMEOUT)
-        {
-            self.exit = Some(LoopExit::Stopped);
+        if let Some(since) = self.stopping_since {
+            let needs_handover = self.replica.is_serving() && !self.is_only_master();
+            if !needs_handover || now.duration_since(since) > HANDOVER_TIMEOUT {
+                self.exit = Some(LoopExit::Stopped);
+            }
         }
     }
 
@@ -257,11 +256,8 @@ impl EventLoop {
         let (before, since) = self.event_sample;
         if now.duration_since(since) >= BURST_WINDOW {
             let next = self.replica.state().next_event;
-            self.sinks
-                .shared
-                .readers
-                .is_bursting
-                .store(next >= before + BURST_EVENTS, Ordering::Relaxed);
+            let is_bursting = &self.sinks.shared.readers.is_bursting;
+            is_bursting.store(next >= before + BURST_EVENTS, Ordering::Relaxed);
             self.event_sample = (next, now);
         }
     }
@@ -348,11 +344,9 @@ impl EventLoop {
                 self.agents.remove(&session);
             }
             Effect::AskPolicy { round, view } => {
-                if !self
-                    .sinks
-                    .planning
-                    .request_plan(round, view, Instant::now())
-                {
+                let now = Instant::now();
+                let is_accepted = self.sinks.planning.request_plan(round, view, now);
+                if !is_accepted {
                     self.inputs.push(Input::PolicyAnswer { round, plan: None });
                 }
             }
@@ -367,7 +361,9 @@ impl EventLoop {
             Effect::Read(read) => self.dispatch_read(read),
             Effect::HistoryGap { through } => {
                 self.sinks.history_through.send_if_modified(|current| {
-                    through > std::mem::replace(current, through.max(*current))
+                    let has_grown = through > *current;
+                    *current = through.max(*current);
+                    has_grown
                 });
             }
             Effect::Publish(events) => {
@@ -383,10 +379,8 @@ impl EventLoop {
             } => self.on_leader(leader, term, is_self),
             Effect::MastersChanged(masters) => self.on_masters(masters),
             Effect::TakeSnapshot { index, state } => {
-                _ = self
-                    .sinks
-                    .snapshots
-                    .send(SnapshotTask::Encode(index, state))
+                let task = SnapshotTask::Encode(index, state);
+                let _ = self.sinks.snapshots.send(task);
             }
             Effect::CheckState(state) => _ = self.sinks.snapshots.send(SnapshotTask::Check(state)),
             Effect::Stopped(reason) => {
@@ -403,13 +397,10 @@ impl EventLoop {
         }
     }
 
-    fn dispatch_read(&mut self, dispatch_read: Box<PreparedRead>) {
+    fn dispatch_read(&mut self, read: Box<PreparedRead>) {
         let history = self.sinks.history.clone();
         let shared = &self.sinks.shared;
-        let confirmed = ConfirmedRead {
-            read: dispatch_read,
-            history,
-        };
+        let confirmed = ConfirmedRead { read, history };
         match confirmed.read.origin {
             CallOrigin::Local(id) => self.reply(id, CallReply::Read(confirmed)),
             CallOrigin::Peer { from, id, layout } => Arc::clone(&shared.readers).answer_peer(
@@ -466,12 +457,11 @@ impl EventLoop {
 
     fn address_of(&self, id: MasterId) -> Option<MasterInfo> {
         let masters = self.sinks.masters.borrow();
-        let listed = masters.iter().find(|(master, _)| *master == id);
-        let announced = || {
-            let address = self.sinks.peers.announced_address(id)?.to_owned();
-            Some(MasterInfo { address })
-        };
-        listed.map(|(_, info)| info.clone()).or_else(announced)
+        if let Some((_, info)) = masters.iter().find(|(master, _)| *master == id) {
+            return Some(info.clone());
+        }
+        let address = self.sinks.peers.announced_address(id)?.to_owned();
+        Some(MasterInfo { address })
     }
 }
 

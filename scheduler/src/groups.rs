@@ -1,7 +1,7 @@
 //! Looks up the Unix groups of users, for teams and queues that name groups.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use berth_accounts::AccountRules;
@@ -14,8 +14,19 @@ const MAX_CONCURRENT_LOOKUPS: usize = 32;
 /// Lets a burst of submissions share one directory lookup.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// When the cache was last cleared, and each user's groups.
-type GroupCache = (Instant, HashMap<String, Vec<String>>);
+struct GroupCache {
+    created: Instant,
+    by_user: HashMap<String, Vec<String>>,
+}
+
+impl GroupCache {
+    fn new() -> Self {
+        Self {
+            created: Instant::now(),
+            by_user: HashMap::new(),
+        }
+    }
+}
 
 pub(crate) struct GroupResolver {
     rules: AccountRules,
@@ -30,30 +41,30 @@ impl GroupResolver {
         Arc::new(Self {
             rules: rules.unwrap_or_default(),
             configured: RwLock::default(),
-            cache: Mutex::new((Instant::now(), HashMap::new())),
+            cache: Mutex::new(GroupCache::new()),
             lookups: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
         })
     }
 
     pub(crate) fn set_configured(&self, configured: BTreeSet<String>) {
-        *self
-            .configured
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = configured;
+        let guard = self.configured.write();
+        *guard.unwrap_or_else(PoisonError::into_inner) = configured;
     }
 
     pub(crate) fn has_configured(&self) -> bool {
-        !self
-            .configured
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .is_empty()
+        !self.configured().is_empty()
     }
 
+    fn configured(&self) -> RwLockReadGuard<'_, BTreeSet<String>> {
+        let guard = self.configured.read();
+        guard.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the cache, and empties it if it has expired.
     fn cache(&self) -> MutexGuard<'_, GroupCache> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        if cache.0.elapsed() > CACHE_TTL {
-            *cache = (Instant::now(), HashMap::new());
+        if cache.created.elapsed() > CACHE_TTL {
+            *cache = GroupCache::new();
         }
         cache
     }
@@ -63,7 +74,7 @@ impl GroupResolver {
         if !self.has_configured() {
             return Ok(Vec::new());
         }
-        let cached = self.cache().1.get(user).cloned();
+        let cached = self.cache().by_user.get(user).cloned();
         let found = match cached {
             Some(groups) => Ok(groups),
             None => tokio::time::timeout(LOOKUP_TIMEOUT, Arc::clone(self).look_up(user.to_owned()))
@@ -75,10 +86,7 @@ impl GroupResolver {
             let hint = "try again; if it stays so, ask an admin to check the name service and `account_rules` on the masters";
             ApiError::new(ErrorKind::FailedPrecondition, "NO_DIRECTORY", message, hint)
         })?;
-        let configured = self
-            .configured
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
+        let configured = self.configured();
         groups.retain(|group| configured.contains(group));
         Ok(groups)
     }
@@ -88,7 +96,7 @@ impl GroupResolver {
         let lookup = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             let groups = self.rules.groups_of(&user)?;
-            self.cache().1.insert(user, groups.clone());
+            self.cache().by_user.insert(user, groups.clone());
             Ok(groups)
         });
         lookup.await.map_err(|error| error.to_string())?

@@ -130,11 +130,8 @@ impl HistoryWorker {
         let Some(mut scrub) = self.scrub.take() else {
             return;
         };
-        let verified = match self
-            .archive
-            .store
-            .verify(scrub.next..=scrub.through, VERIFY_BATCH)
-        {
+        let unverified = scrub.next..=scrub.through;
+        let verified = match self.archive.store.verify(unverified, VERIFY_BATCH) {
             Ok(verified) => verified,
             Err(error) => {
                 error!(error = %error_chain(&error), "cannot check the history");
@@ -150,6 +147,7 @@ impl HistoryWorker {
             self.scrub = Some(scrub);
             return;
         }
+
         let lost = scrub.remaining + scrub.damaged;
         if lost == 0 {
             return;
@@ -221,16 +219,16 @@ impl HistoryWorker {
 
     fn handle_task(&mut self, task: HistoryTask) {
         match task {
+            // `run` batches appends itself.
             HistoryTask::Append(..) => {}
             HistoryTask::Import(mut records, done) => {
                 let jobs = records.iter().filter_map(|(_, _, data)| decode(data));
                 self.archive.index.put(&jobs.collect::<Vec<_>>());
                 self.append(&mut records);
                 // The import changes the expected record count, so a running scrub starts again.
-                self.scrub = self
-                    .scrub
-                    .is_some()
-                    .then(|| ScrubProgress::new(&*self.archive.store));
+                if self.scrub.is_some() {
+                    self.scrub = Some(ScrubProgress::new(&*self.archive.store));
+                }
                 let _ = done.send(());
             }
             HistoryTask::Barrier(done) => {
@@ -253,11 +251,13 @@ impl HistoryWorker {
         let last = self.archive.store.last_seq().unwrap_or(0);
         let purged = self.archive.store.purged_through();
         if self.archive.store.count() + purged == last {
+            // The stored records have no holes, so only later ones can be missing.
             return (last < through).then_some((last + 1, through));
         }
+        let newest_first = false;
         let mut next = after.max(purged) + 1;
         while next <= through {
-            let page = self.archive.scan(next, SCAN_PAGE as usize, false);
+            let page = self.archive.scan(next, SCAN_PAGE as usize, newest_first);
             if page.is_empty() {
                 return Some((next, through));
             }
@@ -330,9 +330,9 @@ mod tests {
         ) -> Result<VerifyReport, StoreError> {
             let mut verified = self.store.verify(seqs.clone(), limit)?;
             let through = verified.next_seq.map_or(*seqs.end(), |next| next - 1);
-            let is_lost =
-                (*seqs.start()..=through).contains(&self.lost_seq.load(Ordering::Relaxed));
-            verified.valid -= u64::from(is_lost);
+            if (*seqs.start()..=through).contains(&self.lost_seq.load(Ordering::Relaxed)) {
+                verified.valid -= 1;
+            }
             Ok(verified)
         }
 
@@ -362,15 +362,11 @@ mod tests {
     }
 
     fn finished(seq: u64) -> FinishedJob {
+        let is_even = seq.is_multiple_of(2);
         let spec = JobSpec {
             name: format!("a-name-that-is-long-{}", seq % 7),
             user: if seq % 1_000 == 3 { "ada" } else { "bob" }.into(),
-            queue: if seq.is_multiple_of(2) {
-                "night"
-            } else {
-                "day"
-            }
-            .into(),
+            queue: if is_even { "night" } else { "day" }.into(),
             ..JobSpec::default()
         };
         FinishedJob {
@@ -395,16 +391,18 @@ mod tests {
         }
     }
 
+    fn record(seq: u64) -> HistoryRecord {
+        encode_record(&finished(seq), RecordLayout::Growing)
+    }
+
     /// Returns a worker whose store holds `jobs` finished jobs.
     fn worker(dir: &std::path::Path, jobs: u64) -> (HistoryWorker, Arc<CountingStore>) {
         let options = StoreOptions::new(1);
         let (_, _, store) = berth_raft_store::open(dir, StoreBackend::Redb, options).unwrap();
-        let records_read = AtomicU64::new(0);
-        let lost_seq = AtomicU64::new(0);
         let store = Arc::new(CountingStore {
             store,
-            records_read,
-            lost_seq,
+            records_read: AtomicU64::new(0),
+            lost_seq: AtomicU64::new(0),
         });
         let worker = HistoryWorker {
             archive: HistoryArchive::new(store.clone(), HistoryIndex::open(dir)),
@@ -414,12 +412,10 @@ mod tests {
             purge_at: Instant::now(),
         };
         for first in (1..=jobs).step_by(1_000) {
-            let jobs: Vec<FinishedJob> = (first..=jobs.min(first + 999)).map(finished).collect();
-            worker.archive.index.put(&jobs);
-            let records = jobs
-                .iter()
-                .map(|job| encode_record(job, RecordLayout::Growing));
-            worker.append(&mut records.collect());
+            let seqs = first..=jobs.min(first + 999);
+            let batch: Vec<FinishedJob> = seqs.clone().map(finished).collect();
+            worker.archive.index.put(&batch);
+            worker.append(&mut seqs.map(record).collect());
         }
         (worker, store)
     }
@@ -443,50 +439,46 @@ mod tests {
         while purge(&retention).unwrap() > 0 {}
         let lines = std::fs::read_to_string(export.join("jobs-1970-01.jsonl")).unwrap();
         let id = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["id"].clone();
-        assert!(
-            lines
-                .lines()
-                .map(id)
-                .eq((101..=1_100).map(|id| id.to_string()))
-        );
+        let expected_ids = (101..=1_100).map(|id| id.to_string());
+        assert!(lines.lines().map(id).eq(expected_ids));
         assert_eq!(worker.archive.job(JobId(1_100)), None);
         assert!(worker.archive.job(JobId(1_101)).is_some());
-        let listed = worker.archive.list(&filters()[0], u64::MAX, 5_000);
+        let listed = worker.archive.list(&filter_with(|_| ()), u64::MAX, 5_000);
         assert_eq!(listed.last().map(|job| job.seq), Some(1_001));
 
         // Neither another master nor the log brings purged records back.
         assert_eq!(worker.find_gap(0, 2_000), None);
-        worker.append(&mut vec![encode_record(
-            &finished(7),
-            RecordLayout::Growing,
-        )]);
+        worker.append(&mut vec![record(7)]);
         assert_eq!(store.count(), 1_000);
     }
 
-    fn filters() -> Vec<JobFilter> {
-        let all = JobFilter {
+    fn filter_with(change: fn(&mut JobFilter)) -> JobFilter {
+        let mut filter = JobFilter {
             finished: true,
             ..JobFilter::default()
         };
-        let with = |change: fn(&mut JobFilter)| {
-            let mut filter = all.clone();
-            change(&mut filter);
-            filter
-        };
+        change(&mut filter);
+        filter
+    }
+
+    fn filters() -> Vec<JobFilter> {
         vec![
-            all.clone(),
-            with(|f| f.user = Some("ada".into())),
-            with(|f| f.user = Some("nobody".into())),
-            with(|f| f.queue = Some("night".into())),
-            with(|f| f.name_prefix = Some("a-name".into())),
-            with(|f| f.name_prefix = Some("a-name-that-is-long-3".into())),
-            with(|f| f.name_prefix = Some("a-name-that-is-long-33".into())),
-            with(|f| f.id_prefix = Some("11".into())),
-            with(|f| f.states = vec![JobState::Cancelled]),
-            with(|f| f.states = vec![JobState::Pending]),
-            with(|f| f.array = Some(JobId(2))),
-            with(|f| f.ended_since_ms = 2_000_100),
-            with(|f| (f.user, f.ended_since_ms) = (Some("ada".into()), 500_000)),
+            filter_with(|_| ()),
+            filter_with(|f| f.user = Some("ada".into())),
+            filter_with(|f| f.user = Some("nobody".into())),
+            filter_with(|f| f.queue = Some("night".into())),
+            filter_with(|f| f.name_prefix = Some("a-name".into())),
+            filter_with(|f| f.name_prefix = Some("a-name-that-is-long-3".into())),
+            filter_with(|f| f.name_prefix = Some("a-name-that-is-long-33".into())),
+            filter_with(|f| f.id_prefix = Some("11".into())),
+            filter_with(|f| f.states = vec![JobState::Cancelled]),
+            filter_with(|f| f.states = vec![JobState::Pending]),
+            filter_with(|f| f.array = Some(JobId(2))),
+            filter_with(|f| f.ended_since_ms = 2_000_100),
+            filter_with(|f| {
+                f.user = Some("ada".into());
+                f.ended_since_ms = 500_000;
+            }),
         ]
     }
 
@@ -526,7 +518,7 @@ mod tests {
                 archive.load_index_block();
             }
             assert_eq!(store.records_read.swap(0, Ordering::Relaxed), rebuilt);
-            let mut filter = filters().swap_remove(1);
+            let mut filter = filter_with(|f| f.user = Some("ada".into()));
             assert_eq!(archive.list(&filter, u64::MAX, 100).len(), 5);
             assert_eq!(store.records_read.swap(0, Ordering::Relaxed), 5);
             filter.ended_since_ms = finished(3_000).ended_ms;
@@ -549,10 +541,7 @@ mod tests {
                 if worker.scrub.is_none() {
                     break;
                 }
-                worker.append(&mut vec![encode_record(
-                    &finished(seq),
-                    RecordLayout::Growing,
-                )]);
+                worker.append(&mut vec![record(seq)]);
             }
             let last = store.last_seq().unwrap();
             assert!(last > 2_000);

@@ -11,25 +11,26 @@ const MIN_LEN_TWO_TYPOS: usize = 8;
 /// labels to list jobs by.
 pub(super) fn check_queue_name(state: &State, spec: &JobSpec) -> Result<(), ValidationError> {
     let name = spec.queue.as_str();
-    if name == DEFAULT_QUEUE || state.queues.contains_key(name) || spec.pods.is_some() {
+    let is_known = name == DEFAULT_QUEUE
+        || state.queues.contains_key(name)
+        || state.index.queue_names.contains_key(name);
+    if is_known || state.queues.is_empty() || spec.pods.is_some() {
         return Ok(());
     }
-    let existing = state.queues.keys().map(|existing| &**existing);
-    let existing = existing.chain([DEFAULT_QUEUE]);
-    let similar = existing.filter(|existing| is_typo(name, existing));
-    let similar = similar.min_by_key(|existing| strsim::damerau_levenshtein(name, existing));
-    let is_used = || state.index.queue_names.contains_key(name);
-    match similar {
-        Some(similar) if !state.queues.is_empty() && !is_used() => {
-            let message = format!("there is no queue `{}`", name.escape_debug());
-            let hint = format!(
-                "did you mean `{similar}`? If not, make it: berth queue set '{}' --weight 1",
-                name.escape_debug()
-            );
-            Err(ValidationError::new("queue", message, hint))
-        }
-        _ => Ok(()),
-    }
+    let configured = state.queues.keys().map(|existing| &**existing);
+    let closest = configured
+        .chain([DEFAULT_QUEUE])
+        .filter(|existing| is_typo(name, existing))
+        .min_by_key(|existing| strsim::damerau_levenshtein(name, existing));
+    let Some(closest) = closest else {
+        return Ok(());
+    };
+    let escaped = name.escape_debug();
+    let message = format!("there is no queue `{escaped}`");
+    let hint = format!(
+        "did you mean `{closest}`? If not, make it: berth queue set '{escaped}' --weight 1"
+    );
+    Err(ValidationError::new("queue", message, hint))
 }
 
 /// Whether `name` looks like a typo for `existing`. Siblings such as `team-a` and `team-b`, or `gpu1` and `gpu2`, do
@@ -38,8 +39,7 @@ fn is_typo(name: &str, existing: &str) -> bool {
     if name.eq_ignore_ascii_case(existing) {
         return true;
     }
-    let length = existing.chars().count();
-    let max_distance = match length {
+    let max_distance = match existing.chars().count() {
         0..MIN_LEN_ONE_TYPO => 0,
         MIN_LEN_ONE_TYPO..MIN_LEN_TWO_TYPOS => 1,
         _ => 2,

@@ -23,8 +23,10 @@ use berth_planner::{QueueOrder, WaitReason};
 use berth_state::{FinishedJob, State, query};
 use berth_types::{JobId, MAX_PAGE_SIZE};
 
+pub(crate) use self::jobs::basic_explanation;
 pub(crate) use self::views::ChangeTracker;
 use crate::agents::AgentsView;
+use crate::errors::unknown_job;
 use crate::leader::Leader;
 use crate::proposals::PendingCall;
 use crate::services::ServicesView;
@@ -155,10 +157,10 @@ impl PreparedRead {
             Request::ListJobs(filter) => snapshot.list(filter)?,
             other => match subject_job(other) {
                 Some(job) if state.was_issued(job) => return Err(HistoryLookup::Job(job).into()),
-                Some(job) => Response::Error(crate::errors::unknown_job(
-                    job,
-                    snapshot.unreported_nodes.is_some(),
-                )),
+                Some(job) => {
+                    let is_restoring = snapshot.unreported_nodes.is_some();
+                    Response::Error(unknown_job(job, is_restoring))
+                }
                 None => snapshot.answer_cluster(other),
             },
         })
@@ -238,11 +240,8 @@ impl Leader<'_> {
             }
             Request::Snapshot => {
                 let index = self.applied;
-                self.calls
-                    .snapshot_callers
-                    .entry(index)
-                    .or_default()
-                    .push(origin);
+                let callers = self.calls.snapshot_callers.entry(index).or_default();
+                callers.push(origin);
                 out.push(Effect::TakeSnapshot {
                     index,
                     state: Box::new(self.state.clone()),
@@ -255,9 +254,13 @@ impl Leader<'_> {
                     request,
                     snapshot: self.snapshot(),
                 };
-                match (read.cost() == ReadCost::Trivial).then(|| read.answer()) {
-                    Some(Ok(response)) => response,
-                    _ => return out.push(Effect::Read(Box::new(read))),
+                if read.cost() == ReadCost::Trivial
+                    && let Ok(response) = read.answer()
+                {
+                    response
+                } else {
+                    out.push(Effect::Read(Box::new(read)));
+                    return;
                 }
             }
         };

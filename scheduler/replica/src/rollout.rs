@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 
 use berth_api::Response;
 use berth_codec::RecordLayout;
+use berth_planner::policy::GuardVerdict;
+use berth_state::command::{Command, PolicyCommand};
 use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{
     ApiError, ErrorKind, JobId, PlacementReport, PolicyArtifact, PolicyChange, PolicyExplanation,
     PolicyMode, PolicyStats, PolicyView, WeekReplay,
 };
+use serde::de::DeserializeOwned;
 
 use super::errors::{no_such_job, not_found};
 use super::leader::Leader;
-use berth_planner::policy::GuardVerdict;
-use berth_state::command::{Command, PolicyCommand};
 
 /// The decisions that a candidate needs before its next stage, so that its guard can judge it.
 const MIN_TRIAL_DECISIONS: u64 = 10;
@@ -79,31 +80,28 @@ impl Leader<'_> {
         if self.rollout_stats.proposed_serial == Some(serial) {
             return;
         }
-        let tally = self.current_stats().map(|stats| &stats.tally);
-        let command = match rollout.trial.as_ref().zip(tally) {
-            _ if self.config.starts_live
-                && serial == 0
-                && self.state.cluster_version >= RELEASE_0_3 =>
-            {
-                Command::ChangePolicy(PolicyCommand {
-                    change: PolicyChange::Mode(PolicyMode::Live),
-                    reason: "set by the configuration".to_owned(),
-                    user: String::new(),
-                })
-            }
-            Some((trial, tally))
-                if tally.decisions >= MIN_TRIAL_DECISIONS
-                    && self.now_ms >= trial.since_ms.saturating_add(self.config.trial_ms) =>
-            {
-                let fallbacks: u64 = tally.fallbacks.values().sum();
-                let reason = format!(
-                    "{fallbacks} of {} decisions in {} fell back",
-                    tally.decisions,
-                    trial.stage.mode.name()
-                );
-                Command::AdvanceTrial { serial, reason }
-            }
-            _ => return,
+        let should_go_live =
+            self.config.starts_live && serial == 0 && self.state.cluster_version >= RELEASE_0_3;
+        let command = if should_go_live {
+            Command::ChangePolicy(PolicyCommand {
+                change: PolicyChange::Mode(PolicyMode::Live),
+                reason: "set by the configuration".to_owned(),
+                user: String::new(),
+            })
+        } else if let Some(trial) = &rollout.trial
+            && let Some(RolloutStats { tally, .. }) = self.current_stats()
+            && tally.decisions >= MIN_TRIAL_DECISIONS
+            && self.now_ms >= trial.since_ms.saturating_add(self.config.trial_ms)
+        {
+            let fallbacks: u64 = tally.fallbacks.values().sum();
+            let reason = format!(
+                "{fallbacks} of {} decisions in {} fell back",
+                tally.decisions,
+                trial.stage.mode.name()
+            );
+            Command::AdvanceTrial { serial, reason }
+        } else {
+            return;
         };
         if self.proposals.try_push(command, None) {
             self.rollout_stats.proposed_serial = Some(serial);
@@ -133,23 +131,19 @@ impl Leader<'_> {
                 .map_or_else(PolicyStats::default, |stats| stats.tally.clone()),
             trial: rollout.trial.clone(),
             learned: self.state.learned_state.counts(),
-            placement: self
-                .stored_report(PlacementReport::KEY)
-                .and_then(|bytes| berth_codec::from_slice(RecordLayout::Growing, bytes).ok())
-                .unwrap_or_default(),
-            replay: self
-                .stored_report(WeekReplay::KEY)
-                .and_then(|bytes| berth_codec::from_slice(RecordLayout::Growing, bytes).ok()),
+            placement: self.stored_report(PlacementReport::KEY).unwrap_or_default(),
+            replay: self.stored_report(WeekReplay::KEY),
         }
     }
 
     /// A report for operators that is stored with the learned state.
-    fn stored_report(&self, key: &str) -> Option<&[u8]> {
-        let mut reports = self
+    fn stored_report<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
+        let (_, bytes) = self
             .state
             .learned_state
-            .entries_for(PlacementReport::SUBJECT);
-        reports.find_map(|(name, bytes)| (name == key).then_some(bytes))
+            .entries_for(PlacementReport::SUBJECT)
+            .find(|(name, _)| *name == key)?;
+        berth_codec::from_slice(RecordLayout::Growing, bytes).ok()
     }
 
     pub(super) fn record_replay_command(&self, replay: WeekReplay) -> Command {
@@ -172,9 +166,8 @@ impl Leader<'_> {
                 no_such_job(job)
             });
         }
-        if let Some(explanation) = self
-            .current_stats()
-            .and_then(|stats| stats.explanations.get(&job))
+        if let Some(stats) = self.current_stats()
+            && let Some(explanation) = stats.explanations.get(&job)
         {
             return Response::PolicyExplained(Box::new(explanation.clone()));
         }

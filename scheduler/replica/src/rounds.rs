@@ -3,20 +3,21 @@
 //! ```text
 //! idle --something changed--> asked (policy thread) --plan--> proposed --all its entries applied--> idle
 //! ```
-//! One round at a time: what happens meanwhile shares the next one. Freed resources are planned at once. Arrivals wait in proportion
-//! to the last round, so that planning leaves most of the machine to a flood of submissions.
+//! One round at a time: what happens meanwhile shares the next one. Freed resources are planned at once. Arrivals wait
+//! in proportion to the last round, so that planning leaves most of the machine to a flood of submissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry, StartEstimates};
+use berth_planner::{MAX_WAIT_REASONS, Plan, QueueOrder, STATE_EXPORT_INTERVAL_MS, WaitReason};
+use berth_state::command::{Command, PlanBundle};
+use berth_state::{JobConcern, State};
 use berth_types::JobId;
 
 use super::Effect;
 use super::leader::Leader;
 use super::proposals::bundle_size;
-use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry, StartEstimates};
-use berth_planner::{MAX_WAIT_REASONS, Plan, QueueOrder, STATE_EXPORT_INTERVAL_MS, WaitReason};
-use berth_state::command::{Command, PlanBundle};
 
 /// A round that takes longer than this is followed by a pause as long as the excess.
 const SLOW_ROUND_MS: u64 = 100;
@@ -40,6 +41,7 @@ pub(super) struct RoundScheduler {
     running: Option<(u64, u64)>,
     /// Commands of the plan that are not applied yet.
     in_flight: usize,
+    /// No round starts before this.
     next_ms: u64,
     /// Mere arrivals do not start a round before this.
     arrivals_ms: u64,
@@ -113,8 +115,32 @@ impl RoundScheduler {
         }
     }
 
-    fn is_idle(&self) -> bool {
-        self.running.is_none() && self.in_flight == 0
+    fn is_due(&self, now_ms: u64, tick_ms: u64) -> bool {
+        let is_idle = self.running.is_none() && self.in_flight == 0;
+        let is_requested =
+            self.may_have_capacity || (self.is_requested && self.arrivals_ms <= now_ms);
+        let is_overdue = self.last_round_ms + tick_ms <= now_ms;
+        is_idle && (is_requested || is_overdue) && self.next_ms <= now_ms
+    }
+
+    fn update_wait_reasons(&mut self, state: &State, plan: &mut Plan) {
+        if plan.wait_reasons.is_empty() {
+            // Most rounds of a large cluster compute no pending reasons.
+            for start in plan.bundles.iter().flat_map(|bundle| &bundle.starts) {
+                Arc::make_mut(&mut self.wait_reasons).remove(&start.job);
+            }
+            return;
+        }
+        let mut reasons = std::mem::take(&mut plan.wait_reasons);
+        if reasons.len() < MAX_WAIT_REASONS {
+            // Jobs that the policy skipped keep their pending reason.
+            for (id, reason) in self.wait_reasons.iter() {
+                if state.job(*id).is_some_and(|job| job.is_pending()) {
+                    reasons.entry(*id).or_insert_with(|| reason.clone());
+                }
+            }
+        }
+        self.wait_reasons = Arc::new(reasons);
     }
 
     /// Records that one of the plan's commands was applied.
@@ -126,6 +152,17 @@ impl RoundScheduler {
     }
 }
 
+/// Whether any job waits to be started, changed, grown or evicted.
+fn has_jobs_to_plan(state: &State) -> bool {
+    !state.pending.is_empty()
+        || !state.nominations.is_empty()
+        || !state.next_specs.is_empty()
+        || state
+            .jobs_with(JobConcern::MayGrow)
+            .any(|job| state.resizable.contains(&job.id))
+        || state.index.nodes.evicting > 0
+}
+
 impl Leader<'_> {
     /// Starts a round if one is due. True if the policy was asked.
     pub(super) fn start_round(&mut self, out: &mut Vec<Effect>) -> bool {
@@ -134,45 +171,37 @@ impl Leader<'_> {
         }
         let now_ms = self.now_ms;
         let rounds = &mut *self.rounds;
-        if rounds
-            .running
-            .is_some_and(|(_, at_ms)| at_ms + ANSWER_TIMEOUT_MS <= now_ms)
+        if let Some((_, started_ms)) = rounds.running
+            && started_ms + ANSWER_TIMEOUT_MS <= now_ms
         {
             rounds.running = None;
         }
-        let overdue = rounds.last_round_ms + self.config.round_tick_ms <= now_ms;
-        let is_requested =
-            rounds.may_have_capacity || (rounds.is_requested && rounds.arrivals_ms <= now_ms);
-        let due = rounds.is_idle() && (is_requested || overdue) && rounds.next_ms <= now_ms;
+        let has_alarm = self.alarm.is_some() || self.state.alarm.is_some();
+        if has_alarm || !rounds.is_due(now_ms, self.config.round_tick_ms) {
+            return false;
+        }
+
         let is_woken = rounds.has_new_policy || rounds.wake_ms.is_some_and(|at_ms| at_ms <= now_ms);
         // Freed capacity may leave a node idle, which its pool must see even without pending jobs.
         let is_pool_due = (is_woken || rounds.may_have_capacity) && !self.config.pools.is_empty();
         let is_learning_due = rounds.learn_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-        let may_grow = || {
-            let mut borrowers = self.state.jobs_with(berth_state::JobConcern::MayGrow);
-            borrowers.any(|job| self.state.resizable.contains(&job.id))
-        };
-        let has_work = || {
-            !self.state.pending.is_empty()
-                || !self.state.nominations.is_empty()
-                || !self.state.next_specs.is_empty()
-                || may_grow()
-                || self.state.index.nodes.evicting > 0
-                || is_woken && !self.state.active.is_empty()
-                || is_pool_due
-                || is_learning_due
-        };
-        if !due || self.alarm.is_some() || self.state.alarm.is_some() {
-            return false;
-        }
+        let has_work = has_jobs_to_plan(self.state)
+            || (is_woken && !self.state.active.is_empty())
+            || is_pool_due
+            || is_learning_due;
         rounds.is_requested = false;
         rounds.may_have_capacity = false;
         rounds.last_round_ms = now_ms;
-        if !has_work() {
-            (rounds.wait_reasons, rounds.start_estimates, rounds.order) = Default::default();
+        if !has_work {
+            rounds.wait_reasons = Arc::default();
+            rounds.start_estimates = Arc::default();
+            rounds.order = Arc::default();
             return false;
         }
-        rounds.learn_at_ms.take_if(|_| is_learning_due);
+
+        if is_learning_due {
+            rounds.learn_at_ms = None;
+        }
         rounds.has_new_policy = false;
         rounds.count += 1;
         let round = rounds.count;
@@ -202,6 +231,7 @@ impl Leader<'_> {
         if let Some(entries) = plan.as_mut().and_then(|plan| plan.learned_state.take()) {
             self.propose_learned_state(entries);
         }
+
         let rounds = &mut *self.rounds;
         let Some((_, started_ms)) = rounds.running.take_if(|(running, _)| *running == round) else {
             return;
@@ -210,28 +240,9 @@ impl Leader<'_> {
         rounds.last_duration_ms = took_ms;
         rounds.next_ms = self.now_ms + took_ms.saturating_sub(SLOW_ROUND_MS);
         rounds.arrivals_ms = self.now_ms + took_ms * PAUSE_FACTOR;
+
         let Some(mut plan) = plan else { return };
-        if plan.wait_reasons.is_empty() {
-            // Most rounds of a large cluster compute no pending reasons.
-            for start in plan.bundles.iter().flat_map(|bundle| &bundle.starts) {
-                Arc::make_mut(&mut rounds.wait_reasons).remove(&start.job);
-            }
-        } else {
-            let mut waiting = std::mem::take(&mut plan.wait_reasons);
-            if waiting.len() < MAX_WAIT_REASONS {
-                // Jobs that the policy skipped keep their pending reason.
-                let is_pending =
-                    |job: &JobId| self.state.job(*job).is_some_and(|job| job.is_pending());
-                for (job, reason) in rounds
-                    .wait_reasons
-                    .iter()
-                    .filter(|(job, _)| is_pending(job))
-                {
-                    waiting.entry(*job).or_insert_with(|| reason.clone());
-                }
-            }
-            rounds.wait_reasons = Arc::new(waiting);
-        }
+        rounds.update_wait_reasons(self.state, &mut plan);
         rounds.wake_ms = plan.wake_ms;
         let at_once_ms = self.now_ms.max(self.state.time_ms) + 1;
         if !plan.bundles.is_empty() && plan.wake_ms.is_some_and(|at_ms| at_ms <= at_once_ms) {
@@ -254,9 +265,9 @@ impl Leader<'_> {
         let mut chunk = Vec::new();
         let mut bytes = 0;
         let mut entries = entries.into_iter().peekable();
-        while let Some(entry) = entries.next() {
-            bytes += entry.0.len() + entry.1.len();
-            chunk.push(entry);
+        while let Some((key, value)) = entries.next() {
+            bytes += key.len() + value.len();
+            chunk.push((key, value));
             if bytes >= MAX_PLAN_BYTES || entries.peek().is_none() {
                 self.proposals
                     .push(Command::RecordNotes(std::mem::take(&mut chunk)), None);
@@ -283,8 +294,12 @@ impl Leader<'_> {
             self.proposals
                 .push(Command::RejectJob { job, reason }, None);
         }
+        self.propose_bundles(plan.bundles);
+    }
+
+    /// Proposes a plan's bundles, in commands of about [`MAX_PLAN_BYTES`].
+    fn propose_bundles(&mut self, bundles: Vec<PlanBundle>) {
         let rounds = &mut *self.rounds;
-        let bundles = plan.bundles;
         if bundles.is_empty() {
             rounds.arrivals_ms = rounds.arrivals_ms.max(self.now_ms + ARRIVALS_PAUSE_MS);
             return;
@@ -293,10 +308,10 @@ impl Leader<'_> {
         let plan = rounds.plan_id;
         let mut propose = |bundles: Vec<PlanBundle>| {
             // A command that was too large to queue is never applied, so it is not in flight.
-            let is_queued = self
-                .proposals
-                .try_push(Command::ApplyPlan { plan, bundles }, None);
-            rounds.in_flight += usize::from(is_queued);
+            let command = Command::ApplyPlan { plan, bundles };
+            if self.proposals.try_push(command, None) {
+                rounds.in_flight += 1;
+            }
         };
         let mut chunk = Vec::new();
         let mut bytes = 0;

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use berth_state::State;
 use berth_types::secret::SealedScript;
-use berth_types::{JobId, JobSpec, SealedSecret, TaskSecret, ValidationError};
+use berth_types::slurm_job::PAYLOAD_SECRET;
+use berth_types::{
+    JobId, JobSpec, MAX_PAGE_SIZE, SealedSecret, SecretValue, TaskSecret, ValidationError,
+};
 
 /// A page of scripts ends once it has this many bytes, so that it fits a message between masters.
 const PAGE_BYTES: usize = 256 << 10;
@@ -14,20 +17,18 @@ pub(super) fn scripts(state: &State, after: JobId) -> Vec<SealedScript> {
     let mut page = Vec::new();
     let mut bytes = 0;
     for (id, job) in state.jobs.range(JobId(after.0.saturating_add(1))..) {
-        if bytes >= PAGE_BYTES || page.len() >= berth_types::MAX_PAGE_SIZE as usize {
+        if bytes >= PAGE_BYTES || page.len() >= MAX_PAGE_SIZE as usize {
             break;
         }
-        if let Some(script) = job
-            .batch
-            .as_ref()
-            .and_then(|batch| batch.payload.as_deref())
+        if let Some(batch) = &job.batch
+            && let Some(payload) = batch.payload.as_deref()
         {
-            let script = state.script_chunks.expanded(script);
-            bytes += script.0.len();
+            let sealed = state.script_chunks.expanded(payload);
+            bytes += sealed.0.len();
             page.push(SealedScript {
                 job: *id,
                 user: job.spec.user.clone(),
-                sealed: script,
+                sealed,
             });
         }
     }
@@ -62,15 +63,13 @@ pub(super) fn for_job(state: &State, spec: &JobSpec) -> Arc<[TaskSecret]> {
 
 /// Refuses a job that names a secret which its user does not have.
 pub(super) fn validate(state: &State, spec: &JobSpec) -> Result<(), Vec<ValidationError>> {
-    let to_error = |secret: &TaskSecret| {
-        let hint = format!("set it with `berth secret set {}`", secret.name);
-        Some(ValidationError::new(
-            "secrets",
-            secret.value.as_ref().err()?,
-            hint,
-        ))
-    };
-    let errors: Vec<ValidationError> = for_job(state, spec).iter().filter_map(to_error).collect();
+    let mut errors = Vec::new();
+    for secret in for_job(state, spec).iter() {
+        if let Err(message) = &secret.value {
+            let hint = format!("set it with `berth secret set {}`", secret.name);
+            errors.push(ValidationError::new("secrets", message, hint));
+        }
+    }
     if errors.is_empty() {
         Ok(())
     } else {
@@ -81,13 +80,13 @@ pub(super) fn validate(state: &State, spec: &JobSpec) -> Result<(), Vec<Validati
 /// Appends the sealed batch script, for the task that runs it.
 pub(super) fn with_script(
     secrets: &Arc<[TaskSecret]>,
-    script: Option<berth_types::SecretValue>,
+    script: Option<SecretValue>,
 ) -> Arc<[TaskSecret]> {
     let Some(script) = script else {
         return Arc::clone(secrets);
     };
     let script = TaskSecret {
-        name: berth_types::slurm_job::PAYLOAD_SECRET.to_owned(),
+        name: PAYLOAD_SECRET.to_owned(),
         value: Ok(script),
     };
     secrets.iter().cloned().chain([script]).collect()

@@ -21,10 +21,11 @@ use std::sync::Arc;
 use berth_api::{GatewayReport, Response, WhyView};
 use berth_state::command::{Command, ServiceCommand};
 use berth_state::{Job, JobConcern, query};
-use berth_types::{AttemptPhase, Epoch, JobId, ProbeStatus, ServiceName, ServiceView};
+use berth_types::units::exact_duration;
+use berth_types::{AttemptPhase, Epoch, JobId, ProbeStatus, ServiceName, ServiceView, TaskPhase};
 
 use crate::leader::Leader;
-use crate::reads::ReadSnapshot;
+use crate::reads::{ReadSnapshot, basic_explanation};
 pub(crate) use gateways::GatewayTracker;
 pub use load::{LearnedScaling, learned_scaling, request_history};
 use load::{ServiceLoad, ServiceLoadView};
@@ -33,6 +34,7 @@ use usage::KeyUsageBuffer;
 
 /// The interval for checking requests in flight, failing replicas and idle replicas.
 const POLL_INTERVAL_MS: u64 = 500;
+const MAX_REPLICAS_EXPLAINED: usize = 8;
 
 /// The leader's in-memory state about services.
 #[derive(Default)]
@@ -76,26 +78,24 @@ impl ServiceManager {
 
 impl Leader<'_> {
     pub(crate) fn on_gateway_report(&mut self, report: &GatewayReport) -> Response {
+        let now_ms = self.clock.steady_ms;
         self.services.view.take();
         if self.services.gateways.has_new_usage(report) {
             self.services.usage.add(&report.usage);
         }
-        if self
-            .services
-            .gateways
-            .record_report(report, self.clock.steady_ms)
-        {
+        let has_new_counts = self.services.gateways.record_report(report, now_ms);
+        if has_new_counts {
             for counts in &report.counts {
                 self.record_counts(counts);
             }
             self.services
                 .outcomes
-                .record_report(self.state, &report.holds, self.clock.steady_ms);
+                .record_report(self.state, &report.holds, now_ms);
         }
         let mut routes = query::routes(self.state);
         self.services
             .gateways
-            .annotate_routes(report.gateway, &mut routes, self.clock.steady_ms);
+            .annotate_routes(report.gateway, &mut routes, now_ms);
         self.end_drains();
         Response::Routes(routes)
     }
@@ -103,18 +103,14 @@ impl Leader<'_> {
     pub(crate) fn reconcile_services(&mut self) {
         self.services.view.take();
         let state = self.state;
-        let now_ms = self.now_ms;
         self.services.gateways.forget_silent(self.clock.steady_ms);
         self.services
             .loads
             .retain(|name, _| state.services.contains_key(name));
         self.services.becoming_ready.retain(|(id, epoch)| {
             let job = state.job(*id).filter(|job| job.epoch == *epoch);
-            job.is_some_and(|job| {
-                job.replica
-                    .as_ref()
-                    .is_some_and(|replica| !replica.was_ready)
-            })
+            let replica = job.and_then(|job| job.replica.as_ref());
+            replica.is_some_and(|replica| !replica.was_ready)
         });
         self.end_drains();
         if self.clock.steady_ms.abs_diff(self.services.polled_ms) >= POLL_INTERVAL_MS {
@@ -126,55 +122,58 @@ impl Leader<'_> {
             self.record_key_usage();
         }
         self.scale_services();
+        self.enforce_service_limits();
+        self.enforce_start_timeouts();
+    }
+
+    /// Ends services at their time limit, and moves replicas off reserved nodes.
+    fn enforce_service_limits(&mut self) {
+        let state = self.state;
+        let now_ms = self.now_ms;
         let has_reservations = state
             .node_reservations
             .values()
             .any(|reservation| now_ms < reservation.until_ms);
-        let services = state
-            .services
-            .values()
-            .flatten()
-            .filter_map(|id| state.job(*id));
-        for (job, service) in services.filter_map(|job| Some((job, job.service.as_ref()?))) {
-            let limit_ms =
-                Some(job.spec.time_limit_ms).filter(|ms| *ms > 0 && service.end.is_none());
-            if job
-                .first_started_ms
-                .zip(limit_ms)
-                .is_some_and(|(from_ms, ms)| from_ms.saturating_add(ms) <= now_ms)
+        let ids = state.services.values().flatten();
+        for job in ids.filter_map(|id| state.job(*id)) {
+            let Some(service) = &job.service else {
+                continue;
+            };
+            let limit_ms = job.spec.time_limit_ms;
+            if limit_ms > 0
+                && service.end.is_none()
+                && let Some(started_ms) = job.first_started_ms
+                && started_ms.saturating_add(limit_ms) <= now_ms
             {
                 self.proposals
                     .push(Command::Serve(ServiceCommand::Expire(job.id)), None);
             }
-            if has_reservations {
-                for command in state.replicas_of(service).filter_map(|replica| {
-                    reservations::vacate_reserved_nodes(state, replica, now_ms)
-                }) {
+            if !has_reservations {
+                continue;
+            }
+            for replica in state.replicas_of(service) {
+                if let Some(command) = reservations::vacate_reserved_nodes(state, replica, now_ms) {
                     self.proposals.push(command, None);
                 }
             }
         }
-        for order in state
-            .jobs_with(JobConcern::ReplicaStart)
-            .filter(|replica| {
-                !self
-                    .services
-                    .becoming_ready
-                    .contains(&(replica.id, replica.epoch))
-            })
-            .filter_map(|replica| start_timeout_order(replica, now_ms))
-        {
-            self.proposals.push(Command::Serve(order), None);
+    }
+
+    fn enforce_start_timeouts(&mut self) {
+        for replica in self.state.jobs_with(JobConcern::ReplicaStart) {
+            let attempt = (replica.id, replica.epoch);
+            if !self.services.becoming_ready.contains(&attempt)
+                && let Some(order) = start_timeout_order(replica, self.now_ms)
+            {
+                self.proposals.push(Command::Serve(order), None);
+            }
         }
     }
 
     /// Stops the tasks of replicas that have drained.
     fn end_drains(&mut self) {
-        for job in self
-            .services
-            .gateways
-            .take_drained(self.state, self.clock.steady_ms)
-        {
+        let now_ms = self.clock.steady_ms;
+        for job in self.services.gateways.take_drained(self.state, now_ms) {
             self.agents.mark_job_dirty(self.state, job);
         }
     }
@@ -190,12 +189,10 @@ impl ReadSnapshot {
             .filter(|url| !url.is_empty())
             .map(|url| format!("{url}/services/{name}"))
             .collect();
-        let load = self
-            .services
-            .loads
-            .get(&name)
-            .filter(|_| gateways.urls().next().is_some());
-        view.traffic = load.map(|load| load.traffic);
+        view.traffic = match self.services.loads.get(&name) {
+            Some(load) if !gateways.is_empty() => Some(load.traffic),
+            _ => None,
+        };
         for replica in &mut view.replicas {
             replica.open = gateways.open_requests(replica.job);
             if let Some(reason) = self.wait_reasons.get(&replica.job) {
@@ -219,22 +216,25 @@ impl ReadSnapshot {
         let mut details = view.service?;
         self.add_service_data(job, &mut details);
         let name = ServiceName::from_spec(&job.spec);
-        let mut evidence = match self.services.loads.get(&name).filter(|_| details.traffic.is_some()) {
-            Some(load) => explain::scaling_evidence(load, job.spec.service.as_ref()?),
-            None => vec!["no gateway counts its requests, so the number of replicas stays; `berth gateway` starts one".to_owned()],
+
+        let mut evidence = match self.services.loads.get(&name) {
+            Some(load) if details.traffic.is_some() => {
+                explain::scaling_evidence(load, job.spec.service.as_ref()?)
+            }
+            _ => vec![explain::NO_GATEWAY_TEXT.to_owned()],
         };
         let with_text = details
             .replicas
             .iter()
             .filter(|replica| !replica.text.is_empty());
-        evidence.extend(with_text.take(8).map(|replica| {
-            format!(
-                "replica {} ({}): {}",
-                replica.job,
-                replica.state.name(),
-                replica.text
-            )
-        }));
+        for replica in with_text.take(MAX_REPLICAS_EXPLAINED) {
+            let state = replica.state.name();
+            evidence.push(format!(
+                "replica {} ({state}): {}",
+                replica.job, replica.text
+            ));
+        }
+
         let pending = self
             .state
             .replicas_of(service)
@@ -246,15 +246,9 @@ impl ReadSnapshot {
             unblock += "; or `update = \"in-place\"`, which stops an old replica first";
         }
         Some(WhyView {
-            job: job.id,
-            state: view.state,
-            reason: "Replicas".to_owned(),
-            text: view.reason_text,
             unblock,
-            ahead: None,
             evidence,
-            ranking: String::new(),
-            expected: None,
+            ..basic_explanation(job.id, view.state, "Replicas".to_owned(), view.reason_text)
         })
     }
 }
@@ -263,26 +257,25 @@ impl ReadSnapshot {
 fn start_timeout_order(job: &Job, now_ms: u64) -> Option<ServiceCommand> {
     let replica = job.replica.as_ref().filter(|replica| !replica.was_ready)?;
     let attempt = job.attempt.as_ref()?;
-    let berth_types::TaskPhase::Running { since_ms } = attempt.tasks.first()?.phase else {
+    let TaskPhase::Running { since_ms } = attempt.tasks.first()?.phase else {
         return None;
     };
     let timeout_ms = job.spec.service.as_ref()?.start_timeout_ms;
-    let has_timed_out = now_ms
+    let elapsed_ms = now_ms
         .saturating_sub(since_ms)
-        .saturating_sub(job.uncounted_ms)
-        >= timeout_ms;
-    (has_timed_out && attempt.phase == AttemptPhase::Running).then(|| {
-        let timeout = berth_types::units::exact_duration(timeout_ms);
-        let detail = replica
-            .unready
-            .as_deref()
-            .unwrap_or("no readiness check was answered");
-        ServiceCommand::RecordReadiness {
-            job: job.id,
-            epoch: attempt.epoch,
-            readiness: ProbeStatus::Dead(format!(
-                "not ready within its `start_timeout` of {timeout}: {detail}"
-            )),
-        }
+        .saturating_sub(job.uncounted_ms);
+    if elapsed_ms < timeout_ms || attempt.phase != AttemptPhase::Running {
+        return None;
+    }
+    let timeout = exact_duration(timeout_ms);
+    let detail = replica
+        .unready
+        .as_deref()
+        .unwrap_or("no readiness check was answered");
+    let reason = format!("not ready within its `start_timeout` of {timeout}: {detail}");
+    Some(ServiceCommand::RecordReadiness {
+        job: job.id,
+        epoch: attempt.epoch,
+        readiness: ProbeStatus::Dead(reason),
     })
 }

@@ -2,10 +2,10 @@
 
 use berth_api::Response;
 use berth_raft::{RaftSnapshot, SnapshotMeta};
+use berth_state::codec;
 use bytes::Bytes;
 
 use super::{Effect, Replica};
-use berth_state::codec;
 
 impl Replica {
     /// Replaces the state with the leader's snapshot.
@@ -48,12 +48,8 @@ impl Replica {
     }
 
     pub(super) fn on_snapshot_taken(&mut self, index: u64, data: Bytes, out: &mut Vec<Effect>) {
-        for origin in self
-            .calls
-            .snapshot_callers
-            .remove(&index)
-            .unwrap_or_default()
-        {
+        let callers = self.calls.snapshot_callers.remove(&index);
+        for origin in callers.unwrap_or_default() {
             let data = data.to_vec();
             origin.respond(Response::Snapshot { index, data }, out);
         }

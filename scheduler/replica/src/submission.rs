@@ -8,6 +8,7 @@ use std::sync::Arc;
 use berth_api::{AcceptedWorkflow, Request, Response};
 use berth_state::command::{Command, WorkflowSubmission};
 use berth_state::{Job, JobKind, State, codec, query, resolve};
+use berth_types::job_rules::{RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::{ApiError, JobChange, JobId, JobSpec, JobUpdate, ValidationError, WorkflowSpec};
 
 use super::leader::Leader;
@@ -64,26 +65,28 @@ impl Leader<'_> {
         change: &JobChange,
     ) -> Result<JobChange, ApiError> {
         let mut change = change.clone();
-        let array = self
-            .state
-            .array_of(id)
-            .filter(|_| self.state.is_uncreated_element(id));
-        let job = self.state.job(id).or(array.map(|(array, _)| array));
-        let (Some(update), Some(job)) =
-            (change.as_update(), job.filter(|job| job.attempt.is_none()))
-        else {
+        // An element without a job record is checked through its array.
+        let job = match self.state.job(id) {
+            None if self.state.is_uncreated_element(id) => {
+                self.state.array_of(id).map(|(array, _)| array)
+            }
+            job => job,
+        };
+        let pending = job.filter(|job| job.attempt.is_none());
+        let (Some(update), Some(job)) = (change.as_update(), pending) else {
             return Ok(change);
         };
         if let Some(with_move) = with_longer_queue(self.state, job, &update) {
             change = JobChange::Update(Box::new(with_move));
         }
+
         let revision = match &mut change {
             JobChange::Revise(revision) => Some(&mut **revision),
             JobChange::Update(update) => update.revision.as_mut(),
             _ => None,
         };
-        if let Some(revision) =
-            revision.filter(|revision| revision.needs_readmission() || revision.admitted.is_some())
+        if let Some(revision) = revision
+            && (revision.needs_readmission() || revision.admitted.is_some())
         {
             let state = self.with_full_pools();
             let updated = |job: &Job| {
@@ -98,13 +101,11 @@ impl Leader<'_> {
             let admitted = admit_to_first_queue(&state, &updated(job))
                 .map_err(|(reason, errors)| ApiError::validation(reason, errors))?;
             // Pending elements move along, and may have settings of their own.
-            for element in state
-                .with_children(job)
-                .iter()
-                .skip(1)
-                .filter_map(|id| state.job(*id))
-            {
-                if job.id == id && element.attempt.is_none() {
+            for child in state.with_children(job).iter().skip(1) {
+                if job.id == id
+                    && let Some(element) = state.job(*child)
+                    && element.attempt.is_none()
+                {
                     resolve::in_queue(&state, &updated(element), &admitted.queue)
                         .map_err(|errors| ApiError::validation("QUEUE_REFUSES", errors))?;
                 }
@@ -119,7 +120,11 @@ impl Leader<'_> {
 /// queues allows it.
 fn with_longer_queue(state: &State, job: &Job, update: &JobUpdate) -> Option<JobUpdate> {
     let may_move = state.keeps_requests() && job.kind() != JobKind::Service && !job.is_orphaned();
-    let (name, limits) = state.limits_for(&job.spec).filter(|_| may_move)?;
+    if !may_move {
+        return None;
+    }
+    let (name, limits) = state.limits_for(&job.spec)?;
+    // Continue only if the current queue refuses the new limit.
     limits.time_limit_error(name, update.time_limit_ms?)?;
     let mut job = job.clone();
     let mut update = update.clone();
@@ -143,34 +148,33 @@ fn admit_job(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Admissi
     }
     resolve::check_queues(state, &spec).map_err(|errors| ("QUEUE_REFUSES", errors))?;
     let mut spec = admit_to_first_queue(state, &spec)?;
-    // Older masters would drop this field.
-    if state.cluster_version < berth_types::job_rules::RELEASE_0_3
-        && spec.groups.iter().any(|group| group.resources.cpus_by_gpus)
-    {
-        Arc::make_mut(&mut spec)
-            .groups
-            .iter_mut()
-            .for_each(|group| group.resources.cpus_by_gpus = false);
+    clear_unsupported_fields(&mut spec, state.cluster_version);
+    if spec.pods.as_ref().is_some_and(|pods| pods.completes_gang) {
+        Arc::make_mut(&mut spec).priority = spec.priority.saturating_add(1);
     }
-    if state.cluster_version < berth_types::job_rules::REQUESTS_SINCE && spec.batch.is_some() {
-        // Older masters would drop these fields, which are informational unless the job has a deadline.
-        let batch = Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default());
+    if let Some(batch) = &spec.batch {
+        let payload = state.script_chunks.abridged(&batch.payload);
+        Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default()).payload = payload;
+    }
+    Ok(spec)
+}
+
+/// Clears the fields that older masters would drop.
+fn clear_unsupported_fields(spec: &mut Arc<JobSpec>, cluster_version: u32) {
+    if cluster_version < RELEASE_0_3 && spec.groups.iter().any(|group| group.resources.cpus_by_gpus)
+    {
+        for group in &mut Arc::make_mut(spec).groups {
+            group.resources.cpus_by_gpus = false;
+        }
+    }
+    if cluster_version < REQUESTS_SINCE && spec.batch.is_some() {
+        let batch = Arc::make_mut(Arc::make_mut(spec).batch.get_or_insert_default());
+        // These two are informational unless the job has a deadline.
         batch.min_time_ms = 0;
         batch.options = Vec::new();
         // Older masters would also give every node the same GPUs.
         batch.exact_gpus = false;
     }
-    if spec.pods.as_ref().is_some_and(|pods| pods.completes_gang) {
-        Arc::make_mut(&mut spec).priority = spec.priority.saturating_add(1);
-    }
-    if let Some(payload) = spec
-        .batch
-        .as_ref()
-        .map(|batch| state.script_chunks.abridged(&batch.payload))
-    {
-        Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default()).payload = payload;
-    }
-    Ok(spec)
 }
 
 /// Admits the job to the first of its queues that accepts it.
@@ -214,30 +218,21 @@ fn admit_to_queue(
 /// Rejects a job whose inherited checkpoint is on a lost node: it would start afresh and overwrite the earlier run's
 /// files.
 fn check_inherited_checkpoints(state: &State, spec: &JobSpec) -> Result<(), ValidationError> {
-    let mut newest = spec
-        .inherited_checkpoints()
-        .chunk_by(|a, b| a.job == b.job)
-        .filter_map(<[_]>::first);
-    let lost = newest.find_map(|checkpoint| {
-        Some((
-            checkpoint.job,
-            state
-                .nodes
-                .get(&checkpoint.node?)
-                .filter(|node| node.lost)?,
-        ))
-    });
-    lost.map_or(Ok(()), |(job, node)| {
-        let message = format!(
-            "the checkpoint of job {job} is on node {}, which is lost",
-            node.name()
-        );
-        Err(ValidationError::new(
-            "checkpoint.from_jobs",
-            message,
-            "wait for the node, or use `berth requeue --fresh`",
-        ))
-    })
+    for checkpoints in spec.inherited_checkpoints().chunk_by(|a, b| a.job == b.job) {
+        if let Some(newest) = checkpoints.first()
+            && let Some(node) = newest.node.and_then(|id| state.nodes.get(&id))
+            && node.lost
+        {
+            let message = format!(
+                "the checkpoint of job {} is on node {}, which is lost",
+                newest.job,
+                node.name()
+            );
+            let hint = "wait for the node, or use `berth requeue --fresh`";
+            return Err(ValidationError::new("checkpoint.from_jobs", message, hint));
+        }
+    }
+    Ok(())
 }
 
 fn admit_workflow(state: &State, workflow: &WorkflowSpec) -> Result<WorkflowSpec, ApiError> {
@@ -249,11 +244,9 @@ fn admit_workflow(state: &State, workflow: &WorkflowSpec) -> Result<WorkflowSpec
             Ok(spec) => job.spec = spec,
             Err((job_reason, job_errors)) => {
                 reason.get_or_insert(job_reason);
-                errors.extend(
-                    job_errors
-                        .into_iter()
-                        .map(|error| workflow.qualify_error(index, error)),
-                );
+                for error in job_errors {
+                    errors.push(workflow.qualify_error(index, error));
+                }
             }
         }
         if errors.len() >= MAX_WORKFLOW_ERRORS {
@@ -261,9 +254,10 @@ fn admit_workflow(state: &State, workflow: &WorkflowSpec) -> Result<WorkflowSpec
             break;
         }
     }
-    reason.map_or(Ok(admitted), |reason| {
-        Err(ApiError::validation(reason, errors))
-    })
+    match reason {
+        Some(reason) => Err(ApiError::validation(reason, errors)),
+        None => Ok(admitted),
+    }
 }
 
 /// Builds the response to a submission whose job ids begin at `first`.

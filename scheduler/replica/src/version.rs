@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use berth_state::command::{CLUSTER_VERSION, Command};
 use berth_types::MasterId;
 
 use super::leader::Leader;
 use super::{Effect, PeerMessage, Replica};
-use berth_state::command::{CLUSTER_VERSION, Command};
 
 /// How often a follower reports its version while the cluster version is older.
 const REPORT_INTERVAL_MS: u64 = 500;
@@ -53,15 +53,20 @@ impl MasterVersions {
 impl Replica {
     /// Sends this follower's version to the leader if the cluster version is older.
     pub(super) fn report_version(&mut self, out: &mut Vec<Effect>) {
-        let behind = self.state.cluster_version < CLUSTER_VERSION;
-        let due = self.versions.last_sent_ms + REPORT_INTERVAL_MS <= self.clock.steady_ms;
-        let leader = self.raft.leader().filter(|id| *id != self.config.id.0);
-        if let (true, true, Some(leader)) = (behind, due, leader) {
+        let is_behind = self.state.cluster_version < CLUSTER_VERSION;
+        let is_due = self.versions.last_sent_ms + REPORT_INTERVAL_MS <= self.clock.steady_ms;
+        if is_behind
+            && is_due
+            && let Some(leader) = self.raft.leader()
+            && leader != self.config.id.0
+        {
             self.versions.last_sent_ms = self.clock.steady_ms;
-            let to = MasterId(leader);
-            let version = CLUSTER_VERSION;
-            let message = PeerMessage::Version { version };
-            out.push(Effect::SendPeer { to, message });
+            out.push(Effect::SendPeer {
+                to: MasterId(leader),
+                message: PeerMessage::Version {
+                    version: CLUSTER_VERSION,
+                },
+            });
         }
     }
 }

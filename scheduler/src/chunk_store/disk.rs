@@ -3,7 +3,8 @@
 //! Chunks are not shared between users, so that nobody can learn what another user has uploaded. All I/O here blocks.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fmt::Display;
+use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,6 +35,16 @@ pub(crate) struct ChunkStore {
     used_bytes: AtomicU64,
 }
 
+fn no_space(reason: impl Display) -> ApiError {
+    let hint = "upload less, or wait: chunks of finished jobs go within an hour. An admin can raise `upload_space`";
+    ApiError::new(
+        ErrorKind::ResourceExhausted,
+        "NO_ROOM_FOR_UPLOAD",
+        format!("a master cannot keep the upload: {reason}"),
+        hint,
+    )
+}
+
 impl ChunkStore {
     pub(crate) fn new(config: &MasterConfig) -> Self {
         Self {
@@ -45,6 +56,7 @@ impl ChunkStore {
     }
 
     pub(super) fn path(&self, user: &str, sha256: &str) -> PathBuf {
+        // Names come from clients, and must not lead out of the user's directory.
         let name = if is_sha256(sha256) { sha256 } else { "none" };
         self.user_dir(user).join(name)
     }
@@ -79,34 +91,20 @@ impl ChunkStore {
 
     /// Stores chunks durably.
     pub(crate) fn put(&self, chunks: &v1::Chunks) -> Result<(), ApiError> {
-        let no_space = |reason: &dyn std::fmt::Display| {
-            let hint = "upload less, or wait: chunks of finished jobs go within an hour. An admin can raise `upload_space`";
-            ApiError::new(
-                ErrorKind::ResourceExhausted,
-                "NO_ROOM_FOR_UPLOAD",
-                format!("a master cannot keep the upload: {reason}"),
-                hint,
-            )
-        };
         let dir = self.user_dir(&chunks.user);
         if !dir.exists() {
-            let created = fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&dir);
-            created
-                .and_then(|()| {
-                    self.dir
-                        .ancestors()
-                        .take(2)
-                        .try_for_each(berth_host::sync_dir)
-                })
-                .map_err(|e| no_space(&e))?;
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+            created.map_err(no_space)?;
+            // `uploads` may be new too, so its parent is synced as well.
+            for parent in self.dir.ancestors().take(2) {
+                berth_host::sync_dir(parent).map_err(no_space)?;
+            }
         }
-        let disk = rustix::fs::statvfs(&dir).map_err(|e| no_space(&e))?;
+        let disk = rustix::fs::statvfs(&dir).map_err(no_space)?;
         if disk.f_bavail.saturating_mul(disk.f_frsize) < self.min_free_bytes {
-            return Err(no_space(&"its disk is nearly full"));
+            return Err(no_space("its disk is nearly full"));
         }
+
         for data in &chunks.data {
             let path = dir.join(hex(&Sha256::digest(data)));
             let bytes = BLOCK_BYTES.max(data.len() as u64);
@@ -114,12 +112,10 @@ impl ChunkStore {
                 continue;
             }
             if self.used_bytes.load(Ordering::Relaxed) + bytes > self.capacity_bytes {
-                return Err(no_space(&format!(
-                    "all {} MiB for uploads are used",
-                    self.capacity_bytes >> 20
-                )));
+                let mib = self.capacity_bytes >> 20;
+                return Err(no_space(format!("all {mib} MiB for uploads are used")));
             }
-            berth_host::write_atomically(&path, data).map_err(|e| no_space(&e))?;
+            berth_host::write_atomically(&path, data).map_err(no_space)?;
             self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         Ok(())
@@ -133,6 +129,7 @@ impl ChunkStore {
         } else {
             RETENTION
         };
+        // Unreadable directories and entries are skipped.
         let entries = |dir: &Path| {
             fs::read_dir(dir)
                 .into_iter()
@@ -148,14 +145,11 @@ impl ChunkStore {
             let is_old = metadata
                 .modified()
                 .is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > retention));
-            let is_deleted = is_old
-                && needed.is_some_and(|needed| !needed.contains(&path))
-                && fs::remove_file(&path).is_ok();
-            used += if is_deleted {
-                0
-            } else {
-                metadata.len().max(BLOCK_BYTES)
-            };
+            let is_expired = is_old && needed.is_some_and(|needed| !needed.contains(&path));
+            if is_expired && fs::remove_file(&path).is_ok() {
+                continue;
+            }
+            used += metadata.len().max(BLOCK_BYTES);
         }
         self.used_bytes.store(used, Ordering::Relaxed);
     }
@@ -186,6 +180,7 @@ mod tests {
         });
         assert_eq!(put("more").unwrap_err().reason, "NO_ROOM_FOR_UPLOAD");
         assert_eq!(store.get("bob", &young), None);
+
         for name in [&needed, &old] {
             File::open(store.path("ada", name))
                 .unwrap()
@@ -193,10 +188,9 @@ mod tests {
                 .unwrap();
         }
         store.sweep(Some(&[store.path("ada", &needed)].into()));
-        assert_eq!(
-            [&needed, &old, &young].map(|name| store.get("ada", name).is_some()),
-            [true, false, true]
-        );
+        assert!(store.get("ada", &needed).is_some());
+        assert!(store.get("ada", &old).is_none());
+        assert!(store.get("ada", &young).is_some());
         put("more").unwrap();
         fs::write(store.path("ada", &young), "rotten").unwrap();
         assert_eq!(store.get("ada", &young), None);

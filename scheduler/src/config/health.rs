@@ -18,15 +18,14 @@ pub(super) fn read(mut section: ConfigSection<'_>) -> HealthRules {
 }
 
 fn read_signals(section: &mut ConfigSection<'_>, key: &'static str) -> BTreeSet<&'static str> {
-    let names = section.texts(key).unwrap_or_default();
-    let valid = names.iter().filter_map(|name| {
-        let found = HealthRules::names()
-            .find(|signal| signal == name)
-            .ok_or_else(|| {
-                let hint = format!("one of {}", Vec::from_iter(HealthRules::names()).join(", "));
-                (format!("`{name}` is not a sign"), hint)
-            });
-        section.ok_or_report(key, found)
-    });
-    valid.collect()
+    let mut signals = BTreeSet::new();
+    for name in section.texts(key).unwrap_or_default() {
+        if let Some(signal) = HealthRules::names().find(|signal| *signal == name) {
+            signals.insert(signal);
+        } else {
+            let hint = format!("one of {}", Vec::from_iter(HealthRules::names()).join(", "));
+            section.add_error(key, format!("`{name}` is not a sign"), hint);
+        }
+    }
+    signals
 }

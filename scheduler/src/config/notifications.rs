@@ -3,8 +3,13 @@
 use std::path::PathBuf;
 
 use berth_config::ConfigSection;
+use berth_proto::channel::is_valid_address;
 use berth_types::ValidationError;
 use berth_types::notifications::{NotifySettings, webhook_origin};
+
+use super::ValueError;
+
+const SMTP_PORT: u16 = 25;
 
 /// With the default values, no notifications are sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,38 +32,34 @@ pub enum MailTransport {
     Relay(String),
 }
 
-fn parse_mail_transport(text: &str) -> Result<MailTransport, (String, String)> {
+fn parse_mail_transport(text: &str) -> Result<MailTransport, ValueError> {
     if text.starts_with('/') {
         return Ok(MailTransport::Program(text.into()));
     }
-    let relay = text
-        .strip_prefix("smtp://")
-        .filter(|rest| !rest.contains('@'));
-    let relay = relay.and_then(|rest| {
-        let rest = rest.trim_end_matches('/');
-        let mut addresses = [rest.to_owned(), format!("{rest}:25")].into_iter();
-        addresses.find(|address| berth_proto::channel::is_valid_address(address))
-    });
-    relay.map(MailTransport::Relay).ok_or_else(|| {
-        let hint =
-            "such as \"smtp://localhost:25\"; for TLS or a login, let a local mail server relay";
-        let message = "is neither an SMTP relay nor an absolute path";
-        (message.to_owned(), hint.to_owned())
-    })
+    if let Some(relay) = text.strip_prefix("smtp://")
+        && !relay.contains('@')
+    {
+        let relay = relay.trim_end_matches('/');
+        for address in [relay.to_owned(), format!("{relay}:{SMTP_PORT}")] {
+            if is_valid_address(&address) {
+                return Ok(MailTransport::Relay(address));
+            }
+        }
+    }
+    let message = "is neither an SMTP relay nor an absolute path";
+    let hint = "such as \"smtp://localhost:25\"; for TLS or a login, let a local mail server relay";
+    Err((message.to_owned(), hint.to_owned()))
 }
 
-fn parse_sender(text: String) -> Result<String, (String, String)> {
+fn parse_sender(text: String) -> Result<String, ValueError> {
     let is_plain = text
         .chars()
         .all(|c| c.is_ascii_graphic() && !"<>,".contains(c));
     if is_plain && text.contains('@') {
-        Ok(text)
-    } else {
-        Err((
-            format!("`{text}` is not a mail address"),
-            "such as \"berth@example.org\"".to_owned(),
-        ))
+        return Ok(text);
     }
+    let hint = "such as \"berth@example.org\"";
+    Err((format!("`{text}` is not a mail address"), hint.to_owned()))
 }
 
 fn normalise_origin(origin: &str) -> String {
@@ -74,18 +75,35 @@ fn normalise_origin(origin: &str) -> String {
         .to_owned()
 }
 
+/// Parses an entry of `hosts`, which must have no path.
+fn parse_origin(host: &str) -> Result<String, ValueError> {
+    let scheme = if host.contains("://") { "" } else { "https://" };
+    let url = format!("{scheme}{}", host.trim_end_matches('/'));
+    if webhook_origin(&url) == Some(url.as_str()) && !url.ends_with('/') {
+        return Ok(normalise_origin(&url));
+    }
+    let hint = "such as \"hooks.slack.com\", \"*.example.org\" or \"http://127.0.0.1:9000\"";
+    Err((format!("`{host}` is not a host"), hint.to_owned()))
+}
+
+/// Whether `origin` equals `pattern`, in which `*.` stands for any subdomain.
+fn origin_matches(origin: &str, pattern: &str) -> bool {
+    let Some((scheme, domain)) = pattern.split_once("*.") else {
+        return origin == pattern;
+    };
+    origin
+        .strip_prefix(scheme)
+        .and_then(|rest| rest.strip_suffix(domain))
+        .is_some_and(|subdomain| subdomain.ends_with('.') && !subdomain.contains(['[', ':']))
+}
+
 pub(super) fn read(mut section: ConfigSection<'_>) -> NotificationConfig {
     let hosts = section.texts("hosts").unwrap_or_default();
-    let hosts = hosts.iter().filter_map(|host| {
-        let scheme = if host.contains("://") { "" } else { "https://" };
-        let url = format!("{scheme}{}", host.trim_end_matches('/'));
-        let origin = webhook_origin(&url).filter(|origin| *origin == url && !origin.ends_with('/'));
-        let hint = "such as \"hooks.slack.com\", \"*.example.org\" or \"http://127.0.0.1:9000\"";
-        let invalid = || (format!("`{host}` is not a host"), hint.to_owned());
-        section.ok_or_report("hosts", origin.map(normalise_origin).ok_or_else(invalid))
-    });
     NotificationConfig {
-        hosts: hosts.collect(),
+        hosts: hosts
+            .iter()
+            .filter_map(|host| section.ok_or_report("hosts", parse_origin(host)))
+            .collect(),
         mail: section
             .non_empty_text("mail")
             .and_then(|text| section.ok_or_report("mail", parse_mail_transport(&text))),
@@ -101,38 +119,30 @@ impl NotificationConfig {
     /// Returns a message and a hint if notifications may not be sent to `to`.
     pub(crate) fn rejection_reason(&self, to: &str) -> Option<(String, &'static str)> {
         let Some(origin) = webhook_origin(to).map(normalise_origin) else {
+            if self.mail.is_some() {
+                return None;
+            }
             let hint = "use a webhook, or have an admin set `messages.mail` on the masters";
-            let no_mail = || ("the masters have no mail program".to_owned(), hint);
-            return self.mail.is_none().then(no_mail);
+            return Some(("the masters have no mail program".to_owned(), hint));
         };
-        let allows = |host: &String| match host.split_once("*.") {
-            Some((scheme, domain)) => origin
-                .strip_prefix(scheme)
-                .and_then(|rest| rest.strip_suffix(domain))
-                .is_some_and(|subdomain| {
-                    subdomain.ends_with('.') && !subdomain.contains(['[', ':'])
-                }),
-            None => *host == origin,
-        };
+        if self.hosts.iter().any(|host| origin_matches(&origin, host)) {
+            return None;
+        }
         let hint =
             "an admin adds it to `messages.hosts` on the masters, or to `berth up --webhooks`";
-        (!self.hosts.iter().any(allows))
-            .then(|| (format!("the masters may not call {origin}"), hint))
+        Some((format!("the masters may not call {origin}"), hint))
     }
 
     /// Returns an error for each recipient that is not allowed.
     pub(crate) fn validation_errors(&self, notify: &NotifySettings) -> Vec<ValidationError> {
-        let recipients = notify.to.iter().enumerate();
-        recipients
-            .filter_map(|(index, to)| {
-                let (message, hint) = self.rejection_reason(to)?;
-                Some(ValidationError::new(
-                    format!("notify.to[{index}]"),
-                    message,
-                    hint,
-                ))
-            })
-            .collect()
+        let mut errors = Vec::new();
+        for (index, to) in notify.to.iter().enumerate() {
+            if let Some((message, hint)) = self.rejection_reason(to) {
+                let field = format!("notify.to[{index}]");
+                errors.push(ValidationError::new(field, message, hint));
+            }
+        }
+        errors
     }
 }
 

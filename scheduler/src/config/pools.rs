@@ -31,16 +31,14 @@ pub struct PoolSettings {
 pub(super) fn read(sections: Vec<ConfigSection<'_>>) -> Vec<PoolSettings> {
     let mut pools: Vec<PoolSettings> = Vec::new();
     for mut section in sections {
-        let pool = read_pool(&mut section);
-        if let Some(pool) = pool {
-            if pools
-                .iter()
-                .any(|other| other.config.name == pool.config.name)
-            {
-                section.add_error("name", "listed twice", "each pool has a name of its own");
-            }
-            pools.push(pool);
+        let Some(pool) = read_pool(&mut section) else {
+            continue;
+        };
+        let name = &pool.config.name;
+        if pools.iter().any(|other| other.config.name == *name) {
+            section.add_error("name", "listed twice", "each pool has a name of its own");
         }
+        pools.push(pool);
     }
     pools
 }
@@ -69,22 +67,19 @@ fn node_count(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
+fn read_program(section: &mut ConfigSection<'_>, key: &'static str) -> Option<PathBuf> {
+    let path = PathBuf::from(section.required(key, "set it", ConfigSection::non_empty_text)?);
+    if !path.is_absolute() {
+        let hint = "such as /etc/berth/scale-up";
+        section.add_error(key, "is not an absolute path", hint);
+    }
+    Some(path)
+}
+
 fn read_pool(section: &mut ConfigSection<'_>) -> Option<PoolSettings> {
     let name = section.required("name", "set it", ConfigSection::non_empty_text);
-    let program = |section: &mut ConfigSection<'_>, key| {
-        let path = section.required(key, "set it", ConfigSection::non_empty_text);
-        let path = path.map(PathBuf::from);
-        if path.as_ref().is_some_and(|path| !path.is_absolute()) {
-            section.add_error(
-                key,
-                "is not an absolute path",
-                "such as /etc/berth/scale-up",
-            );
-        }
-        path
-    };
-    let scale_up = program(section, "scale_up");
-    let scale_down = program(section, "scale_down");
+    let scale_up = read_program(section, "scale_up");
+    let scale_down = read_program(section, "scale_down");
     let max_nodes = section.required("max_nodes", "set it", |section, key| {
         section.count(key, 1..=u64::MAX).map(node_count)
     });
@@ -92,11 +87,8 @@ fn read_pool(section: &mut ConfigSection<'_>) -> Option<PoolSettings> {
         .count("min_nodes", 0..=u64::MAX)
         .map_or(0, node_count);
     if max_nodes.is_some_and(|max| min_nodes > max) {
-        section.add_error(
-            "min_nodes",
-            "more than max_nodes",
-            "lower it, or raise `max_nodes`",
-        );
+        let hint = "lower it, or raise `max_nodes`";
+        section.add_error("min_nodes", "more than max_nodes", hint);
     }
     let boot = section
         .duration_within("boot_time", DURATION_RANGE)
@@ -106,6 +98,8 @@ fn read_pool(section: &mut ConfigSection<'_>) -> Option<PoolSettings> {
         .unwrap_or(DEFAULT_PROVIDER_TIMEOUT);
     let price_per_hour = section.number("price_per_hour", 0.0..=f64::MAX);
     let mut node = read_node_template(section);
+
+    // Early returns come last, so that every key has been read by then.
     let name = name?;
     node.labels.insert(POOL_LABEL.to_owned(), name.clone());
     Some(PoolSettings {

@@ -1,4 +1,5 @@
 //! Tests of parsing and validating a master's configuration.
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -41,39 +42,40 @@ fn validation_errors(text: &str) -> Vec<(String, String)> {
                 .map(|error| (error.field, format!("{}; {}", error.problem, error.hint)))
                 .collect()
         }
-        other => panic!("expected faults, got {other:?}"),
+        other => panic!("expected validation errors, got {other:?}"),
     }
+}
+
+fn invalid_fields(text: &str) -> Vec<String> {
+    let errors = validation_errors(text);
+    errors.into_iter().map(|(field, _)| field).collect()
+}
+
+#[track_caller]
+fn assert_reports(text: &str, field: &str, expected: &str) {
+    let errors = validation_errors(text);
+    let is_reported = errors
+        .iter()
+        .any(|(name, message)| name == field && message.contains(expected));
+    assert!(is_reported, "no `{field}` with `{expected}` in {errors:?}");
 }
 
 #[test]
 fn minimal_file_gets_defaults() {
-    let config = parse(VALID).expect("sound");
+    let config = parse(VALID).unwrap();
     assert_eq!(config.id, MasterId(1));
-    assert_eq!(
-        config
-            .masters
-            .iter()
-            .map(|(id, _)| id.0)
-            .collect::<Vec<_>>(),
-        [1, 2, 3]
-    );
-    assert_eq!(
-        (config.policy.as_str(), config.storage.as_str()),
-        ("fifo", "redb")
-    );
+    let ids: Vec<_> = config.masters.iter().map(|(id, _)| id.0).collect();
+    assert_eq!(ids, [1, 2, 3]);
+    assert_eq!(config.policy, "fifo");
+    assert_eq!(config.storage, "redb");
     assert_eq!((config.join, config.log_format), (false, LogFormat::Text));
     let replica = config.replica_config(5, 6);
     let default = berth_replica::ReplicaConfig::default();
     assert_eq!(replica.election_ticks, default.election_ticks);
     assert_eq!(replica.heartbeat_ticks, default.heartbeat_ticks);
     assert_eq!(replica.node_timeout_ms, default.node_timeout_ms);
-    assert_eq!(
-        (
-            replica.proposer,
-            replica.bootstrap.map(|bootstrap| bootstrap.cluster_id)
-        ),
-        (5, Some(6))
-    );
+    assert_eq!(replica.proposer, 5);
+    assert_eq!(replica.bootstrap.unwrap().cluster_id, 6);
 }
 
 #[test]
@@ -81,31 +83,28 @@ fn pools_are_read_with_their_programs() {
     let pool = "[[pools]]\nname = 'big'\nmax_nodes = 4\nscale_up = '/up'\nscale_down = '/down'\n\
                 gpus = 2\ngpu = 'a100'\ncpus = 8\nmemory = '64GiB'\nprice_per_hour = 2.5\n";
     let valid = format!("policy = 'soft+autoscale:idle=60+fifo'\n{VALID}");
-    let config = parse(&format!("{valid}\n{pool}")).expect("sound");
+    let config = parse(&format!("{valid}\n{pool}")).unwrap();
     let [big] = config.pools.as_slice() else {
         panic!("{:?}", config.pools)
     };
     assert_eq!((big.config.min_nodes, big.config.max_nodes), (0, 4));
     assert_eq!(big.config.node.labels["pool"], "big");
-    assert_eq!(
-        (big.config.node.gpus.len(), big.config.node.millicpu),
-        (2, 8_000)
-    );
+    assert_eq!(big.config.node.gpus.len(), 2);
+    assert_eq!(big.config.node.millicpu, 8_000);
     assert_eq!(
         config.replica_config(5, 6).pools,
         std::slice::from_ref(&big.config)
     );
+
     let bad = pool
         .replace("'/up'", "'up'")
         .replace("max_nodes = 4", "min_nodes = 2");
-    let fields: Vec<String> = validation_errors(&format!("{valid}\n{bad}{pool}{pool}"))
-        .into_iter()
-        .map(|(field, _)| field)
-        .collect();
     assert_eq!(
-        fields,
+        invalid_fields(&format!("{valid}\n{bad}{pool}{pool}")),
         ["pools[0].scale_up", "pools[0].max_nodes", "pools[2].name"]
     );
+
+    // Only a pool of variable size needs an autoscaling policy.
     let expected = "`fifo` never asks for nodes of pool `big`; \
                    write `autoscale+fifo`, or `min_nodes = 4` there to have all of them always";
     let errors = validation_errors(&format!("{VALID}\n{pool}"));
@@ -113,10 +112,7 @@ fn pools_are_read_with_their_programs() {
     let unknown = validation_errors(&format!("policy = 'fifi'\n{VALID}\n{pool}"));
     assert_eq!(unknown.len(), 1, "{unknown:?}");
     let fixed_size = pool.replace("max_nodes = 4", "max_nodes = 4\nmin_nodes = 4");
-    assert!(
-        parse(&format!("{VALID}\n{fixed_size}")).is_ok(),
-        "always there"
-    );
+    assert!(parse(&format!("{VALID}\n{fixed_size}")).is_ok());
 }
 
 #[test]
@@ -127,11 +123,9 @@ fn every_key_is_read() {
         "[timeouts]\ntick = '10ms'\nelection = '1s'\nheartbeat = '100ms'\nnode = '5s'\nlease = '6s'\nfence_margin = '7s'
 round = '8s'\npolicy = '9s'\ncall = '10s'"
     );
-    let config = parse(&text).expect("sound");
-    assert_eq!(
-        (config.policy.as_str(), config.storage.as_str()),
-        ("srtf", "redb")
-    );
+    let config = parse(&text).unwrap();
+    assert_eq!(config.policy, "srtf");
+    assert_eq!(config.storage, "redb");
     assert_eq!((config.join, config.log_format), (true, LogFormat::Json));
     assert_eq!(config.timeouts.policy, Duration::from_secs(9));
     let replica = config.replica_config(1, 2);
@@ -139,26 +133,14 @@ round = '8s'\npolicy = '9s'\ncall = '10s'"
         replica.bootstrap.is_none(),
         "a master that joins founds no cluster"
     );
-    assert_eq!(
-        (
-            replica.tick_ms,
-            replica.election_ticks,
-            replica.heartbeat_ticks
-        ),
-        (10, 100, 10)
-    );
-    assert_eq!(
-        (
-            replica.node_timeout_ms,
-            replica.lease_ms,
-            replica.fence_margin_ms
-        ),
-        (5_000, 6_000, 7_000)
-    );
-    assert_eq!(
-        (replica.round_tick_ms, replica.call_timeout_ms),
-        (8_000, 10_000)
-    );
+    assert_eq!(replica.tick_ms, 10);
+    assert_eq!(replica.election_ticks, 100);
+    assert_eq!(replica.heartbeat_ticks, 10);
+    assert_eq!(replica.node_timeout_ms, 5_000);
+    assert_eq!(replica.lease_ms, 6_000);
+    assert_eq!(replica.fence_margin_ms, 7_000);
+    assert_eq!(replica.round_tick_ms, 8_000);
+    assert_eq!(replica.call_timeout_ms, 10_000);
     assert_eq!((replica.snapshot_entries, replica.check_every), (7, 8));
 }
 
@@ -202,66 +184,20 @@ const INVALID_CASES: &[(&str, &str, &str, &str)] = &[
     ),
     ("id = 3", "id = 2", "masters[2].id", "listed twice"),
     ("id = 3", "idd = 3", "masters[2].idd", "did you mean `id`?"),
-    (
-        "id = 1\n",
-        "id = 1\npolicy = 'fiffo'\n",
-        "policy",
-        "did you mean `fifo`?",
-    ),
-    (
-        "id = 1\n",
-        "id = 1\nstorage = 'rocks'\n",
-        "storage",
-        "one of redb, sled",
-    ),
-    (
-        "id = 1\n",
-        "id = 1\njoin = 'yes'\n",
-        "join",
-        "true or false",
-    ),
-    (
-        "id = 1\n",
-        "id = 1\ntimeouts = 5\n",
-        "timeouts",
-        "[timeouts]",
-    ),
-    (
-        "id = 1\n",
-        "id = 1\ntimeouts.election = 5\n",
-        "timeouts.election",
-        "unit",
-    ),
-    (
-        "id = 1\n",
-        "id = 1\ntimeouts.election = '5 parsecs'\n",
-        "timeouts.election",
-        "unit",
-    ),
-    (
-        "id = 1\n",
-        "id = 1\ntimeouts.election = '0s'\n",
-        "timeouts.election",
-        "1ms",
-    ),
-    (
-        "id = 1\n",
-        "id = 1\ntimeouts.election = '50ms'\n",
-        "timeouts.election",
-        "three heartbeats",
-    ),
-    (
-        "id = 1\n",
-        "id = 1\ntimeouts.elektion = '1s'\n",
-        "timeouts.elektion",
-        "did you mean `election`?",
-    ),
-    (
-        "id = 1\n",
-        "id = 1\nsnapshot_entries = 0\n",
-        "snapshot_entries",
-        "a whole number from 1",
-    ),
+];
+
+/// Each case has a key to add to [`VALID`], its value, and part of the expected error.
+const INVALID_SETTINGS: &[(&str, &str, &str)] = &[
+    ("policy", "'fiffo'", "did you mean `fifo`?"),
+    ("storage", "'rocks'", "one of redb, sled"),
+    ("join", "'yes'", "true or false"),
+    ("timeouts", "5", "[timeouts]"),
+    ("timeouts.election", "5", "unit"),
+    ("timeouts.election", "'5 parsecs'", "unit"),
+    ("timeouts.election", "'0s'", "1ms"),
+    ("timeouts.election", "'50ms'", "three heartbeats"),
+    ("timeouts.elektion", "'1s'", "did you mean `election`?"),
+    ("snapshot_entries", "0", "a whole number from 1"),
 ];
 
 #[test]
@@ -269,24 +205,17 @@ fn each_error_names_its_field_and_a_fix() {
     for (from, to, field, expected) in INVALID_CASES {
         let text = VALID.replacen(*from, to, 1);
         assert_ne!(text, VALID, "row {to} changes nothing");
-        let errors = validation_errors(&text);
-        let is_reported = errors
-            .iter()
-            .any(|(name, message)| name == field && message.contains(*expected));
-        assert!(
-            is_reported,
-            "{to:?}: expected `{field}` with `{expected}`, got {errors:?}"
-        );
+        assert_reports(&text, field, expected);
+    }
+    for (key, value, expected) in INVALID_SETTINGS {
+        assert_reports(&format!("{key} = {value}\n{VALID}"), key, expected);
     }
 }
 
 #[test]
 fn all_errors_are_reported_at_once() {
     let text = "id = 0\nlisten = '10.0.0.1:1'\npolicy = 5\nfoo = 1\n[timeouts]\nnode = 'x'";
-    let fields: Vec<String> = validation_errors(text)
-        .into_iter()
-        .map(|(field, _)| field)
-        .collect();
+    let fields = invalid_fields(text);
     for field in ["id", "data_dir", "listen", "policy", "foo", "timeouts.node"] {
         assert!(
             fields.iter().any(|name| name == field),
@@ -297,32 +226,20 @@ fn all_errors_are_reported_at_once() {
 
 #[test]
 fn even_number_of_masters_is_rejected() {
-    let two = VALID
-        .split("[[masters]]\nid = 3")
-        .next()
-        .expect("a first part");
-    assert!(
-        validation_errors(two)
-            .iter()
-            .any(|(name, message)| name == "masters" && message.contains("2 masters"))
-    );
+    let (two_masters, _) = VALID.split_once("[[masters]]\nid = 3").unwrap();
+    assert_reports(two_masters, "masters", "2 masters");
 }
 
 #[test]
 fn joining_master_must_list_another_master() {
-    let head = VALID.split("[[masters]]").next().expect("a first part");
-    let errors = validation_errors(&format!("join = true\n{head}"));
-    assert!(
-        errors
-            .iter()
-            .any(|(name, message)| name == "masters" && message.contains("no other master")),
-        "{errors:?}"
-    );
+    let (no_masters, _) = VALID.split_once("[[masters]]").unwrap();
+    let text = format!("join = true\n{no_masters}");
+    assert_reports(&text, "masters", "no other master");
 }
 
 #[test]
 fn syntax_error_names_file_and_line() {
-    let error = parse("id = ").expect_err("no TOML").to_string();
+    let error = parse("id = ").unwrap_err().to_string();
     assert!(
         error.contains("master.toml") && error.contains("line 1"),
         "{error}"
@@ -331,7 +248,7 @@ fn syntax_error_names_file_and_line() {
 
 #[test]
 fn metrics_address_must_be_loopback() {
-    let config = parse(&format!("metrics = '127.0.0.1:9401'\n{VALID}")).expect("sound");
+    let config = parse(&format!("metrics = '127.0.0.1:9401'\n{VALID}")).unwrap();
     assert_eq!(config.metrics, Some("127.0.0.1:9401".parse().unwrap()));
     for tls in ["", "tls_dir = '/t'\n"] {
         let errors = validation_errors(&format!("{tls}metrics = '0.0.0.0:9401'\n{VALID}"));

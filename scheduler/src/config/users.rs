@@ -68,6 +68,7 @@ pub(super) fn read(root: &mut ConfigSection<'_>) -> UsersConfig {
     UsersConfig {
         socket: root.absolute_path("socket").map(PathBuf::from),
         admins: root.texts("admins").unwrap_or_default(),
+        // A list that contains `*` restricts nobody.
         users: root
             .texts("users")
             .filter(|users| !users.iter().any(|user| user == "*")),

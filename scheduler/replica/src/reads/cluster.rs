@@ -1,79 +1,63 @@
 //! Reads about nodes, queues, events and the cluster's other records.
 
 use berth_api::{Request, Response};
-use berth_state::query;
-use berth_types::{ApiError, ErrorKind, MAX_PAGE_SIZE};
+use berth_state::{Node, query};
+use berth_types::{ApiError, ErrorKind, MAX_PAGE_SIZE, NodeView};
 
 use super::{ReadSnapshot, page_size};
 use crate::errors::no_such_node;
+use crate::secrets;
 
 impl ReadSnapshot {
     pub(super) fn answer_cluster(&self, request: &Request) -> Response {
+        let state = &self.state;
         match request {
-            Request::ListNodes => Response::Nodes(
-                self.state
-                    .nodes
-                    .values()
-                    .map(|node| self.node_view(node))
-                    .collect(),
-            ),
-            Request::GetNode { name } => match self.state.node_named(name) {
+            Request::ListNodes => {
+                let views = state.nodes.values().map(|node| self.node_view(node));
+                Response::Nodes(views.collect())
+            }
+            Request::GetNode { name } => match state.node_named(name) {
                 Some(node) => Response::Nodes(vec![self.node_view(node)]),
                 None => Response::Error(no_such_node(name)),
             },
             Request::Overview(request) => self.overview(request),
-            Request::ListScripts { after } => {
-                Response::Scripts(crate::secrets::scripts(&self.state, *after))
-            }
+            Request::ListScripts { after } => Response::Scripts(secrets::scripts(state, *after)),
             Request::Report { last_ms } => {
-                Response::Report(query::goodput_report(&self.state, *last_ms, self.now_ms))
+                Response::Report(query::goodput_report(state, *last_ms, self.now_ms))
             }
             Request::ListCertificates => {
-                Response::Certificates(self.state.certificates.views(self.state.time_ms))
+                Response::Certificates(state.certificates.views(state.time_ms))
             }
             Request::GetConfig => self.config(),
-            Request::ListTeams => Response::Teams(query::team_views(&self.state, self.now_ms)),
-            Request::GetTeamUsage { from_ms, to_ms } => Response::TeamUsage(query::team_usage(
-                &self.state,
-                *from_ms,
-                *to_ms,
-                self.now_ms,
-            )),
-            Request::ListWindows => {
-                Response::Windows(query::node_reservations(&self.state, self.now_ms))
+            Request::ListTeams => Response::Teams(query::team_views(state, self.now_ms)),
+            Request::GetTeamUsage { from_ms, to_ms } => {
+                Response::TeamUsage(query::team_usage(state, *from_ms, *to_ms, self.now_ms))
             }
-            Request::ListQueues => {
-                Response::Queues(query::queue_views(&self.state, self.state.time_ms))
-            }
+            Request::ListWindows => Response::Windows(query::node_reservations(state, self.now_ms)),
+            Request::ListQueues => Response::Queues(query::queue_views(state, state.time_ms)),
             Request::ListSecrets { user } => {
-                Response::Secrets(crate::secrets::list(&self.state, user.as_deref()))
+                Response::Secrets(secrets::list(state, user.as_deref()))
             }
             Request::ListServices => self.list_services(),
             Request::ListKeys { user } => {
-                Response::Keys(self.state.api_keys_of(user).cloned().collect())
+                Response::Keys(state.api_keys_of(user).cloned().collect())
             }
-            Request::FindPerson { name } => Response::Certificates(
-                self.state
-                    .certificates
-                    .views_for_user(name, self.state.time_ms),
-            ),
+            Request::FindPerson { name } => {
+                Response::Certificates(state.certificates.views_for_user(name, state.time_ms))
+            }
             Request::GetSubscription { user } => {
-                let stored = self.state.outbox.users.get(user);
-                Response::Subscription(stored.cloned().unwrap_or_default())
+                Response::Subscription(state.outbox.users.get(user).cloned().unwrap_or_default())
             }
             Request::ListMessages { after } => self.notifications_after(*after),
-            Request::ListImports => Response::Imports(query::pending_imports(&self.state)),
-            Request::ListUploads => Response::Uploads(query::referenced_uploads(&self.state)),
+            Request::ListImports => Response::Imports(query::pending_imports(state)),
+            Request::ListUploads => Response::Uploads(query::referenced_uploads(state)),
             Request::Events { since_seq, limit } => self.events(*since_seq, *limit),
-            _ => {
-                let text = "this call cannot be answered as a read";
-                Response::Error(ApiError::new(
-                    ErrorKind::Internal,
-                    "NO_SUCH_READ",
-                    text,
-                    "report this",
-                ))
-            }
+            _ => Response::Error(ApiError::new(
+                ErrorKind::Internal,
+                "NO_SUCH_READ",
+                "this call cannot be answered as a read",
+                "report this",
+            )),
         }
     }
 
@@ -94,16 +78,12 @@ impl ReadSnapshot {
     }
 
     fn events(&self, since_seq: u64, limit: u32) -> Response {
-        let oldest = self
-            .state
-            .events
-            .front()
-            .map_or(self.state.next_event, |event| event.seq);
+        let log = &self.state.events;
+        let oldest = log.front().map_or(self.state.next_event, |event| event.seq);
         let skip = since_seq.saturating_sub(oldest) as usize;
-        let events: Vec<_> = (skip..self.state.events.len())
-            .map(|index| &self.state.events[index])
+        let events: Vec<_> = (skip..log.len())
             .take(page_size(limit) as usize)
-            .map(|event| event.as_ref().clone())
+            .map(|index| log[index].as_ref().clone())
             .collect();
         let next_seq = events
             .last()
@@ -111,14 +91,10 @@ impl ReadSnapshot {
         Response::Events { events, next_seq }
     }
 
-    fn node_view(&self, node: &berth_state::Node) -> berth_types::NodeView {
+    fn node_view(&self, node: &Node) -> NodeView {
         let isolation = self.agents.connected.get(&node.id);
-        let mut view = query::node_view(
-            &self.state,
-            node,
-            isolation.is_some(),
-            &self.agents.telemetry,
-        );
+        let is_connected = isolation.is_some();
+        let mut view = query::node_view(&self.state, node, is_connected, &self.agents.telemetry);
         view.isolation = isolation
             .map(|isolation| isolation.as_ref().clone())
             .unwrap_or_default();

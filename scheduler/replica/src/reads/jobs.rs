@@ -20,13 +20,15 @@ impl ReadSnapshot {
         }
     }
 
+    /// The code and text of the job's pending reason, from the last round.
     fn wait_reason(&self, job: &Job) -> Option<(&str, &str)> {
         match self.wait_reasons.get(&job.id) {
             Some(reason) => Some((reason.code.as_str(), &*reason.text)),
-            None => (self.wait_reasons.len() >= MAX_WAIT_REASONS).then_some((
+            None if self.wait_reasons.len() >= MAX_WAIT_REASONS => Some((
                 WaitCode::Priority.as_str(),
                 "many jobs are ahead of it; `berth why` tells more",
             )),
+            None => None,
         }
     }
 
@@ -41,22 +43,24 @@ impl ReadSnapshot {
 
     pub(crate) fn view_of(&self, job: &Job) -> JobView {
         let mut view = query::job_view(&self.state, job, self.wait_reason(job));
-        let next = query::next_element(&self.state, job);
-        if let Some(next) = next {
-            let next = self.view_of(next);
-            view.reason = next.reason;
-            view.reason_text = next.reason_text;
+        // An array shows the reason, queue position and start estimate of its next element.
+        let mut queued = job;
+        if let Some(element) = query::next_element(&self.state, job) {
+            let element_view = self.view_of(element);
+            view.reason = element_view.reason;
+            view.reason_text = element_view.reason_text;
+            queued = element.as_ref();
         }
         if let Some(explanation) = self.explain_unplanned(job) {
             view.reason = explanation.reason;
             view.reason_text = explanation.text;
         }
-        let pending = next.map_or(job, |next| next);
-        view.position = self.order.position(pending);
-        let estimate = self.start_estimates.get(&pending.id);
-        view.expected = estimate
-            .filter(|_| pending.is_pending())
-            .and_then(|estimate| self.credible_estimate(job, estimate.expected));
+        view.position = self.order.position(queued);
+        view.expected = match self.start_estimates.get(&queued.id) {
+            Some(estimate) if queued.is_pending() => self.credible_estimate(job, estimate.expected),
+            _ => None,
+        };
+
         if let Some(service) = &mut view.service {
             self.add_service_data(job, service);
         }
@@ -80,23 +84,15 @@ impl ReadSnapshot {
         let array = view
             .element
             .and_then(|element| self.state.job(element.array));
-        let explanation = WhyView {
-            job: view.id,
-            state: view.state,
-            reason: view.reason,
-            text: view.reason_text,
-            unblock: "the start of those elements".to_owned(),
-            ahead: None,
-            evidence: Vec::new(),
-            ranking: String::new(),
-            expected: None,
+        let unblock = match array {
+            Some(array) if query::next_element(&self.state, array).is_none() => {
+                self.explain(array).unblock
+            }
+            _ => "the start of those elements".to_owned(),
         };
-        match array.filter(|array| query::next_element(&self.state, array).is_none()) {
-            Some(array) => WhyView {
-                unblock: self.explain(array).unblock,
-                ..explanation
-            },
-            None => explanation,
+        WhyView {
+            unblock,
+            ..basic_explanation(view.id, view.state, view.reason, view.reason_text)
         }
     }
 
@@ -116,48 +112,49 @@ impl ReadSnapshot {
                 ..explanation
             };
         }
+
         let policy_reason = self.wait_reasons.get(&job.id);
-        let parts = berth_planner::explain_job(
-            &self.state,
-            job,
-            policy_reason,
-            self.now_ms.max(self.state.time_ms),
-        );
+        let now_ms = self.now_ms.max(self.state.time_ms);
+        let parts = berth_planner::explain_job(&self.state, job, policy_reason, now_ms);
         let awaits_capacity =
             parts.ahead.is_some() && !self.state.nominations.contains_key(&job.id);
-        let estimate = self
-            .start_estimates
-            .get(&job.id)
-            .filter(|_| awaits_capacity);
-        WhyView {
-            job: job.id,
-            state: job.state(),
-            reason: parts.reason,
-            text: parts.text,
+        let mut explanation = WhyView {
             unblock: parts.remedy,
             ahead: parts.ahead.map(|_| self.order.jobs_ahead(&self.state, job)),
             evidence: parts.evidence,
-            ranking: estimate
-                .map(|estimate| estimate.text.clone())
-                .unwrap_or_default(),
-            expected: estimate.and_then(|estimate| self.credible_estimate(job, estimate.expected)),
+            ..basic_explanation(job.id, job.state(), parts.reason, parts.text)
+        };
+        if awaits_capacity && let Some(estimate) = self.start_estimates.get(&job.id) {
+            explanation.ranking.clone_from(&estimate.text);
+            explanation.expected = self.credible_estimate(job, estimate.expected);
         }
+        explanation
     }
 }
 
 pub(super) fn explain_finished(record: &FinishedJob) -> WhyView {
     let view = query::finished_view(record);
-    let state: JobState = view.state;
+    // Use the same reason as for a running job.
+    let reason = if view.reason.is_empty() {
+        "None".to_owned()
+    } else {
+        view.reason
+    };
+    basic_explanation(record.job.id, view.state, reason, record.reason.clone())
+}
+
+/// An explanation without a remedy, evidence or queue position.
+pub(crate) fn basic_explanation(
+    job: JobId,
+    state: JobState,
+    reason: String,
+    text: String,
+) -> WhyView {
     WhyView {
-        job: record.job.id,
+        job,
         state,
-        // Use the same reason as for a running job.
-        reason: if view.reason.is_empty() {
-            "None".to_owned()
-        } else {
-            view.reason
-        },
-        text: record.reason.clone(),
+        reason,
+        text,
         unblock: String::new(),
         ahead: None,
         evidence: Vec::new(),

@@ -19,15 +19,15 @@ const REST_CURSOR: u64 = 1 << 60;
 const ID_BITS: u32 = 44;
 
 fn encode_token(cursor: JobListCursor) -> u64 {
-    QUEUE_ORDER_PAGE
-        | match cursor {
-            JobListCursor::Head(index) => index as u64,
-            JobListCursor::Tail(key) => {
-                let priority = key.priority.0.clamp(i16::MIN.into(), i16::MAX.into()) as u16;
-                TAIL_CURSOR | u64::from(priority) << ID_BITS | key.job.0
-            }
-            JobListCursor::Rest(job) => REST_CURSOR | job.0,
+    let position = match cursor {
+        JobListCursor::Head(index) => index as u64,
+        JobListCursor::Tail(key) => {
+            let priority = key.priority.0.clamp(i16::MIN.into(), i16::MAX.into()) as u16;
+            TAIL_CURSOR | (u64::from(priority) << ID_BITS) | key.job.0
         }
+        JobListCursor::Rest(job) => REST_CURSOR | job.0,
+    };
+    QUEUE_ORDER_PAGE | position
 }
 
 fn decode_token(state: &State, token: u64) -> JobListCursor {
@@ -36,6 +36,7 @@ fn decode_token(state: &State, token: u64) -> JobListCursor {
         0 => JobListCursor::Head(job.0 as usize),
         TAIL_CURSOR => {
             let priority = Reverse(match (token >> ID_BITS) as i16 {
+                // The priority may have been saturated, so read it from the job.
                 i16::MIN | i16::MAX if let Some(job) = state.job(job) => job.spec.priority,
                 // The job is gone. Repeating others is better than skipping them.
                 i16::MAX => i32::MAX,
@@ -48,7 +49,9 @@ fn decode_token(state: &State, token: u64) -> JobListCursor {
 }
 
 pub(super) fn cost(state: &State, filter: &JobFilter) -> ReadCost {
-    let token = filter.page_token.unwrap_or(0);
+    if filter.page_token.unwrap_or(0) & HISTORY_PAGE != 0 {
+        return ReadCost::Trivial;
+    }
     let unindexed = [
         &filter.queue,
         &filter.name_prefix,
@@ -62,11 +65,7 @@ pub(super) fn cost(state: &State, filter: &JobFilter) -> ReadCost {
         full_scan.min(ReadCost::for_records(page_size(filter.limit) as usize))
     };
     // Even one job may have thousands of tasks.
-    if token & HISTORY_PAGE == 0 {
-        cost.max(ReadCost::Small)
-    } else {
-        ReadCost::Trivial
-    }
+    cost.max(ReadCost::Small)
 }
 
 fn trim_for_list(filter: &JobFilter, mut view: JobView) -> JobView {
@@ -88,10 +87,8 @@ impl ReadSnapshot {
                 limit,
             })
         };
-        let (page, mut next) = match filter
-            .page_token
-            .or(filter.in_queue_order.then_some(QUEUE_ORDER_PAGE))
-        {
+        let first_token = filter.in_queue_order.then_some(QUEUE_ORDER_PAGE);
+        let (page, mut next) = match filter.page_token.or(first_token) {
             Some(token) if token & HISTORY_PAGE != 0 => return Err(lookup(token & !HISTORY_PAGE)),
             Some(token) if token & QUEUE_ORDER_PAGE != 0 => {
                 let order = self.order.pending_jobs(state);
@@ -103,10 +100,12 @@ impl ReadSnapshot {
             before => {
                 let (page, has_more) =
                     query::list_jobs(state, filter, before.map(JobId), limit as usize);
-                let next = page.last().filter(|_| has_more).map(|job| job.id.0);
-                (page, next)
+                let last_id = page.last().map(|job| job.id.0);
+                (page, if has_more { last_id } else { None })
             }
         };
+
+        // After the last unfinished job, the list continues in the history.
         let wants_finished =
             filter.finished || filter.states.iter().any(|job_state| job_state.is_final());
         if next.is_none() && wants_finished && state.finished > 0 {
@@ -115,6 +114,7 @@ impl ReadSnapshot {
             }
             next = Some(HISTORY_PAGE | (state.finished + 1));
         }
+
         if !filter.briefs {
             let jobs = page
                 .iter()
@@ -136,12 +136,12 @@ impl ReadSnapshot {
 
 pub(super) fn finished_page(filter: &JobFilter, found: &[FinishedJob]) -> Response {
     let oldest = found.last().map_or(0, |job| job.seq);
-    let is_full = found.len() >= page_size(filter.limit) as usize && oldest > 1;
+    let has_more = found.len() >= page_size(filter.limit) as usize && oldest > 1;
     let views = found.iter().map(query::finished_view);
     Response::Jobs {
         jobs: views
             .map(|view| trim_for_list(filter, rendered(view)))
             .collect(),
-        next: is_full.then_some(HISTORY_PAGE | oldest),
+        next: has_more.then_some(HISTORY_PAGE | oldest),
     }
 }

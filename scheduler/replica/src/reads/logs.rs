@@ -1,7 +1,7 @@
 //! Locates a task's logs.
 
 use berth_api::Response;
-use berth_state::{Job, State};
+use berth_state::{CopyRole, Job, State};
 use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank};
 
 use crate::errors::{not_found, use_kubectl_error};
@@ -19,6 +19,7 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
     let Some(epoch) = epoch.or(newest) else {
         return no_logs_error(job);
     };
+
     let current = attempt.filter(|attempt| attempt.epoch == epoch);
     let nodes: Vec<NodeId> = match (current, job.past.iter().find(|past| past.epoch == epoch)) {
         (Some(attempt), _) => attempt
@@ -29,14 +30,11 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
         (None, Some(past)) => past.nodes.clone(),
         (None, None) => {
             let text = format!("job {} has no attempt {epoch} on record", job.id);
-            return Response::Error(not_found(
-                "ATTEMPT_NOT_FOUND",
-                text,
-                "`berth job ID` lists its attempts",
-            ));
+            let hint = "`berth job ID` lists its attempts";
+            return Response::Error(not_found("ATTEMPT_NOT_FOUND", text, hint));
         }
     };
-    let Some(node) = nodes.get(rank.0 as usize).copied() else {
+    let Some(mut node) = nodes.get(rank.0 as usize).copied() else {
         let text = format!(
             "attempt {epoch} of job {} has {} ranks, from 0",
             job.id,
@@ -44,9 +42,14 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
         );
         return Response::Error(not_found("RANK_NOT_FOUND", text, "choose a smaller rank"));
     };
-    let copy = current.and(state.speculation(job.id, rank));
-    let replacement = copy.filter(|copy| copy.role == berth_state::CopyRole::Alone);
-    let node = replacement.map_or(node, |copy| copy.task.placement.node);
+    // A speculative copy that has replaced the task has the logs on its own node.
+    if current.is_some()
+        && let Some(copy) = state.speculation(job.id, rank)
+        && copy.role == CopyRole::Alone
+    {
+        node = copy.task.placement.node;
+    }
+
     let node_name = state
         .nodes
         .get(&node)
@@ -61,34 +64,24 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
 }
 
 fn no_logs_error(job: &Job) -> Response {
+    let id = job.id;
     let (text, hint) = match &job.spec.array {
-        Some(array) => (
-            format!(
-                "job {} is an array, and only its elements have logs",
-                job.id
-            ),
-            format!(
-                "such as `berth logs {}_{}`",
-                job.id,
-                array.indices.index_at(0).unwrap_or(0)
-            ),
-        ),
+        Some(array) => {
+            let first_index = array.indices.index_at(0).unwrap_or(0);
+            (
+                format!("job {id} is an array, and only its elements have logs"),
+                format!("such as `berth logs {id}_{first_index}`"),
+            )
+        }
         None if job.service.is_some() => (
-            format!(
-                "job {} is a service, and only its replicas have logs",
-                job.id
-            ),
-            format!("`berth job {}` lists them", job.id),
+            format!("job {id} is a service, and only its replicas have logs"),
+            format!("`berth job {id}` lists them"),
         ),
         None => (
-            format!("job {} has not started yet", job.id),
-            format!("`berth why {}` tells what it waits for", job.id),
+            format!("job {id} has not started yet"),
+            format!("`berth why {id}` tells what it waits for"),
         ),
     };
-    Response::Error(ApiError::new(
-        ErrorKind::FailedPrecondition,
-        "NOT_STARTED",
-        text,
-        hint,
-    ))
+    let error = ApiError::new(ErrorKind::FailedPrecondition, "NOT_STARTED", text, hint);
+    Response::Error(error)
 }

@@ -17,26 +17,30 @@ const MAX_AGE: u64 = 1_000;
 /// The state as last sent to each bridge, by version. Each shares most of its structure with the current state.
 #[derive(Default)]
 pub(crate) struct BridgeBaselines {
-    count: u64,
+    responses: u64,
     states: BTreeMap<u64, State>,
+}
+
+impl BridgeBaselines {
+    /// Stores a baseline and evicts old ones.
+    fn insert(&mut self, version: u64, state: State) {
+        self.states.insert(version, state);
+        self.states.retain(|stored, _| stored + MAX_AGE > version);
+        if self.states.len() > MAX_BRIDGES {
+            self.states.pop_first();
+        }
+    }
 }
 
 impl Leader<'_> {
     pub(super) fn list_pods(&mut self, request: PodQuery) -> Response {
         let baselines = &mut self.changes.bridges;
-        let mut work = query::pod_work(
-            self.state,
-            baselines.states.remove(&request.changed_after).as_ref(),
-        );
-        baselines.count += 1;
-        work.version = self.changes.base + baselines.count;
-        baselines.states.insert(work.version, self.state.clone());
-        baselines
-            .states
-            .retain(|version, _| version + MAX_AGE > work.version);
-        if baselines.states.len() > MAX_BRIDGES {
-            baselines.states.pop_first();
-        }
+        let baseline = baselines.states.remove(&request.changed_after);
+        let mut work = query::pod_work(self.state, baseline.as_ref());
+        baselines.responses += 1;
+        work.version = self.changes.base + baselines.responses;
+        baselines.insert(work.version, self.state.clone());
+
         if let Some(from) = request.reasons_from {
             let mut jobs = self.state.jobs.range(from..).map(|(_, job)| job);
             let page = jobs.by_ref().take(MAX_PAGE_SIZE as usize);

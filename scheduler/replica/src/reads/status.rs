@@ -1,8 +1,9 @@
 //! The cluster's status summary: masters, node and job counts, and the alarm.
 
 use berth_api::{MasterView, NodeCounts, StatusView};
+use berth_raft::RaftStatus;
 use berth_state::query;
-use berth_types::MasterId;
+use berth_types::{MasterId, MasterInfo};
 
 use crate::leader::Leader;
 
@@ -43,12 +44,7 @@ impl Leader<'_> {
         alarm.unwrap_or_default().to_owned()
     }
 
-    fn master_view(
-        &self,
-        raft: &berth_raft::RaftStatus,
-        id: MasterId,
-        info: berth_types::MasterInfo,
-    ) -> MasterView {
+    fn master_view(&self, raft: &RaftStatus, id: MasterId, info: MasterInfo) -> MasterView {
         let peer = raft.peers.iter().find(|peer| peer.id == id.0);
         let is_self = id == self.config.id;
         MasterView {

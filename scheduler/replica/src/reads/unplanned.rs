@@ -3,9 +3,9 @@
 use berth_api::WhyView;
 use berth_state::teams::{LimitExcess, ResourceTotals, TeamCapacity};
 use berth_state::{Job, query};
-use berth_types::ExpectedStart;
+use berth_types::{ExpectedStart, JobState};
 
-use super::ReadSnapshot;
+use super::{ReadSnapshot, basic_explanation};
 
 impl ReadSnapshot {
     /// Drops a start estimate whose assumptions fail. Policies assume that orphans' GPUs are free, that the job's
@@ -15,6 +15,7 @@ impl ReadSnapshot {
         job: &Job,
         expected: Option<ExpectedStart>,
     ) -> Option<ExpectedStart> {
+        let expected = expected?;
         let name = job
             .spec
             .accounting_field(|accounting| &accounting.reservation);
@@ -24,9 +25,9 @@ impl ReadSnapshot {
                 .node_reservations
                 .get(name)
                 .is_some_and(|reservation| reservation.is_active(self.now_ms));
-        expected.filter(|_| {
-            is_open && self.state.restored.orphans.is_empty() && !self.is_blocked_by_team(job)
-        })
+        let is_credible =
+            is_open && self.state.restored.orphans.is_empty() && !self.is_blocked_by_team(job);
+        is_credible.then_some(expected)
     }
 
     /// True if free resources would not let a job start: it needs a new budget period, or an admin.
@@ -43,39 +44,33 @@ impl ReadSnapshot {
 
     /// Explains an orphan, a job that waits for a role, or a pending job while planning is stopped.
     pub(super) fn explain_unplanned(&self, job: &Job) -> Option<WhyView> {
-        let ((reason, text), unblock) = match &self.alarm {
-            _ if job.is_orphaned() => (query::blocked_reason(&self.state, job)?, ""),
-            _ if job.state() == berth_types::JobState::Starting => (
-                ("RoleNotReady", job.role_wait_text()?),
-                "once that group is ready; its `start_timeout` ends the wait",
-            ),
-            _ if !job.is_pending() => return None,
-            Some(alarm) => (
-                ("Alarm", format!("scheduling is stopped: {alarm}")),
-                "an operator who looks into the alarm",
-            ),
-            None if let Some(nodes) = &self.unreported_nodes => {
-                let colon = if nodes.is_empty() { "" } else { ": " };
-                let text = format!(
-                    "the cluster was restored, and nodes have yet to report what they run{colon}{nodes}"
-                );
-                (
-                    ("Restoring", text),
-                    "once those nodes report or are drained, and ten minutes after the restore at the latest",
-                )
-            }
-            None => return None,
-        };
-        Some(WhyView {
-            job: job.id,
-            state: job.state(),
-            reason: reason.to_owned(),
-            text,
+        let explanation = |reason: &str, text: String, unblock: &str| WhyView {
             unblock: unblock.to_owned(),
-            ahead: None,
-            evidence: Vec::new(),
-            ranking: String::new(),
-            expected: None,
-        })
+            ..basic_explanation(job.id, job.state(), reason.to_owned(), text)
+        };
+        if job.is_orphaned() {
+            let (reason, text) = query::blocked_reason(&self.state, job)?;
+            return Some(explanation(reason, text, ""));
+        }
+        if job.state() == JobState::Starting {
+            let unblock = "once that group is ready; its `start_timeout` ends the wait";
+            return Some(explanation("RoleNotReady", job.role_wait_text()?, unblock));
+        }
+        if !job.is_pending() {
+            return None;
+        }
+        if let Some(alarm) = &self.alarm {
+            let text = format!("scheduling is stopped: {alarm}");
+            let unblock = "an operator who looks into the alarm";
+            return Some(explanation("Alarm", text, unblock));
+        }
+
+        let nodes = self.unreported_nodes.as_ref()?;
+        let colon = if nodes.is_empty() { "" } else { ": " };
+        let text = format!(
+            "the cluster was restored, and nodes have yet to report what they run{colon}{nodes}"
+        );
+        let unblock = "once those nodes report or are drained, and ten minutes after the restore at the latest";
+        Some(explanation("Restoring", text, unblock))
     }
 }

@@ -18,6 +18,10 @@ use super::{HISTORY_PAGE, ReadSnapshot};
 use crate::HistoryLookup;
 use crate::leader::Leader;
 
+/// From its high bits to its low ones, a version consists of the Raft term, the tenure and a counter.
+const TERM_SHIFT: u32 = 40;
+const TENURE_SHIFT: u32 = 32;
+
 /// Tracks the version at which each node last changed, starting with the first overview request.
 #[derive(Default)]
 pub(crate) struct ChangeTracker {
@@ -39,7 +43,7 @@ impl ChangeTracker {
     /// time.
     pub(crate) fn new(term: u64, tenure: u8) -> Self {
         Self {
-            base: (term << 40) + (u64::from(tenure) << 32),
+            base: (term << TERM_SHIFT) + (u64::from(tenure) << TENURE_SHIFT),
             ..Self::default()
         }
     }
@@ -56,25 +60,25 @@ impl ChangeTracker {
                 *first = *newest;
             }
             let named = events.iter().filter_map(|event| event.node);
-            let nodes = touched.iter().copied().chain(named);
-            self.versions
-                .nodes
-                .extend(nodes.map(|node| (node, *newest)));
+            for node in touched.iter().copied().chain(named) {
+                self.versions.nodes.insert(node, *newest);
+            }
         }
     }
 }
 
 impl Leader<'_> {
     pub(super) fn job_metrics(&self, job: &Job) -> Response {
-        let service = job
-            .service
-            .as_ref()
-            .map(|_| ServiceName::from_spec(&job.spec));
+        let minutes = if job.service.is_some() {
+            self.minute_stats(&ServiceName::from_spec(&job.spec))
+        } else {
+            Vec::new()
+        };
         Response::Curves(Box::new(JobMetricsView {
             user: job.spec.user.clone(),
             series: self.metric_series(job),
             ranks: self.rank_step_rates(job),
-            minutes: service.map_or_else(Vec::new, |name| self.minute_stats(&name)),
+            minutes,
         }))
     }
 }
@@ -83,47 +87,44 @@ impl ReadSnapshot {
     pub(super) fn overview(&self, request: &OverviewRequest) -> Response {
         let state = &self.state;
         let after = request.changed_after;
-        let (from, more) = request.more;
         let (first, version) = self.versions.span.unwrap_or_default();
         let is_full = !(first..=version).contains(&after);
-        let nodes = if is_full {
-            state.nodes.values().collect::<Vec<_>>()
+        let nodes: Vec<_> = if is_full {
+            state.nodes.values().collect()
         } else {
-            let changed = self
-                .versions
+            let (refresh_from, refresh_count) = request.more;
+            let refreshed = state
                 .nodes
-                .iter()
-                .filter(|(_, version)| **version > after);
-            let more = state.nodes.range(from..).take(more as usize);
-            let ids = changed.map(|(id, _)| id).chain(more.map(|(id, _)| id));
-            let ids = BTreeSet::from_iter(ids).into_iter();
-            ids.filter_map(|id| state.nodes.get(id)).collect::<Vec<_>>()
+                .range(refresh_from..)
+                .take(refresh_count as usize);
+            let mut ids: BTreeSet<NodeId> = refreshed.map(|(id, _)| *id).collect();
+            for (id, changed_at) in &self.versions.nodes {
+                if *changed_at > after {
+                    ids.insert(*id);
+                }
+            }
+            ids.iter().filter_map(|id| state.nodes.get(id)).collect()
         };
+
         let mut jobs = BTreeMap::new();
-        let nodes = nodes.into_iter().map(|node| {
+        let node_tiles = nodes.into_iter().map(|node| {
             // A disconnected node's last readings are stale.
-            let readings = self.agents.telemetry.get(&node.id);
-            let readings = readings.filter(|_| self.agents.connected.contains_key(&node.id));
-            tiles::node_tiles(
-                state,
-                node,
-                readings.map_or(&[], |digests| digests),
-                &mut jobs,
-            )
+            let readings: &[_] = match self.agents.telemetry.get(&node.id) {
+                Some(digests) if self.agents.connected.contains_key(&node.id) => &digests[..],
+                _ => &[],
+            };
+            tiles::node_tiles(state, node, readings, &mut jobs)
         });
+        let alarm = state.alarm.as_ref().or(self.alarm.as_ref());
         Response::Overview(Box::new(ClusterOverview {
             version,
             is_whole: is_full,
-            nodes: nodes.collect(),
+            nodes: node_tiles.collect(),
             jobs,
             counts: (query::pending_count(state), state.active.len() as u64),
             next_event: state.next_event,
             time_ms: self.now_ms.max(state.time_ms),
-            alarm: state
-                .alarm
-                .clone()
-                .or_else(|| self.alarm.clone())
-                .unwrap_or_default(),
+            alarm: alarm.cloned().unwrap_or_default(),
         }))
     }
 
@@ -141,16 +142,23 @@ impl ReadSnapshot {
             return Err(HistoryLookup::Newest { before, limit }.into());
         }
         // Every job that was ever placed has an account.
-        let ids = state.accounts.range(JobId(token)..).map(|(id, _)| *id);
-        let mut ids = Vec::from_iter(ids.take(MAX_PAGE_SIZE as usize + 1));
-        let more = ids.drain(ids.len().min(MAX_PAGE_SIZE as usize)..).next();
-        let finished = (state.finished > request.after_finished).then_some(state.finished + 1);
-        let jobs = ids.iter().filter_map(|id| state.job(*id));
+        let mut ids = state.accounts.range(JobId(token)..).map(|(id, _)| *id);
+        let attempts = ids
+            .by_ref()
+            .take(MAX_PAGE_SIZE as usize)
+            .filter_map(|id| state.job(id))
+            .flat_map(|job| allocations::allocations(job))
+            .collect();
+        let next = match ids.next() {
+            Some(id) => Some(id.0),
+            None if state.finished > request.after_finished => {
+                Some(HISTORY_PAGE | (state.finished + 1))
+            }
+            None => None,
+        };
         Ok(Response::Holdings(AllocationsPage {
-            attempts: jobs.flat_map(|job| allocations::allocations(job)).collect(),
-            next: more
-                .map(|id| id.0)
-                .or(finished.map(|before| HISTORY_PAGE | before)),
+            attempts,
+            next,
             finished: state.finished,
         }))
     }
@@ -172,8 +180,10 @@ pub(super) fn finished_holdings(
     let is_in_range = |record: &&FinishedJob| {
         record.ended_ms >= request.from_ms && record.seq > request.after_finished
     };
-    let last = found.last().filter(is_in_range);
-    let last = last.filter(|last| last.seq - 1 > request.after_finished);
+    // Records come newest first, so another page follows if one older than the last may be in range.
+    let last = found
+        .last()
+        .filter(|last| is_in_range(last) && last.seq - 1 > request.after_finished);
     let records = found.iter().filter(is_in_range);
     Response::Holdings(AllocationsPage {
         attempts: records

@@ -6,7 +6,10 @@ use berth_types::ServiceSpec;
 use berth_types::service::ServiceTraffic;
 use berth_types::units::approx_duration;
 
-use super::load::ServiceLoadView;
+use super::load::{LastDecision, ServiceLoadView};
+
+pub(super) const NO_GATEWAY_TEXT: &str =
+    "no gateway counts its requests, so the number of replicas stays; `berth gateway` starts one";
 
 pub(super) fn scaling_reason(decision: &ScalingDecision, params: &ScalingParams) -> String {
     let ScalingDecision { load, expected, .. } = decision;
@@ -32,37 +35,45 @@ pub(super) fn scaling_reason(decision: &ScalingDecision, params: &ScalingParams)
 }
 
 pub(super) fn scaling_evidence(load: &ServiceLoadView, spec: &ServiceSpec) -> Vec<String> {
-    let traffic = load.traffic;
     let ServiceTraffic {
         requests,
         missed,
         held,
-        ..
-    } = traffic;
-    let span = approx_duration(traffic.span_ms);
+        span_ms,
+    } = load.traffic;
+    let span = approx_duration(span_ms);
     let target = spec.target_text();
     let mut lines = vec![format!(
         "{requests} requests in the last {span}, of which {missed} missed the target of {target}; {held} wait now"
     )];
-    let Some((decision, params, measure)) = &load.last_decision else {
+    let Some(LastDecision {
+        decision,
+        params,
+        capacity,
+    }) = &load.last_decision
+    else {
         return lines;
     };
+
     lines.push(scaling_reason(decision, params));
-    lines.push(match measure {
-        Some(measure) if measure.observed_rpm < measure.rpm => format!(
+    lines.push(match capacity {
+        Some(capacity) if capacity.observed_rpm < capacity.rpm => format!(
             "a replica serves about {:.0} requests a minute; none was seen saturated, so {:.0} are assumed, {:.0} at once",
-            measure.observed_rpm, measure.rpm, measure.concurrency
+            capacity.observed_rpm, capacity.rpm, capacity.concurrency
         ),
-        Some(measure) => format!(
+        Some(capacity) => format!(
             "a replica serves about {:.0} requests a minute, {:.0} at once",
-            measure.rpm, measure.concurrency
+            capacity.rpm, capacity.concurrency
         ),
         None => "no request was answered yet, so what a replica can serve is not known".to_owned(),
     });
-    if let Some(measure) = measure.filter(|measure| measure.base_late_share > params.miss_budget) {
-        let percent = 100.0 * measure.base_late_share;
+    if let Some(capacity) = capacity
+        && capacity.base_late_share > params.miss_budget
+    {
+        let percent = 100.0 * capacity.base_late_share;
         lines.push(format!("{percent:.0}% are late even on an otherwise idle replica: more replicas cannot meet the target"));
     }
+
     let decided_by = match decision.reason {
         ScalingReason::Idle | ScalingReason::BacklogState | ScalingReason::Misses => return lines,
         ScalingReason::Learned => "the learned policy".to_owned(),
@@ -76,10 +87,11 @@ pub(super) fn scaling_evidence(load: &ServiceLoadView, spec: &ServiceSpec) -> Ve
             load.history_minutes
         ),
     };
-    let grow = decision.band.0.max(1);
-    let keep = decision.band.1.max(1);
+    let (wanted, kept) = decision.band;
     lines.push(format!(
-        "{decided_by} wants at least {grow} and keeps up to {keep}; `replicas` is {}",
+        "{decided_by} wants at least {} and keeps up to {}; `replicas` is {}",
+        wanted.max(1),
+        kept.max(1),
         spec.replicas_text()
     ));
     lines

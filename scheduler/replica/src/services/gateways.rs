@@ -3,7 +3,7 @@
 //! A gateway holds a replica from the response that lists it until a later report that omits it. A replica that no
 //! gateway holds can be stopped without dropping a request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_api::GatewayReport;
 use berth_state::{Job, State};
@@ -27,8 +27,14 @@ struct GatewayRecord {
     url: String,
     /// The replicas that this gateway holds, each with its number of open requests.
     holds: BTreeMap<(JobId, Epoch), u32>,
-    /// Queued requests, and their `waited_ms`.
-    queued: BTreeMap<ServiceName, (u32, u64)>,
+    queues: BTreeMap<ServiceName, GatewayQueue>,
+}
+
+/// One service's queued requests at a gateway.
+#[derive(Clone)]
+struct GatewayQueue {
+    requests: u32,
+    waited_ms: u64,
 }
 
 /// The known gateways, and the replicas that are draining. Times are by the master's monotonic clock.
@@ -41,6 +47,10 @@ pub(crate) struct GatewayTracker {
 }
 
 impl GatewayTracker {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
     /// Whether the report's usage is new. Must be called before `record_report`.
     pub(super) fn has_new_usage(&self, report: &GatewayReport) -> bool {
         self.by_id
@@ -56,9 +66,9 @@ impl GatewayTracker {
 
     /// Returns whether the report's counts are new.
     pub(super) fn record_report(&mut self, report: &GatewayReport, now_ms: u64) -> bool {
-        if report.is_last
-            || self.by_id.len() >= MAX_GATEWAYS && !self.by_id.contains_key(&report.gateway)
-        {
+        let is_over_limit =
+            self.by_id.len() >= MAX_GATEWAYS && !self.by_id.contains_key(&report.gateway);
+        if report.is_last || is_over_limit {
             return self.by_id.remove(&report.gateway).is_some();
         }
         let gateway = self.by_id.entry(report.gateway).or_default();
@@ -69,22 +79,21 @@ impl GatewayTracker {
             .holds
             .iter()
             .map(|hold| ((hold.job, hold.epoch), hold.open));
-        let queued = report
-            .counts
-            .iter()
-            .map(|counts| (counts.service.clone(), (counts.held, counts.waited_ms)));
+        let queues = report.counts.iter().map(|counts| {
+            let queue = GatewayQueue {
+                requests: counts.held,
+                waited_ms: counts.waited_ms,
+            };
+            (counts.service.clone(), queue)
+        });
+        let url = report.url.chars().filter(char::is_ascii_graphic);
         *gateway = GatewayRecord {
             last_seen_ms: now_ms,
             serial: report.serial,
             usage_serial: report.usage_serial,
-            url: report
-                .url
-                .chars()
-                .filter(|c| c.is_ascii_graphic())
-                .take(MAX_URL_BYTES)
-                .collect(),
+            url: url.take(MAX_URL_BYTES).collect(),
             holds: holds.collect(),
-            queued: queued.collect(),
+            queues: queues.collect(),
         };
         true
     }
@@ -92,29 +101,26 @@ impl GatewayTracker {
     /// Adds the other gateways' open requests and queueing times to `routes`, and records that gateway `id` holds every
     /// listed replica.
     pub(super) fn annotate_routes(&mut self, id: u64, routes: &mut GatewayRoutes, now_ms: u64) {
+        // Take the caller out meanwhile, so that only the other gateways are counted.
         let mut caller = self.by_id.remove(&id);
         for route in &mut routes.routes {
             let fresh = self
                 .by_id
                 .values()
                 .filter(|other| now_ms.abs_diff(other.last_seen_ms) < QUEUE_REPORT_TTL_MS);
-            let waits = fresh.filter_map(|other| Some(other.queued.get(&route.service)?.1));
-            route.waited_ms = waits.max().unwrap_or(0);
-        }
-        for endpoint in routes
-            .routes
-            .iter_mut()
-            .flat_map(|route| &mut route.endpoints)
-        {
-            endpoint.open = self.open_requests(endpoint.job);
-            if let Some(caller) = &mut caller {
-                caller
-                    .holds
-                    .entry((endpoint.job, endpoint.epoch))
-                    .or_default();
+            let queues = fresh.filter_map(|other| other.queues.get(&route.service));
+            route.waited_ms = queues.map(|queue| queue.waited_ms).max().unwrap_or(0);
+            for endpoint in &mut route.endpoints {
+                endpoint.open = self.open_requests(endpoint.job);
+                if let Some(caller) = &mut caller {
+                    let attempt = (endpoint.job, endpoint.epoch);
+                    caller.holds.entry(attempt).or_default();
+                }
             }
         }
-        self.by_id.extend(caller.map(|caller| (id, caller)));
+        if let Some(caller) = caller {
+            self.by_id.insert(id, caller);
+        }
     }
 
     pub(super) fn forget_silent(&mut self, now_ms: u64) {
@@ -124,10 +130,7 @@ impl GatewayTracker {
 
     /// The gateways' distinct URLs.
     pub(super) fn urls(&self) -> impl Iterator<Item = &str> {
-        std::collections::BTreeSet::from_iter(
-            self.by_id.values().map(|gateway| gateway.url.as_str()),
-        )
-        .into_iter()
+        BTreeSet::from_iter(self.by_id.values().map(|gateway| gateway.url.as_str())).into_iter()
     }
 
     pub(super) fn any_reported_since(&self, since_ms: u64) -> bool {
@@ -146,21 +149,19 @@ impl GatewayTracker {
     }
 
     pub(super) fn queued_requests(&self, name: &ServiceName) -> u32 {
-        let queued = self
-            .by_id
+        self.by_id
             .values()
-            .filter_map(|gateway| gateway.queued.get(name));
-        queued.fold(0, |sum, (queued, _)| sum.saturating_add(*queued))
+            .filter_map(|gateway| gateway.queues.get(name))
+            .fold(0, |sum, queue| sum.saturating_add(queue.requests))
     }
 
     /// Whether a stopping job's tasks must keep running to drain. The first call starts the drain.
     pub(crate) fn keep_draining(&mut self, job: &Job, now_ms: u64) -> bool {
-        job.is_draining()
-            && self
-                .drains
-                .entry((job.id, job.epoch))
-                .or_insert(Some(now_ms))
-                .is_some()
+        if !job.is_draining() {
+            return false;
+        }
+        let drain = self.drains.entry((job.id, job.epoch));
+        drain.or_insert(Some(now_ms)).is_some()
     }
 
     /// The replicas whose drain is over now.
@@ -175,22 +176,18 @@ impl GatewayTracker {
             else {
                 return false;
             };
-            let is_held = !knows_all
-                || self
-                    .by_id
-                    .values()
-                    .any(|gateway| gateway.holds.contains_key(key));
+            let mut gateways = self.by_id.values();
+            let is_held = !knows_all || gateways.any(|gateway| gateway.holds.contains_key(key));
             let max_ms = job.spec.service.as_ref().map_or(0, |spec| spec.drain_ms);
             let drain_ms = if is_held {
                 max_ms
             } else {
                 max_ms.min(MIN_DRAIN_MS)
             };
-            drained.extend(
-                since
-                    .take_if(|since_ms| now_ms.abs_diff(*since_ms) >= drain_ms)
-                    .map(|_| *id),
-            );
+            if since.is_some_and(|since_ms| now_ms.abs_diff(since_ms) >= drain_ms) {
+                *since = None;
+                drained.push(*id);
+            }
             true
         });
         drained

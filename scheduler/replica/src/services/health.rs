@@ -27,6 +27,10 @@ const MAX_CANARY_MS: u64 = 300_000;
 const RECOVERY_GRACE_MS: u64 = 15_000;
 
 impl ServiceManager {
+    fn has_traffic(&self, name: &ServiceName) -> bool {
+        self.loads.get(name).is_some_and(|load| load.has_traffic())
+    }
+
     /// Downgrades a failed liveness probe to "not ready" while requests may be in flight. A server that computes in the
     /// thread that answers probes is silent while it works.
     pub(crate) fn defer_death(
@@ -60,6 +64,17 @@ fn restart_order(replica: &Job, reason: String) -> ServiceCommand {
     }
 }
 
+fn canary_passes(outcome: &RequestOutcomes, has_traffic: bool, now_ms: u64) -> bool {
+    let is_proven = outcome.succeeded >= CANARY_PASS_SUCCESSES && outcome.ejections == 0;
+    let is_clean = outcome.failed == 0 && (outcome.succeeded > 0 || !has_traffic);
+    let min_age_ms = if is_clean {
+        CLEAN_CANARY_MS
+    } else {
+        MAX_CANARY_MS
+    };
+    is_proven || now_ms.abs_diff(outcome.first_seen_ms) >= min_age_ms
+}
+
 impl Leader<'_> {
     /// Makes the first replica of an update under traffic a canary. This has to enter the log ahead of its readiness.
     pub(crate) fn begin_canary(&mut self, replica: &Job) {
@@ -67,36 +82,24 @@ impl Leader<'_> {
         let Some(name) = service.map(|job| ServiceName::from_spec(&job.spec)) else {
             return;
         };
+        let now_ms = self.clock.steady_ms;
         // A new leader does not know yet whether there is traffic.
-        let has_traffic = self
-            .services
-            .loads
-            .get(&name)
-            .is_some_and(|load| load.has_traffic())
-            || !self
-                .services
-                .gateways
-                .is_discovery_over(self.clock.steady_ms);
+        let may_have_traffic =
+            self.services.has_traffic(&name) || !self.services.gateways.is_discovery_over(now_ms);
         if let [.., _, (job, service)] = self.state.service_versions(&name)[..]
             && !service.has_been_ready()
-            && has_traffic
+            && may_have_traffic
             && self.state.cluster_version >= REQUESTS_SINCE
         {
-            self.proposals.push(
-                Command::Serve(ServiceCommand::SetCanary(job.id, true)),
-                None,
-            );
+            let order = ServiceCommand::SetCanary(job.id, true);
+            self.proposals.push(Command::Serve(order), None);
         }
     }
 
     pub(super) fn check_replica_health(&mut self) {
         let state = self.state;
         let mut orders = Vec::new();
-        self.services.outcomes.0.retain(|(id, epoch), _| {
-            state
-                .job(*id)
-                .is_some_and(|job| job.epoch == *epoch && job.attempt.is_some())
-        });
+        self.services.outcomes.forget_ended(state);
         for name in state.services.keys() {
             let versions = state.service_versions(name);
             let replicas = versions
@@ -106,17 +109,18 @@ impl Leader<'_> {
             orders.extend(self.restart_unresponsive(&replicas));
             if let [.., (_, previous), (job, service)] = versions[..]
                 && state.cluster_version >= REQUESTS_SINCE
+                && let Some(order) = self.check_update(name, job, service, previous)
             {
-                orders.extend(self.check_update(name, (job, service), previous));
-            } else if let [(job, service)] = versions[..] {
-                orders.extend(
-                    service
-                        .is_canary
-                        .then_some(ServiceCommand::SetCanary(job.id, false)),
-                );
+                orders.push(order);
+            } else if let [(job, service)] = versions[..]
+                && service.is_canary
+            {
+                orders.push(ServiceCommand::SetCanary(job.id, false));
             }
             orders.extend(self.restart_outliers(&replicas));
-            orders.extend(self.replacement_in_outage(&replicas));
+            if let Some(order) = self.replacement_in_outage(&replicas) {
+                orders.push(order);
+            }
         }
         for order in orders {
             self.proposals.push(Command::Serve(order), None);
@@ -127,12 +131,12 @@ impl Leader<'_> {
     fn restart_unresponsive(&mut self, replicas: &[&Job]) -> Vec<ServiceCommand> {
         let now_ms = self.clock.steady_ms;
         let overdue = replicas.iter().filter_map(|job| {
-            let outcome = self.services.outcomes.0.get_mut(&(job.id, job.epoch))?;
+            let outcome = self.services.outcomes.for_job_mut(job)?;
             let drain_ms = job.spec.service.as_ref()?.drain_ms;
             let is_idle = now_ms.abs_diff(outcome.last_used_ms) >= RECOVERY_GRACE_MS;
-            let is_expired =
-                |(since_ms, _): &mut (u64, _)| is_idle || now_ms.abs_diff(*since_ms) >= drain_ms;
-            let (_, reason) = outcome.liveness_failure.take_if(is_expired)?;
+            let (_, reason) = outcome
+                .liveness_failure
+                .take_if(|(since_ms, _)| is_idle || now_ms.abs_diff(*since_ms) >= drain_ms)?;
             Some(restart_order(job, reason))
         });
         overdue.collect()
@@ -141,55 +145,58 @@ impl Leader<'_> {
     /// Restarts the replicas that fail requests while the others answer theirs.
     fn restart_outliers(&mut self, replicas: &[&Job]) -> Vec<ServiceCommand> {
         let outcomes = &mut self.services.outcomes;
-        let healthy = replicas
-            .iter()
-            .filter_map(|job| outcomes.for_job(job))
-            .filter(|outcome| outcome.ejections == 0);
-        let (succeeded, failed) = healthy.fold((0, 0), |sums, outcome| {
-            (sums.0 + outcome.succeeded, sums.1 + outcome.failed)
-        });
-        let outliers = replicas.iter().filter_map(|job| {
-            let outcome = outcomes.0.get_mut(&(job.id, job.epoch))?;
+        let mut succeeded = 0;
+        let mut failed = 0;
+        for outcome in replicas.iter().filter_map(|job| outcomes.for_job(job)) {
+            if outcome.ejections == 0 {
+                succeeded += outcome.succeeded;
+                failed += outcome.failed;
+            }
+        }
+
+        let mut orders = Vec::new();
+        for job in replicas {
+            let Some(outcome) = outcomes.for_job_mut(job) else {
+                continue;
+            };
             if outcome.ejections == 0 || !job.is_serving() {
                 outcome.others_at_ejection = None;
-                return None;
+                continue;
             }
-            // The sums fall when a replica leaves, and the comparison starts again.
-            outcome
-                .others_at_ejection
-                .take_if(|before| before.0 > succeeded || before.1 > failed);
-            let before = *outcome
+            let (succeeded_before, failed_before) = outcome
                 .others_at_ejection
                 .get_or_insert((succeeded, failed));
-            let good = succeeded - before.0;
-            let bad = failed - before.1;
+            // The sums fall when a replica leaves, and the comparison starts again.
+            if *succeeded_before > succeeded || *failed_before > failed {
+                *succeeded_before = succeeded;
+                *failed_before = failed;
+            }
+            let successes = succeeded - *succeeded_before;
+            let failures = failed - *failed_before;
             let are_peers_healthy =
-                good >= PEER_SUCCESSES && bad * PEER_SUCCESSES_PER_FAILURE <= good;
+                successes >= PEER_SUCCESSES && failures * PEER_SUCCESSES_PER_FAILURE <= successes;
+            let is_broken = outcome.ejections >= RESTART_EJECTIONS && outcome.is_failing();
             let is_idle = self.services.gateways.open_requests(job.id) == 0;
-            (outcome.ejections >= RESTART_EJECTIONS
-                && outcome.is_failing()
-                && are_peers_healthy
-                && is_idle)
-                .then(|| {
-                    outcome.others_at_ejection = None;
-                    restart_order(
-                        job,
-                        format!("{}, while other replicas answer theirs", outcome.describe()),
-                    )
-                })
-        });
-        outliers.collect()
+            if is_broken && are_peers_healthy && is_idle {
+                outcome.others_at_ejection = None;
+                let reason = format!("{}, while other replicas answer theirs", outcome.describe());
+                orders.push(restart_order(job, reason));
+            }
+        }
+        orders
     }
 
-    /// If all replicas have stopped answering, a new one shows whether they are at fault. If it never answers either, no more follow.
+    /// If all replicas have stopped answering, a new one shows whether they are at fault. If it never answers either,
+    /// no more follow.
     fn replacement_in_outage(&self, replicas: &[&Job]) -> Option<ServiceCommand> {
         let has_stopped_answering = |job: &&Job| {
-            let outcome = self.services.outcomes.for_job(job);
-            outcome.is_some_and(|outcome| {
-                outcome.succeeded > 0
-                    && outcome.is_failing()
-                    && outcome.ejections >= REPLACE_EJECTIONS
-            }) && job.is_serving()
+            let Some(outcome) = self.services.outcomes.for_job(job) else {
+                return false;
+            };
+            outcome.succeeded > 0
+                && outcome.is_failing()
+                && outcome.ejections >= REPLACE_EJECTIONS
+                && job.is_serving()
                 && self.state.replacement_reason(job).is_none()
         };
         let is_due =
@@ -201,7 +208,8 @@ impl Leader<'_> {
     fn check_update(
         &self,
         name: &ServiceName,
-        (job, service): (&Job, &ServiceStatus),
+        job: &Job,
+        service: &ServiceStatus,
         previous: &ServiceStatus,
     ) -> Option<ServiceCommand> {
         if !service.has_been_ready() {
@@ -229,29 +237,17 @@ impl Leader<'_> {
             );
             return Some(ServiceCommand::RollBack(job.id, reason));
         }
-        let has_traffic = self
-            .services
-            .loads
-            .get(name)
-            .is_some_and(|load| load.has_traffic());
-        let passes = |outcome: &&RequestOutcomes| {
-            let age_ms = self.clock.steady_ms.abs_diff(outcome.first_seen_ms);
-            outcome.succeeded >= CANARY_PASS_SUCCESSES && outcome.ejections == 0
-                || age_ms
-                    >= if outcome.failed == 0 && (outcome.succeeded > 0 || !has_traffic) {
-                        CLEAN_CANARY_MS
-                    } else {
-                        MAX_CANARY_MS
-                    }
-        };
+
+        let now_ms = self.clock.steady_ms;
+        let has_traffic = self.services.has_traffic(name);
+        let has_passed = new
+            .iter()
+            .any(|outcome| canary_passes(outcome, has_traffic, now_ms));
         // An update of a version that fails is likely its fix.
         let is_fix = !old.is_empty() && old.iter().all(|outcome| outcome.is_failing());
-        let has_gateway = self.services.gateways.urls().next().is_some()
-            || !self
-                .services
-                .gateways
-                .is_discovery_over(self.clock.steady_ms);
-        (service.is_canary && (new.iter().any(passes) || is_fix || !has_gateway))
-            .then_some(ServiceCommand::SetCanary(job.id, false))
+        let gateways = &self.services.gateways;
+        let has_no_gateway = gateways.is_empty() && gateways.is_discovery_over(now_ms);
+        let ends_canary = service.is_canary && (has_passed || is_fix || has_no_gateway);
+        ends_canary.then_some(ServiceCommand::SetCanary(job.id, false))
     }
 }

@@ -38,6 +38,7 @@ fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
             }
         }
     }
+
     let constraints = group.constraints();
     let per_worker = &group.resources;
     let gpus = node.spec.gpus.iter().zip(&node.gpus).zip(used);
@@ -49,11 +50,9 @@ fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
             u64::from(MILLI.saturating_sub(used) / per_worker.milligpu.clamp(1, MILLI))
         });
     let by_gpus = shares.sum::<u64>() / u64::from(per_worker.devices().max(1));
-    let free = (
-        node.spec.millicpu.saturating_sub(millicpu),
-        node.spec.mem_bytes.saturating_sub(mem_bytes),
-    );
-    by_gpus.min(group.max_workers_on(&*node.spec, free.0, free.1))
+    let free_millicpu = node.spec.millicpu.saturating_sub(millicpu);
+    let free_mem_bytes = node.spec.mem_bytes.saturating_sub(mem_bytes);
+    by_gpus.min(group.max_workers_on(&*node.spec, free_millicpu, free_mem_bytes))
 }
 
 /// The idle replicas to release so that `waiting` fits; empty if they do not suffice. `spare` is how many replicas each
@@ -64,12 +63,8 @@ pub(super) fn select_victims<'s>(
     idle: &[&'s Job],
     mut spare: BTreeMap<JobId, u32>,
 ) -> Vec<&'s Job> {
-    let Some(group) = waiting
-        .spec
-        .groups
-        .iter()
-        .max_by_key(|group| group.resources.milligpu)
-    else {
+    let groups = &waiting.spec.groups;
+    let Some(group) = groups.iter().max_by_key(|group| group.resources.milligpu) else {
         return Vec::new();
     };
     let mut by_node: BTreeMap<NodeId, Vec<&Job>> = BTreeMap::new();
@@ -81,21 +76,22 @@ pub(super) fn select_victims<'s>(
                 .push(replica);
         }
     }
+
     let mut chosen = Vec::<&Job>::new();
     let mut missing = u64::from(group.min_workers);
     for (node, replicas) in by_node {
         let Some(node) = state.nodes.get(&node).filter(|node| node.is_schedulable()) else {
             continue;
         };
+        // Choose tentatively: this node's victims count only if a worker then fits on it.
         let mut candidates = chosen.clone();
         let mut remaining = spare.clone();
         for replica in replicas {
-            let count = replica
-                .parent()
-                .and_then(|service| remaining.get_mut(&service));
             if workers_without(group, node, &candidates) < missing
                 && candidates.iter().all(|other| other.id != replica.id)
-                && let Some(count) = count.filter(|count| **count > 0)
+                && let Some(service) = replica.parent()
+                && let Some(count) = remaining.get_mut(&service)
+                && *count > 0
             {
                 *count -= 1;
                 candidates.push(replica);
@@ -139,8 +135,8 @@ impl Leader<'_> {
                     && (!needs_quota || job.spec.queue == waiting.spec.queue)
                     && state.is_preemptible(&job.spec) != Some(false)
             });
-            let chosen = select_victims(state, waiting, &idle, spare).into_iter();
-            let chosen = Vec::from_iter(chosen.map(|replica| replica.id));
+            let victims = select_victims(state, waiting, &idle, spare);
+            let chosen: Vec<_> = victims.iter().map(|replica| replica.id).collect();
             for replica in &chosen {
                 let order = ServiceCommand::Release {
                     replica: *replica,
@@ -176,26 +172,21 @@ impl Leader<'_> {
             let [(job, service)] = self.state.service_versions(name)[..] else {
                 continue;
             };
-            let min_replicas = job
-                .spec
-                .service
-                .as_ref()
-                .map_or(0, |spec| spec.min_replicas);
+            let spec = job.spec.service.as_ref();
+            let min_replicas = spec.map_or(0, |spec| spec.min_replicas);
             if service.desired <= min_replicas || self.services.gateways.queued_requests(name) > 0 {
                 continue;
             }
             let idle_ms = (service.start_ms.unwrap_or(0) / 4).clamp(MIN_IDLE_MS, MAX_IDLE_MS);
-            let is_idle = |replica: &Job| {
-                let outcome = self.services.outcomes.for_job(replica);
-                outcome.is_some_and(|outcome| {
-                    self.clock.steady_ms.abs_diff(outcome.last_used_ms) >= idle_ms
-                })
-            };
-            let replicas = self.state.replicas_of(service).map(|job| &**job);
-            idle.extend(
-                replicas
-                    .filter(|job| job.is_serving() && job.spec.min_milligpu() > 0 && is_idle(job)),
-            );
+            for replica in self.state.replicas_of(service) {
+                if replica.is_serving()
+                    && replica.spec.min_milligpu() > 0
+                    && let Some(outcome) = self.services.outcomes.for_job(replica)
+                    && self.clock.steady_ms.abs_diff(outcome.last_used_ms) >= idle_ms
+                {
+                    idle.push(&**replica);
+                }
+            }
             spare.insert(job.id, service.desired - min_replicas);
         }
         (idle, spare)

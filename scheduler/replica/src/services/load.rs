@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use berth_api::gateway::RequestCounts;
+use berth_api::views::ServiceMinute;
 use berth_codec::RecordLayout;
 use berth_scaling::autoscaler::{ServiceAutoscaler, ServiceConditions};
 use berth_scaling::capacity::{CapacityEstimator, ReplicaCapacity};
@@ -19,18 +20,26 @@ use berth_types::{GpuDigest, JobId, PolicyMode, PolicyStage, ServiceName};
 use serde::{Deserialize, Serialize};
 
 use super::explain;
-use super::minute_stats::MinuteStats;
+use super::minute_stats::{MinuteStats, TickCounts};
 use crate::leader::Leader;
 
 const TICK_MS: u64 = TICK_S * 1_000;
 /// Bounds how much request history is lost when the leader dies.
-const PERSIST_EVERY_TICKS: u64 = 5 * TICKS_PER_MINUTE as u64;
+const PERSIST_EVERY_MINUTES: u64 = 5;
+const PERSIST_EVERY_TICKS: u64 = PERSIST_EVERY_MINUTES * TICKS_PER_MINUTE as u64;
 /// Number of ticks that [`ServiceTraffic`] covers: one hour.
 const TRAFFIC_WINDOW_TICKS: usize = 60 * TICKS_PER_MINUTE;
 /// Weight that earlier capacity measurements keep after a service update.
 const CAPACITY_FADE_FACTOR: f64 = 0.02;
 /// Limit on the search for a pending job that needs GPUs.
 const MAX_PENDING_SCANNED: usize = 64;
+/// Fitting a forecast takes milliseconds, so each call handles a limited number of services.
+const MAX_SERVICES_PER_CALL: usize = 32;
+/// The minimum time between two scale-ups from zero replicas.
+const WAKE_INTERVAL_MS: u64 = 1_000;
+/// A replica's assumed start time, until one is measured.
+const DEFAULT_START_MS: u64 = 120_000;
+const MIN_START_MS: u64 = 1_000;
 /// Key prefixes in the learned state.
 const REQUESTS_PREFIX: &str = "requests";
 const SCALERS_PREFIX: &str = "scalers";
@@ -47,12 +56,8 @@ pub struct LearnedScaling {
 
 /// Reads a service's request history from the learned state.
 pub fn request_history(state: &State, name: &ServiceName) -> RequestHistory {
-    RequestHistory::decode(
-        state
-            .learned_state
-            .entries_for(&format!("{REQUESTS_PREFIX}/{name}"))
-            .map(|(_, day)| day),
-    )
+    let prefix = format!("{REQUESTS_PREFIX}/{name}");
+    RequestHistory::decode(state.learned_state.entries_for(&prefix).map(|(_, day)| day))
 }
 
 /// Reads a service's autoscaler state. Returns the default if it is missing or invalid.
@@ -70,6 +75,14 @@ pub fn learned_scaling(state: &State, name: &ServiceName) -> LearnedScaling {
         .unwrap_or_default()
 }
 
+/// The autoscaler's latest decision, with its inputs.
+#[derive(Clone, Copy)]
+pub(super) struct LastDecision {
+    pub(super) decision: ScalingDecision,
+    pub(super) params: ScalingParams,
+    pub(super) capacity: Option<ReplicaCapacity>,
+}
+
 /// The autoscaler and recent traffic of one service.
 pub(super) struct ServiceLoad {
     autoscaler: ServiceAutoscaler,
@@ -84,17 +97,17 @@ pub(super) struct ServiceLoad {
     /// The current tick, counted from the Unix epoch.
     tick: u64,
     /// Requests and misses by tick, the newest first.
-    counts: VecDeque<(u64, u64)>,
+    counts: VecDeque<TickCounts>,
     /// Time of the last scale-up from zero replicas.
     woken_ms: u64,
-    pub(super) last_decision: Option<(ScalingDecision, ScalingParams, Option<ReplicaCapacity>)>,
+    last_decision: Option<LastDecision>,
 }
 
 /// The part of a [`ServiceLoad`] that read requests need.
 pub(super) struct ServiceLoadView {
     pub(super) traffic: ServiceTraffic,
     pub(super) history_minutes: usize,
-    pub(super) last_decision: Option<(ScalingDecision, ScalingParams, Option<ReplicaCapacity>)>,
+    pub(super) last_decision: Option<LastDecision>,
 }
 
 impl ServiceLoad {
@@ -111,7 +124,7 @@ impl ServiceLoad {
             by_minute: MinuteStats::restore(state, name),
             weights: None,
             tick: now_ms / TICK_MS,
-            counts: VecDeque::from([(0, 0)]),
+            counts: VecDeque::from([TickCounts::default()]),
             woken_ms: 0,
             last_decision: None,
         }
@@ -122,30 +135,32 @@ impl ServiceLoad {
         self.counts
             .iter()
             .take(TICKS_PER_MINUTE + 1)
-            .any(|(requests, _)| *requests > 0)
+            .any(|counts| counts.requests > 0)
     }
 
     /// The replicas that the recent load needs, whatever the service's range; `None` until that is measured.
     pub(super) fn needed_replicas(&self) -> Option<u32> {
-        let (decision, params, measure) = self
-            .last_decision
-            .filter(|_| self.counts.len() > TICKS_PER_MINUTE / 2)?;
-        match (measure, decision.reason) {
+        if self.counts.len() <= TICKS_PER_MINUTE / 2 {
+            return None;
+        }
+        let last = self.last_decision?;
+        match (last.capacity, last.decision.reason) {
             (_, ScalingReason::Idle) => Some(0),
             (_, ScalingReason::BacklogState | ScalingReason::Misses) => None,
             (None, _) => (!self.has_traffic()).then_some(0),
-            (Some(measure), _) => Some(
-                (f64::from(decision.band.1) * params.replica_rpm / measure.observed_rpm).ceil()
-                    as u32,
-            ),
+            (Some(capacity), _) => {
+                let (_, kept) = last.decision.band;
+                let needed_rpm = f64::from(kept) * last.params.replica_rpm;
+                Some((needed_rpm / capacity.observed_rpm).ceil() as u32)
+            }
         }
     }
 
     pub(super) fn view(&self, held: u32) -> ServiceLoadView {
         let traffic = ServiceTraffic {
             span_ms: self.counts.len() as u64 * TICK_MS,
-            requests: self.counts.iter().map(|counts| counts.0).sum(),
-            missed: self.counts.iter().map(|counts| counts.1).sum(),
+            requests: self.counts.iter().map(|counts| counts.requests).sum(),
+            missed: self.counts.iter().map(|counts| counts.missed).sum(),
             held,
         };
         ServiceLoadView {
@@ -155,24 +170,30 @@ impl ServiceLoad {
         }
     }
 
-    fn end_tick(
-        &mut self,
-        tick: u64,
-        counts: (u64, u64),
-        ready: u32,
-        last_decision: (ScalingDecision, ScalingParams, Option<ReplicaCapacity>),
-    ) {
-        let (decision, params, _) = *self.last_decision.insert(last_decision);
+    /// Ends the autoscaler's tick, and records its decision and the tick's statistics.
+    fn decide(&mut self, tick: u64, inputs: &ServiceConditions) -> LastDecision {
+        let review = self.autoscaler.end_tick(tick, inputs);
+        let network = self.weights.as_ref().map(|(_, network)| network);
+        let last = LastDecision {
+            decision: self.autoscaler.decide(&review, network),
+            params: review.params,
+            capacity: review.capacity,
+        };
+        self.last_decision = Some(last);
+
+        let counts = TickCounts {
+            requests: review.requests,
+            missed: review.missed,
+        };
         self.by_minute
-            .record(tick / TICKS_PER_MINUTE as u64, counts, ready);
-        if decision.reason == ScalingReason::Learned {
-            let ready_minute =
-                (tick + params.startup_s as u64 / TICK_S) / TICKS_PER_MINUTE as u64 + 1;
-            self.by_minute.record_forecast(
-                ready_minute,
-                (decision.expected * params.replica_rpm) as u64,
-            );
+            .record(tick / TICKS_PER_MINUTE as u64, counts, inputs.ready);
+        if last.decision.reason == ScalingReason::Learned {
+            let ready_tick = tick + last.params.startup_s as u64 / TICK_S;
+            let ready_minute = ready_tick / TICKS_PER_MINUTE as u64 + 1;
+            let requests = (last.decision.expected * last.params.replica_rpm) as u64;
+            self.by_minute.record_forecast(ready_minute, requests);
         }
+        last
     }
 
     /// Discounts the capacity that was measured on an earlier version, once `version` has been ready.
@@ -181,10 +202,11 @@ impl ServiceLoad {
         let has_adopted = service.replicas.first().is_some_and(|id| *id < version);
         let old_target_ms = self.latency_target_ms.replace(target_ms);
         let has_new_target = old_target_ms.is_some_and(|ms| ms != target_ms);
-        if service.has_been_ready()
-            && std::mem::replace(&mut self.measured_version, version) != version
-            && (!has_adopted || has_new_target)
-        {
+        if !service.has_been_ready() || self.measured_version == version {
+            return;
+        }
+        self.measured_version = version;
+        if !has_adopted || has_new_target {
             self.autoscaler.capacity.decay(CAPACITY_FADE_FACTOR);
         }
     }
@@ -200,54 +222,53 @@ impl ServiceLoad {
             .chain([&state.rollout.stage])
             .find(decides)
             .map(|stage| &stage.artifact);
-        if version != self.weights.as_ref().map(|(version, _)| version) {
-            self.weights = version.map(|version| {
-                let artifact = state.rollout.artifact(version);
-                let network = artifact.and_then(|artifact| {
-                    ScalerNetwork::from_safetensors(
-                        &artifact.file,
-                        &format!("{TENSOR_PREFIX}{name}"),
-                    )
-                });
-                (
-                    version.clone(),
-                    network.unwrap_or_else(ScalerNetwork::zeros),
-                )
-            });
+        if version == self.weights.as_ref().map(|(version, _)| version) {
+            return;
         }
+        self.weights = version.map(|version| {
+            let prefix = format!("{TENSOR_PREFIX}{name}");
+            let network = state
+                .rollout
+                .artifact(version)
+                .and_then(|artifact| ScalerNetwork::from_safetensors(&artifact.file, &prefix))
+                .unwrap_or_else(ScalerNetwork::zeros);
+            (version.clone(), network)
+        });
     }
 
+    /// The learned-state entries that may have changed in the last two export intervals.
     fn export_state(&mut self, name: &ServiceName) -> Vec<(String, Vec<u8>)> {
+        let lookback_minutes = 2 * PERSIST_EVERY_MINUTES;
+        let mut entries = Vec::new();
         let history = self.autoscaler.observer.history();
-        let days = [2 * PERSIST_EVERY_TICKS / TICKS_PER_MINUTE as u64, 1].map(|minutes_ago| {
-            history.end_minute().saturating_sub(minutes_ago) / MINUTES_PER_DAY as u64
-        });
-        let day = |day: u64| {
-            (
-                format!("{REQUESTS_PREFIX}/{name}/{}", day % RETAINED_DAYS as u64),
-                history.encode_day(day),
-            )
-        };
+        let day_at =
+            |minutes_ago| history.end_minute().saturating_sub(minutes_ago) / MINUTES_PER_DAY as u64;
+        for day in BTreeSet::from([day_at(lookback_minutes), day_at(1)]) {
+            let key = format!("{REQUESTS_PREFIX}/{name}/{}", day % RETAINED_DAYS as u64);
+            entries.push((key, history.encode_day(day)));
+        }
+
+        let minute = self.tick / TICKS_PER_MINUTE as u64;
+        for hour in minute.saturating_sub(lookback_minutes) / 60..=minute / 60 {
+            entries.push(self.by_minute.export_hour(name, hour));
+        }
+
         let learned = LearnedScaling {
             margin: self.autoscaler.scaler.margin,
             capacity: self.autoscaler.capacity.clone(),
             job: self.measured_version,
         };
-        let learned = (
-            format!("{SCALERS_PREFIX}/{name}"),
-            berth_codec::to_vec(RecordLayout::Growing, &learned),
-        );
-        let hours = [2 * PERSIST_EVERY_TICKS / TICKS_PER_MINUTE as u64, 0].map(|minutes_ago| {
-            (self.tick / TICKS_PER_MINUTE as u64).saturating_sub(minutes_ago) / 60
-        });
-        let hours = BTreeSet::from(hours).into_iter();
-        BTreeSet::from(days)
-            .into_iter()
-            .map(day)
-            .chain(hours.map(|hour| self.by_minute.export_hour(name, hour * 60)))
-            .chain([learned])
-            .collect()
+        let bytes = berth_codec::to_vec(RecordLayout::Growing, &learned);
+        entries.push((format!("{SCALERS_PREFIX}/{name}"), bytes));
+        entries
     }
+}
+
+/// The mean of a reading over the GPUs that report it.
+fn mean_reading(digests: &[&GpuDigest], reading: fn(&GpuDigest) -> Option<u64>) -> Option<f64> {
+    let values: Vec<_> = digests.iter().copied().filter_map(reading).collect();
+    let sum: f64 = values.iter().map(|value| *value as f64).sum();
+    (!values.is_empty()).then(|| sum / values.len() as f64)
 }
 
 impl Leader<'_> {
@@ -260,12 +281,13 @@ impl Leader<'_> {
         };
         let load = self.services.loads.entry(name.clone());
         let load = load.or_insert_with(|| ServiceLoad::new(self.state, name, now_ms));
-        if let Some((requests, missed)) = load.counts.front_mut() {
-            *requests = *requests + u64::from(counts.requests);
-            *missed = *missed + u64::from(counts.missed);
+        if let Some(current) = load.counts.front_mut() {
+            current.requests += u64::from(counts.requests);
+            current.missed += u64::from(counts.missed);
         }
         load.autoscaler.record_report(counts);
-        if counts.held > 0 && service.desired == 0 && now_ms.abs_diff(load.woken_ms) >= 1_000 {
+        let may_wake = now_ms.abs_diff(load.woken_ms) >= WAKE_INTERVAL_MS;
+        if counts.held > 0 && service.desired == 0 && may_wake {
             load.woken_ms = now_ms;
             self.set_replicas(job.id, 1, "a request waits".to_owned());
         }
@@ -284,7 +306,7 @@ impl Leader<'_> {
         }
     }
 
-    pub(crate) fn minute_stats(&self, name: &ServiceName) -> Vec<berth_api::views::ServiceMinute> {
+    pub(crate) fn minute_stats(&self, name: &ServiceName) -> Vec<ServiceMinute> {
         let load = self.services.loads.get(name);
         load.map_or_else(Vec::new, |load| load.by_minute.before(self.now_ms / 60_000))
     }
@@ -301,26 +323,18 @@ impl Leader<'_> {
     pub(super) fn scale_services(&mut self) {
         let state = self.state;
         let now_ms = self.now_ms;
-        // Fitting a forecast takes milliseconds, so each call handles a limited number of services.
-        let mut budget = 32;
+        let tick_ago_ms = self.clock.steady_ms.saturating_sub(TICK_MS);
+        let mut budget = MAX_SERVICES_PER_CALL;
         for name in state.services.keys() {
             let load = self.services.loads.get(name);
             if load.is_some_and(|load| load.tick == now_ms / TICK_MS) || budget == 0 {
                 continue;
             }
             budget -= 1;
-            let mut load = self
-                .services
-                .loads
-                .remove(name)
-                .unwrap_or_else(|| ServiceLoad::new(state, name, now_ms));
+            let existing = self.services.loads.remove(name);
+            let mut load = existing.unwrap_or_else(|| ServiceLoad::new(state, name, now_ms));
             let tick = std::mem::replace(&mut load.tick, now_ms / TICK_MS);
-            if tick != load.tick
-                && self
-                    .services
-                    .gateways
-                    .any_reported_since(self.clock.steady_ms.saturating_sub(TICK_MS))
-            {
+            if tick != load.tick && self.services.gateways.any_reported_since(tick_ago_ms) {
                 self.end_tick(name, &mut load, tick);
             }
             self.services.loads.insert(name.clone(), load);
@@ -329,14 +343,13 @@ impl Leader<'_> {
 
     fn end_tick(&mut self, name: &ServiceName, load: &mut ServiceLoad, tick: u64) {
         let versions = self.state.service_versions(name);
-        let Some((job, service, spec)) = self
-            .state
-            .scaled_version(name)
-            .and_then(|(job, service)| Some((job, service, job.spec.service.as_ref()?)))
-        else {
+        let Some((job, service)) = self.state.scaled_version(name) else {
             return;
         };
-        load.counts.push_front((0, 0));
+        let Some(spec) = &job.spec.service else {
+            return;
+        };
+        load.counts.push_front(TickCounts::default());
         load.counts.truncate(TRAFFIC_WINDOW_TICKS);
         let start_ms = versions
             .iter()
@@ -344,44 +357,45 @@ impl Leader<'_> {
             .find_map(|(_, service)| service.start_ms);
         load.fade_stale_capacity(job.id, service, spec.within_ms);
         load.choose_weights(self.state, job, name);
-        let (ready, [gpu_percent, gpu_milliwatts]) =
-            self.serving_replica_stats(versions.iter().map(|(_, service)| *service));
+
+        let serving: Vec<&Job> = versions
+            .iter()
+            .flat_map(|(_, service)| self.state.replicas_of(service))
+            .map(|replica| &**replica)
+            .filter(|replica| replica.is_serving())
+            .collect();
+        let ready = self.working_replicas(&serving);
+        let digests = self.replica_gpu_digests(&serving);
         // While versions share the load, the measured capacity is that of neither, and no reason to scale down.
         let is_rolling = versions
             .iter()
             .any(|(_, older)| older.begun < service.begun);
-        let min_replicas = match is_rolling && !self.is_stalled(name) {
-            true => service.desired,
+        let min_replicas = if is_rolling && !self.is_stalled(name) {
+            service.desired
+        } else {
             // An old version may have released replicas below its minimum.
-            false => spec.min_replicas.min(service.desired),
+            spec.min_replicas.min(service.desired)
         };
         let inputs = ServiceConditions {
             replica_range: (min_replicas.min(spec.max_replicas), spec.max_replicas),
             latency_target_s: spec.within_ms as f64 / 1_000.0,
             miss_budget: spec.error_budget(),
-            startup_s: start_ms.unwrap_or(120_000).max(1_000) as f64 / 1_000.0,
+            startup_s: start_ms.unwrap_or(DEFAULT_START_MS).max(MIN_START_MS) as f64 / 1_000.0,
             ready,
             desired: service.desired,
             max_concurrency: spec.max_concurrency,
-            gpu_utilisation: gpu_percent.map(|percent| (percent / 100.0).min(1.0)),
-            gpu_watts: gpu_milliwatts.map(|milliwatts| milliwatts / 1_000.0),
-            gpu_price: f64::from(u8::from(self.jobs_wait_for_gpus())),
+            gpu_utilisation: mean_reading(&digests, |gpu| gpu.util_pct)
+                .map(|percent| (percent / 100.0).min(1.0)),
+            gpu_watts: mean_reading(&digests, |gpu| gpu.power_mw).map(|mw| mw / 1_000.0),
+            gpu_price: if self.jobs_wait_for_gpus() { 1.0 } else { 0.0 },
         };
-        let review = load.autoscaler.end_tick(tick, &inputs);
-        let network = load.weights.as_ref().map(|(_, network)| network);
-        let decision = load.autoscaler.decide(&review, network);
-        let params = review.params;
-        let counts = (review.requests, review.missed);
-        load.end_tick(tick, counts, ready, (decision, params, review.capacity));
+
+        let last = load.decide(tick, &inputs);
+        let replicas = last.decision.replicas;
         // Do not scale down before the first replica has become ready.
-        if decision.replicas != service.desired
-            && (start_ms.is_some() || decision.replicas > service.desired)
-        {
-            self.set_replicas(
-                job.id,
-                decision.replicas,
-                explain::scaling_reason(&decision, &params),
-            );
+        if replicas != service.desired && (start_ms.is_some() || replicas > service.desired) {
+            let reason = explain::scaling_reason(&last.decision, &last.params);
+            self.set_replicas(job.id, replicas, reason);
         }
         if (tick + job.id.0).is_multiple_of(PERSIST_EVERY_TICKS) {
             self.proposals
@@ -389,46 +403,27 @@ impl Leader<'_> {
         }
     }
 
-    /// Returns the number of replicas that receive requests, and the mean utilisation (percent) and power (milliwatts) of their GPUs.
-    fn serving_replica_stats<'s>(
-        &self,
-        versions: impl Iterator<Item = &'s ServiceStatus>,
-    ) -> (u32, [Option<f64>; 2]) {
-        let replicas = versions.flat_map(|service| self.state.replicas_of(service));
-        let ready = Vec::from_iter(replicas.filter(|replica| replica.is_serving()));
-        let tasks = ready
-            .iter()
-            .flat_map(|replica| &replica.attempt)
-            .flat_map(|attempt| &attempt.tasks);
-        let digests: Vec<_> = tasks
-            .map(|task| &task.placement)
-            .flat_map(|placement| {
-                let telemetry = self.agents.telemetry().get(&placement.node).into_iter();
-                telemetry
-                    .flat_map(|digests| digests.iter())
-                    .filter(|digest| placement.gpus.iter().any(|share| share.gpu == digest.gpu))
-            })
-            .collect();
-        let mean = |reading: fn(&GpuDigest) -> Option<u64>| {
-            let values: Vec<_> = digests
-                .iter()
-                .filter_map(|digest| reading(digest))
-                .collect();
-            let sum: f64 = values.iter().map(|value| *value as f64).sum();
-            (!values.is_empty()).then(|| sum / values.len() as f64)
-        };
+    fn replica_gpu_digests(&self, replicas: &[&Job]) -> Vec<&GpuDigest> {
+        let mut digests = Vec::new();
+        let attempts = replicas.iter().flat_map(|replica| &replica.attempt);
+        for task in attempts.flat_map(|attempt| &attempt.tasks) {
+            let is_used = |gpu| task.placement.gpus.iter().any(|share| share.gpu == gpu);
+            if let Some(on_node) = self.agents.telemetry().get(&task.placement.node) {
+                digests.extend(on_node.iter().filter(|digest| is_used(digest.gpu)));
+            }
+        }
+        digests
+    }
+
+    /// How many of the serving replicas receive requests.
+    fn working_replicas(&self, serving: &[&Job]) -> u32 {
         let outcomes = &self.services.outcomes;
-        let ejected = ready.iter().filter(|job| outcomes.is_failing(job)).count();
-        // Gateways eject no replica while all of them are failing.
-        let working = if ejected < ready.len() {
-            ready.len() - ejected
-        } else {
-            ready.len()
-        };
-        (
-            working as u32,
-            [mean(|gpu| gpu.util_pct), mean(|gpu| gpu.power_mw)],
-        )
+        let healthy = serving.iter().filter(|job| !outcomes.is_failing(job));
+        match healthy.count() {
+            // Gateways eject no replica while all of them are failing.
+            0 => serving.len() as u32,
+            count => count as u32,
+        }
     }
 
     fn jobs_wait_for_gpus(&self) -> bool {

@@ -10,6 +10,13 @@ use berth_types::ServiceName;
 const KEY_PREFIX: &str = "minutes";
 const RETENTION_HOURS: u64 = 48;
 
+/// The requests of one autoscaler tick, and how many of them missed the latency target.
+#[derive(Clone, Copy, Default)]
+pub(super) struct TickCounts {
+    pub(super) requests: u64,
+    pub(super) missed: u64,
+}
+
 pub(super) struct MinuteStats {
     by_minute: BTreeMap<u64, ServiceMinute>,
     /// Forecast request counts of future minutes.
@@ -31,17 +38,18 @@ impl MinuteStats {
         }
     }
 
-    pub(super) fn record(&mut self, minute: u64, (requests, missed): (u64, u64), ready: u32) {
+    pub(super) fn record(&mut self, minute: u64, counts: TickCounts, ready: u32) {
         let stats = self.by_minute.entry(minute).or_default();
         stats.minute = minute;
         stats.ready = ready;
-        stats.requests = stats.requests.saturating_add(requests);
-        stats.missed = stats.missed.saturating_add(missed);
+        stats.requests = stats.requests.saturating_add(counts.requests);
+        stats.missed = stats.missed.saturating_add(counts.missed);
         stats.forecast = self.forecasts.get(&minute).copied();
+
+        // Drop past forecasts and expired minutes.
         self.forecasts = self.forecasts.split_off(&minute);
-        self.by_minute = self
-            .by_minute
-            .split_off(&minute.saturating_sub((RETENTION_HOURS - 1) * 60));
+        let oldest = minute.saturating_sub((RETENTION_HOURS - 1) * 60);
+        self.by_minute = self.by_minute.split_off(&oldest);
     }
 
     /// Only the first forecast for a minute is kept.
@@ -57,9 +65,8 @@ impl MinuteStats {
             .collect()
     }
 
-    /// Returns the learned-state key and value for the hour that contains `minute`.
-    pub(super) fn export_hour(&self, name: &ServiceName, minute: u64) -> (String, Vec<u8>) {
-        let hour = minute / 60;
+    /// Returns the learned-state key and value for `hour`, which counts from the Unix epoch.
+    pub(super) fn export_hour(&self, name: &ServiceName, hour: u64) -> (String, Vec<u8>) {
         let minutes = self.by_minute.range(hour * 60..(hour + 1) * 60);
         let minutes = Vec::from_iter(minutes.map(|(_, stats)| *stats));
         let key = format!("{KEY_PREFIX}/{name}/{}", hour % RETENTION_HOURS);

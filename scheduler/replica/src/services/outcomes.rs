@@ -24,7 +24,7 @@ pub(super) struct RequestOutcomes {
 }
 
 #[derive(Default)]
-pub(super) struct OutcomesByReplica(pub(super) BTreeMap<(JobId, Epoch), RequestOutcomes>);
+pub(super) struct OutcomesByReplica(BTreeMap<(JobId, Epoch), RequestOutcomes>);
 
 impl OutcomesByReplica {
     pub(super) fn entry(&mut self, job: &Job, now_ms: u64) -> &mut RequestOutcomes {
@@ -41,6 +41,17 @@ impl OutcomesByReplica {
         self.0.get(&(job.id, job.epoch))
     }
 
+    pub(super) fn for_job_mut(&mut self, job: &Job) -> Option<&mut RequestOutcomes> {
+        self.0.get_mut(&(job.id, job.epoch))
+    }
+
+    pub(super) fn forget_ended(&mut self, state: &State) {
+        self.0.retain(|(id, epoch), _| {
+            let job = state.job(*id);
+            job.is_some_and(|job| job.epoch == *epoch && job.attempt.is_some())
+        });
+    }
+
     pub(super) fn record_report(
         &mut self,
         state: &State,
@@ -48,11 +59,9 @@ impl OutcomesByReplica {
         now_ms: u64,
     ) {
         for endpoint in endpoints {
-            let Some(job) = state
-                .job(endpoint.job)
-                .filter(|job| job.epoch == endpoint.epoch)
-            else {
-                continue;
+            let job = match state.job(endpoint.job) {
+                Some(job) if job.epoch == endpoint.epoch => job,
+                _ => continue,
             };
             let outcome = self.entry(job, now_ms);
             if endpoint.open > 0 || endpoint.succeeded > 0 || endpoint.failed > 0 {

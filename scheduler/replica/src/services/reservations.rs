@@ -28,6 +28,8 @@ pub(super) fn vacate_reserved_nodes(state: &State, replica: &Job, now_ms: u64) -
             user: format!("reservation {}", earliest.name),
         });
     }
-    (!replica.replica.as_ref()?.is_outdated)
-        .then_some(Command::Serve(ServiceCommand::Replace(replica.id)))
+    if replica.replica.as_ref()?.is_outdated {
+        return None;
+    }
+    Some(Command::Serve(ServiceCommand::Replace(replica.id)))
 }

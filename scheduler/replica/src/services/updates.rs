@@ -1,5 +1,5 @@
-//! Rolling updates of services on a full cluster. The old version keeps its replicas, except those that neither the load nor the lower of the two
-//! replica counts needs.
+//! Rolling updates of services on a full cluster. The old version keeps its replicas, except those that neither the
+//! load nor the lower of the two replica counts needs.
 
 use std::collections::BTreeMap;
 
@@ -53,9 +53,11 @@ impl Leader<'_> {
             return None;
         }
         let (waiting, _) = self.blocked_replica(name)?;
-        let needed_for_load = match gateways.urls().next() {
-            Some(_) => self.services.loads.get(name)?.needed_replicas()?,
-            None => 0,
+
+        let needed_for_load = if gateways.is_empty() {
+            0
+        } else {
+            self.services.loads.get(name)?.needed_replicas()?
         };
         let ready = |service| -> Vec<&Job> {
             let replicas = self.state.replicas_of(service).map(|job| &**job);

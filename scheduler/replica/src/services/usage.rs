@@ -37,14 +37,14 @@ impl Leader<'_> {
             return;
         }
         usage.recorded_ms = now_ms;
-        let rows = std::mem::take(&mut usage.rows).into_iter();
-        let rows = Vec::from_iter(rows.map(|((service, key), tokens)| KeyUsage {
+        let totals = std::mem::take(&mut usage.rows).into_iter();
+        let rows = Vec::from_iter(totals.map(|((service, key), tokens)| KeyUsage {
             service,
             key,
             tokens,
         }));
-        for rows in rows.chunks(MAX_ROWS_PER_COMMAND) {
-            let order = ServiceCommand::RecordKeyUsage(rows.to_vec());
+        for chunk in rows.chunks(MAX_ROWS_PER_COMMAND) {
+            let order = ServiceCommand::RecordKeyUsage(chunk.to_vec());
             self.proposals.push(Command::Serve(order), None);
         }
     }

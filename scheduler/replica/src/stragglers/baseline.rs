@@ -65,9 +65,9 @@ impl StepBaseline {
 
     /// The baseline cost of a step with `samples` samples.
     pub(super) fn cost_for(&self, samples: f64) -> StepCost {
-        let before = self.samples.median();
-        let scale = if before > 0.0 && samples > 0.0 {
-            samples / before
+        let usual_samples = self.samples.median();
+        let scale = if usual_samples > 0.0 && samples > 0.0 {
+            samples / usual_samples
         } else {
             1.0
         };
@@ -82,28 +82,30 @@ impl StepBaseline {
 
 /// Returns 0 if empty.
 pub(super) fn median(values: Vec<f64>) -> f64 {
-    nth(values, |last| last / 2)
+    quantile(values, 1, 2)
 }
 
 /// The 1/3 quantile, or 0 if empty. Ranks are slowed down but never sped up, so it is robust while fewer than two
 /// thirds are slow.
 pub(super) fn lower_third(values: Vec<f64>) -> f64 {
-    nth(values, |last| last / 3)
+    quantile(values, 1, 3)
 }
 
 /// Estimates the standard deviation from absolute differences between consecutive observations. Uses the 90th
 /// percentile as well as the median, to allow for long tails.
 pub(super) fn deviation(differences: Vec<f64>) -> f64 {
-    let tail_estimate = nth(differences.clone(), |last| last * 9 / 10) / Z_90;
+    let tail_estimate = quantile(differences.clone(), 9, 10) / Z_90;
     // The difference of two draws has sqrt(2) times the standard deviation of one.
     tail_estimate.max(median(differences) / Z_50) / std::f64::consts::SQRT_2
 }
 
-fn nth(mut values: Vec<f64>, index: impl Fn(usize) -> usize) -> f64 {
+fn quantile(mut values: Vec<f64>, numerator: usize, denominator: usize) -> f64 {
     let Some(last) = values.len().checked_sub(1) else {
         return 0.0;
     };
-    *values.select_nth_unstable_by(index(last), f64::total_cmp).1
+    let index = last * numerator / denominator;
+    let (_, value, _) = values.select_nth_unstable_by(index, f64::total_cmp);
+    *value
 }
 
 #[cfg(test)]

@@ -68,10 +68,9 @@ pub(super) fn attribute_cause(
     baseline: &StepCost,
     contention: f64,
 ) -> SlowdownCause {
-    let excess = |slow: f64, baseline: f64| slow - baseline;
-    let compute = excess(slow.compute, baseline.compute);
-    let input = excess(slow.input, baseline.input);
-    let network = excess(slow.network, baseline.network);
+    let compute = slow.compute - baseline.compute;
+    let input = slow.input - baseline.input;
+    let network = slow.network - baseline.network;
     if network >= compute && network >= input {
         return SlowdownCause::Network;
     }
@@ -83,7 +82,7 @@ pub(super) fn attribute_cause(
     }
     // Compute time that extra samples explain is not the processor's fault.
     let explained = if baseline.samples > 0.0 {
-        baseline.compute * excess(slow.samples / baseline.samples, 1.0)
+        baseline.compute * (slow.samples / baseline.samples - 1.0)
     } else {
         0.0
     };
@@ -96,48 +95,27 @@ pub(super) fn attribute_cause(
 
 #[cfg(test)]
 mod tests {
-    use super::{HOST_CONTENTION_THRESHOLD, SlowdownCause, StepCost, attribute_cause};
+    use super::SlowdownCause::{Compute, Data, Host, Input, Network};
+    use super::{HOST_CONTENTION_THRESHOLD, StepCost, attribute_cause};
 
     #[test]
     fn cause_is_the_largest_increase_unless_host_or_samples_explain_it() {
-        let baseline = StepCost {
-            compute: 80.0,
-            input: 5.0,
-            network: 10.0,
-            samples: 32.0,
+        let cost = |compute, input, network, samples| StepCost {
+            compute,
+            input,
+            network,
+            samples,
         };
-        let with = |change: fn(&mut StepCost)| {
-            let mut slow = baseline;
-            change(&mut slow);
-            slow
-        };
+        let baseline = cost(80.0, 5.0, 10.0, 32.0);
+        let contended = HOST_CONTENTION_THRESHOLD;
+        // (slow cost, host contention, expected cause)
         let cases = [
-            (
-                with(|cost| cost.compute = 120.0),
-                0.0,
-                SlowdownCause::Compute,
-            ),
-            (
-                with(|cost| cost.compute = 120.0),
-                HOST_CONTENTION_THRESHOLD,
-                SlowdownCause::Host,
-            ),
-            (with(|cost| cost.input = 50.0), 0.0, SlowdownCause::Input),
-            (
-                with(|cost| cost.network = 70.0),
-                HOST_CONTENTION_THRESHOLD,
-                SlowdownCause::Network,
-            ),
-            (
-                with(|cost| (cost.compute, cost.samples) = (120.0, 48.0)),
-                0.0,
-                SlowdownCause::Data,
-            ),
-            (
-                with(|cost| (cost.compute, cost.samples) = (120.0, 34.0)),
-                0.0,
-                SlowdownCause::Compute,
-            ),
+            (cost(120.0, 5.0, 10.0, 32.0), 0.0, Compute),
+            (cost(120.0, 5.0, 10.0, 32.0), contended, Host),
+            (cost(80.0, 50.0, 10.0, 32.0), 0.0, Input),
+            (cost(80.0, 5.0, 70.0, 32.0), contended, Network),
+            (cost(120.0, 5.0, 10.0, 48.0), 0.0, Data),
+            (cost(120.0, 5.0, 10.0, 34.0), 0.0, Compute),
         ];
         for (slow, contention, cause) in cases {
             assert_eq!(

@@ -34,6 +34,12 @@ impl Default for SlowdownThresholds {
 /// Consecutive observations without evidence after which an alarm ends, so that an intermittent slowdown counts once.
 const RECOVERY_OBSERVATIONS: u32 = 20;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AlarmChange {
+    Began,
+    Ended,
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CusumTest {
     log_odds: f64,
@@ -42,14 +48,13 @@ pub(super) struct CusumTest {
 }
 
 impl CusumTest {
-    /// Adds an observation. `rise` and `noise` (a standard deviation) are fractions of the baseline. Returns
-    /// `Some(true)` when the alarm begins, and `Some(false)` when it ends.
+    /// Adds an observation. `rise` and `noise` (a standard deviation) are fractions of the baseline.
     pub(super) fn update(
         &mut self,
         rise: f64,
         noise: f64,
         thresholds: &SlowdownThresholds,
-    ) -> Option<bool> {
+    ) -> Option<AlarmChange> {
         let SlowdownThresholds {
             tolerance,
             min_noise,
@@ -68,10 +73,15 @@ impl CusumTest {
             self.calm_streak + 1
         };
         // Allow for rounding errors in the sum.
-        let begins = !self.is_alarmed && self.log_odds >= alarm_odds * (1.0 - 1e-9);
-        let ends = self.is_alarmed && self.calm_streak >= RECOVERY_OBSERVATIONS;
-        self.is_alarmed = (self.is_alarmed || begins) && !ends;
-        (begins || ends).then_some(begins)
+        if !self.is_alarmed && self.log_odds >= alarm_odds * (1.0 - 1e-9) {
+            self.is_alarmed = true;
+            Some(AlarmChange::Began)
+        } else if self.is_alarmed && self.calm_streak >= RECOVERY_OBSERVATIONS {
+            self.is_alarmed = false;
+            Some(AlarmChange::Ended)
+        } else {
+            None
+        }
     }
 
     /// Whether there is any evidence of a rise.
@@ -82,12 +92,12 @@ impl CusumTest {
 
 #[cfg(test)]
 mod tests {
-    use super::{CusumTest, RECOVERY_OBSERVATIONS, SlowdownThresholds};
+    use super::{AlarmChange, CusumTest, RECOVERY_OBSERVATIONS, SlowdownThresholds};
 
     fn observations_until_alarm(rise: f64, noise: f64) -> Option<usize> {
         let mut test = CusumTest::default();
         let thresholds = SlowdownThresholds::default();
-        (1..1000).find(|_| test.update(rise, noise, &thresholds) == Some(true))
+        (1..1000).find(|_| test.update(rise, noise, &thresholds) == Some(AlarmChange::Began))
     }
 
     #[test]
@@ -95,9 +105,9 @@ mod tests {
         let fewest = SlowdownThresholds::default().min_observations as usize;
         assert_eq!(observations_until_alarm(0.5, 0.0), Some(fewest));
         assert_eq!(observations_until_alarm(0.07, 0.0), None);
-        let quiet = observations_until_alarm(0.2, 0.02);
-        let noisy = observations_until_alarm(0.2, 0.1);
-        assert!(quiet < noisy, "{quiet:?} {noisy:?}");
+        let quiet = observations_until_alarm(0.2, 0.02).unwrap();
+        let noisy = observations_until_alarm(0.2, 0.1).unwrap();
+        assert!(quiet < noisy, "{quiet} {noisy}");
     }
 
     #[test]
@@ -108,12 +118,9 @@ mod tests {
         for rise in [100.0, 0.0, 0.0] {
             assert_eq!(update(rise), None);
         }
-        let alarm = (1..).find(|_| update(1.0) == Some(true));
+        let alarm = (1..).find(|_| update(1.0) == Some(AlarmChange::Began));
         assert_eq!(alarm, Some(thresholds.min_observations as usize));
-        let calm_streak = (1..200).find(|_| update(0.0) == Some(false));
-        assert!(
-            calm_streak >= Some(RECOVERY_OBSERVATIONS as usize),
-            "{calm_streak:?}"
-        );
+        let recovery = (1..200).find(|_| update(0.0) == Some(AlarmChange::Ended));
+        assert!(recovery.unwrap() >= RECOVERY_OBSERVATIONS, "{recovery:?}");
     }
 }

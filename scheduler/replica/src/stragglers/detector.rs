@@ -45,6 +45,7 @@ pub struct StragglerDetector {
 
 #[derive(Clone, Debug)]
 struct RankState {
+    /// The step count and cumulative times of the newest report.
     newest: Option<(u64, StepTimes)>,
     /// The value of `newest` at the last observation.
     observed: Option<(u64, StepTimes)>,
@@ -94,8 +95,12 @@ impl StragglerDetector {
         let Some(rank) = self.ranks.get_mut(rank) else {
             return;
         };
-        let was_fresh = rank.is_fresh();
-        self.reporting += usize::from(rank.newest.is_none());
+        if rank.is_fresh() {
+            self.fresh -= 1;
+        }
+        if rank.newest.is_none() {
+            self.reporting += 1;
+        }
         rank.newest = Some((step, times));
         // Totals that decrease come from a new process.
         let continues = |(last_step, before): (u64, StepTimes)| {
@@ -106,7 +111,9 @@ impl StragglerDetector {
         if !rank.observed.is_some_and(continues) {
             rank.observed = rank.newest;
         }
-        self.fresh = self.fresh + usize::from(rank.is_fresh()) - usize::from(was_fresh);
+        if rank.is_fresh() {
+            self.fresh += 1;
+        }
     }
 
     /// Compares the ranks, once three quarters of the reporting ones have new steps. `host` gives the load on a rank's
@@ -123,6 +130,7 @@ impl StragglerDetector {
         if fast_us <= 0.0 {
             return Vec::new();
         }
+
         let load = |rank: usize| host(rank).map_or(0.0, |host| f64::from(host_contention(&host)));
         let loads: Vec<f64> = spans.iter().map(|span| load(span.rank)).collect();
         let baseline_load = lower_third(loads.clone());
@@ -134,6 +142,8 @@ impl StragglerDetector {
         // Without slow ranks the median is above the lower third by less than one deviation.
         let median_excess = median(excess.clone()).min(noise);
         let imbalance = self.structural_imbalance(&spans, &excess);
+
+        // Test each rank's excess, less the part that noise or partitioning explains.
         let mut changes = Vec::new();
         let mut differences = Vec::with_capacity(spans.len());
         for ((span, load), excess) in spans.iter().zip(loads).zip(excess) {
@@ -145,35 +155,40 @@ impl StragglerDetector {
                 baseline,
                 contention: load - baseline_load,
             };
-            let baseline = rank.baseline_excess.get_or_insert(excess);
+            let baseline_excess = rank.baseline_excess.get_or_insert(excess);
             // Chips differ by a few percent, so only a larger excess counts as structural.
-            let imbalance = Some(baseline.min(imbalance))
-                .filter(|imbalance| *imbalance > self.thresholds.tolerance / 2.0);
-            let index = Some(span.rank);
-            let rise = excess - imbalance.unwrap_or(0.0).max(median_excess);
-            changes.extend(
+            let shared = baseline_excess.min(imbalance);
+            let is_structural = shared > self.thresholds.tolerance / 2.0;
+            let structural = if is_structural { shared } else { 0.0 };
+            let rise = excess - structural.max(median_excess);
+            let change =
                 rank.evidence
-                    .update(index, sample, (rise, noise), &self.thresholds),
-            );
+                    .update(Some(span.rank), sample, rise, noise, &self.thresholds);
+            if let Some(change) = change {
+                changes.push(change);
+            }
             if !rank.evidence.is_suspect() {
-                *baseline += SMOOTHING * (excess - *baseline).clamp(-noise, noise);
+                *baseline_excess += SMOOTHING * (excess - *baseline_excess).clamp(-noise, noise);
             }
         }
         self.noise.push(deviation(differences));
-        changes.extend(self.observe_job(baseline, steps));
+        if let Some(change) = self.observe_job(baseline, steps) {
+            changes.push(change);
+        }
         changes
     }
 
     /// The excess that is due to the job's partitioning, such as a pipeline's last stage: one that more ranks share
     /// than could be stragglers.
     fn structural_imbalance(&self, spans: &[StepSpan], excess: &[f64]) -> f64 {
-        let baseline = spans.iter().zip(excess);
-        let baseline = baseline
-            .map(|(span, current)| self.ranks[span.rank].baseline_excess.unwrap_or(*current));
-        let mut baseline: Vec<f64> = baseline.collect();
-        baseline.sort_by(|a, b| b.total_cmp(a));
-        let slow = (baseline.len() / RANKS_PER_STRAGGLER).max(1);
-        baseline.get(slow).copied().unwrap_or(0.0)
+        let mut baselines: Vec<f64> = spans
+            .iter()
+            .zip(excess)
+            .map(|(span, current)| self.ranks[span.rank].baseline_excess.unwrap_or(*current))
+            .collect();
+        baselines.sort_by(|a, b| b.total_cmp(a));
+        let max_stragglers = (baselines.len() / RANKS_PER_STRAGGLER).max(1);
+        baselines.get(max_stragglers).copied().unwrap_or(0.0)
     }
 
     /// The current slowdowns: ranks in order, then the whole job.
@@ -242,12 +257,12 @@ impl StragglerDetector {
             .collect();
         subtract_waiting(&mut spans);
         let fast_us = lower_third(spans.iter().map(|span| span.cost.total()).collect());
-        let slow = spans
+        let lost_us = spans
             .iter()
-            .filter(|span| self.ranks[span.rank].evidence.slowdown().is_some());
-        let lost = slow.map(|span| (span.cost.total() - fast_us) * span.steps);
-        let lost = lost.fold(0.0, f64::max);
-        self.add_loss(lost);
+            .filter(|span| self.ranks[span.rank].evidence.slowdown().is_some())
+            .map(|span| (span.cost.total() - fast_us) * span.steps)
+            .fold(0.0, f64::max);
+        self.add_loss(lost_us);
         for span in &mut spans {
             span.cost = span.cost.scaled(1.0 / self.ranks[span.rank].share);
         }
@@ -266,16 +281,15 @@ impl StragglerDetector {
             self.baseline.push(&cost, rise);
             return None;
         }
-        let load = 0.0;
         let sample = CostSample {
             cost,
             baseline,
-            contention: load,
+            contention: 0.0,
         };
-        let rise_and_noise = (rise, self.baseline.noise());
+        let noise = self.baseline.noise();
         let change = self
             .job_evidence
-            .update(None, sample, rise_and_noise, &self.thresholds);
+            .update(None, sample, rise, noise, &self.thresholds);
         if self.job_evidence.slowdown().is_some() {
             self.add_loss((cost.total() - baseline.total()).max(0.0) * steps);
         }
@@ -291,8 +305,10 @@ impl StragglerDetector {
 
 impl RankState {
     fn is_fresh(&self) -> bool {
-        let step = |report: Option<(u64, StepTimes)>| report.map(|(step, _)| step);
-        step(self.newest) > step(self.observed)
+        match (self.newest, self.observed) {
+            (Some((newest_step, _)), Some((observed_step, _))) => newest_step > observed_step,
+            _ => self.newest.is_some(),
+        }
     }
 }
 
@@ -378,16 +394,16 @@ mod tests {
             1_400,
             "0.1 s in each step since the alarm"
         );
-        let cost_ms = 1_000;
-        let mitigation = Mitigation::Rebalance;
-        let advice = gang.detector.due_mitigation(&[MitigationOption {
-            mitigation,
-            cost_ms,
-        }]);
-        assert_eq!(advice.map(|option| option.mitigation), Some(mitigation));
+        let rebalance = MitigationOption {
+            mitigation: Mitigation::Rebalance,
+            cost_ms: 1_000,
+        };
+        assert_eq!(gang.detector.due_mitigation(&[rebalance]), Some(rebalance));
+
         let shares = gang.detector.better_shares().expect("one rank is slow");
         let sum: f64 = shares.iter().sum();
-        assert!((sum - 4.0).abs() < 1e-9 && (shares[0] / shares[2] - 2.0).abs() < 1e-9);
+        assert!((sum - 4.0).abs() < 1e-9);
+        assert!((shares[0] / shares[2] - 2.0).abs() < 1e-9);
         gang.detector.set_shares(&shares);
         assert_eq!(gang.detector.better_shares(), None);
         let split = |totals: &[u64]| -> Vec<u64> {
@@ -399,10 +415,8 @@ mod tests {
         gang.samples = split(&gang.samples);
         let balanced = split(&even);
         assert_eq!(gang.steps(60, &balanced, 0), []);
-        assert_eq!(
-            (gang.detector.lost_ms(), gang.detector.slowdowns().count()),
-            (0, 1)
-        );
+        assert_eq!(gang.detector.lost_ms(), 0);
+        assert_eq!(gang.detector.slowdowns().count(), 1);
     }
 
     #[test]

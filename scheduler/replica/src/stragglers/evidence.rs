@@ -1,7 +1,7 @@
 //! Accumulates the evidence that a rank, or a whole job, is slow.
 
 use super::cause::attribute_cause;
-use super::cusum::{CusumTest, SlowdownThresholds};
+use super::cusum::{AlarmChange, CusumTest, SlowdownThresholds};
 use super::{SlowdownCause, StepCost};
 
 /// The smoothing factor for a detected slowdown's costs, which start from few observations and change over time.
@@ -49,7 +49,8 @@ impl SlowdownEvidence {
         &mut self,
         rank: Option<usize>,
         sample: CostSample,
-        (rise, noise): (f64, f64),
+        rise: f64,
+        noise: f64,
         thresholds: &SlowdownThresholds,
     ) -> Option<SlowdownChange> {
         let change = self.test.update(rise, noise, thresholds);
@@ -70,9 +71,13 @@ impl SlowdownEvidence {
             slow.cost = slow.cost.zip_with(&sample.cost, smooth);
             slow.baseline = slow.baseline.zip_with(&sample.baseline, smooth);
         }
-        (change == Some(true)).then(|| SlowdownChange::Began(self.confirm(rank)))
+        match change? {
+            AlarmChange::Began => Some(SlowdownChange::Began(self.confirm(rank))),
+            AlarmChange::Ended => None,
+        }
     }
 
+    /// Records a slowdown with the mean costs since the first evidence.
     fn confirm(&mut self, rank: Option<usize>) -> DetectedSlowdown {
         let observations = f64::from(self.observations);
         let mean = |sum: &StepCost| sum.zip_with(sum, |sum, _| sum / observations);

@@ -31,17 +31,19 @@ impl HangDetector {
     pub fn with_step_time(step_us: Option<u64>) -> Self {
         let mut detector = HangDetector::default();
         if let Some(step_us) = step_us {
-            (0..MIN_SAMPLES).for_each(|_| detector.step_times_ms.push(step_us as f64 / 1000.0));
+            for _ in 0..MIN_SAMPLES {
+                detector.step_times_ms.push(step_us as f64 / 1000.0);
+            }
         }
         detector
     }
 
     /// Records a rank's progress. The furthest rank's step counts as the attempt's.
     pub fn on_progress(&mut self, now_ms: u64, rank: Rank, progress: &TaskProgress) {
-        let paused = self.pauses.remove(&rank).is_some();
+        let was_paused = self.pauses.remove(&rank).is_some();
         if let Some(pause_ms) = progress.pause_ms {
             self.pauses.insert(rank, now_ms.saturating_add(pause_ms));
-        } else if paused {
+        } else if was_paused {
             self.at_ms = now_ms;
         }
         if progress.step <= self.step {
@@ -51,7 +53,7 @@ impl HangDetector {
             }
             return;
         }
-        if self.at_ms > 0 && !paused {
+        if self.at_ms > 0 && !was_paused {
             let took_ms = now_ms.saturating_sub(self.at_ms);
             let steps = progress.step - self.step;
             self.step_times_ms.push(took_ms as f64 / steps as f64);
@@ -86,10 +88,10 @@ impl HangDetector {
         if self.step_times_ms.len() < MIN_SAMPLES {
             return u64::MAX;
         }
-        let timeout_ms = (HANG_FACTOR * self.step_times_ms.median()) as u64 + MARGIN_MS;
-        let late_ms = self
-            .at_ms
-            .saturating_add(timeout_ms.max(2 * self.longest_gap_ms) + 1);
+        let usual_timeout_ms = (HANG_FACTOR * self.step_times_ms.median()) as u64 + MARGIN_MS;
+        let timeout_ms = usual_timeout_ms.max(2 * self.longest_gap_ms);
+        let late_ms = self.at_ms.saturating_add(timeout_ms + 1);
+        // An announced pause postpones the deadline.
         self.pauses.values().copied().fold(late_ms, u64::max)
     }
 }
@@ -147,7 +149,7 @@ mod tests {
         assert_eq!(
             detector.hung_for_ms(63_001),
             Some(61_001),
-            "it paused for too long"
+            "the pause exceeded its announced length"
         );
         detector.on_progress(50_000, Rank(0), &at_step(10));
         assert_eq!(detector.hung_for_ms(53_500), None);

@@ -21,17 +21,15 @@ pub enum Mitigation {
 impl Mitigation {
     /// Whether this mitigation addresses the slowdown's cause.
     pub fn helps(self, slow: &DetectedSlowdown) -> bool {
-        match (self, slow.rank.is_some()) {
+        let is_one_rank = slow.rank.is_some();
+        match self {
             // Fewer samples do not speed up communication.
-            (Mitigation::Rebalance, true) => slow.cause != SlowdownCause::Network,
+            Mitigation::Rebalance => is_one_rank && slow.cause != SlowdownCause::Network,
             // A rank's data moves with it.
-            (Mitigation::Move, true) => slow.cause != SlowdownCause::Data,
+            Mitigation::Move => is_one_rank && slow.cause != SlowdownCause::Data,
             // If all ranks compute for longer at once, the work itself has grown.
-            (Mitigation::Restart, false) => {
-                matches!(slow.cause, SlowdownCause::Network | SlowdownCause::Input)
-            }
-            (Mitigation::Rebalance | Mitigation::Move, false) | (Mitigation::Restart, true) => {
-                false
+            Mitigation::Restart => {
+                !is_one_rank && matches!(slow.cause, SlowdownCause::Network | SlowdownCause::Input)
             }
         }
     }
@@ -60,7 +58,9 @@ pub fn choose_mitigation(
 
 #[cfg(test)]
 mod tests {
-    use super::{DetectedSlowdown, Mitigation, MitigationOption, SlowdownCause, choose_mitigation};
+    use super::Mitigation::{Move, Rebalance, Restart};
+    use super::SlowdownCause::{Compute, Data, Network};
+    use super::{DetectedSlowdown, MitigationOption, choose_mitigation};
     use crate::stragglers::StepCost;
 
     #[test]
@@ -76,33 +76,19 @@ mod tests {
             cost_ms,
         };
         let options = [
-            option(Mitigation::Move, 900),
-            option(Mitigation::Rebalance, 100),
-            option(Mitigation::Restart, 900),
+            option(Move, 900),
+            option(Rebalance, 100),
+            option(Restart, 900),
         ];
+        // (slow rank, cause, time lost, expected mitigation)
         let cases = [
-            (Some(3), SlowdownCause::Compute, 99, None),
-            (
-                Some(3),
-                SlowdownCause::Compute,
-                100,
-                Some(Mitigation::Rebalance),
-            ),
-            (Some(3), SlowdownCause::Network, 899, None),
-            (Some(3), SlowdownCause::Network, 900, Some(Mitigation::Move)),
-            (
-                Some(3),
-                SlowdownCause::Data,
-                5_000,
-                Some(Mitigation::Rebalance),
-            ),
-            (
-                None,
-                SlowdownCause::Network,
-                5_000,
-                Some(Mitigation::Restart),
-            ),
-            (None, SlowdownCause::Data, 5_000, None),
+            (Some(3), Compute, 99, None),
+            (Some(3), Compute, 100, Some(Rebalance)),
+            (Some(3), Network, 899, None),
+            (Some(3), Network, 900, Some(Move)),
+            (Some(3), Data, 5_000, Some(Rebalance)),
+            (None, Network, 5_000, Some(Restart)),
+            (None, Data, 5_000, None),
         ];
         for (rank, cause, lost_ms, mitigation) in cases {
             let chosen = choose_mitigation(&slow(rank, cause), lost_ms, &options);

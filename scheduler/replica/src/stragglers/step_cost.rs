@@ -72,10 +72,13 @@ impl StepSpan {
     /// The span between two reports; `None` if it has no steps.
     pub(super) fn between(
         rank: usize,
-        (before, old): (u64, StepTimes),
-        (step, new): (u64, StepTimes),
+        (old_step, old): (u64, StepTimes),
+        (new_step, new): (u64, StepTimes),
     ) -> Option<Self> {
-        let steps = step.checked_sub(before).filter(|steps| *steps > 0)? as f64;
+        if new_step <= old_step {
+            return None;
+        }
+        let steps = (new_step - old_step) as f64;
         let per_step = |new: u64, old: u64| new.saturating_sub(old) as f64 / steps;
         let cost = StepCost {
             compute: per_step(new.compute_us, old.compute_us),
@@ -96,8 +99,8 @@ impl StepSpan {
 /// Removes waiting from the network time. Each rank waits for the slowest, and any wait that `rest` does not cover was
 /// counted as network time.
 pub(super) fn subtract_waiting(spans: &mut [StepSpan]) {
-    let slowest = spans.iter().map(|span| span.cost.local());
-    let slowest = slowest.fold(0.0, f64::max);
+    let local_times = spans.iter().map(|span| span.cost.local());
+    let slowest = local_times.fold(0.0, f64::max);
     for StepSpan { cost, rest, .. } in spans {
         let waited = (slowest - cost.local() - *rest).max(0.0);
         cost.network = (cost.network - waited).max(0.0);

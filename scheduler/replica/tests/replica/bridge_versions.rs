@@ -12,7 +12,7 @@ fn list_pods(cluster: &mut ReplicaCluster, changed_after: u64) -> PodSync {
         changed_after,
         ..PodQuery::default()
     };
-    match cluster.request(cluster.leader(), Request::ListPods(query)) {
+    match cluster.call(Request::ListPods(query)) {
         Response::Pods(work) => *work,
         other => panic!("{other:?}"),
     }
@@ -21,16 +21,15 @@ fn list_pods(cluster: &mut ReplicaCluster, changed_after: u64) -> PodSync {
 #[test]
 fn bridge_misses_no_job_when_leader_resets_within_a_term() {
     let mut cluster = ReplicaCluster::for_all_kinds();
-    let leader = cluster.leader();
     let version = list_pods(&mut cluster, 0).version;
-    let job = cluster.submit(leader, job_kinds::spec("pods"));
+    let job = cluster.submit(job_kinds::spec("pods"));
+
     // To correct the cluster's time, the leader drops its memory and its agents without an election.
     let now_ms = cluster.now_ms + 24 * job_kinds::HOUR_MS;
-    cluster
-        .inputs
-        .push_back((leader, Input::WallClock { now_ms }));
+    cluster.send_to_leader(Input::WallClock { now_ms });
     cluster.run(1_000);
     assert!(cluster.closed.contains_key(&1));
+
     // Another bridge polls first.
     list_pods(&mut cluster, 0);
     let changed = list_pods(&mut cluster, version).jobs;

@@ -1,14 +1,14 @@
 //! Tests of checkpoint replication: which nodes copy and drop a checkpoint, and where a task fetches it from.
 
-use berth_agent_protocol::{AgentReport, TaskEvent};
-use berth_api::Request;
-use berth_replica::Input;
+use berth_agent_protocol::TaskEvent;
 use berth_types::{
-    CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey, CheckpointRecord, Epoch, JobId,
-    NodeDrain, NodeId,
+    CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey, JobId, NodeId, TaskInventory,
 };
 
-use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
+use crate::cluster::{
+    ReplicaCluster, cancel_request, checkpoint_record, checkpoint_verified, drain_request, exit,
+    gang, running, task_key, terminated,
+};
 
 /// A one-worker job on one of four nodes. Each node's session id equals its number.
 struct CopyFixture {
@@ -21,12 +21,11 @@ impl CopyFixture {
     fn start(copies: u32) -> Self {
         let mut cluster = ReplicaCluster::new(1);
         for session in 1..=4 {
-            cluster.connect(session, &format!("n{session}"), 7, Vec::new());
+            cluster.add_node(session);
         }
         let mut spec = gang(1);
         spec.checkpoint.copies = Some(copies);
-        let master = cluster.leader();
-        let job = cluster.submit(master, spec);
+        let job = cluster.submit(spec);
         let job_node = node_of(&mut cluster, job);
         cluster.report(job_node, task_key(job, 1, 0), running());
         let mut fixture = Self {
@@ -34,31 +33,22 @@ impl CopyFixture {
             job,
             job_node,
         };
-        (1..=4).for_each(|node| fixture.report_copies(node, Vec::new()));
+        for node in 1..=4 {
+            fixture.report_copies(node, Vec::new());
+        }
         fixture.take_copy_orders();
         fixture
     }
 
     fn report(&mut self, session: u64, event: TaskEvent) {
-        self.send_events(session, vec![event]);
+        self.cluster.queue_events(session, vec![event]);
         self.cluster.run(600);
-    }
-
-    fn send_events(&mut self, session: u64, events: Vec<TaskEvent>) {
-        let report = AgentReport {
-            full_inventory: false,
-            events,
-        };
-        let master = self.cluster.leader();
-        let input = Input::AgentReport { session, report };
-        self.cluster.inputs.push_back((master, input));
     }
 
     /// Advances time while all agents send heartbeats.
     fn advance(&mut self, seconds: u32) {
         for _ in 0..seconds {
-            (1..=4).for_each(|session| self.send_events(session, Vec::new()));
-            self.cluster.run(1_000);
+            self.cluster.heartbeat_and_run(1..=4, 1_000);
         }
     }
 
@@ -69,36 +59,31 @@ impl CopyFixture {
     }
 
     fn write_checkpoint(&mut self, step: u64) -> CheckpointKey {
-        let record = CheckpointRecord {
-            epoch: Epoch(1),
-            step,
-            path: format!("/data/{step}"),
-            bytes: 9,
-            manifest_sha256: "ab".repeat(32),
-            save_ms: 5,
-        };
-        let job = self.job;
-        let job_node = self.job_node;
-        let checkpoint = record.key(job);
-        self.report(
-            job_node,
-            TaskEvent::CheckpointVerified {
-                job,
-                record,
-                trains_on: false,
-            },
-        );
-        checkpoint
+        self.report(self.job_node, checkpoint_verified(self.job, step));
+        checkpoint_record(step).key(self.job)
+    }
+
+    fn end_task(&mut self, end: TaskInventory) {
+        let task = task_key(self.job, 1, 0);
+        self.cluster.report(self.job_node, task, end);
     }
 
     /// Returns the copy orders sent since the last call, with their nodes.
     fn take_copy_orders(&mut self) -> Vec<(u64, CheckpointCopyOrder)> {
-        let all_orders = (1..=4).flat_map(|node| {
-            let directives = self.cluster.take_directives(node).into_iter();
-            let orders = directives.flat_map(|directive| directive.copy);
-            orders.map(|order| (node, order)).collect::<Vec<_>>()
-        });
-        all_orders.collect()
+        let mut orders = Vec::new();
+        for node in 1..=4 {
+            for directive in self.cluster.take_directives(node) {
+                orders.extend(directive.copy.into_iter().map(|order| (node, order)));
+            }
+        }
+        orders
+    }
+
+    #[track_caller]
+    fn take_only_order(&mut self) -> (u64, CheckpointCopyOrder) {
+        let mut orders = self.take_copy_orders();
+        assert_eq!(orders.len(), 1, "{orders:?}");
+        orders.remove(0)
     }
 
     fn copied_to(&mut self) -> Vec<NodeId> {
@@ -111,7 +96,7 @@ impl CopyFixture {
 }
 
 fn node_of(cluster: &mut ReplicaCluster, job: JobId) -> u64 {
-    let attempt = cluster.job(job).attempt.expect("it fits");
+    let attempt = cluster.job(job).attempt.expect("the job should be placed");
     attempt.tasks[0].placement.node.0.into()
 }
 
@@ -127,23 +112,16 @@ fn copy_waits_until_source_node_has_an_address() {
     assert_eq!(fixture.take_copy_orders(), []);
     fixture.report_copies(fixture.job_node, Vec::new());
     fixture.advance(6);
-    let keys: Vec<_> = fixture
-        .take_copy_orders()
-        .iter()
-        .map(|(_, order)| order.key())
-        .collect();
-    assert_eq!(keys, [checkpoint]);
+    let (_, order) = fixture.take_only_order();
+    assert_eq!(order.key(), checkpoint);
 }
 
 #[test]
 fn each_checkpoint_is_copied_once_and_dropped_with_its_job() {
     let mut fixture = CopyFixture::start(1);
     let first = fixture.write_checkpoint(10);
-    let orders = fixture.take_copy_orders();
-    let [(target, order)] = orders.as_slice() else {
-        panic!("one node is told: {orders:?}");
-    };
-    assert_ne!(*target, fixture.job_node);
+    let (target, order) = fixture.take_only_order();
+    assert_ne!(target, fixture.job_node);
     assert_eq!(order.key(), first);
     let sources: Vec<_> = order
         .holders
@@ -151,31 +129,23 @@ fn each_checkpoint_is_copied_once_and_dropped_with_its_job() {
         .map(|holder| holder.address.clone())
         .collect();
     assert_eq!(sources, [format!("n{}:7601", fixture.job_node)]);
+
     // No other copy is ordered while one is in progress. Afterwards only the newest checkpoint is copied.
     fixture.write_checkpoint(20);
     let newest = fixture.write_checkpoint(30);
     assert_eq!(fixture.take_copy_orders(), []);
-    fixture.report_copies(*target, vec![first]);
-    assert_eq!(fixture.copied_to(), [NodeId(*target as u32)]);
-    let orders = fixture.take_copy_orders();
-    assert_eq!(orders.len(), 1, "{orders:?}");
-    assert_eq!((orders[0].0, orders[0].1.key()), (*target, newest));
-    fixture.report_copies(*target, vec![first, newest]);
+    fixture.report_copies(target, vec![first]);
+    assert_eq!(fixture.copied_to(), [NodeId(target as u32)]);
+    let (next_target, order) = fixture.take_only_order();
+    assert_eq!((next_target, order.key()), (target, newest));
+    fixture.report_copies(target, vec![first, newest]);
     fixture.advance(10);
-    assert_eq!(fixture.take_copy_orders(), [], "there are enough");
+    assert_eq!(fixture.take_copy_orders(), [], "enough copies exist");
 
-    let job = fixture.job;
-    let user = "ada".to_owned();
-    let master = fixture.cluster.leader();
-    fixture
-        .cluster
-        .request(master, Request::Cancel { job, user });
-    let job_node = fixture.job_node;
-    fixture
-        .cluster
-        .report(job_node, task_key(job, 1, 0), exit(143));
+    fixture.cluster.call(cancel_request(fixture.job, "ada"));
+    fixture.end_task(terminated());
     fixture.advance(6);
-    let directives = fixture.cluster.take_directives(*target);
+    let directives = fixture.cluster.take_directives(target);
     let dropped: Vec<_> = directives
         .into_iter()
         .flat_map(|directive| directive.drop_copies)
@@ -189,21 +159,17 @@ fn failed_copy_is_retried_on_another_node() {
     let checkpoint = fixture.write_checkpoint(10);
     let mut tried = vec![fixture.job_node];
     for _ in 0..3 {
-        let orders = fixture.take_copy_orders();
-        assert_eq!(orders.len(), 1, "{orders:?}");
-        let (node, _) = orders[0];
+        let (node, _) = fixture.take_only_order();
         assert!(!tried.contains(&node), "node {node} is asked again");
         tried.push(node);
         let reason = "no room".to_owned();
         fixture.report(node, TaskEvent::CopyFailed { checkpoint, reason });
     }
-    assert_eq!(fixture.take_copy_orders(), [], "nobody is left");
+    assert_eq!(fixture.take_copy_orders(), [], "every node has failed");
+
+    // Failed nodes become eligible again after a while.
     fixture.advance(70);
-    assert_eq!(
-        fixture.take_copy_orders().len(),
-        1,
-        "after a while they are asked again"
-    );
+    assert_eq!(fixture.take_copy_orders().len(), 1);
 }
 
 #[test]
@@ -213,30 +179,15 @@ fn launch_lists_nodes_that_hold_the_checkpoint() {
     assert_eq!(fixture.take_copy_orders(), [], "no copies are wanted");
     let job = fixture.job;
     let job_node = fixture.job_node;
+
     // Restart the job on another node.
-    let master = fixture.cluster.leader();
-    let drain = NodeDrain {
-        reason: "maintenance".into(),
-        evict: false,
-    };
-    let name = format!("n{job_node}");
-    let drain = Some(drain);
-    fixture
-        .cluster
-        .request(master, Request::SetDrain { name, drain });
-    fixture
-        .cluster
-        .report(job_node, task_key(job, 1, 0), exit(1));
+    let drain = drain_request(&format!("n{job_node}"), "maintenance");
+    fixture.cluster.call(drain);
+    fixture.end_task(exit(1));
     fixture.advance(3);
     let new_node = node_of(&mut fixture.cluster, job);
     assert_ne!(new_node, job_node);
-    let directives = fixture.cluster.take_directives(new_node);
-    let launch = directives
-        .into_iter()
-        .flat_map(|directive| directive.launch)
-        .next();
-    let launch = launch.expect("its task starts there");
-    let holders: Vec<_> = launch
+    let holders: Vec<_> = fixture.cluster.take_launches(new_node)[0]
         .holders
         .iter()
         .map(|holder| (holder.step, holder.node.clone()))

@@ -7,7 +7,7 @@ use berth_replica::Input;
 use berth_state::command::CLUSTER_VERSION;
 use berth_types::{JobId, JobState, MasterId};
 
-use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
+use crate::cluster::{FIRST_BOOT, ReplicaCluster, exit, gang, running, task_key};
 
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -21,15 +21,19 @@ impl ReplicaCluster {
 
     /// How far the cluster's time is ahead of the true time.
     fn time_ahead_ms(&mut self) -> i64 {
-        let master = self.leader();
-        let Response::Status(status) = self.request(master, Request::Status) else {
-            panic!("no status");
+        let Response::Status(status) = self.call(Request::Status) else {
+            panic!("expected a status");
         };
         status.time_ms.wrapping_sub(self.now_ms).cast_signed()
     }
 
     fn reconnect(&mut self, session: u64, job: JobId) {
-        self.connect(session, "n1", 7, vec![(task_key(job, 1, 0), running())]);
+        self.connect(
+            session,
+            "n1",
+            FIRST_BOOT,
+            vec![(task_key(job, 1, 0), running())],
+        );
     }
 }
 
@@ -40,13 +44,12 @@ fn cluster_with_time_limited_job(
 ) -> (ReplicaCluster, JobId) {
     let mut cluster = ReplicaCluster::with_old_masters(masters, old_masters.clone());
     cluster.run(1_000);
-    let version = cluster.replicas[&cluster.leader()].state().cluster_version;
+    let version = cluster.state().cluster_version;
     assert_eq!(version == CLUSTER_VERSION, old_masters.is_empty());
-    cluster.connect(1, "n1", 7, Vec::new());
-    let master = cluster.leader();
+    cluster.add_node(1);
     let mut spec = gang(1);
     spec.time_limit_ms = 1_800_000;
-    let job = cluster.submit(master, spec);
+    let job = cluster.submit(spec);
     cluster.report(1, task_key(job, 1, 0), running());
     assert_eq!(cluster.job(job).state, JobState::Running);
     (cluster, job)
@@ -61,19 +64,15 @@ fn leader_with_skewed_clock_hands_over_and_reports_skew() {
         cluster.run(2_000);
         assert_ne!(cluster.leader(), old_leader);
         let report = cluster.replicas[&old_leader].clocks();
-        assert_eq!(
-            report
-                .skew_ms
-                .map(|ms| (ms + HOUR_MS / 2).div_euclid(HOUR_MS)),
-            Some(ahead_ms / HOUR_MS)
-        );
+        let rounded_hours = (report.skew_ms.unwrap() + HOUR_MS / 2).div_euclid(HOUR_MS);
+        assert_eq!(rounded_hours, ahead_ms / HOUR_MS);
         assert_eq!(report.ahead_ms.len(), 3);
         assert!(
             cluster.time_ahead_ms().abs() < 2_000,
             "the others' clocks are right"
         );
         cluster.reconnect(session, job);
-        cluster.submit(old_leader, gang(1));
+        cluster.submit_via(old_leader, gang(1));
         cluster.set_clock(old_leader, 0);
         cluster.run(1_000);
         assert_eq!(cluster.replicas[&old_leader].clocks().skew_ms, None);
@@ -87,6 +86,7 @@ fn skew_on_all_masters_shifts_cluster_time_without_affecting_jobs() {
     for masters in [1, 3] {
         let (mut cluster, job) = cluster_with_time_limited_job(masters, BTreeSet::new());
         let started_ms = cluster.job(job).started_ms.unwrap();
+        let mut was_set_back = false;
         for (session, ahead_ms) in (2..).zip([DAY_MS, HOUR_MS, 0, -DAY_MS, 0]) {
             for master in (1..=masters).map(MasterId) {
                 cluster.set_clock(master, ahead_ms);
@@ -94,14 +94,15 @@ fn skew_on_all_masters_shifts_cluster_time_without_affecting_jobs() {
             cluster.run(2_000);
             assert!((cluster.time_ahead_ms() - ahead_ms).abs() < 2_000);
             cluster.reconnect(session, job);
-            let master = cluster.leader();
-            cluster.submit(master, gang(1));
+            cluster.submit(gang(1));
             assert_eq!(cluster.job(job).state, JobState::Running);
             // The job's start time is unchanged unless it would lie in the future.
-            assert_eq!(cluster.job(job).started_ms == Some(started_ms), session < 5);
+            was_set_back |= ahead_ms < 0;
+            let has_moved = cluster.job(job).started_ms != Some(started_ms);
+            assert_eq!(has_moved, was_set_back);
         }
         cluster.report(6, task_key(job, 1, 0), exit(0));
-        assert_eq!(cluster.replicas[&cluster.leader()].state().finished, 1);
+        assert_eq!(cluster.state().finished, 1);
     }
 }
 
@@ -118,9 +119,8 @@ fn two_masters_with_disagreeing_clocks_still_serve() {
     }
     cluster.set_clock(leader, DAY_MS);
     cluster.run(2_000);
-    let master = cluster.leader();
     cluster.reconnect(2, job);
-    cluster.submit(master, gang(1));
+    cluster.submit(gang(1));
     assert_eq!(cluster.job(job).state, JobState::Running);
 }
 
@@ -134,7 +134,7 @@ fn cluster_time_ignores_clock_jumps_while_old_masters_remain() {
         cluster.set_clock(leader, ahead_ms);
         cluster.run(2_000);
         cluster.report(1, task_key(job, 1, 0), running());
-        cluster.submit(leader, gang(1));
+        cluster.submit_via(leader, gang(1));
         assert!(cluster.time_ahead_ms().abs() < 2_000);
         assert_eq!(cluster.job(job).state, JobState::Running);
     }

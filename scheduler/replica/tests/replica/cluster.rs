@@ -3,28 +3,36 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
+use berth_agent_protocol::{AgentReport, Directive, LaunchTask, MAX_TASKS, TaskEvent};
 use berth_api::{Request, Response};
-use berth_planner::PlanLimits;
-use berth_planner::policy::NodePool;
-use berth_planner::{BackfillMode, ClusterSnapshot, PolicyAction, Proposal};
-use berth_raft::RecoveredLog;
-use berth_replica::{Bootstrap, PeerMessage, PoolConfig, ProviderRequest};
-use berth_replica::{Effect, Input, Replica, ReplicaConfig};
-use berth_types::{
-    Epoch, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank, TaskExit,
-    TaskInventory, TaskKey, WorkerResources,
+use berth_planner::policy::{NodePool, Policy, ProposedBundle};
+use berth_planner::{BackfillMode, ClusterSnapshot, PlanLimits, PolicyAction, Proposal};
+use berth_raft::{Membership, RaftSnapshot, RecoveredLog, SnapshotMeta};
+use berth_replica::{
+    Bootstrap, Effect, Input, PeerMessage, PoolConfig, PreparedRead, ProviderRequest, Replica,
+    ReplicaConfig,
 };
+use berth_state::{PendingKey, State, codec};
+use berth_types::{
+    ApiError, CheckpointRecord, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, JobView, MasterId,
+    MasterInfo, NodeDrain, NodeSpec, Rank, TaskExit, TaskInventory, TaskKey, WorkerResources,
+};
+
+use crate::slow_links::SlowLink;
+
+pub(crate) const TICK_MS: u64 = 20;
+/// The incarnation of a node that has not rebooted.
+pub(crate) const FIRST_BOOT: u64 = 7;
 
 struct FifoPolicy;
 
-impl berth_planner::policy::Policy for FifoPolicy {
+impl Policy for FifoPolicy {
     fn name(&self) -> &str {
         "fifo"
     }
 
     fn propose(&mut self, view: &ClusterSnapshot, _: &mut rand_chacha::ChaCha8Rng) -> Proposal {
-        let start = |key: &berth_state::PendingKey| berth_planner::policy::ProposedBundle {
+        let start = |key: &PendingKey| ProposedBundle {
             actions: vec![PolicyAction::Start {
                 job: key.job,
                 workers: None,
@@ -43,6 +51,7 @@ impl berth_planner::policy::Policy for FifoPolicy {
 }
 
 /// Masters on a lossless network, and the agents' ends of their connections.
+#[derive(Default)]
 pub(crate) struct ReplicaCluster {
     pub(crate) replicas: BTreeMap<MasterId, Replica>,
     pub(crate) now_ms: u64,
@@ -61,7 +70,7 @@ pub(crate) struct ReplicaCluster {
     /// Rounds that began while `policy_paused` was set.
     pub(crate) unanswered_rounds: Vec<u64>,
     /// If set, reads are collected here instead of being answered.
-    pub(crate) held_reads: Option<Vec<berth_replica::PreparedRead>>,
+    pub(crate) held_reads: Option<Vec<PreparedRead>>,
     pub(crate) next_id: u64,
     /// Pool sizes that the policy proposes.
     pub(crate) pool_targets: BTreeMap<String, u32>,
@@ -72,7 +81,7 @@ pub(crate) struct ReplicaCluster {
     /// Task limit announced by agents that connect from now on.
     pub(crate) max_tasks: u32,
     /// If set, delays large messages between masters.
-    pub(crate) slow_link: Option<crate::slow_links::SlowLink>,
+    pub(crate) slow_link: Option<SlowLink>,
 }
 
 impl ReplicaCluster {
@@ -96,24 +105,10 @@ impl ReplicaCluster {
             })
             .collect();
         let mut cluster = ReplicaCluster {
-            replicas: BTreeMap::new(),
             now_ms: 1_700_000_000_000,
-            inputs: VecDeque::new(),
-            replies: BTreeMap::new(),
-            published_jobs: BTreeSet::new(),
-            directives: BTreeMap::new(),
-            closed: BTreeMap::new(),
             old_masters,
-            hung_disk: None,
-            policy_paused: false,
-            unanswered_rounds: Vec::new(),
-            held_reads: None,
-            next_id: 0,
-            pool_targets: BTreeMap::new(),
-            policy_pools: Arc::default(),
-            provider_requests: Vec::new(),
             max_tasks: MAX_TASKS,
-            slow_link: None,
+            ..Self::default()
         };
         for (id, _) in &members {
             let bootstrap = Some(Bootstrap {
@@ -145,36 +140,44 @@ impl ReplicaCluster {
             pools: pools.to_vec(),
             ..ReplicaConfig::default()
         };
-        let (replica, effects) = Replica::new(config, RecoveredLog::default()).unwrap();
+        self.start_master(config, RecoveredLog::default());
+    }
+
+    pub(crate) fn start_master(&mut self, config: ReplicaConfig, log: RecoveredLog) {
+        let id = config.id;
+        let (replica, effects) = Replica::new(config, log).unwrap();
         self.replicas.insert(id, replica);
         self.apply_effects(id, effects);
     }
 
-    pub(crate) fn state(&self) -> &berth_state::State {
+    pub(crate) fn state(&self) -> &State {
         self.replicas[&self.leader()].state()
     }
 
+    pub(crate) fn event_texts(&self, kind: &str) -> Vec<String> {
+        self.state()
+            .events
+            .iter()
+            .filter(|event| event.kind == kind)
+            .map(|event| event.text.clone())
+            .collect()
+    }
+
     /// Stops all masters, and restarts the first `present` of them from `state` three days later.
-    pub(crate) fn restart_from(
-        &mut self,
-        state: &berth_state::State,
-        present: u64,
-        check_every: u64,
-    ) {
+    pub(crate) fn restart_from(&mut self, state: &State, present: u64, check_every: u64) {
         self.now_ms += 3 * 86_400_000;
         self.replicas.clear();
         self.directives.clear();
         for id in (1..=present).map(MasterId) {
-            let membership =
-                berth_raft::Membership::from_voters(state.masters.keys().map(|id| id.0));
-            let meta = berth_raft::SnapshotMeta {
+            let membership = Membership::from_voters(state.masters.keys().map(|id| id.0));
+            let meta = SnapshotMeta {
                 index: 9,
                 term: 9,
                 membership: membership.clone(),
             };
-            let snapshot = Some(berth_raft::RaftSnapshot {
+            let snapshot = Some(RaftSnapshot {
                 meta,
-                data: berth_state::codec::encode_state(state),
+                data: codec::encode_state(state),
             });
             let mut recovered = RecoveredLog {
                 snapshot,
@@ -190,54 +193,57 @@ impl ReplicaCluster {
                 check_every,
                 ..ReplicaConfig::default()
             };
-            let (replica, effects) = Replica::new(config, recovered).unwrap();
-            self.replicas.insert(id, replica);
-            self.apply_effects(id, effects);
+            self.start_master(config, recovered);
         }
         self.run(3_000);
     }
 
     pub(crate) fn leader(&self) -> MasterId {
-        let serving = self
+        let leader = self
             .replicas
-            .iter()
-            .find(|(_, replica)| replica.is_serving());
-        *serving.expect("somebody leads").0
+            .keys()
+            .find(|id| self.replicas[*id].is_serving());
+        *leader.expect("the cluster should have a leader")
     }
 
     pub(crate) fn follower(&self) -> MasterId {
-        let following = self
+        let follower = self
             .replicas
-            .iter()
-            .find(|(_, replica)| !replica.is_serving());
-        *following.expect("somebody follows").0
+            .keys()
+            .find(|id| !self.replicas[*id].is_serving());
+        *follower.expect("the cluster should have a follower")
     }
 
     /// Makes the leader hand over to another master.
     pub(crate) fn change_leader(&mut self) {
         let leader = self.leader();
         let mut effects = Vec::new();
-        self.replicas
-            .get_mut(&leader)
-            .unwrap()
-            .step_down(&mut effects);
+        let replica = self.replicas.get_mut(&leader).unwrap();
+        replica.step_down(&mut effects);
         self.apply_effects(leader, effects);
         self.run(100);
     }
 
     /// Advances virtual time.
     pub(crate) fn run(&mut self, ms: u64) {
-        for _ in 0..ms / 20 {
-            self.now_ms += 20;
+        for _ in 0..ms / TICK_MS {
+            self.now_ms += TICK_MS;
             if let Some(link) = &mut self.slow_link {
                 self.inputs.extend(link.tick());
             }
-            let ids: Vec<_> = self.replicas.keys().copied().collect();
-            for id in ids {
-                self.inputs.push_back((id, Input::Tick));
+            for id in self.replicas.keys() {
+                self.inputs.push_back((*id, Input::Tick));
             }
             self.drain_inputs();
         }
+    }
+
+    /// Queues one heartbeat from each session, then advances time.
+    pub(crate) fn heartbeat_and_run(&mut self, sessions: impl IntoIterator<Item = u64>, ms: u64) {
+        for session in sessions {
+            self.queue_events(session, Vec::new());
+        }
+        self.run(ms);
     }
 
     /// Handles all queued inputs without advancing time.
@@ -293,17 +299,17 @@ impl ReplicaCluster {
                         && self.replicas[&id].is_serving()
                     {
                         let is_published = *duplicate || self.published_jobs.contains(&(id, *job));
-                        assert!(is_published, "the answer is ahead of the news of job {job}");
+                        assert!(is_published, "job {job} was confirmed before its event");
                     }
                     self.replies.insert(call, response);
                 }
-                Effect::Read(read) => match &mut self.held_reads {
-                    Some(held) => held.push(*read),
-                    None => self.apply_effects(
-                        id,
-                        Vec::from_iter(read.answer().map(|answer| read.origin.reply(answer))),
-                    ),
-                },
+                Effect::Read(read) => {
+                    if let Some(held) = &mut self.held_reads {
+                        held.push(*read);
+                    } else if let Ok(answer) = read.answer() {
+                        self.apply_effects(id, vec![read.origin.reply(answer)]);
+                    }
+                }
                 Effect::Provide { node, request, .. } => {
                     self.provider_requests.push((node, request))
                 }
@@ -322,13 +328,13 @@ impl ReplicaCluster {
         let message = PeerMessage::decode(encoded).unwrap();
         let delivery = (to, Input::Peer { from, message });
         match &mut self.slow_link {
-            Some(link) => self.inputs.extend(link.send(bytes, delivery)),
-            None => self.inputs.push_back(delivery),
+            Some(link) if bytes >= SlowLink::MIN_BYTES => link.send(bytes, delivery),
+            _ => self.inputs.push_back(delivery),
         }
     }
 
     pub(crate) fn resume_disk(&mut self) {
-        let (id, waiting) = self.hung_disk.take().expect("a disk hangs");
+        let (id, waiting) = self.hung_disk.take().expect("a disk should be hung");
         let persisted = waiting.into_iter().map(|n| (id, Input::Persisted(n)));
         self.inputs.extend(persisted);
     }
@@ -344,18 +350,50 @@ impl ReplicaCluster {
     pub(crate) fn request(&mut self, master: MasterId, request: Request) -> Response {
         let id = self.send_request(master, request);
         self.run(400);
-        self.replies.remove(&id).expect("an answer")
+        self.replies.remove(&id).expect("the call got no reply")
     }
 
-    pub(crate) fn submit(&mut self, master: MasterId, spec: JobSpec) -> JobId {
-        let key = self.submission_key();
-        match self.request(
-            master,
-            Request::Submit {
-                key,
-                spec: Arc::new(spec),
-            },
-        ) {
+    /// Sends a request to the leader, and returns its response.
+    pub(crate) fn call(&mut self, request: Request) -> Response {
+        self.request(self.leader(), request)
+    }
+
+    #[track_caller]
+    pub(crate) fn expect_done(&mut self, request: Request) -> String {
+        match self.call(request) {
+            Response::Done(text) => text,
+            other => panic!("expected success, got {other:?}"),
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn expect_error(&mut self, request: Request) -> ApiError {
+        match self.call(request) {
+            Response::Error(error) => error,
+            other => panic!("expected an error, got {other:?}"),
+        }
+    }
+
+    pub(crate) fn submit_request(&mut self, spec: JobSpec) -> Request {
+        Request::Submit {
+            key: self.submission_key(),
+            spec: Arc::new(spec),
+        }
+    }
+
+    /// Submits a job without waiting for the reply, and returns the call's id.
+    pub(crate) fn send_submission(&mut self, master: MasterId, spec: JobSpec) -> u64 {
+        let request = self.submit_request(spec);
+        self.send_request(master, request)
+    }
+
+    pub(crate) fn submit(&mut self, spec: JobSpec) -> JobId {
+        self.submit_via(self.leader(), spec)
+    }
+
+    pub(crate) fn submit_via(&mut self, master: MasterId, spec: JobSpec) -> JobId {
+        let request = self.submit_request(spec);
+        match self.request(master, request) {
             Response::Submitted {
                 job,
                 duplicate: false,
@@ -364,10 +402,14 @@ impl ReplicaCluster {
         }
     }
 
-    /// Returns a new UUIDv7 for the current virtual time.
     pub(crate) fn submission_key(&mut self) -> u128 {
         self.next_id += 1;
-        u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.next_id)
+        uuid_v7(self.now_ms, self.next_id)
+    }
+
+    /// Connects the idle node `n{number}`, with `number` as its session id.
+    pub(crate) fn add_node(&mut self, number: u64) {
+        self.connect(number, &format!("n{number}"), FIRST_BOOT, Vec::new());
     }
 
     pub(crate) fn connect(
@@ -387,7 +429,6 @@ impl ReplicaCluster {
         incarnation: u64,
         tasks: Vec<(TaskKey, TaskInventory)>,
     ) {
-        let master = self.leader();
         let events = tasks
             .into_iter()
             .map(|(key, task)| TaskEvent::State(key, task))
@@ -404,25 +445,26 @@ impl ReplicaCluster {
             max_tasks: self.max_tasks,
             machine: 0,
         };
-        self.inputs.push_back((master, input));
+        self.send_to_leader(input);
         self.run(200);
     }
 
+    pub(crate) fn send_to_leader(&mut self, input: Input) {
+        self.inputs.push_back((self.leader(), input));
+    }
+
+    /// Queues an agent's report for the leader.
+    pub(crate) fn queue_events(&mut self, session: u64, events: Vec<TaskEvent>) {
+        self.send_to_leader(agent_report(session, events));
+    }
+
     pub(crate) fn report(&mut self, session: u64, key: TaskKey, task: TaskInventory) {
-        let events = vec![TaskEvent::State(key, task)];
-        let report = AgentReport {
-            full_inventory: false,
-            events,
-        };
-        let master = self.leader();
-        self.inputs
-            .push_back((master, Input::AgentReport { session, report }));
+        self.queue_events(session, vec![TaskEvent::State(key, task)]);
         self.run(100);
     }
 
-    pub(crate) fn job(&mut self, job: JobId) -> berth_types::JobView {
-        let master = self.leader();
-        match self.request(master, Request::GetJob { job }) {
+    pub(crate) fn job(&mut self, job: JobId) -> JobView {
+        match self.call(Request::GetJob { job }) {
             Response::Job(view) => *view,
             other => panic!("{other:?}"),
         }
@@ -430,6 +472,78 @@ impl ReplicaCluster {
 
     pub(crate) fn take_directives(&mut self, session: u64) -> Vec<Directive> {
         self.directives.remove(&session).unwrap_or_default()
+    }
+
+    /// Takes all of a session's directives, and returns their launches.
+    pub(crate) fn take_launches(&mut self, session: u64) -> Vec<LaunchTask> {
+        let directives = self.take_directives(session).into_iter();
+        directives.flat_map(|directive| directive.launch).collect()
+    }
+
+    /// Takes all of a session's directives, and returns the attempts that they stop.
+    pub(crate) fn take_stops(&mut self, session: u64) -> Vec<(JobId, Epoch)> {
+        let directives = self.take_directives(session).into_iter();
+        let stops = directives.flat_map(|directive| directive.stop);
+        stops.map(|stop| (stop.job, stop.through)).collect()
+    }
+}
+
+pub(crate) fn uuid_v7(now_ms: u64, serial: u64) -> u128 {
+    const VERSION_AND_VARIANT: u128 = (7 << 76) | (2 << 62);
+    (u128::from(now_ms) << 80) | VERSION_AND_VARIANT | u128::from(serial)
+}
+
+pub(crate) fn agent_report(session: u64, events: Vec<TaskEvent>) -> Input {
+    let report = AgentReport {
+        full_inventory: false,
+        events,
+    };
+    Input::AgentReport { session, report }
+}
+
+pub(crate) fn cancel_request(job: JobId, user: &str) -> Request {
+    let user = user.into();
+    Request::Cancel { job, user }
+}
+
+pub(crate) fn scale_request(job: JobId, workers: u32) -> Request {
+    Request::Scale {
+        job,
+        group: None,
+        min_workers: workers,
+        max_workers: workers,
+        user: "ada".into(),
+    }
+}
+
+/// Drains a node without evicting its jobs.
+pub(crate) fn drain_request(name: &str, reason: &str) -> Request {
+    Request::SetDrain {
+        name: name.into(),
+        drain: Some(NodeDrain {
+            reason: reason.into(),
+            evict: false,
+        }),
+    }
+}
+
+/// A checkpoint of a job's first attempt.
+pub(crate) fn checkpoint_record(step: u64) -> CheckpointRecord {
+    CheckpointRecord {
+        epoch: Epoch(1),
+        step,
+        path: format!("/data/{step}"),
+        bytes: 9,
+        manifest_sha256: "ab".repeat(32),
+        save_ms: 5,
+    }
+}
+
+pub(crate) fn checkpoint_verified(job: JobId, step: u64) -> TaskEvent {
+    TaskEvent::CheckpointVerified {
+        job,
+        record: checkpoint_record(step),
+        trains_on: false,
     }
 }
 
@@ -488,6 +602,11 @@ pub(crate) fn exit(code: i32) -> TaskInventory {
         node_fault: false,
         usage: None,
     })
+}
+
+/// The exit of a task that SIGTERM ended.
+pub(crate) fn terminated() -> TaskInventory {
+    exit(143)
 }
 
 pub(crate) fn task_key(job: JobId, epoch: u32, rank: u32) -> TaskKey {

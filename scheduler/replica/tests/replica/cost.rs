@@ -15,28 +15,21 @@ use berth_types::{
     TaskProgress,
 };
 
-use crate::cluster::{exit, gang, node, running, task_key};
+use crate::cluster::{TICK_MS, agent_report, exit, gang, node, running, task_key, uuid_v7};
+
+/// The most inputs that the replica gets in one step.
+const BATCH_SIZE: usize = 200;
 
 /// One master with a pool of nodes. Job `n` trains on node `n`, and nine times as many jobs are pending.
 struct BusyCluster {
     replica: Replica,
     now_ms: u64,
     nodes: u64,
-    submitted: u128,
+    submitted: u64,
     /// The policy's next answer.
     bundles: Vec<PlanBundle>,
     view: Option<Box<ClusterSnapshot>>,
     launched: BTreeSet<JobId>,
-}
-
-fn report(session: u64, events: Vec<TaskEvent>) -> Input {
-    Input::AgentReport {
-        session,
-        report: AgentReport {
-            full_inventory: false,
-            events,
-        },
-    }
 }
 
 fn progress(job: u64, step: u64) -> Input {
@@ -45,20 +38,13 @@ fn progress(job: u64, step: u64) -> Input {
         samples: step * 32,
         ..TaskProgress::default()
     };
-    report(
-        job,
-        vec![TaskEvent::Progress {
-            key: task_key(JobId(job), 1, 0),
-            progress,
-        }],
-    )
+    let key = task_key(JobId(job), 1, 0);
+    agent_report(job, vec![TaskEvent::Progress { key, progress }])
 }
 
 fn running_report(node: u64, job: u64) -> Input {
-    report(
-        node,
-        vec![TaskEvent::State(task_key(JobId(job), 1, 0), running())],
-    )
+    let key = task_key(JobId(job), 1, 0);
+    agent_report(node, vec![TaskEvent::State(key, running())])
 }
 
 fn connect(session: u64) -> Input {
@@ -112,15 +98,14 @@ impl BusyCluster {
         let inputs = cluster.apply_effects(effects);
         cluster.feed(inputs);
         cluster.tick(1_000);
-        cluster.feed((1..=nodes).map(connect).collect());
+
+        cluster.feed((1..=nodes).map(connect));
         cluster.submit(10 * nodes);
-        (1..=nodes).for_each(|job| cluster.place(job, job));
+        for job in 1..=nodes {
+            cluster.place(job, job);
+        }
         cluster.tick(1_000);
-        cluster.feed(
-            (1..=nodes)
-                .flat_map(|job| [running_report(job, job), progress(job, 1)])
-                .collect(),
-        );
+        cluster.feed((1..=nodes).flat_map(|job| [running_report(job, job), progress(job, 1)]));
         for _ in 0..4 {
             cluster.heartbeats();
             cluster.tick(1_000);
@@ -128,9 +113,10 @@ impl BusyCluster {
         cluster
     }
 
-    fn feed(&mut self, mut inputs: VecDeque<Input>) {
+    fn feed(&mut self, inputs: impl IntoIterator<Item = Input>) {
+        let mut inputs = VecDeque::from_iter(inputs);
         while !inputs.is_empty() {
-            let mut batch: VecDeque<Input> = inputs.drain(..inputs.len().min(200)).collect();
+            let mut batch: VecDeque<Input> = inputs.drain(..inputs.len().min(BATCH_SIZE)).collect();
             while !batch.is_empty() {
                 let mut effects: Vec<Effect> = Vec::new();
                 self.replica.step_all(self.now_ms, batch, &mut effects);
@@ -162,18 +148,14 @@ impl BusyCluster {
     }
 
     fn tick(&mut self, ms: u64) {
-        for _ in 0..ms / 20 {
-            self.now_ms += 20;
-            self.feed([Input::Tick].into());
+        for _ in 0..ms / TICK_MS {
+            self.now_ms += TICK_MS;
+            self.feed([Input::Tick]);
         }
     }
 
     fn heartbeats(&mut self) {
-        self.feed(
-            (1..=self.nodes)
-                .map(|node| report(node, Vec::new()))
-                .collect(),
-        );
+        self.feed((1..=self.nodes).map(|node| agent_report(node, Vec::new())));
     }
 
     fn submit(&mut self, jobs: u64) {
@@ -181,18 +163,15 @@ impl BusyCluster {
             time_limit_ms: 3_600_000,
             ..gang(1)
         });
-        let inputs = (0..jobs).map(|id| {
+        let mut inputs = Vec::new();
+        for id in 0..jobs {
             self.submitted += 1;
-            let key = u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | self.submitted;
-            Input::Request {
-                id,
-                request: Request::Submit {
-                    key,
-                    spec: Arc::clone(&spec),
-                },
-            }
-        });
-        let inputs = inputs.collect();
+            let request = Request::Submit {
+                key: uuid_v7(self.now_ms, self.submitted),
+                spec: Arc::clone(&spec),
+            };
+            inputs.push(Input::Request { id, request });
+        }
         self.feed(inputs);
     }
 
@@ -233,14 +212,9 @@ impl BusyCluster {
     fn replace_job(&mut self) {
         let next = self.nodes + 1;
         self.place(next, 1);
-        self.feed(
-            [report(
-                1,
-                vec![TaskEvent::State(task_key(JobId(1), 1, 0), exit(0))],
-            )]
-            .into(),
-        );
-        self.feed([running_report(1, next)].into());
+        let ended = TaskEvent::State(task_key(JobId(1), 1, 0), exit(0));
+        self.feed([agent_report(1, vec![ended])]);
+        self.feed([running_report(1, next)]);
         self.tick(200);
         assert!(self.launched.contains(&JobId(next)));
     }
@@ -258,14 +232,9 @@ fn visit_counts(nodes: u64) -> [u64; 3] {
         cluster.count_visits(BusyCluster::replace_job),
     ];
     let state = cluster.replica.state();
-    assert_eq!(
-        (
-            state.active.len() as u64,
-            state.pending.len() as u64,
-            state.finished
-        ),
-        (nodes, 9 * nodes, 1)
-    );
+    assert_eq!(state.active.len() as u64, nodes);
+    assert_eq!(state.pending.len() as u64, 9 * nodes);
+    assert_eq!(state.finished, 1);
     assert_eq!(u64::from(state.index.nodes.ready), nodes);
     state.check().unwrap();
     counts
@@ -286,10 +255,11 @@ fn only_estimates_of_changed_jobs_are_replaced() {
     let before = cluster.view.take().unwrap().estimates;
     cluster.tick(1_000);
     assert!(cluster.view.take().unwrap().estimates.ptr_eq(&before));
-    cluster.feed([progress(2, 2)].into());
+    cluster.feed([progress(2, 2)]);
     cluster.replace_job();
     let after = cluster.view.take().unwrap().estimates;
-    let shared =
-        [1, 2, 3, 4].map(|job| Some(Arc::ptr_eq(&before[&JobId(job)], after.get(&JobId(job))?)));
-    assert_eq!(shared, [None, Some(false), Some(true), Some(true)]);
+    let is_shared = |job| Arc::ptr_eq(&before[&JobId(job)], &after[&JobId(job)]);
+    assert!(before.contains_key(&JobId(1)) && !after.contains_key(&JobId(1)));
+    assert!(!is_shared(2), "job 2 reported progress");
+    assert!(is_shared(3) && is_shared(4));
 }

@@ -1,9 +1,8 @@
 //! Tests of leadership while a master's disk hangs.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use berth_api::{Request, Response};
+use berth_api::Response;
 
 use crate::cluster::{ReplicaCluster, gang};
 
@@ -13,11 +12,7 @@ fn leader_with_hung_disk_hands_over_and_later_catches_up() {
     let leader = cluster.leader();
     let follower = cluster.follower();
     cluster.hung_disk = Some((leader, VecDeque::new()));
-    let key = cluster.submission_key();
-    let submit = Request::Submit {
-        key,
-        spec: Arc::new(gang(1)),
-    };
+    let submit = cluster.submit_request(gang(1));
     let calls = [leader, follower].map(|master| cluster.send_request(master, submit.clone()));
     cluster.run(1_700);
     assert_ne!(cluster.leader(), leader);
@@ -27,6 +22,7 @@ fn leader_with_hung_disk_hands_over_and_later_catches_up() {
     });
     assert_eq!(jobs[0], jobs[1]);
     assert!(cluster.replicas[&leader].disk_stalled_ms().is_some());
+
     cluster.resume_disk();
     cluster.run(500);
     let state = cluster.replicas[&leader].state();
@@ -39,9 +35,8 @@ fn single_master_resumes_when_its_disk_recovers() {
     let mut cluster = ReplicaCluster::new(1);
     let leader = cluster.leader();
     cluster.hung_disk = Some((leader, VecDeque::new()));
-    let key = cluster.submission_key();
-    let spec = Arc::new(gang(1));
-    let call = cluster.send_request(leader, Request::Submit { key, spec });
+    let submit = cluster.submit_request(gang(1));
+    let call = cluster.send_request(leader, submit.clone());
     cluster.run(3_000);
     assert!(!cluster.replies.contains_key(&call));
     cluster.run(6_000);
@@ -49,8 +44,8 @@ fn single_master_resumes_when_its_disk_recovers() {
         Some(Response::Error(error)) => assert_eq!(error.reason, "DISK_TAKES_NOTHING"),
         other => panic!("{other:?}"),
     }
-    let spec = Arc::new(gang(1));
-    let call = cluster.send_request(leader, Request::Submit { key, spec });
+
+    let call = cluster.send_request(leader, submit);
     cluster.resume_disk();
     cluster.run(100);
     let reply = cluster.replies.remove(&call);

@@ -4,12 +4,16 @@ use berth_types::{AttemptEnd, Rank, TaskExit, TaskInventory};
 
 use crate::cluster::{ReplicaCluster, gang, running, task_key};
 
+const SIGKILL_CODE: i32 = 137;
+const SIGTERM_CODE: i32 = 143;
+const NEVER_STARTED_CODE: i32 = -1;
+
 /// Fails rank 1, then reports the given exit for rank 0 with an earlier timestamp.
-fn blamed_rank(has_started: bool, code: i32, reason: &str) -> Rank {
+fn blamed_rank(code: i32, reason: &str) -> Rank {
     let mut cluster = ReplicaCluster::new(1);
-    cluster.connect(1, "n1", 7, Vec::new());
-    let job = cluster.submit(cluster.leader(), gang(2));
-    if has_started {
+    cluster.add_node(1);
+    let job = cluster.submit(gang(2));
+    if code != NEVER_STARTED_CODE {
         cluster.report(1, task_key(job, 1, 0), running());
     }
     cluster.report(1, task_key(job, 1, 1), running());
@@ -32,17 +36,17 @@ fn blamed_rank(has_started: bool, code: i32, reason: &str) -> Rank {
 
 #[test]
 fn earliest_exit_is_blamed_unless_scheduler_stopped_that_rank() {
-    assert_eq!(blamed_rank(true, 137, ""), Rank(0));
-    assert_eq!(blamed_rank(true, 137, TaskExit::STOPPED), Rank(1));
+    assert_eq!(blamed_rank(SIGKILL_CODE, ""), Rank(0));
+    assert_eq!(blamed_rank(SIGKILL_CODE, TaskExit::STOPPED), Rank(1));
 }
 
 #[test]
 fn rank_stopped_before_start_is_not_blamed() {
     let reason = format!("never started: {}", TaskExit::STOPPED);
-    assert_eq!(blamed_rank(false, -1, &reason), Rank(1));
+    assert_eq!(blamed_rank(NEVER_STARTED_CODE, &reason), Rank(1));
 }
 
 #[test]
 fn rank_is_not_blamed_for_sigterm_forgotten_by_restarted_agent() {
-    assert_eq!(blamed_rank(true, 143, ""), Rank(1));
+    assert_eq!(blamed_rank(SIGTERM_CODE, ""), Rank(1));
 }

@@ -1,11 +1,10 @@
 //! Tests of calls that a master forwards to the leader right after it has started.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_raft::RecoveredLog;
-use berth_replica::{Effect, Input, PeerMessage, Replica, ReplicaConfig};
+use berth_replica::{Effect, Input, PeerMessage, ReplicaConfig};
 use berth_types::{DependencyKind, JobDependency, JobId, MasterId, MasterInfo};
 
 use crate::cluster::{ReplicaCluster, gang};
@@ -31,10 +30,8 @@ fn start_joiner(cluster: &mut ReplicaCluster, proposer: u64) {
         proposer,
         ..ReplicaConfig::default()
     };
-    let (replica, effects) = Replica::new(config, RecoveredLog::default()).unwrap();
-    cluster.replicas.insert(JOINER, replica);
     cluster.hung_disk = Some((JOINER, VecDeque::new()));
-    cluster.apply_effects(JOINER, effects);
+    cluster.start_master(config, RecoveredLog::default());
     cluster.run(400);
     assert_eq!(cluster.replicas[&JOINER].state().cluster_id, 0);
 }
@@ -58,7 +55,8 @@ fn delayed_forward(cluster: &mut ReplicaCluster, id: u64, job: JobId) -> Vec<Eff
 #[test]
 fn reply_to_call_from_before_restart_reaches_no_other_client() {
     let mut cluster = cluster_with_joiner();
-    let [first, second] = [1, 2].map(|workers| cluster.submit(cluster.leader(), gang(workers)));
+    let first = cluster.submit(gang(1));
+    let second = cluster.submit(gang(2));
     let before = delayed_forward(&mut cluster, 100, first);
     start_joiner(&mut cluster, 0x5555_6666_7777_8888);
     let after = delayed_forward(&mut cluster, 200, second);
@@ -76,16 +74,14 @@ fn reply_to_call_from_before_restart_reaches_no_other_client() {
 #[test]
 fn job_forwarded_by_newly_joined_master_keeps_its_dependencies() {
     let mut cluster = cluster_with_joiner();
-    let job = cluster.submit(cluster.leader(), gang(1));
+    let job = cluster.submit(gang(1));
     let after = [JobDependency {
         job,
         when: DependencyKind::Ok,
     }];
     let mut spec = gang(1);
     spec.starts.after = after.to_vec();
-    let key = cluster.submission_key();
-    let spec = Arc::new(spec);
-    let call = cluster.send_request(JOINER, Request::Submit { key, spec });
+    let call = cluster.send_submission(JOINER, spec);
     cluster.run(200);
     cluster.resume_disk();
     cluster.run(2_000);

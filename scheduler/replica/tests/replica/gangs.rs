@@ -6,7 +6,7 @@ use std::sync::Arc;
 use berth_agent_protocol::{LEGACY_MAX_TASKS, LaunchTask};
 use berth_types::{GpuInfo, JobSpec, JobState, NodeSpec};
 
-use crate::cluster::{ReplicaCluster, exit, gang, node, running, task_key};
+use crate::cluster::{FIRST_BOOT, ReplicaCluster, exit, gang, node, running, task_key, terminated};
 
 const NODES: u64 = 8;
 const GPUS: u16 = 256;
@@ -32,38 +32,32 @@ fn gang_without_gpus(workers: u32) -> JobSpec {
     spec
 }
 
-fn take_launches(cluster: &mut ReplicaCluster, session: u64) -> Vec<LaunchTask> {
-    let directives = cluster.take_directives(session);
-    directives
-        .into_iter()
-        .flat_map(|directive| directive.launch)
-        .collect()
-}
-
 #[test]
 fn large_gang_launches_have_correct_ranks_and_share_common_data() {
     let mut cluster = ReplicaCluster::new(1);
-    let leader = cluster.leader();
     for session in 1..=NODES {
-        cluster.connect_as(session, large_node(&format!("n{session}")), 7, Vec::new());
+        cluster.connect_as(
+            session,
+            large_node(&format!("n{session}")),
+            FIRST_BOOT,
+            Vec::new(),
+        );
     }
     let mut spec = gang(WORKERS);
     spec.env.insert("LARGE".into(), "x".repeat(20 << 10));
-    let job = cluster.submit(leader, spec);
+    let job = cluster.submit(spec);
     let mut node_ranks = BTreeMap::new();
     let mut first: Option<LaunchTask> = None;
     for session in 1..=NODES {
-        let tasks = take_launches(&mut cluster, session);
+        let tasks = cluster.take_launches(session);
         assert_eq!(tasks.len(), usize::from(GPUS));
         for (local_rank, task) in (0..).zip(tasks) {
             let node_name = task.node_names[task.node_rank as usize].clone();
             assert_eq!(node_name, format!("n{session}"));
-            assert_eq!(
-                (task.local_rank, task.local_world_size),
-                (local_rank, u32::from(GPUS))
-            );
+            assert_eq!(task.local_rank, local_rank);
+            assert_eq!(task.local_world_size, u32::from(GPUS));
             let first = first.get_or_insert_with(|| task.clone());
-            assert!(Arc::ptr_eq(&first.env, &task.env), "one environment");
+            assert!(Arc::ptr_eq(&first.env, &task.env), "env is shared");
             assert!(Arc::ptr_eq(&first.node_names, &task.node_names));
             node_ranks.insert(task.key.rank.0, task.node_rank);
         }
@@ -80,35 +74,33 @@ fn large_gang_launches_have_correct_ranks_and_share_common_data() {
 #[test]
 fn node_runs_thousands_of_tasks() {
     let mut cluster = ReplicaCluster::new(1);
-    let leader = cluster.leader();
     let mut spec = node("n1");
     spec.millicpu = 1_000_000;
-    cluster.connect_as(1, spec, 7, Vec::new());
+    cluster.connect_as(1, spec, FIRST_BOOT, Vec::new());
     let workers = LEGACY_MAX_TASKS + 1;
-    let job = cluster.submit(leader, gang_without_gpus(workers));
-    assert_eq!(take_launches(&mut cluster, 1).len(), workers as usize);
+    let job = cluster.submit(gang_without_gpus(workers));
+    assert_eq!(cluster.take_launches(1).len(), workers as usize);
     for rank in 0..3 {
         cluster.report(1, task_key(job, 1, rank), running());
         cluster.report(1, task_key(job, 1, rank), exit(0));
     }
-    assert!(take_launches(&mut cluster, 1).is_empty(), "told once");
+    assert!(cluster.take_launches(1).is_empty(), "no duplicates");
 }
 
 /// The agent would silently ignore launches beyond its limit.
 #[test]
 fn launches_respect_agent_task_limit() {
     let mut cluster = ReplicaCluster::new(1);
-    let leader = cluster.leader();
     cluster.max_tasks = 5;
-    cluster.connect(1, "n1", 7, Vec::new());
-    let job = cluster.submit(leader, gang_without_gpus(6));
-    assert_eq!(take_launches(&mut cluster, 1).len(), 5);
+    cluster.add_node(1);
+    let job = cluster.submit(gang_without_gpus(6));
+    assert_eq!(cluster.take_launches(1).len(), 5);
     cluster.run(100);
     for rank in 0..5 {
-        cluster.report(1, task_key(job, 1, rank), exit(143));
+        cluster.report(1, task_key(job, 1, rank), terminated());
     }
     let past = cluster.job(job).past;
-    let attempt = format!("{:?}", past.first().expect("the first attempt is over"));
+    let attempt = format!("{:?}", past[0]);
     assert!(
         attempt.contains("its agent holds 5 tasks at most"),
         "{attempt}"

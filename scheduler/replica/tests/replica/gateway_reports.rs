@@ -1,15 +1,15 @@
 //! Tests of how the leader acts on gateway reports: restarts, rollbacks, released replicas and usage.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use berth_agent_protocol::{AgentReport, TaskEvent};
+use berth_agent_protocol::TaskEvent;
 use berth_api::gateway::{BucketStats, RequestCounts};
 use berth_api::{GatewayReport, Request, Response};
-use berth_replica::Input;
 use berth_types::gateway::{KeyUsage, ReplicaEndpoint, TokenCounts};
 use berth_types::{JobId, JobSpec, ProbeStatus, ServiceName, ServiceSpec};
 
-use crate::cluster::{ReplicaCluster, gang, task_key};
+use crate::cluster::{ReplicaCluster, gang, scale_request, task_key};
 
 /// A cluster of four GPUs with one gateway.
 struct GatewayFixture {
@@ -39,6 +39,14 @@ fn fails(endpoint: &mut ReplicaEndpoint) {
     endpoint.ejections = 3;
 }
 
+fn fails_if(is_broken: bool, endpoint: &mut ReplicaEndpoint) {
+    if is_broken {
+        fails(endpoint);
+    } else {
+        succeeds(endpoint);
+    }
+}
+
 impl GatewayFixture {
     fn new() -> Self {
         Self {
@@ -51,10 +59,10 @@ impl GatewayFixture {
         }
     }
 
-    fn submit(&mut self, name: &str, (min_replicas, max_replicas): (u32, u32), gpus: u32) -> JobId {
+    fn submit(&mut self, name: &str, replicas: RangeInclusive<u32>, gpus: u32) -> JobId {
         let service = ServiceSpec {
-            min_replicas,
-            max_replicas,
+            min_replicas: *replicas.start(),
+            max_replicas: *replicas.end(),
             files_digest: self.files_digest,
             ..ServiceSpec::default()
         };
@@ -64,7 +72,7 @@ impl GatewayFixture {
             ..gang(1)
         };
         spec.groups[0].resources.milligpu = 1_000 * gpus;
-        self.cluster.submit(self.cluster.leader(), spec)
+        self.cluster.submit(spec)
     }
 
     fn report(&mut self, report: GatewayReport) {
@@ -74,9 +82,7 @@ impl GatewayFixture {
             serial: self.serial,
             ..report
         };
-        let response = self
-            .cluster
-            .request(self.cluster.leader(), Request::Route(report.into()));
+        let response = self.cluster.call(Request::Route(report.into()));
         let Response::Routes(routes) = response else {
             panic!("{response:?}")
         };
@@ -114,18 +120,8 @@ impl GatewayFixture {
     /// Reports a probe's verdict on the first replica.
     fn report_probe(&mut self, readiness: ProbeStatus) {
         for session in [1, 2] {
-            let events = vec![TaskEvent::Readiness(
-                task_key(JobId(2), 1, 0),
-                readiness.clone(),
-            )];
-            let report = AgentReport {
-                full_inventory: false,
-                events,
-            };
-            let leader = self.cluster.leader();
-            self.cluster
-                .inputs
-                .push_back((leader, Input::AgentReport { session, report }));
+            let event = TaskEvent::Readiness(task_key(JobId(2), 1, 0), readiness.clone());
+            self.cluster.queue_events(session, vec![event]);
         }
         self.cluster.run(100);
     }
@@ -142,7 +138,7 @@ impl GatewayFixture {
 #[test]
 fn failing_replica_is_restarted_unless_all_replicas_fail() {
     let mut fixture = GatewayFixture::new();
-    let service = fixture.submit("chat", (3, 3), 1);
+    let service = fixture.submit("chat", 3..=3, 1);
     fixture.advance(3, succeeds);
     fixture.advance(20, fails);
     assert_eq!(fixture.ready(), [(2, 1), (3, 1), (4, 1)]);
@@ -153,11 +149,7 @@ fn failing_replica_is_restarted_unless_all_replicas_fail() {
     );
     fixture.advance(5, succeeds);
     fixture.advance(10, |endpoint| {
-        if (endpoint.job.0, endpoint.epoch.0) == (3, 1) {
-            fails(endpoint)
-        } else {
-            succeeds(endpoint)
-        }
+        fails_if((endpoint.job.0, endpoint.epoch.0) == (3, 1), endpoint);
     });
     assert_eq!(fixture.ready(), [(2, 1), (3, 2), (4, 1)]);
 }
@@ -166,10 +158,11 @@ fn failing_replica_is_restarted_unless_all_replicas_fail() {
 fn unresponsive_service_gets_one_new_replica() {
     for (count, expected) in [(1, &[(3, 1)][..]), (2, &[(3, 1), (4, 1)])] {
         let mut fixture = GatewayFixture::new();
-        fixture.submit("chat", (count, count), 1);
+        fixture.submit("chat", count..=count, 1);
         fixture.advance(3, succeeds);
         fixture.advance(30, |endpoint| {
-            (endpoint.failed, endpoint.ejections) = (1, 6)
+            endpoint.failed = 1;
+            endpoint.ejections = 6;
         });
         assert_eq!(fixture.ready(), expected);
     }
@@ -178,23 +171,17 @@ fn unresponsive_service_gets_one_new_replica() {
 #[test]
 fn ready_version_that_fails_requests_is_rolled_back() {
     let mut fixture = GatewayFixture::new();
-    fixture.submit("chat", (1, 1), 1);
+    fixture.submit("chat", 1..=1, 1);
     fixture.advance(3, succeeds);
-    let broken = fixture.submit("chat", (1, 1), 1);
-    fixture.advance(10, |endpoint| {
-        if endpoint.job > broken {
-            fails(endpoint)
-        } else {
-            succeeds(endpoint)
-        }
-    });
+    let broken = fixture.submit("chat", 1..=1, 1);
+    fixture.advance(10, |endpoint| fails_if(endpoint.job > broken, endpoint));
     assert_eq!(fixture.ready(), [(2, 1)]);
     assert!(fixture.cluster.state().job(broken).is_none());
 
     // A version that answers requests takes over, and so does one that receives none.
-    for has_requests in [true, false] {
-        let next = fixture.submit("chat", (1, 1), 1);
-        fixture.advance(if has_requests { 8 } else { 310 }, |endpoint| {
+    for (has_requests, seconds) in [(true, 8), (false, 310)] {
+        let next = fixture.submit("chat", 1..=1, 1);
+        fixture.advance(seconds, |endpoint| {
             endpoint.succeeded = u32::from(has_requests || endpoint.job < next)
         });
         assert_eq!(fixture.ready(), [(next.0 + 1, 1)]);
@@ -203,11 +190,11 @@ fn ready_version_that_fails_requests_is_rolled_back() {
 
 #[test]
 fn replica_too_busy_for_its_probe_finishes_its_request_first() {
-    for recovers in [true, false] {
+    for (recovers, final_epoch) in [(true, 1), (false, 2)] {
         let mut fixture = GatewayFixture::new();
-        fixture.submit("chat", (1, 1), 2);
+        fixture.submit("chat", 1..=1, 2);
         // Occupy the remaining GPUs, so that no successor can start.
-        fixture.cluster.submit(fixture.cluster.leader(), gang(2));
+        fixture.cluster.submit(gang(2));
         fixture.advance(6, |endpoint| endpoint.open = 1);
         let busy = fixture.endpoints.clone();
         fixture.report_probe(ProbeStatus::Dead("no answer".into()));
@@ -215,32 +202,32 @@ fn replica_too_busy_for_its_probe_finishes_its_request_first() {
             fixture.endpoints.clone_from(&busy);
             fixture.advance(1, |endpoint| endpoint.open = 1);
         }
-        assert!(fixture.ready().is_empty() && fixture.cluster.job(JobId(2)).past.is_empty());
+        assert!(fixture.ready().is_empty());
+        assert!(fixture.cluster.job(JobId(2)).past.is_empty());
         if recovers {
             fixture.report_probe(ProbeStatus::Ready(Vec::new()));
         }
         fixture.advance(20, |_| ());
-        assert_eq!(fixture.ready(), [(2, if recovers { 1 } else { 2 })]);
+        assert_eq!(fixture.ready(), [(2, final_epoch)]);
     }
 }
 
 #[test]
 fn only_idle_replica_above_minimum_yields_gpus_to_service_with_queued_requests() {
     let mut fixture = GatewayFixture::new();
-    fixture.submit("kept", (1, 1), 2);
-    let spare = fixture.submit("spare", (0, 1), 2);
+    fixture.submit("kept", 1..=1, 2);
+    let spare = fixture.submit("spare", 0..=1, 2);
     fixture.advance(2, |_| ());
-    let in_demand = fixture.submit("asked", (0, 1), 1);
+    let in_demand = fixture.submit("asked", 0..=1, 1);
     fixture.advance(10, |_| ());
-    assert_eq!(fixture.ready(), [(2, 1), (4, 1)], "nobody asks yet");
-    fixture.advance(1, |endpoint| {
-        endpoint.open = u32::from(endpoint.job > spare)
-    });
+    assert_eq!(fixture.ready(), [(2, 1), (4, 1)], "no request is queued");
+    let keep_spare_busy = |endpoint: &mut ReplicaEndpoint| {
+        endpoint.open = if endpoint.job > spare { 1 } else { 0 };
+    };
+    fixture.advance(1, keep_spare_busy);
     fixture.queued_service = Some("asked");
-    fixture.advance(10, |endpoint| {
-        endpoint.open = u32::from(endpoint.job > spare)
-    });
-    assert_eq!(fixture.ready(), [(2, 1), (4, 1)], "it is in use");
+    fixture.advance(10, keep_spare_busy);
+    assert_eq!(fixture.ready(), [(2, 1), (4, 1)], "the spare is busy");
     fixture.advance(10, |_| ());
     assert_eq!(fixture.ready(), [(in_demand.0 + 1, 1), (2, 1)]);
     assert_eq!(fixture.cluster.job(spare).service.unwrap().desired, 0);
@@ -267,10 +254,7 @@ fn repeated_usage_batch_counts_once() {
         });
     }
     fixture.cluster.run_agents(12);
-    let response = fixture.cluster.request(
-        fixture.cluster.leader(),
-        Request::Report { last_ms: 3_600_000 },
-    );
+    let response = fixture.cluster.call(Request::Report { last_ms: 3_600_000 });
     let Response::Report(report) = response else {
         panic!("{response:?}")
     };
@@ -280,7 +264,7 @@ fn repeated_usage_batch_counts_once() {
 #[test]
 fn frozen_replica_gets_successor_while_its_request_is_open() {
     let mut fixture = GatewayFixture::new();
-    let service = fixture.submit("chat", (1, 1), 1);
+    let service = fixture.submit("chat", 1..=1, 1);
     fixture.advance(6, |endpoint| endpoint.open = 1);
     let endpoints = vec![ReplicaEndpoint {
         open: 1,
@@ -297,7 +281,7 @@ fn frozen_replica_gets_successor_while_its_request_is_open() {
     assert_eq!(fixture.ready(), [(3, 1)]);
     assert!(
         fixture.cluster.job(JobId(2)).past.is_empty(),
-        "it may still answer"
+        "the frozen replica should keep running"
     );
     fixture.advance(10, |_| ());
     assert!(fixture.cluster.state().job(JobId(2)).is_none());
@@ -319,25 +303,19 @@ fn update_on_full_cluster_releases_only_spare_replicas() {
             late: 0,
             busy_us: u64::from(old) * request_ms * 1_000,
         });
-        fixture.submit("chat", (old, old), 1);
+        fixture.submit("chat", old..=old, 1);
         fixture.advance(45, succeeds);
-        let update = fixture.submit("chat", (new, new), 1);
+        let update = fixture.submit("chat", new..=new, 1);
         for _ in 0..45 {
             fixture.advance(1, succeeds);
             let ready = fixture.ready();
             let min_ready = if completes { 2 } else { old };
             assert!(ready.len() as u32 >= min_ready, "{old} to {new}: {ready:?}");
         }
-        let updated = fixture
-            .ready()
-            .iter()
-            .filter(|(job, _)| *job > update.0)
-            .count();
-        assert_eq!(
-            updated as u32,
-            if completes { new } else { 0 },
-            "{old} {new} {request_ms}"
-        );
+        let ready = fixture.ready();
+        let updated = ready.iter().filter(|(job, _)| *job > update.0).count();
+        let expected = if completes { new } else { 0 };
+        assert_eq!(updated as u32, expected, "{old} {new} {request_ms}");
     }
 }
 
@@ -345,19 +323,13 @@ fn update_on_full_cluster_releases_only_spare_replicas() {
 fn unchanged_spec_replaces_replicas_even_after_scaling() {
     let mut fixture = GatewayFixture::new();
     fixture.files_digest = Some(7);
-    fixture.submit("chat", (1, 1), 1);
+    fixture.submit("chat", 1..=1, 1);
     fixture.advance(3, succeeds);
-    let job = fixture.submit("chat", (2, 2), 1);
-    fixture.cluster.expect_done(Request::Scale {
-        job,
-        group: None,
-        min_workers: 3,
-        max_workers: 3,
-        user: "ada".into(),
-    });
+    let job = fixture.submit("chat", 2..=2, 1);
+    fixture.cluster.expect_done(scale_request(job, 3));
     fixture.advance(3, succeeds);
     assert_eq!(fixture.ready(), [(2, 1), (4, 1), (5, 1)]);
-    fixture.submit("chat", (2, 2), 1);
+    fixture.submit("chat", 2..=2, 1);
     fixture.advance(15, succeeds);
     assert_eq!(fixture.ready(), [(7, 1), (8, 1)]);
 }

@@ -1,11 +1,10 @@
 //! Tests of how the leader acts on the agents' GPU telemetry.
 
-use berth_agent_protocol::{AgentReport, TaskEvent};
+use berth_agent_protocol::TaskEvent;
 use berth_api::{Request, Response};
-use berth_replica::Input;
 use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthStage, JobState, NodeView};
 
-use crate::cluster::{ReplicaCluster, exit, gang, node, running, task_key};
+use crate::cluster::{FIRST_BOOT, ReplicaCluster, gang, node, running, task_key, terminated};
 
 fn healthy_digest(gpu: u16) -> GpuDigest {
     GpuDigest {
@@ -17,21 +16,13 @@ fn healthy_digest(gpu: u16) -> GpuDigest {
 }
 
 fn report_digests(cluster: &mut ReplicaCluster, session: u64, digests: Vec<GpuDigest>) {
-    let report = AgentReport {
-        full_inventory: false,
-        events: vec![TaskEvent::Gpu(GpuEvent::Digests(digests))],
-    };
-    let master = cluster.leader();
-    cluster
-        .inputs
-        .push_back((master, Input::AgentReport { session, report }));
+    cluster.queue_events(session, vec![TaskEvent::Gpu(GpuEvent::Digests(digests))]);
     cluster.run(200);
 }
 
 fn node_view(cluster: &mut ReplicaCluster, name: &str) -> NodeView {
-    let master = cluster.leader();
     let name = name.to_owned();
-    match cluster.request(master, Request::GetNode { name }) {
+    match cluster.call(Request::GetNode { name }) {
         Response::Nodes(mut views) => views.remove(0),
         other => panic!("{other:?}"),
     }
@@ -40,7 +31,7 @@ fn node_view(cluster: &mut ReplicaCluster, name: &str) -> NodeView {
 #[test]
 fn telemetry_of_removed_gpus_is_dropped() {
     let mut cluster = ReplicaCluster::new(1);
-    cluster.connect(1, "n1", 7, Vec::new());
+    cluster.add_node(1);
     report_digests(&mut cluster, 1, vec![healthy_digest(0), healthy_digest(1)]);
     assert_eq!(
         node_view(&mut cluster, "n1").telemetry,
@@ -48,14 +39,14 @@ fn telemetry_of_removed_gpus_is_dropped() {
     );
     let mut smaller = node("n1");
     smaller.gpus.truncate(1);
-    cluster.connect_as(2, smaller, 7, Vec::new());
+    cluster.connect_as(2, smaller, FIRST_BOOT, Vec::new());
     assert_eq!(node_view(&mut cluster, "n1").telemetry, [healthy_digest(0)]);
 }
 
 #[test]
 fn gpu_occupied_by_foreign_process_is_quarantined_until_free() {
     let mut cluster = ReplicaCluster::new(1);
-    cluster.connect(1, "n1", 7, Vec::new());
+    cluster.add_node(1);
     let reason = "has its memory held by process 7, python";
     let occupied = GpuDigest {
         occupied: Some(reason.into()),
@@ -68,10 +59,11 @@ fn gpu_occupied_by_foreign_process_is_quarantined_until_free() {
     let gpu = health.iter().find(|entry| entry.gpu == Some(1)).unwrap();
     assert_eq!((gpu.stage, gpu.by_hand), (HealthStage::Quarantined, false));
     let evidence: Vec<&str> = gpu.evidence.iter().map(|note| note.text.as_str()).collect();
-    assert_eq!(evidence, [reason], "told once");
-    let leader = cluster.leader();
-    let job = cluster.submit(leader, gang(2));
+    assert_eq!(evidence, [reason], "no duplicates");
+    let job = cluster.submit(gang(2));
     assert_eq!(cluster.job(job).state, JobState::Pending);
+
+    // One reading is not enough: the GPU must stay free for a while.
     let free = |at_ms| GpuDigest {
         at_ms,
         ..healthy_digest(1)
@@ -79,7 +71,7 @@ fn gpu_occupied_by_foreign_process_is_quarantined_until_free() {
     let at_ms = healthy_digest(1).at_ms;
     report_digests(&mut cluster, 1, vec![free(at_ms)]);
     cluster.run(400);
-    assert_eq!(cluster.job(job).state, JobState::Pending, "perhaps");
+    assert_eq!(cluster.job(job).state, JobState::Pending);
     report_digests(&mut cluster, 1, vec![free(at_ms + 15_000)]);
     cluster.run(400);
     assert_ne!(cluster.job(job).state, JobState::Pending);
@@ -91,7 +83,7 @@ fn health_after_advice(
     recovery_action: u64,
 ) -> (HealthStage, Vec<String>) {
     let mut cluster = ReplicaCluster::new(1);
-    cluster.connect(1, "n1", 7, Vec::new());
+    cluster.add_node(1);
     let digest = GpuDigest {
         condition,
         recovery_action: Some(recovery_action),
@@ -101,11 +93,11 @@ fn health_after_advice(
         report_digests(&mut cluster, 1, vec![healthy_digest(0), digest.clone()]);
     }
     let health = node_view(&mut cluster, "n1").health;
-    let gpu = health.into_iter().find(|entry| entry.gpu == Some(1));
-    gpu.map_or_else(Default::default, |gpu| {
-        let evidence = gpu.evidence.into_iter().map(|note| note.text);
-        (gpu.stage, evidence.collect())
-    })
+    let Some(gpu) = health.into_iter().find(|entry| entry.gpu == Some(1)) else {
+        return (HealthStage::default(), Vec::new());
+    };
+    let evidence = gpu.evidence.into_iter().map(|note| note.text);
+    (gpu.stage, evidence.collect())
 }
 
 #[test]
@@ -136,37 +128,20 @@ fn driver_recovery_advice_is_followed_and_reported() {
 #[test]
 fn job_leaves_gpu_within_a_second_of_fatal_xid() {
     let mut cluster = ReplicaCluster::new(1);
-    cluster.connect(1, "n1", 7, Vec::new());
-    let job = cluster.submit(cluster.leader(), gang(1));
+    cluster.add_node(1);
+    let job = cluster.submit(gang(1));
     cluster.report(1, task_key(job, 1, 0), running());
-    let launched_on = |cluster: &mut ReplicaCluster| {
-        let mut launches = cluster
-            .take_directives(1)
-            .into_iter()
-            .flat_map(|directive| directive.launch);
-        launches.next().expect("a launch").gpus[0].gpu
-    };
+    let launched_on = |cluster: &mut ReplicaCluster| cluster.take_launches(1)[0].gpus[0].gpu;
     let gpu = launched_on(&mut cluster);
     let events = vec![TaskEvent::Gpu(GpuEvent::Xid {
         gpu,
         xid: 79,
         at_ms: cluster.now_ms,
     })];
-    let report = AgentReport {
-        full_inventory: false,
-        events,
-    };
-    cluster
-        .inputs
-        .push_back((cluster.leader(), Input::AgentReport { session: 1, report }));
+    cluster.queue_events(1, events);
     cluster.run(400);
-    assert!(
-        cluster
-            .take_directives(1)
-            .iter()
-            .any(|directive| !directive.stop.is_empty())
-    );
-    cluster.report(1, task_key(job, 1, 0), exit(143));
+    assert!(!cluster.take_stops(1).is_empty());
+    cluster.report(1, task_key(job, 1, 0), terminated());
     cluster.run(500);
     assert_ne!(launched_on(&mut cluster), gpu);
 }

@@ -1,10 +1,9 @@
 //! Tests of jobs that combine a gang with independent helper tasks: launch parameters, and the loss of a helper.
 
-use berth_agent_protocol::{AgentReport, LaunchTask};
-use berth_replica::Input;
+use berth_agent_protocol::LaunchTask;
 use berth_types::{GroupSpec, JobSpec};
 
-use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
+use crate::cluster::{ReplicaCluster, exit, gang, running, task_key, terminated};
 
 /// Returns a job of `helpers` serving tasks, followed by a gang of `workers`. The job ends with the gang.
 fn gang_with_helpers(helpers: u32, workers: u32) -> JobSpec {
@@ -24,15 +23,13 @@ fn gang_with_helpers(helpers: u32, workers: u32) -> JobSpec {
     spec
 }
 
-fn take_launches(cluster: &mut ReplicaCluster, nodes: u64) -> Vec<(u64, LaunchTask)> {
+/// The launches on nodes 1 to `nodes`, each with its node.
+fn launches_by_rank(cluster: &mut ReplicaCluster, nodes: u64) -> Vec<(u64, LaunchTask)> {
     let mut launches = Vec::new();
     for node in 1..=nodes {
-        let directives = cluster.take_directives(node).into_iter();
-        launches.extend(
-            directives
-                .flat_map(|directive| directive.launch)
-                .map(|launch| (node, launch)),
-        );
+        for launch in cluster.take_launches(node) {
+            launches.push((node, launch));
+        }
     }
     launches.sort_by_key(|(_, launch)| launch.key.rank);
     launches
@@ -41,25 +38,22 @@ fn take_launches(cluster: &mut ReplicaCluster, nodes: u64) -> Vec<(u64, LaunchTa
 #[test]
 fn helper_is_excluded_from_trainer_ranks_and_world_size() {
     let mut cluster = ReplicaCluster::new(1);
-    cluster.connect(1, "n1", 7, Vec::new());
-    cluster.connect(2, "n2", 7, Vec::new());
-    let master = cluster.leader();
-    cluster.submit(master, gang_with_helpers(1, 2));
-    let launches = take_launches(&mut cluster, 2);
-    let summary =
-        |launch: &LaunchTask| (launch.rank(), launch.world_size, launch.group.independent);
-    let summaries: Vec<_> = launches.iter().map(|(_, launch)| summary(launch)).collect();
-    assert_eq!(summaries[1..], [(0, 2, false), (1, 2, false)]);
-    assert!(summaries[0].2, "the helper works alone");
-    let helper = &launches[0].1;
-    let trainer = &launches[1].1;
+    cluster.add_node(1);
+    cluster.add_node(2);
+    cluster.submit(gang_with_helpers(1, 2));
+    let [(_, helper), (_, trainer), (_, second_trainer)] = &launches_by_rank(&mut cluster, 2)[..]
+    else {
+        panic!("expected three launches");
+    };
+    for (rank, launch) in [(0, trainer), (1, second_trainer)] {
+        assert_eq!((launch.rank(), launch.world_size), (rank, 2));
+        assert!(!launch.group.independent);
+    }
+    assert!(helper.group.independent);
     assert!(helper.group.serves && !trainer.group.serves);
-    assert_eq!(
-        helper.master_addr, trainer.master_addr,
-        "it knows where they meet"
-    );
-    let seats: u32 = trainer.rank_blocks.iter().map(|seats| seats.tasks).sum();
-    assert_eq!((seats, trainer.group.attempt_tasks), (2, 3));
+    assert_eq!(helper.master_addr, trainer.master_addr);
+    let ranks: u32 = trainer.rank_blocks.iter().map(|block| block.tasks).sum();
+    assert_eq!((ranks, trainer.group.attempt_tasks), (2, 3));
     let groups: Vec<&str> = trainer
         .peers
         .iter()
@@ -72,14 +66,14 @@ fn helper_is_excluded_from_trainer_ranks_and_world_size() {
 fn lost_helper_restarts_elsewhere_in_same_attempt() {
     let mut cluster = ReplicaCluster::new(1);
     for node in 1..=3 {
-        cluster.connect(node, &format!("n{node}"), 7, Vec::new());
+        cluster.add_node(node);
     }
-    let master = cluster.leader();
-    let job = cluster.submit(master, gang_with_helpers(3, 1));
-    let first = take_launches(&mut cluster, 3);
+    let job = cluster.submit(gang_with_helpers(3, 1));
+    let first = launches_by_rank(&mut cluster, 3);
     for (node, launch) in &first {
         cluster.report(*node, launch.key, running());
     }
+
     // Lose a node that runs helpers, but not the trainer.
     let (trainer_node, _) = first[3];
     let lost_node = first
@@ -90,14 +84,9 @@ fn lost_helper_restarts_elsewhere_in_same_attempt() {
     let lost = first.iter().filter(|(node, _)| *node == lost_node).count();
     let mut relaunched = Vec::new();
     for _ in 0..40 {
-        for session in (1..=3).filter(|node| *node != lost_node) {
-            let report = AgentReport::default();
-            let input = Input::AgentReport { session, report };
-            cluster.inputs.push_back((master, input));
-        }
-        cluster.run(1_000);
-        for (node, launch) in take_launches(&mut cluster, 3) {
-            assert_eq!(launch.key.epoch.0, 1, "the attempt goes on");
+        cluster.heartbeat_and_run((1..=3).filter(|node| *node != lost_node), 1_000);
+        for (node, launch) in launches_by_rank(&mut cluster, 3) {
+            assert_eq!(launch.key.epoch.0, 1, "the attempt should continue");
             assert_eq!((launch.ports.len(), launch.group.serves), (1, true));
             cluster.report(node, launch.key, running());
             relaunched.push((node, launch.key));
@@ -105,17 +94,16 @@ fn lost_helper_restarts_elsewhere_in_same_attempt() {
     }
     assert_eq!(relaunched.len(), lost, "{relaunched:?}");
     assert!(relaunched.iter().all(|(node, _)| *node != lost_node));
+
+    // The job ends with the trainer, once the helpers have stopped.
     cluster.report(trainer_node, task_key(job, 1, 3), exit(0));
-    for (node, key) in first
-        .iter()
-        .map(|(node, launch)| (*node, launch.key))
-        .chain(relaunched)
-    {
+    let originals = first.iter().map(|(node, launch)| (*node, launch.key));
+    for (node, key) in originals.chain(relaunched) {
         if node != lost_node && key.rank.0 != 3 {
-            cluster.report(node, key, exit(143));
+            cluster.report(node, key, terminated());
         }
     }
-    let state = cluster.replicas[&master].state();
+    let state = cluster.state();
     let finished = state
         .events
         .iter()

@@ -3,10 +3,9 @@
 
 use std::sync::Arc;
 
-use berth_agent_protocol::{AgentReport, TaskEvent};
+use berth_agent_protocol::TaskEvent;
 use berth_api::{Request, Response};
-use berth_replica::Input;
-use berth_state::Job;
+use berth_state::{Job, allocated_milligpu};
 use berth_types::pods::{JobPods, KubeletStatus, PodRef, PodReport, PodTransition, PodUpdate};
 use berth_types::{
     AllocationKind, ArraySpec, BatchSpec, IndexRanges, JobAmendment, JobChange, JobFilter, JobId,
@@ -14,7 +13,10 @@ use berth_types::{
     SignalTarget,
 };
 
-use crate::cluster::{ReplicaCluster, exit, gang, node, running, task_key};
+use crate::cluster::{
+    FIRST_BOOT, ReplicaCluster, cancel_request, gang, node, running, scale_request, task_key,
+    terminated,
+};
 
 const MANUAL_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/jobs/changing.md");
 pub(crate) const KINDS: [&str; 7] = [
@@ -27,6 +29,7 @@ pub(crate) const KINDS: [&str; 7] = [
     "pods",
 ];
 pub(crate) const HOUR_MS: u64 = 3_600_000;
+const SIGUSR1: u8 = 10;
 
 pub(crate) fn spec(kind: &str) -> JobSpec {
     let mut spec = gang(1);
@@ -90,7 +93,7 @@ impl ReplicaCluster {
             let mut node = node(name);
             node.admission.abilities.scripts = true;
             node.admission.abilities.services = true;
-            cluster.connect_as(session, node, 7, Vec::new());
+            cluster.connect_as(session, node, FIRST_BOOT, Vec::new());
         }
         let kubelet = KubeletStatus {
             cluster: "c".into(),
@@ -107,11 +110,6 @@ impl ReplicaCluster {
         cluster
     }
 
-    pub(crate) fn expect_done(&mut self, request: Request) {
-        let response = self.request(self.leader(), request);
-        assert!(matches!(response, Response::Done(_)), "{response:?}");
-    }
-
     /// Runs `rounds` half-second rounds, in which the agents start and stop tasks as directed.
     pub(crate) fn run_agents(&mut self, rounds: u32) {
         for _ in 0..rounds {
@@ -126,15 +124,10 @@ impl ReplicaCluster {
                         ));
                     }
                     events.extend(directive.stop.iter().map(|stop| {
-                        TaskEvent::State(task_key(stop.job, stop.through.0, 0), exit(143))
+                        TaskEvent::State(task_key(stop.job, stop.through.0, 0), terminated())
                     }));
                 }
-                let report = AgentReport {
-                    full_inventory: false,
-                    events,
-                };
-                self.inputs
-                    .push_back((self.leader(), Input::AgentReport { session, report }));
+                self.queue_events(session, events);
             }
             self.run(500);
         }
@@ -158,26 +151,14 @@ fn operations(job: JobId) -> [OperationCase; 9] {
         queue: Some("other".into()),
         ..PendingJobUpdate::default()
     };
-    let scale = Request::Scale {
-        job,
-        group: None,
-        min_workers: 2,
-        max_workers: 2,
-        user: "ada".into(),
-    };
     let limit = JobChange::TimeLimit {
         limit_ms: HOUR_MS,
         by_admin: false,
     };
     [
-        (
-            "`berth cancel`",
-            Request::Cancel {
-                job,
-                user: "ada".into(),
-            },
-            |_, job| job.is_being_cancelled(),
-        ),
+        ("`berth cancel`", cancel_request(job, "ada"), |_, job| {
+            job.is_being_cancelled()
+        }),
         ("`berth hold`", change(JobChange::Hold), is_held),
         (
             "`berth requeue`",
@@ -189,7 +170,7 @@ fn operations(job: JobId) -> [OperationCase; 9] {
             change(JobChange::Requeue { hold: true }),
             |cluster, job| job.hold.is_some() && is_requeued(cluster, job),
         ),
-        ("`berth scale`", scale, is_scaled),
+        ("`berth scale`", scale_request(job, 2), is_scaled),
         ("`berth time-limit`", change(limit), has_limit),
         (
             "`berth update --priority`",
@@ -203,7 +184,7 @@ fn operations(job: JobId) -> [OperationCase; 9] {
         ),
         (
             "`scancel --signal`",
-            change(JobChange::Signal(10, SignalTarget::Steps)),
+            change(JobChange::Signal(SIGUSR1, SignalTarget::Steps)),
             is_signalled,
         ),
     ]
@@ -211,10 +192,10 @@ fn operations(job: JobId) -> [OperationCase; 9] {
 
 /// The service of a replica, the array of an element that runs, or else the job itself.
 fn owner<'a>(cluster: &'a ReplicaCluster, job: &'a Job) -> &'a Job {
-    let parent = job
-        .parent()
-        .filter(|_| job.replica.is_some() || job.attempt.is_some());
-    parent.map_or(job, |id| &cluster.state().jobs[&id])
+    match job.parent() {
+        Some(id) if job.replica.is_some() || job.attempt.is_some() => &cluster.state().jobs[&id],
+        _ => job,
+    }
 }
 
 fn is_held(cluster: &ReplicaCluster, job: &Job) -> bool {
@@ -255,7 +236,7 @@ fn is_signalled(cluster: &ReplicaCluster, job: &Job) -> bool {
         .values()
         .flatten()
         .flat_map(|directive| &directive.deliveries);
-    sent.any(|delivery| delivery.job == job.id && delivery.signal == 10)
+    sent.any(|delivery| delivery.job == job.id && delivery.signal == SIGUSR1)
 }
 
 /// Asserts that job lists, single-job views and queue counts match the state.
@@ -265,8 +246,7 @@ fn assert_views_agree(cluster: &mut ReplicaCluster, case: &str) {
         limit: 100,
         ..JobFilter::default()
     };
-    let Response::Jobs { jobs, .. } = cluster.request(cluster.leader(), Request::ListJobs(filter))
-    else {
+    let Response::Jobs { jobs, .. } = cluster.call(Request::ListJobs(filter)) else {
         panic!("{case}: no list")
     };
     assert_eq!(jobs.len(), cluster.state().jobs.len(), "{case}");
@@ -284,22 +264,14 @@ fn assert_views_agree(cluster: &mut ReplicaCluster, case: &str) {
             "{case}"
         );
     }
-    let Response::Queues(queues) = cluster.request(cluster.leader(), Request::ListQueues) else {
+    let Response::Queues(queues) = cluster.call(Request::ListQueues) else {
         panic!("{case}: no queues")
     };
     let jobs = || cluster.state().jobs.values();
-    assert_eq!(
-        queues[0].pending,
-        jobs().filter(|job| job.is_pending()).count() as u64,
-        "{case}"
-    );
-    assert_eq!(
-        queues[0].used_milligpu,
-        jobs()
-            .map(|job| berth_state::allocated_milligpu(job))
-            .sum::<u64>(),
-        "{case}"
-    );
+    let pending = jobs().filter(|job| job.is_pending()).count();
+    assert_eq!(queues[0].pending, pending as u64, "{case}");
+    let used_milligpu: u64 = jobs().map(|job| allocated_milligpu(job)).sum();
+    assert_eq!(queues[0].used_milligpu, used_milligpu, "{case}");
 }
 
 /// True if the operation is accepted.
@@ -311,7 +283,7 @@ fn check_operation(
     let case = format!("{name} of a {state:?} {kind}");
     let mut cluster = ReplicaCluster::for_all_kinds();
     cluster.policy_paused = state == JobState::Pending;
-    let id = cluster.submit(cluster.leader(), spec(kind));
+    let id = cluster.submit(spec(kind));
     if kind == "pods" && state == JobState::Running {
         let update = PodUpdate {
             uid: String::new(),
@@ -320,13 +292,11 @@ fn check_operation(
             at_ms: None,
             reason: String::new(),
         };
-        cluster.expect_done(Request::ReportPods(
-            PodReport {
-                tasks: vec![update],
-                ..PodReport::default()
-            }
-            .into(),
-        ));
+        let report = PodReport {
+            tasks: vec![update],
+            ..PodReport::default()
+        };
+        cluster.expect_done(Request::ReportPods(report.into()));
     }
     cluster.run_agents(2);
     cluster.policy_paused = true;
@@ -340,7 +310,7 @@ fn check_operation(
         "{case}: {leaves:?}"
     );
 
-    let response = cluster.request(cluster.leader(), request.clone());
+    let response = cluster.call(request.clone());
     assert_eq!(cluster.state().check(), Ok(()), "{case}");
     if let Response::Error(error) = response {
         assert!(
@@ -371,16 +341,17 @@ fn operations_take_effect_or_are_rejected_as_documented() {
     );
     for operation in operations(JobId(1)) {
         let cells = KINDS.map(|kind| {
-            match [JobState::Pending, JobState::Running]
-                .map(|state| check_operation(kind, state, &operation))
-            {
-                [true, true] => "yes",
-                [true, false] => "if pending",
-                [false, true] => "if running",
-                [false, false] => "no",
+            let if_pending = check_operation(kind, JobState::Pending, &operation);
+            let if_running = check_operation(kind, JobState::Running, &operation);
+            match (if_pending, if_running) {
+                (true, true) => "yes",
+                (true, false) => "if pending",
+                (false, true) => "if running",
+                (false, false) => "no",
             }
         });
-        table += &format!("| {} | {} |\n", operation.0, cells.join(" | "));
+        let (name, ..) = operation;
+        table += &format!("| {name} | {} |\n", cells.join(" | "));
     }
     let page = std::fs::read_to_string(MANUAL_PAGE).unwrap();
     let (prose, written) = page.split_once("-->\n").unwrap();
@@ -394,7 +365,8 @@ fn operations_take_effect_or_are_rejected_as_documented() {
 fn serving_nodes(cluster: &ReplicaCluster) -> Vec<u64> {
     let replicas = cluster.state().jobs.values().filter(|job| job.is_serving());
     replicas
-        .map(|job| job.endpoint().unwrap().0.0.into())
+        .map(|job| job.endpoint().unwrap())
+        .map(|(node, ..)| node.0.into())
         .collect()
 }
 
@@ -411,7 +383,7 @@ fn cluster_before_maintenance(nodes: &[&str]) -> ReplicaCluster {
         ..NodeReservation::default()
     };
     cluster.expect_done(Request::SetWindow(reservation.into()));
-    cluster.submit(cluster.leader(), spec("service"));
+    cluster.submit(spec("service"));
     cluster.run_agents(4);
     assert_eq!(serving_nodes(&cluster), [1]);
     cluster

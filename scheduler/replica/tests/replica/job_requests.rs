@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_state::{codec, script_payload};
+use berth_state::{Command, LogEntry, codec, script_payload};
 use berth_types::{
-    JobAccounting, JobAmendment, JobChange, JobId, JobSpec, JobUpdate, NodeReservation,
-    PendingJobUpdate, QueueChange, SecretValue, SlurmLayout,
+    DependencyKind, JobAccounting, JobAmendment, JobChange, JobDependency, JobFilter, JobId,
+    JobSpec, JobUpdate, NodeReservation, PendingJobUpdate, QueueChange, SecretValue, SlurmLayout,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-use crate::cluster::{ReplicaCluster, node};
+use crate::cluster::{FIRST_BOOT, ReplicaCluster, cancel_request, node, scale_request};
 use crate::job_kinds::{HOUR_MS, KINDS, spec};
 
 fn names(list: &str) -> Vec<String> {
@@ -40,6 +40,13 @@ fn whole_node(list: &str) -> JobSpec {
     spec
 }
 
+fn time_limit(hours: u64) -> JobChange {
+    JobChange::TimeLimit {
+        limit_ms: hours * HOUR_MS,
+        by_admin: false,
+    }
+}
+
 impl ReplicaCluster {
     /// Returns a cluster in which queue `lab` has node n2, and queue `shared` has n1.
     fn with_partitions() -> Self {
@@ -49,7 +56,9 @@ impl ReplicaCluster {
         cluster
     }
 
-    fn set_queue(&mut self, name: &str, change: QueueChange) {
+    fn set_queue(&mut self, name: &str, edit: impl FnOnce(&mut QueueChange)) {
+        let mut change = QueueChange::default();
+        edit(&mut change);
         self.expect_done(Request::SetQueue {
             name: name.into(),
             change,
@@ -58,59 +67,38 @@ impl ReplicaCluster {
     }
 
     fn set_nodes(&mut self, queue: &str, nodes: &str) {
-        self.set_queue(
-            queue,
-            QueueChange {
-                nodes: Some(names(nodes)),
-                ..QueueChange::default()
-            },
-        );
+        self.set_queue(queue, |change| change.nodes = Some(names(nodes)));
     }
 
     fn start(&mut self, spec: JobSpec) -> JobId {
-        let job = self.submit(self.leader(), spec);
+        let job = self.submit(spec);
         self.run_agents(2);
         job
     }
 
     fn cancel(&mut self, job: JobId) {
-        self.expect_done(Request::Cancel {
-            job,
-            user: "ada".into(),
-        });
+        self.expect_done(cancel_request(job, "ada"));
         self.run_agents(3);
     }
 
     fn try_change(&mut self, job: JobId, change: JobChange) -> bool {
-        matches!(
-            self.request(
-                self.leader(),
-                Request::ChangeJob {
-                    job,
-                    change,
-                    user: "ada".into()
-                }
-            ),
-            Response::Done(_)
-        )
+        let user = "ada".into();
+        let response = self.call(Request::ChangeJob { job, change, user });
+        matches!(response, Response::Done(_))
     }
 
     /// Returns where the job, its elements or its replicas run, as `queue/node`. Empty while all are pending.
     fn placements(&mut self, job: JobId) -> String {
         self.run_agents(3);
         let state = self.state();
-        let mut placements: Vec<_> = state
-            .with_children(&state.jobs[&job])
-            .iter()
-            .filter_map(|id| {
-                let job = &state.jobs[id];
-                Some(format!(
-                    "{}/{}",
-                    job.spec.queue,
-                    state.nodes[&job.attempt.as_ref()?.tasks[0].placement.node].name()
-                ))
-            })
-            .collect();
+        let mut placements = Vec::new();
+        for id in state.with_children(&state.jobs[&job]) {
+            let member = &state.jobs[&id];
+            if let Some(attempt) = &member.attempt {
+                let node = &state.nodes[&attempt.tasks[0].placement.node];
+                placements.push(format!("{}/{}", member.spec.queue, node.name()));
+            }
+        }
         placements.dedup();
         placements.join(" ")
     }
@@ -136,13 +124,10 @@ fn no_kind_starts_on_a_node_that_has_left_its_partition() {
         let first = cluster.start(whole_node("shared"));
         let job = cluster.start(in_queues(kind, "shared"));
         cluster.set_nodes("shared", "n2");
-        assert_eq!(cluster.placements(first), "shared/n1", "it runs on");
+        assert_eq!(cluster.placements(first), "shared/n1", "running jobs stay");
         assert!(cluster.try_change(first, JobChange::Requeue { hold: false }));
-        assert_eq!(
-            [cluster.placements(first), cluster.placements(job)],
-            ["", ""],
-            "{kind}"
-        );
+        assert_eq!(cluster.placements(first), "", "{kind}");
+        assert_eq!(cluster.placements(job), "", "{kind}");
     }
 }
 
@@ -152,56 +137,38 @@ fn every_kind_starts_in_the_queue_with_free_capacity() {
         let mut cluster = ReplicaCluster::with_partitions();
         let first = cluster.start(whole_node("lab,shared"));
         let job = cluster.start(in_queues(kind, "lab,shared"));
-        assert_eq!(
-            [cluster.placements(first), cluster.placements(job)],
-            ["lab/n2", "shared/n1"],
-            "{kind}"
-        );
+        assert_eq!(cluster.placements(first), "lab/n2", "{kind}");
+        assert_eq!(cluster.placements(job), "shared/n1", "{kind}");
     }
 }
 
 #[test]
 fn job_keeps_queue_order_and_gets_defaults_in_second_queue() {
     let mut cluster = ReplicaCluster::with_partitions();
-    cluster.set_queue(
-        "shared",
-        QueueChange {
-            default_time_ms: Some(HOUR_MS),
-            ..QueueChange::default()
-        },
-    );
+    cluster.set_queue("shared", |queue| queue.default_time_ms = Some(HOUR_MS));
     let [_, running, earlier, job, later] = ["lab", "shared", "shared", "lab,shared", "shared"]
         .map(|queues| cluster.start(whole_node(queues)));
     cluster.cancel(running);
-    assert_eq!(
-        [cluster.placements(earlier), cluster.placements(job)],
-        ["shared/n1", ""]
-    );
+    assert_eq!(cluster.placements(earlier), "shared/n1");
+    assert_eq!(cluster.placements(job), "");
     cluster.cancel(earlier);
-    assert_eq!(
-        [cluster.placements(job), cluster.placements(later)],
-        ["shared/n1", ""]
-    );
+    assert_eq!(cluster.placements(job), "shared/n1");
+    assert_eq!(cluster.placements(later), "");
     let spec = cluster.job(job).spec;
-    assert_eq!(
-        (spec.time_limit_ms, spec.as_submitted()),
-        (HOUR_MS, whole_node("lab,shared"))
-    );
+    assert_eq!(spec.time_limit_ms, HOUR_MS);
+    assert_eq!(spec.as_submitted(), whole_node("lab,shared"));
 }
 
 #[test]
 fn queue_list_with_unknown_queue_is_rejected() {
     let mut cluster = ReplicaCluster::with_partitions();
     let [_, job] = ["lab", "lab"].map(|queue| cluster.start(whole_node(queue)));
-    let key = u128::from(cluster.now_ms) << 80 | 7 << 76 | 2 << 62 | 0xffff;
+    let key = cluster.submission_key();
     for list in ["lab,nope", "nope,lab"] {
-        let response = cluster.request(
-            cluster.leader(),
-            Request::Submit {
-                key,
-                spec: whole_node(list).into(),
-            },
-        );
+        let response = cluster.call(Request::Submit {
+            key,
+            spec: whole_node(list).into(),
+        });
         assert!(
             format!("{response:?}").contains("no queue `nope`"),
             "{response:?}"
@@ -228,26 +195,12 @@ fn longer_time_limit_moves_job_to_queue_that_allows_it() {
     {
         let mut cluster = ReplicaCluster::with_partitions();
         let [short, long] = [("lab", 1), ("shared", 3)].map(|(queue, hours)| {
-            cluster.set_queue(
-                queue,
-                QueueChange {
-                    time_limit_ms: Some(hours * HOUR_MS),
-                    ..QueueChange::default()
-                },
-            );
+            cluster.set_queue(queue, |change| change.time_limit_ms = Some(hours * HOUR_MS));
             cluster.start(whole_node(queue))
         });
         let job = cluster.start(in_queues(kind, "lab,shared"));
-        let accepted = [4, 2].map(|hours| {
-            cluster.try_change(
-                job,
-                JobChange::TimeLimit {
-                    limit_ms: hours * HOUR_MS,
-                    by_admin: false,
-                },
-            )
-        });
-        assert_eq!(accepted, [false, true], "{kind}");
+        assert!(!cluster.try_change(job, time_limit(4)), "{kind}");
+        assert!(cluster.try_change(job, time_limit(2)), "{kind}");
         cluster.cancel(short);
         assert_eq!(cluster.placements(job), "", "{kind}");
         cluster.cancel(long);
@@ -267,9 +220,8 @@ fn pinned_job_waits_in_queue_that_still_has_its_node() {
     for (queue, reason) in [("lab", "Resources"), ("shared", "BadConstraints")] {
         cluster.set_nodes(queue, "n1");
         cluster.run_agents(3);
-        let Response::Why(explanation) = cluster.request(cluster.leader(), Request::Why { job })
-        else {
-            panic!("no reason")
+        let Response::Why(explanation) = cluster.call(Request::Why { job }) else {
+            panic!("expected an explanation")
         };
         let view = cluster.job(job);
         assert_eq!(
@@ -292,37 +244,23 @@ fn equal_jobs_share_a_spec_also_after_a_snapshot_and_change_separately() {
             &state.jobs[&second].spec
         ));
     }
-    assert!(cluster.try_change(
-        first,
-        JobChange::TimeLimit {
-            limit_ms: HOUR_MS,
-            by_admin: false
-        }
-    ));
-    assert_eq!(
-        [first, second].map(|job| cluster.job(job).spec.time_limit_ms),
-        [HOUR_MS, 0]
-    );
+    assert!(cluster.try_change(first, time_limit(1)));
+    assert_eq!(cluster.job(first).spec.time_limit_ms, HOUR_MS);
+    assert_eq!(cluster.job(second).spec.time_limit_ms, 0);
 }
 
 #[test]
 fn second_queue_enforces_its_limits() {
-    let closed = QueueChange {
-        users: Some(names("bob")),
-        ..QueueChange::default()
-    };
-    let small = QueueChange {
-        limit_milligpu: Some(1_000),
-        ..QueueChange::default()
-    };
-    for change in [closed, small] {
+    let restrictions: [fn(&mut QueueChange); 2] = [
+        |queue| queue.users = Some(names("bob")),
+        |queue| queue.limit_milligpu = Some(1_000),
+    ];
+    for change in restrictions {
         let mut cluster = ReplicaCluster::with_partitions();
         cluster.set_queue("shared", change);
         let [_, job] = ["lab", "lab,shared"].map(|queues| cluster.start(whole_node(queues)));
-        assert_eq!(
-            (cluster.placements(job), &*cluster.job(job).spec.queue),
-            (String::new(), "lab")
-        );
+        assert_eq!(cluster.placements(job), "");
+        assert_eq!(cluster.job(job).spec.queue, "lab");
     }
 }
 
@@ -335,13 +273,7 @@ fn new_default_time_applies_only_to_pending_jobs_without_a_limit() {
             ..whole_node("lab")
         })
     });
-    cluster.set_queue(
-        "lab",
-        QueueChange {
-            default_time_ms: Some(HOUR_MS),
-            ..QueueChange::default()
-        },
-    );
+    cluster.set_queue("lab", |queue| queue.default_time_ms = Some(HOUR_MS));
     assert_eq!(
         jobs.map(|job| cluster.job(job).spec.time_limit_ms / HOUR_MS),
         [0, 1, 5]
@@ -357,10 +289,8 @@ fn pinned_job_reports_bad_constraints_while_its_node_is_outside_the_partition() 
     let job = cluster.start(pinned);
     cluster.set_nodes("lab", "n1");
     cluster.cancel(first);
-    assert_eq!(
-        (cluster.placements(job), &*cluster.job(job).reason),
-        (String::new(), "BadConstraints")
-    );
+    assert_eq!(cluster.placements(job), "");
+    assert_eq!(cluster.job(job).reason, "BadConstraints");
     cluster.set_nodes("lab", "n1,n2");
     assert_eq!(cluster.placements(job), "lab/n2");
 }
@@ -379,7 +309,7 @@ fn exclusive_script_is_resized_for_replacement_node() {
     let mut larger = node("n3");
     larger.gpus.extend(node("more").gpus);
     larger.admission.abilities.scripts = true;
-    cluster.connect_as(3, larger, 7, Vec::new());
+    cluster.connect_as(3, larger, FIRST_BOOT, Vec::new());
     assert_eq!(cluster.placements(job), "lab/n3");
     assert_eq!(cluster.job(job).spec.groups[0].resources.milligpu, 4_000);
 }
@@ -412,9 +342,9 @@ fn job_records_when_hold_and_dependency_end() {
     let first = cluster.start(spec("job"));
     let mut script = spec("script");
     script.starts.held = true;
-    script.starts.after = vec![berth_types::JobDependency {
+    script.starts.after = vec![JobDependency {
         job: first,
-        when: berth_types::DependencyKind::Any,
+        when: DependencyKind::Any,
     }];
     let job = cluster.start(script);
     assert_eq!(cluster.job(job).unblocked_ms, 0);
@@ -460,42 +390,35 @@ fn job_from_earlier_release_follows_its_partition() {
     let mut cluster = ReplicaCluster::with_partitions();
     let [_, job] = ["lab", "lab"].map(|queue| cluster.start(whole_node(queue)));
     let mut state = cluster.state().clone();
+
+    // Earlier releases did not keep the request.
     Arc::make_mut(&mut Arc::make_mut(&mut state.jobs[&job]).spec).requested = None;
     let change = QueueChange {
         nodes: Some(names("n1")),
         ..QueueChange::default()
     };
-    let commands = vec![berth_state::Command::SetQueue {
+    let commands = vec![Command::SetQueue {
         name: "lab".into(),
         change,
     }];
-    berth_state::apply::apply(
-        &mut state,
-        0,
-        &berth_state::LogEntry {
-            tag: Default::default(),
-            stamp_ms: 0,
-            commands,
-        },
-    );
+    let entry = LogEntry {
+        tag: Default::default(),
+        stamp_ms: 0,
+        commands,
+    };
+    berth_state::apply::apply(&mut state, 0, &entry);
     let spec = &state.jobs[&job].spec;
-    assert_eq!(
-        (&spec.groups[0].nodes, spec.as_submitted()),
-        (&names("n1"), whole_node("lab"))
-    );
+    assert_eq!(spec.groups[0].nodes, names("n1"));
+    assert_eq!(spec.as_submitted(), whole_node("lab"));
 }
 
 #[test]
 fn job_update_is_atomic() {
     let mut cluster = ReplicaCluster::with_partitions();
-    cluster.set_queue(
-        "shared",
-        QueueChange {
-            time_limit_ms: Some(HOUR_MS),
-            max_priority: Some(5),
-            ..QueueChange::default()
-        },
-    );
+    cluster.set_queue("shared", |queue| {
+        queue.time_limit_ms = Some(HOUR_MS);
+        queue.max_priority = Some(5);
+    });
     cluster.start(whole_node("lab"));
     let job = cluster.start(JobSpec {
         time_limit_ms: 9 * HOUR_MS,
@@ -522,7 +445,8 @@ fn job_update_is_atomic() {
         update(5, 2, None),
         update(5, 1, Some(1)),
     ] {
-        assert!(!cluster.try_change(job, rejected) && cluster.state().jobs == before);
+        assert!(!cluster.try_change(job, rejected));
+        assert!(cluster.state().jobs == before);
     }
     assert!(cluster.try_change(job, update(5, 1, None)));
     assert_eq!(cluster.placements(job), "shared/n1");
@@ -544,58 +468,46 @@ fn jobs_start_only_in_their_partitions_while_those_keep_changing() {
         let mut cluster = ReplicaCluster::with_partitions();
         for _ in 0..60 {
             let before = cluster.state().jobs.clone();
-            match (
-                pick(&["submit", "submit", "nodes", "cancel", "requeue"]),
-                cluster.state().active.get_min().copied(),
-            ) {
+            let action = pick(&["submit", "submit", "nodes", "cancel", "requeue"]);
+            match (action, cluster.state().active.get_min().copied()) {
                 ("nodes", _) => {
                     cluster.set_nodes(pick(&["lab", "shared"]), pick(&["n1", "n2", "n1,n2"]))
                 }
                 ("cancel", Some(job)) => cluster.cancel(job),
                 ("requeue", Some(job)) => {
-                    _ = cluster.try_change(job, JobChange::Requeue { hold: false })
+                    cluster.try_change(job, JobChange::Requeue { hold: false });
                 }
                 _ => {
-                    _ = cluster.start(in_queues(
-                        pick(&KINDS[..5]),
-                        pick(&["lab", "shared", "lab,shared", "shared,lab"]),
-                    ))
+                    let kind = pick(&KINDS[..5]);
+                    let queues = pick(&["lab", "shared", "lab,shared", "shared,lab"]);
+                    cluster.start(in_queues(kind, queues));
                 }
             }
             cluster.run_agents(4);
+
             let state = cluster.state();
             assert_eq!(state.check(), Ok(()), "seed {seed}");
-            assert!(
-                codec::decode_state(&codec::encode_state(state)).unwrap() == *state,
-                "seed {seed}"
-            );
+            let restored = codec::decode_state(&codec::encode_state(state)).unwrap();
+            assert!(restored == *state, "seed {seed}");
             let nodes = |queue: &str| {
-                state
-                    .queue_limits(queue)
-                    .unwrap()
-                    .1
+                let (_, limits) = state.queue_limits(queue).unwrap();
+                limits
                     .nodes
                     .iter()
                     .map(|name| state.node_named(name).unwrap())
             };
-            for job in state.active_jobs().filter(|job| {
-                before
-                    .get(&job.id)
-                    .is_none_or(|before| before.epoch < job.epoch)
-            }) {
-                assert!(
-                    nodes(&job.spec.queue).any(|node| node.jobs.contains_key(&job.id)),
-                    "seed {seed}: {job:?}"
-                );
+            for job in state.active_jobs() {
+                let is_new_attempt = before.get(&job.id).is_none_or(|old| old.epoch < job.epoch);
+                if is_new_attempt {
+                    let is_in_partition =
+                        nodes(&job.spec.queue).any(|node| node.jobs.contains_key(&job.id));
+                    assert!(is_in_partition, "seed {seed}: {job:?}");
+                }
             }
             for job in state.jobs.values().filter(|job| job.is_pending()) {
-                assert!(
-                    job.spec
-                        .queues()
-                        .flat_map(nodes)
-                        .all(|node| node.jobs.len() == 2),
-                    "seed {seed}: waits beside a free GPU: {job:?}"
-                );
+                let mut candidates = job.spec.queues().flat_map(nodes);
+                let are_full = candidates.all(|node| node.jobs.len() == 2);
+                assert!(are_full, "seed {seed}: waits beside a free GPU: {job:?}");
             }
         }
     }
@@ -614,7 +526,7 @@ fn equal_environments_are_stored_once_and_freed_with_their_last_job() {
         .map(|number| {
             let mut script = spec("script");
             Arc::make_mut(script.batch.as_mut().unwrap()).payload = payload(number);
-            cluster.submit(cluster.leader(), script)
+            cluster.submit(script)
         })
         .collect();
     let bytes = codec::encode_state(cluster.state());
@@ -626,10 +538,7 @@ fn equal_environments_are_stored_once_and_freed_with_their_last_job() {
             state.script_payload_of(&state.jobs[&job]),
             Some(payload(number))
         );
-        cluster.expect_done(Request::Cancel {
-            job,
-            user: "ada".into(),
-        });
+        cluster.expect_done(cancel_request(job, "ada"));
         assert_eq!(cluster.state().check(), Ok(()));
     }
     assert_eq!(
@@ -641,28 +550,20 @@ fn equal_environments_are_stored_once_and_freed_with_their_last_job() {
 #[test]
 fn array_element_obeys_limits_of_its_own_queue() {
     let mut cluster = ReplicaCluster::with_partitions();
-    cluster.set_queue(
-        "shared",
-        QueueChange {
-            time_limit_ms: Some(HOUR_MS),
-            ..QueueChange::default()
-        },
-    );
+    cluster.set_queue("shared", |queue| queue.time_limit_ms = Some(HOUR_MS));
     cluster.policy_paused = true;
     let array = cluster.start(in_queues("script array", "lab"));
     let [first, second] = [1, 2].map(|offset| JobId(array.0 + offset));
-    let longer = || JobChange::TimeLimit {
-        limit_ms: 2 * HOUR_MS,
-        by_admin: false,
-    };
     let moved = || {
         JobChange::Revise(Box::new(PendingJobUpdate {
             queue: Some("shared".into()),
             ..PendingJobUpdate::default()
         }))
     };
-    assert!(cluster.try_change(first, moved()) && !cluster.try_change(array, longer()));
-    assert!(cluster.try_change(second, longer()) && !cluster.try_change(array, moved()));
+    assert!(cluster.try_change(first, moved()));
+    assert!(!cluster.try_change(array, time_limit(2)));
+    assert!(cluster.try_change(second, time_limit(2)));
+    assert!(!cluster.try_change(array, moved()));
 }
 
 #[test]
@@ -670,16 +571,8 @@ fn job_cannot_scale_beyond_its_partition() {
     let mut cluster = ReplicaCluster::with_partitions();
     let job = cluster.start(whole_node("lab"));
     cluster.set_nodes("lab", "n1");
-    let scale = Request::Scale {
-        job,
-        group: None,
-        min_workers: 2,
-        max_workers: 2,
-        user: "ada".into(),
-    };
-    assert!(
-        matches!(cluster.request(cluster.leader(), scale), Response::Error(error) if error.reason == "JOB_NEVER_FITS")
-    );
+    let error = cluster.expect_error(scale_request(job, 2));
+    assert_eq!(error.reason, "JOB_NEVER_FITS");
 }
 
 #[test]
@@ -693,10 +586,10 @@ fn array_is_listed_in_each_queue_its_elements_may_use() {
         ("lab", vec![array, single]),
         ("default", vec![]),
     ] {
-        let filter = berth_types::JobFilter {
+        let filter = JobFilter {
             queue: Some(queue.into()),
             ..Default::default()
         };
-        assert_eq!(cluster.list_all_pages(filter).0, expected, "{queue}");
+        assert_eq!(cluster.list_all_pages(filter).ids, expected, "{queue}");
     }
 }

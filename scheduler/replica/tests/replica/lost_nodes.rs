@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_agent_protocol::AgentReport;
-use berth_api::{Request, Response};
-use berth_replica::Input;
-use berth_replica::PoolConfig;
-use berth_types::{JobId, JobSpec, JobState, NodeDrain, NodeSpec};
+use berth_api::Request;
+use berth_replica::{Input, PoolConfig};
+use berth_types::{JobId, JobSpec, JobState, NodeDrain, NodeSpec, PolicyChange, PolicyMode};
 
 use crate::cluster::{ReplicaCluster, gang, node, running, task_key};
 
@@ -35,11 +33,8 @@ impl LostNodeFixture {
     }
 
     fn heartbeat(&mut self) {
-        let master = self.cluster.leader();
-        for session in self.live_sessions.clone() {
-            let report = AgentReport::default();
-            let input = Input::AgentReport { session, report };
-            self.cluster.inputs.push_back((master, input));
+        for session in &self.live_sessions {
+            self.cluster.queue_events(*session, Vec::new());
         }
     }
 
@@ -51,9 +46,8 @@ impl LostNodeFixture {
     }
 
     fn submit(&mut self, spec: JobSpec) -> JobId {
-        let master = self.cluster.leader();
         self.heartbeat();
-        self.cluster.submit(master, spec)
+        self.cluster.submit(spec)
     }
 
     /// Connects new nodes, and runs a job on all their GPUs.
@@ -63,9 +57,10 @@ impl LostNodeFixture {
         }
         let ranks = 2 * sessions.len() as u32;
         let job = self.submit(gang(ranks));
-        for (rank, session) in (0..ranks).zip(sessions.iter().flat_map(|s| [s, s])) {
+        for rank in 0..ranks {
+            let session = sessions[rank as usize / 2];
             self.cluster
-                .report(*session, task_key(job, 1, rank), running());
+                .report(session, task_key(job, 1, rank), running());
         }
         self.heartbeat();
         assert_eq!(self.state(job), JobState::Running);
@@ -85,12 +80,16 @@ impl LostNodeFixture {
 
     /// Counts the stop orders sent to a node since the last call.
     fn take_stop_count(&mut self, session: u64) -> usize {
-        let directives = self.cluster.take_directives(session);
-        directives
-            .iter()
-            .map(|directive| directive.stop.len())
-            .sum()
+        self.cluster.take_stops(session).len()
     }
+}
+
+fn node_with_model(name: &str, model: &str) -> NodeSpec {
+    let mut spec = node(name);
+    for gpu in &mut spec.gpus {
+        gpu.model = model.into();
+    }
+    spec
 }
 
 fn with_priority(priority: i32) -> JobSpec {
@@ -120,12 +119,11 @@ fn capacity_claimed_by_stopping_gang_is_not_counted_twice() {
     let other = fixture.fill_new_nodes(&[3, 4]);
     fixture.connect(5);
     fixture.lose_nodes(&[1, 3]);
+
     // The first gang's surviving ranks are slow to stop.
     fixture.advance(25_000);
-    assert_eq!(
-        (fixture.take_stop_count(2), fixture.take_stop_count(4)),
-        (1, 0)
-    );
+    assert_eq!(fixture.take_stop_count(2), 1);
+    assert_eq!(fixture.take_stop_count(4), 0);
     assert_eq!(fixture.state(other), JobState::Fencing);
 }
 
@@ -146,13 +144,7 @@ fn capacity_claimed_by_requeued_job_is_not_counted_twice() {
 #[test]
 fn waiting_job_yields_at_once_to_higher_priority() {
     let mut fixture = LostNodeFixture::new(&[]);
-    fixture.connect_as(3, {
-        let mut spec = node("n3");
-        spec.gpus
-            .iter_mut()
-            .for_each(|gpu| gpu.model = "big".into());
-        spec
-    });
+    fixture.connect_as(3, node_with_model("n3", "big"));
     let big = |ranks: u32| {
         let mut spec = JobSpec {
             priority: 10,
@@ -172,7 +164,7 @@ fn waiting_job_yields_at_once_to_higher_priority() {
     assert_eq!(
         fixture.take_stop_count(2),
         0,
-        "it would lose more than they wait"
+        "a restart costs more than the pending jobs lose"
     );
     assert_eq!(fixture.state(job), JobState::Fencing);
     fixture.submit(with_priority(10));
@@ -209,23 +201,22 @@ fn drain_does_not_evict_waiting_job_without_alternative_placement() {
     fixture.advance(60_000);
     fixture.lose_nodes(&[1]);
     fixture.advance(30_000);
-    let master = fixture.cluster.leader();
     let drain = Some(NodeDrain {
         reason: String::new(),
         evict: true,
     });
     let name = "n2".to_owned();
-    let response = fixture
+    fixture
         .cluster
-        .request(master, Request::SetDrain { name, drain });
-    assert!(matches!(response, Response::Done(_)), "{response:?}");
+        .expect_done(Request::SetDrain { name, drain });
     fixture.advance(10_000);
     assert_eq!(fixture.take_stop_count(2), 0);
     let view = fixture.cluster.job(job);
     assert_eq!(view.state, JobState::Fencing);
-    let at_stake_ms = view.restart_cost_ms.expect("it has work to lose");
+    let at_stake_ms = view.restart_cost_ms.expect("restart cost is missing");
     assert!((60_000..100_000).contains(&at_stake_ms), "{at_stake_ms}");
-    assert!(!view.checkpoints_first, "half of it is gone");
+    assert!(!view.checkpoints_first, "lost ranks cannot checkpoint");
+
     // The job moves once there is free capacity.
     fixture.connect(3);
     fixture.connect(4);
@@ -235,27 +226,18 @@ fn drain_does_not_evict_waiting_job_without_alternative_placement() {
 
 #[test]
 fn pool_counts_as_capacity_only_if_it_can_supply_matching_nodes() {
-    let pool = |model: &str, max_nodes: u32| {
-        let mut spec = node("");
-        spec.gpus
-            .iter_mut()
-            .for_each(|gpu| gpu.model = model.into());
-        PoolConfig {
-            name: model.to_owned(),
-            node: Arc::new(spec),
-            min_nodes: 0,
-            max_nodes,
-            boot_ms: 10_000,
-            price_per_hour: 1.0,
-        }
+    let pool = |model: &str, max_nodes: u32| PoolConfig {
+        name: model.to_owned(),
+        node: Arc::new(node_with_model("", model)),
+        min_nodes: 0,
+        max_nodes,
+        boot_ms: 10_000,
+        price_per_hour: 1.0,
     };
     let waiting_jobs = |pools: &[PoolConfig]| {
         let mut fixture = LostNodeFixture::new(pools);
-        let spec = {
-            let mut spec = gang(2);
-            spec.groups[0].resources.gpu_types = vec!["sim".into()];
-            spec
-        };
+        let mut spec = gang(2);
+        spec.groups[0].resources.gpu_types = vec!["sim".into()];
         fixture.connect(1);
         fixture.connect(2);
         let jobs = [1, 2].map(|session| {
@@ -273,24 +255,20 @@ fn pool_counts_as_capacity_only_if_it_can_supply_matching_nodes() {
         states.iter().filter(|s| **s == JobState::Fencing).count()
     };
     assert_eq!(waiting_jobs(&[pool("other", 8)]), 2, "other GPUs");
-    assert_eq!(waiting_jobs(&[pool("sim", 0)]), 2, "it is at its maximum");
-    assert_eq!(waiting_jobs(&[pool("sim", 1)]), 1, "one may come");
+    assert_eq!(waiting_jobs(&[pool("sim", 0)]), 2, "the pool is full");
+    assert_eq!(waiting_jobs(&[pool("sim", 1)]), 1, "room for one node");
     assert_eq!(waiting_jobs(&[pool("sim", 8)]), 0);
 }
 
 #[test]
 fn policy_enabled_during_a_round_gets_another_round() {
     let mut cluster = ReplicaCluster::for_all_kinds();
-    let leader = cluster.leader();
-    cluster.submit(leader, gang(1));
+    cluster.submit(gang(1));
     cluster.run_agents(2);
     cluster.policy_paused = true;
-    for mode in [
-        berth_types::PolicyMode::Shadow,
-        berth_types::PolicyMode::Live,
-    ] {
+    for mode in [PolicyMode::Shadow, PolicyMode::Live] {
         cluster.expect_done(Request::ChangePolicy {
-            change: berth_types::PolicyChange::Mode(mode),
+            change: PolicyChange::Mode(mode),
             reason: String::new(),
             user: "ada".into(),
         });
@@ -300,9 +278,7 @@ fn policy_enabled_during_a_round_gets_another_round() {
         panic!("{:?}", cluster.unanswered_rounds);
     };
     let plan = Some(Box::default());
-    cluster
-        .inputs
-        .push_back((leader, Input::PolicyAnswer { round, plan }));
+    cluster.send_to_leader(Input::PolicyAnswer { round, plan });
     cluster.run(1_000);
     assert_eq!(cluster.unanswered_rounds, [round, round + 1]);
 }

@@ -1,4 +1,5 @@
-//! Tests of where lost independent tasks are restarted. An agent that has stopped a task of an attempt ignores further launches of that attempt.
+//! Tests of where lost independent tasks are restarted. An agent that has stopped a task of an attempt ignores further
+//! launches of that attempt.
 
 use berth_types::{JobId, TaskKey};
 
@@ -29,11 +30,13 @@ fn boot(cluster: &mut ReplicaCluster, node: u64) {
 /// Three tasks that fill a node each. Rank 1 was lost on n2 and on n4, which are both idle now, and runs on n5.
 fn cluster_with_task_lost_twice() -> (ReplicaCluster, JobId) {
     let mut cluster = ReplicaCluster::new(1);
-    (1..=3).for_each(|node| boot(&mut cluster, node));
+    for node in 1..=3 {
+        boot(&mut cluster, node);
+    }
     let mut spec = gang(3);
     spec.groups[0].gang = false;
     spec.groups[0].resources.milligpu = 2_000;
-    let job = cluster.submit(cluster.leader(), spec);
+    let job = cluster.submit(spec);
     assert_eq!(start_tasks(&mut cluster).len(), 3);
     for (lost, new) in [(2, 4), (4, 5)] {
         boot(&mut cluster, lost);

@@ -14,13 +14,6 @@ fn add_request(id: u64, replaces: Option<MasterId>) -> Request {
     }
 }
 
-fn expect_accepted(cluster: &mut ReplicaCluster, request: Request) -> String {
-    match cluster.request(cluster.leader(), request) {
-        Response::Done(text) => text,
-        other => panic!("{other:?}"),
-    }
-}
-
 /// Asserts that the voters soon are masters 1 to `last` except `removed`, with no change still pending.
 #[track_caller]
 fn assert_voters(cluster: &mut ReplicaCluster, last: u64, removed: &[MasterId]) {
@@ -28,13 +21,8 @@ fn assert_voters(cluster: &mut ReplicaCluster, last: u64, removed: &[MasterId]) 
     let expected: Vec<_> = (1..=last)
         .filter(|id| !removed.contains(&MasterId(*id)))
         .collect();
-    assert_eq!(
-        cluster.replicas[&cluster.leader()]
-            .status()
-            .membership
-            .voters,
-        expected
-    );
+    let status = cluster.replicas[&cluster.leader()].status();
+    assert_eq!(status.membership.voters, expected);
     assert_eq!(cluster.state().masters.len(), expected.len());
     assert!(cluster.state().operations.retiring.is_empty());
 }
@@ -45,7 +33,7 @@ fn all_masters_are_replaced_at_once_the_leader_included() {
         let mut cluster = ReplicaCluster::new(count);
         let old: Vec<_> = (1..=count).map(MasterId).collect();
         for id in &old {
-            expect_accepted(&mut cluster, add_request(id.0 + count, Some(*id)));
+            cluster.expect_done(add_request(id.0 + count, Some(*id)));
         }
         for id in &old {
             cluster.add_master(MasterId(id.0 + count), None);
@@ -74,7 +62,7 @@ fn replacement_finishes_whenever_the_leader_dies() {
 fn existing_voter_can_replace_another_master() {
     let mut cluster = ReplicaCluster::new(4);
     let old = MasterId(1);
-    expect_accepted(&mut cluster, add_request(4, Some(old)));
+    cluster.expect_done(add_request(4, Some(old)));
     assert_voters(&mut cluster, 4, &[old]);
 }
 
@@ -101,12 +89,10 @@ fn removal_that_risks_quorum_is_rejected() {
     cluster.replicas.remove(&dead);
     cluster.run(1_000);
     for id in [cluster.leader(), cluster.follower()] {
-        match cluster.request(cluster.leader(), Request::RemoveMaster { id }) {
-            Response::Error(error) => assert_eq!(error.reason, "QUORUM_AT_RISK"),
-            other => panic!("{other:?}"),
-        }
+        let error = cluster.expect_error(Request::RemoveMaster { id });
+        assert_eq!(error.reason, "QUORUM_AT_RISK");
     }
-    expect_accepted(&mut cluster, Request::RemoveMaster { id: dead });
+    cluster.expect_done(Request::RemoveMaster { id: dead });
     assert_voters(&mut cluster, 3, &[dead]);
 }
 
@@ -115,7 +101,7 @@ fn master_blocking_an_upgrade_is_replaced_with_a_warning() {
     let mut cluster = ReplicaCluster::with_old_masters(3, (1..=3).map(MasterId).collect());
     let old = cluster.follower();
     cluster.add_master(MasterId(4), None);
-    let text = expect_accepted(&mut cluster, add_request(4, Some(old)));
+    let text = cluster.expect_done(add_request(4, Some(old)));
     assert!(
         text.contains(&format!("berth masters remove {old}")),
         "{text}"
@@ -127,8 +113,8 @@ fn master_blocking_an_upgrade_is_replaced_with_a_warning() {
 fn repeated_replacement_is_not_logged_again() {
     let mut cluster = ReplicaCluster::new(3);
     let old = cluster.follower();
-    expect_accepted(&mut cluster, add_request(4, Some(old)));
-    let text = expect_accepted(&mut cluster, add_request(4, Some(old)));
+    cluster.expect_done(add_request(4, Some(old)));
+    let text = cluster.expect_done(add_request(4, Some(old)));
     assert!(text.contains("nothing to do"), "{text}");
     cluster.add_master(MasterId(4), None);
     assert_voters(&mut cluster, 4, &[old]);

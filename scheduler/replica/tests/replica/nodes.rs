@@ -3,11 +3,24 @@
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, MAX_TASKS, NAME_TAKEN, TaskEvent};
-use berth_api::{Request, Response};
+use berth_api::Request;
 use berth_replica::Input;
 use berth_types::{GpuCondition, GpuDigest, GpuEvent, HostReport, NodeChange, NodeSpec};
 
 use crate::cluster::{ReplicaCluster, node};
+
+const MACHINE_A: u64 = 100;
+const MACHINE_B: u64 = 200;
+
+fn reboot_request() -> Request {
+    Request::ChangeNode {
+        name: "n1".into(),
+        change: NodeChange::Reboot {
+            at_once: 1,
+            evict: false,
+        },
+    }
+}
 
 fn connect_machine(cluster: &mut ReplicaCluster, session: u64, machine: u64, incarnation: u64) {
     let input = Input::AgentConnected {
@@ -22,7 +35,7 @@ fn connect_machine(cluster: &mut ReplicaCluster, session: u64, machine: u64, inc
         max_tasks: MAX_TASKS,
         machine,
     };
-    cluster.inputs.push_back((cluster.leader(), input));
+    cluster.send_to_leader(input);
     cluster.run(200);
 }
 
@@ -33,45 +46,39 @@ fn incarnation(cluster: &ReplicaCluster) -> u64 {
 #[test]
 fn duplicate_node_name_is_rejected_while_first_machine_is_in_contact() {
     let mut cluster = ReplicaCluster::new(1);
-    connect_machine(&mut cluster, 1, 100, 7);
-    connect_machine(&mut cluster, 2, 200, 8);
+    connect_machine(&mut cluster, 1, MACHINE_A, 7);
+    connect_machine(&mut cluster, 2, MACHINE_B, 8);
     assert!(cluster.closed[&2].starts_with(NAME_TAKEN));
     assert!(!cluster.closed.contains_key(&1));
     assert_eq!(incarnation(&cluster), 7);
 
     // The same machine reconnects with a new keeper.
-    connect_machine(&mut cluster, 3, 100, 9);
+    connect_machine(&mut cluster, 3, MACHINE_A, 9);
     assert_eq!(incarnation(&cluster), 9);
 
     // A replacement machine connects, or the first one after a reboot.
     cluster.run(5_000);
-    connect_machine(&mut cluster, 4, 200, 8);
+    connect_machine(&mut cluster, 4, MACHINE_B, 8);
     assert_eq!(incarnation(&cluster), 8);
 }
 
 fn send_events(cluster: &mut ReplicaCluster, session: u64, events: Vec<TaskEvent>) {
-    let report = AgentReport {
-        full_inventory: false,
-        events,
-    };
-    cluster
-        .inputs
-        .push_back((cluster.leader(), Input::AgentReport { session, report }));
+    cluster.queue_events(session, events);
     cluster.run(1_200);
 }
 
 #[test]
 fn known_duplicate_machine_does_not_take_over_during_outage() {
     let mut cluster = ReplicaCluster::new(1);
-    connect_machine(&mut cluster, 1, 100, 7);
-    connect_machine(&mut cluster, 2, 200, 8);
+    connect_machine(&mut cluster, 1, MACHINE_A, 7);
+    connect_machine(&mut cluster, 2, MACHINE_B, 8);
     send_events(&mut cluster, 1, Vec::new());
-    connect_machine(&mut cluster, 3, 200, 8);
+    connect_machine(&mut cluster, 3, MACHINE_B, 8);
     cluster.run(30_000);
     assert!(cluster.state().node_named("n1").unwrap().lost);
-    connect_machine(&mut cluster, 4, 200, 8);
+    connect_machine(&mut cluster, 4, MACHINE_B, 8);
     assert!(cluster.closed[&4].starts_with(NAME_TAKEN));
-    connect_machine(&mut cluster, 5, 100, 7);
+    connect_machine(&mut cluster, 5, MACHINE_A, 7);
     assert!(!cluster.state().node_named("n1").unwrap().lost);
 }
 
@@ -98,18 +105,11 @@ fn reboot_completes_only_when_all_gpus_respond() {
                 at_ms: cluster.now_ms,
                 ..GpuDigest::default()
             });
-        send_events(
-            cluster,
-            2,
-            vec![TaskEvent::Gpu(GpuEvent::Digests(digests.into()))],
-        );
+        let event = TaskEvent::Gpu(GpuEvent::Digests(digests.into()));
+        send_events(cluster, 2, vec![event]);
     };
     boot(&mut cluster, 1);
-    let name = "n1".into();
-    let at_once = 1;
-    let evict = false;
-    let change = NodeChange::Reboot { at_once, evict };
-    cluster.request(cluster.leader(), Request::ChangeNode { name, change });
+    cluster.call(reboot_request());
     send_events(&mut cluster, 1, Vec::new());
     assert_eq!(cluster.take_directives(1).last().unwrap().reboot, 1);
     boot(&mut cluster, 2);
@@ -122,13 +122,7 @@ fn reboot_completes_only_when_all_gpus_respond() {
 #[test]
 fn reboot_is_rejected_if_agent_cannot_reboot() {
     let mut cluster = ReplicaCluster::new(1);
-    connect_machine(&mut cluster, 1, 100, 7);
-    let change = NodeChange::Reboot {
-        at_once: 1,
-        evict: false,
-    };
-    let name = "n1".into();
-    let response = cluster.request(cluster.leader(), Request::ChangeNode { name, change });
-    assert!(matches!(&response, Response::Error(_)), "{response:?}");
+    connect_machine(&mut cluster, 1, MACHINE_A, 7);
+    cluster.expect_error(reboot_request());
     assert!(cluster.state().reboots.is_empty());
 }

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_agent_protocol::AgentReport;
-use berth_api::{Request, Response};
+use berth_api::Request;
 use berth_planner::policy::POOL_LABEL;
-use berth_replica::Input;
-use berth_replica::{PoolConfig, ProviderRequest, SCALE_DOWN_REASON};
-use berth_types::{JobState, NodeDrain, NodeId, NodeSpec};
+use berth_replica::ProviderRequest::{Bring, TakeAway};
+use berth_replica::{Input, PoolConfig, ProviderRequest, SCALE_DOWN_REASON};
+use berth_types::{JobId, JobState, NodeId, NodeSpec, TaskInventory};
 
-use crate::cluster::{ReplicaCluster, exit, gang, node, running, task_key};
+use crate::cluster::{
+    ReplicaCluster, TICK_MS, cancel_request, drain_request, exit, gang, node, running, task_key,
+};
 
 const BOOT_MS: u64 = 10_000;
 /// Time after which a new leader may terminate nodes.
@@ -52,13 +53,8 @@ impl PoolFixture {
 
     fn advance(&mut self, ms: u64) {
         for _ in 0..ms.div_ceil(1_000) {
-            let master = self.cluster.leader();
-            for session in self.live_sessions.clone() {
-                let report = AgentReport::default();
-                let input = Input::AgentReport { session, report };
-                self.cluster.inputs.push_back((master, input));
-            }
-            self.cluster.run(1_000);
+            let sessions = self.live_sessions.iter().copied();
+            self.cluster.heartbeat_and_run(sessions, 1_000);
         }
     }
 
@@ -67,6 +63,7 @@ impl PoolFixture {
     }
 
     fn join_as(&mut self, spec: NodeSpec) {
+        // Session ids are unique, and rise in the order of joining.
         let number = self.live_sessions.len() as u64;
         let session = 100 + number + self.cluster.next_id * 1_000;
         self.cluster.next_id += 1;
@@ -76,16 +73,33 @@ impl PoolFixture {
 
     /// Stops a node's heartbeats.
     fn lose_node(&mut self, number: usize) {
-        let session = *self.live_sessions.iter().nth(number).expect("it is there");
+        let session = *self.live_sessions.iter().nth(number).unwrap();
         self.live_sessions.remove(&session);
+    }
+
+    /// Reports the state of a gang that has two ranks on each live node.
+    fn report_ranks(&mut self, job: JobId, task: TaskInventory) {
+        for (index, session) in (0..).zip(&self.live_sessions) {
+            for rank in [2 * index, 2 * index + 1] {
+                let key = task_key(job, 1, rank);
+                self.cluster.report(*session, key, task.clone());
+            }
+        }
+    }
+
+    fn provider_succeeds(&mut self, number: u64, request: ProviderRequest) {
+        self.provider_reply(number, request, true);
+    }
+
+    fn provider_fails(&mut self, number: u64, request: ProviderRequest) {
+        self.provider_reply(number, request, false);
     }
 
     fn provider_reply(&mut self, number: u64, request: ProviderRequest, ok: bool) {
         let node = format!("big-{number}");
-        let master = self.cluster.leader();
         let input = Input::Provided { node, request, ok };
-        self.cluster.inputs.push_back((master, input));
-        self.cluster.run(20);
+        self.cluster.send_to_leader(input);
+        self.cluster.run(TICK_MS);
     }
 
     /// Returns the provider requests since the last call.
@@ -98,20 +112,20 @@ impl PoolFixture {
         let numbers: Vec<u64> = numbers.collect();
         assert_eq!(self.take_requests(), launch(&numbers));
         for number in numbers {
-            self.provider_reply(number, ProviderRequest::Bring, true);
+            self.provider_succeeds(number, Bring);
             self.join(number);
         }
         self.advance(1_000);
     }
 
     fn ready_nodes(&self) -> usize {
-        let state = self.cluster.replicas[&self.cluster.leader()].state();
+        let state = self.cluster.state();
         let ready = state.nodes.values().filter(|node| node.is_schedulable());
         ready.count()
     }
 
     fn drain_reason(&self, node: u32) -> Option<String> {
-        let state = self.cluster.replicas[&self.cluster.leader()].state();
+        let state = self.cluster.state();
         let drain = state.nodes[&NodeId(node)].drain.as_ref();
         drain.map(|drain| drain.reason.clone())
     }
@@ -119,52 +133,39 @@ impl PoolFixture {
 
 fn launch(numbers: &[u64]) -> Vec<(String, ProviderRequest)> {
     let names = numbers.iter().map(|number| format!("big-{number}"));
-    names.map(|name| (name, ProviderRequest::Bring)).collect()
+    names.map(|name| (name, Bring)).collect()
 }
 
 fn terminate(number: u64) -> Vec<(String, ProviderRequest)> {
-    vec![(format!("big-{number}"), ProviderRequest::TakeAway)]
+    vec![(format!("big-{number}"), TakeAway)]
 }
 
 #[test]
 fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
     let mut fixture = PoolFixture::start(1, 0);
     fixture.advance(LEADER_GRACE_MS);
-    assert_eq!(fixture.take_requests(), [], "nobody wants anything");
+    assert_eq!(fixture.take_requests(), [], "no job is pending");
     fixture.set_target(2);
-    let master = fixture.cluster.leader();
-    let job = fixture.cluster.submit(master, gang(4));
+    let job = fixture.cluster.submit(gang(4));
     fixture.advance(3_000);
     assert_eq!(fixture.take_requests(), launch(&[0, 1]));
-    fixture.provider_reply(0, ProviderRequest::Bring, true);
-    fixture.provider_reply(1, ProviderRequest::Bring, true);
+    fixture.provider_succeeds(0, Bring);
+    fixture.provider_succeeds(1, Bring);
     fixture.advance(5_000);
-    assert_eq!(fixture.take_requests(), [], "they are on their way");
+    assert_eq!(fixture.take_requests(), [], "the nodes are booting");
     fixture.join(0);
     fixture.join(1);
     fixture.advance(2_000);
     assert_eq!(fixture.cluster.job(job).state, JobState::Starting);
-    let sessions: Vec<u64> = fixture.live_sessions.iter().copied().collect();
-    for rank in 0..4 {
-        let session = sessions[rank as usize / 2];
-        fixture
-            .cluster
-            .report(session, task_key(job, 1, rank), running());
-    }
+    fixture.report_ranks(job, running());
+
     // Busy nodes are never terminated, whatever the policy's target.
     fixture.set_target(0);
-    fixture.cluster.submit(master, gang(8));
+    fixture.cluster.submit(gang(8));
     fixture.advance(3_000);
-    assert_eq!(
-        (fixture.take_requests(), fixture.drain_reason(1)),
-        (vec![], None)
-    );
-    for rank in 0..4 {
-        let session = sessions[rank as usize / 2];
-        fixture
-            .cluster
-            .report(session, task_key(job, 1, rank), exit(0));
-    }
+    assert_eq!(fixture.take_requests(), []);
+    assert_eq!(fixture.drain_reason(1), None);
+    fixture.report_ranks(job, exit(0));
     fixture.advance(3_000);
     let requests: BTreeSet<_> = fixture.take_requests().into_iter().collect();
     assert_eq!(
@@ -172,50 +173,37 @@ fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
         [terminate(0), terminate(1)].concat().into_iter().collect()
     );
     assert_eq!(fixture.drain_reason(1).as_deref(), Some(SCALE_DOWN_REASON));
-    fixture.provider_reply(0, ProviderRequest::TakeAway, true);
-    fixture.provider_reply(1, ProviderRequest::TakeAway, true);
+    fixture.provider_succeeds(0, TakeAway);
+    fixture.provider_succeeds(1, TakeAway);
     fixture.live_sessions.clear();
     fixture.advance(6_000);
     assert_eq!(fixture.take_requests(), []);
+
     // Node names are reused, and a node is schedulable as soon as it rejoins.
     fixture.set_target(1);
-    fixture.cluster.submit(master, gang(2));
+    fixture.cluster.submit(gang(2));
     fixture.advance(3_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
     assert_eq!(fixture.drain_reason(1).as_deref(), Some(SCALE_DOWN_REASON));
-    fixture.provider_reply(0, ProviderRequest::Bring, true);
+    fixture.provider_succeeds(0, Bring);
     fixture.join(0);
     fixture.advance(1_000);
-    assert_eq!(
-        (fixture.take_requests(), fixture.drain_reason(1)),
-        (vec![], None)
-    );
+    assert_eq!(fixture.take_requests(), []);
+    assert_eq!(fixture.drain_reason(1), None);
 }
 
 #[test]
 fn idle_node_is_terminated_even_with_no_pending_jobs() {
     let mut fixture = PoolFixture::start(1, 0);
     fixture.set_target(1);
-    let master = fixture.cluster.leader();
-    let job = fixture.cluster.submit(master, gang(2));
+    let job = fixture.cluster.submit(gang(2));
     fixture.advance(1_000);
     fixture.provision(0..1);
-    let session = *fixture.live_sessions.first().unwrap();
-    fixture
-        .cluster
-        .report(session, task_key(job, 1, 0), running());
-    fixture
-        .cluster
-        .report(session, task_key(job, 1, 1), running());
+    fixture.report_ranks(job, running());
     fixture.set_target(0);
     fixture.advance(LEADER_GRACE_MS);
     assert_eq!(fixture.take_requests(), []);
-    fixture
-        .cluster
-        .report(session, task_key(job, 1, 0), exit(0));
-    fixture
-        .cluster
-        .report(session, task_key(job, 1, 1), exit(0));
+    fixture.report_ranks(job, exit(0));
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), terminate(0));
 }
@@ -225,44 +213,38 @@ fn unlabelled_node_joins_pool_by_its_name() {
     let mut fixture = PoolFixture::start(1, 1);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
-    fixture.provider_reply(0, ProviderRequest::Bring, true);
+    fixture.provider_succeeds(0, Bring);
     fixture.join_as(node("big-0"));
     fixture.advance(LEADER_GRACE_MS);
-    assert_eq!(
-        fixture.take_requests(),
-        [],
-        "one after the other would come"
-    );
+    assert_eq!(fixture.take_requests(), [], "the minimum is met");
 }
 
 #[test]
 fn unrequested_node_is_not_terminated() {
     let mut fixture = PoolFixture::start(1, 0);
     fixture.set_target(1);
-    let master = fixture.cluster.leader();
-    fixture.cluster.submit(master, gang(2));
+    fixture.cluster.submit(gang(2));
     fixture.advance(1_000);
     fixture.provision(0..1);
     fixture.advance(LEADER_GRACE_MS);
+
     // From here on the policy proposes no pool sizes.
     fixture.cluster.pool_targets.clear();
     fixture.join(3);
     fixture.advance(5_000);
-    assert_eq!(
-        (fixture.take_requests(), fixture.ready_nodes()),
-        (vec![], 2)
-    );
+    assert_eq!(fixture.take_requests(), []);
+    assert_eq!(fixture.ready_nodes(), 2);
 }
 
 #[test]
 fn joined_nodes_update_the_pool_template() {
     let mut fixture = PoolFixture::start(1, 1);
-    let master = fixture.cluster.leader();
     let mut large = gang(1);
+
     // This exceeds the pool's template. It is accepted because there is no node yet, and future nodes need not all
     // belong to the pool.
     large.groups[0].resources.mem_bytes = 1 << 35;
-    fixture.cluster.submit(master, large.clone());
+    fixture.cluster.submit(large.clone());
     fixture.advance(1_000);
     assert_eq!(fixture.cluster.policy_pools[0].node.mem_bytes, 1 << 34);
     let mut smaller = pool_node("big-0");
@@ -272,14 +254,8 @@ fn joined_nodes_update_the_pool_template() {
     let template = &fixture.cluster.policy_pools[0].node;
     assert_eq!((template.mem_bytes, &*template.name), ((1 << 34) - 1, ""));
     large.groups[0].resources.mem_bytes = 1 << 34;
-    let key = fixture.cluster.submission_key();
-    let spec = Arc::new(large);
-    let response = fixture
-        .cluster
-        .request(master, Request::Submit { key, spec });
-    let Response::Error(error) = response else {
-        panic!("{response:?}")
-    };
+    let request = fixture.cluster.submit_request(large);
+    let error = fixture.cluster.expect_error(request);
     assert_eq!(error.reason, "JOB_NEVER_FITS");
 }
 
@@ -288,29 +264,25 @@ fn terminating_node_cannot_be_undrained_and_counts_until_gone() {
     let mut fixture = PoolFixture::start(1, 4);
     fixture.advance(1_000);
     fixture.provision(0..4);
-    let master = fixture.cluster.leader();
-    fixture.cluster.submit(master, gang(2));
+    fixture.cluster.submit(gang(2));
     fixture.advance(LEADER_GRACE_MS);
+
     // An operator may undrain a node that is not being terminated.
     let undrain = |name: &str| Request::SetDrain {
         name: name.to_owned(),
         drain: None,
     };
-    let response = fixture.cluster.request(master, undrain("big-0"));
-    assert!(matches!(response, Response::Done(_)), "{response:?}");
+    fixture.cluster.expect_done(undrain("big-0"));
     fixture.lose_node(3);
     fixture.advance(3 * BOOT_MS + 70_000);
     assert_eq!(
         fixture.take_requests(),
         terminate(3),
-        "its place is not free yet"
+        "the pool is full until the termination completes"
     );
-    let response = fixture.cluster.request(master, undrain("big-3"));
-    let Response::Error(error) = response else {
-        panic!("{response:?}")
-    };
+    let error = fixture.cluster.expect_error(undrain("big-3"));
     assert_eq!(error.reason, "NODE_LEAVING");
-    fixture.provider_reply(3, ProviderRequest::TakeAway, true);
+    fixture.provider_succeeds(3, TakeAway);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), launch(&[3]));
 }
@@ -319,18 +291,14 @@ fn terminating_node_cannot_be_undrained_and_counts_until_gone() {
 fn new_leader_requests_the_same_nodes() {
     let mut fixture = PoolFixture::start(3, 1);
     fixture.advance(1_000);
-    assert_eq!(
-        fixture.take_requests(),
-        launch(&[0]),
-        "the least that there must be"
-    );
+    assert_eq!(fixture.take_requests(), launch(&[0]), "`min_nodes` is 1");
     let leader = fixture.cluster.leader();
     fixture.cluster.replicas.remove(&leader);
     fixture.cluster.run(3_000);
     assert_eq!(
         fixture.take_requests(),
         [],
-        "the first command may still run"
+        "the old leader's launch may still be running"
     );
     fixture.advance(BOOT_MS);
     assert_eq!(fixture.take_requests(), launch(&[0]));
@@ -340,17 +308,12 @@ fn new_leader_requests_the_same_nodes() {
 fn provider_is_called_only_after_launch_is_logged() {
     let mut fixture = PoolFixture::start(1, 0);
     let master = fixture.cluster.leader();
-    fixture.cluster.submit(master, gang(2));
+    fixture.cluster.submit(gang(2));
     fixture.cluster.hung_disk = Some((master, Default::default()));
     fixture.set_target(1);
     fixture.advance(3_000);
-    assert_eq!(
-        (
-            fixture.take_requests(),
-            fixture.cluster.policy_pools[0].provisioning
-        ),
-        (vec![], 1)
-    );
+    assert_eq!(fixture.take_requests(), []);
+    assert_eq!(fixture.cluster.policy_pools[0].provisioning, 1);
     fixture.cluster.resume_disk();
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
@@ -361,7 +324,7 @@ fn instance_that_never_boots_is_launched_once_and_terminated_by_later_leaders() 
     let mut fixture = PoolFixture::start(3, 1);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
-    fixture.provider_reply(0, ProviderRequest::Bring, true);
+    fixture.provider_succeeds(0, Bring);
     fixture.advance(1_000);
     fixture.cluster.change_leader();
     fixture.advance(3 * BOOT_MS + 62_000);
@@ -378,16 +341,18 @@ fn instance_that_never_boots_is_launched_once_and_terminated_by_later_leaders() 
 fn scaling_down() -> PoolFixture {
     let mut fixture = PoolFixture::start(3, 0);
     fixture.set_target(1);
-    fixture.cluster.submit(fixture.cluster.leader(), gang(8));
+    fixture.cluster.submit(gang(8));
     fixture.advance(1_000);
     fixture.provision(0..1);
     fixture.advance(LEADER_GRACE_MS);
     fixture.set_target(0);
-    assert!((0..100).any(|_| {
-        fixture.cluster.run(20);
-        fixture.drain_reason(1).is_some()
-    }));
-    fixture
+    for _ in 0..100 {
+        fixture.cluster.run(TICK_MS);
+        if fixture.drain_reason(1).is_some() {
+            return fixture;
+        }
+    }
+    panic!("the idle node was never drained");
 }
 
 #[test]
@@ -397,7 +362,7 @@ fn node_lost_after_scale_down_drain_is_still_terminated() {
     assert_eq!(fixture.take_requests(), []);
     fixture.advance(LEADER_GRACE_MS + 1_000);
     assert_eq!(fixture.take_requests(), terminate(0));
-    fixture.provider_reply(0, ProviderRequest::TakeAway, true);
+    fixture.provider_succeeds(0, TakeAway);
     fixture.advance(1_000);
     assert!(fixture.cluster.state().operations.instances.is_empty());
 }
@@ -411,31 +376,22 @@ fn new_leader_schedules_nothing_on_terminating_node() {
     fixture.set_target(1);
     fixture.join(0);
     fixture.advance(3_000);
-    assert_eq!(
-        (fixture.take_requests(), fixture.ready_nodes()),
-        (launch(&[1]), 0)
-    );
+    assert_eq!(fixture.take_requests(), launch(&[1]));
+    assert_eq!(fixture.ready_nodes(), 0);
 }
 
 #[test]
 fn new_leader_waits_for_node_reports_before_scaling_down() {
     let mut fixture = PoolFixture::start(3, 0);
     fixture.set_target(1);
-    let master = fixture.cluster.leader();
-    let job = fixture.cluster.submit(master, gang(2));
+    let job = fixture.cluster.submit(gang(2));
     fixture.advance(1_000);
     fixture.provision(0..1);
     fixture.set_target(0);
-    let cancel = Request::Cancel {
-        job,
-        user: "ada".to_owned(),
-    };
-    fixture.cluster.request(master, cancel);
+    fixture.cluster.call(cancel_request(job, "ada"));
     fixture.advance(20_000);
-    assert_eq!(
-        (fixture.take_requests(), fixture.ready_nodes()),
-        (vec![], 1)
-    );
+    assert_eq!(fixture.take_requests(), []);
+    assert_eq!(fixture.ready_nodes(), 1);
 }
 
 #[test]
@@ -443,32 +399,33 @@ fn failed_launches_back_off_and_overdue_instances_are_terminated() {
     let mut fixture = PoolFixture::start(1, 1);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
-    fixture.provider_reply(0, ProviderRequest::Bring, false);
+    fixture.provider_fails(0, Bring);
     fixture.advance(1_000);
     assert_eq!(
         fixture.take_requests(),
         terminate(0),
-        "half of it may be there"
+        "a failed launch may leave an instance behind"
     );
-    fixture.provider_reply(0, ProviderRequest::TakeAway, false);
+    fixture.provider_fails(0, TakeAway);
     fixture.advance(25_000);
-    assert_eq!(fixture.take_requests(), [], "not before half a minute");
+    assert_eq!(fixture.take_requests(), [], "the backoff is 30 s");
     fixture.advance(7_000);
     let requests: BTreeSet<_> = fixture.take_requests().into_iter().collect();
     let both = [terminate(0), launch(&[1])].concat();
     assert_eq!(requests, both.into_iter().collect());
-    fixture.provider_reply(0, ProviderRequest::TakeAway, true);
-    fixture.provider_reply(1, ProviderRequest::Bring, false);
+    fixture.provider_succeeds(0, TakeAway);
+    fixture.provider_fails(1, Bring);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), terminate(1));
-    fixture.provider_reply(1, ProviderRequest::TakeAway, true);
+    fixture.provider_succeeds(1, TakeAway);
     fixture.advance(55_000);
-    assert_eq!(fixture.take_requests(), [], "twice as long");
+    assert_eq!(fixture.take_requests(), [], "the backoff has doubled");
     fixture.advance(7_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
-    fixture.provider_reply(0, ProviderRequest::Bring, true);
+    fixture.provider_succeeds(0, Bring);
     fixture.advance(3 * BOOT_MS + 61_000);
     assert_eq!(fixture.take_requests(), terminate(0));
+
     // The node joins too late, so it is drained.
     fixture.join(0);
     fixture.advance(1_000);
@@ -479,20 +436,20 @@ fn failed_launches_back_off_and_overdue_instances_are_terminated() {
 fn permanently_lost_node_is_replaced() {
     let mut fixture = PoolFixture::start(1, 1);
     fixture.advance(1_000);
-    fixture.provider_reply(0, ProviderRequest::Bring, true);
+    fixture.provider_succeeds(0, Bring);
     fixture.join(0);
     fixture.advance(2_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
     fixture.live_sessions.clear();
     fixture.advance(60_000);
-    assert_eq!(fixture.take_requests(), [], "it may come back");
+    assert_eq!(fixture.take_requests(), [], "the node may still return");
     fixture.advance(3 * BOOT_MS + 10_000);
     assert_eq!(
         fixture.take_requests(),
         launch(&[1]),
-        "all are away: the network?"
+        "no termination while all nodes are lost: the network may be down"
     );
-    fixture.provider_reply(1, ProviderRequest::Bring, true);
+    fixture.provider_succeeds(1, Bring);
     fixture.join(1);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), terminate(0));
@@ -503,15 +460,7 @@ fn lost_node_drained_by_operator_is_not_terminated() {
     let mut fixture = PoolFixture::start(1, 3);
     fixture.advance(1_000);
     fixture.provision(0..3);
-    let master = fixture.cluster.leader();
-    let drain = Request::SetDrain {
-        name: "big-0".to_owned(),
-        drain: Some(NodeDrain {
-            reason: "a new fan".to_owned(),
-            evict: false,
-        }),
-    };
-    fixture.cluster.request(master, drain);
+    fixture.cluster.call(drain_request("big-0", "a new fan"));
     fixture.lose_node(0);
     fixture.advance(3 * BOOT_MS + 70_000);
     assert_eq!(fixture.take_requests(), []);

@@ -1,6 +1,6 @@
 //! Tests of reads from state snapshots, and of the contents and cost of job list pages.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use berth_api::{Request, Response};
 use berth_replica::{PreparedRead, ReadCost};
@@ -10,33 +10,35 @@ use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
 use crate::cluster::{ReplicaCluster, gang};
 use crate::job_kinds::spec;
 
+pub(crate) struct ListedPages {
+    pub(crate) ids: Vec<JobId>,
+    /// The number of records that each page visited.
+    costs: Vec<u64>,
+}
+
 impl ReplicaCluster {
     fn confirmed_read(&mut self, request: Request) -> PreparedRead {
         self.held_reads = Some(Vec::new());
         self.send_request(self.leader(), request);
         self.drain_inputs();
-        self.held_reads
-            .take()
-            .unwrap()
-            .pop()
-            .expect("the read is handed out")
+        let mut held = self.held_reads.take().unwrap();
+        held.pop().expect("the read should have been confirmed")
     }
 
-    /// The jobs of all pages, and how many records each page has visited.
-    pub(crate) fn list_all_pages(&mut self, mut filter: JobFilter) -> (Vec<JobId>, Vec<u64>) {
+    pub(crate) fn list_all_pages(&mut self, mut filter: JobFilter) -> ListedPages {
         let mut ids = Vec::new();
         let mut costs = Vec::new();
         loop {
             let read = self.confirmed_read(Request::ListJobs(filter.clone()));
             let before = visit_count();
             let Ok(Response::Jobs { jobs, next }) = read.answer() else {
-                panic!("no page")
+                panic!("expected a job list")
             };
             costs.push(visit_count() - before);
             ids.extend(jobs.iter().map(|job| job.id));
             filter.page_token = next;
             if next.is_none() {
-                return (ids, costs);
+                return ListedPages { ids, costs };
             }
         }
     }
@@ -46,7 +48,7 @@ impl ReplicaCluster {
     fn with_backlog(jobs: usize) -> Self {
         let mut cluster = Self::for_all_kinds();
         for kind in ["service", "array", "job"] {
-            cluster.submit(cluster.leader(), spec(kind));
+            cluster.submit(spec(kind));
         }
         cluster.run_agents(3);
         cluster.policy_paused = true;
@@ -57,9 +59,7 @@ impl ReplicaCluster {
             if n % 291 < 2 {
                 spec.user = "bob".into();
             }
-            let key = cluster.submission_key();
-            let spec = Arc::new(spec);
-            cluster.send_request(cluster.leader(), Request::Submit { key, spec });
+            cluster.send_submission(cluster.leader(), spec);
         }
         cluster.run(100);
         assert!(cluster.state().jobs.len() > jobs);
@@ -76,11 +76,11 @@ fn filter(change: impl FnOnce(&mut JobFilter)) -> JobFilter {
 #[test]
 fn delayed_read_shows_state_at_confirmation() {
     let mut cluster = ReplicaCluster::new(3);
-    let before = cluster.submit(cluster.follower(), gang(1));
+    let before = cluster.submit_via(cluster.follower(), gang(1));
     let read = cluster.confirmed_read(Request::ListJobs(JobFilter::default()));
     let view = cluster.job(before);
-    cluster.connect(1, "n1", 7, Vec::new());
-    cluster.submit(cluster.leader(), gang(1));
+    cluster.add_node(1);
+    cluster.submit(gang(1));
     assert_ne!(cluster.job(before), view);
     assert_eq!(
         read.answer(),
@@ -109,43 +109,50 @@ fn pages_match_a_full_scan() {
     let mut filters = vec![
         JobFilter::default(),
         filter(|f| f.user = Some("ada".into())),
-        filter(|f| (f.user, f.limit) = (Some("bob".into()), 3)),
+        filter(|f| {
+            f.user = Some("bob".into());
+            f.limit = 3;
+        }),
         filter(|f| f.user = Some("nobody".into())),
         filter(|f| f.states = vec![JobState::Pending]),
-        filter(|f| (f.states, f.elements, f.limit) = (JobState::PLACED.into(), true, 1)),
+        filter(|f| {
+            f.states = JobState::PLACED.into();
+            f.elements = true;
+            f.limit = 1;
+        }),
     ];
     for parent in [
         &JobId(1),
         state.arrays.get_min().unwrap(),
         state.arrays.get_max().unwrap(),
     ] {
-        filters.push(filter(|f| (f.array, f.limit) = (Some(*parent), 1)));
+        filters.push(filter(|f| {
+            f.array = Some(*parent);
+            f.limit = 1;
+        }));
     }
     for mut filter in filters {
         let matches = |id: &JobId| query::matches(&filter, &state.jobs[id]);
         let newest_first: Vec<_> = state.jobs.keys().rev().copied().filter(matches).collect();
-        assert_eq!(
-            cluster.list_all_pages(filter.clone()).0,
-            newest_first,
-            "{filter:?}"
-        );
-        let pending = state.pending.iter().map(|key| {
-            let element = state.jobs[&key.job]
-                .element
-                .filter(|_| filter.array.is_none());
-            element.map_or(key.job, |element| element.array)
-        });
-        let mut seen = std::collections::BTreeSet::new();
+        let listed = cluster.list_all_pages(filter.clone());
+        assert_eq!(listed.ids, newest_first, "{filter:?}");
+
+        // Pending jobs come first, and an array takes the position of its first pending element.
+        let pending = state
+            .pending
+            .iter()
+            .map(|key| match state.jobs[&key.job].element {
+                Some(element) if filter.array.is_none() => element.array,
+                _ => key.job,
+            });
+        let mut seen = BTreeSet::new();
         let in_queue_order: Vec<_> = pending
             .chain(state.jobs.keys().copied())
             .filter(|id| matches(id) && seen.insert(*id))
             .collect();
         filter.in_queue_order = true;
-        assert_eq!(
-            cluster.list_all_pages(filter.clone()).0,
-            in_queue_order,
-            "{filter:?}"
-        );
+        let listed = cluster.list_all_pages(filter.clone());
+        assert_eq!(listed.ids, in_queue_order, "{filter:?}");
     }
 }
 
@@ -157,26 +164,18 @@ fn page_cost_is_independent_of_queue_position() {
         filter(|f| f.user = Some("bob".into())),
         filter(|f| f.states = JobState::PLACED.into()),
     ] {
-        assert!(
-            cluster
-                .confirmed_read(Request::ListJobs(filter.clone()))
-                .cost()
-                <= ReadCost::Small
-        );
-        let (_, costs) = cluster.list_all_pages(filter);
+        let read = cluster.confirmed_read(Request::ListJobs(filter.clone()));
+        assert!(read.cost() <= ReadCost::Small);
+        let costs = cluster.list_all_pages(filter).costs;
         assert!(
             costs.iter().all(|cost| (1..200).contains(cost)),
             "{costs:?}"
         );
     }
-    let (_, costs) = cluster.list_all_pages(filter(|f| f.in_queue_order = true));
+    let ListedPages { costs, .. } = cluster.list_all_pages(filter(|f| f.in_queue_order = true));
     assert!(costs[0] < 200 && costs[55] < costs[21] + 50, "{costs:?}");
-    assert_eq!(
-        cluster
-            .confirmed_read(Request::ListJobs(filter(|f| f.limit = MAX_PAGE_SIZE)))
-            .cost(),
-        ReadCost::Large
-    );
+    let read = cluster.confirmed_read(Request::ListJobs(filter(|f| f.limit = MAX_PAGE_SIZE)));
+    assert_eq!(read.cost(), ReadCost::Large);
 }
 
 #[test]
@@ -185,10 +184,11 @@ fn briefs_match_full_job_views() {
     cluster.policy_paused = false;
     cluster.run_agents(24);
     let read = cluster.confirmed_read(Request::ListJobs(filter(|f| {
-        (f.briefs, f.elements) = (true, true)
+        f.briefs = true;
+        f.elements = true;
     })));
     let Ok(Response::Briefs { briefs, jobs, .. }) = read.answer() else {
-        panic!("no briefs")
+        panic!("expected briefs")
     };
     assert_eq!(briefs.len() + jobs.len(), cluster.state().jobs.len());
     assert!(briefs.len() >= 5);

@@ -3,11 +3,12 @@
 
 use std::collections::VecDeque;
 
-use berth_agent_protocol::TaskEvent;
-use berth_api::Request;
-use berth_types::{CheckpointRecord, Epoch, JobId, JobState, NodeSpec};
+use berth_types::{Epoch, JobId, JobState, NodeSpec};
 
-use crate::cluster::{ReplicaCluster, exit, gang, node, running, task_key};
+use crate::cluster::{
+    FIRST_BOOT, ReplicaCluster, cancel_request, checkpoint_verified, exit, gang, node, running,
+    task_key, terminated,
+};
 use crate::scripted_agents::{run_with_heartbeats, send_events, take_launched};
 
 fn one_gpu_node(name: &str) -> NodeSpec {
@@ -16,21 +17,14 @@ fn one_gpu_node(name: &str) -> NodeSpec {
     spec
 }
 
-fn cancel(job: JobId) -> Request {
-    Request::Cancel {
-        job,
-        user: "ada".into(),
-    }
-}
-
 /// Rank 0 was launched on n1 in session 1, and rank 1 on n2 in session 2.
 fn gang_on_two_nodes(milligpu: u32) -> (ReplicaCluster, JobId) {
     let mut cluster = ReplicaCluster::new(1);
-    cluster.connect_as(1, one_gpu_node("n1"), 7, Vec::new());
-    cluster.connect_as(2, one_gpu_node("n2"), 7, Vec::new());
+    cluster.connect_as(1, one_gpu_node("n1"), FIRST_BOOT, Vec::new());
+    cluster.connect_as(2, one_gpu_node("n2"), FIRST_BOOT, Vec::new());
     let mut spec = gang(2);
     spec.groups[0].resources.milligpu = milligpu;
-    let job = cluster.submit(cluster.leader(), spec);
+    let job = cluster.submit(spec);
     assert_eq!(take_launched(&mut cluster, 1), [task_key(job, 1, 0)]);
     assert_eq!(take_launched(&mut cluster, 2), [task_key(job, 1, 1)]);
     (cluster, job)
@@ -40,8 +34,8 @@ fn gang_on_two_nodes(milligpu: u32) -> (ReplicaCluster, JobId) {
 fn rebooted_node_does_not_relaunch_task_in_same_attempt() {
     for start_was_reported in [false, true] {
         let mut cluster = ReplicaCluster::new(1);
-        cluster.connect(1, "n1", 7, Vec::new());
-        let job = cluster.submit(cluster.leader(), gang(1));
+        cluster.add_node(1);
+        let job = cluster.submit(gang(1));
         assert_eq!(take_launched(&mut cluster, 1), [task_key(job, 1, 0)]);
         if start_was_reported {
             cluster.report(1, task_key(job, 1, 0), running());
@@ -55,41 +49,25 @@ fn rebooted_node_does_not_relaunch_task_in_same_attempt() {
 #[test]
 fn stopping_attempt_does_not_wait_for_launch_lost_with_leader() {
     let mut cluster = ReplicaCluster::new(3);
-    cluster.connect(1, "n1", 7, Vec::new());
-    let job = cluster.submit(cluster.leader(), gang(1));
+    cluster.add_node(1);
+    let job = cluster.submit(gang(1));
     cluster.replicas.remove(&cluster.leader());
     cluster.run(2_000);
-    cluster.expect_done(cancel(job));
+    cluster.expect_done(cancel_request(job, "ada"));
     assert_eq!(cluster.job(job).state, JobState::Stopping);
-    cluster.connect(2, "n1", 7, Vec::new());
+    cluster.connect(2, "n1", FIRST_BOOT, Vec::new());
     assert_eq!(take_launched(&mut cluster, 2), []);
-    assert!(cluster.state().job(job).is_none(), "the job still stops");
+    assert!(cluster.state().job(job).is_none(), "the job should end");
 }
 
 #[test]
 fn late_rank_does_not_resume_from_checkpoint_of_same_attempt() {
     let (mut cluster, job) = gang_on_two_nodes(1_000);
     cluster.report(1, task_key(job, 1, 0), running());
-    let record = CheckpointRecord {
-        epoch: Epoch(1),
-        step: 10,
-        path: "/saved/step-10".into(),
-        bytes: 1,
-        manifest_sha256: "00".into(),
-        save_ms: 1,
-    };
-    let verified = TaskEvent::CheckpointVerified {
-        job,
-        record,
-        trains_on: false,
-    };
-    send_events(&mut cluster, 1, vec![verified]);
+    send_events(&mut cluster, 1, vec![checkpoint_verified(job, 10)]);
     assert_eq!(cluster.state().jobs[&job].checkpoints.len(), 1);
-    cluster.connect_as(3, one_gpu_node("n2"), 7, Vec::new());
-    let launches = cluster
-        .take_directives(3)
-        .into_iter()
-        .flat_map(|directive| directive.launch);
+    cluster.connect_as(3, one_gpu_node("n2"), FIRST_BOOT, Vec::new());
+    let launches = cluster.take_launches(3).into_iter();
     let checkpoints = Vec::from_iter(launches.map(|task| (task.key, task.resume_from.len())));
     assert_eq!(checkpoints, [(task_key(job, 1, 1), 0)]);
 }
@@ -105,16 +83,26 @@ fn assert_gpu_is_vacated_first(milligpu: u32, give_up: impl FnOnce(&mut ReplicaC
 
     cluster.hung_disk = Some((cluster.leader(), VecDeque::new()));
     give_up(&mut cluster, job);
-    cluster.connect_as(3, one_gpu_node("n1"), 7, vec![(old_task, running())]);
+    cluster.connect_as(
+        3,
+        one_gpu_node("n1"),
+        FIRST_BOOT,
+        vec![(old_task, running())],
+    );
     cluster.resume_disk();
-    cluster.submit(cluster.leader(), gang(1));
+    cluster.submit(gang(1));
     assert_eq!(take_launched(&mut cluster, 3), []);
     assert!(
         cluster.closed.contains_key(&3),
-        "no new inventory is asked for"
+        "the session should be closed, to get a new inventory"
     );
 
-    cluster.connect_as(4, one_gpu_node("n1"), 7, vec![(old_task, running())]);
+    cluster.connect_as(
+        4,
+        one_gpu_node("n1"),
+        FIRST_BOOT,
+        vec![(old_task, running())],
+    );
     run_with_heartbeats(&mut cluster, &[2, 4], 2_000);
     let mut stops = cluster.directives[&4]
         .iter()
@@ -125,7 +113,7 @@ fn assert_gpu_is_vacated_first(milligpu: u32, give_up: impl FnOnce(&mut ReplicaC
         [],
         "the old task has the GPU"
     );
-    cluster.report(4, old_task, exit(143));
+    cluster.report(4, old_task, terminated());
     assert_eq!(take_launched(&mut cluster, 4).len(), 1);
 }
 
@@ -133,7 +121,7 @@ fn assert_gpu_is_vacated_first(milligpu: u32, give_up: impl FnOnce(&mut ReplicaC
 fn nothing_starts_on_the_gpu_of_a_task_that_was_cancelled_as_its_node_returned() {
     for milligpu in [1_000, 600] {
         assert_gpu_is_vacated_first(milligpu, |cluster, job| {
-            cluster.send_request(cluster.leader(), cancel(job));
+            cluster.send_request(cluster.leader(), cancel_request(job, "ada"));
         });
     }
 }

@@ -1,26 +1,43 @@
 //! Tests of a restored cluster whose agents run tasks that are missing from the backup.
 
-use berth_agent_protocol::{AgentReport, TaskEvent};
-use berth_api::{Request, Response};
-use berth_replica::Input;
+use berth_agent_protocol::TaskEvent;
+use berth_api::Request;
+use berth_replica::Replica;
 use berth_types::orphan::TaskDescription;
 use berth_types::{
-    ArraySpec, CheckpointRecord, Epoch, IndexRanges, JobChange, JobId, JobSpec, JobState,
-    NodeDrain, StepExit, StepRecord, TaskInventory, TaskKey,
+    ArraySpec, Epoch, IndexRanges, JobChange, JobId, JobSpec, JobState, NodeDrain, StepExit,
+    StepRecord, TaskInventory, TaskKey,
 };
 
-use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
+use crate::cluster::{
+    FIRST_BOOT, ReplicaCluster, cancel_request, checkpoint_verified, drain_request, exit, gang,
+    running, task_key, terminated,
+};
 
 const ORPHAN: JobId = JobId(500);
 
-/// Restores a backup with nodes n1 and n2, and with `jobs`, which are pending unless `placed`.
-fn restored_cluster(jobs: Vec<JobSpec>, placed: bool) -> ReplicaCluster {
+/// The job in a backup.
+enum BackupJob {
+    None,
+    Pending(JobSpec),
+    Placed(JobSpec),
+}
+
+/// The tasks that agents were told to launch, and the jobs that they were told to stop.
+#[derive(Debug, Default, PartialEq)]
+struct AgentOrders {
+    launched: Vec<TaskKey>,
+    stopped: Vec<JobId>,
+}
+
+/// Restores a backup with nodes n1 and n2.
+fn restored_cluster(job: BackupJob) -> ReplicaCluster {
     let mut cluster = ReplicaCluster::new(3);
-    cluster.connect(1, "n1", 7, Vec::new());
-    cluster.connect(2, "n2", 7, Vec::new());
-    cluster.policy_paused = !placed;
-    for spec in jobs {
-        cluster.submit(cluster.leader(), spec);
+    cluster.add_node(1);
+    cluster.add_node(2);
+    cluster.policy_paused = !matches!(job, BackupJob::Placed(_));
+    if let BackupJob::Pending(spec) | BackupJob::Placed(spec) = job {
+        cluster.submit(spec);
     }
     let mut backup = cluster.state().clone();
     backup.restore(1_000);
@@ -32,7 +49,7 @@ fn restored_cluster(jobs: Vec<JobSpec>, placed: bool) -> ReplicaCluster {
 impl ReplicaCluster {
     /// Connects a node's agent, and describes the tasks that the leader asks about. Each task uses both GPUs.
     fn reconnect_node(&mut self, node: u64, tasks: Vec<(TaskKey, TaskInventory)>) {
-        self.connect(node, &format!("n{node}"), 7, tasks);
+        self.connect(node, &format!("n{node}"), FIRST_BOOT, tasks);
         let requested = self.directives[&node]
             .iter()
             .flat_map(|directive| &directive.describe);
@@ -51,66 +68,49 @@ impl ReplicaCluster {
     }
 
     fn agent_sends(&mut self, session: u64, events: Vec<TaskEvent>) {
-        let report = AgentReport {
-            full_inventory: false,
-            events,
-        };
-        self.inputs
-            .push_back((self.leader(), Input::AgentReport { session, report }));
+        self.queue_events(session, events);
         self.run(440);
         assert_eq!(self.state().check(), Ok(()));
     }
 
-    /// Sends heartbeats, and returns the tasks launched and the jobs stopped since the last call.
-    fn take_orders(&mut self) -> (Vec<TaskKey>, Vec<JobId>) {
+    /// Sends heartbeats, and returns the orders since the last call.
+    fn take_orders(&mut self) -> AgentOrders {
         for node in [1, 2] {
             self.agent_sends(node, Vec::new());
         }
-        let directives = [self.take_directives(1), self.take_directives(2)].concat();
-        let launched = directives
-            .iter()
-            .flat_map(|directive| &directive.launch)
-            .map(|task| task.key);
-        (
-            launched.collect(),
-            directives
-                .iter()
-                .flat_map(|directive| &directive.stop)
-                .map(|stop| stop.job)
-                .collect(),
-        )
+        let mut launched = Vec::new();
+        let mut stopped = Vec::new();
+        for directive in [self.take_directives(1), self.take_directives(2)].concat() {
+            launched.extend(directive.launch.iter().map(|task| task.key));
+            stopped.extend(directive.stop.iter().map(|stop| stop.job));
+        }
+        AgentOrders { launched, stopped }
     }
 }
 
 #[test]
 fn orphan_keeps_its_gpus_across_leaders_until_cancelled() {
-    let mut cluster = restored_cluster(Vec::new(), false);
-    let new = cluster.submit(cluster.leader(), gang(1));
-    assert_eq!(
-        (new, cluster.job(new).reason.as_str()),
-        (JobId(1_001), "Restoring")
-    );
+    let mut cluster = restored_cluster(BackupJob::None);
+    let new = cluster.submit(gang(1));
+    assert_eq!(new, JobId(1_001));
+    assert_eq!(cluster.job(new).reason, "Restoring");
     for is_first in [true, false] {
         cluster.reconnect_node(1, vec![(task_key(ORPHAN, 1, 0), running())]);
         cluster.reconnect_node(2, vec![(task_key(ORPHAN, 1, 1), running())]);
         let view = cluster.job(ORPHAN);
-        assert_eq!(
-            (view.state, &*view.reason, &*view.spec.user),
-            (JobState::Running, "Orphaned", "bob")
-        );
-        assert_eq!(cluster.take_orders(), (vec![], vec![]));
-        assert!(
-            cluster
-                .state()
-                .nodes
-                .values()
-                .all(|node| node.is_port_leased(20_001))
-        );
+        assert_eq!(view.state, JobState::Running);
+        assert_eq!(view.reason, "Orphaned");
+        assert_eq!(view.spec.user, "bob");
+        assert_eq!(cluster.take_orders(), AgentOrders::default());
+        for node in cluster.state().nodes.values() {
+            assert!(node.is_port_leased(20_001));
+        }
         if is_first {
             cluster.replicas.remove(&cluster.leader());
             cluster.run(2_000);
         }
     }
+
     let release = Request::ChangeJob {
         job: ORPHAN,
         change: JobChange::Release,
@@ -120,54 +120,30 @@ fn orphan_keeps_its_gpus_across_leaders_until_cancelled() {
         (release, "JOB_ORPHANED"),
         (Request::GetJob { job: JobId(499) }, "JOB_NOT_FOUND"),
     ] {
-        assert!(
-            matches!(cluster.request(cluster.leader(), request), Response::Error(error) if error.reason == reason)
-        );
+        assert_eq!(cluster.expect_error(request).reason, reason);
     }
-    cluster.request(
-        cluster.leader(),
-        Request::Cancel {
-            job: ORPHAN,
-            user: "bob".into(),
-        },
-    );
-    assert_eq!(cluster.take_orders(), (vec![], vec![ORPHAN, ORPHAN]));
-    cluster.report(1, task_key(ORPHAN, 1, 0), exit(143));
-    cluster.report(2, task_key(ORPHAN, 1, 1), exit(143));
-    assert_eq!(cluster.take_orders().0, [task_key(new, 1_001, 0)]);
-    assert!(
-        cluster
-            .state()
-            .nodes
-            .values()
-            .all(|node| node.orphan_ports.is_empty())
-    );
+
+    cluster.call(cancel_request(ORPHAN, "bob"));
+    let orders = cluster.take_orders();
+    assert_eq!(orders.launched, []);
+    assert_eq!(orders.stopped, [ORPHAN, ORPHAN]);
+    cluster.report(1, task_key(ORPHAN, 1, 0), terminated());
+    cluster.report(2, task_key(ORPHAN, 1, 1), terminated());
+    assert_eq!(cluster.take_orders().launched, [task_key(new, 1_001, 0)]);
+    for node in cluster.state().nodes.values() {
+        assert!(node.orphan_ports.is_empty());
+    }
     assert_eq!(cluster.state().finished_by_class, [0, 0, 1, 0]);
 }
 
 #[test]
 fn job_started_after_backup_runs_once_and_resumes_from_its_checkpoint() {
-    let mut cluster = restored_cluster(vec![gang(1)], false);
+    let mut cluster = restored_cluster(BackupJob::Pending(gang(1)));
     let job = JobId(1);
     cluster.reconnect_node(1, Vec::new());
     cluster.reconnect_node(2, vec![(task_key(job, 1, 0), running())]);
-    assert_eq!(cluster.take_orders(), (vec![], vec![]));
-    let record = CheckpointRecord {
-        epoch: Epoch(1),
-        step: 40,
-        path: "/c".into(),
-        bytes: 1,
-        manifest_sha256: String::new(),
-        save_ms: 1,
-    };
-    cluster.agent_sends(
-        2,
-        vec![TaskEvent::CheckpointVerified {
-            job,
-            record,
-            trains_on: false,
-        }],
-    );
+    assert_eq!(cluster.take_orders(), AgentOrders::default());
+    cluster.agent_sends(2, vec![checkpoint_verified(job, 40)]);
     assert!(
         cluster
             .take_directives(2)
@@ -175,20 +151,18 @@ fn job_started_after_backup_runs_once_and_resumes_from_its_checkpoint() {
             .any(|directive| directive.checkpoints_recorded == [(job, Epoch(1), 40)])
     );
     cluster.report(2, task_key(job, 1, 0), exit(1));
-    assert_eq!(cluster.take_orders().0, [task_key(job, 1_001, 0)]);
+    assert_eq!(cluster.take_orders().launched, [task_key(job, 1_001, 0)]);
     assert_eq!(cluster.job(job).attempt.unwrap().resumed_step, Some(40));
 }
 
 #[test]
 fn later_attempt_replaces_backed_up_one_and_ends_with_its_last_task() {
-    let mut cluster = restored_cluster(vec![gang(2)], true);
+    let mut cluster = restored_cluster(BackupJob::Placed(gang(2)));
     let job = JobId(1);
     cluster.reconnect_node(1, vec![(task_key(job, 3, 0), exit(0))]);
     cluster.reconnect_node(2, vec![(task_key(job, 3, 1), running())]);
-    assert_eq!(
-        (cluster.take_orders(), cluster.job(job).state),
-        ((vec![], vec![]), JobState::Running)
-    );
+    assert_eq!(cluster.take_orders(), AgentOrders::default());
+    assert_eq!(cluster.job(job).state, JobState::Running);
     cluster.report(2, task_key(job, 3, 1), exit(0));
     assert_eq!(cluster.state().finished_by_class, [1, 0, 0, 0]);
 }
@@ -200,84 +174,72 @@ fn array_element_created_after_backup_keeps_running_and_is_counted() {
         limit: 1,
         ..ArraySpec::default()
     };
-    let mut cluster = restored_cluster(
-        vec![JobSpec {
-            array: Some(Box::new(array)),
-            ..gang(1)
-        }],
-        false,
-    );
+    let mut cluster = restored_cluster(BackupJob::Pending(JobSpec {
+        array: Some(Box::new(array)),
+        ..gang(1)
+    }));
     let task = task_key(JobId(7), 1, 0);
     cluster.reconnect_node(1, vec![(task, running())]);
     cluster.reconnect_node(2, Vec::new());
-    assert_eq!(cluster.take_orders().1, []);
+    assert_eq!(cluster.take_orders().stopped, []);
     cluster.report(1, task, exit(0));
     assert_eq!(cluster.job(JobId(1)).array.unwrap().completed, 1);
 }
 
 #[test]
 fn orphan_beyond_id_gap_raises_next_id_and_holds_all_gpus_of_older_agent() {
-    let mut cluster = restored_cluster(Vec::new(), false);
+    let mut cluster = restored_cluster(BackupJob::None);
     let high_id = JobId(5_000);
-    cluster.connect(1, "n1", 7, vec![(task_key(high_id, 1, 0), running())]);
-    let drain = Some(NodeDrain {
-        reason: "gone".into(),
-        evict: false,
-    });
-    cluster.request(
-        cluster.leader(),
-        Request::SetDrain {
-            name: "n2".into(),
-            drain,
-        },
+    cluster.connect(
+        1,
+        "n1",
+        FIRST_BOOT,
+        vec![(task_key(high_id, 1, 0), running())],
     );
+    cluster.call(drain_request("n2", "gone"));
     for _ in 0..7 {
-        assert_eq!(cluster.take_orders(), (vec![], vec![]));
+        assert_eq!(cluster.take_orders(), AgentOrders::default());
     }
-    let new = cluster.submit(cluster.leader(), gang(1));
-    assert!(new > high_id && cluster.take_orders().0.is_empty());
+    let new = cluster.submit(gang(1));
+    assert!(new > high_id);
+    assert_eq!(cluster.take_orders().launched, []);
+
     // The machine has restarted.
     cluster.connect(3, "n1", 8, Vec::new());
     cluster.run(1_000);
-    assert_eq!(
-        (cluster.job(new).state, cluster.state().finished_by_class),
-        (JobState::Starting, [0, 1, 0, 0])
-    );
+    assert_eq!(cluster.job(new).state, JobState::Starting);
+    assert_eq!(cluster.state().finished_by_class, [0, 1, 0, 0]);
 }
 
 #[test]
 fn silent_node_delays_planning_for_ten_minutes() {
-    let mut cluster = restored_cluster(vec![gang(1)], false);
+    let mut cluster = restored_cluster(BackupJob::Pending(gang(1)));
     cluster.run(590_000);
     cluster.reconnect_node(1, Vec::new());
     assert!(cluster.job(JobId(1)).reason_text.ends_with(": n2"));
-    assert!((0..15).any(|_| !cluster.take_orders().0.is_empty()));
+    assert!((0..15).any(|_| !cluster.take_orders().launched.is_empty()));
 }
 
 #[test]
 fn node_added_after_backup_can_report_before_its_job_restarts() {
-    let mut cluster = restored_cluster(vec![gang(1)], false);
+    let mut cluster = restored_cluster(BackupJob::Pending(gang(1)));
     let job = JobId(1);
     cluster.replicas.remove(&cluster.leader());
-    while !cluster
-        .replicas
-        .values()
-        .any(|replica| replica.is_serving())
-    {
+    while !cluster.replicas.values().any(Replica::is_serving) {
         cluster.run(20);
     }
     cluster.reconnect_node(1, Vec::new());
     cluster.reconnect_node(2, Vec::new());
     cluster.reconnect_node(3, vec![(task_key(job, 1, 0), running())]);
-    assert_eq!(cluster.take_orders(), (vec![], vec![]));
+    assert_eq!(cluster.take_orders(), AgentOrders::default());
     assert_eq!(cluster.state().node_named("n3").unwrap().orphans.len(), 1);
 }
 
 #[test]
 fn orphan_accepts_steps_and_release_once_its_node_reports() {
-    let mut cluster = restored_cluster(Vec::new(), false);
-    let early = cluster.request(cluster.leader(), Request::GetJob { job: ORPHAN });
-    assert!(matches!(early, Response::Error(error) if error.reason == "RESTORING"));
+    let mut cluster = restored_cluster(BackupJob::None);
+    let early = cluster.expect_error(Request::GetJob { job: ORPHAN });
+    assert_eq!(early.reason, "RESTORING");
     cluster.reconnect_node(1, vec![(task_key(ORPHAN, 1, 0), running())]);
     cluster.reconnect_node(2, Vec::new());
     let step = StepRecord {
@@ -295,29 +257,28 @@ fn orphan_accepts_steps_and_release_once_its_node_reports() {
     ] {
         let job = ORPHAN;
         let user = "bob".into();
-        cluster.request(cluster.leader(), Request::ChangeJob { job, change, user });
-        assert_eq!(cluster.take_orders(), (vec![], stopped));
+        cluster.call(Request::ChangeJob { job, change, user });
+        let orders = cluster.take_orders();
+        assert_eq!(orders.launched, []);
+        assert_eq!(orders.stopped, stopped);
         assert_eq!(cluster.state().job(ORPHAN).unwrap().steps().count(), 1);
     }
-    cluster.report(1, task_key(ORPHAN, 1, 0), exit(143));
+    cluster.report(1, task_key(ORPHAN, 1, 0), terminated());
     assert_eq!(cluster.state().finished_by_class, [1, 0, 0, 0]);
 }
 
 #[test]
 fn silent_node_is_lost_once_operator_evicts_its_jobs() {
-    let mut cluster = restored_cluster(vec![gang(2)], true);
+    let mut cluster = restored_cluster(BackupJob::Placed(gang(2)));
     for evict in [false, true] {
-        let drain = Some(berth_types::NodeDrain {
+        let drain = Some(NodeDrain {
             reason: "gone".into(),
             evict,
         });
-        cluster.request(
-            cluster.leader(),
-            Request::SetDrain {
-                name: "n2".into(),
-                drain,
-            },
-        );
+        cluster.call(Request::SetDrain {
+            name: "n2".into(),
+            drain,
+        });
         cluster.run(30_000);
         let lost: Vec<_> = cluster
             .state()
@@ -331,29 +292,23 @@ fn silent_node_is_lost_once_operator_evicts_its_jobs() {
 
 #[test]
 fn starting_attempt_unknown_to_agents_gets_new_epoch() {
-    let mut cluster = restored_cluster(vec![gang(2)], true);
+    let mut cluster = restored_cluster(BackupJob::Placed(gang(2)));
     cluster.reconnect_node(1, Vec::new());
     cluster.reconnect_node(2, Vec::new());
-    let launched: Vec<_> = (0..20).flat_map(|_| cluster.take_orders().0).collect();
+    let launched: Vec<_> = (0..20)
+        .flat_map(|_| cluster.take_orders().launched)
+        .collect();
     assert_eq!(launched.len(), 2, "{launched:?}");
-    assert!(
-        launched
-            .iter()
-            .all(|task| task.epoch.0 > cluster.state().epoch_floor)
-    );
+    for task in launched {
+        assert!(task.epoch.0 > cluster.state().epoch_floor);
+    }
 }
 
 #[test]
 fn cancellation_also_stops_a_later_orphan_attempt_that_is_reported_afterwards() {
-    let mut cluster = restored_cluster(Vec::new(), false);
+    let mut cluster = restored_cluster(BackupJob::None);
     cluster.reconnect_node(1, vec![(task_key(ORPHAN, 1, 0), running())]);
-    cluster.request(
-        cluster.leader(),
-        Request::Cancel {
-            job: ORPHAN,
-            user: "bob".into(),
-        },
-    );
+    cluster.call(cancel_request(ORPHAN, "bob"));
     cluster.reconnect_node(2, vec![(task_key(ORPHAN, 2, 0), running())]);
     assert_eq!(cluster.job(ORPHAN).state, JobState::Stopping);
 }

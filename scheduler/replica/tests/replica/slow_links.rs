@@ -6,7 +6,7 @@ use berth_api::{Request, Response};
 use berth_replica::Input;
 use berth_types::{JobFilter, MasterId, WorkflowJob, WorkflowSpec};
 
-use crate::cluster::{ReplicaCluster, gang};
+use crate::cluster::{ReplicaCluster, TICK_MS, gang};
 
 const JOBS: usize = 30;
 const JOB_BYTES: usize = 20_000;
@@ -22,14 +22,12 @@ pub(crate) struct SlowLink {
 }
 
 impl SlowLink {
-    /// Queues a large message. A small one is returned for immediate delivery.
-    pub(crate) fn send(&mut self, bytes: usize, delivery: Delivery) -> Option<Delivery> {
-        if bytes < JOBS * JOB_BYTES {
-            return Some(delivery);
-        }
+    /// Smaller messages are delivered at once.
+    pub(crate) const MIN_BYTES: usize = JOBS * JOB_BYTES;
+
+    pub(crate) fn send(&mut self, bytes: usize, delivery: Delivery) {
         self.sent += 1;
         self.in_flight.push((bytes, delivery));
-        None
     }
 
     pub(crate) fn tick(&mut self) -> Vec<Delivery> {
@@ -42,11 +40,18 @@ impl SlowLink {
     }
 }
 
+/// Whether the sender of a lost message learns of the loss.
+#[derive(Clone, Copy, PartialEq)]
+enum MessageLoss {
+    Reported,
+    Silent,
+}
+
 impl ReplicaCluster {
     /// Limits the bandwidth so that a single large message takes about `transfer_ms`.
     fn slow_down(&mut self, transfer_ms: usize) {
         self.slow_link = Some(SlowLink {
-            bytes_per_tick: JOBS * JOB_BYTES * 20 / transfer_ms,
+            bytes_per_tick: SlowLink::MIN_BYTES * TICK_MS as usize / transfer_ms,
             in_flight: Vec::new(),
             sent: 0,
         });
@@ -68,31 +73,32 @@ impl ReplicaCluster {
             name: "large".into(),
             jobs: (0..JOBS).map(job).collect(),
         });
-        let key = self.submission_key();
-        self.send_request(
-            master,
-            Request::SubmitWorkflow {
-                key,
-                workflow,
-                earlier: Default::default(),
-            },
-        )
+        let request = Request::SubmitWorkflow {
+            key: self.submission_key(),
+            workflow,
+            earlier: Default::default(),
+        };
+        self.send_request(master, request)
     }
 
-    fn lose_transfers(&mut self, is_reported: bool) {
+    fn lose_transfers(&mut self, loss: MessageLoss) {
         self.run(100);
         for (_, (to, input)) in self.slow_link.as_mut().unwrap().in_flight.drain(..) {
-            if let (true, Input::Peer { from, .. }) = (is_reported, input) {
+            if loss == MessageLoss::Reported
+                && let Input::Peer { from, .. } = input
+            {
                 self.inputs.push_back((from, Input::PeerUnreachable(to)));
             }
         }
     }
 
-    /// Whether the call has succeeded after this time, and how many large messages were sent.
-    fn outcome(&mut self, call: u64, after_ms: u64) -> (bool, usize) {
-        self.run(after_ms);
-        let has_failed = matches!(self.replies.get(&call), None | Some(Response::Error(_)));
-        (!has_failed, self.slow_link.as_ref().unwrap().sent)
+    /// Asserts that the call succeeds in time, and returns how many large messages were sent.
+    #[track_caller]
+    fn transfers_for(&mut self, call: u64, within_ms: u64) -> usize {
+        self.run(within_ms);
+        let reply = self.replies.get(&call).expect("the call got no reply");
+        assert!(!matches!(reply, Response::Error(_)), "{reply:?}");
+        self.slow_link.as_ref().unwrap().sent
     }
 }
 
@@ -101,17 +107,17 @@ fn large_entry_is_sent_once_to_each_follower() {
     let mut cluster = ReplicaCluster::new(3);
     cluster.slow_down(500);
     let call = cluster.submit_large(cluster.leader());
-    assert_eq!(cluster.outcome(call, 7_000), (true, 2));
+    assert_eq!(cluster.transfers_for(call, 7_000), 2);
 }
 
 #[test]
 fn lost_entry_is_resent_sooner_if_loss_is_reported() {
-    for (is_reported, within_ms) in [(true, 1_500), (false, 4_500)] {
+    for (loss, within_ms) in [(MessageLoss::Reported, 1_500), (MessageLoss::Silent, 4_500)] {
         let mut cluster = ReplicaCluster::new(3);
         cluster.slow_down(500);
         let call = cluster.submit_large(cluster.leader());
-        cluster.lose_transfers(is_reported);
-        assert_eq!(cluster.outcome(call, within_ms), (true, 4));
+        cluster.lose_transfers(loss);
+        assert_eq!(cluster.transfers_for(call, within_ms), 4);
     }
 }
 
@@ -123,9 +129,9 @@ fn large_call_is_forwarded_again_only_if_lost() {
         let call = cluster.submit_large(cluster.follower());
         if losses > 0 {
             cluster.run(1_000);
-            cluster.lose_transfers(true);
+            cluster.lose_transfers(MessageLoss::Reported);
         }
-        assert_eq!(cluster.outcome(call, 7_000), (true, 3 + losses));
+        assert_eq!(cluster.transfers_for(call, 7_000), 3 + losses);
     }
 }
 
@@ -139,8 +145,8 @@ fn large_reply_is_resent_only_if_lost() {
         let call =
             cluster.send_request(cluster.follower(), Request::ListJobs(JobFilter::default()));
         if losses > 0 {
-            cluster.lose_transfers(true);
+            cluster.lose_transfers(MessageLoss::Reported);
         }
-        assert_eq!(cluster.outcome(call, 7_000), (true, 1 + losses));
+        assert_eq!(cluster.transfers_for(call, 7_000), 1 + losses);
     }
 }

@@ -1,10 +1,9 @@
 //! Tests of speculative execution, in which the leader starts copies of a sweep's last tasks.
 
-use berth_agent_protocol::{AgentReport, Directive, LaunchTask, TaskEvent};
-use berth_replica::Input;
+use berth_agent_protocol::{Directive, LaunchTask, TaskEvent};
 use berth_types::{JobId, JobState, TaskKey, TaskProgress};
 
-use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
+use crate::cluster::{FIRST_BOOT, ReplicaCluster, exit, gang, running, task_key, terminated};
 
 /// Four independent tasks on three nodes with two GPUs each; only the slow rank 3 is still running.
 struct SweepFixture {
@@ -18,16 +17,15 @@ struct SweepFixture {
 impl SweepFixture {
     fn start() -> Self {
         let mut cluster = ReplicaCluster::new(1);
-        for (session, name) in [(1, "n1"), (2, "n2"), (3, "n3")] {
-            cluster.connect(session, name, 7, Vec::new());
+        for number in 1..=3 {
+            cluster.add_node(number);
         }
         let mut spec = gang(4);
         spec.groups[0].gang = false;
         spec.checkpoint.dir = "/shared".into();
         spec.speculation = Some(true);
-        let master = cluster.leader();
-        let job = cluster.submit(master, spec);
-        let attempt = cluster.job(job).attempt.expect("it fits");
+        let job = cluster.submit(spec);
+        let attempt = cluster.job(job).attempt.expect("the job should be placed");
         let tasks = attempt.tasks.iter();
         let nodes: Vec<u64> = tasks.map(|task| u64::from(task.placement.node.0)).collect();
         for (rank, node) in (0..).zip(&nodes) {
@@ -47,13 +45,7 @@ impl SweepFixture {
     /// Advances time while all agents send heartbeats.
     fn advance(&mut self, ms: u64) {
         for _ in 0..ms / 1_000 {
-            let master = self.cluster.leader();
-            for session in 1..=3 {
-                let report = AgentReport::default();
-                let input = Input::AgentReport { session, report };
-                self.cluster.inputs.push_back((master, input));
-            }
-            self.cluster.run(1_000);
+            self.cluster.heartbeat_and_run(1..=3, 1_000);
         }
     }
 
@@ -71,13 +63,13 @@ impl SweepFixture {
 
     /// Returns the launches since the last call, with their nodes.
     fn take_launches(&mut self) -> Vec<(u64, LaunchTask)> {
-        let launches = |node| {
-            self.take_directive(node)
-                .launch
-                .into_iter()
-                .map(move |launch| (node, launch))
-        };
-        (1..=3).flat_map(launches).collect()
+        let mut launches = Vec::new();
+        for node in 1..=3 {
+            for launch in self.cluster.take_launches(node) {
+                launches.push((node, launch));
+            }
+        }
+        launches
     }
 
     fn straggler(&self) -> TaskKey {
@@ -88,16 +80,15 @@ impl SweepFixture {
     fn start_copy(&mut self) {
         self.take_launches();
         self.advance(3_000);
-        assert_eq!(self.take_launches(), [], "it is not late yet");
+        assert_eq!(self.take_launches(), [], "the task is not late yet");
         self.advance(4_000);
         let launched = self.take_launches();
         let [(node, launch)] = launched.as_slice() else {
-            panic!("one copy is to start: {launched:?}");
+            panic!("expected one copy: {launched:?}");
         };
         self.copy = *node;
         assert_ne!(self.copy, self.original);
         assert_eq!(launch.key, self.straggler());
-        let launch = launch;
         let copy_dir = format!("/shared/job-{}/copy-of-3/epoch-1", self.job);
         assert_eq!((&launch.checkpoint_dir, launch.master_port), (&copy_dir, 0));
         assert_eq!(launch.env.get("BERTH_COPY").map(String::as_str), Some("1"));
@@ -111,15 +102,9 @@ impl SweepFixture {
         assert_eq!(self.take_launches(), [], "one copy is enough");
     }
 
-    fn events(&self, kind: &str) -> Vec<String> {
-        let state = self.cluster.replicas[&self.cluster.leader()].state();
-        let events = state.events.iter().filter(|event| event.kind == kind);
-        events.map(|event| event.text.clone()).collect()
-    }
-
     fn assert_finished(&self) {
-        assert_eq!(self.events("job.finished").len(), 1);
-        assert_eq!(self.events("job.restarting"), [""; 0]);
+        assert_eq!(self.cluster.event_texts("job.finished").len(), 1);
+        assert_eq!(self.cluster.event_texts("job.restarting"), [""; 0]);
     }
 }
 
@@ -127,7 +112,7 @@ impl SweepFixture {
 fn original_is_stopped_when_copy_finishes_first() {
     let mut sweep = SweepFixture::start();
     sweep.start_copy();
-    let reason = sweep.events("job.copied").concat();
+    let reason = sweep.cluster.event_texts("job.copied").concat();
     assert!(reason.contains("3 of 4 tasks took"), "{reason}");
     let straggler = sweep.straggler();
     let original = sweep.original;
@@ -136,12 +121,10 @@ fn original_is_stopped_when_copy_finishes_first() {
     sweep.cluster.report(copy, straggler, exit(0));
     assert_eq!(sweep.take_directive(copy).forget, [straggler]);
     let directive = sweep.take_directive(original);
-    assert_eq!(
-        (directive.stop_tasks, directive.stop),
-        (vec![straggler], Vec::new())
-    );
+    assert_eq!(directive.stop_tasks, [straggler]);
+    assert!(directive.stop.is_empty());
     assert_eq!(sweep.cluster.job(sweep.job).state, JobState::Running);
-    sweep.cluster.report(original, straggler, exit(143));
+    sweep.cluster.report(original, straggler, terminated());
     sweep.assert_finished();
 }
 
@@ -154,16 +137,17 @@ fn copy_is_stopped_when_original_finishes_first() {
     let copy = sweep.copy;
     sweep.cluster.report(original, straggler, exit(0));
     let directive = sweep.take_directive(copy);
-    assert_eq!(
-        (directive.stop_tasks, directive.stop),
-        (vec![straggler], Vec::new())
-    );
+    assert_eq!(directive.stop_tasks, [straggler]);
+    assert!(directive.stop.is_empty());
     assert_eq!(sweep.cluster.job(sweep.job).state, JobState::Running);
+
     // The agent reconnects before reporting the exit. It gets the stop order again, and may continue its other work.
     let tasks = vec![(straggler, running())];
-    sweep.cluster.connect(copy, &format!("n{copy}"), 7, tasks);
+    sweep
+        .cluster
+        .connect(copy, &format!("n{copy}"), FIRST_BOOT, tasks);
     assert_eq!(sweep.take_directive(copy).stop_tasks, [straggler]);
-    sweep.cluster.report(copy, straggler, exit(143));
+    sweep.cluster.report(copy, straggler, terminated());
     assert_eq!(sweep.take_directive(copy).forget, [straggler]);
     sweep.assert_finished();
 }
@@ -172,16 +156,15 @@ fn copy_is_stopped_when_original_finishes_first() {
 fn copy_yields_to_pending_job() {
     let mut sweep = SweepFixture::start();
     sweep.start_copy();
-    let master = sweep.cluster.leader();
-    let large = sweep.cluster.submit(master, gang(5));
+    let large = sweep.cluster.submit(gang(5));
     sweep.advance(3_000);
     let straggler = sweep.straggler();
     let copy = sweep.copy;
     assert_eq!(sweep.take_directive(copy).stop_tasks, [straggler]);
-    sweep.cluster.report(copy, straggler, exit(143));
+    sweep.cluster.report(copy, straggler, terminated());
     assert_eq!(sweep.cluster.job(large).state, JobState::Starting);
     sweep.advance(10_000);
-    let copies = sweep.events("job.copied");
+    let copies = sweep.cluster.event_texts("job.copied");
     assert_eq!(copies.len(), 1, "{copies:?}");
 }
 
@@ -195,15 +178,9 @@ fn lagging_task_is_not_reported_as_hung() {
             ..TaskProgress::default()
         };
         let key = task_key(sweep.job, 1, rank);
-        let report = AgentReport {
-            full_inventory: false,
-            events: vec![TaskEvent::Progress { key, progress }],
-        };
-        let master = sweep.cluster.leader();
-        let session = sweep.original;
-        let input = Input::AgentReport { session, report };
-        sweep.cluster.inputs.push_back((master, input));
+        let events = vec![TaskEvent::Progress { key, progress }];
+        sweep.cluster.queue_events(sweep.original, events);
         sweep.advance(1_000);
     }
-    assert_eq!(sweep.events("job.hangs"), [""; 0]);
+    assert_eq!(sweep.cluster.event_texts("job.hangs"), [""; 0]);
 }

@@ -20,7 +20,7 @@ fn replica_does_not_time_out_while_its_readiness_is_being_persisted() {
         let mut spec = job_kinds::spec("service");
         spec.groups[0].nodes = vec!["n1".into()];
         Arc::make_mut(spec.service.as_mut().unwrap()).start_timeout_ms = 2_000;
-        cluster.submit(cluster.leader(), spec);
+        cluster.submit(spec);
         let task = take_launched(&mut cluster, 1)[0];
         cluster.report(1, task, running());
         cluster.hung_disk = Some((cluster.leader(), VecDeque::new()));

@@ -1,13 +1,14 @@
 //! Tests of straggler and hang detection from the step times that ranks report.
 
-use berth_agent_protocol::{AgentReport, Directive, TaskEvent};
-use berth_replica::Input;
+use berth_agent_protocol::{Directive, TaskEvent};
 use berth_types::{
-    CheckpointRecord, Epoch, GpuCondition, GpuDigest, GpuEvent, JobId, JobSpec, JobState, NodeId,
-    StepTimes, TaskProgress, TimeClass,
+    GpuCondition, GpuDigest, GpuEvent, JobId, JobSpec, JobState, NodeId, StepTimes, TaskProgress,
+    TimeClass,
 };
 
-use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
+use crate::cluster::{
+    FIRST_BOOT, ReplicaCluster, checkpoint_verified, gang, running, task_key, terminated,
+};
 
 const RANKS: usize = 4;
 const STEP_MS: u64 = 500;
@@ -19,13 +20,14 @@ struct ScriptedGang {
     nodes: Vec<u64>,
     step: u64,
     times: Vec<StepTimes>,
+    /// Whether the ranks report that they can split batches unevenly.
+    balances: bool,
 }
 
 impl ScriptedGang {
     fn start(cluster: &mut ReplicaCluster, spec: JobSpec) -> Self {
-        let master = cluster.leader();
-        let job = cluster.submit(master, spec);
-        let attempt = cluster.job(job).attempt.expect("it fits");
+        let job = cluster.submit(spec);
+        let attempt = cluster.job(job).attempt.expect("the job should be placed");
         let tasks = attempt.tasks.iter();
         let nodes: Vec<u64> = tasks.map(|task| u64::from(task.placement.node.0)).collect();
         for (rank, node) in (0..).zip(&nodes) {
@@ -37,35 +39,31 @@ impl ScriptedGang {
             nodes,
             step: 0,
             times,
+            balances: false,
         }
     }
 
     /// Runs one step, which lasts for the slowest rank's compute time plus `network_ms`. Returns the progress events
     /// with their session ids.
-    fn step(
-        &mut self,
-        compute_ms: &[u64],
-        network_ms: u64,
-        balances: bool,
-    ) -> Vec<(u64, TaskEvent)> {
+    fn step(&mut self, compute_ms: &[u64], network_ms: u64) -> Vec<(u64, TaskEvent)> {
         self.step += 1;
         let slowest_ms = compute_ms.iter().max().copied().unwrap_or(0);
-        let ranks = self.times.iter_mut().zip(&self.nodes).zip(compute_ms);
-        let reports = (0..).zip(ranks).map(|(rank, ((times, node), compute))| {
+        let mut reports = Vec::new();
+        for (rank, times) in self.times.iter_mut().enumerate() {
             times.total_us += (slowest_ms + network_ms) * 1_000;
-            times.compute_us += compute * 1_000;
+            times.compute_us += compute_ms[rank] * 1_000;
             times.network_us += network_ms * 1_000;
             times.samples += 32;
             let progress = TaskProgress {
                 step: self.step,
                 times: Some(*times),
-                balances,
+                balances: self.balances,
                 ..TaskProgress::default()
             };
-            let key = task_key(self.job, 1, rank);
-            (*node, TaskEvent::Progress { key, progress })
-        });
-        reports.collect()
+            let key = task_key(self.job, 1, rank as u32);
+            reports.push((self.nodes[rank], TaskEvent::Progress { key, progress }));
+        }
+        reports
     }
 }
 
@@ -73,7 +71,6 @@ impl ScriptedGang {
 struct TrainingFixture {
     cluster: ReplicaCluster,
     gang: ScriptedGang,
-    balances: bool,
 }
 
 impl TrainingFixture {
@@ -82,21 +79,17 @@ impl TrainingFixture {
     }
 
     fn start_on(mut cluster: ReplicaCluster, configure: impl FnOnce(&mut JobSpec)) -> Self {
-        for (session, name) in [(1, "n1"), (2, "n2"), (3, "n3")] {
-            cluster.connect(session, name, 7, Vec::new());
+        for number in 1..=3 {
+            cluster.add_node(number);
         }
         let mut spec = gang(RANKS as u32);
         configure(&mut spec);
         let gang = ScriptedGang::start(&mut cluster, spec);
-        Self {
-            cluster,
-            gang,
-            balances: false,
-        }
+        Self { cluster, gang }
     }
 
     fn step(&mut self, compute_ms: [u64; RANKS]) {
-        let reports = self.gang.step(&compute_ms, 0, self.balances);
+        let reports = self.gang.step(&compute_ms, 0);
         let slowest_ms = compute_ms.iter().max().copied().unwrap_or(0);
         self.deliver(reports, slowest_ms.max(STEP_MS));
     }
@@ -104,39 +97,49 @@ impl TrainingFixture {
     /// Sends the agents' reports, and advances time by `took_ms`.
     fn deliver(&mut self, reports: Vec<(u64, TaskEvent)>, took_ms: u64) {
         for (session, event) in reports {
-            self.report(session, vec![event]);
+            self.cluster.queue_events(session, vec![event]);
         }
-        (1..=3).for_each(|session| self.report(session, Vec::new()));
-        self.cluster.run(took_ms);
+        self.cluster.heartbeat_and_run(1..=3, took_ms);
     }
 
     fn steps(&mut self, count: u64, compute_ms: [u64; RANKS]) {
-        (0..count).for_each(|_| self.step(compute_ms));
+        for _ in 0..count {
+            self.step(compute_ms);
+        }
     }
 
-    fn report(&mut self, session: u64, events: Vec<TaskEvent>) {
-        let report = AgentReport {
-            full_inventory: false,
-            events,
-        };
-        let input = Input::AgentReport { session, report };
-        let master = self.cluster.leader();
-        self.cluster.inputs.push_back((master, input));
+    fn step_until_mitigated(&mut self, compute_ms: [u64; RANKS]) {
+        for _ in 0..25 {
+            self.step(compute_ms);
+            if !self.events("job.cured").is_empty() {
+                return;
+            }
+        }
+        panic!("the straggler was not mitigated");
+    }
+
+    fn write_checkpoint(&mut self) {
+        let event = checkpoint_verified(self.gang.job, self.gang.step);
+        self.cluster.queue_events(self.gang.nodes[0], vec![event]);
     }
 
     /// Advances time while agents send heartbeats, but tasks report no progress.
     fn stall(&mut self, ms: u64) {
         for _ in 0..ms / 1_000 {
-            (1..=3).for_each(|session| self.report(session, Vec::new()));
-            self.cluster.run(1_000);
+            self.cluster.heartbeat_and_run(1..=3, 1_000);
         }
     }
 
     /// Texts of the events of this kind.
     fn events(&self, kind: &str) -> Vec<String> {
-        let state = self.cluster.replicas[&self.cluster.leader()].state();
-        let events = state.events.iter().filter(|event| event.kind == kind);
-        events.map(|event| event.text.clone()).collect()
+        self.cluster.event_texts(kind)
+    }
+
+    #[track_caller]
+    fn only_event(&self, kind: &str) -> String {
+        let mut events = self.events(kind);
+        assert_eq!(events.len(), 1, "{events:?}");
+        events.remove(0)
     }
 
     fn take_directives(&mut self) -> Vec<Directive> {
@@ -153,12 +156,9 @@ fn straggler_event_names_rank_node_and_cause() {
     assert_eq!(training.events("job.slow"), [""; 0]);
     training.steps(10, [400, 400, 400, 700]);
     let node = training.gang.nodes[3];
-    let events = training.events("job.slow");
+    let text = training.only_event("job.slow");
     let expected = format!("is slowed down by rank 3 on node n{node}, cause compute");
-    assert!(
-        matches!(&events[..], [text] if text.contains(&expected)),
-        "{events:?}"
-    );
+    assert!(text.contains(&expected), "{text}");
     training.steps(40, [400; RANKS]);
     assert_eq!(training.events("job.recovered").len(), 1);
     assert_eq!(training.events("job.cured"), [""; 0]);
@@ -178,30 +178,24 @@ fn straggler_event_includes_gpu_throttle_reason() {
         throttle: Some(0x20),
         ..GpuDigest::default()
     };
-    let digests = GpuEvent::Digests(vec![hot(0), hot(1)]);
-    training.report(training.gang.nodes[3], vec![TaskEvent::Gpu(digests)]);
+    let event = TaskEvent::Gpu(GpuEvent::Digests(vec![hot(0), hot(1)]));
+    let node = training.gang.nodes[3];
+    training.cluster.queue_events(node, vec![event]);
     training.steps(10, [400, 400, 400, 700]);
-    let events = training.events("job.slow");
+    let text = training.only_event("job.slow");
     let expected = "is throttled at 1200 of 1980 MHz by heat, 91 °C";
-    assert!(
-        matches!(&events[..], [text] if text.ends_with(expected)),
-        "{events:?}"
-    );
+    assert!(text.ends_with(expected), "{text}");
 }
 
 #[test]
 fn batch_is_split_by_rank_speed() {
     let mut training = TrainingFixture::start(|_| ());
-    training.balances = true;
+    training.gang.balances = true;
     training.steps(20, [400; RANKS]);
     training.take_directives();
     let uneven = [400, 400, 400, 800];
-    for _ in 0..25 {
-        if training.events("job.cured").is_empty() {
-            training.steps(1, uneven);
-        }
-    }
-    training.steps(1, uneven);
+    training.step_until_mitigated(uneven);
+    training.step(uneven);
     let shares: Vec<_> = training
         .take_directives()
         .into_iter()
@@ -210,29 +204,25 @@ fn batch_is_split_by_rank_speed() {
     assert_eq!(shares.len(), 2, "one for each node of the gang");
     assert_eq!(shares[0], shares[1]);
     assert_eq!(shares[0].parts, [1142, 1142, 1142, 571]);
+
     // The shares apply from `from_step`, and need no further adjustment.
     training.steps(shares[0].from_step - training.gang.step, uneven);
     training.steps(40, [457, 457, 457, 457]);
     let mitigated = training.events("job.cured");
     assert_eq!(mitigated.len(), 1, "{mitigated:?}");
-    let recovered = training.events("job.recovered");
+    let text = training.only_event("job.recovered");
     let expected = "needs 515 ms for a step since the mitigation, 800 ms before";
-    assert!(
-        matches!(&recovered[..], [text] if text.ends_with(expected)),
-        "{recovered:?}"
-    );
+    assert!(text.ends_with(expected), "{text}");
 }
 
 #[test]
 fn new_leader_resends_batch_split_to_all_ranks() {
     let mut training = TrainingFixture::start_on(ReplicaCluster::new(3), |_| ());
-    training.balances = true;
+    training.gang.balances = true;
     training.steps(20, [400; RANKS]);
-    assert!((0..25).any(|_| {
-        training.steps(1, [400, 400, 400, 800]);
-        !training.events("job.cured").is_empty()
-    }));
+    training.step_until_mitigated([400, 400, 400, 800]);
     training.cluster.change_leader();
+
     // The old leader's directives are lost.
     training.take_directives();
     for node in 1..=3 {
@@ -242,7 +232,7 @@ fn new_leader_resends_batch_split_to_all_ranks() {
         let tasks = ranks.map(|(rank, _)| (task_key(training.gang.job, 1, rank), running()));
         training
             .cluster
-            .connect(node, &format!("n{node}"), 7, tasks.collect());
+            .connect(node, &format!("n{node}"), FIRST_BOOT, tasks.collect());
     }
     training.steps(2, [400, 400, 400, 800]);
     let shares = training
@@ -259,28 +249,14 @@ fn new_leader_resends_batch_split_to_all_ranks() {
 fn job_migrates_from_straggler_once_cheaper_than_waiting() {
     let mut training = TrainingFixture::start(|_| ());
     training.steps(20, [400; RANKS]);
+
     // Without a checkpoint, migrating would lose all progress.
     training.steps(40, [400, 400, 400, 800]);
     assert_eq!(training.events("job.cured"), [""; 0]);
-    let record = CheckpointRecord {
-        epoch: Epoch(1),
-        step: training.gang.step,
-        path: "/c".into(),
-        bytes: 1,
-        manifest_sha256: "ab".repeat(32),
-        save_ms: 5,
-    };
-    let job = training.gang.job;
-    let verified = TaskEvent::CheckpointVerified {
-        job,
-        record,
-        trains_on: false,
-    };
-    training.report(training.gang.nodes[0], vec![verified]);
+    training.write_checkpoint();
     training.steps(2, [400, 400, 400, 800]);
     assert_eq!(training.events("job.cured").len(), 1);
-    let master = training.cluster.leader();
-    let state = training.cluster.replicas[&master].state();
+    let state = training.cluster.state();
     let nominated = &state.nominations[&training.gang.job].placements;
     let slow = NodeId(training.gang.nodes[3] as u32);
     assert!(
@@ -308,7 +284,7 @@ fn hung_job_dumps_stacks_and_restarts_after_timeout() {
     for (rank, node) in (0..).zip(training.gang.nodes.clone()) {
         training
             .cluster
-            .report(node, task_key(training.gang.job, 1, rank), exit(143));
+            .report(node, task_key(training.gang.job, 1, rank), terminated());
     }
     let view = training.cluster.job(training.gang.job);
     assert_eq!((view.restarts, view.state), (1, JobState::Starting));
@@ -319,16 +295,17 @@ fn straggler_time_is_recorded_in_ledger() {
     let mut training = TrainingFixture::start(|spec| spec.restart.cure_slow = Some(false));
     training.steps(20, [400; RANKS]);
     let ledger_times = |training: &TrainingFixture| {
-        let state = training.cluster.replicas[&training.cluster.leader()].state();
+        let state = training.cluster.state();
         let account = &state.accounts[&training.gang.job];
         (account.ledger[TimeClass::Straggling], account.sum())
     };
-    assert_eq!(ledger_times(&training).0, 0);
-    let before = ledger_times(&training).1;
+    let (waited_before, total_before) = ledger_times(&training);
+    assert_eq!(waited_before, 0);
+
     // Steps arrive every 500 ms here, whatever times they report, so a fifth of each is spent waiting.
     training.steps(100, [400, 400, 400, 500]);
     let (waited, total) = ledger_times(&training);
-    let fraction = waited as f64 / (total - before) as f64;
+    let fraction = waited as f64 / (total - total_before) as f64;
     assert!((0.15..=0.2).contains(&fraction), "{fraction}");
 }
 
@@ -349,14 +326,14 @@ fn node_that_slows_two_jobs_becomes_suspect() {
         .nodes
         .iter()
         .find(is_shared)
-        .expect("one node has both");
+        .expect("the gangs should share a node");
     let mut steps = |training: &mut TrainingFixture, count: u64, shared_ms: u64| {
         for _ in 0..count {
             let mut reports = Vec::new();
             for gang in [&mut training.gang, &mut other] {
                 let compute_time = |node: &u64| if *node == shared { shared_ms } else { 400 };
                 let compute_ms: Vec<u64> = gang.nodes.iter().map(compute_time).collect();
-                reports.extend(gang.step(&compute_ms, 0, false));
+                reports.extend(gang.step(&compute_ms, 0));
             }
             training.deliver(reports, shared_ms.max(STEP_MS));
         }
@@ -365,50 +342,33 @@ fn node_that_slows_two_jobs_becomes_suspect() {
     assert_eq!(training.events("node.suspect"), [""; 0]);
     steps(&mut training, 12, 700);
     assert_eq!(training.events("job.slow").len(), 2);
-    let events = training.events("node.suspect");
+    let text = training.only_event("node.suspect");
     let reason = "2 jobs have stragglers on this node";
-    assert!(
-        matches!(&events[..], [text] if text.contains(&format!("n{shared} ")) && text.ends_with(reason)),
-        "{events:?}"
-    );
+    assert!(text.contains(&format!("n{shared} ")), "{text}");
+    assert!(text.ends_with(reason), "{text}");
 }
 
 #[test]
 fn uniformly_slow_gang_migrates() {
     let mut training = TrainingFixture::start(|spec| {
-        (spec.groups[0].min_workers, spec.groups[0].max_workers) = (2, 2)
+        spec.groups[0].min_workers = 2;
+        spec.groups[0].max_workers = 2;
     });
-    let step = |training: &mut TrainingFixture, network_ms| {
-        let reports = training.gang.step(&[400, 400], network_ms, false);
-        training.deliver(reports, 400 + network_ms);
+    let steps = |training: &mut TrainingFixture, count: u32, network_ms: u64| {
+        for _ in 0..count {
+            let reports = training.gang.step(&[400, 400], network_ms);
+            training.deliver(reports, 400 + network_ms);
+        }
     };
-    (0..30).for_each(|_| step(&mut training, 100));
+    steps(&mut training, 30, 100);
     assert_eq!(training.events("job.slow"), [""; 0]);
-    (0..40).for_each(|_| step(&mut training, 500));
-    let job = training.gang.job;
-    let record = CheckpointRecord {
-        epoch: Epoch(1),
-        step: training.gang.step,
-        path: "/c".into(),
-        bytes: 1,
-        manifest_sha256: "ab".repeat(32),
-        save_ms: 5,
-    };
-    let verified = TaskEvent::CheckpointVerified {
-        job,
-        record,
-        trains_on: false,
-    };
-    training.report(training.gang.nodes[0], vec![verified]);
-    (0..2).for_each(|_| step(&mut training, 500));
-    let events = training.events("job.slow");
-    assert!(
-        matches!(&events[..], [text] if text.contains("all its ranks, cause network")),
-        "{events:?}"
-    );
+    steps(&mut training, 40, 500);
+    training.write_checkpoint();
+    steps(&mut training, 2, 500);
+    let text = training.only_event("job.slow");
+    assert!(text.contains("all its ranks, cause network"), "{text}");
     assert_eq!(training.events("job.cured").len(), 1);
-    let master = training.cluster.leader();
-    let nominated = &training.cluster.replicas[&master].state().nominations[&job].placements;
+    let nominated = &training.cluster.state().nominations[&training.gang.job].placements;
     let before = &training.gang.nodes;
     assert!(
         nominated

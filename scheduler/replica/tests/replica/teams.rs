@@ -5,11 +5,11 @@ use std::sync::Arc;
 use berth_api::{Request, Response};
 use berth_state::{codec, query};
 use berth_types::{
-    AdminChange, JobAccounting, JobAmendment, JobAuthorization, JobChange, JobId, JobSpec,
-    PendingJobUpdate, Qos, QueueState, SiteConfig, SlurmLayout, Team,
+    AdminChange, ComponentNames, JobAccounting, JobAmendment, JobAuthorization, JobChange, JobId,
+    JobSpec, PendingJobUpdate, Qos, QueueState, SiteConfig, SlurmLayout, Team,
 };
 
-use crate::cluster::ReplicaCluster;
+use crate::cluster::{ReplicaCluster, scale_request};
 use crate::job_kinds::{HOUR_MS, KINDS, spec};
 
 fn with_account(kind: &str, account: &str, qos: &str) -> JobSpec {
@@ -52,18 +52,13 @@ impl ReplicaCluster {
             team(config, "ads").groups = vec!["staff".into()];
             team(config, "research").qos = vec!["normal".into(), "long".into()];
             let vision = team(config, "vision");
-            (vision.parent, vision.members) = ("research".into(), vec![spec(kind).user]);
-            config.qos = ["high", "long"]
-                .map(|name| {
-                    (
-                        name.into(),
-                        Qos {
-                            priority: 7,
-                            ..Qos::default()
-                        },
-                    )
-                })
-                .into();
+            vision.parent = "research".into();
+            vision.members = vec![spec(kind).user];
+            let qos = Qos {
+                priority: 7,
+                ..Qos::default()
+            };
+            config.qos = [("high".into(), qos.clone()), ("long".into(), qos)].into();
         });
         cluster
     }
@@ -75,44 +70,29 @@ impl ReplicaCluster {
     ) -> Result<Response, String> {
         let mut config = query::site_config(self.state());
         change(&mut config);
-        let response = self.request(
-            self.leader(),
-            Request::ApplyConfig {
-                config: config.into(),
-                revision,
-            },
-        );
+        let response = self.call(Request::ApplyConfig {
+            config: config.into(),
+            revision,
+        });
         assert_eq!(self.state().check(), Ok(()));
         into_result(response)
     }
 
     fn configure(&mut self, change: impl FnOnce(&mut SiteConfig)) {
-        self.try_configure(None, change).expect("it is valid");
+        self.try_configure(None, change).unwrap();
     }
 
     fn try_submit(&mut self, spec: JobSpec) -> Result<JobId, String> {
-        let key = self.submission_key();
-        match into_result(self.request(
-            self.leader(),
-            Request::Submit {
-                key,
-                spec: spec.into(),
-            },
-        ))? {
+        let request = self.submit_request(spec);
+        match into_result(self.call(request))? {
             Response::Submitted { job, .. } => Ok(job),
             other => panic!("{other:?}"),
         }
     }
 
     fn change_job(&mut self, job: JobId, change: JobChange) -> Result<Response, String> {
-        into_result(self.request(
-            self.leader(),
-            Request::ChangeJob {
-                job,
-                change,
-                user: "root".into(),
-            },
-        ))
+        let user = "root".into();
+        into_result(self.call(Request::ChangeJob { job, change, user }))
     }
 
     fn running_jobs(&mut self) -> usize {
@@ -138,19 +118,15 @@ fn membership_and_limits_hold_for_every_kind() {
             cluster.try_submit(with_account(kind, "", "high")),
             "may not use QOS `high`",
         );
+
         cluster.configure(|config| {
             team(config, "research").limits.total = [("jobs".into(), 0)].into()
         });
         let job = cluster.try_submit(with_account(kind, "", "LONG")).unwrap();
         let admitted = &cluster.state().jobs[&job].spec;
-        assert_eq!(
-            (
-                admitted.accounting_field(|accounting| &accounting.account),
-                admitted.qos(),
-                admitted.priority
-            ),
-            ("vision", "long", 7)
-        );
+        let account = admitted.accounting_field(|accounting| &accounting.account);
+        assert_eq!(account, "vision");
+        assert_eq!((admitted.qos(), admitted.priority), ("long", 7));
         assert_eq!(cluster.running_jobs(), 0, "{kind}");
         cluster.configure(|config| {
             team(config, "research").limits.total = [("gpus".into(), 1_000)].into();
@@ -159,18 +135,14 @@ fn membership_and_limits_hold_for_every_kind() {
         assert_eq!(cluster.running_jobs(), 0, "{kind}");
         cluster.configure(|config| team(config, "vision").members = vec![spec(kind).user]);
         assert_eq!(cluster.running_jobs(), 1, "{kind}");
+
         let state = cluster.state();
-        assert_eq!(
-            codec::decode_state(&codec::encode_state(state))
-                .unwrap()
-                .teams,
-            state.teams
-        );
+        let restored = codec::decode_state(&codec::encode_state(state)).unwrap();
+        assert_eq!(restored.teams, state.teams);
         let usage = query::team_usage(state, 0, u64::MAX, state.time_ms + HOUR_MS);
-        assert!(
-            matches!(&usage.rows[..], [row] if row.team == "vision" && row.gpu_ms.abs_diff(HOUR_MS) < 5_000),
-            "{usage:?}"
-        );
+        assert_eq!(usage.rows.len(), 1, "{usage:?}");
+        assert_eq!(usage.rows[0].team, "vision");
+        assert!(usage.rows[0].gpu_ms.abs_diff(HOUR_MS) < 5_000, "{usage:?}");
     }
 }
 
@@ -195,13 +167,8 @@ fn user_in_several_teams_must_name_one_or_have_a_default() {
     );
     cluster.configure(|config| config.default_teams = [(staff().user, "ads".into())].into());
     let job = cluster.try_submit(staff()).unwrap();
-    assert_eq!(
-        cluster
-            .state()
-            .teams
-            .lineage_names(&cluster.state().jobs[&job].spec),
-        ["ads"]
-    );
+    let state = cluster.state();
+    assert_eq!(state.teams.lineage_names(&state.jobs[&job].spec), ["ads"]);
 }
 
 #[test]
@@ -211,6 +178,8 @@ fn config_change_is_atomic() {
     let before = query::site_config(cluster.state());
     let revision = cluster.state().teams.revision;
     type Change = fn(&mut SiteConfig);
+
+    // (change, the revision that it is based on, expected error)
     let changes: [(Change, _, _); 4] = [
         (
             |config| team(config, "research").parent = "vision".into(),
@@ -271,18 +240,10 @@ fn updates_cannot_bypass_submission_checks() {
         team(config, "research").limits.time_limit_ms = HOUR_MS;
         config.qos.entry("long".into()).or_default().limits.per_user =
             [("submitted".into(), 2)].into();
-        config
-            .queues
-            .entry("default".into())
-            .or_default()
-            .limits
-            .state = QueueState::Paused;
-        config
-            .queues
-            .entry("strict".into())
-            .or_default()
-            .limits
-            .admins_raise = true;
+        let default = config.queues.entry("default".into()).or_default();
+        default.limits.state = QueueState::Paused;
+        let strict = config.queues.entry("strict".into()).or_default();
+        strict.limits.admins_raise = true;
     });
     cluster
         .try_submit(with_account("array", "", "long"))
@@ -293,15 +254,12 @@ fn updates_cannot_bypass_submission_checks() {
     );
     let job = cluster.try_submit(spec("job")).unwrap();
     assert_eq!(cluster.state().jobs[&job].spec.time_limit_ms, HOUR_MS);
-    cluster
-        .change_job(
-            job,
-            JobChange::Amend(JobAmendment {
-                priority: Some(9),
-                ..JobAmendment::default()
-            }),
-        )
-        .unwrap();
+    let raise = JobAmendment {
+        priority: Some(9),
+        ..JobAmendment::default()
+    };
+    cluster.change_job(job, JobChange::Amend(raise)).unwrap();
+
     let revise = |change: fn(&mut PendingJobUpdate)| {
         let mut revision = Box::<PendingJobUpdate>::default();
         change(&mut revision);
@@ -339,11 +297,9 @@ fn script_gets_default_cpus_and_memory_per_gpu() {
         limits.mem_per_gpu_bytes = 100;
         limits.mem_per_cpu_bytes = 7;
     });
-    for (gpus_per_node, cpus_per_task, expected) in [
-        (2, 0, (6_000, 200)),
-        (2, 1, (1_000, 200)),
-        (0, 2, (2_000, 14)),
-    ] {
+    for (gpus_per_node, cpus_per_task, millicpu, mem_bytes) in
+        [(2, 0, 6_000, 200), (2, 1, 1_000, 200), (0, 2, 2_000, 14)]
+    {
         let mut script = spec("script");
         script.groups[0].layout = Some(Arc::new(SlurmLayout {
             gpus_per_node,
@@ -352,7 +308,8 @@ fn script_gets_default_cpus_and_memory_per_gpu() {
         }));
         let job = cluster.try_submit(script).unwrap();
         let resources = &cluster.state().jobs[&job].spec.groups[0].resources;
-        assert_eq!((resources.millicpu, resources.mem_bytes), expected);
+        assert_eq!(resources.millicpu, millicpu);
+        assert_eq!(resources.mem_bytes, mem_bytes);
     }
 }
 
@@ -384,18 +341,10 @@ fn only_an_admin_ends_an_admins_hold() {
 fn second_component_obeys_state_and_limits_of_its_queue() {
     let mut cluster = ReplicaCluster::for_all_kinds();
     cluster.configure(|config| {
-        config
-            .queues
-            .entry("paused".into())
-            .or_default()
-            .limits
-            .state = QueueState::Paused;
-        config
-            .queues
-            .entry("small".into())
-            .or_default()
-            .limits
-            .job_limit = [("nodes".into(), 1)].into();
+        let paused = config.queues.entry("paused".into()).or_default();
+        paused.limits.state = QueueState::Paused;
+        let small = config.queues.entry("small".into()).or_default();
+        small.limits.job_limit = [("nodes".into(), 1)].into();
     });
     let with_second_in = |queue: &str| {
         let mut script = spec("script");
@@ -403,7 +352,7 @@ fn second_component_obeys_state_and_limits_of_its_queue() {
         second.name = "second".into();
         second.resources.milligpu = 0;
         script.groups.push(second);
-        let names = ["", queue].map(|queue| berth_types::ComponentNames {
+        let names = ["", queue].map(|queue| ComponentNames {
             queue: queue.into(),
             ..Default::default()
         });
@@ -427,14 +376,7 @@ fn job_cannot_scale_beyond_team_limit() {
         cluster.configure(|config| {
             team(config, "research").limits.total = [("gpus".into(), limit)].into()
         });
-        let request = Request::Scale {
-            job,
-            group: None,
-            min_workers: workers,
-            max_workers: workers,
-            user: "ada".into(),
-        };
-        into_result(cluster.request(cluster.leader(), request))
+        into_result(cluster.call(scale_request(job, workers)))
     };
     let worker = spec("job").min_milligpu();
     assert_rejected(scale(worker, 2), "team research has a limit");

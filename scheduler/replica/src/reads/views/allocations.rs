@@ -14,8 +14,19 @@ pub(super) fn name_of(job: &Job) -> JobName {
 
 /// The allocations of up to [`MAX_PAST_ATTEMPTS`] past attempts and of the current one, oldest first.
 pub(super) fn allocations(job: &Job) -> impl Iterator<Item = AttemptAllocation> {
-    let past = job.past.iter().take(MAX_PAST_ATTEMPTS).map(|past| {
-        (
+    let allocation = move |epoch, started_ms: u64, ended_ms, gpus| AttemptAllocation {
+        job: job.id,
+        epoch,
+        name: name_of(job),
+        started_ms,
+        ended_ms,
+        // Only the first attempt has a queueing time.
+        waited_ms: (job.first_started_ms == Some(started_ms))
+            .then(|| started_ms.saturating_sub(job.submitted_ms)),
+        gpus,
+    };
+    let past = job.past.iter().take(MAX_PAST_ATTEMPTS).map(move |past| {
+        allocation(
             past.epoch,
             past.started_ms,
             Some(past.ended_ms),
@@ -25,16 +36,6 @@ pub(super) fn allocations(job: &Job) -> impl Iterator<Item = AttemptAllocation> 
     let current = job
         .attempt
         .iter()
-        .map(|attempt| (attempt.epoch, attempt.started_ms, None, attempt.gpus()));
+        .map(move |attempt| allocation(attempt.epoch, attempt.started_ms, None, attempt.gpus()));
     past.chain(current)
-        .map(|(epoch, started_ms, ended_ms, gpus)| AttemptAllocation {
-            job: job.id,
-            epoch,
-            name: name_of(job),
-            started_ms,
-            ended_ms,
-            waited_ms: (job.first_started_ms == Some(started_ms))
-                .then(|| started_ms.saturating_sub(job.submitted_ms)),
-            gpus,
-        })
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_api::views::{GpuTile, JobName, NodeTiles};
-use berth_state::{Node, State};
+use berth_state::{Node, State, health, query};
 use berth_types::{GpuDigest, HealthStage, JobId, MILLI, NodeState};
 
 use super::allocations::name_of;
@@ -45,37 +45,36 @@ pub(super) fn node_tiles(
             }
         }
     }
+
     for digest in readings {
-        gpus.get_mut(usize::from(digest.gpu))
-            .into_iter()
-            .for_each(|tile| apply_reading(tile, digest));
-    }
-    let health = berth_state::health::views(state, node.id, state.time_ms);
-    for unhealthy in health
-        .iter()
-        .filter(|view| view.stage != HealthStage::Healthy)
-    {
-        if let Some(tile) = unhealthy.gpu.and_then(|gpu| gpus.get_mut(usize::from(gpu))) {
-            tile.fault = unhealthy.stage.as_str().to_owned();
+        if let Some(tile) = gpus.get_mut(usize::from(digest.gpu)) {
+            apply_reading(tile, digest);
         }
     }
+    for view in health::views(state, node.id, state.time_ms) {
+        if view.stage != HealthStage::Healthy
+            && let Some(gpu) = view.gpu
+            && let Some(tile) = gpus.get_mut(usize::from(gpu))
+        {
+            tile.fault = view.stage.as_str().to_owned();
+        }
+    }
+
     let label = match node.state() {
         NodeState::Ready if node.quarantined => "quarantined",
         NodeState::Ready => "ready",
         NodeState::Draining => "draining",
         NodeState::Lost => "lost",
     };
+    let model = node.spec.gpus.first().map(|gpu| gpu.model.clone());
+    let assume_connected = true;
     NodeTiles {
         id: node.id,
         name: node.spec.name.clone(),
-        model: node
-            .spec
-            .gpus
-            .first()
-            .map_or_else(String::new, |gpu| gpu.model.clone()),
+        model: model.unwrap_or_default(),
         simulated: node.spec.simulated_gpus,
         state: label.to_owned(),
-        reason: berth_state::query::node_reason(state, node, true),
+        reason: query::node_reason(state, node, assume_connected),
         gpus,
     }
 }
