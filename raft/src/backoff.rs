@@ -15,6 +15,14 @@ const STREAK_TIMEOUTS: u64 = 16;
 /// The factor halves after this many timeouts without an election.
 const DECAY_TIMEOUTS: u64 = 64;
 
+/// Who leads, as far as this member knows.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum KnownLeader {
+    Local,
+    Peer,
+    Nobody,
+}
+
 /// Tracks the multiplier of the election timeout. Times are in ticks.
 #[derive(Debug)]
 pub(crate) struct ElectionBackoff {
@@ -46,28 +54,26 @@ impl ElectionBackoff {
     }
 
     /// Updates the factor, and returns whether this tick counts towards the election timeout.
-    pub(crate) fn on_tick(
-        &mut self,
-        tick: u64,
-        term: u64,
-        is_leader: bool,
-        knows_leader: bool,
-    ) -> bool {
+    pub(crate) fn on_tick(&mut self, tick: u64, term: u64, leader: KnownLeader) -> bool {
         let timeouts = (tick - self.changed_at) / (self.timeout * self.factor);
         if timeouts >= STREAK_TIMEOUTS {
             self.streak = 0;
             self.is_thrashing = false;
         }
-        self.leaderless_terms = if knows_leader {
-            0
-        } else {
-            self.leaderless_terms
-                .saturating_add(u32::from(term != self.term))
-        };
-        let was_leader = std::mem::replace(&mut self.is_leader, is_leader);
-        self.is_thrashing |=
-            was_leader && !self.is_leader || self.leaderless_terms > MAX_LEADERLESS_TERMS;
-        if term != self.term {
+
+        let is_new_term = term != self.term;
+        if leader != KnownLeader::Nobody {
+            self.leaderless_terms = 0;
+        } else if is_new_term {
+            self.leaderless_terms = self.leaderless_terms.saturating_add(1);
+        }
+        let lost_leadership = self.is_leader && leader != KnownLeader::Local;
+        self.is_leader = leader == KnownLeader::Local;
+        if lost_leadership || self.leaderless_terms > MAX_LEADERLESS_TERMS {
+            self.is_thrashing = true;
+        }
+
+        if is_new_term {
             self.term = term;
             self.changed_at = tick;
             self.streak = self.streak.saturating_add(1);
@@ -76,7 +82,7 @@ impl ElectionBackoff {
             }
         } else if timeouts >= DECAY_TIMEOUTS && self.factor > 1 {
             self.changed_at = tick;
-            self.factor = self.factor / 2;
+            self.factor /= 2;
         }
         tick.is_multiple_of(self.factor)
     }
@@ -88,6 +94,7 @@ impl ElectionBackoff {
 
 #[cfg(test)]
 mod tests {
+    use super::KnownLeader::{Local, Nobody, Peer};
     use super::*;
 
     /// Runs elections `interval` ticks apart and returns the factor after each. This member wins every other one.
@@ -95,7 +102,8 @@ mod tests {
         let start = backoff.changed_at;
         let first_term = backoff.term;
         let factors = (1..=elections).map(|n| {
-            backoff.on_tick(start + n * interval, first_term + n, n % 2 == 1, true);
+            let leader = if n % 2 == 1 { Local } else { Peer };
+            backoff.on_tick(start + n * interval, first_term + n, leader);
             backoff.factor()
         });
         factors.collect()
@@ -103,10 +111,10 @@ mod tests {
 
     #[test]
     fn leaderless_terms_back_off_but_dead_leaders_do_not() {
-        for (knows_leader, factor) in [(true, 1), (false, MAX_FACTOR)] {
+        for (leader, factor) in [(Peer, 1), (Nobody, MAX_FACTOR)] {
             let mut backoff = ElectionBackoff::new(10, 0);
             for term in 1..10 {
-                backoff.on_tick(30 * term, term, false, knows_leader);
+                backoff.on_tick(30 * term, term, leader);
             }
             assert_eq!(backoff.factor(), factor);
         }
@@ -119,10 +127,12 @@ mod tests {
         assert_eq!(factors(&mut backoff, 30, 6), [1, 2, 4, 8, 8, 8]);
         let start = backoff.changed_at;
         let term = backoff.term;
-        let counted = (1..=80).filter(|n| backoff.on_tick(start + n, term, false, true));
+        let counted = (1..=80).filter(|n| backoff.on_tick(start + n, term, Peer));
         assert_eq!(counted.count(), 10);
-        for tick in start + 81..start + 10 * DECAY_TIMEOUTS * 14 + 1 {
-            backoff.on_tick(tick, term, false, true);
+        // Each halving takes `DECAY_TIMEOUTS` timeouts at the current factor.
+        let decay_ticks = 10 * DECAY_TIMEOUTS * (8 + 4 + 2);
+        for tick in start + 81..=start + decay_ticks {
+            backoff.on_tick(tick, term, Peer);
         }
         assert_eq!(backoff.factor(), 1);
     }

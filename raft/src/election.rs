@@ -26,27 +26,28 @@ impl ElectionContext<'_> {
     /// Ticks of silence after which this member campaigns, in `[election_ticks, 2 * election_ticks)`.
     pub(crate) fn timeout_ticks(self) -> usize {
         let base = u64::from(self.election_ticks);
-        let candidates = self
-            .voters
-            .iter()
-            .filter(|v| **v != self.leader)
-            .count()
-            .max(1) as u64;
-        let spacing = ((base - 1) / candidates).clamp(1, SLOT_TICKS);
-        let slot = self.slot().min((base - 1) / spacing);
-        let jitter = mix(self.seed ^ mix(self.term) ^ mix(self.id.rotate_left(32)))
-            % spacing.max(2).div_ceil(2);
-        (base + (1 + slot * spacing + jitter).min(base - 1)) as usize
+        let max_offset = base - 1;
+        let candidates = self.candidates().count().max(1) as u64;
+        // Slots shrink if they would not all fit below twice the base.
+        let spacing = (max_offset / candidates).clamp(1, SLOT_TICKS);
+        let slot = self.slot().min(max_offset / spacing);
+        // The jitter stays within the first half of the slot.
+        let random = mix(self.seed ^ mix(self.term) ^ mix(self.id.rotate_left(32)));
+        let jitter = random % spacing.div_ceil(2);
+        let offset = 1 + slot * spacing + jitter;
+        (base + offset.min(max_offset)) as usize
+    }
+
+    fn candidates(&self) -> impl Iterator<Item = PeerId> {
+        let leader = self.leader;
+        self.voters.iter().copied().filter(move |id| *id != leader)
     }
 
     /// This member's rank among the possible candidates, in a permutation that changes with the term.
     fn slot(self) -> u64 {
-        let key = |v: PeerId| (mix(mix(self.term).wrapping_add(v)), v);
+        let key = |id: PeerId| (mix(mix(self.term).wrapping_add(id)), id);
         let local_key = key(self.id);
-        self.voters
-            .iter()
-            .filter(|v| **v != self.leader && **v != self.id && key(**v) < local_key)
-            .count() as u64
+        self.candidates().filter(|id| key(*id) < local_key).count() as u64
     }
 }
 
@@ -60,6 +61,8 @@ fn mix(mut x: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     fn timeout(
@@ -83,15 +86,13 @@ mod tests {
     #[test]
     fn timeouts_stay_in_range() {
         for ticks in 2..40 {
+            let range = ticks as usize..2 * ticks as usize;
             for n in 1..8u64 {
                 let voters: Vec<u64> = (1..=n).collect();
                 for term in 0..50 {
                     for id in 1..=n {
-                        let t = timeout(id, term, term % (n + 1), &voters, ticks);
-                        assert!(
-                            (ticks as usize..2 * ticks as usize).contains(&t),
-                            "{t} of {ticks}"
-                        );
+                        let actual = timeout(id, term, term % (n + 1), &voters, ticks);
+                        assert!(range.contains(&actual), "{actual} is not in {range:?}");
                     }
                 }
             }
@@ -121,7 +122,7 @@ mod tests {
                 .min_by_key(|id| timeout(*id, term, 0, &[1, 2, 3], 12))
                 .unwrap()
         };
-        let first_candidates: std::collections::BTreeSet<u64> = (1..100).map(first).collect();
+        let first_candidates: BTreeSet<u64> = (1..100).map(first).collect();
         assert_eq!(first_candidates.len(), 3);
     }
 }

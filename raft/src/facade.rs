@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft::eraftpb as pb;
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
-use crate::backoff::ElectionBackoff;
+use crate::backoff::{ElectionBackoff, KnownLeader};
 use crate::election::ElectionContext;
 use crate::pipeline::{InFlightBatch, PendingBatch};
 use crate::resend::ResendFilter;
@@ -39,10 +39,11 @@ pub struct RaftNode {
     /// A snapshot from the leader that is durable and waits to be installed.
     pub(crate) install: Option<RaftSnapshot>,
     pub(crate) emitted_hard_state: HardState,
+    /// The role, term and leader that the caller last learned of.
     pub(crate) reported_role: (RaftRole, u64, Option<PeerId>),
     pub(crate) applied: u64,
     /// Ticks that each peer has waited for a snapshot.
-    snapshot_waits: Vec<(PeerId, u32)>,
+    snapshot_waits: BTreeMap<PeerId, u32>,
     /// Ticks since the start. `last_heard` is on this clock.
     ticks: u64,
     last_heard: BTreeMap<PeerId, u64>,
@@ -71,13 +72,10 @@ impl RaftNode {
         recovered.validate().map_err(RaftError::Recovered)?;
         let stored_hard_state = recovered.hard_state;
         crate::member_change::commit_last_peer_removal(config.id, &mut recovered);
-        let applied = recovered.snapshot.as_ref().map_or(0, |s| s.meta.index);
         let tail = LogTail::new(&recovered);
-        let membership = recovered
-            .snapshot
-            .as_ref()
-            .map_or(&recovered.membership, |s| &s.meta.membership)
-            .clone();
+        let applied = tail.snapshot_index();
+        let membership = recovered.base_membership().clone();
+
         let eraft_config = config.to_eraft(applied);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = catch_unwind(AssertUnwindSafe(|| {
@@ -85,6 +83,7 @@ impl RaftNode {
         }))
         .map_err(|panic| RaftError::Recovered(panic_text(panic.as_ref())))?
         .map_err(|e| RaftError::Recovered(e.to_string()))?;
+
         let first_start = recovered.is_blank() && !membership.is_empty();
         let mut raft = RaftNode {
             emitted_hard_state: stored_hard_state,
@@ -103,7 +102,7 @@ impl RaftNode {
             released: Vec::new(),
             install: None,
             applied,
-            snapshot_waits: Vec::new(),
+            snapshot_waits: BTreeMap::new(),
             ticks: 0,
             last_heard: BTreeMap::new(),
             resends: ResendFilter::default(),
@@ -115,10 +114,9 @@ impl RaftNode {
 
     /// Whether `peer` sent a message within the last election timeout. raft-rs resets its own flag once per timeout.
     pub(crate) fn is_recently_active(&self, peer: PeerId) -> bool {
-        let elapsed = self.last_heard.get(&peer).map(|tick| self.ticks - tick);
-        elapsed.is_some_and(|ticks| {
-            ticks <= u64::from(self.config.election_ticks) * self.backoff.factor()
-        })
+        let timeout = u64::from(self.config.election_ticks) * self.backoff.factor();
+        let last_heard = self.last_heard.get(&peer);
+        last_heard.is_some_and(|tick| self.ticks - tick <= timeout)
     }
 
     /// Advances the logical clock by one tick.
@@ -131,14 +129,15 @@ impl RaftNode {
         // A sole voter campaigns and wins at once, and raft-rs then expects its whole log to be durable.
         let defer_election =
             self.node.raft.state != StateRole::Leader && self.has_unpersisted_entries();
-        let timeout = self.config.snapshot_timeout_ticks;
-        let stalled = self.stalled_snapshots(timeout);
+        let stalled = self.stalled_snapshots();
         let raft = &self.node.raft;
-        let is_leader = raft.state == StateRole::Leader;
-        let knows_leader = raft.leader_id != raft::INVALID_ID;
-        let tick_counts = self
-            .backoff
-            .on_tick(self.ticks, raft.term, is_leader, knows_leader);
+        let leader = match (raft.state, raft.leader_id) {
+            (StateRole::Leader, _) => KnownLeader::Local,
+            (_, raft::INVALID_ID) => KnownLeader::Nobody,
+            _ => KnownLeader::Peer,
+        };
+        let tick_counts = self.backoff.on_tick(self.ticks, raft.term, leader);
+
         let _ = self.catch_panic(|node| {
             // Backoff slows the election timer and the leader's quorum check, but not the heartbeats.
             if !tick_counts {
@@ -164,15 +163,14 @@ impl RaftNode {
     /// [`RaftError::Fatal`] the replica has stopped permanently.
     pub fn step(&mut self, mut message: RaftMessage) -> Result<(), RaftError> {
         self.ensure_running()?;
-        let admission =
-            validate_message(&message, &self.validation_context()).inspect_err(|e| {
-                if matches!(e, RaftError::LostLog { .. }) {
-                    self.failure = Some(e.to_string());
-                }
-            })?;
-        if admission == MessageAdmission::Ignore {
+        let admission = validate_message(&message, &self.validation_context());
+        if let Err(error @ RaftError::LostLog { .. }) = &admission {
+            self.failure = Some(error.to_string());
+        }
+        if admission? == MessageAdmission::Ignore {
             return Ok(());
         }
+
         let from = message.from;
         self.last_heard.insert(from, self.ticks);
         self.resends.on_received(&message);
@@ -216,10 +214,10 @@ impl RaftNode {
 
     pub(crate) fn propose_entries(&mut self, entries: Vec<pb::Entry>) -> Result<(), ProposeError> {
         let mut message = pb::Message {
+            msg_type: pb::MessageType::MsgPropose,
             from: self.config.id,
             ..Default::default()
         };
-        message.msg_type = pb::MessageType::MsgPropose;
         message.set_entries(entries.into());
         let result = self
             .catch_panic(|node| node.step(message))
@@ -249,8 +247,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Hands leadership to a voter. Proposals are refused as busy until that is done or has timed out. Does nothing unless
-    /// this member leads.
+    /// Hands leadership to a voter. Proposals are refused as busy until that is done or has timed out. Does nothing
+    /// unless this member leads.
     pub fn transfer_leader(&mut self, to: PeerId) {
         if self.role() == RaftRole::Leader {
             let _ = self.catch_panic(|node| node.transfer_leader(to));
@@ -278,20 +276,13 @@ impl RaftNode {
 
     /// Reports that the caller has applied every entry up to `index`. Stale reports are ignored.
     pub fn on_applied(&mut self, index: u64) {
-        let max_index = self
-            .node
-            .raft
-            .raft_log
-            .committed
-            .min(self.node.raft.raft_log.persisted);
-        let index = index.min(max_index);
+        let log = &self.node.raft.raft_log;
+        let index = index.min(log.committed).min(log.persisted);
         if index <= self.applied {
             return;
         }
-        if self
-            .catch_panic(|node| node.advance_apply_to(index))
-            .is_ok()
-        {
+        let advanced = self.catch_panic(|node| node.advance_apply_to(index));
+        if advanced.is_ok() {
             self.applied = index;
         }
     }
@@ -305,21 +296,18 @@ impl RaftNode {
         let Some(meta) = self.snapshot_meta(index) else {
             return false;
         };
-        if self.failure.is_some()
-            || self.install.is_some()
-            || index <= self.node.store().snapshot_index()
-        {
+        let is_stale = index <= self.node.store().snapshot_index();
+        if is_stale || self.failure.is_some() || self.install.is_some() {
             return false;
         }
         let snapshot = RaftSnapshot {
             meta,
             data: snapshot.data,
         };
-        let max_bytes = self.config.tail_max_bytes;
         let base = self.node.mut_store().compact(
             eraft::snapshot_to_pb(&snapshot),
             keep_entries,
-            max_bytes,
+            self.config.tail_max_bytes,
         );
         self.next_batch.membership = Some(snapshot.meta.membership.clone());
         self.next_batch.snapshot = Some(snapshot);
@@ -344,14 +332,12 @@ impl RaftNode {
         if let Some(reason) = &self.failure {
             return Err(ProposeError::Stopped(reason.clone()));
         }
-        match self.role() {
-            RaftRole::Leader => Ok(()),
-            RaftRole::Follower | RaftRole::PreCandidate | RaftRole::Candidate => {
-                Err(ProposeError::NotLeader {
-                    leader: self.leader(),
-                })
-            }
+        if self.role() != RaftRole::Leader {
+            return Err(ProposeError::NotLeader {
+                leader: self.leader(),
+            });
         }
+        Ok(())
     }
 
     /// Calls into raft-rs. A panic there stops the replica instead of the process.
@@ -387,13 +373,10 @@ impl RaftNode {
     /// change.
     fn patch_snapshot_membership(&mut self, message: &mut RaftMessage) {
         let id = self.config.id;
-        let Some(meta) = message.snapshot.as_mut().and_then(|s| s.metadata.as_mut()) else {
-            return;
-        };
-        let Some(conf) = meta.conf_state.as_mut() else {
-            return;
-        };
-        if !self.membership.contains(id)
+        if let Some(snapshot) = &mut message.snapshot
+            && let Some(meta) = &mut snapshot.metadata
+            && let Some(conf) = &mut meta.conf_state
+            && !self.membership.contains(id)
             && !conf.voters.contains(&id)
             && !conf.learners.contains(&id)
         {
@@ -420,32 +403,28 @@ impl RaftNode {
     }
 
     /// Counts a tick for every peer that waits for a snapshot and returns those that waited too long.
-    fn stalled_snapshots(&mut self, timeout_ticks: u32) -> Vec<PeerId> {
+    fn stalled_snapshots(&mut self) -> Vec<PeerId> {
         let raft = &self.node.raft;
         if raft.state != StateRole::Leader {
             self.snapshot_waits.clear();
             return Vec::new();
         }
-        let waits = std::mem::take(&mut self.snapshot_waits);
-        let waited = |id: PeerId| {
-            waits
-                .iter()
-                .find(|(peer, _)| *peer == id)
-                .map_or(0, |(_, ticks)| *ticks)
-        };
-        let waiting = raft
-            .prs()
-            .iter()
-            .filter(|(_, progress)| progress.state == ProgressState::Snapshot);
-        let mut updated: Vec<(PeerId, u32)> =
-            waiting.map(|(id, _)| (*id, waited(*id) + 1)).collect();
-        updated.sort_unstable();
-        let (stalled, waiting) = updated
-            .into_iter()
-            .partition(|(_, ticks)| *ticks >= timeout_ticks);
-        self.snapshot_waits = waiting;
-        let stalled: Vec<(PeerId, u32)> = stalled;
-        stalled.into_iter().map(|(id, _)| id).collect()
+        let previous = std::mem::take(&mut self.snapshot_waits);
+        let mut stalled = Vec::new();
+        for (&peer, progress) in raft.prs().iter() {
+            if progress.state != ProgressState::Snapshot {
+                continue;
+            }
+            let ticks = previous.get(&peer).copied().unwrap_or(0) + 1;
+            if ticks >= self.config.snapshot_timeout_ticks {
+                stalled.push(peer);
+            } else {
+                self.snapshot_waits.insert(peer, ticks);
+            }
+        }
+        // raft-rs iterates in hash order.
+        stalled.sort_unstable();
+        stalled
     }
 }
 

@@ -1,17 +1,17 @@
 //! Raft consensus for Berth: tikv's raft-rs behind a small, deterministic facade.
 //!
-//! **Owns** the in-memory tail of the log, the order in which effects may leave a replica (what a leader may send at once,
-//! what must wait for the disk), the election timeouts, membership changes, and the wire form of peer messages.
+//! **Owns** the in-memory tail of the log, the order in which effects may leave a replica (what a leader may send at
+//! once, what must wait for the disk), the election timeouts, membership changes, and the wire form of peer messages.
 //!
-//! **Must not know** what an entry means, how bytes reach a disk or a peer, or what time it is. It does no I/O, reads no
-//! clock, starts no thread and draws no unseeded randomness: ticks, messages and "this batch is durable" are inputs,
+//! **Must not know** what an entry means, how bytes reach a disk or a peer, or what time it is. It does no I/O, reads
+//! no clock, starts no thread and draws no unseeded randomness: ticks, messages and "this batch is durable" are inputs,
 //! [`RaftReady`] is the output.
 //!
-//! Nothing of raft-rs is visible outside: its generated protobuf types never parse bytes from the network ([`RaftMessage`] is
-//! our own), and a panic inside it is caught and becomes [`RaftError::Fatal`].
+//! Nothing of raft-rs is visible outside: its generated protobuf types never parse bytes from the network
+//! ([`RaftMessage`] is our own), and a panic inside it is caught and becomes [`RaftError::Fatal`].
 //!
-//! Start reading at [`RaftNode`], then [`RaftReady`] and [`PersistBatch`]; [`RecoveredLog::apply`] is the reference of what a log store
-//! has to do.
+//! Start reading at [`RaftNode`], then [`RaftReady`] and [`PersistBatch`]; [`RecoveredLog::apply`] is the reference of
+//! what a log store has to do.
 
 mod backoff;
 mod config;

@@ -8,16 +8,18 @@
 //! commit index, so a member that durably holds the next change also durably knows that the previous one is committed.
 //! And raft-rs does not campaign before it has applied everything that it knows to be committed.
 
+use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb as pb;
+use raft::{RawNode, StateRole};
 
 use crate::facade::RaftNode;
 use crate::message::WireConfState;
+use crate::tail::LogTail;
 use crate::{
     EntryKind, Membership, MembershipChange, PeerId, ProposeError, RaftEntry, RaftError, RaftRole,
     RecoveredLog,
 };
-use bytes::Bytes;
 
 /// `eraftpb.ConfChangeV2`, of which only single changes are used.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -42,11 +44,6 @@ const REMOVE: i32 = pb::ConfChangeType::RemoveNode as i32;
 const ADD_LEARNER: i32 = pb::ConfChangeType::AddLearnerNode as i32;
 
 fn encode(change: MembershipChange, after: &Membership) -> Vec<u8> {
-    let (change_type, node_id) = match change {
-        MembershipChange::AddLearner(id) => (ADD_LEARNER, id),
-        MembershipChange::Promote(id) => (ADD_VOTER, id),
-        MembershipChange::Remove(id) => (REMOVE, id),
-    };
     let after = WireConfState {
         voters: after.voters.clone(),
         learners: after.learners.clone(),
@@ -54,15 +51,19 @@ fn encode(change: MembershipChange, after: &Membership) -> Vec<u8> {
     };
     WireChange {
         changes: vec![WireSingleChange {
-            change_type,
-            node_id,
+            change_type: change_type(change) as i32,
+            node_id: change.peer(),
         }],
         context: Bytes::from(after.encode_to_vec()),
     }
     .encode_to_vec()
 }
 
+/// Returns the change and the resulting membership, or `None` unless `entry` is a valid membership change.
 fn decode(entry: &RaftEntry) -> Option<(MembershipChange, Membership)> {
+    if entry.kind != EntryKind::Membership {
+        return None;
+    }
     let wire = WireChange::decode(entry.change.clone()).ok()?;
     let after = WireConfState::decode(wire.context).ok()?;
     let [single] = wire.changes.as_slice() else {
@@ -78,7 +79,8 @@ fn decode(entry: &RaftEntry) -> Option<(MembershipChange, Membership)> {
         voters: after.voters,
         learners: after.learners,
     };
-    (after.is_valid() && !after.voters.is_empty() && single.node_id != 0).then_some((change, after))
+    let is_valid = after.is_valid() && !after.voters.is_empty() && single.node_id != 0;
+    is_valid.then_some((change, after))
 }
 
 /// Treats a logged removal that leaves `id` as the only voter as committed. A crash can lose the commit index, and the
@@ -86,11 +88,7 @@ fn decode(entry: &RaftEntry) -> Option<(MembershipChange, Membership)> {
 ///
 /// The entry can never be overwritten: the one other voter needs this member's vote to lead, and so needs the entry.
 pub(crate) fn commit_last_peer_removal(id: PeerId, log: &mut RecoveredLog) {
-    for entry in log
-        .entries
-        .iter()
-        .filter(|entry| entry.kind == EntryKind::Membership)
-    {
+    for entry in &log.entries {
         if let Some((MembershipChange::Remove(_), after)) = decode(entry)
             && after.voters == [id]
         {
@@ -100,12 +98,12 @@ pub(crate) fn commit_last_peer_removal(id: PeerId, log: &mut RecoveredLog) {
 }
 
 impl RaftNode {
-    /// Proposes a membership change. It is committed as an entry of kind `Membership` whose `data` is `context`; the caller
-    /// then calls [`RaftNode::apply_membership`].
+    /// Proposes a membership change. It is committed as an entry of kind `Membership` whose `data` is `context`; the
+    /// caller then calls [`RaftNode::apply_membership`].
     ///
     /// # Errors
-    /// [`ProposeError::Busy`] while another change is pending, [`ProposeError::NotReady`] until the leader has committed an
-    /// entry of its term, [`ProposeError::Invalid`] for an invalid change, or for the leader's own removal
+    /// [`ProposeError::Busy`] while another change is pending, [`ProposeError::NotReady`] until the leader has
+    /// committed an entry of its term, [`ProposeError::Invalid`] for an invalid change, or for the leader's own removal
     /// (transfer leadership first).
     pub fn propose_membership(
         &mut self,
@@ -120,7 +118,7 @@ impl RaftNode {
             return Err(ProposeError::Busy);
         }
         let after = self
-            .membership()
+            .membership
             .with_change(change)
             .map_err(ProposeError::Invalid)?;
         if change == MembershipChange::Remove(self.id()) {
@@ -129,13 +127,12 @@ impl RaftNode {
                 self.id()
             )));
         }
-        let mut entry = pb::Entry {
+        self.propose_entries(vec![pb::Entry {
+            entry_type: pb::EntryType::EntryConfChangeV2,
+            data: Bytes::from(encode(change, &after)),
             context,
             ..Default::default()
-        };
-        entry.entry_type = pb::EntryType::EntryConfChangeV2;
-        entry.data = Bytes::from(encode(change, &after));
-        self.propose_entries(vec![entry])
+        }])
     }
 
     /// Applies a committed membership entry and returns the resulting membership. Call this for every such entry, in
@@ -145,49 +142,29 @@ impl RaftNode {
     /// [`RaftError::Fatal`], which stops the replica, if the entry contradicts the current membership.
     pub fn apply_membership(&mut self, entry: &RaftEntry) -> Result<Membership, RaftError> {
         self.ensure_running()?;
-        if entry.index <= self.node.store().membership_index() {
+        let index = entry.index;
+        if index <= self.node.store().membership_index() {
             return Ok(self.membership());
         }
-        let decoded = (entry.kind == EntryKind::Membership)
-            .then(|| decode(entry))
-            .flatten();
-        let Some((change, after)) = decoded else {
-            return Err(self.stop(format!(
-                "entry {} is not a readable membership change",
-                entry.index
-            )));
+        let Some((change, after)) = decode(entry) else {
+            return Err(self.stop(format!("entry {index} is not a readable membership change")));
         };
         let before = self.membership();
         let changes = if before.is_empty() {
             bootstrap_changes(&after)
         } else if before.with_change(change).as_ref() == Ok(&after) {
-            vec![(single_change_type(change), change.peer())]
+            vec![change]
         } else {
             return Err(self.stop(format!(
-                "membership entry {} says {change:?} gives {after:?}, but {before:?} is in force",
-                entry.index
+                "membership entry {index} says {change:?} gives {after:?}, but {before:?} is in force"
             )));
         };
-        let removed = !after.contains(self.id());
-        self.catch_panic(|node| {
-            if removed && node.raft.state == raft::StateRole::Leader {
-                // An earlier leader proposed this member's removal. Broadcast the commit, then step down.
-                node.raft.bcast_append();
-            }
-            for (change_type, node_id) in changes {
-                node.raft
-                    .apply_conf_change(&single_conf_change(change_type, node_id))?;
-            }
-            if removed && node.raft.state == raft::StateRole::Leader {
-                let term = node.raft.term;
-                node.raft.become_follower(term, raft::INVALID_ID);
-            }
-            raft::Result::Ok(())
-        })?
-        .map_err(|e| self.stop(format!("membership entry {}: {e}", entry.index)))?;
-        self.node
-            .mut_store()
-            .record_membership(entry.index, after.clone());
+
+        let is_removed = !after.contains(self.id());
+        self.catch_panic(|node| apply_changes(node, &changes, is_removed))?
+            .map_err(|error| self.stop(format!("membership entry {index}: {error}")))?;
+        let tail = self.node.mut_store();
+        tail.record_membership(index, after.clone());
         self.membership = after.clone();
         self.override_election_timeout();
         Ok(after)
@@ -202,34 +179,50 @@ impl RaftNode {
     }
 }
 
-/// The single changes that lead from an empty membership to `after`. The intermediate memberships are never acted on.
-fn bootstrap_changes(after: &Membership) -> Vec<(i32, u64)> {
-    let voters = after.voters.iter().map(|v| (ADD_VOTER, *v));
-    voters
-        .chain(after.learners.iter().map(|l| (ADD_LEARNER, *l)))
-        .collect()
+fn apply_changes(
+    node: &mut RawNode<LogTail>,
+    changes: &[MembershipChange],
+    is_removed: bool,
+) -> raft::Result<()> {
+    if is_removed && node.raft.state == StateRole::Leader {
+        // An earlier leader proposed this member's removal. Broadcast the commit, then step down.
+        node.raft.bcast_append();
+    }
+    for change in changes {
+        node.raft.apply_conf_change(&to_conf_change(*change))?;
+    }
+    if is_removed && node.raft.state == StateRole::Leader {
+        let term = node.raft.term;
+        node.raft.become_follower(term, raft::INVALID_ID);
+    }
+    Ok(())
 }
 
-fn single_change_type(change: MembershipChange) -> i32 {
+/// The single changes that lead from an empty membership to `after`. The intermediate memberships are never acted on.
+fn bootstrap_changes(after: &Membership) -> Vec<MembershipChange> {
+    use MembershipChange::{AddLearner, Promote};
+    // For raft-rs, a promotion also adds a voter that was not a learner.
+    let voters = after.voters.iter().copied().map(Promote);
+    let learners = after.learners.iter().copied().map(AddLearner);
+    voters.chain(learners).collect()
+}
+
+fn change_type(change: MembershipChange) -> pb::ConfChangeType {
     match change {
-        MembershipChange::AddLearner(_) => ADD_LEARNER,
-        MembershipChange::Promote(_) => ADD_VOTER,
-        MembershipChange::Remove(_) => REMOVE,
+        MembershipChange::AddLearner(_) => pb::ConfChangeType::AddLearnerNode,
+        MembershipChange::Promote(_) => pb::ConfChangeType::AddNode,
+        MembershipChange::Remove(_) => pb::ConfChangeType::RemoveNode,
     }
 }
 
-fn single_conf_change(change_type: i32, node_id: u64) -> pb::ConfChangeV2 {
-    let mut change = pb::ConfChangeSingle {
-        node_id,
+fn to_conf_change(change: MembershipChange) -> pb::ConfChangeV2 {
+    let single = pb::ConfChangeSingle {
+        change_type: change_type(change),
+        node_id: change.peer(),
         ..Default::default()
     };
-    change.change_type = match change_type {
-        ADD_LEARNER => pb::ConfChangeType::AddLearnerNode,
-        REMOVE => pb::ConfChangeType::RemoveNode,
-        _ => pb::ConfChangeType::AddNode,
-    };
     let mut conf_change = pb::ConfChangeV2::default();
-    conf_change.set_changes(vec![change].into());
+    conf_change.set_changes(vec![single].into());
     conf_change
 }
 
@@ -249,10 +242,8 @@ mod tests {
     fn change_round_trips_through_an_entry() {
         let after = Membership::new([1, 2, 3], [4]);
         let change = MembershipChange::AddLearner(4);
-        assert_eq!(
-            decode(&entry(encode(change, &after))),
-            Some((change, after))
-        );
+        let encoded = encode(change, &after);
+        assert_eq!(decode(&entry(encoded)), Some((change, after)));
     }
 
     #[test]
@@ -263,9 +254,7 @@ mod tests {
             voters: vec![1, 2],
             learners: vec![2],
         };
-        assert_eq!(
-            decode(&entry(encode(MembershipChange::Promote(2), &overlap))),
-            None
-        );
+        let encoded = encode(MembershipChange::Promote(2), &overlap);
+        assert_eq!(decode(&entry(encoded)), None);
     }
 }

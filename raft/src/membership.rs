@@ -24,9 +24,7 @@ pub enum MembershipChange {
 impl MembershipChange {
     pub fn peer(self) -> PeerId {
         match self {
-            MembershipChange::AddLearner(id)
-            | MembershipChange::Promote(id)
-            | MembershipChange::Remove(id) => id,
+            Self::AddLearner(id) | Self::Promote(id) | Self::Remove(id) => id,
         }
     }
 }
@@ -74,7 +72,7 @@ impl Membership {
                 return Err(format!("{id} is not a learner"));
             }
             MembershipChange::Promote(id) => {
-                next.learners.retain(|l| *l != id);
+                next.learners.retain(|learner| *learner != id);
                 next.voters.push(id);
             }
             MembershipChange::Remove(id) if !self.contains(id) => {
@@ -84,8 +82,8 @@ impl Membership {
                 return Err(format!("{id} is the last voter"));
             }
             MembershipChange::Remove(id) => {
-                next.voters.retain(|v| *v != id);
-                next.learners.retain(|l| *l != id);
+                next.voters.retain(|voter| *voter != id);
+                next.learners.retain(|learner| *learner != id);
             }
         }
         next.voters.sort_unstable();
@@ -95,14 +93,11 @@ impl Membership {
 
     /// Checks the type's invariants, for values that come from a peer or from disk.
     pub(crate) fn is_valid(&self) -> bool {
-        let ordered = |ids: &[PeerId]| ids.windows(2).all(|w| w[0] < w[1]) && !ids.contains(&0);
-        ordered(&self.voters)
-            && ordered(&self.learners)
-            && self
-                .learners
-                .iter()
-                .all(|l| self.voters.binary_search(l).is_err())
-            && (!self.voters.is_empty() || self.learners.is_empty())
+        let Self { voters, learners } = self;
+        let is_valid_list = |ids: &[PeerId]| ids.is_sorted_by(|a, b| a < b) && !ids.contains(&0);
+        let are_disjoint = learners.iter().all(|id| voters.binary_search(id).is_err());
+        let has_only_learners = voters.is_empty() && !learners.is_empty();
+        is_valid_list(voters) && is_valid_list(learners) && are_disjoint && !has_only_learners
     }
 }
 
@@ -115,45 +110,27 @@ fn sorted(ids: impl IntoIterator<Item = PeerId>) -> Vec<PeerId> {
 
 #[cfg(test)]
 mod tests {
+    use super::MembershipChange::{AddLearner, Promote, Remove};
     use super::*;
 
     #[test]
     fn only_valid_changes_apply() {
         let three = Membership::from_voters([3, 1, 2, 2]);
         assert_eq!(three.voters, [1, 2, 3]);
-        let with_learner = three.with_change(MembershipChange::AddLearner(9)).unwrap();
+        let with_learner = three.with_change(AddLearner(9)).unwrap();
         assert_eq!(with_learner.learners, [9]);
-        assert!(
-            with_learner
-                .with_change(MembershipChange::AddLearner(9))
-                .is_err()
-        );
-        assert!(
-            with_learner
-                .with_change(MembershipChange::AddLearner(1))
-                .is_err()
-        );
-        assert!(three.with_change(MembershipChange::AddLearner(0)).is_err());
-        let four = with_learner
-            .with_change(MembershipChange::Promote(9))
-            .unwrap();
-        assert_eq!(
-            (four.voters.as_slice(), four.learners.len()),
-            (&[1, 2, 3, 9][..], 0)
-        );
-        assert!(three.with_change(MembershipChange::Promote(1)).is_err());
-        assert_eq!(
-            four.with_change(MembershipChange::Remove(1))
-                .unwrap()
-                .voters,
-            [2, 3, 9]
-        );
-        assert!(four.with_change(MembershipChange::Remove(5)).is_err());
-        assert!(
-            Membership::from_voters([1])
-                .with_change(MembershipChange::Remove(1))
-                .is_err()
-        );
+        assert!(with_learner.with_change(AddLearner(9)).is_err());
+        assert!(with_learner.with_change(AddLearner(1)).is_err());
+        assert!(three.with_change(AddLearner(0)).is_err());
+
+        let four = with_learner.with_change(Promote(9)).unwrap();
+        assert_eq!(four.voters, [1, 2, 3, 9]);
+        assert!(four.learners.is_empty());
+        assert!(three.with_change(Promote(1)).is_err());
+
+        assert_eq!(four.with_change(Remove(1)).unwrap().voters, [2, 3, 9]);
+        assert!(four.with_change(Remove(5)).is_err());
+        assert!(Membership::from_voters([1]).with_change(Remove(1)).is_err());
     }
 
     #[test]

@@ -12,8 +12,8 @@ use raft::StateRole;
 
 use crate::facade::RaftNode;
 use crate::{
-    HardState, Membership, PeerId, PersistBatch, RaftEntry, RaftError, RaftMessage, RaftReady,
-    RaftRole, RaftSnapshot, ReadReady, eraft,
+    Membership, PersistBatch, RaftEntry, RaftError, RaftMessage, RaftReady, RaftSnapshot,
+    ReadReady, eraft,
 };
 
 /// Accumulates the writes for the next `PersistBatch`.
@@ -51,7 +51,7 @@ impl PendingBatch {
 
     fn append(&mut self, entries: &[raft::eraftpb::Entry]) {
         if let Some(first) = entries.first() {
-            self.entries.retain(|e| e.index < first.index);
+            self.entries.retain(|entry| entry.index < first.index);
             self.entries
                 .extend(entries.iter().map(eraft::entry_from_pb));
         }
@@ -92,7 +92,7 @@ impl RaftNode {
             return RaftReady::default();
         }
         out.install = self.install.take();
-        let role: (RaftRole, u64, Option<PeerId>) = (self.role(), self.term(), self.leader());
+        let role = (self.role(), self.term(), self.leader());
         if role != self.reported_role {
             self.reported_role = role;
             out.role_changed = Some(role);
@@ -110,14 +110,7 @@ impl RaftNode {
         if number >= self.next_number {
             return Err(RaftError::UnknownBatch(number));
         }
-        while self
-            .in_flight
-            .front()
-            .is_some_and(|batch| batch.number <= number)
-        {
-            let Some(batch) = self.in_flight.pop_front() else {
-                break;
-            };
+        while let Some(batch) = self.in_flight.pop_front_if(|batch| batch.number <= number) {
             self.catch_panic(|node| node.on_persist_ready(batch.eraft_number))?;
             self.released.extend(batch.held_messages);
             if batch.install.is_some() {
@@ -140,26 +133,16 @@ impl RaftNode {
         while self.node.has_ready() {
             let mut ready = self.catch_panic(raft::RawNode::ready)?;
             eraft_number = ready.number();
-            let is_leader = self.node.raft.state == StateRole::Leader;
-            let messages = if is_leader {
-                ready.take_messages()
-            } else {
-                ready.take_persisted_messages()
-            };
-            let queue = if is_leader {
-                &mut immediate
-            } else {
-                &mut deferred
+            let (queue, messages) = match self.node.raft.state {
+                StateRole::Leader => (&mut immediate, ready.take_messages()),
+                _ => (&mut deferred, ready.take_persisted_messages()),
             };
             queue.extend(messages.into_iter().map(eraft::message_from_pb));
-            out.committed.extend(
-                ready
-                    .take_committed_entries()
-                    .iter()
-                    .map(eraft::entry_from_pb),
-            );
-            out.reads
-                .extend(ready.take_read_states().iter().filter_map(read_ready));
+            let committed = ready.take_committed_entries();
+            out.committed
+                .extend(committed.iter().map(eraft::entry_from_pb));
+            let reads = ready.take_read_states();
+            out.reads.extend(reads.iter().filter_map(read_ready));
             self.stage_writes(&mut ready);
             self.catch_panic(|node| node.advance_append_async(ready))?;
         }
@@ -173,9 +156,10 @@ impl RaftNode {
     fn stage_writes(&mut self, ready: &mut raft::Ready) {
         if !ready.snapshot().is_empty() {
             let mut snapshot = eraft::snapshot_from_pb(ready.snapshot());
+            // Undo `patch_snapshot_membership`, which was meant for raft-rs only.
             if self.patched_snapshot_index.take() == Some(snapshot.meta.index) {
-                let id = self.id();
-                snapshot.meta.membership.learners.retain(|l| *l != id);
+                let learners = &mut snapshot.meta.membership.learners;
+                learners.retain(|id| *id != self.config.id);
             }
             self.membership = snapshot.meta.membership.clone();
             self.node
@@ -186,9 +170,9 @@ impl RaftNode {
         let entries = ready.take_entries();
         self.next_batch.append(&entries);
         self.node.mut_store().append(entries);
-        if let Some(hs) = ready.hs() {
-            self.next_batch.vote_changed |=
-                hs.term != self.emitted_hard_state.term || hs.vote != self.emitted_hard_state.vote;
+        if let Some(new) = ready.hs() {
+            let old = self.emitted_hard_state;
+            self.next_batch.vote_changed |= new.term != old.term || new.vote != old.vote;
         }
     }
 
@@ -201,9 +185,7 @@ impl RaftNode {
         eraft_number: u64,
     ) -> Result<(), RaftError> {
         if self.next_batch.has_changes() {
-            let draft = std::mem::take(&mut self.next_batch);
-            let hard_state = eraft::hard_state_from_pb(&self.node.raft.hard_state());
-            out.persist = Some(self.seal_batch(draft, hard_state, eraft_number));
+            out.persist = Some(self.seal_batch(eraft_number));
         }
         match self.in_flight.back_mut() {
             Some(batch) => {
@@ -225,12 +207,8 @@ impl RaftNode {
         Ok(())
     }
 
-    fn seal_batch(
-        &mut self,
-        draft: PendingBatch,
-        hard_state: HardState,
-        eraft_number: u64,
-    ) -> PersistBatch {
+    fn seal_batch(&mut self, eraft_number: u64) -> PersistBatch {
+        let draft = std::mem::take(&mut self.next_batch);
         let number = self.next_number;
         self.next_number += 1;
         let must_sync = draft.must_sync();
@@ -238,9 +216,15 @@ impl RaftNode {
             number,
             eraft_number,
             vote_changed: draft.vote_changed,
-            install: draft.snapshot.clone().filter(|_| draft.install),
+            install: if draft.install {
+                draft.snapshot.clone()
+            } else {
+                None
+            },
             held_messages: Vec::new(),
         });
+
+        let hard_state = eraft::hard_state_from_pb(&self.node.raft.hard_state());
         let changed = hard_state != self.emitted_hard_state;
         self.emitted_hard_state = hard_state;
         PersistBatch {

@@ -71,8 +71,11 @@ impl RaftNode {
 
     /// The leader of the current term, if known.
     pub fn leader(&self) -> Option<PeerId> {
-        let is_vote_pending = self.node.raft.state == StateRole::Leader && self.is_vote_in_flight();
-        Some(self.node.raft.leader_id).filter(|id| *id != raft::INVALID_ID && !is_vote_pending)
+        match self.node.raft.leader_id {
+            raft::INVALID_ID => None,
+            _ if self.node.raft.state == StateRole::Leader && self.is_vote_in_flight() => None,
+            id => Some(id),
+        }
     }
 
     /// Whether this member leads and has committed an entry of its own term.
@@ -96,9 +99,9 @@ impl RaftNode {
 
     /// Metadata for a snapshot of the state at `index`. `None` if that index is compacted or not applied yet.
     pub fn snapshot_meta(&self, index: u64) -> Option<SnapshotMeta> {
-        self.node
-            .store()
-            .meta_at(index)
-            .filter(|_| index <= self.applied)
+        if index > self.applied {
+            return None;
+        }
+        self.node.store().meta_at(index)
     }
 }

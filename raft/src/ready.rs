@@ -2,8 +2,8 @@
 
 use crate::{HardState, Membership, PeerId, RaftEntry, RaftMessage, RaftRole, RaftSnapshot};
 
-/// A member's pending outputs. The parts may be executed in any order, except that `install` comes before `committed` and
-/// that batches are made durable in the order of their numbers.
+/// A member's pending outputs. The parts may be executed in any order, except that `install` comes before `committed`
+/// and that batches are made durable in the order of their numbers.
 #[derive(Debug, Default, PartialEq)]
 pub struct RaftReady {
     /// Messages that may be sent now. Excludes those that still wait for the disk.

@@ -35,8 +35,25 @@ impl RecoveredLog {
 
     /// Index of the last entry, or of the snapshot, or 0.
     pub fn last_index(&self) -> u64 {
-        let snapshot = self.snapshot.as_ref().map_or(0, |s| s.meta.index);
-        self.entries.last().map_or(0, |e| e.index).max(snapshot)
+        let (snapshot_index, _) = self.snapshot_position();
+        let last_entry = self.entries.last().map_or(0, |entry| entry.index);
+        last_entry.max(snapshot_index)
+    }
+
+    /// Index and term of the snapshot, or zeros without one.
+    pub(crate) fn snapshot_position(&self) -> (u64, u64) {
+        match &self.snapshot {
+            Some(snapshot) => (snapshot.meta.index, snapshot.meta.term),
+            None => (0, 0),
+        }
+    }
+
+    /// The membership from which the log is replayed.
+    pub(crate) fn base_membership(&self) -> &Membership {
+        match &self.snapshot {
+            Some(snapshot) => &snapshot.meta.membership,
+            None => &self.membership,
+        }
     }
 
     /// Applies a durable batch. This is the reference model for log stores, and can serve as a simulated disk.
@@ -69,24 +86,16 @@ impl RecoveredLog {
         if !self.membership.is_valid() {
             return Err(format!("the membership {:?} is not valid", self.membership));
         }
-        if let Some(pair) = self
-            .entries
-            .windows(2)
-            .find(|pair| pair[1].index != pair[0].index + 1)
-        {
-            return Err(format!(
-                "entry {} follows entry {}",
-                pair[1].index, pair[0].index
-            ));
+
+        let pairs = || self.entries.iter().zip(self.entries.iter().skip(1));
+        if let Some((prev, next)) = pairs().find(|(prev, next)| next.index != prev.index + 1) {
+            return Err(format!("entry {} follows entry {}", next.index, prev.index));
         }
-        if let Some(pair) = self
-            .entries
-            .windows(2)
-            .find(|pair| pair[1].term < pair[0].term)
-        {
-            return Err(format!("the term falls at entry {}", pair[1].index));
+        if let Some((_, next)) = pairs().find(|(prev, next)| next.term < prev.term) {
+            return Err(format!("the term falls at entry {}", next.index));
         }
-        let base = self.snapshot.as_ref().map_or(0, |s| s.meta.index);
+
+        let (base, snapshot_term) = self.snapshot_position();
         if let Some(first) = self.entries.first()
             && (first.index == 0 || first.index > base + 1)
         {
@@ -98,29 +107,24 @@ impl RecoveredLog {
         if self.entries.last().is_some_and(|last| last.index < base) {
             return Err(format!("the log ends before the snapshot at {base}"));
         }
-        let snapshot_term = self.snapshot.as_ref().map_or(0, |s| s.meta.term);
-        if let Some(e) = self
-            .entries
-            .iter()
-            .find(|e| e.index == base && e.term != snapshot_term)
+        if let Some(entry) = self.entries.iter().find(|entry| entry.index == base)
+            && entry.term != snapshot_term
         {
             return Err(format!(
                 "entry {base} is of term {} but the snapshot of term {snapshot_term}",
-                e.term
+                entry.term
             ));
         }
-        if self.hard_state.commit > self.last_index() {
+
+        let HardState { term, commit, .. } = self.hard_state;
+        if commit > self.last_index() {
             return Err(format!(
-                "index {} is known to be committed but the log ends at {}",
-                self.hard_state.commit,
+                "index {commit} is known to be committed but the log ends at {}",
                 self.last_index()
             ));
         }
-        if self.entries.last().map_or(snapshot_term, |last| last.term) > self.hard_state.term {
-            return Err(format!(
-                "the log is newer than term {}",
-                self.hard_state.term
-            ));
+        if self.entries.last().map_or(snapshot_term, |last| last.term) > term {
+            return Err(format!("the log is newer than term {term}"));
         }
         Ok(())
     }

@@ -1,8 +1,9 @@
 //! Keeps a leader from resending a large append while its first copy is in flight.
 //!
-//! raft-rs answers each heartbeat response of a lagging follower with an append. An empty one overtakes the large one and is
-//! rejected, and from then on every heartbeat brings a whole copy. The copies share the link, so on a slow one none arrives.
-//! Here a copy becomes an empty append after the entries in flight, which the follower accepts once it has them.
+//! raft-rs answers each heartbeat response of a lagging follower with an append. An empty one overtakes the large one
+//! and is rejected, and from then on every heartbeat brings a whole copy. The copies share the link, so on a slow one
+//! none arrives. Here a copy becomes an empty append after the entries in flight, which the follower accepts once it
+//! has them.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use crate::{PeerId, RaftMessage, RaftMessageKind};
 
 /// Smaller appends are cheaper to repeat than to wait for.
 const LARGE_BYTES: usize = 64 << 10;
-/// An append that is slower than this counts as lost: 200 KiB/s with the default tick. The transport reports most losses sooner.
+/// An append that is slower than this counts as lost: 200 KiB/s with the default tick. The transport reports most
+/// losses sooner.
 const MIN_BYTES_PER_TICK: usize = 4 << 10;
 
 struct InFlightAppend {
@@ -22,32 +24,42 @@ struct InFlightAppend {
     ticks_left: usize,
 }
 
+impl InFlightAppend {
+    fn is_answered_by(&self, response: &RaftMessage) -> bool {
+        if response.reject {
+            // The follower rejected this very append, or lacks the entries before it.
+            response.index == self.prev_index || response.reject_hint < self.prev_index
+        } else {
+            response.index >= self.last_index
+        }
+    }
+}
+
 /// The oldest unanswered large append to each follower.
 #[derive(Default)]
-pub(crate) struct ResendFilter(BTreeMap<PeerId, InFlightAppend>);
+pub(crate) struct ResendFilter {
+    in_flight: BTreeMap<PeerId, InFlightAppend>,
+}
 
 impl ResendFilter {
     pub(crate) fn tick(&mut self) {
-        self.0.retain(|_, append| {
+        self.in_flight.retain(|_, append| {
             append.ticks_left -= 1;
             append.ticks_left > 0
         });
     }
 
     pub(crate) fn on_unreachable(&mut self, peer: PeerId) {
-        self.0.remove(&peer);
+        self.in_flight.remove(&peer);
     }
 
     pub(crate) fn on_received(&mut self, message: &RaftMessage) {
-        let is_answered = |append: &InFlightAppend| match message.reject {
-            _ if message.term != append.term => false,
-            true => message.index == append.prev_index || message.reject_hint < append.prev_index,
-            false => message.index >= append.last_index,
-        };
         if message.kind() == RaftMessageKind::AppendResponse
-            && self.0.get(&message.from).is_some_and(is_answered)
+            && let Some(append) = self.in_flight.get(&message.from)
+            && append.term == message.term
+            && append.is_answered_by(message)
         {
-            self.0.remove(&message.from);
+            self.in_flight.remove(&message.from);
         }
     }
 
@@ -56,15 +68,16 @@ impl ResendFilter {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
-        // raft-rs batches entries into an empty append for any other index, and the follower would refuse that without an answer.
+        // raft-rs batches entries into an empty append for any other index, and the follower would refuse that without
+        // an answer.
         if first.index != message.index + 1 {
-            return message.entries.clear();
+            message.entries.clear();
+            return;
         }
-        let earlier = self
-            .0
-            .get(&message.to)
-            .filter(|append| append.term == message.term && append.prev_index <= message.index);
-        if let Some(append) = earlier {
+        if let Some(append) = self.in_flight.get(&message.to)
+            && append.term == message.term
+            && append.prev_index <= message.index
+        {
             if message.index < append.last_index {
                 message.index = append.last_index;
                 message.log_term = append.last_term;
@@ -72,6 +85,7 @@ impl ResendFilter {
             }
             return;
         }
+
         let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
         if bytes >= LARGE_BYTES {
             let append = InFlightAppend {
@@ -81,7 +95,7 @@ impl ResendFilter {
                 last_term: last.term,
                 ticks_left: bytes / MIN_BYTES_PER_TICK,
             };
-            self.0.insert(message.to, append);
+            self.in_flight.insert(message.to, append);
         }
     }
 }

@@ -9,6 +9,9 @@ use crate::eraft;
 use crate::status::LogSize;
 use crate::{Membership, RecoveredLog, SnapshotMeta};
 
+/// The size that raft-rs assumes per entry, besides its payload.
+const ENTRY_OVERHEAD_BYTES: u64 = 12;
+
 /// Entries from `base_index + 1`, the newest snapshot, and the memberships in force since the base.
 #[derive(Debug)]
 pub(crate) struct LogTail {
@@ -28,35 +31,20 @@ pub(crate) struct LogTail {
 
 impl LogTail {
     pub(crate) fn new(recovered: &RecoveredLog) -> LogTail {
-        let membership = recovered
-            .snapshot
-            .as_ref()
-            .map_or(&recovered.membership, |s| &s.meta.membership);
-        let (snapshot_index, snapshot_term) = recovered
-            .snapshot
-            .as_ref()
-            .map_or((0, 0), |s| (s.meta.index, s.meta.term));
+        let membership = recovered.base_membership();
+        let (snapshot_index, snapshot_term) = recovered.snapshot_position();
         let mut hard_state = recovered.hard_state;
         hard_state.commit = hard_state.commit.max(snapshot_index);
         let mut entries: VecDeque<pb::Entry> =
             recovered.entries.iter().map(eraft::entry_to_pb).collect();
-        let mut base_index = snapshot_index;
-        let mut base_term = snapshot_term;
         // If the retained tail begins before the snapshot, its first entry becomes the base.
-        if entries
-            .front()
-            .is_some_and(|first| first.index <= snapshot_index)
-            && let Some(first) = entries.pop_front()
-        {
-            base_index = first.index;
-            base_term = first.term;
-        }
+        let (base_index, base_term) =
+            match entries.pop_front_if(|first| first.index <= snapshot_index) {
+                Some(first) => (first.index, first.term),
+                None => (snapshot_index, snapshot_term),
+            };
         let bytes = entries.iter().map(payload_bytes).sum();
-        let bytes_covered = entries
-            .iter()
-            .filter(|e| e.index <= snapshot_index)
-            .map(payload_bytes)
-            .sum();
+        let bytes_covered = bytes_through(&entries, snapshot_index);
         LogTail {
             base_index,
             base_term,
@@ -85,14 +73,12 @@ impl LogTail {
     }
 
     pub(crate) fn size(&self) -> LogSize {
-        let covered = self
-            .snapshot_index()
-            .saturating_sub(self.base_index)
-            .min(self.entries.len() as u64);
+        let entries = self.entries.len() as u64;
+        let covered = self.snapshot_index().saturating_sub(self.base_index);
         LogSize {
-            entries: self.entries.len() as u64,
+            entries,
             bytes: self.bytes,
-            entries_since_snapshot: self.entries.len() as u64 - covered,
+            entries_since_snapshot: entries.saturating_sub(covered),
             bytes_since_snapshot: self.bytes.saturating_sub(self.bytes_covered),
         }
     }
@@ -104,10 +90,8 @@ impl LogTail {
             first.index > self.base_index && first.index <= self.last() + 1,
             "entries must follow the log"
         );
-        while self.last() >= first.index {
-            if let Some(removed) = self.entries.pop_back() {
-                self.bytes -= payload_bytes(&removed);
-            }
+        while let Some(removed) = self.entries.pop_back_if(|last| last.index >= first.index) {
+            self.bytes -= payload_bytes(&removed);
         }
         self.bytes += entries.iter().map(payload_bytes).sum::<u64>();
         self.entries.extend(entries);
@@ -140,12 +124,8 @@ impl LogTail {
         self.memberships.retain(|(from, _)| *from > index);
         self.memberships.push_front((index, membership));
         self.snapshot = Some(snapshot);
-        self.bytes_covered = self
-            .entries
-            .iter()
-            .take_while(|e| e.index <= index)
-            .map(payload_bytes)
-            .sum();
+        self.bytes_covered = bytes_through(&self.entries, index);
+
         let target = index.saturating_sub(keep_entries);
         while self.base_index < index
             && (self.base_index < target || self.bytes_covered > max_bytes)
@@ -173,18 +153,15 @@ impl LogTail {
 
     /// Position and membership of a snapshot taken at `index`.
     pub(crate) fn meta_at(&self, index: u64) -> Option<SnapshotMeta> {
-        let term = self.term_at(index).filter(|_| index > 0)?;
-        let membership = self
-            .memberships
-            .iter()
-            .rev()
-            .find(|(from, _)| *from <= index)?
-            .1
-            .clone();
+        if index == 0 {
+            return None;
+        }
+        let term = self.term_at(index)?;
+        let (_, membership) = self.memberships.iter().rfind(|(from, _)| *from <= index)?;
         Some(SnapshotMeta {
             index,
             term,
-            membership,
+            membership: membership.clone(),
         })
     }
 
@@ -195,15 +172,19 @@ impl LogTail {
         if index == self.snapshot_index() {
             return self.snapshot.as_ref().map(|s| s.get_metadata().term);
         }
-        let offset = index.checked_sub(self.base_index + 1)?;
-        self.entries
-            .get(usize::try_from(offset).ok()?)
-            .map(|e| e.term)
+        let offset = usize::try_from(index.checked_sub(self.first())?).ok()?;
+        self.entries.get(offset).map(|entry| entry.term)
     }
 }
 
-fn payload_bytes(e: &pb::Entry) -> u64 {
-    (e.data.len() + e.context.len()) as u64
+fn payload_bytes(entry: &pb::Entry) -> u64 {
+    (entry.data.len() + entry.context.len()) as u64
+}
+
+/// Payload bytes of the entries up to and including `index`.
+fn bytes_through(entries: &VecDeque<pb::Entry>, index: u64) -> u64 {
+    let covered = entries.iter().take_while(|entry| entry.index <= index);
+    covered.map(payload_bytes).sum()
 }
 
 impl Storage for LogTail {
@@ -227,17 +208,16 @@ impl Storage for LogTail {
         let max_size = max_size.into().unwrap_or(u64::MAX);
         let from = (low - self.first()) as usize;
         let mut size = 0;
-        let fits = |e: &&pb::Entry| {
-            let is_first = size == 0;
-            size += payload_bytes(e) + ENTRY_OVERHEAD_BYTES;
-            is_first || size <= max_size
-        };
-        Ok(self
-            .entries
-            .range(from..from + (high - low) as usize)
-            .take_while(fits)
-            .cloned()
-            .collect())
+        let mut entries = Vec::new();
+        for entry in self.entries.range(from..from + (high - low) as usize) {
+            size += payload_bytes(entry) + ENTRY_OVERHEAD_BYTES;
+            // The first entry is returned whatever its size.
+            if size > max_size && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -263,6 +243,3 @@ impl Storage for LogTail {
             .ok_or(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }
-
-/// The size that raft-rs assumes per entry, besides its payload.
-const ENTRY_OVERHEAD_BYTES: u64 = 12;

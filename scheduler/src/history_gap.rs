@@ -9,6 +9,7 @@ use berth_proto::{MAX_RESPONSE_BYTES, v1};
 use berth_tls::Dialler;
 use berth_types::{MasterId, MasterInfo};
 use tokio::sync::{Notify, oneshot, watch};
+use tonic::Status;
 use tracing::{debug, info, warn};
 
 use crate::history::{HistorySender, HistoryTask};
@@ -43,9 +44,10 @@ pub(crate) async fn fill(
                 .filter(|(id, _)| *id != local_id)
                 .cloned()
                 .collect();
-            let Some((id, info)) = others.get(peer_index % others.len().max(1)) else {
+            if others.is_empty() {
                 break;
-            };
+            }
+            let (id, info) = &others[peer_index % others.len()];
             match fetch(&dialler, &info.address, from, to).await {
                 Ok(records) if !records.is_empty() => {
                     info!(master = %id, from, records = records.len(), "fetched finished jobs");
@@ -60,6 +62,7 @@ pub(crate) async fn fill(
                     debug!(master = %id, error = status.message(), "cannot fetch finished jobs");
                 }
             }
+
             if empty_replies >= others.len() {
                 warn!(from, to, "no master has these finished jobs any more");
                 lost_through = to;
@@ -79,6 +82,7 @@ pub(crate) async fn fill(
     }
 }
 
+/// Returns the first and last sequence numbers of the next gap.
 async fn find_gap(tasks: &HistorySender, after: u64, through: u64) -> Option<(u64, u64)> {
     let (reply, gap) = oneshot::channel();
     let task = HistoryTask::FindGap {
@@ -90,6 +94,7 @@ async fn find_gap(tasks: &HistorySender, after: u64, through: u64) -> Option<(u6
     gap.await.ok()?
 }
 
+/// Returns true once the history thread has stored the records.
 async fn import(tasks: &HistorySender, records: Vec<v1::HistoryRecord>) -> bool {
     let (done, stored) = oneshot::channel();
     let records = records
@@ -103,23 +108,19 @@ async fn fetch(
     dialler: &Dialler,
     address: &str,
     from_seq: u64,
-    to: u64,
-) -> Result<Vec<v1::HistoryRecord>, tonic::Status> {
-    let unreachable = |e: tonic::transport::Error| tonic::Status::unavailable(e.to_string());
-    let channel = dialler.connect(address, CONNECT_TIMEOUT).await;
-    let channel = channel.map_err(unreachable)?;
+    to_seq: u64,
+) -> Result<Vec<v1::HistoryRecord>, Status> {
+    let connected = dialler.connect(address, CONNECT_TIMEOUT).await;
+    let channel = connected.map_err(|error| Status::unavailable(error.to_string()))?;
     let mut client = PeersClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-    let limit = u32::try_from(to - from_seq + 1)
+    let limit = u32::try_from(to_seq - from_seq + 1)
         .unwrap_or(FETCH_BATCH)
         .min(FETCH_BATCH);
     let call = client.fetch_history(v1::FetchHistoryRequest { from_seq, limit });
     let response = tokio::time::timeout(FETCH_TIMEOUT, call)
         .await
-        .map_err(|_| tonic::Status::deadline_exceeded("no answer in time"))??;
-    Ok(response
-        .into_inner()
-        .records
-        .into_iter()
-        .filter(|record| record.seq <= to)
-        .collect())
+        .map_err(|_| Status::deadline_exceeded("no answer in time"))??;
+    let mut records = response.into_inner().records;
+    records.retain(|record| record.seq <= to_seq);
+    Ok(records)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use berth_api::{Request, Response};
 use berth_proto::v1;
+use berth_state::JobEvent;
 use berth_types::{ImageImport, InputUpdate, JobId};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -14,6 +15,14 @@ use crate::shared::MasterContext;
 
 /// Polling catches the changes that emit no import event, such as a new leader or a new node.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A user's jobs with the same image share one registry lookup.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ImportKey {
+    user: String,
+    source: String,
+    nodes: Vec<String>,
+}
 
 /// Drives imports whenever this master leads. Never returns.
 pub(crate) async fn run(shared: &MasterContext) {
@@ -25,8 +34,13 @@ pub(crate) async fn run(shared: &MasterContext) {
     loop {
         let is_due = tokio::select! {
             _ = polls.tick() => true,
-            batch = events.recv() => batch.is_ok_and(|batch| batch.iter().any(|event| berth_state::JobEvent::Importing.matches(event))),
-            Some((key, is_recorded)) = in_flight.next() => active_keys.remove(&key) && is_recorded,
+            batch = events.recv() => {
+                batch.is_ok_and(|batch| batch.iter().any(|event| JobEvent::Importing.matches(event)))
+            }
+            Some((key, is_recorded)) = in_flight.next() => {
+                active_keys.remove(&key);
+                is_recorded
+            }
         };
         if !is_due || !shared.leader.borrow().is_self {
             continue;
@@ -34,20 +48,17 @@ pub(crate) async fn run(shared: &MasterContext) {
         let Ok(Response::Imports(imports)) = shared.call(Request::ListImports).await else {
             continue;
         };
-        // A user's jobs with the same image share one registry lookup.
+
         let mut grouped: BTreeMap<_, (ImageImport, Vec<JobId>)> = BTreeMap::new();
         for import in imports {
-            let key = (
-                import.user.clone(),
-                import.source.clone(),
-                import.nodes.clone(),
-            );
+            let key = ImportKey {
+                user: import.user.clone(),
+                source: import.source.clone(),
+                nodes: import.nodes.clone(),
+            };
             let job = import.job;
-            grouped
-                .entry(key)
-                .or_insert((import, Vec::new()))
-                .1
-                .push(job);
+            let (_, jobs) = grouped.entry(key).or_insert((import, Vec::new()));
+            jobs.push(job);
         }
         for (key, (import, jobs)) in grouped {
             if active_keys.insert(key.clone()) {

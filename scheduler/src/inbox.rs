@@ -7,9 +7,10 @@ use std::time::Duration;
 use berth_agent_protocol::AgentReport;
 use berth_api::{Request, Response};
 use berth_replica::Input;
-use berth_types::{ApiError, ErrorKind, MasterId, NodeSpec};
+use berth_types::{ApiError, ErrorKind, JobId, MasterId, NodeSpec};
 use tokio::sync::oneshot;
 
+use crate::readers::ConfirmedRead;
 use crate::sessions::Outbox;
 
 /// Queue length, which also bounds a drained batch. A longer queue would only add latency.
@@ -22,7 +23,7 @@ pub(crate) enum InboxMessage {
     /// Asks which job an idempotency key has created, as far as this master has applied the log.
     FindKey {
         key: u128,
-        reply: oneshot::Sender<Option<berth_types::JobId>>,
+        reply: oneshot::Sender<Option<JobId>>,
     },
     Input(Input),
     /// A client's call. The caller may be gone by the time of the reply.
@@ -53,7 +54,7 @@ pub(crate) enum InboxMessage {
 #[derive(Debug)]
 pub(crate) enum CallReply {
     Ready(Response),
-    Read(crate::readers::ConfirmedRead),
+    Read(ConfirmedRead),
 }
 
 /// The first message of an agent's session.
@@ -107,8 +108,7 @@ impl Inbox {
     }
 
     /// Enqueues a message, waiting while the queue is full. Returns false once the event loop has ended.
-    pub(crate) async fn send(&self, message: InboxMessage) -> bool {
-        let mut message = message;
+    pub(crate) async fn send(&self, mut message: InboxMessage) -> bool {
         loop {
             match self.0.try_send(message) {
                 Ok(()) => return true,

@@ -1,5 +1,7 @@
 //! The `berth-scheduler` binary: runs one master, or backs up or restores its data directory.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)] // operators run these commands by hand
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -8,7 +10,9 @@ use anyhow::Context;
 use berth_host::service;
 use berth_raft_store::StoreBackend;
 use berth_scheduler::restore::{self, RestoreOptions, RestoreSummary};
+use berth_scheduler::salvage::{SalvageError, salvage};
 use berth_scheduler::{LogFormat, Master, MasterConfig};
+use berth_state::{DEFAULT_ID_BUMP, MAX_ID_BUMP};
 use berth_types::{MasterId, MasterInfo};
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
@@ -20,6 +24,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Threads that decode calls and encode answers. The replica, storage, planning and history have their own.
 const RPC_THREADS: usize = 2;
+const EXIT_BAD_CONFIG: u8 = 2;
 
 /// A Berth master: accepts jobs, replicates the cluster state with Raft, and tells agents what to run.
 #[derive(Parser)]
@@ -77,7 +82,8 @@ struct RestoreArgs {
     #[arg(long, default_value = "redb", value_parser = StoreBackend::from_str)]
     storage: StoreBackend,
     /// How many job ids to skip; the same for every master.
-    #[arg(long, value_name = "IDS", default_value_t = berth_state::DEFAULT_ID_BUMP, value_parser = clap::value_parser!(u64).range(1..=berth_state::MAX_ID_BUMP))]
+    #[arg(long, value_name = "IDS", default_value_t = DEFAULT_ID_BUMP)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_ID_BUMP))]
     bump: u64,
 }
 
@@ -88,9 +94,11 @@ fn parse_master(text: &str) -> Result<(MasterId, MasterInfo), String> {
     Ok((MasterId(id), MasterInfo { address }))
 }
 
-const EXIT_BAD_CONFIG: u8 = 2;
+/// Prints an error with its causes.
+fn print_error(error: impl Into<anyhow::Error>) {
+    eprintln!("error: {:#}", error.into());
+}
 
-#[allow(clippy::print_stdout, clippy::print_stderr)] // what the user who starts it by hand reads
 fn main() -> ExitCode {
     let args = Args::parse();
     match args.command {
@@ -103,7 +111,7 @@ fn main() -> ExitCode {
     let config = match MasterConfig::load(&path) {
         Ok(config) => config,
         Err(error) => {
-            eprintln!("error: {:#}", anyhow::Error::from(error));
+            print_error(error);
             return ExitCode::from(EXIT_BAD_CONFIG);
         }
     };
@@ -111,19 +119,19 @@ fn main() -> ExitCode {
         println!("{} is valid", path.display());
         return ExitCode::SUCCESS;
     }
+
     log_to_stderr(config.log_format);
     match run(&config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             error!("{failure:#}");
-            // Also print the error plainly: under `berth up` the log goes to a file, and this is what an operator needs first.
-            eprintln!("error: {failure:#}");
+            // Under `berth up` the log goes to a file, and this error is what an operator needs first.
+            print_error(failure);
             ExitCode::FAILURE
         }
     }
 }
 
-#[allow(clippy::print_stdout, clippy::print_stderr)] // an operator's command
 fn restore(args: RestoreArgs) -> ExitCode {
     let options = RestoreOptions {
         backup: args.backup,
@@ -151,15 +159,14 @@ fn restore(args: RestoreArgs) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("error: {:#}", anyhow::Error::from(error));
+            print_error(error);
             ExitCode::FAILURE
         }
     }
 }
 
-#[allow(clippy::print_stdout, clippy::print_stderr)] // an operator's command
 fn backup(data_dir: &Path, file: &Path) -> ExitCode {
-    match berth_scheduler::salvage::salvage(data_dir, file) {
+    match salvage(data_dir, file) {
         Ok(backup) => {
             let bytes = backup.bytes;
             let file = file.display();
@@ -168,8 +175,8 @@ fn backup(data_dir: &Path, file: &Path) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let may_be_running = matches!(error, berth_scheduler::salvage::SalvageError::Store(_));
-            eprintln!("error: {:#}", anyhow::Error::from(error));
+            let may_be_running = matches!(error, SalvageError::Store(_));
+            print_error(error);
             if may_be_running {
                 eprintln!("hint: if this directory's master still runs, stop it first");
             }

@@ -9,20 +9,21 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use berth_planner::PlanLimits;
 use berth_planner::policy::Policy;
+use berth_planner::{BackgroundPlanner, PlanLimits};
 use berth_policy::guard::{JoinFn, PolicyGuard, fallback_for};
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_raft_store::{HistoryStore, LogStore, StoreBackend, StoreError, StoreOptions};
-use berth_replica::Replica;
-use berth_replica::ReplicaError;
+use berth_replica::{Effect, Replica, ReplicaError};
 use berth_tls::{CertAuthority, Dialler, MasterAcceptor, SealingKeys, TlsError};
 use berth_types::{MasterId, MasterInfo};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, broadcast, oneshot, watch};
+use tokio::task;
 use tokio_stream::StreamExt;
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -34,20 +35,20 @@ use crate::clock::SteadyClock;
 use crate::config::MasterConfig;
 use crate::disk_space::DiskSpaceMonitor;
 use crate::event_loop::{self, EffectSinks, EventLoop, LoopExit};
-use crate::history;
-use crate::history_gap;
-use crate::image_imports;
+use crate::groups::GroupResolver;
+use crate::history::{self, HistoryIndex, HistorySender};
 use crate::inbox::{Inbox, InboxMessage, inbox};
-use crate::metrics;
+use crate::outage::OutageDetector;
 use crate::peers::{self, PeerLinks};
 use crate::planning::PolicyThread;
 use crate::provider::NodeProvider;
 use crate::readers::ReaderPools;
-use crate::service;
 use crate::sessions::AgentSessions;
 use crate::shared::{LeaderStatus, MAX_WATCHER_LAG, MasterContext};
-use crate::snapshots;
-use crate::storage;
+use crate::submit_hook::SubmitHookRunner;
+use crate::{
+    history_gap, image_imports, metrics, notifications, service, snapshots, storage, training,
+};
 
 /// Service names for gRPC health checks. The empty name stands for the whole master.
 const HEALTH_SERVICES: [&str; 4] = ["", "berth.v1.Jobs", "berth.v1.Nodes", "berth.v1.Cluster"];
@@ -56,6 +57,8 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long shutdown waits for disk writes. Writes that are still pending then were never acknowledged.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The fallback policy never fails, and considers only queue order.
+const FALLBACK_POLICY: &str = "fifo";
 
 #[derive(Debug, Error)]
 pub enum StartError {
@@ -102,9 +105,6 @@ pub enum RunError {
     Panicked(&'static str),
 }
 
-/// The fallback policy never fails, and considers only queue order.
-const FALLBACK_POLICY: &str = "fifo";
-
 fn policy_by_name(name: &str) -> Result<Box<dyn Policy>, StartError> {
     berth_baselines::by_name(name).map_err(|e| StartError::Setting(e.to_string()))
 }
@@ -140,7 +140,7 @@ fn random_id() -> std::io::Result<u64> {
 struct MasterThreads {
     handles: Vec<(&'static str, JoinHandle<()>)>,
     loop_exit: oneshot::Receiver<LoopExit>,
-    gap_filler: tokio::task::JoinHandle<()>,
+    gap_filler: task::JoinHandle<()>,
 }
 
 /// A running master.
@@ -149,7 +149,7 @@ pub struct Master {
     inbox: Inbox,
     threads: MasterThreads,
     close: oneshot::Sender<()>,
-    server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
+    server: task::JoinHandle<Result<(), tonic::transport::Error>>,
     health: HealthReporter,
 }
 
@@ -163,7 +163,7 @@ impl Master {
         let listen_error = |source| StartError::Listen { address, source };
         let listener = TcpListener::bind(address).await.map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
-        let metrics = match config.metrics {
+        let metrics_listener = match config.metrics {
             Some(address) => {
                 let error = |source| StartError::Listen { address, source };
                 Some(TcpListener::bind(address).await.map_err(error)?)
@@ -172,20 +172,19 @@ impl Master {
         };
         let acceptor = tls_acceptor(config)?;
         SealingKeys::load(config.people.secret_keys.as_deref(), None).map_err(|error| {
-            StartError::Setting(format!(
-                "`secret_keys`: {}",
-                berth_tls::describe_failure(&error)
-            ))
+            let reason = berth_tls::describe_failure(&error);
+            StartError::Setting(format!("`secret_keys`: {reason}"))
         })?;
         let audit = AuditLog::open(config)?;
-        let local = service::socket::listen(config.people.socket.as_deref())?;
+        let unix_socket = service::socket::listen(config.people.socket.as_deref())?;
+
         let (inbox, messages) = inbox();
         let (shared, threads) =
             start_threads(config, address, acceptor.clone(), inbox.clone(), messages)?;
-        if let Some(listener) = metrics {
+        if let Some(listener) = metrics_listener {
             tokio::spawn(metrics::serve(listener, shared.clone()));
         }
-        let (close, closed) = oneshot::channel();
+
         let (health, health_service) = tonic_health::server::health_reporter();
         for name in HEALTH_SERVICES {
             health
@@ -199,24 +198,23 @@ impl Master {
             tokio::spawn(maintain_certificates(Arc::downgrade(acceptor)));
         }
         let routes = metrics::add_to_routes(routes, config, &shared);
+
+        let (close, closed) = oneshot::channel();
+        let incoming = berth_tls::incoming(listener, acceptor).merge(unix_socket);
         let server = Server::builder()
             .accept_http1(true)
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_routes(routes)
-            .serve_with_incoming_shutdown(
-                berth_tls::incoming(listener, acceptor).merge(local),
-                async {
-                    let _ = closed.await;
-                },
-            );
-        let server = tokio::spawn(server);
+            .serve_with_incoming_shutdown(incoming, async {
+                let _ = closed.await;
+            });
         Ok(Master {
             address,
             inbox,
             threads,
             close,
-            server,
+            server: tokio::spawn(server),
             health,
         })
     }
@@ -242,6 +240,7 @@ impl Master {
                 (&mut self.threads.loop_exit).await.unwrap_or_else(panicked)
             }
         };
+
         let _ = self.close.send(());
         // Streams of agents, watchers and other masters never close by themselves.
         let closed = tokio::time::timeout(CLOSE_TIMEOUT, &mut self.server).await;
@@ -249,14 +248,15 @@ impl Master {
         self.threads.gap_filler.abort();
         let _ = self.threads.gap_filler.await;
         let handles = self.threads.handles;
-        let joined = tokio::task::spawn_blocking(move || join_threads(handles));
-        let joined = match tokio::time::timeout(DISK_TIMEOUT, joined).await {
+        let joining = task::spawn_blocking(move || join_threads(handles));
+        let joined = match tokio::time::timeout(DISK_TIMEOUT, joining).await {
             Ok(joined) => joined.unwrap_or(Err("closing")),
             Err(_) => {
                 warn!("disk writes are stalled: stopping without waiting for them");
                 Ok(())
             }
         };
+
         match exit {
             LoopExit::Fatal(reason) => return Err(RunError::Fatal(reason)),
             LoopExit::Panicked => return Err(RunError::Panicked("replica")),
@@ -272,17 +272,19 @@ impl Master {
 
 /// Joins all threads. The error names the first one that panicked.
 fn join_threads(handles: Vec<(&'static str, JoinHandle<()>)>) -> Result<(), &'static str> {
-    let results: Vec<_> = handles
-        .into_iter()
-        .map(|(name, thread)| (name, thread.join()))
-        .collect();
-    results
-        .into_iter()
-        .try_for_each(|(name, result)| result.map_err(|_| name))
+    let mut result = Ok(());
+    for (name, thread) in handles {
+        let joined = thread.join();
+        if joined.is_err() && result.is_ok() {
+            result = Err(name);
+        }
+    }
+    result
 }
 
 struct OpenedStore {
-    replica: (Replica, Vec<berth_replica::Effect>),
+    replica: Replica,
+    initial_effects: Vec<Effect>,
     limits: PlanLimits,
     log: Box<dyn LogStore>,
     history: Arc<dyn HistoryStore>,
@@ -303,10 +305,11 @@ fn open_store(config: &MasterConfig) -> Result<OpenedStore, StartError> {
     let replica_config = config.replica_config(random_id()?, random_id()?);
     let limits = replica_config.plan_limits.clone();
     let id = config.id.0;
-    let replica = Replica::new(replica_config, recovered)
+    let (replica, initial_effects) = Replica::new(replica_config, recovered)
         .map_err(|source| StartError::Replica { id, source })?;
     Ok(OpenedStore {
         replica,
+        initial_effects,
         limits,
         log,
         history,
@@ -321,32 +324,28 @@ fn start_threads(
     messages: Receiver<InboxMessage>,
 ) -> Result<(MasterContext, MasterThreads), StartError> {
     let configured = fallback_for(&config.policy).unwrap_or_else(|| config.policy.clone());
-    let background = berth_planner::BackgroundPlanner::new(Box::new(
-        PolicyGuard::without_deadline(policy_by_name(&configured)?),
-    ));
+    let background_policy = PolicyGuard::without_deadline(policy_by_name(&configured)?);
+    let background = BackgroundPlanner::new(Box::new(background_policy));
     let policy = policy_by_name(&configured)?;
     let fallback = policy_by_name(FALLBACK_POLICY)?;
-    let OpenedStore {
-        replica,
-        limits,
-        log,
-        history: store,
-    } = open_store(config)?;
+
+    let store = open_store(config)?;
     let (leader, leader_rx) = watch::channel(LeaderStatus::default());
     let (masters, masters_rx) = watch::channel(Vec::new());
-    let (history_through, through) = watch::channel(replica.0.state().finished);
-    let watches = (leader_rx, masters_rx.clone());
+    let (history_through, through_rx) = watch::channel(store.replica.state().finished);
     let shared = build_shared(
         config,
         acceptor,
         inbox.clone(),
-        Arc::downgrade(&store),
-        watches,
+        Arc::downgrade(&store.history),
+        leader_rx,
+        masters_rx,
     )?;
+
     let (history, history_thread, gap_filler) =
-        start_history(config, store, &shared, through, masters_rx)?;
+        start_history(config, store.history, &shared, through_rx)?;
     let disk_space = DiskSpaceMonitor::new(config.data_dir.clone(), config.disk_reserve_bytes);
-    let (storage, storage_thread) = storage::start(log, disk_space, inbox.clone())?;
+    let (storage, storage_thread) = storage::start(store.log, disk_space, inbox.clone())?;
     let (snapshots, snapshot_thread) = snapshots::start(history.clone(), inbox.clone())?;
     let peers = connect_peers(config, listen_addr, &shared);
     let deadline = config.timeouts.policy;
@@ -356,30 +355,29 @@ fn start_threads(
         history,
         snapshots,
         provider: NodeProvider::new(&config.pools, inbox.clone()),
-        planning: PolicyThread::start(policy, background, fallback, limits, deadline, inbox)?,
+        planning: PolicyThread::start(policy, background, fallback, store.limits, deadline, inbox)?,
         peers,
         leader,
         masters,
         history_through,
         shared: shared.clone(),
     };
+
+    let replica = (store.replica, store.initial_effects);
     let clock = SteadyClock::start();
     let event_loop = EventLoop::new(replica, clock, config.timeouts.tick, messages, sinks);
     let (replica_thread, loop_exit) = event_loop.start()?;
-    let handles = vec![
-        ("replica", replica_thread),
-        ("storage", storage_thread),
-        ("snapshot", snapshot_thread),
-        ("history", history_thread),
-    ];
-    Ok((
-        shared,
-        MasterThreads {
-            handles,
-            loop_exit,
-            gap_filler,
-        },
-    ))
+    let threads = MasterThreads {
+        handles: vec![
+            ("replica", replica_thread),
+            ("storage", storage_thread),
+            ("snapshot", snapshot_thread),
+            ("history", history_thread),
+        ],
+        loop_exit,
+        gap_filler,
+    };
+    Ok((shared, threads))
 }
 
 /// Starts the history thread, and the task that fetches missing records from other masters.
@@ -388,24 +386,15 @@ fn start_history(
     store: Arc<dyn HistoryStore>,
     shared: &MasterContext,
     through: watch::Receiver<u64>,
-    masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
-) -> Result<
-    (
-        history::HistorySender,
-        JoinHandle<()>,
-        tokio::task::JoinHandle<()>,
-    ),
-    StartError,
-> {
-    let index = history::HistoryIndex::open(&config.data_dir);
+) -> Result<(HistorySender, JoinHandle<()>, task::JoinHandle<()>), StartError> {
+    let index = HistoryIndex::open(&config.data_dir);
     let gap_signal = Arc::new(Notify::new());
     let (tasks, thread) = history::start(store, index, gap_signal.clone(), config.history.clone())?;
-    let dialler = shared.dialler.clone();
     let fill = history_gap::fill(
         config.id,
-        dialler,
+        shared.dialler.clone(),
         through,
-        masters,
+        shared.masters.clone(),
         tasks.clone(),
         gap_signal,
     );
@@ -417,10 +406,8 @@ fn build_shared(
     acceptor: Option<Arc<MasterAcceptor>>,
     inbox: Inbox,
     history: Weak<dyn HistoryStore>,
-    (leader, masters): (
-        watch::Receiver<LeaderStatus>,
-        watch::Receiver<Vec<(MasterId, MasterInfo)>>,
-    ),
+    leader: watch::Receiver<LeaderStatus>,
+    masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
 ) -> std::io::Result<MasterContext> {
     let dialler = match &acceptor {
         Some(acceptor) => acceptor.dialler().clone(),
@@ -433,12 +420,12 @@ fn build_shared(
         sessions: AgentSessions::default(),
         history,
         leader,
-        events: broadcast::channel(MAX_WATCHER_LAG).0,
+        events: broadcast::Sender::new(MAX_WATCHER_LAG),
         cluster_id: Arc::new(AtomicU64::new(0)),
         cluster_version: Arc::default(),
         clocks: Arc::default(),
         disk_stall_ms: Arc::new(AtomicU64::new(0)),
-        outage: Arc::new(crate::outage::OutageDetector::start(config)?),
+        outage: Arc::new(OutageDetector::start(config)?),
         call_timeout: config.timeouts.call,
         masters,
         dialler,
@@ -446,12 +433,8 @@ fn build_shared(
         data_dir: Arc::from(config.data_dir.as_path()),
         user_config: Arc::new(config.people.clone()),
         notifications: Arc::new(config.messages.clone()),
-        hook: config
-            .people
-            .submit_hook
-            .clone()
-            .map(crate::submit_hook::SubmitHookRunner::new),
-        groups: crate::groups::GroupResolver::new(config.people.sends_accounts.clone()),
+        hook: config.people.submit_hook.clone().map(SubmitHookRunner::new),
+        groups: GroupResolver::new(config.people.sends_accounts.clone()),
         has_caught_up: Arc::default(),
         chunk_store: Arc::new(ChunkStore::new(config)),
         transfers: Arc::default(),
@@ -485,11 +468,12 @@ async fn maintain_certificates(acceptor: Weak<MasterAcceptor>) {
 async fn run_background_tasks(shared: MasterContext, config: MasterConfig) {
     let mut leader = shared.leader.clone();
     tokio::select! {
+        // Completes only when the event loop drops the sender.
         _ = leader.wait_for(|_| false) => {}
         () = image_imports::run(&shared) => {}
-        () = crate::notifications::run(&shared) => {}
+        () = notifications::run(&shared) => {}
         () = chunk_store::maintain(&shared) => {}
-        () = crate::training::run_daily(&shared, config.train_at, &config.policy) => {}
+        () = training::run_daily(&shared, config.train_at, &config.policy) => {}
     }
 }
 
@@ -504,8 +488,7 @@ fn connect_peers(
         cluster_id: Arc::clone(&shared.cluster_id),
         dialler: shared.dialler.clone(),
     };
-    let inbox = shared.inbox.clone();
-    let mut peers = PeerLinks::new(local, inbox, Handle::current());
+    let mut peers = PeerLinks::new(local, shared.inbox.clone(), Handle::current());
     if config.join {
         // A joining master uses the configured addresses until it learns them from the log.
         peers.set_members(&config.masters);
@@ -521,7 +504,7 @@ fn advertised_address(config: &MasterConfig, listen_addr: SocketAddr) -> String 
 }
 
 /// Adds both versions of gRPC reflection, since Python's client knows only v1alpha.
-fn with_reflection(routes: tonic::service::Routes) -> tonic::service::Routes {
+fn with_reflection(routes: Routes) -> Routes {
     let builder = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(berth_proto::DESCRIPTORS)

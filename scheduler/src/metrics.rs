@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response as ApiResponse};
+use axum::response::{IntoResponse, Response as HttpResponse};
 use axum::routing::get;
 use berth_api::{Request, Response};
 use berth_tls::{CachedPage, MonitoringAuth};
@@ -64,26 +64,21 @@ pub(crate) async fn serve(listener: TcpListener, shared: MasterContext) {
 /// Adds the endpoints to the gRPC routes, whose own guard restricts them to HTTP/2.
 pub(crate) fn add_to_routes(grpc: Routes, config: &MasterConfig, shared: &MasterContext) -> Routes {
     let tls_dir = config.tls_dir.as_deref();
-    let readers =
-        MonitoringAuth::for_master(shared.acceptor.as_deref(), tls_dir, AccessRole::READERS);
-    let owner = shared
-        .user_config
-        .users
-        .as_ref()
-        .map(|_| rustix::process::geteuid().as_raw());
-    let readers = readers.restrict_to_owner(owner);
-    let grpc = grpc.into_axum_router();
-    Routes::from(grpc.merge(readers.guard(router(shared))))
+    let lists_users = shared.user_config.users.is_some();
+    let owner = lists_users.then(|| rustix::process::geteuid().as_raw());
+    let auth = MonitoringAuth::for_master(shared.acceptor.as_deref(), tls_dir, AccessRole::READERS)
+        .restrict_to_owner(owner);
+    Routes::from(grpc.into_axum_router().merge(auth.guard(router(shared))))
 }
 
-async fn metrics(State(source): State<MetricsSource>) -> ApiResponse {
+async fn metrics(State(source): State<MetricsSource>) -> HttpResponse {
     match source.page.get_or_render(render(&source.shared)).await {
         Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS_CONTENT_TYPE)], text).into_response(),
         Err(error) => unavailable(&error),
     }
 }
 
-fn unavailable(error: &ApiError) -> ApiResponse {
+fn unavailable(error: &ApiError) -> HttpResponse {
     let body = format!("{error}; {}\n", error.hint);
     (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
 }
@@ -114,22 +109,18 @@ async fn read(shared: &MasterContext, request: Request) -> Result<Response, ApiE
 }
 
 fn unexpected_response() -> ApiError {
-    let reason = "NO_METRICS";
     let message = "unexpected answer to a request for metrics";
-    ApiError::new(ErrorKind::Internal, reason, message, "report this")
+    ApiError::new(ErrorKind::Internal, "NO_METRICS", message, "report this")
 }
 
 fn register_local(registry: &mut Registry, shared: &MasterContext, is_leader: bool) {
     gauge(registry, &table::LEADER, i64::from(is_leader));
     if let Some(ahead_ms) = shared.clocks().ahead_ms.get(&shared.id) {
-        float_gauge(
-            registry,
-            &table::CLOCK_AHEAD_SECONDS,
-            *ahead_ms as f64 / 1_000.0,
-        );
+        let ahead_s = *ahead_ms as f64 / 1_000.0;
+        float_gauge(registry, &table::CLOCK_AHEAD_SECONDS, ahead_s);
     }
-    let waits_ms = shared.disk_stall_ms.load(Ordering::Relaxed);
-    gauge(registry, &table::DISK_WAITS_MILLISECONDS, signed(waits_ms));
+    let stall_ms = shared.disk_stall_ms.load(Ordering::Relaxed);
+    gauge(registry, &table::DISK_WAITS_MILLISECONDS, signed(stall_ms));
 }
 
 fn signed(value: u64) -> i64 {

@@ -101,49 +101,51 @@ async fn deliver(shared: &MasterContext, permits: &Semaphore, mut message: Notif
         message.text = format!("{}\n{line}", message.text);
     }
     let ui_url = shared.notifications.page.as_deref();
+    let cluster_id = shared.cluster_id();
     let notification = OutgoingNotification {
-        id: format!(
-            "msg_{:x}_{}_{}",
-            shared.cluster_id(),
-            message.id,
-            message.at_ms
-        ),
+        id: format!("msg_{cluster_id:x}_{}_{}", message.id, message.at_ms),
         link: ui_url
             .zip(message.job)
             .map(|(ui_url, job)| format!("{}/#/jobs/{job}", ui_url.trim_end_matches('/'))),
         message: &message,
     };
+    let sent = send_with_retries(shared, permits, &notification).await;
+
+    let request = Request::OrderMessages(NotificationChange::Settle {
+        id: message.id,
+        error: sent.err().unwrap_or_default(),
+    });
+    while !matches!(shared.call(request.clone()).await, Ok(Response::Done(_))) {
+        sleep(FIRST_BACKOFF).await;
+    }
+    message.to
+}
+
+async fn send_with_retries(
+    shared: &MasterContext,
+    permits: &Semaphore,
+    notification: &OutgoingNotification<'_>,
+) -> Result<(), String> {
+    let Notification { id, to, at_ms, .. } = notification.message;
     let mut backoff = FIRST_BACKOFF;
-    let receiver = webhook_origin(&message.to).unwrap_or("mail");
-    let error = loop {
+    let receiver = webhook_origin(to).unwrap_or("mail");
+    loop {
         let permit = permits.acquire().await;
-        let result = timeout(SEND_TIMEOUT, try_once(shared, &notification)).await;
+        let result = timeout(SEND_TIMEOUT, try_once(shared, notification)).await;
         drop(permit);
-        let is_expired = berth_tls::now_ms() > message.at_ms.saturating_add(MAX_RETRY_AGE_MS);
+        let is_expired = berth_tls::now_ms() > at_ms.saturating_add(MAX_RETRY_AGE_MS);
         match result.unwrap_or_else(|_| Err(transient("no answer"))) {
-            Ok(()) => break String::new(),
+            Ok(()) => return Ok(()),
             Err(DeliveryError::Transient(reason, retry_after)) if !is_expired => {
-                warn!(
-                    id = message.id,
-                    receiver,
-                    why = reason,
-                    "retrying a notification"
-                );
+                warn!(id, receiver, why = reason, "retrying a notification");
                 sleep(backoff.max(retry_after).min(MAX_BACKOFF)).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             }
             Err(DeliveryError::Transient(reason, _) | DeliveryError::Permanent(reason)) => {
-                break format!("{receiver}: {reason}");
+                return Err(format!("{receiver}: {reason}"));
             }
         }
-    };
-    let id = message.id;
-    let is_done = |response| matches!(response, Ok(Response::Done(_)));
-    let request = Request::OrderMessages(NotificationChange::Settle { id, error });
-    while !is_done(shared.call(request.clone()).await) {
-        sleep(FIRST_BACKOFF).await;
     }
-    message.to
 }
 
 async fn try_once(
@@ -155,16 +157,12 @@ async fn try_once(
     if let Some((reason, _)) = config.rejection_reason(to) {
         return Err(DeliveryError::Permanent(reason));
     }
-    match config
-        .mail
-        .as_ref()
-        .filter(|_| webhook_origin(to).is_none())
+    if let Some(transport) = &config.mail
+        && webhook_origin(to).is_none()
     {
-        Some(transport) => mail::send(transport, config.mail_from.as_deref(), notification).await,
-        None => {
-            let keys = shared.sealing_keys().map_err(transient)?;
-            let key = keys.signing_key(&notification.message.user);
-            webhook::send(notification, key, config.authorities.as_deref()).await
-        }
+        return mail::send(transport, config.mail_from.as_deref(), notification).await;
     }
+    let keys = shared.sealing_keys().map_err(transient)?;
+    let key = keys.signing_key(&notification.message.user);
+    webhook::send(notification, key, config.authorities.as_deref()).await
 }

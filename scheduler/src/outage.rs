@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use berth_api::Request;
-use berth_types::{ApiError, ErrorKind, MasterId};
+use berth_types::{ApiError, ErrorKind, MasterId, MasterInfo};
 
 use crate::config::MasterConfig;
 use crate::disk_space::DiskSpaceMonitor;
@@ -15,16 +15,15 @@ use crate::shared::MasterContext;
 pub(crate) struct OutageDetector {
     is_disk_full: Arc<AtomicBool>,
     /// Addresses in `[[masters]]`.
-    configured: Vec<(MasterId, String)>,
+    configured: Vec<(MasterId, MasterInfo)>,
 }
 
 impl OutageDetector {
     pub(crate) fn start(config: &MasterConfig) -> std::io::Result<Self> {
-        let masters = config.masters.iter();
+        let disk = DiskSpaceMonitor::new(config.data_dir.clone(), config.disk_reserve_bytes);
         Ok(Self {
-            is_disk_full: DiskSpaceMonitor::new(config.data_dir.clone(), config.disk_reserve_bytes)
-                .watch()?,
-            configured: Vec::from_iter(masters.map(|(id, info)| (*id, info.address.clone()))),
+            is_disk_full: disk.watch()?,
+            configured: config.masters.clone(),
         })
     }
 
@@ -35,16 +34,15 @@ impl OutageDetector {
 
 impl MasterContext {
     fn disk_full_error(&self) -> ApiError {
-        let message = format!(
-            "the disk of master {} is full, so it writes nothing",
-            self.id
-        );
+        let id = self.id;
+        let message = format!("the disk of master {id} is full, so it writes nothing");
         let dir = self.data_dir.display();
         let hint = format!("free space on the disk of {dir}, but delete nothing in that directory");
         ApiError::new(ErrorKind::Unavailable, "DISK_FULL", message, hint)
     }
 
-    /// Refuses a call at once if this master knows why it would get no answer. Callers give up before a master's own deadline.
+    /// Refuses a call at once if this master knows why it would get no answer. Callers give up before a master's own
+    /// deadline.
     pub(crate) fn refuse_in_outage(&self, request: &Request) -> Result<(), ApiError> {
         let (leader, is_serving) = {
             let leader = self.leader.borrow();
@@ -61,21 +59,26 @@ impl MasterContext {
         }
         match leader {
             Some(_) => Ok(()),
-            None => self.moved_master_error().map_or(Ok(()), Err),
+            None => self.check_addresses(),
         }
     }
 
-    fn moved_master_error(&self) -> Option<ApiError> {
-        self.masters.borrow().iter().find_map(|(id, info)| {
-            let (_, configured) = self.outage.configured.iter().find(|(other, _)| other == id)?;
-            (*configured != info.address).then(|| {
-                let logged = &info.address;
+    /// Fails if the log and the configuration disagree about a master's address.
+    fn check_addresses(&self) -> Result<(), ApiError> {
+        for (id, logged) in self.masters.borrow().iter() {
+            let entry = self.outage.configured.iter().find(|(other, _)| other == id);
+            if let Some((_, configured)) = entry
+                && configured.address != logged.address
+            {
                 let message = format!(
-                    "there is no leader: the log has master {id} at {logged}, and [[masters]] has it at {configured}"
+                    "there is no leader: the log has master {id} at {}, and [[masters]] has it at {}",
+                    logged.address, configured.address
                 );
                 let hint = "see docs/operate/repairs.md, \"New addresses\"";
-                ApiError::new(ErrorKind::Unavailable, "NO_LEADER", message, hint)
-            })
-        })
+                let error = ApiError::new(ErrorKind::Unavailable, "NO_LEADER", message, hint);
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 }

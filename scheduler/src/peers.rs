@@ -3,12 +3,12 @@
 //! ```text
 //! Dialling --connected--> Streaming --broken--> (told unreachable, short pause) --> Dialling
 //! ```
-//! A message that finds no connection or a full queue is lost; the replica and Raft repeat what matters. They repeat a large
-//! message only once its loss is reported, as [`Input::PeerUnreachable`].
+//! A message that finds no connection or a full queue is lost; the replica and Raft repeat what matters. They repeat a
+//! large message only once its loss is reported, as [`Input::PeerUnreachable`].
 //!
-//! The log holds the masters' addresses. A master whose log lags behind a change of members does not know the new leader, and
-//! would never catch up if it could not answer it: so each master announces its address with its messages, and [`announced`] keeps that
-//! for masters that are not in the log.
+//! The log holds the masters' addresses. A master whose log lags behind a change of members does not know the new
+//! leader, and would never catch up if it could not answer it. So each master announces its address with its messages,
+//! and [`announced`] keeps that for masters that are not in the log.
 
 mod announced;
 
@@ -20,15 +20,15 @@ use std::time::Duration;
 use berth_proto::v1::peers_client::PeersClient;
 use berth_proto::{CHUNK_BYTES, MAX_RESPONSE_BYTES, v1};
 use berth_raft::RaftMessageKind;
-use berth_replica::Input;
-use berth_replica::PeerMessage;
+use berth_replica::{Input, PeerMessage};
+use berth_tls::Dialler;
 use berth_types::{MasterId, MasterInfo};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 use tracing::{debug, info, warn};
 
 use crate::inbox::{Inbox, InboxMessage};
@@ -61,12 +61,19 @@ pub(crate) enum OutgoingMessage {
     Encoded(Bytes),
 }
 
+/// Where the address of a link comes from.
+#[derive(Clone, Copy, PartialEq)]
+enum AddressSource {
+    MemberList,
+    /// The link ends with its connection and is reopened on demand, so that a master that is gone for good is not
+    /// dialled for ever.
+    Announcement,
+}
+
 /// Handle to one peer's `LinkTask`. Dropping it ends the task once the queue is sent, so that a removed master learns
 /// of its removal.
 struct PeerLink {
     address: String,
-    /// True if the address comes from the member list. Otherwise the link ends with its connection and is reopened on
-    /// demand, so that a master that is gone for good is not dialled for ever.
     is_member: bool,
     queue: mpsc::Sender<OutgoingMessage>,
 }
@@ -77,7 +84,7 @@ pub(crate) struct LocalMaster {
     /// The address at which peers reach this master.
     pub(crate) local_address: String,
     pub(crate) cluster_id: Arc<AtomicU64>,
-    pub(crate) dialler: berth_tls::Dialler,
+    pub(crate) dialler: Dialler,
 }
 
 /// Links to all other masters. Owned by the event loop.
@@ -85,7 +92,7 @@ pub(crate) struct PeerLinks {
     local_id: MasterId,
     local_address: watch::Sender<String>,
     cluster_id: Arc<AtomicU64>,
-    dialler: berth_tls::Dialler,
+    dialler: Dialler,
     inbox: Inbox,
     runtime: Handle,
     links: BTreeMap<MasterId, PeerLink>,
@@ -120,7 +127,7 @@ impl PeerLinks {
         self.links.retain(is_current);
         for (id, address) in &members {
             if !self.links.contains_key(id) {
-                self.open_link(*id, address, true);
+                self.open_link(*id, address, AddressSource::MemberList);
             }
         }
         if let Some((_, info)) = masters.iter().find(|(id, _)| *id == self.local_id) {
@@ -130,7 +137,11 @@ impl PeerLinks {
 
     /// Records the address that a peer announced. It is used only while the log has none.
     pub(crate) fn record_address(&mut self, from: MasterId, address: String) {
-        if from != self.local_id && self.announced.record(from, address) {
+        if from == self.local_id {
+            return;
+        }
+        let has_changed = self.announced.record(from, address);
+        if has_changed {
             // Drop links to stale addresses. The next message reopens them.
             self.links.retain(|id, link| {
                 link.is_member || self.announced.address_of(*id) == Some(&link.address)
@@ -142,7 +153,8 @@ impl PeerLinks {
         self.announced.address_of(id)
     }
 
-    fn open_link(&mut self, to: MasterId, address: &str, is_member: bool) {
+    fn open_link(&mut self, to: MasterId, address: &str, source: AddressSource) {
+        let is_member = source == AddressSource::MemberList;
         let (queue, messages) = mpsc::channel(QUEUE_CAPACITY);
         let task = LinkTask {
             local_id: self.local_id,
@@ -171,7 +183,7 @@ impl PeerLinks {
             && let Some(address) = self.announced.address_of(to).map(str::to_owned)
         {
             info!(master = %to, address, "the log does not have this master yet: answering where it says it is");
-            self.open_link(to, &address, false);
+            self.open_link(to, &address, AddressSource::Announcement);
         }
         let Some(link) = self.links.get(&to) else {
             debug!(master = %to, "no address for a master");
@@ -192,7 +204,7 @@ struct LinkTask {
     address: String,
     reconnects: bool,
     cluster_id: Arc<AtomicU64>,
-    dialler: berth_tls::Dialler,
+    dialler: Dialler,
     inbox: Inbox,
     messages: mpsc::Receiver<OutgoingMessage>,
 }
@@ -202,7 +214,7 @@ impl LinkTask {
         let mut backoff = MIN_BACKOFF;
         let mut is_reported = false;
         loop {
-            match self.dial().await {
+            match self.dialler.connect(&self.address, DIAL_TIMEOUT).await {
                 Ok(channel) => {
                     info!(master = %self.to, address = self.address, "connected to a master");
                     let connected = tokio::time::Instant::now();
@@ -215,16 +227,12 @@ impl LinkTask {
                 }
                 Err(error) => debug!(master = %self.to, %error, "a master cannot be reached"),
             }
-            // Discard queued messages, which would be stale by the time of the next connection.
-            let mut lost = !is_reported;
-            while let Ok(message) = self.messages.try_recv() {
-                self.report_lost_snapshot(&message);
-                lost = true;
-            }
-            if lost {
-                is_reported = self
-                    .inbox
-                    .try_send(InboxMessage::Input(Input::PeerUnreachable(self.to)));
+
+            // Report each outage once, and again whenever it loses more messages.
+            let lost_messages = self.discard_queued();
+            if lost_messages || !is_reported {
+                let input = Input::PeerUnreachable(self.to);
+                is_reported = self.inbox.try_send(InboxMessage::Input(input));
             }
             if self.messages.is_closed() {
                 return;
@@ -237,17 +245,18 @@ impl LinkTask {
         }
     }
 
-    fn report_lost_snapshot(&self, message: &OutgoingMessage) {
-        if is_snapshot(message) {
-            let to = self.to;
-            let ok = false;
-            self.inbox
-                .try_send(InboxMessage::Input(Input::SnapshotSent { to, ok }));
+    /// Discards queued messages, which would be stale by the next connection. Returns true if there were any.
+    fn discard_queued(&mut self) -> bool {
+        let to = self.to;
+        let mut discarded = false;
+        while let Ok(message) = self.messages.try_recv() {
+            if is_snapshot(&message) {
+                let input = Input::SnapshotSent { to, ok: false };
+                self.inbox.try_send(InboxMessage::Input(input));
+            }
+            discarded = true;
         }
-    }
-
-    async fn dial(&self) -> Result<Channel, tonic::transport::Error> {
-        self.dialler.connect(&self.address, DIAL_TIMEOUT).await
+        discarded
     }
 
     /// Streams until the connection breaks, and returns the cause.
@@ -269,8 +278,8 @@ impl LinkTask {
                     Ok(None) => return Status::unavailable("the other master closed the stream"),
                     Err(status) => return log_if_refused(&status, self.to),
                 },
-                n = self.messages.recv_many(&mut batch, MAX_FRAME_MESSAGES) => {
-                    if n == 0 {
+                count = self.messages.recv_many(&mut batch, MAX_FRAME_MESSAGES) => {
+                    if count == 0 {
                         drop(frames);
                         // The other side closes once it has read everything.
                         let drain = async { while let Ok(Some(_)) = acks.message().await {} };
@@ -342,15 +351,16 @@ impl LinkTask {
         let address = self.local_address.borrow().clone();
         async move {
             let total_bytes = data.len() as u64;
-            info!(master = %to, total_bytes, snapshot, answer = PeerMessage::is_answer(&data), "sending a large message in chunks");
+            let answer = PeerMessage::is_answer(&data);
+            info!(master = %to, total_bytes, snapshot, answer, "sending a large message in chunks");
             let chunks = std::iter::from_fn(move || {
-                let n = data.len().min(CHUNK_BYTES);
-                (n > 0).then(|| v1::SnapshotInstallChunk {
+                let len = data.len().min(CHUNK_BYTES);
+                (len > 0).then(|| v1::SnapshotInstallChunk {
                     from: local_id.0,
                     to: to.0,
                     cluster_id,
                     total_bytes,
-                    data: data.split_to(n),
+                    data: data.split_to(len),
                     address: address.clone(),
                 })
             });
@@ -366,15 +376,14 @@ impl LinkTask {
                     false
                 }
             };
-            if snapshot {
-                inbox
-                    .send(InboxMessage::Input(Input::SnapshotSent { to, ok }))
-                    .await;
-            } else if !ok {
-                inbox
-                    .send(InboxMessage::Input(Input::PeerUnreachable(to)))
-                    .await;
-            }
+            let input = if snapshot {
+                Input::SnapshotSent { to, ok }
+            } else if ok {
+                return;
+            } else {
+                Input::PeerUnreachable(to)
+            };
+            inbox.send(InboxMessage::Input(input)).await;
         }
     }
 }
@@ -385,7 +394,6 @@ fn is_snapshot(message: &OutgoingMessage) -> bool {
 
 /// Warns if the peer refused this master. Unlike a broken connection, that needs an operator's attention.
 fn log_if_refused(status: &Status, to: MasterId) -> Status {
-    use tonic::Code;
     if matches!(
         status.code(),
         Code::FailedPrecondition | Code::Unauthenticated | Code::PermissionDenied

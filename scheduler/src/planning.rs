@@ -8,11 +8,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use berth_planner::policy::{ClusterSnapshot, GuardVerdict, Policy};
-use berth_planner::{BackgroundPlanner, LARGE_CLUSTER_SIZE, Plan, PlanLimits};
+use berth_planner::{BackgroundPlanner, LARGE_CLUSTER_SIZE, Plan, PlanLimits, Planner};
 use berth_replica::Input;
 use tracing::{debug, error, info, warn};
 
 use crate::inbox::{Inbox, InboxMessage};
+use background::BackgroundThread;
 
 struct RoundRequest {
     round: u64,
@@ -24,6 +25,7 @@ pub(crate) struct PolicyThread {
     sender: Option<SyncSender<RoundRequest>>,
     thread: Option<JoinHandle<()>>,
     deadline: Duration,
+    /// The number and start time of the round whose deadline is being watched.
     in_flight: Option<(u64, Instant)>,
 }
 
@@ -38,17 +40,17 @@ impl PolicyThread {
         inbox: Inbox,
     ) -> std::io::Result<Self> {
         let (sender, requests) = sync_channel(1);
-        let mut planner = PolicyWorker {
-            background: background::BackgroundThread::start(background, limits.clone())?,
+        let mut worker = PolicyWorker {
+            background: BackgroundThread::start(background, limits.clone())?,
             policy,
             fallback,
             limits,
-            planner: berth_planner::Planner::with_background_passes(LARGE_CLUSTER_SIZE),
+            planner: Planner::with_background_passes(LARGE_CLUSTER_SIZE),
             inbox,
         };
         let thread = std::thread::Builder::new()
             .name("berth-policy".into())
-            .spawn(move || planner.run(&requests))?;
+            .spawn(move || worker.run(&requests))?;
         Ok(Self {
             sender: Some(sender),
             thread: Some(thread),
@@ -83,10 +85,10 @@ impl PolicyThread {
     /// stale parts are rejected when it is applied.
     pub(crate) fn check_deadline(&mut self, now: Instant) {
         let deadline = self.deadline;
-        let late = self
-            .in_flight
-            .take_if(|(_, since)| now.duration_since(*since) > deadline);
-        if let Some((round, _)) = late {
+        if let Some((round, started)) = self.in_flight
+            && now.duration_since(started) > deadline
+        {
+            self.in_flight = None;
             warn!(round, ?deadline, "the policy takes longer than it should");
         }
     }
@@ -104,8 +106,8 @@ struct PolicyWorker {
     policy: Box<dyn Policy>,
     fallback: Box<dyn Policy>,
     limits: PlanLimits,
-    planner: berth_planner::Planner,
-    background: background::BackgroundThread,
+    planner: Planner,
+    background: BackgroundThread,
     inbox: Inbox,
 }
 
@@ -122,10 +124,8 @@ impl PolicyWorker {
             let plan = plan.map(Box::new);
             // The snapshot shares records with the state. Drop it now, so that the next change need not copy them.
             drop(view);
-            if !self
-                .inbox
-                .send_blocking(InboxMessage::Input(Input::PolicyAnswer { round, plan }))
-            {
+            let answer = InboxMessage::Input(Input::PolicyAnswer { round, plan });
+            if !self.inbox.send_blocking(answer) {
                 return;
             }
         }
@@ -161,7 +161,7 @@ fn log_verdict(round: u64, verdict: &GuardVerdict) {
 }
 
 fn try_plan(
-    planner: &mut berth_planner::Planner,
+    planner: &mut Planner,
     name: &str,
     policy: &mut dyn Policy,
     view: &ClusterSnapshot,
@@ -170,6 +170,6 @@ fn try_plan(
     // A policy that panicked can be reused: its state consists of estimates, which a partial update only makes less
     // accurate. An interrupted planner starts afresh.
     catch_unwind(AssertUnwindSafe(|| planner.decide(policy, view, limits)))
-        .map_err(|_| error!(policy = name, round = view.round, "the policy panicked"))
+        .inspect_err(|_| error!(policy = name, round = view.round, "the policy panicked"))
         .ok()
 }

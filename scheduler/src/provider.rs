@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 
 use berth_host::subprocess::{StdoutMode, Subprocess, SubprocessError};
-use berth_replica::Input;
-use berth_replica::ProviderRequest;
+use berth_replica::{Input, ProviderRequest};
 use tokio::process::Command;
 use tokio::runtime::Handle;
 use tracing::{info, warn};
@@ -92,7 +91,7 @@ mod tests {
 
     #[tokio::test]
     async fn provider_gets_arguments_and_may_leave_background_processes() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("scale");
         let text = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n\
                     echo \"$1 $2 $BERTH_POOL $BERTH_NODE\" >> said\n\
@@ -101,9 +100,9 @@ mod tests {
                     big-1) echo no capacity >&2; exit 3 ;;\n\
                     *) sleep 30 ;;\n\
                     esac\n";
-        std::fs::write(&program, text).expect("it can be written");
+        std::fs::write(&program, text).unwrap();
         let mode = std::fs::Permissions::from_mode(0o755);
-        std::fs::set_permissions(&program, mode).expect("it is ours");
+        std::fs::set_permissions(&program, mode).unwrap();
         let mut pool = PoolSettings {
             config: PoolConfig {
                 name: "big".to_owned(),
@@ -117,17 +116,19 @@ mod tests {
             scale_down: program,
             timeout: Duration::from_secs(20),
         };
+
         assert_eq!(run(&pool, "big-0", ProviderRequest::Bring).await, Ok(()));
         let refused = run(&pool, "big-1", ProviderRequest::Bring).await;
         assert_eq!(refused, Err("exit status: 3: no capacity".to_owned()));
         pool.timeout = Duration::from_millis(200);
         let late = run(&pool, "big-2", ProviderRequest::TakeAway).await;
         assert_eq!(late, Err("took longer than 200ms".to_owned()));
-        let calls = std::fs::read_to_string(dir.path().join("said")).expect("it ran");
+        let calls = std::fs::read_to_string(dir.path().join("said")).unwrap();
         assert_eq!(
             calls,
             "up big-0 big big-0\nup big-1 big big-1\ndown big-2 big big-2\n"
         );
+
         pool.scale_up = "/does/not/exist".into();
         let missing = run(&pool, "big-0", ProviderRequest::Bring).await;
         assert!(missing.is_err_and(|reason| reason.contains("/does/not/exist")));

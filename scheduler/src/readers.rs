@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use berth_api::Response;
 use berth_replica::{HistoryLookup, PeerMessage, PreparedRead, ReadCost};
 use berth_state::codec::RecordLayout;
-use berth_types::{ApiError, ErrorKind, MasterId};
+use berth_types::{ApiError, ErrorKind, JobId, MasterId};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use crate::history::{HistorySender, HistoryTask};
+use crate::history::{HistorySender, HistoryTask, purged_error};
 use crate::inbox::{Inbox, InboxMessage, overloaded_error, stopping_error};
 
 /// Queue length per pool. Each queued read keeps a state snapshot alive.
@@ -38,7 +38,9 @@ const MAX_PAUSE: Duration = Duration::from_millis(50);
 type ReadTask = Box<dyn FnOnce() + Send>;
 
 /// A queue whose threads end when it is dropped.
-struct ReaderPool(SyncSender<ReadTask>);
+struct ReaderPool {
+    queue: SyncSender<ReadTask>,
+}
 
 impl ReaderPool {
     fn start(
@@ -49,14 +51,16 @@ impl ReaderPool {
         let (sender, queue) = sync_channel(QUEUE_CAPACITY);
         let queue = Arc::new(Mutex::new(queue));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let is_small_machine = cores < CORES_PER_THREAD;
+        let throttle = if is_small_machine { is_bursting } else { None };
         for _ in 0..(cores / CORES_PER_THREAD).clamp(1, MAX_THREADS) {
             let queue = Arc::clone(&queue);
-            let throttle = is_bursting.clone().filter(|_| cores < CORES_PER_THREAD);
+            let throttle = throttle.clone();
             std::thread::Builder::new()
                 .name(name.into())
                 .spawn(move || run_worker(&queue, niceness, throttle.as_deref()))?;
         }
-        Ok(Self(sender))
+        Ok(Self { queue: sender })
     }
 
     async fn run<T: Send + 'static>(
@@ -69,16 +73,12 @@ impl ReaderPool {
                 let _ = sender.send(work());
             }
         };
-        self.0
+        self.queue
             .try_send(Box::new(work))
             .map_err(|_| overloaded_error())?;
         result.await.map_err(|_| {
-            ApiError::new(
-                ErrorKind::Internal,
-                "READ_FAILED",
-                "computing the answer panicked",
-                "report this",
-            )
+            let message = "computing the answer panicked";
+            ApiError::new(ErrorKind::Internal, "READ_FAILED", message, "report this")
         })
     }
 }
@@ -86,6 +86,7 @@ impl ReaderPool {
 fn run_worker(queue: &Mutex<Receiver<ReadTask>>, niceness: i32, throttle: Option<&AtomicBool>) {
     // On Linux, this affects only the calling thread.
     let _ = rustix::process::nice(niceness);
+    // The closure releases the lock before the task runs.
     let next = || lock(queue).recv();
     while let Ok(work) = next() {
         let began = Instant::now();
@@ -156,6 +157,7 @@ impl ReaderPools {
     ) -> Result<T, ApiError> {
         let ConfirmedRead { read, history } = confirmed;
         let steps = async move {
+            // If the state alone cannot answer, the pool hands everything back for a history lookup.
             let from_state = self.run(read.cost(), move || match read.answer() {
                 Ok(response) => Ok(finish(response)),
                 Err(lookup) => Err((read, lookup, finish)),
@@ -165,19 +167,7 @@ impl ReaderPools {
                 Err(unanswered) => unanswered,
             };
             if let HistoryLookup::Job(job) = *lookup {
-                let found =
-                    query_history(history.clone(), |found| HistoryTask::Get(job, found)).await?;
-                let response = match read.answer_from_history(found.as_slice()) {
-                    Response::Error(error)
-                        if error.reason == "HISTORY_INCOMPLETE"
-                            && query_history(history, HistoryTask::Open)
-                                .await?
-                                .lacks_only_purged() =>
-                    {
-                        Response::Error(crate::history::purged_error(job))
-                    }
-                    response => response,
-                };
+                let response = answer_finished_job(read, job, history).await?;
                 return Ok(finish(response));
             }
             let archive = query_history(history, HistoryTask::Open).await?;
@@ -210,16 +200,30 @@ impl ReaderPools {
                 .encode()
             };
             let answer = self.answer(confirmed, Box::new(encode)).await;
-            let answer = answer.unwrap_or_else(|error| encode(Response::Error(error)));
+            let response = answer.unwrap_or_else(|error| encode(Response::Error(error)));
             inbox
-                .send(InboxMessage::PeerReadDone {
-                    to,
-                    response: answer,
-                })
+                .send(InboxMessage::PeerReadDone { to, response })
                 .await;
             lock(&self.forwarded).remove(&(to, id));
         });
     }
+}
+
+/// Answers a read of one finished job, and tells a purged record from one that is missing.
+async fn answer_finished_job(
+    read: Box<PreparedRead>,
+    job: JobId,
+    history: HistorySender,
+) -> Result<Response, ApiError> {
+    let found = query_history(history.clone(), |reply| HistoryTask::Get(job, reply)).await?;
+    let response = read.answer_from_history(found.as_slice());
+    if matches!(&response, Response::Error(error) if error.reason == "HISTORY_INCOMPLETE") {
+        let archive = query_history(history, HistoryTask::Open).await?;
+        if archive.lacks_only_purged() {
+            return Ok(Response::Error(purged_error(job)));
+        }
+    }
+    Ok(response)
 }
 
 async fn query_history<T>(
@@ -238,22 +242,18 @@ mod tests {
     #[tokio::test]
     async fn small_reads_overtake_large_ones_and_survive_a_panic() {
         let readers = ReaderPools::start(Duration::MAX).unwrap();
-        let gates = [(); MAX_THREADS].map(|()| {
+        // Block every thread of the large pool until the gates are dropped.
+        let mut gates = Vec::new();
+        for _ in 0..MAX_THREADS {
             let (gate, opened) = sync_channel::<()>(0);
-            readers
-                .large
-                .0
-                .send(Box::new(move || _ = opened.recv()))
-                .unwrap();
-            gate
-        });
-        assert!(
-            readers
-                .run::<()>(ReadCost::Small, || panic!("a bug"))
-                .await
-                .is_err()
-        );
+            let wait: ReadTask = Box::new(move || _ = opened.recv());
+            readers.large.queue.send(wait).unwrap();
+            gates.push(gate);
+        }
+        let panicked = readers.run::<()>(ReadCost::Small, || panic!("a bug")).await;
+        assert!(panicked.is_err());
         assert_eq!(readers.run(ReadCost::Small, || 7).await, Ok(7));
+
         drop(gates);
         let niceness = || rustix::process::getpriority_process(None).unwrap();
         assert_eq!(

@@ -6,10 +6,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use berth_raft::{Membership, PersistBatch, RaftSnapshot, SnapshotMeta};
+use berth_raft::{Membership, PersistBatch, RaftSnapshot};
 use berth_raft_store::{StoreBackend, StoreError, StoreOptions};
-use berth_state::codec;
-use berth_state::codec::CodecError;
+use berth_state::codec::{self, CodecError};
 use berth_types::{MasterId, MasterInfo};
 use thiserror::Error;
 
@@ -81,11 +80,10 @@ pub fn restore(options: &RestoreOptions) -> Result<RestoreSummary, RestoreError>
     if let Some(parent) = options.data_dir.parent() {
         fs::create_dir_all(parent).map_err(|e| io_error(parent, e))?;
     }
-    let restored = build_data_dir(options, &staging);
-    if restored.is_err() {
+
+    let restored = build_data_dir(options, &staging).inspect_err(|_| {
         let _ = fs::remove_dir_all(&staging);
-    }
-    let restored = restored?;
+    })?;
     fs::rename(&staging, &options.data_dir).map_err(|e| io_error(&options.data_dir, e))?;
     Ok(restored)
 }
@@ -125,21 +123,19 @@ fn build_data_dir(options: &RestoreOptions, dir: &Path) -> Result<RestoreSummary
     )?;
     let (recovered, mut store, _history) =
         berth_raft_store::open(dir, options.backend, store_options)?;
-    let unusable = || StoreError::Invalid("the backup holds no state".to_owned());
-    let RaftSnapshot { meta, data } = recovered.snapshot.ok_or_else(unusable)?;
+
+    let no_state = || StoreError::Invalid("the backup holds no state".to_owned());
+    let RaftSnapshot { mut meta, data } = recovered.snapshot.ok_or_else(no_state)?;
     let mut state = codec::decode_state(&data)?;
     // Replace the old cluster's members with the new ones.
     state.masters = options.masters.iter().cloned().collect();
     state.restore(options.bump);
-    let jobs = state.jobs.len();
-    let finished = state.finished;
-    let index = meta.index - 1;
+
+    // The store's restore put its snapshot one index after the backup's. The edited state supersedes it at the next.
+    let backup_index = meta.index - 1;
+    meta.index += 1;
     let mut hard_state = recovered.hard_state;
-    hard_state.commit = meta.index + 1;
-    let meta = SnapshotMeta {
-        index: meta.index + 1,
-        ..meta
-    };
+    hard_state.commit = meta.index;
     store.persist(&[PersistBatch {
         number: 1,
         reset_log: true,
@@ -153,9 +149,9 @@ fn build_data_dir(options: &RestoreOptions, dir: &Path) -> Result<RestoreSummary
         ..PersistBatch::default()
     }])?;
     Ok(RestoreSummary {
-        jobs,
-        finished,
-        index,
+        jobs: state.jobs.len(),
+        finished: state.finished,
+        index: backup_index,
         next_job: state.next_job,
     })
 }

@@ -1,6 +1,7 @@
 //! Makes a backup from the data directory of a stopped master, for a cluster that cannot elect a leader any more.
 //!
-//! The whole log counts, not only what this master knew to be committed: a follower learns of a commit after the caller does.
+//! The whole log counts, not only what this master knew to be committed: a follower learns of a commit after the caller
+//! does.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -33,19 +34,18 @@ pub enum SalvageError {
 
 /// Replays the log in `dir`, and writes the state and history to a backup file. An error leaves no file.
 pub fn salvage(dir: &Path, file: &Path) -> Result<BackupInfo, SalvageError> {
-    let euid = rustix::process::geteuid().as_raw();
-    if let Some(uid) = dir.metadata().ok().map(|metadata| metadata.uid())
-        && uid != euid
+    if let Ok(uid) = dir.metadata().map(|metadata| metadata.uid())
+        && uid != rustix::process::geteuid().as_raw()
     {
         let dir = dir.to_owned();
         return Err(SalvageError::OtherOwner { dir, uid });
     }
-    let empty = || SalvageError::Empty(dir.to_owned());
-    let (backend, member) = read_backend(dir)?
-        .zip(read_member_id(dir)?)
-        .ok_or_else(empty)?;
+    let (Some(backend), Some(member)) = (read_backend(dir)?, read_member_id(dir)?) else {
+        return Err(SalvageError::Empty(dir.to_owned()));
+    };
     let (recovered, _log, stored) =
         berth_raft_store::open(dir, backend, StoreOptions::new(member))?;
+
     let (mut state, snapshot_index) = match &recovered.snapshot {
         Some(snapshot) => (codec::decode_state(&snapshot.data)?, snapshot.meta.index),
         None => (State::new(), 0),
@@ -55,16 +55,14 @@ pub fn salvage(dir: &Path, file: &Path) -> Result<BackupInfo, SalvageError> {
     for entry in entries.filter(|entry| entry.index > snapshot_index && !entry.data.is_empty()) {
         let applied = apply(&mut state, entry.index, &codec::decode_entry(&entry.data)?);
         let layout = codec::layout(state.cluster_version);
-        finished.extend(
-            applied
-                .finished
-                .iter()
-                .map(|job| history::encode_record(job, layout)),
-        );
+        for job in &applied.finished {
+            finished.push(history::encode_record(job, layout));
+        }
     }
     if state.cluster_id == 0 {
-        return Err(empty());
+        return Err(SalvageError::Empty(dir.to_owned()));
     }
+
     let snapshot = RaftSnapshot {
         meta: SnapshotMeta {
             index: recovered.last_index(),
@@ -76,7 +74,5 @@ pub fn salvage(dir: &Path, file: &Path) -> Result<BackupInfo, SalvageError> {
     let history = HistoryPrefix::followed_by(stored, finished);
     let cluster = format!("{:016x}", state.cluster_id);
     let now_ms = berth_tls::now_ms();
-    Ok(berth_raft_store::backup(
-        file, &cluster, now_ms, &snapshot, &history,
-    )?)
+    berth_raft_store::backup(file, &cluster, now_ms, &snapshot, &history).map_err(Into::into)
 }

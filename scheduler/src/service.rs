@@ -73,6 +73,8 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Marks a call that another master forwarded unchanged, to prevent forwarding loops.
 const FORWARDED_HEADER: &str = "berth-passed-on";
+/// The error message for a response of an unexpected type.
+const WRONG_RESPONSE: &str = "the answer does not belong to the call";
 
 /// All services of `berth.v1`.
 pub(crate) fn routes(shared: &MasterContext) -> Routes {
@@ -90,19 +92,21 @@ pub(crate) fn routes(shared: &MasterContext) -> Routes {
     let supplies = SuppliesServer::new(uploads::UploadsService(shared.clone()));
     let messages = MessagesServer::new(notifications::NotificationsService(shared.clone()));
     let views = ViewsServer::new(views::ViewsService(shared.clone()));
-    let large = jobs.clone().max_decoding_message_size(MAX_WORKFLOW_BYTES);
+
+    // `SubmitWorkflow` has a route of its own, with a higher size limit.
+    let large_jobs = jobs.clone().max_decoding_message_size(MAX_WORKFLOW_BYTES);
     // Within `Routes` it gets the same body type as the other `jobs`, and is compiled once.
-    let large = post_service(Routes::new(large)).layer(from_fn(workflow_size::enforce_limits));
-    let workflows = Routes::default().into_axum_router();
-    let workflows = workflows.route(workflow_size::PATH, large);
-    // An agent's inventory grows with its tasks, and a frame holds many messages.
-    Routes::from(workflows)
+    let workflows =
+        post_service(Routes::new(large_jobs)).layer(from_fn(workflow_size::enforce_limits));
+    let router = Routes::default().into_axum_router();
+    Routes::from(router.route(workflow_size::PATH, workflows))
         .add_service(jobs.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(nodes.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(pods.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(policies.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(queues.max_decoding_message_size(MAX_CONFIG_BYTES))
         .add_service(cluster.max_decoding_message_size(MAX_REQUEST_BYTES))
+        // An agent's inventory grows with its tasks, and a frame holds many messages.
         .add_service(agents.max_decoding_message_size(MAX_RESPONSE_BYTES))
         .add_service(peers.max_decoding_message_size(MAX_RESPONSE_BYTES))
         .add_service(services.max_decoding_message_size(MAX_REQUEST_BYTES))
@@ -118,7 +122,7 @@ impl MasterContext {
     async fn serve<W, A>(&self, wire: W) -> Result<Response<A>, Status>
     where
         Request: TryFrom<W, Error = DecodeError>,
-        A: TryFrom<berth_api::Response, Error = ApiError>,
+        A: TryFrom<ApiResponse, Error = ApiError>,
     {
         self.respond(Request::try_from(wire)?).await
     }
@@ -126,7 +130,7 @@ impl MasterContext {
     /// Asks the replica, and encodes its answer.
     async fn respond<A>(&self, request: Request) -> Result<Response<A>, Status>
     where
-        A: TryFrom<berth_api::Response, Error = ApiError>,
+        A: TryFrom<ApiResponse, Error = ApiError>,
     {
         let response = self.call(request).await.map_err(|e| to_status(&e))?;
         A::try_from(response)
@@ -144,18 +148,12 @@ impl MasterContext {
             redact(&mut response);
             Encoded::try_from(response)
         });
-        let encoded = match self
-            .call_deferred(request)
-            .await
-            .map_err(|e| to_status(&e))?
-        {
+        let reply = self.call_deferred(request).await;
+        let encoded = match reply.map_err(|e| to_status(&e))? {
             CallReply::Read(read) => self.readers.answer(read, encode).await,
             CallReply::Ready(response) => {
-                self.readers
-                    .run(ReadCost::for_records(record_count(&response)), || {
-                        encode(response)
-                    })
-                    .await
+                let cost = ReadCost::for_records(record_count(&response));
+                self.readers.run(cost, || encode(response)).await
             }
         };
         encoded
@@ -164,7 +162,7 @@ impl MasterContext {
             .map_err(|e| to_status(&e))
     }
 
-    /// Rejects a submitter who does not own `job`.
+    /// Rejects a submitter who does not own `job`, and the certificate of any other job.
     async fn check_owner(
         &self,
         caller: Option<&LeafCert>,
@@ -187,15 +185,15 @@ impl MasterContext {
                 Err(to_status(&access::denied("NOT_OWNER", message, hint)))
             }
             Ok(ApiResponse::Error(error)) | Err(error) => Err(to_status(&error)),
-            Ok(_) => Err(Status::internal("the answer does not belong to the call")),
+            Ok(_) => Err(Status::internal(WRONG_RESPONSE)),
         }
     }
 
     /// Where the leader listens, if it is another master.
     fn remote_leader(&self) -> Option<MasterInfo> {
         let leader = self.leader.borrow();
-        let (_, info) = leader.current.as_ref().filter(|(id, _)| *id != self.id)?;
-        (!info.address.is_empty()).then(|| info.clone())
+        let (id, info) = leader.current.as_ref()?;
+        (*id != self.id && !info.address.is_empty()).then(|| info.clone())
     }
 
     /// For a leader-only call: returns the master to forward it to, or `None` if this master leads.
@@ -204,7 +202,7 @@ impl MasterContext {
             return Ok(None);
         }
         match self.remote_leader() {
-            Some(info) if request.metadata().get(FORWARDED_HEADER).is_none() => Ok(Some(info)),
+            Some(info) if !is_forwarded(request) => Ok(Some(info)),
             _ => Err(no_leader()),
         }
     }
@@ -227,19 +225,30 @@ fn response_error(response: ApiResponse) -> ApiError {
         _ => ApiError::new(
             ErrorKind::Internal,
             "WRONG_ANSWER",
-            "the answer does not belong to the call",
+            WRONG_RESPONSE,
             "report this",
         ),
     }
 }
 
+/// Builds an [`ApiError`] in its gRPC form.
+fn api_status(
+    kind: ErrorKind,
+    reason: &str,
+    message: impl Into<String>,
+    hint: impl Into<String>,
+) -> Status {
+    to_status(&ApiError::new(kind, reason, message, hint))
+}
+
 fn no_leader() -> Status {
-    to_status(&ApiError::new(
-        ErrorKind::Unavailable,
-        "NO_LEADER",
-        "no leader is known here at the moment",
-        "try again in a second",
-    ))
+    let message = "no leader is known here at the moment";
+    let hint = "try again in a second";
+    api_status(ErrorKind::Unavailable, "NO_LEADER", message, hint)
+}
+
+fn is_forwarded<T>(request: &tonic::Request<T>) -> bool {
+    request.metadata().contains_key(FORWARDED_HEADER)
 }
 
 /// Wraps `message` in a request that is marked as forwarded.

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use berth_agent_protocol::Directive;
 use berth_proto::convert::DirectiveParts;
 use berth_proto::v1;
+use berth_proto::v1::master_message::Kind;
 use berth_types::MasterInfo;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,7 +21,7 @@ pub(crate) enum ToAgent {
         reason: String,
         leader: Option<MasterInfo>,
     },
-    Raw(v1::master_message::Kind),
+    Raw(Kind),
 }
 
 impl ToAgent {
@@ -29,7 +30,6 @@ impl ToAgent {
         self,
         reads_groups: bool,
     ) -> impl Iterator<Item = v1::MasterMessage> + Send {
-        use v1::master_message::Kind;
         let (directive, other) = match self {
             ToAgent::Directive(directive) => (Some(directive), None),
             ToAgent::Redirect { reason, leader } => {
@@ -42,9 +42,10 @@ impl ToAgent {
             }
             ToAgent::Raw(kind) => (None, Some(kind)),
         };
+        // A directive may be split into several messages. Anything else is exactly one.
         let parts = directive.map(|directive| DirectiveParts::new(directive, reads_groups));
-        let parts = parts.into_iter().flatten().map(Kind::Directive);
-        let kinds = parts.chain(other);
+        let directives = parts.into_iter().flatten().map(Kind::Directive);
+        let kinds = directives.chain(other);
         kinds.map(|kind| v1::MasterMessage { kind: Some(kind) })
     }
 }
@@ -57,6 +58,27 @@ pub(crate) type WeakOutbox = mpsc::WeakSender<ToAgent>;
 
 pub(crate) fn outbox() -> (Outbox, mpsc::Receiver<ToAgent>) {
     mpsc::channel(OUTBOX_CAPACITY)
+}
+
+/// Sends a message to the agent, waiting while its outbox is full. Returns false if the outbox is closed.
+pub(crate) async fn send_raw(outbox: &WeakOutbox, kind: Kind) -> bool {
+    match outbox.upgrade() {
+        Some(outbox) => outbox.send(ToAgent::Raw(kind)).await.is_ok(),
+        None => false,
+    }
+}
+
+/// Sends a message to the agent. Returns false if its outbox is full or closed.
+pub(crate) fn try_send_raw(outbox: &WeakOutbox, kind: Kind) -> bool {
+    let outbox = outbox.upgrade();
+    outbox.is_some_and(|outbox| outbox.try_send(ToAgent::Raw(kind)).is_ok())
+}
+
+pub(crate) enum OpenPipeError {
+    /// The node's agent is not connected to this master.
+    NotConnected,
+    /// The agent is too old for pipes.
+    Unsupported,
 }
 
 /// An agent's message about a pipe, which is a connection to a task.
@@ -92,6 +114,14 @@ struct SessionTable {
     last_id: u64,
 }
 
+impl SessionTable {
+    /// Returns a node's session, unless a newer one has replaced it.
+    fn current(&mut self, node: &str, session: u64) -> Option<&mut AgentSession> {
+        let agent = self.agents.get_mut(node);
+        agent.filter(|agent| agent.session == session)
+    }
+}
+
 /// Connected agents by node name. Not used on any hot path.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AgentSessions(Arc<Mutex<SessionTable>>);
@@ -125,11 +155,7 @@ impl AgentSessions {
     /// Removes a session unless a newer one has replaced it. This ends its log requests.
     pub(crate) fn remove(&self, node: &str, session: u64) {
         let mut table = self.lock();
-        if table
-            .agents
-            .get(node)
-            .is_some_and(|agent| agent.session == session)
-        {
+        if table.current(node, session).is_some() {
             table.agents.remove(node);
         }
     }
@@ -153,16 +179,18 @@ impl AgentSessions {
         }
     }
 
-    /// Opens a connection to a task of a node; `None` if its agent is not connected here, and an error if the agent does not support pipes.
-    pub(crate) fn open_pipe(&self, node: &str, id: u64) -> Option<Result<OpenedPipe, ()>> {
+    /// Opens a connection to a task of a node.
+    pub(crate) fn open_pipe(&self, node: &str, id: u64) -> Result<OpenedPipe, OpenPipeError> {
         let mut table = self.lock();
-        let agent = table.agents.get_mut(node)?;
+        let Some(agent) = table.agents.get_mut(node) else {
+            return Err(OpenPipeError::NotConnected);
+        };
         if !agent.opens_pipes {
-            return Some(Err(()));
+            return Err(OpenPipeError::Unsupported);
         }
         let (sink, events) = mpsc::unbounded_channel();
         agent.pipes.insert(id, sink);
-        Some(Ok((agent.outbox.clone(), events)))
+        Ok((agent.outbox.clone(), events))
     }
 
     pub(crate) fn close_pipe(&self, node: &str, id: u64) {
@@ -172,12 +200,9 @@ impl AgentSessions {
     }
 
     pub(crate) fn on_pipe(&self, node: &str, session: u64, id: u64, event: PipeEvent) {
-        let mut table = self.lock();
-        let agent = table
-            .agents
-            .get_mut(node)
-            .filter(|agent| agent.session == session);
-        if let Some(sink) = agent.and_then(|agent| agent.pipes.get(&id)) {
+        if let Some(agent) = self.lock().current(node, session)
+            && let Some(sink) = agent.pipes.get(&id)
+        {
             // The caller may be disconnecting.
             let _ = sink.send(event);
         }
@@ -191,43 +216,35 @@ impl AgentSessions {
         request: v1::ImportImage,
     ) -> Option<v1::ImageImported> {
         let (reply, result) = oneshot::channel();
-        let outbox = self.lock().agents.get_mut(node).map(|agent| {
+        let outbox = {
+            let mut table = self.lock();
+            let agent = table.agents.get_mut(node)?;
             agent.imports.insert(request.job, reply);
             agent.outbox.clone()
-        })?;
-        let request = ToAgent::Raw(v1::master_message::Kind::ImportImage(request));
+        };
+        let request = ToAgent::Raw(Kind::ImportImage(request));
         outbox.upgrade()?.send(request).await.ok()?;
         result.await.ok()
     }
 
     pub(crate) fn on_imported(&self, node: &str, imported: v1::ImageImported) {
-        let reply = self
-            .lock()
-            .agents
-            .get_mut(node)
-            .and_then(|agent| agent.imports.remove(&imported.job));
-        if let Some(reply) = reply {
+        if let Some(agent) = self.lock().agents.get_mut(node)
+            && let Some(reply) = agent.imports.remove(&imported.job)
+        {
             let _ = reply.send(imported);
         }
     }
 
     pub(crate) fn on_log_data(&self, node: &str, session: u64, data: v1::LogData) {
-        let mut table = self.lock();
-        let Some(agent) = table
-            .agents
-            .get_mut(node)
-            .filter(|agent| agent.session == session)
-        else {
-            return;
-        };
         let request = data.request_id;
         let eof = data.eof;
-        let is_closed = agent
-            .logs
-            .get(&request)
-            .is_none_or(|sink| sink.send(data).is_err());
-        if is_closed || eof {
-            agent.logs.remove(&request);
+        if let Some(agent) = self.lock().current(node, session)
+            && let Some(sink) = agent.logs.get(&request)
+        {
+            let is_closed = sink.send(data).is_err();
+            if is_closed || eof {
+                agent.logs.remove(&request);
+            }
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The context that a master's gRPC services and background tasks share.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -12,11 +13,14 @@ use berth_types::{ApiError, ClusterEvent, ErrorKind, MasterId, MasterInfo};
 use tokio::sync::{broadcast, watch};
 
 use crate::chunk_store::ChunkStore;
-use crate::config::UsersConfig;
+use crate::config::{NotificationConfig, UsersConfig};
+use crate::groups::GroupResolver;
 use crate::inbox::{CallReply, Inbox};
+use crate::outage::OutageDetector;
 use crate::readers::ReaderPools;
 use crate::service::access;
 use crate::sessions::AgentSessions;
+use crate::submit_hook::SubmitHookRunner;
 use crate::transfers::TransferTracker;
 
 /// Batches of events that a slow watcher may lag behind before it has to read pages again.
@@ -51,7 +55,7 @@ pub(crate) struct MasterContext {
     pub(crate) clocks: Arc<Mutex<ClockReport>>,
     /// How long disk writes have been stalled; 0 while the disk is healthy.
     pub(crate) disk_stall_ms: Arc<AtomicU64>,
-    pub(crate) outage: Arc<crate::outage::OutageDetector>,
+    pub(crate) outage: Arc<OutageDetector>,
     pub(crate) call_timeout: Duration,
     /// The masters' addresses according to the log.
     pub(crate) masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
@@ -60,11 +64,11 @@ pub(crate) struct MasterContext {
     /// Issues certificates and authenticates connections. `None` without TLS.
     pub(crate) acceptor: Option<Arc<MasterAcceptor>>,
     /// Also the place for temporary files.
-    pub(crate) data_dir: Arc<std::path::Path>,
+    pub(crate) data_dir: Arc<Path>,
     pub(crate) user_config: Arc<UsersConfig>,
-    pub(crate) notifications: Arc<crate::config::NotificationConfig>,
-    pub(crate) hook: Option<Arc<crate::submit_hook::SubmitHookRunner>>,
-    pub(crate) groups: Arc<crate::groups::GroupResolver>,
+    pub(crate) notifications: Arc<NotificationConfig>,
+    pub(crate) hook: Option<Arc<SubmitHookRunner>>,
+    pub(crate) groups: Arc<GroupResolver>,
     /// A leader has answered since this master started.
     pub(crate) has_caught_up: Arc<AtomicBool>,
     pub(crate) chunk_store: Arc<ChunkStore>,
@@ -137,27 +141,19 @@ impl MasterContext {
         to: u64,
         cluster_id: u64,
     ) -> Result<MasterId, ApiError> {
-        let refuse = |reason: &str, message: String| {
+        let refusal = |reason: &str, message: String| {
             let hint = "check the addresses in [[masters]]";
-            Err(ApiError::new(
-                ErrorKind::FailedPrecondition,
-                reason,
-                message,
-                hint,
-            ))
+            ApiError::new(ErrorKind::FailedPrecondition, reason, message, hint)
         };
-        let local_cluster = self.cluster_id();
         if to != self.id.0 {
-            return refuse(
-                "WRONG_MASTER",
-                format!("this is master {}, not {to}", self.id),
-            );
+            let message = format!("this is master {}, not {to}", self.id);
+            return Err(refusal("WRONG_MASTER", message));
         }
-        if local_cluster != 0 && cluster_id != 0 && local_cluster != cluster_id {
-            return refuse(
-                "WRONG_CLUSTER",
-                format!("this master serves cluster {local_cluster:x}, not {cluster_id:x}"),
-            );
+        let ours = self.cluster_id();
+        let both_known = ours != 0 && cluster_id != 0;
+        if both_known && ours != cluster_id {
+            let message = format!("this master serves cluster {ours:x}, not {cluster_id:x}");
+            return Err(refusal("WRONG_CLUSTER", message));
         }
         access::check_identity(caller, &from.to_string())?;
         Ok(MasterId(from))

@@ -1,6 +1,6 @@
 //! The snapshot thread: encodes or checks a shared copy of the state while the event loop goes on.
 
-use std::sync::mpsc::{Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -26,34 +26,38 @@ pub(crate) fn start(
     let (sender, tasks) = channel::<SnapshotTask>();
     let thread = std::thread::Builder::new()
         .name("berth-snapshot".into())
-        .spawn(move || {
-            while let Ok(task) = tasks.recv() {
-                let (index, state) = match task {
-                    SnapshotTask::Encode(index, state) => (index, state),
-                    SnapshotTask::Check(state) => {
-                        inbox.send_blocking(InboxMessage::Input(check_invariants(&state)));
-                        continue;
-                    }
-                };
-                let started = Instant::now();
-                let data = codec::encode_state(&state);
-                drop(state);
-                info!(
-                    index,
-                    bytes = data.len(),
-                    took_ms = started.elapsed().as_millis(),
-                    "took a snapshot"
-                );
-                // A snapshot allows the log to be compacted, so the jobs that finished before it must be in the history first.
-                let (done, stored) = channel();
-                let _ = history.send(HistoryTask::Barrier(done));
-                let _ = stored.recv();
-                if !inbox.send_blocking(InboxMessage::Input(Input::SnapshotTaken { index, data })) {
+        .spawn(move || run(&tasks, &history, &inbox))?;
+    Ok((sender, thread))
+}
+
+fn run(tasks: &Receiver<SnapshotTask>, history: &HistorySender, inbox: &Inbox) {
+    for task in tasks {
+        match task {
+            SnapshotTask::Encode(index, state) => {
+                let taken = take_snapshot(index, *state, history);
+                if !inbox.send_blocking(InboxMessage::Input(taken)) {
                     return;
                 }
             }
-        })?;
-    Ok((sender, thread))
+            SnapshotTask::Check(state) => {
+                inbox.send_blocking(InboxMessage::Input(check_invariants(&state)));
+            }
+        }
+    }
+}
+
+fn take_snapshot(index: u64, state: State, history: &HistorySender) -> Input {
+    let started = Instant::now();
+    let data = codec::encode_state(&state);
+    drop(state);
+    let took_ms = started.elapsed().as_millis();
+    info!(index, bytes = data.len(), took_ms, "took a snapshot");
+
+    // A snapshot allows the log to be compacted, so the jobs that finished before it must be in the history first.
+    let (done, stored) = channel();
+    let _ = history.send(HistoryTask::Barrier(done));
+    let _ = stored.recv();
+    Input::SnapshotTaken { index, data }
 }
 
 fn check_invariants(state: &State) -> Input {

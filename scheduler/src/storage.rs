@@ -48,17 +48,16 @@ fn run(
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
-        let last = group.last().map_or(0, |batch| batch.number);
-        let input = match store.persist(&group) {
-            Ok(()) => Input::Persisted(last),
-            Err(error) => {
-                error!(error = %error_chain(&error), "cannot make the log durable");
-                Input::PersistFailed(error_chain(&error))
-            }
-        };
-        let failed = matches!(input, Input::PersistFailed(_));
-        if !inbox.send_blocking(InboxMessage::Input(input)) || failed {
+
+        if let Err(error) = store.persist(&group) {
+            let reason = error_chain(&error);
+            error!(error = %reason, "cannot make the log durable");
+            inbox.send_blocking(InboxMessage::Input(Input::PersistFailed(reason)));
             // After a failed write the disk's contents are unknown, so this process writes nothing more.
+            return;
+        }
+        let last = group.last().map_or(0, |batch| batch.number);
+        if !inbox.send_blocking(InboxMessage::Input(Input::Persisted(last))) {
             return;
         }
     }

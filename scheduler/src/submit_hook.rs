@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_host::subprocess::{StdoutMode, Subprocess, SubprocessError};
-use berth_types::{ApiError, ErrorKind, JobId, JobSpec, WorkflowSpec};
+use berth_types::{ApiError, ErrorKind, GroupSpec, JobId, JobSpec, WorkflowSpec};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -18,7 +18,11 @@ use tokio::time::timeout;
 use crate::config::SubmitHookConfig;
 pub(crate) use verdict::HookVerdict;
 
-/// The wait for a permit plus the run must end before the client times out. Otherwise a burst would only start and kill hooks.
+/// Bounds on the number of hooks that run at once, which is otherwise two per core.
+const MIN_PERMITS: usize = 4;
+const MAX_PERMITS: usize = 16;
+/// The wait for a permit plus the run must end before the client times out. Otherwise a burst would only start and kill
+/// hooks.
 const MAX_PERMIT_WAIT: Duration = Duration::from_millis(500);
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 /// Errors travel in headers, twice and escaped, and clients limit headers to 8 KiB.
@@ -32,16 +36,17 @@ pub(crate) struct SubmitHookRunner {
 impl SubmitHookRunner {
     pub(crate) fn new(settings: SubmitHookConfig) -> Arc<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let permits = Semaphore::new((2 * cores).clamp(4, 16));
+        let permits = Semaphore::new((2 * cores).clamp(MIN_PERMITS, MAX_PERMITS));
         Arc::new(Self { settings, permits })
     }
 
     async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, ApiError> {
-        let permit = timeout(MAX_PERMIT_WAIT, self.permits.acquire()).await;
-        permit.ok().and_then(Result::ok).ok_or_else(|| {
-            let message = "too many jobs are waiting for the submit hook";
-            ApiError::new(ErrorKind::Unavailable, "HOOK_BUSY", message, "try again")
-        })
+        if let Ok(Ok(permit)) = timeout(MAX_PERMIT_WAIT, self.permits.acquire()).await {
+            return Ok(permit);
+        }
+        let message = "too many jobs are waiting for the submit hook";
+        let error = ApiError::new(ErrorKind::Unavailable, "HOOK_BUSY", message, "try again");
+        Err(error)
     }
 
     /// Amends a new job, or refuses it.
@@ -70,11 +75,15 @@ impl SubmitHookRunner {
     ) -> Result<(), ApiError> {
         let count = workflow.jobs.len();
         let mut permits = vec![self.acquire_permit().await?];
+        // To run hooks in parallel, also take up to half of the free permits.
         let extra = (self.permits.available_permits() / 2).min(count.saturating_sub(1));
-        permits.extend((0..extra).flat_map(|_| self.permits.try_acquire()));
+        permits.extend((0..extra).filter_map(|_| self.permits.try_acquire().ok()));
+
         let jobs = stream::iter(workflow.jobs.clone()).map(|mut job| async move {
             let mut outcome = self.amend(Arc::make_mut(&mut job.spec), is_admin).await;
-            if let (Err(error), 2..) = (&mut outcome, count) {
+            if count > 1
+                && let Err(error) = &mut outcome
+            {
                 error.message = format!("jobs.{}: {}", job.key, error.message);
             }
             outcome.map(|()| job)
@@ -82,10 +91,9 @@ impl SubmitHookRunner {
         let limit = SubmitHookConfig::MAX_TIMEOUT;
         let amended = timeout(limit, jobs.buffered(permits.len()).try_collect()).await;
         workflow.jobs = amended.map_err(|_| {
-            failed(
-                &format!("it took longer than {limit:?} for the {count} jobs of this workflow"),
-                &[],
-            )
+            let reason =
+                format!("it took longer than {limit:?} for the {count} jobs of this workflow");
+            failed(&reason, &[])
         })??;
         Ok(())
     }
@@ -144,40 +152,38 @@ fn hook_error(reason: &str, mut message: String, hint: &str) -> ApiError {
 
 fn refused(reason: &str) -> ApiError {
     let hint = "this is a rule of your site: change the request, or ask an admin";
-    hook_error(
-        "HOOK_REFUSES",
-        format!("refused by the submit hook: {}", reason.trim()),
-        hint,
-    )
+    let message = format!("refused by the submit hook: {}", reason.trim());
+    hook_error("HOOK_REFUSES", message, hint)
 }
 
 /// The program's standard error may have the operator's secrets, so only the log gets it.
 fn failed(reason: &str, stderr: &[u8]) -> ApiError {
     tracing::warn!(why = reason, stderr = ?String::from_utf8_lossy(stderr), "the submit hook failed");
     let hint = "try again; an admin finds the hook's error output in the master's log";
-    hook_error(
-        "HOOK_FAILED",
-        format!("the submit hook failed: {reason}"),
-        hint,
-    )
+    let message = format!("the submit hook failed: {reason}");
+    hook_error("HOOK_FAILED", message, hint)
 }
 
 /// Returns the spec as JSON, without the parts that may hold secrets.
 fn redacted_json(spec: &JobSpec) -> Value {
     let redact = |part: &mut Value| {
-        let variables = part["env"].as_object_mut().into_iter().flatten();
-        variables.for_each(|(_, value)| *value = Value::Null);
+        if let Some(variables) = part["env"].as_object_mut() {
+            for value in variables.values_mut() {
+                *value = Value::Null;
+            }
+        }
         if let Some(launcher) = part["launcher"].as_object_mut() {
             launcher.retain(|key, _| key == "name");
         }
     };
     let mut job = berth_job::json::spec_value(spec);
     redact(&mut job);
-    let groups = job["groups"].as_array_mut().into_iter().flatten();
-    groups
-        .map(|group| &mut group["role"])
-        .filter(|role| role.is_object())
-        .for_each(redact);
+    for group in job["groups"].as_array_mut().into_iter().flatten() {
+        let role = &mut group["role"];
+        if role.is_object() {
+            redact(role);
+        }
+    }
     if let Some(batch) = job["batch"].as_object_mut() {
         batch.remove("submit_line");
     }
@@ -187,7 +193,7 @@ fn redacted_json(spec: &JobSpec) -> Value {
 }
 
 /// The GPUs that a group asks for, at the top of its range. The leader has yet to turn a layout into workers.
-fn max_gpus(group: &berth_types::GroupSpec) -> f64 {
+fn max_gpus(group: &GroupSpec) -> f64 {
     let Some(layout) = &group.layout else {
         return f64::from(group.max_workers) * f64::from(group.resources.milligpu) / 1000.0;
     };

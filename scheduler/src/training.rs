@@ -1,7 +1,8 @@
 //! Nightly training. The leader runs the trainer on a backup at the lowest priority, and applies the policy changes
 //! that its evaluation recommends.
 
-use std::io::Write;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -47,56 +48,59 @@ pub(crate) async fn run_daily(shared: &MasterContext, time: Option<Time>, policy
             continue;
         }
         let folder = shared.data_dir.join(WORK_DIR);
-        let _ = std::fs::remove_dir_all(&folder);
+        let _ = fs::remove_dir_all(&folder);
         if let Err(reason) = train(shared, &folder, policy).await {
             warn!(why = reason, "there is no candidate for the learned policy");
-            let _ = change_policy(
-                shared,
-                PolicyChange::Drop(format!("of {}", due.date())),
-                &reason,
-            )
-            .await;
+            let change = PolicyChange::Drop(format!("of {}", due.date()));
+            let _ = change_policy(shared, change, &reason).await;
         }
-        let _ = std::fs::remove_dir_all(&folder);
+        let _ = fs::remove_dir_all(&folder);
     }
     std::future::pending().await
 }
 
 async fn train(shared: &MasterContext, folder: &Path, policy: &str) -> Result<(), String> {
-    let io_error = |error: std::io::Error| format!("{}: {error}", folder.display());
-    std::fs::DirBuilder::new()
-        .mode(0o700)
-        .create(folder)
-        .map_err(io_error)?;
+    let history = save_history(shared, folder).await?;
+    run_trainer(&history, folder, policy).await?;
+    publish_results(shared, folder).await
+}
+
+fn io_error(folder: &Path) -> impl Fn(io::Error) -> String {
+    move |error| format!("{}: {error}", folder.display())
+}
+
+/// Creates `folder`, saves a backup in it, and returns the backup's path.
+async fn save_history(shared: &MasterContext, folder: &Path) -> Result<PathBuf, String> {
+    let created = DirBuilder::new().mode(0o700).create(folder);
+    created.map_err(io_error(folder))?;
     let history = folder.join("history");
-    let mut file = std::fs::File::create(&history).map_err(io_error)?;
+    let mut file = File::create(&history).map_err(io_error(folder))?;
     let mut chunks = backup::backup(shared).await.map_err(|e| e.message)?;
-    let write = move || -> std::io::Result<()> {
+    let write = move || -> io::Result<()> {
         while let Some(chunk) = chunks.blocking_recv() {
-            file.write_all(&chunk.map_err(std::io::Error::other)?.data)?;
+            file.write_all(&chunk.map_err(io::Error::other)?.data)?;
         }
         Ok(())
     };
     tokio::task::spawn_blocking(write)
         .await
         .map_err(|e| e.to_string())?
-        .map_err(io_error)?;
-    let sibling = std::env::current_exe()
-        .ok()
-        .map(|exe| exe.with_file_name(TRAINER));
-    let mut command = Command::new(
-        sibling
-            .filter(|path| path.is_file())
-            .unwrap_or_else(|| PathBuf::from(TRAINER)),
-    );
+        .map_err(io_error(folder))?;
+    Ok(history)
+}
+
+async fn run_trainer(history: &Path, folder: &Path, policy: &str) -> Result<(), String> {
+    let mut command = match std::env::current_exe().map(|exe| exe.with_file_name(TRAINER)) {
+        Ok(sibling) if sibling.is_file() => Command::new(sibling),
+        _ => Command::new(TRAINER),
+    };
     command
         .args(TrainingResult::ARGUMENTS)
         .args(["--jobs", "1", "--policy", policy])
         .arg("--trace")
-        .arg(&history)
+        .arg(history)
         .arg("--out")
-        .arg(folder);
-    command
+        .arg(folder)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -109,27 +113,25 @@ async fn train(shared: &MasterContext, folder: &Path, policy: &str) -> Result<()
         let _ = setpriority_process(Some(pid), LOWEST_PRIORITY);
     }
     info!("training has begun");
+
     let output = timeout(TRAINING_TIMEOUT, child.wait_with_output())
         .await
         .map_err(|_| format!("{TRAINER} took longer than {TRAINING_TIMEOUT:?}"))?
-        .map_err(io_error)?;
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let last_error = stderr
-            .lines()
-            .rev()
-            .find_map(|line| line.strip_prefix("error: "));
-        return Err(
-            last_error.map_or_else(|| format!("{TRAINER}: {}", output.status), str::to_owned)
-        );
+        .map_err(io_error(folder))?;
+    if output.status.success() {
+        return Ok(());
     }
-    publish_results(shared, folder).await
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let mut newest_first = stderr.lines().rev();
+    match newest_first.find_map(|line| line.strip_prefix("error: ")) {
+        Some(error) => Err(error.to_owned()),
+        None => Err(format!("{TRAINER}: {}", output.status)),
+    }
 }
 
 /// Submits the policy changes and the replay that the trainer wrote to `folder`.
 async fn publish_results(shared: &MasterContext, folder: &Path) -> Result<(), String> {
-    let io_error = |error: std::io::Error| format!("{}: {error}", folder.display());
-    let read = |name: &str| std::fs::read(folder.join(name)).map_err(io_error);
+    let read = |name: &str| fs::read(folder.join(name)).map_err(io_error(folder));
     let training: TrainingResult = serde_json::from_slice(&read(TrainingResult::FILE)?)
         .map_err(|error| format!("cannot parse the output of {TRAINER}: {error}"))?;
     for change in training.changes(read(TrainingResult::CANDIDATE)?) {
@@ -151,17 +153,15 @@ async fn change_policy(
     reason: &str,
 ) -> Result<(), String> {
     if let PolicyChange::Load(artifact) = &mut change {
-        *artifact =
-            policies::parse_artifact(std::mem::take(&mut artifact.file)).map_err(|e| e.message)?;
+        let file = std::mem::take(&mut artifact.file);
+        *artifact = policies::parse_artifact(file).map_err(|e| e.message)?;
     }
-    match shared
-        .call(Request::ChangePolicy {
-            change,
-            reason: reason.to_owned(),
-            user: String::new(),
-        })
-        .await
-    {
+    let request = Request::ChangePolicy {
+        change,
+        reason: reason.to_owned(),
+        user: String::new(),
+    };
+    match shared.call(request).await {
         Ok(Response::Error(error)) | Err(error) => Err(error.message),
         Ok(_) => Ok(()),
     }
@@ -173,14 +173,12 @@ mod tests {
 
     #[test]
     fn training_runs_once_a_day_across_daylight_saving_changes() {
-        let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("a rule");
-        let mut now = jiff::civil::date(2026, 1, 1)
-            .at(12, 0, 0, 0)
-            .to_zoned_datetime(zone)
-            .expect("a time");
+        let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let noon = jiff::civil::date(2026, 1, 1).at(12, 0, 0, 0);
+        let mut now = noon.to_zoned_datetime(zone).unwrap();
         for _ in 0..365 {
-            let due = next_run(&now, jiff::civil::time(2, 30, 0, 0)).expect("there is another day");
-            assert_eq!(due.date(), now.date().tomorrow().expect("a day"));
+            let due = next_run(&now, jiff::civil::time(2, 30, 0, 0)).unwrap();
+            assert_eq!(due.date(), now.date().tomorrow().unwrap());
             now = due;
         }
     }

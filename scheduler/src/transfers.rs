@@ -41,6 +41,10 @@ struct ItemTransfer {
     from: Option<String>,
 }
 
+fn is_named_by_hash(item: &v1::StoredItem) -> bool {
+    matches!(item.name.split_once(':'), Some((_, hash)) if hash == item.sha256)
+}
+
 impl TransferTracker {
     fn lock(&self) -> MutexGuard<'_, TransferTable> {
         // Every change is complete in itself, so a poisoned lock still guards a usable table.
@@ -62,34 +66,29 @@ impl TransferTracker {
             .map(|item| (item.name.clone(), item))
             .collect();
         let mut table = self.lock();
+        // A transfer is complete once its receiver has the item.
         table
             .transfers
             .retain(|(name, _), transfer| transfer.to != node || !items.contains_key(name));
-        let address = stored.address;
-        items.retain(|name, item| {
-            !address.is_empty()
-                && (!is_personal
-                    || name
-                        .split_once(':')
-                        .is_some_and(|(_, hash)| hash == item.sha256))
-        });
-        table.nodes.insert(
-            node.to_owned(),
-            NodeCache {
-                session,
-                address,
-                items,
-            },
-        );
+
+        if stored.address.is_empty() {
+            items.clear();
+        } else if is_personal {
+            items.retain(|_, item| is_named_by_hash(item));
+        }
+        let cache = NodeCache {
+            session,
+            address: stored.address,
+            items,
+        };
+        table.nodes.insert(node.to_owned(), cache);
         self.changed.notify_waiters();
     }
 
     pub(crate) fn on_disconnect(&self, node: &str, session: u64) {
         let mut table = self.lock();
-        if table
-            .nodes
-            .get(node)
-            .is_some_and(|cache| cache.session == session)
+        if let Some(cache) = table.nodes.get(node)
+            && cache.session == session
         {
             table.nodes.remove(node);
             self.changed.notify_waiters();
@@ -103,41 +102,40 @@ impl TransferTracker {
         request: &v1::LocateRequest,
     ) -> Option<v1::LocateResponse> {
         let mut table = self.lock();
-        let mut active: BTreeMap<Option<&String>, usize> = BTreeMap::new();
-        let transfers = table
-            .transfers
-            .range((request.name.clone(), 0)..=(request.name.clone(), u64::MAX));
+        let key = |id: u64| (request.name.clone(), id);
+        let mut sending: BTreeMap<&String, usize> = BTreeMap::new();
+        let mut is_origin_busy = false;
+        let transfers = table.transfers.range(key(0)..=key(u64::MAX));
         for (_, transfer) in transfers.filter(|(_, transfer)| transfer.to != request.node) {
-            *active.entry(transfer.from.as_ref()).or_default() += 1;
+            match &transfer.from {
+                Some(node) => *sending.entry(node).or_default() += 1,
+                None => is_origin_busy = true,
+            }
         }
-        let others = table
+
+        let load = |node: &String| sending.get(node).copied().unwrap_or(0);
+        let least_loaded = table
             .nodes
             .iter()
-            .filter(|(node, _)| **node != request.node && !request.not_from.contains(node));
-        let holders = others.filter_map(|(node, cache)| {
-            Some((
-                active.get(&Some(node)).copied().unwrap_or(0),
-                node,
-                cache,
-                cache.items.get(&request.name)?,
-            ))
-        });
-        let holder = match holders.min_by_key(|(sending, ..)| *sending) {
-            Some((FAN_OUT.., ..)) => return None,
-            None if active.contains_key(&None) => return None,
-            best => best.map(|(_, node, cache, item)| v1::ItemHolder {
+            .filter(|(node, _)| **node != request.node && !request.not_from.contains(node))
+            .filter(|(_, cache)| cache.items.contains_key(&request.name))
+            .min_by_key(|(node, _)| load(node));
+        let holder = match least_loaded {
+            Some((node, _)) if load(node) >= FAN_OUT => return None,
+            Some((node, cache)) => Some(v1::ItemHolder {
                 node: node.clone(),
                 address: cache.address.clone(),
-                item: Some(item.clone()),
+                item: cache.items.get(&request.name).cloned(),
             }),
+            None if is_origin_busy => return None,
+            None => None,
         };
+
         let transfer = ItemTransfer {
             to: request.node.clone(),
             from: holder.as_ref().map(|holder| holder.node.clone()),
         };
-        table
-            .transfers
-            .insert((request.name.clone(), transfer_id), transfer);
+        table.transfers.insert(key(transfer_id), transfer);
         Some(v1::LocateResponse { holder })
     }
 
@@ -161,13 +159,11 @@ mod tests {
                 name: "sif:x".into(),
                 not_from: Vec::new(),
             };
-            tracker
-                .begin(node, &request)
-                .map_or("wait".into(), |response| {
-                    response
-                        .holder
-                        .map_or("origin".into(), |holder| holder.node)
-                })
+            match tracker.begin(node, &request).map(|located| located.holder) {
+                Some(Some(holder)) => holder.node,
+                Some(None) => "origin".to_owned(),
+                None => "wait".to_owned(),
+            }
         };
         let report_cached = |node: &str, is_personal| {
             let items = vec![v1::StoredItem {
@@ -175,16 +171,12 @@ mod tests {
                 sha256: "y".into(),
                 bytes: 1,
             }];
-            tracker.on_stored(
-                node,
-                1,
-                v1::Stored {
-                    address: "a:1".into(),
-                    items,
-                    datasets: Vec::new(),
-                },
-                is_personal,
-            );
+            let stored = v1::Stored {
+                address: "a:1".into(),
+                items,
+                datasets: Vec::new(),
+            };
+            tracker.on_stored(node, 1, stored, is_personal);
         };
         report_cached("of-a-user", true);
         assert_eq!([locate(1), locate(2)], ["origin", "wait"]);

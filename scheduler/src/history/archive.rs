@@ -86,34 +86,26 @@ impl HistoryArchive {
             })
     }
 
+    /// Returns up to `limit` matching jobs with sequence numbers below `before`, newest first.
     pub(super) fn list(&self, filter: &JobFilter, before: u64, limit: u32) -> Vec<FinishedJob> {
         let row_filter = RowFilter::new(filter);
         let limit = limit as usize;
         let mut jobs = Vec::new();
-        let mut next = before
-            .saturating_sub(1)
-            .min(self.store.last_seq().unwrap_or(0));
+        let last_seq = self.store.last_seq().unwrap_or(0);
+        let mut next = before.saturating_sub(1).min(last_seq);
         let purged = self.store.purged_through();
         while next > purged
             && let candidates @ [.., last] = &self.index.candidates(&row_filter, next)[..]
         {
             for nearby in candidates.chunk_by(|newer, older| newer - older <= MAX_ROW_GAP) {
-                let first = nearby[nearby.len() - 1];
-                let rows = self.index.rows(first, nearby[0]);
-                let may_match = |seq: &u64| {
-                    rows[(seq - first) as usize].is_none_or(|row| row_filter.may_match(&row))
-                };
-                let seqs: Vec<_> = nearby.iter().copied().filter(may_match).collect();
-                for run in seqs
-                    .chunk_by(|newer, older| newer - older == 1)
-                    .flat_map(|run| run.chunks(DECODE_BATCH))
-                {
-                    let found = self.read_range(run[run.len() - 1], run[0]).into_iter();
-                    jobs.extend(
-                        found
-                            .filter(|job| query::matches_finished(filter, job))
-                            .take(limit - jobs.len()),
-                    );
+                let seqs = self.filter_by_rows(nearby, &row_filter);
+                let runs = seqs.chunk_by(|newer, older| newer - older == 1);
+                for batch in runs.flat_map(|run| run.chunks(DECODE_BATCH)) {
+                    let found = self.read_range(batch[batch.len() - 1], batch[0]);
+                    let matching = found
+                        .into_iter()
+                        .filter(|job| query::matches_finished(filter, job));
+                    jobs.extend(matching.take(limit - jobs.len()));
                     if jobs.len() == limit {
                         return jobs;
                     }
@@ -124,6 +116,15 @@ impl HistoryArchive {
         jobs
     }
 
+    /// Drops the sequence numbers that their index rows rule out. `seqs` is descending and not empty.
+    fn filter_by_rows(&self, seqs: &[u64], filter: &RowFilter<'_>) -> Vec<u64> {
+        let oldest = seqs[seqs.len() - 1];
+        let rows = self.index.rows(oldest, seqs[0]);
+        let may_match =
+            |seq: &u64| rows[(seq - oldest) as usize].is_none_or(|row| filter.may_match(&row));
+        seqs.iter().copied().filter(may_match).collect()
+    }
+
     /// Returns the jobs with sequence numbers `oldest..=newest`, newest first.
     fn read_range(&self, oldest: u64, newest: u64) -> Vec<FinishedJob> {
         let count = usize::try_from(newest - oldest + 1).unwrap_or(usize::MAX);
@@ -132,7 +133,7 @@ impl HistoryArchive {
             let read_one = |seq| {
                 self.scan(seq, 1, true)
                     .pop()
-                    .filter(|record| record.0 == seq)
+                    .filter(|(found, ..)| *found == seq)
             };
             (oldest..=newest).rev().filter_map(read_one).collect()
         });

@@ -24,6 +24,8 @@ pub(super) const BLOCK_ROWS: u64 = 1_024;
 /// Queue hash of a job that lists several queues.
 const ANY_QUEUE: u32 = 0;
 const NAME_PREFIX_BYTES: usize = 16;
+/// A posting list stores this many low bits of a sequence number. The high bits are part of its key.
+const LOW_BITS: u32 = u16::BITS;
 
 /// The filterable fields of a record. User and queue are hashed, and the name is truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +52,7 @@ enum PostingKey {
 struct PostingLists {
     /// Records up to this sequence number may not be loaded yet.
     unloaded_through: u64,
-    /// The low 16 bits of sequence numbers, ascending, by their high bits.
+    /// The low bits of sequence numbers, ascending, by their high bits.
     lists: BTreeMap<(PostingKey, u64), VecDeque<u16>>,
     /// The latest end time in each block. End times are out of order where the cluster's time was set back.
     ended_s: BTreeMap<u64, u32>,
@@ -58,16 +60,30 @@ struct PostingLists {
 
 impl PostingLists {
     fn add(&mut self, seq: u64, row: &IndexRow) {
-        let parent = (row.parent != 0).then_some(PostingKey::Parent(row.parent));
-        for key in parent.into_iter().chain([PostingKey::User(row.user)]) {
-            let list = self.lists.entry((key, seq >> 16)).or_default();
-            let low = seq as u16;
-            if let Err(position) = list.binary_search(&low) {
-                list.insert(position, low);
-            }
+        if row.parent != 0 {
+            self.insert(PostingKey::Parent(row.parent), seq);
         }
+        self.insert(PostingKey::User(row.user), seq);
         let latest = self.ended_s.entry(seq / BLOCK_ROWS).or_default();
         *latest = row.ended_s.max(*latest);
+    }
+
+    fn insert(&mut self, key: PostingKey, seq: u64) {
+        let list = self.lists.entry((key, seq >> LOW_BITS)).or_default();
+        let low = seq as u16;
+        if let Err(position) = list.binary_search(&low) {
+            list.insert(position, low);
+        }
+    }
+
+    /// The sequence numbers under `key`, from `newest` down.
+    fn descending(&self, key: PostingKey, newest: u64) -> impl Iterator<Item = u64> {
+        let lists = self.lists.range((key, 0)..=(key, newest >> LOW_BITS));
+        lists.rev().flat_map(move |(&(_, high), list)| {
+            let seq = move |low: &u16| (high << LOW_BITS) | u64::from(*low);
+            let end = list.partition_point(|low| seq(low) <= newest);
+            list.range(..end).rev().map(seq)
+        })
     }
 }
 
@@ -88,7 +104,7 @@ pub(crate) struct RowFilter<'a> {
     /// A bit for each state.
     states: u16,
     /// Whether to match only jobs with a parent, or only those without. `None` matches both.
-    elements: Option<bool>,
+    has_parent: Option<bool>,
     parent: Option<u32>,
     since_s: u32,
 }
@@ -99,8 +115,8 @@ impl HistoryIndex {
         let _ = std::fs::remove_file(data_dir.join("history.index"));
         let path = &data_dir.join("history.rows");
         let mut options = File::options();
-        let file = options.read(true).write(true).create(true).truncate(false);
-        let file = file.open(path).inspect_err(|error| {
+        options.read(true).write(true).create(true).truncate(false);
+        let file = options.open(path).inspect_err(|error| {
             warn!(%error, file = %path.display(), "there is no index of finished jobs: filtered listings are slow");
         });
         Self {
@@ -137,33 +153,22 @@ impl HistoryIndex {
     /// Returns the next sequence numbers that a search must check, from `newest` down. Empty when there are no more.
     pub(super) fn candidates(&self, filter: &RowFilter<'_>, newest: u64) -> Vec<u64> {
         let postings = self.postings();
-        let block = postings
+        // Skip the leading blocks in which every job ended too early.
+        let oldest = postings
             .ended_s
             .iter()
-            .find(|(_, ended_s)| **ended_s >= filter.since_s);
-        let oldest = block
+            .find(|(_, ended_s)| **ended_s >= filter.since_s)
             .map_or(u64::MAX, |(block, _)| block * BLOCK_ROWS)
             .max(postings.unloaded_through + 1);
-        let loaded: Box<dyn Iterator<Item = u64>> = match filter
-            .parent
-            .map(PostingKey::Parent)
-            .or(filter.user.map(PostingKey::User))
-        {
-            Some(key) => {
-                let lists = postings.lists.range((key, 0)..=(key, newest >> 16));
-                Box::new(lists.rev().flat_map(|((_, high), list)| {
-                    let seq = move |low: &u16| high << 16 | u64::from(*low);
-                    list.range(..list.partition_point(|low| seq(low) <= newest))
-                        .rev()
-                        .map(seq)
-                }))
-            }
-            None => Box::new((1..=newest).rev()),
+        let loaded: Box<dyn Iterator<Item = u64>> = match (filter.parent, filter.user) {
+            (Some(parent), _) => Box::new(postings.descending(PostingKey::Parent(parent), newest)),
+            (None, Some(user)) => Box::new(postings.descending(PostingKey::User(user), newest)),
+            (None, None) => Box::new((1..=newest).rev()),
         };
-        let rest = (1..=postings.unloaded_through.min(newest)).rev();
+        let unloaded = (1..=postings.unloaded_through.min(newest)).rev();
         loaded
             .take_while(|seq| *seq >= oldest)
-            .chain(rest)
+            .chain(unloaded)
             .take(BLOCK_ROWS as usize)
             .collect()
     }
@@ -179,12 +184,15 @@ impl HistoryIndex {
             postings.add(*seq, row);
         }
         drop(postings);
+
         let Some(file) = &self.file else { return };
         rows.sort_unstable_by_key(|(seq, _)| *seq);
-        for run in rows.chunk_by(|previous, next| next.0 - previous.0 == 1) {
+        for run in rows.chunk_by(|(previous, _), (next, _)| next - previous == 1) {
             let bytes: Vec<_> = run.iter().flat_map(|(seq, row)| row.encode(*seq)).collect();
-            let written = row_offset(run[0].0).map(|offset| file.write_all_at(&bytes, offset));
-            if let Some(Err(error)) = written {
+            let (first_seq, _) = run[0];
+            if let Some(offset) = row_offset(first_seq)
+                && let Err(error) = file.write_all_at(&bytes, offset)
+            {
                 warn!(%error, "the index of finished jobs cannot be written: filtered listings are slow");
                 return;
             }
@@ -194,7 +202,9 @@ impl HistoryIndex {
     /// Drops the entries of purged records, up to `seq`.
     pub(super) fn forget_through(&self, seq: u64) {
         let mut postings = self.postings();
-        postings.lists.retain(|(_, high), _| *high >= seq >> 16);
+        postings
+            .lists
+            .retain(|(_, high), _| *high >= seq >> LOW_BITS);
         postings
             .ended_s
             .retain(|block, _| *block >= seq / BLOCK_ROWS);
@@ -293,7 +303,7 @@ impl<'a> RowFilter<'a> {
         let mask = |states: &[JobState]| {
             states
                 .iter()
-                .fold(0, |bits, state| bits | 1 << state_code(*state))
+                .fold(0, |bits, state| bits | (1 << state_code(*state)))
         };
         Self {
             user: filter.user.as_ref().map(|user| hash(user.as_bytes())),
@@ -304,7 +314,11 @@ impl<'a> RowFilter<'a> {
                 [] => u16::MAX,
                 states => mask(states),
             },
-            elements: Some(filter.array.is_some()).filter(|only| *only || !filter.elements),
+            has_parent: match filter.array {
+                Some(_) => Some(true),
+                None if filter.elements => None,
+                None => Some(false),
+            },
             parent: filter.array.map(parent_hash),
             since_s: seconds(filter.ended_since_ms),
         }
@@ -316,11 +330,11 @@ impl<'a> RowFilter<'a> {
             |expected: Option<u32>, hash: u32| expected.is_none_or(|expected| expected == hash);
         let name_matches = self.name.is_none_or(|prefix| {
             let stored = &prefix[..prefix.len().min(NAME_PREFIX_BYTES)];
-            row.name.starts_with(stored) && prefix.len().min(255) <= row.name_len.into()
+            row.name.starts_with(stored) && prefix.len().min(u8::MAX.into()) <= row.name_len.into()
         });
         self.states & (1 << row.state) != 0
             && self
-                .elements
+                .has_parent
                 .is_none_or(|expected| expected == (row.parent != 0))
             && row.ended_s >= self.since_s
             && accepts(self.user, row.user)

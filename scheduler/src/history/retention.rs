@@ -45,19 +45,21 @@ impl HistoryRetention {
     ///
     /// Ages count from the newest record, not from the clock: a wrong clock then deletes nothing.
     pub(super) fn purge(&self, archive: &HistoryArchive) -> anyhow::Result<usize> {
-        let newest = archive.store.scan(u64::MAX, 1, true)?.pop();
-        let (Some(keep), Some(newest)) = (self.keep, newest.and_then(|(.., data)| decode(&data)))
-        else {
+        let last_record = archive.store.scan(u64::MAX, 1, true)?.pop();
+        let newest = last_record.and_then(|(.., data)| decode(&data));
+        let (Some(keep), Some(newest)) = (self.keep, newest) else {
             return Ok(0);
         };
         let now_ms = newest.ended_ms.min(berth_tls::now_ms());
         let cutoff_ms = now_ms.saturating_sub(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
+
         let records = archive.store.scan(0, PURGE_BATCH, false)?;
         let jobs = records.iter().map_while(|(.., data)| decode(data));
         let expired: Vec<_> = jobs.take_while(|job| job.ended_ms < cutoff_ms).collect();
         let Some(last) = expired.last() else {
             return Ok(0);
         };
+
         if let Some(dir) = &self.export {
             export(dir, &expired).with_context(|| format!("cannot export to {}", dir.display()))?;
         }
@@ -87,8 +89,8 @@ fn export(dir: &Path, jobs: &[FinishedJob]) -> std::io::Result<()> {
         ended.unwrap_or_default().strftime("%Y-%m").to_string()
     };
     std::fs::create_dir_all(dir)?;
-    for jobs in jobs.chunk_by(|previous, next| month(previous) == month(next)) {
-        let path = dir.join(format!("jobs-{}.jsonl", month(&jobs[0])));
+    for same_month in jobs.chunk_by(|previous, next| month(previous) == month(next)) {
+        let path = dir.join(format!("jobs-{}.jsonl", month(&same_month[0])));
         // The file is private because it contains the jobs' environments.
         let mut file = File::options()
             .create(true)
@@ -96,11 +98,12 @@ fn export(dir: &Path, jobs: &[FinishedJob]) -> std::io::Result<()> {
             .mode(0o600)
             .open(path)?;
         let line = |job| format!("{}\n", berth_job::json::full(&query::finished_view(job)));
-        let length = file.metadata()?.len();
-        let written = file.write_all(String::from_iter(jobs.iter().map(line)).as_bytes());
+        let old_len = file.metadata()?.len();
+        let text: String = same_month.iter().map(line).collect();
+        let written = file.write_all(text.as_bytes());
         if let Err(error) = written.and_then(|()| file.sync_all()) {
             // A partial line would corrupt the next one.
-            file.set_len(length)?;
+            file.set_len(old_len)?;
             return Err(error);
         }
     }

@@ -2,6 +2,7 @@
 
 use berth_api::{MasterView, Request, Response, StatusView};
 use berth_planner::policy::POOL_LABEL;
+use berth_replica::ReadCost;
 use berth_types::{
     ApiError, GoodputLedger, GoodputReport, NO_LIMIT, NodeState, NodeView, PolicyView, QueueView,
     Team, TeamView, TimeClass,
@@ -44,6 +45,7 @@ pub(super) async fn render(
         return Err(unexpected_response());
     };
     let teams = read_teams(shared, &status).await?;
+
     let encode = move || {
         let registry = &mut registry;
         register_status(registry, &status);
@@ -55,10 +57,7 @@ pub(super) async fn render(
         register_policy(registry, &policy);
         super::encode_registry(registry)
     };
-    shared
-        .readers
-        .run(berth_replica::ReadCost::Large, encode)
-        .await?
+    shared.readers.run(ReadCost::Large, encode).await?
 }
 
 fn from_milli(milli: u64) -> f64 {
@@ -75,33 +74,23 @@ fn register_status(registry: &mut Registry, status: &StatusView) {
     let (used, usable) = status.milligpu;
     gauge(registry, &table::GPUS_USED_MILLI, signed(used));
     gauge(registry, &table::GPUS_USABLE_MILLI, signed(usable));
-    counter(registry, &table::ROUNDS, status.rounds.0);
-    float_gauge(
-        registry,
-        &table::ROUND_SECONDS,
-        status.rounds.1 as f64 / 1e6,
-    );
+    let (rounds, last_round_us) = status.rounds;
+    counter(registry, &table::ROUNDS, rounds);
+    float_gauge(registry, &table::ROUND_SECONDS, last_round_us as f64 / 1e6);
     gauge(registry, &table::ALARM, i64::from(!status.alarm.is_empty()));
 }
 
 fn register_masters(registry: &mut Registry, status: &StatusView) {
-    let each_master = |value: fn(&StatusView, &MasterView) -> f64| {
-        let masters = status.masters.iter();
-        masters.map(move |master| {
-            let labels = vec![("master", master.id.to_string())];
-            (labels, value(status, master))
-        })
+    let mut series = |metric, value: &dyn Fn(&MasterView) -> f64| {
+        let sample = |master: &MasterView| (vec![("master", master.id.to_string())], value(master));
+        gauge_family(registry, metric, status.masters.iter().map(sample));
     };
-    gauge_family(
-        registry,
-        &table::MASTER_REACHABLE,
-        each_master(|_, master| f64::from(u8::from(master.reachable || master.leader))),
-    );
-    gauge_family(
-        registry,
-        &table::MASTER_ENTRIES_BEHIND,
-        each_master(|status, master| status.applied.saturating_sub(master.matched) as f64),
-    );
+    series(&table::MASTER_REACHABLE, &|master| {
+        f64::from(master.reachable || master.leader)
+    });
+    series(&table::MASTER_ENTRIES_BEHIND, &|master| {
+        status.applied.saturating_sub(master.matched) as f64
+    });
 }
 
 /// The node's state as `berth nodes` shows it.
@@ -124,92 +113,52 @@ pub(super) fn is_scaled_down(node: &NodeView) -> bool {
 }
 
 fn register_nodes(registry: &mut Registry, nodes: &[NodeView]) {
-    let mut counts = [
-        ("ready", 0),
-        ("quarantined", 0),
-        ("draining", 0),
-        ("lost", 0),
-    ];
     let nodes: Vec<&NodeView> = nodes.iter().filter(|node| !is_scaled_down(node)).collect();
-    for node in &nodes {
-        let count = counts
-            .iter_mut()
-            .find(|(name, _)| *name == state_label(node));
-        count.into_iter().for_each(|(_, count)| *count += 1);
-    }
-    let counts = counts.map(|(state, count)| (vec![("state", state.to_owned())], f64::from(count)));
+    let counts = ["ready", "quarantined", "draining", "lost"].map(|state| {
+        let in_state = nodes.iter().filter(|node| state_label(node) == state);
+        (vec![("state", state.to_owned())], in_state.count() as f64)
+    });
     gauge_family(registry, &table::NODES, counts);
+
     let name = |node: &NodeView| ("node", node.spec.name.clone());
-    gauge_family(
-        registry,
-        &table::NODE_STATE,
-        nodes.iter().map(|node| {
-            (
-                vec![name(node), ("state", state_label(node).to_owned())],
-                1.0,
-            )
-        }),
-    );
-    gauge_family(
-        registry,
-        &table::NODE_GPUS,
-        nodes
-            .iter()
-            .map(|node| (vec![name(node)], node.spec.gpus.len() as f64)),
-    );
-    gauge_family(
-        registry,
-        &table::NODE_GPUS_USED,
-        nodes.iter().map(|node| {
-            let used = node.used_milligpu.iter().map(|milli| u64::from(*milli));
-            (vec![name(node)], from_milli(used.sum()))
-        }),
-    );
-    gauge_family(
-        registry,
-        &table::NODE_GPUS_OUT_OF_SERVICE,
-        nodes.iter().map(|node| {
-            let is_unusable =
-                |h: &&berth_types::HealthView| h.gpu.is_some() && !h.stage.is_usable();
-            (
-                vec![name(node)],
-                node.health.iter().filter(is_unusable).count() as f64,
-            )
-        }),
-    );
+    let states = nodes.iter().map(|node| {
+        let labels = vec![name(node), ("state", state_label(node).to_owned())];
+        (labels, 1.0)
+    });
+    gauge_family(registry, &table::NODE_STATE, states);
+
+    let mut series = |metric, value: fn(&NodeView) -> f64| {
+        let samples = nodes.iter().map(|node| (vec![name(node)], value(node)));
+        gauge_family(registry, metric, samples);
+    };
+    series(&table::NODE_GPUS, |node| node.spec.gpus.len() as f64);
+    series(&table::NODE_GPUS_USED, |node| {
+        from_milli(node.used_milligpu.iter().copied().map(u64::from).sum())
+    });
+    series(&table::NODE_GPUS_OUT_OF_SERVICE, |node| {
+        let gpus = node.health.iter().filter(|health| health.gpu.is_some());
+        gpus.filter(|health| !health.stage.is_usable()).count() as f64
+    });
 }
 
 fn register_queues(registry: &mut Registry, queues: &[QueueView]) {
-    let labels = |queue: &QueueView| vec![("queue", queue.name.clone())];
-    gauge_family(
-        registry,
-        &table::QUEUE_JOBS_WAITING,
-        queues
-            .iter()
-            .map(|queue| (labels(queue), queue.pending as f64)),
-    );
-    gauge_family(
-        registry,
-        &table::QUEUE_GPUS_USED,
-        queues
-            .iter()
-            .map(|queue| (labels(queue), from_milli(queue.used_milligpu))),
-    );
-    gauge_family(
-        registry,
-        &table::QUEUE_GPUS_QUOTA,
-        queues
-            .iter()
-            .map(|queue| (labels(queue), from_milli(queue.quota.quota_milligpu))),
-    );
-    let limited = queues
-        .iter()
-        .filter(|queue| queue.quota.limit_milligpu != NO_LIMIT);
-    gauge_family(
-        registry,
-        &table::QUEUE_GPUS_LIMIT,
-        limited.map(|queue| (labels(queue), from_milli(queue.quota.limit_milligpu))),
-    );
+    let mut series = |metric, value: fn(&QueueView) -> Option<f64>| {
+        let sample = |queue: &QueueView| Some((vec![("queue", queue.name.clone())], value(queue)?));
+        gauge_family(registry, metric, queues.iter().filter_map(sample));
+    };
+    series(&table::QUEUE_JOBS_WAITING, |queue| {
+        Some(queue.pending as f64)
+    });
+    series(&table::QUEUE_GPUS_USED, |queue| {
+        Some(from_milli(queue.used_milligpu))
+    });
+    series(&table::QUEUE_GPUS_QUOTA, |queue| {
+        Some(from_milli(queue.quota.quota_milligpu))
+    });
+    series(&table::QUEUE_GPUS_LIMIT, |queue| {
+        let limit = queue.quota.limit_milligpu;
+        (limit != NO_LIMIT).then(|| from_milli(limit))
+    });
 }
 
 async fn read_teams(
@@ -244,9 +193,8 @@ fn register_teams(registry: &mut Registry, teams: &[(Team, TeamView)]) {
         Some(view.used.get("gpus").copied().map_or(0.0, from_milli))
     });
     series(&table::TEAM_GPUS_QUOTA, |team, _| {
-        Some(from_milli(
-            team.quota.values().copied().fold(0, u64::saturating_add),
-        ))
+        let total = team.quota.values().copied().fold(0, u64::saturating_add);
+        Some(from_milli(total))
     });
     series(&table::TEAM_GPUS_LIMIT, |team, _| {
         team.limits.total.get("gpus").copied().map(from_milli)
@@ -265,28 +213,26 @@ fn register_gpu_time(registry: &mut Registry, report: GoodputReport) {
     for row in rows.drain(rows.len().min(MAX_USER_SERIES)..) {
         others.add(&row.classes);
     }
-    let series = |queue: &str, user: &str, classes: &GoodputLedger| {
-        let labels = |class: TimeClass| {
-            vec![
-                ("queue", queue.to_owned()),
-                ("user", user.to_owned()),
-                ("class", class.as_str().to_owned()),
-            ]
-        };
-        let used = TimeClass::ALL
-            .into_iter()
-            .filter(|class| classes[*class] > 0);
-        // Convert milliGPU-milliseconds to GPU-seconds.
-        let used = used.map(|class| (labels(class), classes[class] as f64 / 1e6));
-        used.collect::<Vec<_>>()
+
+    let mut samples = Vec::new();
+    let mut add_samples = |queue: &str, user: &str, classes: &GoodputLedger| {
+        for class in TimeClass::ALL {
+            if classes[class] > 0 {
+                let labels = vec![
+                    ("queue", queue.to_owned()),
+                    ("user", user.to_owned()),
+                    ("class", class.as_str().to_owned()),
+                ];
+                // Convert milliGPU-milliseconds to GPU-seconds.
+                samples.push((labels, classes[class] as f64 / 1e6));
+            }
+        }
     };
-    let rows = rows.iter();
-    let samples = rows.flat_map(|row| series(&row.queue, &row.user, &row.classes));
-    gauge_family(
-        registry,
-        &table::GPU_TIME_SECONDS,
-        samples.chain(series("", "", &others)),
-    );
+    for row in &rows {
+        add_samples(&row.queue, &row.user, &row.classes);
+    }
+    add_samples("", "", &others);
+    gauge_family(registry, &table::GPU_TIME_SECONDS, samples);
 }
 
 fn register_policy(registry: &mut Registry, policy: &PolicyView) {
@@ -297,6 +243,7 @@ fn register_policy(registry: &mut Registry, policy: &PolicyView) {
         mode.get_or_create(&labels).set(i64::from(is_on));
     }
     register(registry, &table::POLICY_MODE, mode);
+
     let stats = &policy.tally;
     counter(registry, &table::POLICY_DECISIONS, stats.decisions);
     let fallbacks = Family::<Labels, Counter>::default();

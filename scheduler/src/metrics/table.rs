@@ -9,7 +9,11 @@ pub struct MetricDefinition {
 /// Declares a constant for each metric, and a list of them all.
 macro_rules! metrics {
     ($(#[$doc:meta])* $list:ident: $($id:ident = $name:literal [$($label:ident),*] $help:literal;)*) => {
-        $(pub(super) const $id: MetricDefinition = MetricDefinition { name: $name, labels: &[$(stringify!($label)),*], help: $help };)*
+        $(pub(super) const $id: MetricDefinition = MetricDefinition {
+            name: $name,
+            labels: &[$(stringify!($label)),*],
+            help: $help,
+        };)*
         $(#[$doc])*
         pub const $list: &[MetricDefinition] = &[$($id),*];
     };

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response as ApiResponse};
+use axum::response::{IntoResponse, Response as HttpResponse};
 use berth_api::{Request, Response};
-use berth_types::{ApiError, NodeView};
+use berth_types::ApiError;
 use serde::Serialize;
 
 use super::{MetricsSource, cluster, read, unavailable, unexpected_response};
@@ -20,11 +20,35 @@ struct TargetGroup {
     labels: BTreeMap<String, String>,
 }
 
+impl TargetGroup {
+    fn new(shared: &MasterContext, role: &str, address: &str) -> Self {
+        let scheme = match shared.acceptor {
+            Some(_) => "https",
+            None => "http",
+        };
+        let mut group = Self {
+            targets: [address.to_owned()],
+            labels: BTreeMap::new(),
+        };
+        // Labels that begin with two underscores are for `relabel_configs`, and are dropped after relabelling.
+        group.add_label("__scheme__", scheme);
+        group.add_label("__meta_berth_role", role);
+        group
+    }
+
+    /// Ignores an empty value.
+    fn add_label(&mut self, name: impl Into<String>, value: &str) {
+        if !value.is_empty() {
+            self.labels.insert(name.into(), value.to_owned());
+        }
+    }
+}
+
 pub(super) async fn list_targets(
     State(source): State<MetricsSource>,
     RawQuery(query): RawQuery,
-) -> ApiResponse {
-    let (masters, nodes) = match query.as_deref() {
+) -> HttpResponse {
+    let (wants_masters, wants_nodes) = match query.as_deref() {
         None | Some("") => (true, true),
         Some("role=master") => (true, false),
         Some("role=node") => (false, true),
@@ -35,77 +59,45 @@ pub(super) async fn list_targets(
     };
     let shared = &source.shared;
     let mut targets = Vec::new();
-    if masters {
-        targets.extend(master_targets(shared));
+    if wants_masters {
+        for (id, info) in shared.masters.borrow().iter() {
+            let mut group = TargetGroup::new(shared, "master", &info.address);
+            group.add_label("master", &id.to_string());
+            targets.push(group);
+        }
     }
-    if nodes {
+    if wants_nodes {
         match node_targets(shared).await {
             Ok(nodes) => targets.extend(nodes),
             Err(error) => return unavailable(&error),
         }
     }
-    let text = serde_json::to_string(&targets).expect("texts are JSON");
+    let text = serde_json::to_string(&targets).expect("strings always serialise to JSON");
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
-}
-
-fn target<'a>(
-    shared: &MasterContext,
-    role: &'a str,
-    address: String,
-    labels: impl IntoIterator<Item = (String, &'a str)>,
-) -> TargetGroup {
-    let scheme = match shared.acceptor {
-        Some(_) => "https",
-        None => "http",
-    };
-    // Labels that begin with two underscores are for `relabel_configs`, and are dropped after relabelling.
-    let builtin = [("__scheme__", scheme), ("__meta_berth_role", role)];
-    let builtin = builtin.map(|(name, value)| (name.to_owned(), value));
-    let labels = builtin.into_iter().chain(labels);
-    let non_empty = labels.filter(|(_, value)| !value.is_empty());
-    TargetGroup {
-        targets: [address],
-        labels: non_empty
-            .map(|(name, value)| (name, value.to_owned()))
-            .collect(),
-    }
-}
-
-fn master_targets(shared: &MasterContext) -> Vec<TargetGroup> {
-    let masters = shared.masters.borrow();
-    let masters = masters.iter().map(|(id, info)| {
-        let id = id.to_string();
-        let labels = [("master".to_owned(), id.as_str())];
-        target(shared, "master", info.address.clone(), labels)
-    });
-    masters.collect()
 }
 
 async fn node_targets(shared: &MasterContext) -> Result<Vec<TargetGroup>, ApiError> {
     let Response::Nodes(nodes) = read(shared, Request::ListNodes).await? else {
         return Err(unexpected_response());
     };
-    let serves_metrics =
-        |node: &&NodeView| !node.spec.metrics.is_empty() && !cluster::is_scaled_down(node);
-    let targets = nodes.iter().filter(serves_metrics).map(|node| {
+    let mut targets = Vec::new();
+    for node in &nodes {
         let spec = &node.spec;
-        let model = spec.gpus.first().map_or("", |gpu| gpu.model.as_str());
-        let builtin = [
-            ("node", &*spec.name),
-            ("rack", &*spec.rack),
-            ("gpu_model", model),
-        ];
-        let builtin = builtin.map(|(name, value)| (name.to_owned(), value));
-        let labels = spec.labels.iter();
-        let labels = labels.map(|(name, value)| (meta_label(name), value.as_str()));
-        target(
-            shared,
-            "node",
-            spec.metrics.clone(),
-            builtin.into_iter().chain(labels),
-        )
-    });
-    Ok(targets.collect())
+        if spec.metrics.is_empty() || cluster::is_scaled_down(node) {
+            continue;
+        }
+        let mut group = TargetGroup::new(shared, "node", &spec.metrics);
+        group.add_label("node", &spec.name);
+        group.add_label("rack", &spec.rack);
+        if let Some(gpu) = spec.gpus.first() {
+            group.add_label("gpu_model", &gpu.model);
+        }
+        for (name, value) in &spec.labels {
+            group.add_label(meta_label(name), value);
+        }
+        targets.push(group);
+    }
+    Ok(targets)
 }
 
 /// Converts a node label's name to a Prometheus meta label.

@@ -1,7 +1,9 @@
-//! The error line of a failed job. It is read from the node when a notification is sent, so the Raft log never contains a task's output.
+//! The error line of a failed job. It is read from the node when a notification is sent, so the Raft log never contains
+//! a task's output.
 
 use berth_api::error_line::{TAIL_BYTES, find_error_line, is_peer_failure, visible_lines};
 use berth_api::{Request, Response};
+use berth_job::summary::display_id;
 use berth_proto::v1::{LogStream, LogsRequest};
 use berth_types::{AttemptEnd, JobId};
 use futures_util::StreamExt;
@@ -17,36 +19,36 @@ pub(super) async fn error_line(shared: &MasterContext, job: JobId) -> Option<Str
         return None;
     };
     let attempt = view.past.last()?;
-    let AttemptEnd::Failed { rank, .. } = attempt.end else {
+    let AttemptEnd::Failed { rank: failed, .. } = attempt.end else {
         return None;
     };
     let describe = |rank: u32, line: &str| {
         let line = line.replace(char::is_control, " ");
-        format!(
-            "{}, rank {rank}: {}",
-            berth_job::summary::display_id(&view),
-            line.trim()
-        )
+        format!("{}, rank {rank}: {}", display_id(&view), line.trim())
     };
-    let others = (0..)
-        .take(attempt.nodes.len().min(MAX_RANKS))
-        .filter(|other| *other != rank.0);
-    let mut last_line = None;
+    let rank_count = attempt.nodes.len().min(MAX_RANKS) as u32;
+    let mut ranks = vec![failed.0];
+    ranks.extend((0..rank_count).filter(|rank| *rank != failed.0));
+
+    // If no line looks like an error, the last line of the first stream with any output stands in.
+    let mut fallback = None;
     let mut blames_peer = false;
-    for rank in [rank.0].into_iter().chain(others).collect::<Vec<_>>() {
+    for rank in ranks {
         for stream in [LogStream::Stderr, LogStream::Stdout] {
             let lines = tail(shared, job, rank, stream).await;
             if let Some(index) = find_error_line(&lines) {
                 return Some(describe(rank, &lines[index]));
             }
             blames_peer |= lines.iter().any(|line| is_peer_failure(line));
-            last_line = last_line.or_else(|| lines.last().map(|line| describe(rank, line)));
+            if fallback.is_none() {
+                fallback = lines.last().map(|line| describe(rank, line));
+            }
         }
         if !blames_peer {
             break;
         }
     }
-    last_line
+    fallback
 }
 
 async fn tail(shared: &MasterContext, job: JobId, rank: u32, stream: LogStream) -> Vec<String> {

@@ -1,4 +1,5 @@
-//! A minimal SMTP client that sends one mail to a relay (RFC 5321). The master's systemd unit denies the privileges that the sendmail of Exim and Postfix needs.
+//! A minimal SMTP client that sends one mail to a relay (RFC 5321). The master's systemd unit denies the privileges
+//! that the sendmail of Exim and Postfix needs.
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -12,20 +13,18 @@ const MAX_REPLY_BYTES: u64 = 64 << 10;
 pub(super) async fn send(
     relay: &str,
     host: &str,
-    (from, to): (&str, &str),
+    from: &str,
+    to: &str,
     text: &str,
 ) -> Result<(), DeliveryError> {
     if to.contains(|c: char| c.is_control() || "<> ".contains(c)) {
-        return Err(DeliveryError::Permanent(
-            "the address is not valid".to_owned(),
-        ));
+        return Err(DeliveryError::Permanent("the address is not valid".into()));
     }
     let io_error = |error: std::io::Error| transient(format!("{relay}: {error}"));
-    let (replies, mut out) = TcpStream::connect(relay)
-        .await
-        .map_err(io_error)?
-        .into_split();
-    let mut replies = BufReader::new(replies.take(MAX_REPLY_BYTES)).lines();
+    let stream = TcpStream::connect(relay).await.map_err(io_error)?;
+    let (reader, mut writer) = stream.into_split();
+    let mut replies = BufReader::new(reader.take(MAX_REPLY_BYTES)).lines();
+
     // The empty first command waits for the relay's greeting.
     let commands = [
         String::new(),
@@ -36,10 +35,14 @@ pub(super) async fn send(
         dot_stuff(text),
     ];
     for command in commands {
-        out.write_all(command.as_bytes()).await.map_err(io_error)?;
+        writer
+            .write_all(command.as_bytes())
+            .await
+            .map_err(io_error)?;
         let reply = loop {
             let line = replies.next_line().await.map_err(io_error)?;
             let line = line.ok_or_else(|| transient(format!("{relay} closed the connection")))?;
+            // A hyphen after the three-digit code means that the reply continues.
             if line.as_bytes().get(3) != Some(&b'-') {
                 break line;
             }
@@ -51,21 +54,21 @@ pub(super) async fn send(
         }
     }
     // The relay has accepted the mail, so errors no longer matter.
-    let _ = out.write_all(b"QUIT\r\n").await;
+    let _ = writer.write_all(b"QUIT\r\n").await;
     Ok(())
 }
 
 /// Encodes `text` for the DATA command, so that no line of it can end the mail and inject commands.
 fn dot_stuff(text: &str) -> String {
-    let lines = text.lines().flat_map(|line| line.split('\r'));
-    let lines = lines.map(|line| {
+    let mut data = String::new();
+    for line in text.lines().flat_map(|line| line.split('\r')) {
         if line.starts_with('.') {
-            format!(".{line}\r\n")
-        } else {
-            format!("{line}\r\n")
+            data.push('.');
         }
-    });
-    String::from_iter(lines) + ".\r\n"
+        data.push_str(line);
+        data.push_str("\r\n");
+    }
+    data + ".\r\n"
 }
 
 #[cfg(test)]
@@ -82,13 +85,13 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let relay = async {
-            let mut stream = listener.accept().await.unwrap().0;
+            let (mut stream, _) = listener.accept().await.unwrap();
             let mut received = String::new();
             stream.write_all(replies.as_bytes()).await.unwrap();
             stream.read_to_string(&mut received).await.unwrap();
             received
         };
-        tokio::join!(relay, send(&address, "m1", ("b@m1", "ada@x"), text))
+        tokio::join!(relay, send(&address, "m1", "b@m1", "ada@x", text))
     }
 
     #[tokio::test]
@@ -109,6 +112,6 @@ mod tests {
             matches!(sent, Err(DeliveryError::Permanent(reason)) if reason.contains("no such user"))
         );
         let (_, sent) = send_to_mock("421 busy\r\n", "").await;
-        assert!(sent.is_err() && !matches!(sent, Err(DeliveryError::Permanent(_))));
+        assert!(matches!(sent, Err(DeliveryError::Transient(..))));
     }
 }

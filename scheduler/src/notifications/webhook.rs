@@ -18,20 +18,18 @@ use super::{DeliveryError, OutgoingNotification, transient};
 fn payload(notification: &OutgoingNotification<'_>, host: &str) -> Value {
     let message = notification.message;
     // Zero-width spaces keep a job's name from forming mentions or links.
-    let escaped = message
+    let text = message
         .text
         .replace('@', "@\u{200b}")
         .replace("](", "]\u{200b}(");
-    let escaped = format!(
-        "{escaped} {}",
-        notification.link.as_deref().unwrap_or_default()
-    );
-    let escaped = escaped.trim_end();
-    let host_ends_with = |domains: &[&str]| domains.iter().any(|domain| host.ends_with(domain));
-    if host_ends_with(&["chat.googleapis.com"]) {
+    let link = notification.link.as_deref().unwrap_or_default();
+    let with_link = format!("{text} {link}");
+    let escaped = with_link.trim_end();
+    if host.ends_with("chat.googleapis.com") {
         return json!({ "text": escaped.replace('<', "<\u{200b}") });
     }
-    if host_ends_with(&[".logic.azure.com", ".powerplatform.com"]) {
+    let is_teams = host.ends_with(".logic.azure.com") || host.ends_with(".powerplatform.com");
+    if is_teams {
         let block = json!({ "type": "TextBlock", "text": escaped, "wrap": true });
         let card = json!({ "type": "AdaptiveCard", "version": "1.2", "body": [block] });
         let kind = "application/vnd.microsoft.card.adaptive";
@@ -78,7 +76,7 @@ pub(super) async fn send(
     let uri: Uri = notification.message.to.parse().map_err(|_| invalid_url())?;
     let authority = uri.authority().ok_or_else(invalid_url)?;
     let host = authority.host().trim_matches(['[', ']']);
-    let is_tls = uri.scheme_str() == Some("https");
+
     let body = payload(notification, host).to_string();
     let now_s = berth_tls::now_ms() / 1_000;
     let mut request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
@@ -88,37 +86,35 @@ pub(super) async fn send(
         .header("webhook-id", &notification.id)
         .header("webhook-timestamp", now_s);
     if let Some(key) = key {
-        request = request.header(
-            "webhook-signature",
-            key.sign(&notification.id, now_s, &body),
-        );
+        let signature = key.sign(&notification.id, now_s, &body);
+        request = request.header("webhook-signature", signature);
     }
     let request = request.body(body).map_err(|_| invalid_url())?;
-    let port = authority
-        .port_u16()
-        .unwrap_or(if is_tls { 443 } else { 80 });
+
+    let is_tls = uri.scheme_str() == Some("https");
+    let default_port = if is_tls { 443 } else { 80 };
+    let port = authority.port_u16().unwrap_or(default_port);
     let stream = TcpStream::connect((host, port)).await.map_err(transient)?;
     let response = if is_tls {
-        post(
-            connect_public(stream, host, authorities)
-                .await
-                .map_err(transient)?,
-            request,
-        )
-        .await
+        let secured = connect_public(stream, host, authorities).await;
+        post(secured.map_err(transient)?, request).await
     } else {
         post(stream, request).await
     };
-    let response = response.map_err(transient)?;
+    check_status(&response.map_err(transient)?)
+}
+
+fn check_status(response: &Response<()>) -> Result<(), DeliveryError> {
     let reason = format!("answered with {}", response.status());
-    let retry_after = response.headers().get(header::RETRY_AFTER);
-    let retry_after = retry_after.and_then(|text| text.to_str().ok()?.parse().ok());
+    let retry_after = response
+        .headers()
+        .get(header::RETRY_AFTER)
+        .and_then(|text| text.to_str().ok()?.parse().ok())
+        .map_or(Duration::ZERO, Duration::from_secs);
     match response.status().as_u16() {
         200..300 => Ok(()),
-        408 | 425 | 429 | 500.. => Err(DeliveryError::Transient(
-            reason,
-            Duration::from_secs(retry_after.unwrap_or(0)),
-        )),
+        // Request Timeout, Too Early, Too Many Requests, and server errors.
+        408 | 425 | 429 | 500.. => Err(DeliveryError::Transient(reason, retry_after)),
         _ => Err(DeliveryError::Permanent(reason)),
     }
 }
@@ -142,19 +138,11 @@ mod tests {
         };
         let slack = payload(&notification, "hooks.slack.com");
         let text = slack["text"].as_str().unwrap();
-        assert!(
-            ["<", "@e", "]("]
-                .iter()
-                .all(|markup| !text.contains(markup)),
-            "{text}"
-        );
+        for markup in ["<", "@e", "]("] {
+            assert!(!text.contains(markup), "{text}");
+        }
         assert_eq!(slack["berth"]["text"], message.text);
-        assert_eq!(
-            payload(&notification, "chat.googleapis.com")
-                .as_object()
-                .unwrap()
-                .len(),
-            1
-        );
+        let google_chat = payload(&notification, "chat.googleapis.com");
+        assert_eq!(google_chat.as_object().unwrap().len(), 1);
     }
 }

@@ -38,20 +38,18 @@ mod tests {
     #[test]
     fn latest_valid_address_wins() {
         let mut addresses = AnnouncedAddresses::default();
-        assert!(addresses.record(MasterId(9), "127.0.0.1:7109".to_owned()));
-        assert!(!addresses.record(MasterId(9), "127.0.0.1:7109".to_owned()));
+        let peer = MasterId(9);
+        assert!(addresses.record(peer, "127.0.0.1:7109".to_owned()));
+        assert!(!addresses.record(peer, "127.0.0.1:7109".to_owned()));
         for invalid in [
             "", "nowhere", "host:", ":1", "a b:1", "a/b:1", "h:70000", "h:0",
         ] {
-            assert!(
-                !addresses.record(MasterId(9), invalid.to_owned()),
-                "{invalid}"
-            );
+            assert!(!addresses.record(peer, invalid.to_owned()), "{invalid}");
         }
-        assert!(!addresses.record(MasterId(9), format!("{}:1", "h".repeat(300))));
-        assert_eq!(addresses.address_of(MasterId(9)), Some("127.0.0.1:7109"));
-        assert!(addresses.record(MasterId(9), "[::1]:7110".to_owned()));
-        assert_eq!(addresses.address_of(MasterId(9)), Some("[::1]:7110"));
+        assert!(!addresses.record(peer, format!("{}:1", "h".repeat(300))));
+        assert_eq!(addresses.address_of(peer), Some("127.0.0.1:7109"));
+        assert!(addresses.record(peer, "[::1]:7110".to_owned()));
+        assert_eq!(addresses.address_of(peer), Some("[::1]:7110"));
     }
 
     #[test]

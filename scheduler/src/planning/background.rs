@@ -1,7 +1,7 @@
 //! Background passes: on a large cluster, this thread does the slow part of planning alongside the scheduling rounds.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
 use berth_planner::{
@@ -26,32 +26,13 @@ pub(super) struct BackgroundThread {
 }
 
 impl BackgroundThread {
-    pub(super) fn start(
-        mut background: BackgroundPlanner,
-        limits: PlanLimits,
-    ) -> std::io::Result<Self> {
+    pub(super) fn start(planner: BackgroundPlanner, limits: PlanLimits) -> std::io::Result<Self> {
         // Unbuffered, so that no snapshot goes stale in the queue.
         let (requests, incoming) = sync_channel(0);
         let (sender, finished) = channel();
         std::thread::Builder::new()
             .name("berth-review".into())
-            .spawn(move || {
-                // On Linux, this affects only the calling thread.
-                let _ = rustix::process::nice(NICENESS);
-                while let Ok(request) = incoming.recv_timeout(IDLE_TIMEOUT).or_else(|_| {
-                    background.reset();
-                    incoming.recv()
-                }) {
-                    let began = cpu_time();
-                    match catch_unwind(AssertUnwindSafe(|| background.run_pass(request, &limits))) {
-                        Ok(result) => _ = sender.send(result),
-                        Err(_) => error!("the policy panicked in a review"),
-                    }
-                    let cpu_used = cpu_time().saturating_sub(began);
-                    debug!(review_us = cpu_used.as_micros(), "reviewed");
-                    std::thread::sleep(MIN_PAUSE.max(cpu_used * PAUSE_FACTOR));
-                }
-            })?;
+            .spawn(move || run_passes(planner, &limits, &incoming, &sender))?;
         Ok(Self { requests, finished })
     }
 
@@ -65,6 +46,33 @@ impl BackgroundThread {
         } else if let Some(request) = planner.background_request(view) {
             let _ = self.requests.try_send(request);
         }
+    }
+}
+
+fn run_passes(
+    mut planner: BackgroundPlanner,
+    limits: &PlanLimits,
+    requests: &Receiver<BackgroundPassRequest>,
+    results: &Sender<BackgroundPassResult>,
+) {
+    // On Linux, this affects only the calling thread.
+    let _ = rustix::process::nice(NICENESS);
+    loop {
+        let mut received = requests.recv_timeout(IDLE_TIMEOUT).ok();
+        if received.is_none() {
+            planner.reset();
+            received = requests.recv().ok();
+        }
+        let Some(request) = received else { return };
+
+        let began = cpu_time();
+        match catch_unwind(AssertUnwindSafe(|| planner.run_pass(request, limits))) {
+            Ok(result) => _ = results.send(result),
+            Err(_) => error!("the policy panicked in a review"),
+        }
+        let cpu_used = cpu_time().saturating_sub(began);
+        debug!(review_us = cpu_used.as_micros(), "reviewed");
+        std::thread::sleep(MIN_PAUSE.max(cpu_used * PAUSE_FACTOR));
     }
 }
 

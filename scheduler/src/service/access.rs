@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use berth_tls::LeafCert;
-use berth_types::{AccessRole, ApiError, ErrorKind};
+use berth_types::{AccessRole, ApiError, CertIdentity, ErrorKind};
 
 /// The credentials that a method requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +28,9 @@ const SUBMITTER_AND_MASTER: AccessRule =
 const VIEWER: AccessRule = AccessRule::Roles(AccessRole::READERS);
 const BRIDGE: AccessRule = AccessRule::Roles(&[AccessRole::Admin, AccessRole::Bridge]);
 const MASTER: AccessRule = AccessRule::Roles(&[AccessRole::Master]);
+const NODE: AccessRule = AccessRule::Roles(&[AccessRole::Node]);
+const NODE_AND_MASTER: AccessRule = AccessRule::Roles(&[AccessRole::Node, AccessRole::Master]);
+const GATEWAY: AccessRule = AccessRule::Roles(&[AccessRole::Admin, AccessRole::Gateway]);
 
 /// The rule for each method, by gRPC path.
 pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
@@ -52,19 +55,10 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
     ("/berth.v1.Secrets/Reseal", ADMIN),
     ("/berth.v1.Supplies/MissingChunks", SUBMITTER_AND_MASTER),
     ("/berth.v1.Supplies/PutChunks", SUBMITTER_AND_MASTER),
-    (
-        "/berth.v1.Supplies/GetChunks",
-        AccessRule::Roles(&[AccessRole::Node, AccessRole::Master]),
-    ),
-    (
-        "/berth.v1.Supplies/Locate",
-        AccessRule::Roles(&[AccessRole::Node]),
-    ),
+    ("/berth.v1.Supplies/GetChunks", NODE_AND_MASTER),
+    ("/berth.v1.Supplies/Locate", NODE),
     ("/berth.v1.Services/List", VIEWER),
-    (
-        "/berth.v1.Services/Route",
-        AccessRule::Roles(&[AccessRole::Admin, AccessRole::Gateway]),
-    ),
+    ("/berth.v1.Services/Route", GATEWAY),
     // Submitters are restricted to their own API keys.
     ("/berth.v1.Services/ChangeKey", SUBMITTER),
     ("/berth.v1.Services/UpdateKey", SUBMITTER),
@@ -114,10 +108,7 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
     ("/berth.v1.Cluster/Events", VIEWER),
     ("/berth.v1.Cluster/Report", VIEWER),
     // The handler checks that a node acts only as itself.
-    (
-        "/berth.v1.Agents/Session",
-        AccessRule::Roles(&[AccessRole::Node]),
-    ),
+    ("/berth.v1.Agents/Session", NODE),
     // The handlers check that a master acts only as itself.
     ("/berth.v1.Peers/Stream", MASTER),
     ("/berth.v1.Peers/SnapshotInstall", MASTER),
@@ -154,41 +145,47 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
 type AccessResult = Result<(), ApiError>;
 
 pub(super) fn check(path: &str, leaf: Option<&LeafCert>) -> AccessResult {
-    let row = ACCESS_RULES.iter().find(|(call, _)| *call == path);
-    let access = row.map(|(_, access)| match access {
-        AccessRule::ViewerOrNode
-            if leaf.is_some_and(|leaf| leaf.identity.role == AccessRole::Node) =>
-        {
-            AccessRule::Authenticated
-        }
-        AccessRule::ViewerOrNode => VIEWER,
-        other => *other,
-    });
-    match (access, leaf) {
-        (Some(AccessRule::Anyone), _) | (Some(AccessRule::Authenticated), Some(_)) => Ok(()),
-        (Some(AccessRule::Roles(roles)), Some(leaf)) if roles.contains(&leaf.identity.role) => {
-            Ok(())
-        }
-        (_, None) => Err(ApiError::new(
+    let row = ACCESS_RULES.iter().find(|(method, _)| *method == path);
+    let rule = row.map(|(_, rule)| *rule);
+    if rule == Some(AccessRule::Anyone) {
+        return Ok(());
+    }
+    let Some(LeafCert { identity, .. }) = leaf else {
+        return Err(ApiError::new(
             ErrorKind::Unauthenticated,
             "NO_CERTIFICATE",
             "this cluster asks for a certificate and there was none",
             "join with `berth join --token TOKEN`, then name its directory with --tls-dir or BERTH_TLS_DIR; an admin makes the token",
-        )),
-        (access, Some(leaf)) => {
-            let call = path.trim_start_matches('/');
-            let allowed = match access {
-                Some(AccessRule::Roles(roles)) => {
-                    let roles: Vec<&str> = roles.iter().map(|role| role.as_str()).collect();
-                    roles.join(", ")
-                }
-                _ => "nobody".to_owned(),
-            };
-            let message = format!("{} may not call {call}", leaf.identity);
-            let hint = format!("it is for: {allowed}");
-            Err(denied("ROLE", message, hint))
-        }
+        ));
+    };
+    let roles: &[AccessRole] = match rule {
+        Some(AccessRule::Anyone | AccessRule::Authenticated) => return Ok(()),
+        Some(AccessRule::ViewerOrNode) if identity.role == AccessRole::Node => return Ok(()),
+        Some(AccessRule::ViewerOrNode) => AccessRole::READERS,
+        Some(AccessRule::Roles(roles)) => roles,
+        None => &[],
+    };
+    if roles.contains(&identity.role) {
+        return Ok(());
     }
+
+    let allowed = match roles {
+        [] => "nobody".to_owned(),
+        _ => Vec::from_iter(roles.iter().map(|role| role.as_str())).join(", "),
+    };
+    let message = format!("{identity} may not call {}", path.trim_start_matches('/'));
+    Err(denied("ROLE", message, format!("it is for: {allowed}")))
+}
+
+/// Stands in for the certificate of a caller who was identified by other means.
+pub(super) fn synthetic_leaf(identity: CertIdentity) -> Arc<LeafCert> {
+    Arc::new(LeafCert {
+        identity,
+        serial: 0,
+        not_before_ms: 0,
+        not_after_ms: u64::MAX,
+        job: None,
+    })
 }
 
 pub(crate) fn denied(
@@ -241,13 +238,9 @@ mod tests {
                 let not_served = ["Copies", "Policy"];
                 let services = file.service.iter();
                 for service in services.filter(|s| !not_served.contains(&s.name())) {
+                    let prefix = format!("/{}.{}", file.package(), service.name());
                     for method in &service.method {
-                        calls.insert(format!(
-                            "/{}.{}/{}",
-                            file.package(),
-                            service.name(),
-                            method.name()
-                        ));
+                        calls.insert(format!("{prefix}/{}", method.name()));
                     }
                 }
             }
@@ -267,13 +260,7 @@ mod tests {
 
     #[test]
     fn method_without_a_rule_is_denied() {
-        let leaf = LeafCert {
-            identity: berth_types::CertIdentity::new(AccessRole::Admin, "ada").unwrap(),
-            serial: 1,
-            not_before_ms: 0,
-            not_after_ms: u64::MAX,
-            job: None,
-        };
+        let leaf = synthetic_leaf(CertIdentity::new(AccessRole::Admin, "ada").unwrap());
         let refused = check("/berth.v1.Jobs/Frobnicate", Some(&leaf)).unwrap_err();
         assert_eq!(refused.kind, ErrorKind::PermissionDenied);
     }

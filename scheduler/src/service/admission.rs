@@ -46,15 +46,16 @@ pub(super) async fn submit(
 
 /// Waits for a leader. Until then, a master that has just started may not have applied the site's configuration.
 async fn catch_up(shared: &MasterContext) -> Result<(), ApiError> {
-    match shared
-        .call(ApiRequest::GetNode {
-            name: String::new(),
-        })
-        .await?
+    // Any answer from a leader will do, including "no such node".
+    let probe = ApiRequest::GetNode {
+        name: String::new(),
+    };
+    if let ApiResponse::Error(error) = shared.call(probe).await?
+        && error.kind == ErrorKind::Unavailable
     {
-        ApiResponse::Error(error) if error.kind == ErrorKind::Unavailable => return Err(error),
-        _ => shared.has_caught_up.store(true, Ordering::Relaxed),
+        return Err(error);
     }
+    shared.has_caught_up.store(true, Ordering::Relaxed);
     Ok(())
 }
 
@@ -82,7 +83,9 @@ async fn authorize_and_submit(
                 hook.on_submit(Arc::make_mut(spec), is_admin).await?;
             }
             // Kubernetes authorises the priorities of pods, and their users have no accounts.
-            specs.extend(Some(spec).filter(|spec| spec.pods.is_none()));
+            if spec.pods.is_none() {
+                specs.push(spec);
+            }
         }
         ApiRequest::SubmitWorkflow { workflow, .. } => {
             let workflow = Arc::make_mut(workflow);
@@ -93,6 +96,7 @@ async fn authorize_and_submit(
         }
         _ => {}
     }
+
     let groups = match specs.first() {
         Some(spec) => shared.groups.for_user(&spec.user).await?,
         None => Vec::new(),
@@ -121,25 +125,23 @@ async fn submit_idempotent(
     is_admin: bool,
 ) -> Result<ApiResponse, ApiError> {
     let outcome = authorize_and_submit(shared, call.clone(), is_admin).await;
-    match &outcome {
-        Ok(ApiResponse::Error(error)) | Err(error)
-            if RETRY_AMBIGUOUS_ERRORS.contains(&error.reason.as_str()) =>
-        {
-            original_response(shared, &call).await.map_or(outcome, Ok)
-        }
-        _ => outcome,
+    if let Ok(ApiResponse::Error(error)) | Err(error) = &outcome
+        && RETRY_AMBIGUOUS_ERRORS.contains(&error.reason.as_str())
+        && let Some(original) = original_response(shared, &call).await
+    {
+        return Ok(original);
     }
+    outcome
 }
 
+/// Rebuilds the response to an earlier call with the same key and the same jobs, if there was one.
 async fn original_response(shared: &MasterContext, call: &ApiRequest) -> Option<ApiResponse> {
     let (ApiRequest::Submit { key, .. } | ApiRequest::SubmitWorkflow { key, .. }) = *call else {
         return None;
     };
     let (reply, found) = oneshot::channel();
-    shared
-        .inbox
-        .send(InboxMessage::FindKey { key, reply })
-        .await;
+    let lookup = InboxMessage::FindKey { key, reply };
+    shared.inbox.send(lookup).await;
     let job = found.await.ok()??;
     let duplicate = true;
     match call {
@@ -148,12 +150,13 @@ async fn original_response(shared: &MasterContext, call: &ApiRequest) -> Option<
             .then_some(ApiResponse::Submitted { job, duplicate }),
         ApiRequest::SubmitWorkflow { workflow, .. } => {
             let jobs = workflow.ids(&workflow.graph().ok()?, job);
-            for (id, job) in jobs.iter().zip(&workflow.jobs) {
-                is_same_job(shared, *id, &job.spec).await.then_some(())?;
+            for (id, sent) in jobs.iter().zip(&workflow.jobs) {
+                if !is_same_job(shared, *id, &sent.spec).await {
+                    return None;
+                }
             }
-            let workflow = workflow.id(key);
             Some(ApiResponse::WorkflowSubmitted(AcceptedWorkflow {
-                workflow,
+                workflow: workflow.id(key),
                 jobs,
                 duplicate,
             }))
@@ -164,16 +167,14 @@ async fn original_response(shared: &MasterContext, call: &ApiRequest) -> Option<
 
 /// Compares the fields that neither the hook nor the leader changes.
 async fn is_same_job(shared: &MasterContext, job: JobId, sent: &JobSpec) -> bool {
-    let commands = |spec: &JobSpec| {
-        spec.groups
-            .iter()
-            .map(|group| group.command.clone())
-            .collect::<Vec<_>>()
+    let Ok(stored) = submitted_spec(shared, job).await else {
+        return false;
     };
-    submitted_spec(shared, job).await.is_ok_and(|stored| {
-        (&stored.user, &stored.name, &stored.env, commands(&stored))
-            == (&sent.user, &sent.name, &sent.env, commands(sent))
-    })
+    let stored_commands = stored.groups.iter().map(|group| &group.command);
+    stored.user == sent.user
+        && stored.name == sent.name
+        && stored.env == sent.env
+        && stored_commands.eq(sent.groups.iter().map(|group| &group.command))
 }
 
 async fn submitted_spec(shared: &MasterContext, job: JobId) -> Result<JobSpec, ApiError> {
@@ -210,8 +211,9 @@ pub(super) async fn prepare_change(
         JobChange::Revise(revision) => Some(&mut **revision),
         _ => None,
     };
-    if let Some(revision) =
-        revision.filter(|revision| revision.needs_readmission() && shared.groups.has_configured())
+    if let Some(revision) = revision
+        && revision.needs_readmission()
+        && shared.groups.has_configured()
     {
         let spec = submitted_spec(shared, job).await?;
         if spec.pods.is_none() {
@@ -245,23 +247,20 @@ async fn run_update_hook(
     };
     let before = submitted_spec(shared, job).await?;
     let mut after = before.clone();
-    let mut amended = requested.clone();
     requested.apply(&mut after);
-    if let Some(revision) = requested
-        .revision
-        .as_ref()
-        .filter(|revision| revision.queue.is_some())
+    if let Some(revision) = &requested.revision
+        && revision.queue.is_some()
     {
-        Arc::make_mut(after.accounting.get_or_insert_default())
-            .other_queues
-            .clone_from(&revision.other_queues);
+        let accounting = Arc::make_mut(after.accounting.get_or_insert_default());
+        accounting.other_queues.clone_from(&revision.other_queues);
     }
     if let (Some(array), Some(limit)) = (&mut after.array, requested.array_limit) {
         array.limit = limit;
     }
-    hook.on_update(job, &before, &after)
-        .await?
-        .amend(&after, Some(&mut amended))?;
+
+    let verdict = hook.on_update(job, &before, &after).await?;
+    let mut amended = requested.clone();
+    verdict.amend(&after, Some(&mut amended))?;
     if amended != requested {
         *change = JobChange::Update(Box::new(amended));
     }
@@ -273,31 +272,32 @@ pub(super) async fn run_scale_hook(
     shared: &MasterContext,
     call: &ApiRequest,
 ) -> Result<(), ApiError> {
-    let (
-        Some(hook),
-        ApiRequest::Scale {
-            job,
-            group: name,
-            min_workers,
-            max_workers,
-            ..
-        },
-    ) = (&shared.hook, call)
+    let Some(hook) = &shared.hook else {
+        return Ok(());
+    };
+    let ApiRequest::Scale {
+        job,
+        group: name,
+        min_workers,
+        max_workers,
+        ..
+    } = call
     else {
         return Ok(());
     };
     let before = submitted_spec(shared, *job).await?;
-    let range = (*min_workers, *max_workers);
     let mut after = before.clone();
-    match after.service.as_mut().map(Arc::make_mut) {
-        Some(service) => (service.min_replicas, service.max_replicas) = range,
-        None => after
-            .groups
-            .iter_mut()
-            .filter(|group| name.as_ref().is_none_or(|name| *name == group.name))
-            .for_each(|group| (group.min_workers, group.max_workers) = range),
+    if let Some(service) = after.service.as_mut().map(Arc::make_mut) {
+        service.min_replicas = *min_workers;
+        service.max_replicas = *max_workers;
+    } else {
+        for group in &mut after.groups {
+            if name.as_ref().is_none_or(|name| *name == group.name) {
+                group.min_workers = *min_workers;
+                group.max_workers = *max_workers;
+            }
+        }
     }
-    hook.on_update(*job, &before, &after)
-        .await?
-        .amend(&after, None)
+    let verdict = hook.on_update(*job, &before, &after).await?;
+    verdict.amend(&after, None)
 }

@@ -9,21 +9,22 @@ use berth_proto::v1::agent_message::Kind;
 use berth_proto::{DecodeError, to_status, v1};
 use berth_replica::Input;
 use berth_types::job_inputs::MAX_STORED_DATASETS;
-use berth_types::{ApiError, ErrorKind, InputUpdate, NodeSpec};
+use berth_types::{ErrorKind, InputUpdate, NodeSpec};
 use futures_util::{StreamExt, stream};
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
-use super::ResponseStream;
 use super::access::{caller, check_identity};
+use super::{ResponseStream, api_status, job_certificates, secrets};
 use crate::inbox::{AgentHello, InboxMessage};
 use crate::sessions::{PipeEvent, ToAgent, outbox};
 use crate::shared::MasterContext;
 
 /// An agent that has not registered within this time is disconnected.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+const RECORD_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct AgentsService(pub(super) MasterContext);
 
@@ -37,16 +38,7 @@ impl v1::agents_server::Agents for AgentsService {
     ) -> Result<Response<Self::SessionStream>, Status> {
         let caller = caller(&request);
         let mut messages = request.into_inner();
-        let first = tokio::time::timeout(REGISTER_TIMEOUT, messages.message()).await;
-        let first = first.map_err(|_| {
-            protocol_error("NOT_REGISTERED", "the agent did not register in time")
-        })??;
-        let Some(Kind::Register(register)) = first.and_then(|m| m.kind) else {
-            return Err(protocol_error(
-                "NOT_REGISTERED",
-                "the agent's first message is not a registration",
-            ));
-        };
+        let register = read_registration(&mut messages).await?;
         let reads_groups = register.reads_launch_groups;
         let reads_origin = register.reads_origin;
         let opens_pipes = register.opens_pipes;
@@ -58,6 +50,7 @@ impl v1::agents_server::Agents for AgentsService {
             tokio::spawn(record_datasets(self.0.clone(), node.clone(), updates));
         }
         check_identity(caller.as_deref(), &node).map_err(|e| to_status(&e))?;
+
         let session = self.0.sessions.next_id();
         let (sender, outgoing) = outbox();
         // Route log and terminal requests to the agent only once the leader has accepted it, as its first directive
@@ -80,14 +73,15 @@ impl v1::agents_server::Agents for AgentsService {
             datasets,
         };
         tokio::spawn(reader.run(messages));
+
         let shared = self.0.clone();
         let outgoing = ReceiverStream::new(outgoing).flat_map(move |mut message| {
             if let ToAgent::Directive(directive) = &mut message {
                 if let Some((node, outbox)) = unregistered.take() {
                     shared.sessions.add(&node, session, outbox, opens_pipes);
                 }
-                super::secrets::unseal_for_launches(&shared, directive);
-                super::job_certificates::add_to_launches(&shared, directive);
+                secrets::unseal_for_launches(&shared, directive);
+                job_certificates::add_to_launches(&shared, directive);
                 if !reads_origin {
                     berth_proto::convert::legacy_launch::downgrade_tasks(&mut directive.launch);
                 }
@@ -98,14 +92,19 @@ impl v1::agents_server::Agents for AgentsService {
     }
 }
 
-fn protocol_error(reason: &str, message: &str) -> Status {
+async fn read_registration(
+    messages: &mut Streaming<v1::AgentMessage>,
+) -> Result<v1::Register, Status> {
+    let message = match tokio::time::timeout(REGISTER_TIMEOUT, messages.message()).await {
+        Ok(received) => match received?.and_then(|first| first.kind) {
+            Some(Kind::Register(register)) => return Ok(register),
+            _ => "the agent's first message is not a registration",
+        },
+        Err(_) => "the agent did not register in time",
+    };
     let hint = "agent and master may be of different versions";
-    to_status(&ApiError::new(
-        ErrorKind::InvalidArgument,
-        reason,
-        message,
-        hint,
-    ))
+    let status = api_status(ErrorKind::InvalidArgument, "NOT_REGISTERED", message, hint);
+    Err(status)
 }
 
 fn decode_hello(register: v1::Register) -> Result<AgentHello, DecodeError> {
@@ -139,12 +138,11 @@ async fn record_datasets(
             node: node.clone(),
             sources,
         };
-        if !matches!(
-            shared.call(ApiRequest::RecordSupply(record)).await,
-            Ok(ApiResponse::Done(_))
-        ) && updates.has_changed().is_ok()
-        {
-            tokio::time::sleep(REGISTER_TIMEOUT).await;
+        let response = shared.call(ApiRequest::RecordSupply(record)).await;
+        let is_recorded = matches!(response, Ok(ApiResponse::Done(_)));
+        let is_connected = updates.has_changed().is_ok();
+        if !is_recorded && is_connected {
+            tokio::time::sleep(RECORD_RETRY_DELAY).await;
             updates.mark_changed();
         }
     }
@@ -178,6 +176,8 @@ impl SessionReader {
     }
 
     async fn run(self, mut messages: Streaming<v1::AgentMessage>) {
+        let Self { shared, node, .. } = &self;
+        let session = self.session;
         let reason = loop {
             let kind = match messages.message().await {
                 Ok(Some(message)) => message.kind,
@@ -187,51 +187,30 @@ impl SessionReader {
             match kind {
                 Some(Kind::Report(report)) => match AgentReport::try_from(report) {
                     Ok(report) => {
-                        let session = self.session;
-                        if !self
-                            .shared
-                            .inbox
-                            .send(InboxMessage::Input(Input::AgentReport { session, report }))
-                            .await
-                        {
+                        let input = Input::AgentReport { session, report };
+                        if !shared.inbox.send(InboxMessage::Input(input)).await {
                             break "this master stops".to_owned();
                         }
                     }
                     Err(error) => break format!("malformed report: {error}"),
                 },
-                Some(Kind::Log(data)) => {
-                    self.shared
-                        .sessions
-                        .on_log_data(&self.node, self.session, data)
-                }
-                Some(Kind::PipeData(data)) => {
-                    let id = data.pipe_id;
-                    self.on_pipe(id, PipeEvent::Data(data));
-                }
+                Some(Kind::Log(data)) => shared.sessions.on_log_data(node, session, data),
+                Some(Kind::PipeData(data)) => self.on_pipe(data.pipe_id, PipeEvent::Data(data)),
                 Some(Kind::PipeCredit(credit)) => {
                     self.on_pipe(credit.pipe_id, PipeEvent::Credit(credit.bytes));
                 }
                 Some(Kind::Stored(stored)) => self.on_stored(stored),
-                Some(Kind::Imported(done)) => self.shared.sessions.on_imported(&self.node, done),
+                Some(Kind::Imported(done)) => shared.sessions.on_imported(node, done),
                 Some(Kind::Register(_)) => break "it registered twice".to_owned(),
                 // A kind that this master does not know yet.
-                None => warn!(node = self.node, "an agent sent an unknown message"),
+                None => warn!(node, "an agent sent an unknown message"),
             }
         };
-        info!(
-            node = self.node,
-            session = self.session,
-            why = reason,
-            "an agent's stream ended"
-        );
-        self.shared.sessions.remove(&self.node, self.session);
-        self.shared
-            .transfers
-            .on_disconnect(&self.node, self.session);
-        let session = self.session;
-        self.shared
-            .inbox
-            .send(InboxMessage::Input(Input::AgentGone { session }))
-            .await;
+
+        info!(node, session, why = reason, "an agent's stream ended");
+        shared.sessions.remove(node, session);
+        shared.transfers.on_disconnect(node, session);
+        let input = Input::AgentGone { session };
+        shared.inbox.send(InboxMessage::Input(input)).await;
     }
 }

@@ -1,6 +1,7 @@
 //! `Jobs.Attach`: connections to the steps and ports of running tasks. The node's agent opens them, the leader relays
 //! them, and other masters forward them to the leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_api::{Request as ApiRequest, Response as ApiResponse};
@@ -10,15 +11,17 @@ use berth_proto::v1::attach_request::Kind as AttachKind;
 use berth_proto::v1::attach_to::Target;
 use berth_proto::v1::master_message::Kind;
 use berth_proto::v1::{self, PipeError};
-use berth_types::{ApiError, Epoch, ErrorKind, JobId, Rank, TaskKey};
+use berth_types::{Epoch, ErrorKind, JobId, Rank, TaskKey};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::{Request, Status, Streaming};
 
 use super::access::caller;
-use super::{ResponseStream, forwarded, jobs_client};
-use crate::sessions::{AgentSessions, PipeEvent, ToAgent, WeakOutbox};
+use super::{ResponseStream, WRONG_RESPONSE, api_status, forwarded, jobs_client};
+use crate::sessions::{
+    AgentSessions, OpenPipeError, PipeEvent, WeakOutbox, send_raw, try_send_raw,
+};
 use crate::shared::MasterContext;
 
 /// Time limit for the first message, which names the target.
@@ -46,6 +49,7 @@ pub(super) async fn attach(
     shared
         .check_owner(caller.as_deref(), job, "work in it")
         .await?;
+
     if let Some(leader) = forward_to {
         let first = v1::AttachRequest {
             kind: Some(AttachKind::To(to)),
@@ -60,26 +64,21 @@ pub(super) async fn attach(
             .await?;
         return Ok(Box::pin(responses.into_inner()));
     }
+
     let (key, node) = running_task(shared, &to).await?;
     let pipe = PipeRelay::open(shared, node, key, to.target)?;
     // Relay the caller's input concurrently with the output, until the response stream is dropped.
-    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let credit = pipe.credit.clone();
-    let outbox = pipe.outbox.clone();
-    let id = pipe.id;
+    let (stop, stopped) = oneshot::channel::<()>();
+    let input = relay_to_agent(messages, pipe.outbox.clone(), pipe.id, pipe.credit.clone());
     tokio::spawn(async move {
         tokio::select! {
-            () = relay_to_agent(messages, outbox, id, credit) => {}
+            () = input => {}
             _ = stopped => {}
         }
     });
-    let responses = stream::unfold(Some((pipe, stop)), |state| async {
-        let (mut pipe, stop) = state?;
-        match pipe.next().await {
-            Ok(Some(data)) => Some((Ok(v1::AttachResponse { data }), Some((pipe, stop)))),
-            Ok(None) => None,
-            Err(status) => Some((Err(status), None)),
-        }
+    let responses = stream::try_unfold((pipe, stop), |(mut pipe, stop)| async move {
+        let data = pipe.next().await?;
+        Ok::<_, Status>(data.map(|data| (v1::AttachResponse { data }, (pipe, stop))))
     });
     Ok(Box::pin(responses))
 }
@@ -90,48 +89,39 @@ async fn running_task(
     to: &v1::AttachTo,
 ) -> Result<(TaskKey, String), Status> {
     let job = JobId(to.job);
+    let rank = Rank(to.rank);
     let call = ApiRequest::LocateLogs {
         job,
         epoch: to.attempt.map(Epoch),
-        rank: Rank(to.rank),
+        rank,
     };
-    let (epoch, node) = match shared.call(call).await {
+    match shared.call(call).await {
         Ok(ApiResponse::Logs {
             node_name,
             epoch,
             live: true,
             ..
-        }) => (epoch, node_name),
+        }) => Ok((TaskKey { job, epoch, rank }, node_name)),
         Ok(ApiResponse::Logs { epoch, .. }) => {
             let text = format!("attempt {epoch} of job {job} is over");
             let hint = format!("`berth job {job}` tells how it ended");
             let kind = ErrorKind::FailedPrecondition;
-            return Err(to_status(&ApiError::new(kind, "NOT_RUNNING", text, hint)));
+            Err(api_status(kind, "NOT_RUNNING", text, hint))
         }
-        Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
-        Ok(_) => return Err(Status::internal("the answer does not belong to the call")),
-    };
-    let key = TaskKey {
-        job,
-        epoch,
-        rank: Rank(to.rank),
-    };
-    Ok((key, node))
+        Ok(ApiResponse::Error(error)) | Err(error) => Err(to_status(&error)),
+        Ok(_) => Err(Status::internal(WRONG_RESPONSE)),
+    }
 }
 
 fn no_target(text: &str) -> Status {
     let hint = "the command line and the master may be of different versions";
-    let error = ApiError::new(ErrorKind::InvalidArgument, "NO_TARGET", text, hint);
-    to_status(&error)
+    api_status(ErrorKind::InvalidArgument, "NO_TARGET", text, hint)
 }
 
 fn node_unreachable(node: &str) -> Status {
-    to_status(&ApiError::new(
-        ErrorKind::Unavailable,
-        "NODE_UNREACHABLE",
-        format!("node {node} is not connected"),
-        "look at `berth nodes`",
-    ))
+    let message = format!("node {node} is not connected");
+    let hint = "look at `berth nodes`";
+    api_status(ErrorKind::Unavailable, "NODE_UNREACHABLE", message, hint)
 }
 
 /// Forwards the caller's data to the agent, as flow-control credit allows.
@@ -139,11 +129,10 @@ async fn relay_to_agent(
     mut messages: Streaming<v1::AttachRequest>,
     outbox: WeakOutbox,
     pipe_id: u64,
-    credit: std::sync::Arc<tokio::sync::Semaphore>,
+    credit: Arc<Semaphore>,
 ) {
     loop {
-        let message = messages.message().await;
-        let data = match message {
+        let data = match messages.message().await {
             Ok(Some(v1::AttachRequest {
                 kind: Some(AttachKind::Data(data)),
             })) => data,
@@ -163,10 +152,8 @@ async fn relay_to_agent(
             end,
             ..v1::PipeData::default()
         });
-        let Some(outbox) = outbox.upgrade() else {
-            return;
-        };
-        if outbox.send(ToAgent::Raw(frame)).await.is_err() || end {
+        let is_sent = send_raw(&outbox, frame).await;
+        if !is_sent || end {
             return;
         }
     }
@@ -180,7 +167,7 @@ struct PipeRelay {
     outbox: WeakOutbox,
     events: mpsc::UnboundedReceiver<PipeEvent>,
     /// Bytes that may still be sent to the agent.
-    credit: std::sync::Arc<tokio::sync::Semaphore>,
+    credit: Arc<Semaphore>,
     consumed_bytes: u64,
     is_established: bool,
     done: bool,
@@ -194,18 +181,15 @@ impl PipeRelay {
         target: Option<Target>,
     ) -> Result<Self, Status> {
         let id = shared.sessions.next_id();
-        let (outbox, events) = match shared.sessions.open_pipe(&node, id) {
-            Some(Ok(opened)) => opened,
-            Some(Err(())) => {
-                return Err(to_status(&ApiError::new(
-                    ErrorKind::FailedPrecondition,
-                    "OLD_AGENT",
-                    format!("the agent of node {node} is of an older version"),
-                    "upgrade it: its tasks run on meanwhile",
-                )));
+        let opened = shared.sessions.open_pipe(&node, id);
+        let (outbox, events) = opened.map_err(|error| match error {
+            OpenPipeError::NotConnected => node_unreachable(&node),
+            OpenPipeError::Unsupported => {
+                let message = format!("the agent of node {node} is of an older version");
+                let hint = "upgrade it: its tasks run on meanwhile";
+                api_status(ErrorKind::FailedPrecondition, "OLD_AGENT", message, hint)
             }
-            None => return Err(node_unreachable(&node)),
-        };
+        })?;
         let target = match target {
             Some(Target::Port(port)) => v1::open_pipe::Target::Port(port),
             Some(Target::Step(step)) => v1::open_pipe::Target::Step(step),
@@ -218,7 +202,7 @@ impl PipeRelay {
             id,
             outbox,
             events,
-            credit: std::sync::Arc::new(tokio::sync::Semaphore::new(window)),
+            credit: Arc::new(Semaphore::new(window)),
             consumed_bytes: 0,
             is_established: false,
             done: false,
@@ -228,7 +212,7 @@ impl PipeRelay {
             key: Some((&key).into()),
             target: Some(target),
         };
-        if pipe.try_send(Kind::OpenPipe(open)) {
+        if try_send_raw(&pipe.outbox, Kind::OpenPipe(open)) {
             Ok(pipe)
         } else {
             Err(node_unreachable(&pipe.node))
@@ -254,8 +238,9 @@ impl PipeRelay {
             if !self.done && self.consumed_bytes >= CREDIT_STEP_BYTES {
                 self.give_credit().await?;
             }
-            let is_first = !std::mem::replace(&mut self.is_established, true);
-            if is_first || !data.data.is_empty() {
+            // The first message is passed on even if it is empty: it shows that the connection is established.
+            if !self.is_established || !data.data.is_empty() {
+                self.is_established = true;
                 return Ok(Some(data.data));
             }
         }
@@ -276,26 +261,17 @@ impl PipeRelay {
                 format!("the log of the agent on {} may tell more", self.node),
             ),
         };
-        to_status(&ApiError::new(kind, reason, data.error.clone(), hint))
+        api_status(kind, reason, data.error.clone(), hint)
     }
 
     async fn give_credit(&mut self) -> Result<(), Status> {
         let bytes = std::mem::take(&mut self.consumed_bytes);
         let pipe_id = self.id;
         let credit = Kind::PipeCredit(v1::PipeCredit { pipe_id, bytes });
-        let outbox = self.outbox.upgrade();
-        let sent = match &outbox {
-            Some(outbox) => outbox.send(ToAgent::Raw(credit)).await.is_ok(),
-            None => false,
-        };
-        sent.then_some(())
-            .ok_or_else(|| node_unreachable(&self.node))
-    }
-
-    /// Sends a message to the agent. Returns false if its outbox is full or closed.
-    fn try_send(&self, kind: Kind) -> bool {
-        let outbox = self.outbox.upgrade();
-        outbox.is_some_and(|outbox| outbox.try_send(ToAgent::Raw(kind)).is_ok())
+        if !send_raw(&self.outbox, credit).await {
+            return Err(node_unreachable(&self.node));
+        }
+        Ok(())
     }
 }
 
@@ -305,7 +281,7 @@ impl Drop for PipeRelay {
         if !self.done {
             let pipe_id = self.id;
             // If this message is dropped, the agent keeps the pipe until its session ends.
-            self.try_send(Kind::ClosePipe(v1::ClosePipe { pipe_id }));
+            try_send_raw(&self.outbox, Kind::ClosePipe(v1::ClosePipe { pipe_id }));
         }
     }
 }

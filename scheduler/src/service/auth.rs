@@ -19,7 +19,7 @@ use tonic::service::Routes;
 use tower::Service;
 use tower::layer::layer_fn;
 
-use super::access::{check, denied};
+use super::access::{check, denied, synthetic_leaf};
 use super::{impersonation, job_certificates};
 use crate::audit::AuditLog;
 use crate::shared::MasterContext;
@@ -78,25 +78,18 @@ impl Service<Request> for AuthMiddleware {
         let is_fast_path = self.authorizer.audit.is_none()
             && request.version() == Version::HTTP_2
             && !request.headers().contains_key(ON_BEHALF_OF_HEADER);
-        let remote = request
-            .extensions()
-            .get::<ConnectionInfo>()
-            .filter(|_| is_fast_path);
-        match remote.and_then(|remote| {
-            self.authorizer
-                .authorize_without_lookup(remote, request.uri().path())
-        }) {
-            Some((caller, Ok(()))) => {
-                if let Some(leaf) = caller {
-                    request.extensions_mut().insert(leaf);
-                }
-                Either::Left(self.route.call(request))
+        let path = request.uri().path();
+        if is_fast_path
+            && let Some(remote) = request.extensions().get::<ConnectionInfo>()
+            && let Some((caller, Ok(()))) = self.authorizer.authorize_without_lookup(remote, path)
+        {
+            if let Some(leaf) = caller {
+                request.extensions_mut().insert(leaf);
             }
-            _ => {
-                let Self { authorizer, route } = self.clone();
-                Either::Right(authorizer.serve(request, route).map(Ok).boxed())
-            }
+            return Either::Left(self.route.call(request));
         }
+        let Self { authorizer, route } = self.clone();
+        Either::Right(authorizer.serve(request, route).map(Ok).boxed())
     }
 }
 
@@ -110,10 +103,10 @@ impl Authorizer {
         let Some(remote) = request.extensions().get::<ConnectionInfo>().cloned() else {
             return tonic::Status::internal("the connection is not known").into_http();
         };
+
         let uri = request.uri().clone();
-        let on_behalf_of = request.headers().get(ON_BEHALF_OF_HEADER);
-        let on_behalf_of =
-            on_behalf_of.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
+        let header = request.headers().get(ON_BEHALF_OF_HEADER);
+        let on_behalf_of = header.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
         let (caller, allowed) = match on_behalf_of {
             Some(name) => self.authorize_on_behalf(&remote, &name, uri.path()).await,
             None => self.authorize(&remote, uri.path()).await,
@@ -121,6 +114,7 @@ impl Authorizer {
         if let Some(leaf) = &caller {
             request.extensions_mut().insert(Arc::clone(leaf));
         }
+
         let handler = async move {
             match allowed {
                 Ok(()) => route.call(request).await.into_response(),
@@ -165,16 +159,17 @@ impl Authorizer {
         if let Some(decision) = self.authorize_without_lookup(remote, path) {
             return decision;
         }
-        match self.local_identity(remote.uid).await {
-            Ok(Some(leaf)) => {
-                let allowed = check(path, Some(&leaf).filter(|_| path != RENEW)).map_err(|mut error| {
-                    error.hint += "; on this host, admins are root, the master's account, and `admins` of its configuration";
-                    error
-                });
-                (Some(Arc::new(leaf)), allowed)
-            }
-            other => (None, other.map(drop)),
+        let leaf = match self.local_identity(remote.uid).await {
+            Ok(Some(identity)) => synthetic_leaf(identity),
+            Ok(None) => return (None, Ok(())),
+            Err(error) => return (None, Err(error)),
+        };
+        let certificate = if path == RENEW { None } else { Some(&*leaf) };
+        let mut allowed = check(path, certificate);
+        if let Err(error) = &mut allowed {
+            error.hint += "; on this host, admins are root, the master's account, and `admins` of its configuration";
         }
+        (Some(leaf), allowed)
     }
 
     async fn authorize_on_behalf(
@@ -198,46 +193,33 @@ impl Authorizer {
     }
 
     /// Maps a local account to a submitter of the same name, or to `None` if it is an admin.
-    async fn local_identity(&self, uid: Option<u32>) -> Result<Option<LeafCert>, ApiError> {
-        let unknown = |message: String| {
-            denied(
-                "UNKNOWN_CALLER",
-                message,
-                "call from an account of the master's host, or with a certificate",
-            )
+    async fn local_identity(&self, uid: Option<u32>) -> Result<Option<CertIdentity>, ApiError> {
+        let unknown = |message: &str| {
+            let hint = "call from an account of the master's host, or with a certificate";
+            denied("UNKNOWN_CALLER", message, hint)
         };
-        let uid =
-            uid.ok_or_else(|| unknown("the kernel did not report the caller's uid".to_owned()))?;
-        let Ok(Ok(Some(account))) =
-            tokio::task::spawn_blocking(move || berth_accounts::lookup_by_uid(uid)).await
-        else {
-            return Err(unknown(format!("uid {uid} has no account here")));
+        let uid = uid.ok_or_else(|| unknown("the kernel did not report the caller's uid"))?;
+        let lookup = tokio::task::spawn_blocking(move || berth_accounts::lookup_by_uid(uid));
+        let Ok(Ok(Some(account))) = lookup.await else {
+            return Err(unknown(&format!("uid {uid} has no account here")));
         };
-        let is_invited = self
-            .users
-            .as_ref()
-            .is_none_or(|users| users.contains(&account.name));
-        if !is_invited && !self.is_admin(&account.name) {
-            let name = account.name;
+
+        let name = account.name;
+        if self.is_admin(&name) {
+            return Ok(None);
+        }
+        if let Some(invited) = &self.users
+            && !invited.contains(&name)
+        {
+            let message = format!("this cluster is not open to {name}");
             let hint = format!(
                 "its owner lets you in with `berth down --keep-tasks; berth up --invite {name}`, or `users` of the master's configuration"
             );
-            return Err(denied(
-                "NOT_INVITED",
-                format!("this cluster is not open to {name}"),
-                hint,
-            ));
+            return Err(denied("NOT_INVITED", message, hint));
         }
-        let identity = CertIdentity {
+        Ok(Some(CertIdentity {
             role: AccessRole::Submitter,
-            name: account.name,
-        };
-        Ok((!self.is_admin(&identity.name)).then_some(LeafCert {
-            identity,
-            serial: 0,
-            not_before_ms: 0,
-            not_after_ms: u64::MAX,
-            job: None,
+            name,
         }))
     }
 }

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use berth_api::{Request, Response, StatusView};
 use berth_proto::{CHUNK_BYTES, to_status, v1};
@@ -17,6 +17,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use super::WRONG_RESPONSE;
 use crate::shared::MasterContext;
 use crate::storage::error_chain;
 
@@ -26,47 +27,48 @@ const READ_AHEAD: usize = 2;
 const SCAN_PAGE: usize = 1_000;
 /// How long to wait for the history to catch up with the state. Records that are still missing then were lost.
 const MAX_HISTORY_LAG: Duration = Duration::from_secs(5);
+const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-type BackupChunks = mpsc::Receiver<Result<v1::SnapshotChunk, Status>>;
+type ChunkResult = Result<v1::SnapshotChunk, Status>;
+type BackupChunks = mpsc::Receiver<ChunkResult>;
 
 /// Creates a backup, and returns a stream of its chunks. Works only on the leader.
 pub(crate) async fn backup(shared: &MasterContext) -> Result<BackupChunks, ApiError> {
     let (index, data) = match shared.call(Request::Snapshot).await? {
         Response::Snapshot { index, data } => (index, data),
         Response::Error(error) => return Err(error),
-        _ => return Err(backup_failed("the answer does not belong to the call")),
+        _ => return Err(backup_failed(WRONG_RESPONSE)),
     };
     let status = match shared.call(Request::Status).await? {
         Response::Status(status) => status,
         Response::Error(error) => return Err(error),
-        _ => return Err(backup_failed("the answer does not belong to the call")),
+        _ => return Err(backup_failed(WRONG_RESPONSE)),
     };
-    let history = shared
-        .history
-        .upgrade()
-        .ok_or_else(|| backup_failed("this master is stopping"))?;
+    let Some(history) = shared.history.upgrade() else {
+        return Err(backup_failed("this master is stopping"));
+    };
+
+    // A name that the store cleans up at the next start, should this process end in between.
+    let name = format!("outgoing-{}.unfinished", shared.sessions.next_id());
     let writer = BackupWriter {
-        // A name that the store cleans up at the next start, should this process end in between.
-        path: shared
-            .data_dir
-            .join(format!("outgoing-{}.unfinished", shared.sessions.next_id())),
+        path: shared.data_dir.join(name),
         history,
         meta: snapshot_meta(index, &status),
     };
     let (sender, chunks) = mpsc::channel(READ_AHEAD);
     let written = tokio::task::spawn_blocking(move || writer.write(data.into())).await;
     let file = written.map_err(|e| backup_failed(&e.to_string()))??;
-    tokio::task::spawn_blocking(move || stream_file(file, index, &sender));
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = stream_file(&file, index, &sender) {
+            let _ = sender.blocking_send(Err(to_status(&backup_failed(&error.to_string()))));
+        }
+    });
     Ok(chunks)
 }
 
 fn backup_failed(message: &str) -> ApiError {
-    ApiError::new(
-        ErrorKind::Internal,
-        "BACKUP_FAILED",
-        message,
-        "look into the master's log",
-    )
+    let hint = "look into the master's log";
+    ApiError::new(ErrorKind::Internal, "BACKUP_FAILED", message, hint)
 }
 
 fn snapshot_meta(index: u64, status: &StatusView) -> SnapshotMeta {
@@ -88,10 +90,7 @@ impl BackupWriter {
     /// Writes the backup, and returns the file open but already unlinked.
     fn write(self, data: Bytes) -> Result<File, ApiError> {
         let state = codec::decode_state(&data).map_err(|e| backup_failed(&e.to_string()))?;
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        let created_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let created_ms = berth_tls::now_ms();
         let history = HistoryPrefix::new(self.history, state.finished)
             .map_err(|e| backup_failed(&error_chain(&e)))?;
         let cluster = format!("{:016x}", state.cluster_id);
@@ -110,33 +109,21 @@ impl BackupWriter {
 }
 
 /// Sends the file in chunks, until it ends or the receiver is dropped.
-fn stream_file(
-    mut file: File,
-    index: u64,
-    sender: &mpsc::Sender<Result<v1::SnapshotChunk, Status>>,
-) {
-    let mut next = || -> std::io::Result<Option<v1::SnapshotChunk>> {
-        let total_bytes = file.metadata()?.len();
+fn stream_file(file: &File, index: u64, sender: &mpsc::Sender<ChunkResult>) -> std::io::Result<()> {
+    let total_bytes = file.metadata()?.len();
+    loop {
         let mut data = Vec::with_capacity(CHUNK_BYTES);
-        (&mut file)
-            .take(CHUNK_BYTES as u64)
-            .read_to_end(&mut data)?;
+        file.take(CHUNK_BYTES as u64).read_to_end(&mut data)?;
+        if data.is_empty() {
+            return Ok(());
+        }
         let chunk = v1::SnapshotChunk {
             index,
             total_bytes,
             data: data.into(),
         };
-        Ok((!chunk.data.is_empty()).then_some(chunk))
-    };
-    loop {
-        let chunk = match next() {
-            Ok(Some(chunk)) => Ok(chunk),
-            Ok(None) => return,
-            Err(error) => Err(to_status(&backup_failed(&error.to_string()))),
-        };
-        let failed = chunk.is_err();
-        if sender.blocking_send(chunk).is_err() || failed {
-            return;
+        if sender.blocking_send(Ok(chunk)).is_err() {
+            return Ok(());
         }
     }
 }
@@ -167,30 +154,29 @@ impl HistoryPrefix {
         }
     }
 
+    /// Covers `inner` up to `last`, while other records are still appended to it.
     fn new(inner: Arc<dyn HistoryStore>, last: u64) -> Result<Self, StoreError> {
         wait_for_history(&*inner, last);
-        let mut later = 0;
+        let mut hidden = 0;
         let mut from = last + 1;
         loop {
             // Jobs keep finishing, so the count is valid only if the next scan finds no new record.
             let count = inner.count();
-            let later_before = later;
+            let hidden_before = hidden;
             loop {
                 let page = inner.scan(from, SCAN_PAGE, false)?;
                 let Some((newest, _, _)) = page.last() else {
                     break;
                 };
-                later += page.len() as u64;
+                hidden += page.len() as u64;
                 from = newest + 1;
             }
-            if later == later_before {
-                let count = count.saturating_sub(later);
-                let unwritten = Vec::new();
+            if hidden == hidden_before {
                 return Ok(Self {
                     inner,
                     last,
-                    count,
-                    unwritten,
+                    count: count.saturating_sub(hidden),
+                    unwritten: Vec::new(),
                 });
             }
         }
@@ -205,7 +191,7 @@ impl HistoryPrefix {
 fn wait_for_history(history: &dyn HistoryStore, last: u64) {
     let began = Instant::now();
     while history.last_seq().unwrap_or(0) < last && began.elapsed() < MAX_HISTORY_LAG {
-        std::thread::sleep(Duration::from_millis(5));
+        std::thread::sleep(HISTORY_POLL_INTERVAL);
     }
 }
 
@@ -231,14 +217,12 @@ impl HistoryStore for HistoryPrefix {
         };
         let mut records = self.inner.scan(from, limit, newest_first)?;
         records.retain(|(seq, _, _)| *seq <= self.last);
-        // A backup reads oldest first.
-        let first = self.unwritten.partition_point(|(seq, _, _)| *seq < from);
-        let more = if newest_first {
-            0
-        } else {
-            limit - records.len()
-        };
-        records.extend(self.unwritten[first..].iter().take(more).cloned());
+        // A backup reads oldest first, so only that direction includes the unwritten records.
+        if !newest_first {
+            let first = self.unwritten.partition_point(|(seq, _, _)| *seq < from);
+            let room = limit - records.len();
+            records.extend(self.unwritten[first..].iter().take(room).cloned());
+        }
         Ok(records)
     }
 

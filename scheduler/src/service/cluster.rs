@@ -48,11 +48,9 @@ impl v1::cluster_server::Cluster for ClusterService {
         let address = &request.get_ref().address;
         if !self.0.dialler.is_tls() && !channel::is_loopback(address) {
             let message = format!("`{address}` is not a loopback address");
-            let error = ValidationError::new("address", message, channel::NEEDS_TLS_HINT);
-            return Err(to_status(&ApiError::validation(
-                "MALFORMED_REQUEST",
-                vec![error],
-            )));
+            let invalid = ValidationError::new("address", message, channel::NEEDS_TLS_HINT);
+            let error = ApiError::validation("MALFORMED_REQUEST", vec![invalid]);
+            return Err(to_status(&error));
         }
         self.0.serve(request.into_inner()).await
     }

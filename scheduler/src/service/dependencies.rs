@@ -22,6 +22,32 @@ struct NameMatches {
     partial_reruns: BTreeMap<JobId, JobId>,
 }
 
+impl NameMatches {
+    /// Jobs must be added newest first.
+    fn add(&mut self, job: &JobView) {
+        if let Some(array) = &job.spec.array {
+            let whole = array.identity(job.id);
+            if array.len() < whole.count {
+                self.partial_reruns.insert(job.id, whole.id);
+            }
+        }
+        if !job.state.is_final() {
+            self.unfinished.push(job.id);
+        } else if self.last_finished.is_none() {
+            self.last_finished = Some(job.id);
+        }
+    }
+
+    /// The unfinished jobs, or else the one that finished last.
+    fn candidates(&self) -> &[JobId] {
+        if self.unfinished.is_empty() {
+            self.last_finished.as_slice()
+        } else {
+            &self.unfinished
+        }
+    }
+}
+
 /// Returns the names that were resolved, and the error for the first one that was not.
 pub(super) async fn resolve_all(
     shared: &MasterContext,
@@ -65,6 +91,7 @@ async fn resolve_into(
     Ok(())
 }
 
+/// Parses `7_3` or `7_[3]` into an array and an index.
 fn parse_element(name: &str) -> Option<(JobId, u32)> {
     let (array, index) = name.split_once('_')?;
     let index = index.trim_matches(['[', ']']);
@@ -89,6 +116,7 @@ fn find_element(job: &JobView, index: u32) -> Result<JobId, ApiError> {
         let hint = format!("its elements are {}", elements.indices);
         not_found(format!("array {array} has no element {index}"), hint)
     })?;
+    // The ids of the elements directly follow the array's.
     Ok(JobId(array.0 + 1 + u64::from(position)))
 }
 
@@ -102,6 +130,7 @@ async fn search_by_name(
     let (Some(first), Some(last)) = (named.keys().next(), named.keys().next_back()) else {
         return Ok(None);
     };
+    // The names are sorted, so what the first and the last have in common is a prefix of all.
     let common = first.chars().zip(last.chars()).take_while(|(a, b)| a == b);
     let mut filter = JobFilter {
         user: Some(user.to_owned()),
@@ -119,22 +148,13 @@ async fn search_by_name(
         };
         let reached_history = jobs.iter().any(|job| job.state.is_final());
         for job in jobs {
-            if let (Some(matches), Some(array)) = (named.get_mut(&job.spec.name), &job.spec.array) {
-                let whole = array.identity(job.id);
-                (matches.partial_reruns)
-                    .extend((array.len() < whole.count).then_some((job.id, whole.id)));
-            }
-            match named.get_mut(&job.spec.name) {
-                Some(matches) if job.state.is_final() => {
-                    _ = matches.last_finished.get_or_insert(job.id)
-                }
-                Some(matches) => matches.unfinished.push(job.id),
-                None => _ = prefix_match.get_or_insert(job),
+            if let Some(matches) = named.get_mut(&job.spec.name) {
+                matches.add(&job);
+            } else if prefix_match.is_none() {
+                prefix_match = Some(job);
             }
         }
-        let is_found = |matches: &NameMatches| {
-            !matches.unfinished.is_empty() || matches.last_finished.is_some()
-        };
+        let is_found = |matches: &NameMatches| !matches.candidates().is_empty();
         if next.is_none() || (reached_history && named.values().all(is_found)) {
             return Ok(prefix_match);
         }
@@ -150,12 +170,7 @@ fn select_match(
     similar: Option<&JobView>,
 ) -> Result<JobId, ApiError> {
     let name = name.escape_debug();
-    let ended = jobs.last_finished.as_slice();
-    match if jobs.unfinished.is_empty() {
-        ended
-    } else {
-        &jobs.unfinished
-    } {
+    match jobs.candidates() {
         [only] => match jobs.partial_reruns.get(only) {
             None => Ok(*only),
             Some(whole) => Err(not_found(

@@ -7,7 +7,7 @@ use berth_api::{Request, Response};
 use berth_tls::LeafCert;
 use berth_types::{AccessRole, ApiError, CertIdentity};
 
-use super::access::denied;
+use super::access::{denied, synthetic_leaf};
 use crate::shared::MasterContext;
 
 /// The methods that the web UI needs. It cannot create certificates, read secrets or submit jobs.
@@ -35,38 +35,27 @@ const WEB_UI_METHODS: [&str; 21] = [
     "Views/GetCurves",
 ];
 
-/// The methods needed to resubmit another user's job. This grants no new right: admins can issue a certificate of any name.
+/// The methods needed to resubmit another user's job. This grants no new right: admins can issue a certificate of any
+/// name.
 const ADMIN_METHODS: [&str; 2] = ["Jobs/Submit", "Cluster/Status"];
-
-fn synthetic_leaf(identity: CertIdentity) -> Arc<LeafCert> {
-    Arc::new(LeafCert {
-        identity,
-        serial: 0,
-        not_before_ms: 0,
-        not_after_ms: u64::MAX,
-        job: None,
-    })
-}
 
 /// Fails unless this certificate may make this call for another person.
 fn check_call(proxy: Option<&LeafCert>, path: &str) -> Result<(), ApiError> {
     let call = path.strip_prefix("/berth.v1.").unwrap_or_default();
     let is_admin = |leaf: &LeafCert| leaf.identity.role == AccessRole::Admin && leaf.job.is_none();
-    let resubmits = proxy.is_some_and(is_admin) && ADMIN_METHODS.contains(&call);
-    if let Some(other) = proxy.filter(|leaf| leaf.identity.role != AccessRole::Page && !resubmits) {
-        let hint = "join with a token of `berth token create --role page`";
-        return Err(denied(
-            "ROLE",
-            format!("{} may not call for others", other.identity),
-            hint,
-        ));
+    if proxy.is_some_and(is_admin) && ADMIN_METHODS.contains(&call) {
+        return Ok(());
     }
-    if !resubmits && !WEB_UI_METHODS.contains(&call) {
-        return Err(denied(
-            "ROLE",
-            format!("{path} cannot be called for others"),
-            "use `berth`",
-        ));
+    if let Some(leaf) = proxy
+        && leaf.identity.role != AccessRole::Page
+    {
+        let message = format!("{} may not call for others", leaf.identity);
+        let hint = "join with a token of `berth token create --role page`";
+        return Err(denied("ROLE", message, hint));
+    }
+    if !WEB_UI_METHODS.contains(&call) {
+        let message = format!("{path} cannot be called for others");
+        return Err(denied("ROLE", message, "use `berth`"));
     }
     Ok(())
 }
@@ -83,45 +72,35 @@ pub(super) async fn impersonate(
     let hint = "have the proxy send another name, with `berth ui --user-header`";
     let mut identity = CertIdentity::new(AccessRole::Submitter, name)
         .map_err(|message| denied("NAME", message, hint))?;
-    let unknown = |hint: String| {
-        denied(
-            "UNKNOWN_PERSON",
-            format!("{name} has no role in this cluster"),
-            hint,
-        )
+    let unknown = |hint: &str| {
+        let message = format!("{name} has no role in this cluster");
+        denied("UNKNOWN_PERSON", message, hint)
     };
+
     if proxy.is_none() {
-        let config = &shared.user_config;
-        if config
-            .admins
-            .iter()
-            .any(|admin| admin == name || admin == "*")
-        {
+        let admins = &shared.user_config.admins;
+        if admins.iter().any(|admin| admin == name || admin == "*") {
             identity.role = AccessRole::Admin;
-        } else if config
-            .users
-            .as_ref()
-            .is_some_and(|users| !users.contains(&identity.name))
+        } else if let Some(users) = &shared.user_config.users
+            && !users.contains(&identity.name)
         {
-            return Err(unknown(
-                "an admin adds the name to `users` of the master's configuration".to_owned(),
-            ));
+            let hint = "an admin adds the name to `users` of the master's configuration";
+            return Err(unknown(hint));
         }
         return Ok(synthetic_leaf(identity));
     }
-    let certificates = match shared
-        .call(Request::FindPerson {
-            name: identity.name,
-        })
-        .await?
-    {
+
+    let lookup = Request::FindPerson {
+        name: identity.name,
+    };
+    let certificates = match shared.call(lookup).await? {
         Response::Certificates(certificates) => certificates,
         Response::Error(error) => return Err(error),
         _ => Vec::new(),
     };
     match certificates.iter().find(|certificate| !certificate.revoked) {
         Some(valid) => Ok(synthetic_leaf(valid.identity.clone())),
-        None if certificates.is_empty() => Err(unknown(format!(
+        None if certificates.is_empty() => Err(unknown(&format!(
             "an admin runs `berth token create --role submitter --name {name}`, and you `berth join` with it"
         ))),
         None => Err(denied(

@@ -14,16 +14,11 @@ use crate::shared::MasterContext;
 const LOOKUP_BATCH: usize = 64;
 
 fn invalid(message: String, hint: &str) -> ApiError {
-    ApiError::validation(
-        "INVALID_JOB",
-        vec![ValidationError::new(
-            "spec.checkpoint.from_jobs",
-            message,
-            hint,
-        )],
-    )
+    let error = ValidationError::new("spec.checkpoint.from_jobs", message, hint);
+    ApiError::validation("INVALID_JOB", vec![error])
 }
 
+/// Fills in the checkpoints of the jobs that `spec` names as its sources.
 pub(super) async fn resolve(shared: &MasterContext, spec: &mut JobSpec) -> Result<(), ApiError> {
     let Some(mut inherits) = spec.checkpoint.inherits.take().map(Arc::unwrap_or_clone) else {
         return Ok(());
@@ -31,63 +26,48 @@ pub(super) async fn resolve(shared: &MasterContext, spec: &mut JobSpec) -> Resul
     let count = inherits.from_jobs.len();
     if count > MAX_SOURCES {
         let message = format!("{count} elements have checkpoints, and {MAX_SOURCES} are the limit");
-        return Err(invalid(
-            message,
-            "requeue single elements, or use `berth requeue --fresh`",
-        ));
+        let hint = "requeue single elements, or use `berth requeue --fresh`";
+        return Err(invalid(message, hint));
     }
+
     // Older checkpoints are only a fallback, which a large array cannot afford.
     let max_per_job = MAX_SOURCES / count.max(1);
-    let mut indices = BTreeSet::new();
+    let mut seen_indices = BTreeSet::new();
     for jobs in inherits.from_jobs.chunks(LOOKUP_BATCH) {
-        for response in join_all(
-            jobs.iter()
-                .map(|job| shared.call(Request::GetJob { job: *job })),
-        )
-        .await
-        {
+        let lookups = Vec::from_iter(jobs.iter().map(|&job| shared.call(Request::GetJob { job })));
+        for response in join_all(lookups).await {
             let source = match response? {
                 Response::Job(source) => source,
                 other => return Err(super::response_error(other)),
             };
-            let is_first = indices.insert(source.element.map(|element| element.index));
-            if let Some((message, hint)) = mismatch(spec, &source, is_first) {
-                return Err(invalid(format!("job {} {message}", source.id), hint));
-            }
-            inherits.checkpoints.extend(
-                InheritedCheckpoint::from_job(&source)
-                    .into_iter()
-                    .take(max_per_job),
-            );
+            let is_duplicate = !seen_indices.insert(source.element.map(|element| element.index));
+            check_source(spec, &source, is_duplicate)?;
+            let checkpoints = InheritedCheckpoint::from_job(&source).into_iter();
+            inherits.checkpoints.extend(checkpoints.take(max_per_job));
         }
     }
     spec.checkpoint.inherits = Some(Arc::new(inherits));
     Ok(())
 }
 
-fn mismatch(
-    spec: &JobSpec,
-    source: &JobView,
-    is_first: bool,
-) -> Option<(&'static str, &'static str)> {
+fn check_source(spec: &JobSpec, source: &JobView, is_duplicate: bool) -> Result<(), ApiError> {
+    let reject =
+        |reason: &str, hint: &str| Err(invalid(format!("job {} {reason}", source.id), hint));
+    if source.spec.user != spec.user {
+        let hint = "let its owner requeue it, or use `berth requeue --fresh`";
+        return reject("is another user's", hint);
+    }
+    if !source.state.is_final() {
+        return reject("has not ended", "wait for its end, or cancel it");
+    }
     let has_counterpart = match (&spec.array, source.element) {
         (Some(array), Some(element)) => array.indices.position(element.index).is_some(),
         (None, None) => spec.service.is_none(),
         (Some(_), None) | (None, Some(_)) => false,
     };
-    if source.spec.user != spec.user {
-        Some((
-            "is another user's",
-            "let its owner requeue it, or use `berth requeue --fresh`",
-        ))
-    } else if !source.state.is_final() {
-        Some(("has not ended", "wait for its end, or cancel it"))
-    } else if !has_counterpart || !is_first {
-        Some((
-            "has no counterpart in this job",
-            "name one job for a plain job, and one element for each index of an array",
-        ))
-    } else {
-        None
+    if !has_counterpart || is_duplicate {
+        let hint = "name one job for a plain job, and one element for each index of an array";
+        return reject("has no counterpart in this job", hint);
     }
+    Ok(())
 }

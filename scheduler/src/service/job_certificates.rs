@@ -27,16 +27,13 @@ const ALLOWED_METHODS: [&str; 10] = [
 
 /// True if a job may make this change to itself.
 pub(super) fn is_allowed_change(change: Option<&Change>) -> bool {
-    use Change::{Amend, BeginStep, EndStep, Requeue, Signal, Step, TimeLimitMs};
+    use Change::{Amend, BeginStep, EndStep, Requeue, Signal, Step, TimeLimitMs, Update};
     match change {
         Some(Amend(amendment)) => amendment.priority.is_none(),
-        Some(Change::Update(update)) => {
-            update.revision.is_none()
-                && update.array_limit.is_none()
-                && update
-                    .amendment
-                    .as_ref()
-                    .is_none_or(|amendment| amendment.priority.is_none())
+        Some(Update(update)) => {
+            let amendment = update.amendment.as_ref();
+            let sets_priority = amendment.is_some_and(|amendment| amendment.priority.is_some());
+            !sets_priority && update.revision.is_none() && update.array_limit.is_none()
         }
         // Time limit changes are safe, since only an admin can extend a running job's limit.
         Some(Step(_) | BeginStep(_) | EndStep(_) | Requeue(_) | Signal(_) | TimeLimitMs(_)) => true,
@@ -51,23 +48,21 @@ pub(super) fn add_to_launches(shared: &MasterContext, directive: &mut Directive)
     };
     let issue = |launch: &LaunchTask| {
         let user = CertIdentity::new(AccessRole::Submitter, &launch.user)?;
-        let files = acceptor
-            .authority()
-            .issue_to_job(&user, launch.key.job, now_ms());
+        let authority = acceptor.authority();
+        let files = authority.issue_to_job(&user, launch.key.job, now_ms());
         files.map_err(|error| error.to_string())
     };
-    for launch in directive
-        .launch
-        .iter_mut()
-        .filter(|launch| launch.rules.allocation || launch.rules.signal.is_some())
-    {
+    for launch in &mut directive.launch {
+        if !launch.rules.allocation && launch.rules.signal.is_none() {
+            continue;
+        }
         match issue(launch) {
             Ok(files) => {
-                let files = files.map(|(name, text)| TaskSecret {
+                let secrets = files.map(|(name, text)| TaskSecret {
                     name: format!("{JOB_TLS_DIR}/{name}"),
                     value: Ok(SecretValue(text.into())),
                 });
-                launch.secrets = launch.secrets.iter().cloned().chain(files).collect();
+                launch.secrets = launch.secrets.iter().cloned().chain(secrets).collect();
             }
             Err(reason) => {
                 tracing::warn!(job = %launch.key.job, why = reason, "it gets no certificate")

@@ -1,5 +1,6 @@
 //! The `berth.v1.Jobs` service: submitting, inspecting and changing jobs.
 
+use berth_api::Request as ApiRequest;
 use berth_proto::rpc::Encoded;
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::{to_status, v1};
@@ -8,7 +9,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
 use super::admission::{self, is_admin};
-use super::privacy::ResponseRedactor;
+use super::privacy::{JobDetail, ResponseRedactor};
 use super::{ResponseStream, attach, job_certificates, logs, submission, watch};
 use crate::shared::MasterContext;
 
@@ -47,8 +48,12 @@ impl v1::jobs_server::Jobs for JobsService {
         &self,
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<Encoded>, Status> {
-        let outlines = request.get_ref().outlines;
-        self.0.serve_job_page(request, outlines).await
+        let detail = if request.get_ref().outlines {
+            JobDetail::Outline
+        } else {
+            JobDetail::Full
+        };
+        self.0.serve_job_page(request, detail).await
     }
 
     async fn cancel(
@@ -61,8 +66,6 @@ impl v1::jobs_server::Jobs for JobsService {
         self.0
             .check_owner(caller.as_deref(), job, "cancel it")
             .await?;
-        job_certificates::check(caller.as_deref(), |caller_job| caller_job == job)
-            .map_err(|e| to_status(&e))?;
         if let Some(leaf) = caller {
             request.user.clone_from(&leaf.identity.name);
         }
@@ -102,27 +105,21 @@ impl v1::jobs_server::Jobs for JobsService {
         self.0
             .check_owner(caller.as_deref(), job, "change it")
             .await?;
-        let is_allowed = |caller_job| {
-            caller_job == job && job_certificates::is_allowed_change(request.change.as_ref())
-        };
+        let is_allowed = |_| job_certificates::is_allowed_change(request.change.as_ref());
         job_certificates::check(caller.as_deref(), is_allowed).map_err(|e| to_status(&e))?;
         if let Some(leaf) = &caller {
             request.user.clone_from(&leaf.identity.name);
         }
+
         let for_owner = matches!(&request.change, Some(Change::Hold(hold)) if hold.for_owner);
-        let mut call = berth_api::Request::try_from(request)?;
-        if let berth_api::Request::ChangeJob { change, .. } = &mut call {
-            let prepared = admission::prepare_change(
-                &self.0,
-                job,
-                change,
-                is_admin(caller.as_deref()),
-                for_owner,
-            );
-            prepared.await.map_err(|e| to_status(&e))?;
+        let mut call = ApiRequest::try_from(request)?;
+        if let ApiRequest::ChangeJob { change, .. } = &mut call {
+            let is_admin = is_admin(caller.as_deref());
+            admission::prepare_change(&self.0, job, change, is_admin, for_owner)
+                .await
+                .map_err(|e| to_status(&e))?;
         }
-        let response = self.0.call(call).await.and_then(v1::Done::try_from);
-        response.map(Response::new).map_err(|e| to_status(&e))
+        self.0.respond(call).await
     }
 
     async fn why(
@@ -145,11 +142,9 @@ impl v1::jobs_server::Jobs for JobsService {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        Ok(Response::new(watch::watch(
-            self.0.clone(),
-            ResponseRedactor::for_request(&request),
-            request.into_inner(),
-        )))
+        let redactor = ResponseRedactor::for_request(&request);
+        let events = watch::watch(self.0.clone(), redactor, request.into_inner());
+        Ok(Response::new(events))
     }
 
     type AttachStream = ResponseStream<v1::AttachResponse>;

@@ -4,14 +4,14 @@
 use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::v1::master_message::Kind;
 use berth_proto::{convert, to_status, v1};
-use berth_types::{ApiError, Epoch, ErrorKind, JobId, Rank, TaskKey};
+use berth_types::{Epoch, ErrorKind, JobId, Rank, TaskKey};
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tonic::{Request, Status};
 
 use super::access::caller;
-use super::{ResponseStream, forwarded, jobs_client};
-use crate::sessions::{AgentSessions, ToAgent, WeakOutbox};
+use super::{ResponseStream, WRONG_RESPONSE, api_status, forwarded, jobs_client};
+use crate::sessions::{AgentSessions, WeakOutbox, send_raw, try_send_raw};
 use crate::shared::MasterContext;
 
 /// Flow-control window: the bytes that may be in flight from the agent to a client.
@@ -35,36 +35,30 @@ pub(crate) async fn logs(
             .await?;
         return Ok(Box::pin(stream.into_inner()));
     }
-    let (epoch, node, source) = match shared.call(call).await {
+
+    let source = match shared.call(call).await {
         Ok(ApiResponse::Logs {
             node,
             node_name,
             epoch,
             live,
-        }) => {
-            let source = v1::LogSource {
-                attempt: epoch.0,
-                node: node.0,
-                node_name: node_name.clone(),
-                live,
-            };
-            (epoch, node_name, source)
-        }
+        }) => v1::LogSource {
+            attempt: epoch.0,
+            node: node.0,
+            node_name,
+            live,
+        },
         Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
-        Ok(_) => return Err(Status::internal("the answer does not belong to the call")),
+        Ok(_) => return Err(Status::internal(WRONG_RESPONSE)),
     };
-    let relay = LogRelay::open(shared, &node, &request.into_inner(), epoch)?;
+    let relay = LogRelay::open(shared, &source, request.get_ref())?;
     let first = v1::LogChunk {
         source: Some(source),
         ..v1::LogChunk::default()
     };
-    let rest = stream::unfold(Some(relay), |relay| async {
-        let mut relay = relay?;
-        match relay.next().await {
-            Ok(Some(chunk)) => Some((Ok(chunk), Some(relay))),
-            Ok(None) => None,
-            Err(status) => Some((Err(status), None)),
-        }
+    let rest = stream::try_unfold(relay, |mut relay| async move {
+        let chunk = relay.next().await?;
+        Ok::<_, Status>(chunk.map(|chunk| (chunk, relay)))
     });
     Ok(Box::pin(stream::iter([Ok(first)]).chain(rest)))
 }
@@ -73,12 +67,7 @@ fn node_unreachable(node: &str, message: String) -> Status {
     let hint = format!(
         "look at `berth nodes`; the output is on {node} and can be read once its agent is back"
     );
-    to_status(&ApiError::new(
-        ErrorKind::Unavailable,
-        "NODE_UNREACHABLE",
-        message,
-        hint,
-    ))
+    api_status(ErrorKind::Unavailable, "NODE_UNREACHABLE", message, hint)
 }
 
 /// Relays one task's output to one client.
@@ -98,10 +87,10 @@ struct LogRelay {
 impl LogRelay {
     fn open(
         shared: &MasterContext,
-        node: &str,
+        source: &v1::LogSource,
         request: &v1::LogsRequest,
-        epoch: Epoch,
     ) -> Result<Self, Status> {
+        let node = source.node_name.as_str();
         let stream = convert::decode_log_stream(request.stream)?;
         let id = shared.sessions.next_id();
         let (outbox, data) = shared
@@ -110,7 +99,7 @@ impl LogRelay {
             .ok_or_else(|| node_unreachable(node, format!("node {node} is not connected")))?;
         let key = TaskKey {
             job: JobId(request.job),
-            epoch,
+            epoch: Epoch(source.attempt),
             rank: Rank(request.rank),
         };
         let read = v1::ReadLog {
@@ -132,7 +121,7 @@ impl LogRelay {
             consumed_bytes: 0,
             done: false,
         };
-        if relay.try_send(Kind::ReadLog(read)) {
+        if try_send_raw(&relay.outbox, Kind::ReadLog(read)) {
             return Ok(relay);
         }
         let message = format!("node {node} does not keep up");
@@ -144,15 +133,15 @@ impl LogRelay {
             return Ok(None);
         }
         let Some(data) = self.data.recv().await else {
-            let message = format!("the connection to node {} is gone", self.node);
-            return Err(node_unreachable(&self.node, message));
+            return Err(self.connection_gone());
         };
         if !data.error.is_empty() {
             let hint =
                 "the files are kept in the agent's data directory until the job is forgotten";
-            let error = ApiError::new(ErrorKind::NotFound, "LOG_UNREADABLE", data.error, hint);
-            return Err(to_status(&error));
+            let status = api_status(ErrorKind::NotFound, "LOG_UNREADABLE", data.error, hint);
+            return Err(status);
         }
+
         let bytes = data.data.len() as u64;
         if bytes > self.credit_bytes {
             return Err(Status::internal(
@@ -165,6 +154,7 @@ impl LogRelay {
         if !self.done && self.consumed_bytes >= CREDIT_STEP_BYTES {
             self.give_credit().await?;
         }
+
         if self.done && bytes == 0 {
             return Ok(None);
         }
@@ -181,21 +171,15 @@ impl LogRelay {
         self.credit_bytes += bytes;
         let request_id = self.request_id;
         let credit = Kind::LogCredit(v1::LogCredit { request_id, bytes });
-        let outbox = self.outbox.upgrade();
-        let sent = match &outbox {
-            Some(outbox) => outbox.send(ToAgent::Raw(credit)).await.is_ok(),
-            None => false,
-        };
-        sent.then_some(()).ok_or_else(|| {
-            let message = format!("the connection to node {} is gone", self.node);
-            node_unreachable(&self.node, message)
-        })
+        if !send_raw(&self.outbox, credit).await {
+            return Err(self.connection_gone());
+        }
+        Ok(())
     }
 
-    /// Sends a message to the agent. Returns false if its outbox is full or closed.
-    fn try_send(&self, kind: Kind) -> bool {
-        let outbox = self.outbox.upgrade();
-        outbox.is_some_and(|outbox| outbox.try_send(ToAgent::Raw(kind)).is_ok())
+    fn connection_gone(&self) -> Status {
+        let message = format!("the connection to node {} is gone", self.node);
+        node_unreachable(&self.node, message)
     }
 }
 
@@ -205,7 +189,7 @@ impl Drop for LogRelay {
         if !self.done {
             let request_id = self.request_id;
             // If this message is dropped, the agent stops when it runs out of credit.
-            self.try_send(Kind::CloseLog(v1::CloseLog { request_id }));
+            try_send_raw(&self.outbox, Kind::CloseLog(v1::CloseLog { request_id }));
         }
     }
 }

@@ -14,9 +14,8 @@ impl v1::nodes_server::Nodes for NodesService {
         &self,
         request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<Encoded>, Status> {
-        self.0
-            .serve_large(request.into_inner().try_into()?, |_| {})
-            .await
+        let call = request.into_inner().try_into()?;
+        self.0.serve_large(call, |_| {}).await
     }
 
     async fn get(

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use berth_api::Request as ApiRequest;
 use berth_proto::{to_status, v1};
+use berth_types::ApiError;
 use berth_types::notifications::{NotificationChange, NotifySettings};
-use berth_types::{AccessRole, ApiError};
 use tonic::{Request, Response, Status};
 
 use super::access::{caller, denied};
+use super::admission::is_admin;
 use super::secrets::target_user;
 use crate::shared::MasterContext;
 
@@ -21,30 +22,26 @@ impl v1::messages_server::Messages for NotificationsService {
         request: Request<v1::SubscribeRequest>,
     ) -> Result<Response<v1::Done>, Status> {
         let user = target_user(&request, &request.get_ref().user)?;
-        let is_admin = caller(&request).is_none_or(|leaf| leaf.identity.role == AccessRole::Admin);
-        let notify = request
-            .into_inner()
-            .notify
-            .map(NotifySettings::try_from)
-            .transpose()?;
+        let is_admin = is_admin(caller(&request).as_deref());
+        let requested = request.into_inner().notify;
+        let notify = requested.map(NotifySettings::try_from).transpose()?;
         crate::audit::set_object(|| Some(format!("messages of {user}")));
         if let Some(notify) = &notify {
-            if let Some(trigger) = notify
-                .on
-                .iter()
-                .find(|trigger| trigger.is_cluster_wide() && !is_admin)
+            if !is_admin
+                && let Some(trigger) = notify.on.iter().find(|trigger| trigger.is_cluster_wide())
             {
                 let message = format!("only admins are notified of `{}`", trigger.name());
                 return Err(to_status(&denied("ROLE", message, "leave it out")));
             }
             let errors = self.0.notifications.validation_errors(notify);
-            if !errors.is_empty() && notify.validate(false).is_empty() {
+            let is_well_formed = notify.validate(false).is_empty();
+            if is_well_formed && !errors.is_empty() {
                 return Err(to_status(&ApiError::validation("NOTIFY_INVALID", errors)));
             }
         }
         let notify = notify.map(Arc::new);
-        let order = NotificationChange::Subscribe { user, notify };
-        self.0.respond(ApiRequest::OrderMessages(order)).await
+        let change = NotificationChange::Subscribe { user, notify };
+        self.0.respond(ApiRequest::OrderMessages(change)).await
     }
 
     async fn get_subscription(
@@ -65,9 +62,7 @@ impl v1::messages_server::Messages for NotificationsService {
         request: Request<v1::SubscriptionRequest>,
     ) -> Result<Response<v1::Done>, Status> {
         let user = target_user(&request, &request.get_ref().user)?;
-        (self
-            .0
-            .respond(ApiRequest::OrderMessages(NotificationChange::Test { user })))
-        .await
+        let change = NotificationChange::Test { user };
+        self.0.respond(ApiRequest::OrderMessages(change)).await
     }
 }

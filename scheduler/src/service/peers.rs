@@ -1,17 +1,16 @@
 //! The `berth.v1.Peers` service: receives messages from other masters, and serves history records to them.
 
 use berth_proto::{CHUNK_BYTES, to_status, v1};
-use berth_replica::Input;
-use berth_replica::{PeerDecodeError, PeerMessage};
+use berth_replica::{Input, PeerDecodeError, PeerMessage, ReadCost};
 use berth_tls::LeafCert;
-use berth_types::{ApiError, ErrorKind, MasterId};
+use berth_types::{ErrorKind, MasterId};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
 
-use super::ResponseStream;
 use super::access::caller;
+use super::{ResponseStream, api_status};
 use crate::inbox::InboxMessage;
 use crate::shared::MasterContext;
 
@@ -37,8 +36,8 @@ impl v1::peers_server::Peers for PeersService {
         // The response stream yields only its final status. The connection polls it, which drives the reading without a
         // separate task.
         let responses = stream::once(async move {
-            let failure = read_frames(&shared, caller.as_deref(), request.into_inner()).await;
-            Err(failure)
+            read_frames(&shared, caller.as_deref(), request.into_inner()).await?;
+            Err::<v1::PeerAck, _>(Status::unavailable("the stream has ended"))
         });
         Ok(Response::new(Box::pin(responses)))
     }
@@ -58,9 +57,8 @@ impl v1::peers_server::Peers for PeersService {
                 .check_peer(caller.as_deref(), chunk.from, chunk.to, chunk.cluster_id)
                 .map_err(|e| to_status(&e))?;
             record_address(&self.0, from, chunk.address, &mut last_address).await?;
-            if chunk.total_bytes > MAX_LARGE_BYTES
-                || data.len() as u64 + chunk.data.len() as u64 > chunk.total_bytes
-            {
+            let received_bytes = (data.len() + chunk.data.len()) as u64;
+            if chunk.total_bytes > MAX_LARGE_BYTES || received_bytes > chunk.total_bytes {
                 return Err(too_large(chunk.total_bytes));
             }
             data.extend_from_slice(&chunk.data);
@@ -87,57 +85,47 @@ impl v1::peers_server::Peers for PeersService {
         let found = read
             .map_err(|e| Status::internal(e.to_string()))?
             .map_err(|e| Status::internal(crate::storage::error_chain(&e)))?;
+
+        // The first record is sent even if it exceeds a chunk by itself.
+        let mut records = Vec::new();
         let mut bytes = 0;
-        let records = found
-            .into_iter()
-            .take_while(|(_, _, data)| {
-                let first = bytes == 0;
-                bytes += data.len();
-                first || bytes <= CHUNK_BYTES
-            })
-            .map(|(seq, job, data)| v1::HistoryRecord { seq, job, data })
-            .collect();
+        for (seq, job, data) in found {
+            if bytes > 0 && bytes + data.len() > CHUNK_BYTES {
+                break;
+            }
+            bytes += data.len();
+            records.push(v1::HistoryRecord { seq, job, data });
+        }
         Ok(Response::new(v1::FetchHistoryResponse { records }))
     }
 }
 
 fn too_large(bytes: u64) -> Status {
-    let message = format!("a message of {bytes} bytes");
-    let hint = format!("at most {MAX_LARGE_BYTES}");
-    to_status(&ApiError::new(
+    api_status(
         ErrorKind::ResourceExhausted,
         "MESSAGE_TOO_LARGE",
-        message,
-        hint,
-    ))
+        format!("a message of {bytes} bytes"),
+        format!("at most {MAX_LARGE_BYTES}"),
+    )
 }
 
-/// Reads frames until the stream ends, and returns the cause.
+/// Delivers the messages of all frames until the stream ends.
 async fn read_frames(
     shared: &MasterContext,
     caller: Option<&LeafCert>,
     mut frames: Streaming<v1::PeerFrame>,
-) -> Status {
+) -> Result<(), Status> {
     let mut last_address = String::new();
-    loop {
-        let frame = match frames.message().await {
-            Ok(Some(frame)) => frame,
-            Ok(None) => return Status::unavailable("the stream has ended"),
-            Err(status) => return status,
-        };
-        let from = match shared.check_peer(caller, frame.from, frame.to, frame.cluster_id) {
-            Ok(from) => from,
-            Err(error) => return to_status(&error),
-        };
-        if let Err(status) = record_address(shared, from, frame.address, &mut last_address).await {
-            return status;
-        }
+    while let Some(frame) = frames.message().await? {
+        let from = shared
+            .check_peer(caller, frame.from, frame.to, frame.cluster_id)
+            .map_err(|e| to_status(&e))?;
+        record_address(shared, from, frame.address, &mut last_address).await?;
         for message in frame.messages {
-            if let Err(status) = deliver(shared, from, message).await {
-                return status;
-            }
+            deliver(shared, from, message).await?;
         }
     }
+    Ok(())
 }
 
 /// Reports `from`'s address to the event loop if it has changed on this stream. Must precede the frame's messages, so
@@ -152,7 +140,10 @@ async fn record_address(
         return Ok(());
     }
     last_address.clone_from(&address);
-    let message = InboxMessage::PeerAddress { from, address };
+    send_to_inbox(shared, InboxMessage::PeerAddress { from, address }).await
+}
+
+async fn send_to_inbox(shared: &MasterContext, message: InboxMessage) -> Result<(), Status> {
     if shared.inbox.send(message).await {
         Ok(())
     } else {
@@ -166,14 +157,9 @@ async fn deliver(shared: &MasterContext, from: MasterId, message: Bytes) -> Resu
     }
     let shared = shared.clone();
     tokio::spawn(async move {
+        let decode = || PeerMessage::decode(message);
         // A call whose answer is lost here is repeated.
-        if let Ok(decoded) = shared
-            .readers
-            .run(berth_replica::ReadCost::Large, || {
-                PeerMessage::decode(message)
-            })
-            .await
-        {
+        if let Ok(decoded) = shared.readers.run(ReadCost::Large, decode).await {
             let _ = enqueue(&shared, from, decoded).await;
         }
     });
@@ -195,13 +181,5 @@ async fn enqueue(
             return Err(Status::invalid_argument(error.to_string()));
         }
     };
-    if shared
-        .inbox
-        .send(InboxMessage::Input(Input::Peer { from, message }))
-        .await
-    {
-        Ok(())
-    } else {
-        Err(Status::unavailable("this master is stopping"))
-    }
+    send_to_inbox(shared, InboxMessage::Input(Input::Peer { from, message })).await
 }

@@ -3,6 +3,7 @@
 use berth_proto::{DecodeError, to_status, v1};
 use tonic::{Request, Response, Status};
 
+use super::admission;
 use crate::shared::MasterContext;
 
 pub(super) struct PodsService(pub(super) MasterContext);
@@ -16,12 +17,12 @@ impl v1::pods_server::Pods for PodsService {
         let request = request.into_inner();
         // A bridge may submit only pods, never commands for agents to run.
         if request.spec.as_ref().is_none_or(|spec| spec.pods.is_none()) {
-            return Err(
-                DecodeError::new("spec.pods", "missing", "other jobs go to Jobs.Submit").into(),
-            );
+            let error = DecodeError::new("spec.pods", "missing", "other jobs go to Jobs.Submit");
+            return Err(error.into());
         }
-        let response = super::admission::submit(&self.0, request.try_into()?, false).await;
-        let response = response
+        let is_admin = false;
+        let response = admission::submit(&self.0, request.try_into()?, is_admin)
+            .await
             .and_then(v1::SubmitResponse::try_from)
             .map_err(|e| to_status(&e))?;
         crate::audit::set_object(|| Some(format!("job {}", response.job)));

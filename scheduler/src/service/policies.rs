@@ -37,8 +37,9 @@ impl v1::policies_server::Policies for PoliciesService {
                 user.clone_from(&leaf.identity.name);
             }
             if let PolicyChange::Load(artifact) = change {
-                *artifact = parse_artifact(std::mem::take(&mut artifact.file))
-                    .map_err(|e| to_status(&e))?;
+                // Only the file is trusted. The metadata is read from it again.
+                let file = std::mem::take(&mut artifact.file);
+                *artifact = parse_artifact(file).map_err(|e| to_status(&e))?;
             }
         }
         self.0.respond(call).await

@@ -8,8 +8,8 @@ use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::rpc::Encoded;
 use berth_proto::{DecodeError, to_status};
 use berth_types::{
-    AccessRole, ApiError, ArraySpec, AttemptEnd, AttemptPhase, ClusterEvent, GroupSpec, JobId,
-    JobSpec, JobState, JobView,
+    AccessRole, ApiError, ArraySpec, AttemptEnd, AttemptPhase, BatchSpec, ClusterEvent, GroupSpec,
+    JobAccounting, JobId, JobSpec, JobState, JobView, OriginalRequest, ServiceProbe, ServiceSpec,
 };
 use futures_util::{StreamExt, stream};
 use tonic::{Request, Response, Status};
@@ -46,10 +46,21 @@ const PUBLIC_EVENTS: [&str; 22] = [
 /// Size limit of a caller's cache of job ownership.
 const MAX_CACHED_JOBS: usize = 10_000;
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
+/// A name that no job's user has.
+const NOBODY: &str = "\0";
+
+/// How much a page of jobs shows.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum JobDetail {
+    Full,
+    /// Even the caller's own jobs have only their public settings.
+    Outline,
+}
 
 /// Redacts responses for one caller who is not an admin.
 pub(super) struct ResponseRedactor {
     name: String,
+    /// Whether the caller owns each job that has been looked up.
     ownership: BTreeMap<JobId, bool>,
 }
 
@@ -74,17 +85,17 @@ impl MasterContext {
             .map_err(|e| to_status(&e))
     }
 
-    /// Serves a page of jobs. With `outlines`, even the caller's own jobs have only their public settings. Briefs are
-    /// public.
+    /// Serves a page of jobs. Briefs are public.
     pub(super) async fn serve_job_page<W>(
         &self,
         request: Request<W>,
-        outlines: bool,
+        detail: JobDetail,
     ) -> Result<Response<Encoded>, Status>
     where
         ApiRequest: TryFrom<W, Error = DecodeError>,
     {
         let redactor = ResponseRedactor::for_request(&request);
+        let outlines = detail == JobDetail::Outline;
         let redact = move |response: &mut ApiResponse| {
             let (ApiResponse::Jobs { jobs, .. } | ApiResponse::Briefs { jobs, .. }) = response
             else {
@@ -112,7 +123,7 @@ impl ResponseRedactor {
         Some(Self {
             // The web UI and nodes have no jobs, whatever they are called.
             name: match leaf.identity.role {
-                AccessRole::Page | AccessRole::Node => "\0".to_owned(),
+                AccessRole::Page | AccessRole::Node => NOBODY.to_owned(),
                 _ => leaf.identity.name.clone(),
             },
             ownership: BTreeMap::new(),
@@ -151,14 +162,9 @@ impl ResponseRedactor {
         if self.ownership.len() > MAX_CACHED_JOBS {
             self.ownership.clear();
         }
-        let private = |event: &ClusterEvent| {
-            event
-                .job
-                .filter(|_| !PUBLIC_EVENTS.contains(&event.kind.as_str()))
-        };
         let unknown: BTreeSet<JobId> = events
             .iter()
-            .filter_map(private)
+            .filter_map(private_job)
             .filter(|job| !self.ownership.contains_key(job))
             .collect();
         let name = &self.name;
@@ -169,8 +175,11 @@ impl ResponseRedactor {
             .collect()
             .await;
         self.ownership.extend(found.into_iter().flatten());
+
         for event in events {
-            if let Some(job) = private(event).filter(|job| self.ownership.get(job) != Some(&true)) {
+            if let Some(job) = private_job(event)
+                && self.ownership.get(&job) != Some(&true)
+            {
                 event.text = format!("job {job}: {REDACTED_TEXT}");
             }
         }
@@ -185,38 +194,49 @@ impl ResponseRedactor {
             job.reason_text = REDACTED_TEXT.to_owned();
         }
         if let Some(service) = &mut job.service {
-            job.reason_text
-                .truncate(job.reason_text.find(';').unwrap_or(job.reason_text.len()));
+            if let Some(end) = job.reason_text.find(';') {
+                job.reason_text.truncate(end);
+            }
             service.models.clear();
             service.last_restart_cause.clear();
             for replica in &mut service.replicas {
-                (replica.address, replica.text) = Default::default();
+                replica.address.clear();
+                replica.text.clear();
             }
         }
         for step in &mut job.steps {
-            (step.key, step.name) = Default::default();
+            step.key.clear();
+            step.name.clear();
         }
         job.checkpoints.clear();
         job.checkpoint_locations.clear();
         job.progress = None;
         job.parameters.clear();
         job.metrics.clear();
-        let stopping = job
-            .attempt
-            .iter_mut()
-            .filter_map(|attempt| match &mut attempt.phase {
-                AttemptPhase::Stopping(end) => Some(end),
-                AttemptPhase::Starting | AttemptPhase::Running => None,
-            });
-        for end in stopping.chain(job.past.iter_mut().map(|past| &mut past.end)) {
-            if let AttemptEnd::Failed { reason, .. }
-            | AttemptEnd::NotStarted { reason }
-            | AttemptEnd::Hung { reason } = end
-            {
-                reason.clear();
-            }
+        if let Some(attempt) = &mut job.attempt
+            && let AttemptPhase::Stopping(end) = &mut attempt.phase
+        {
+            redact_end(end);
+        }
+        for past in &mut job.past {
+            redact_end(&mut past.end);
         }
     }
+}
+
+fn redact_end(end: &mut AttemptEnd) {
+    if let AttemptEnd::Failed { reason, .. }
+    | AttemptEnd::NotStarted { reason }
+    | AttemptEnd::Hung { reason } = end
+    {
+        reason.clear();
+    }
+}
+
+/// The job whose owner may see the event's text, or `None` if everybody may.
+fn private_job(event: &ClusterEvent) -> Option<JobId> {
+    let is_public = PUBLIC_EVENTS.contains(&event.kind.as_str());
+    if is_public { None } else { event.job }
 }
 
 /// True if the reason's text may contain a node's report about the job.
@@ -226,6 +246,7 @@ fn may_quote_job(state: JobState, reason: &str) -> bool {
         || ["BeginTime", "Replicas", "RoleNotReady"].contains(&reason)
 }
 
+/// Returns `None` if the job cannot be looked up.
 async fn is_owner(shared: &MasterContext, name: &str, job: JobId) -> Option<bool> {
     match shared.call(ApiRequest::GetJob { job }).await {
         Ok(ApiResponse::Job(view)) => Some(view.spec.user == name),
@@ -263,7 +284,7 @@ fn public_spec(spec: &JobSpec) -> JobSpec {
         borrow: spec.borrow,
         preemptible: spec.preemptible,
         requested: spec.requested.as_ref().map(|requested| {
-            Arc::new(berth_types::OriginalRequest {
+            Arc::new(OriginalRequest {
                 queue: requested.queue.clone(),
                 qos_priority: requested.qos_priority,
                 ..Default::default()
@@ -271,8 +292,8 @@ fn public_spec(spec: &JobSpec) -> JobSpec {
         }),
         gradient_compression: spec.gradient_compression,
         service: spec.service.as_deref().map(|service| {
-            Arc::new(berth_types::ServiceSpec {
-                ready: berth_types::ServiceProbe::Port,
+            Arc::new(ServiceSpec {
+                ready: ServiceProbe::Port,
                 live: None,
                 files_digest: None,
                 ..service.clone()
@@ -280,7 +301,7 @@ fn public_spec(spec: &JobSpec) -> JobSpec {
         }),
         starts: spec.starts.clone(),
         batch: spec.batch.as_deref().map(|batch| {
-            Arc::new(berth_types::BatchSpec {
+            Arc::new(BatchSpec {
                 held_for: batch.held_for,
                 deadline_ms: batch.deadline_ms,
                 min_time_ms: batch.min_time_ms,
@@ -290,7 +311,7 @@ fn public_spec(spec: &JobSpec) -> JobSpec {
             })
         }),
         accounting: spec.accounting.as_deref().map(|accounting| {
-            Arc::new(berth_types::JobAccounting {
+            Arc::new(JobAccounting {
                 account: accounting.account.clone(),
                 qos: accounting.qos.clone(),
                 reservation: accounting.reservation.clone(),

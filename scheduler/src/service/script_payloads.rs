@@ -14,11 +14,11 @@ use berth_tls::SealingKeys;
 use berth_types::job_rules::REQUESTS_SINCE;
 use berth_types::secret::SealedScript;
 use berth_types::slurm_job::{MAX_PAYLOAD_BYTES, PAYLOAD_SECRET};
-use berth_types::{
-    AllocationKind, ApiError, ErrorKind, JobId, JobSpec, SecretValue, ValidationError,
-};
+use berth_types::{AllocationKind, ApiError, JobId, JobSpec, SecretValue, ValidationError};
 use futures_util::future::join_all;
 
+use super::response_error;
+use super::secrets::key_error;
 use crate::shared::MasterContext;
 
 const PLAINTEXT: u8 = 0;
@@ -36,14 +36,9 @@ pub(super) fn seal(shared: &MasterContext, spec: &mut JobSpec) -> Result<(), Api
         let error = ValidationError::new("spec.batch.parcel", "missing", "send the script");
         return Err(ApiError::validation("INVALID_JOB", vec![error]));
     }
-    let keys = shared.sealing_keys().map_err(|error| {
-        ApiError::new(
-            ErrorKind::FailedPrecondition,
-            "NO_SECRET_KEY",
-            error.to_string(),
-            "ask an admin about `secret_keys`",
-        )
-    })?;
+    let keys = shared
+        .sealing_keys()
+        .map_err(|error| key_error(error, "ask an admin about `secret_keys`"))?;
     batch.payload = seal_payload(shared, &keys, &spec.user, payload);
     Ok(())
 }
@@ -56,20 +51,26 @@ fn seal_payload(
     user: &str,
     payload: SecretValue,
 ) -> SecretValue {
-    let seal = |plain: SecretValue| {
+    let seal_piece = |plain: SecretValue| {
         let (tag, bytes) = keys
             .seal_deterministic(user, PAYLOAD_SECRET, &plain)
             .map_or((PLAINTEXT, plain), |sealed| (SEALED, sealed));
         SecretValue([&[tag][..], &bytes.0].concat())
     };
-    Parcel::unpack(&payload)
-        .filter(|_| shared.cluster_version.load(Ordering::Relaxed) >= REQUESTS_SINCE)
-        .map(|payload| script_payload::join(payload.into_pieces().into_iter().map(seal).collect()))
-        .filter(|pieces| pieces.0.len() <= MAX_PAYLOAD_BYTES)
-        .unwrap_or_else(|| seal(payload))
+    if shared.cluster_version.load(Ordering::Relaxed) >= REQUESTS_SINCE
+        && let Some(unpacked) = Parcel::unpack(&payload)
+    {
+        let pieces = unpacked.into_pieces().into_iter().map(seal_piece);
+        let joined = script_payload::join(pieces.collect());
+        if joined.0.len() <= MAX_PAYLOAD_BYTES {
+            return joined;
+        }
+    }
+    seal_piece(payload)
 }
 
-/// Re-encrypts every script with the first key, and returns how many there are. A repeated call skips those that are done.
+/// Re-encrypts every script with the first key, and returns how many there are. A repeated call skips those that are
+/// done.
 pub(super) async fn reseal_all(
     shared: &MasterContext,
     keys: &SealingKeys,
@@ -79,13 +80,13 @@ pub(super) async fn reseal_all(
     loop {
         let page = match shared.call(Request::ListScripts { after }).await? {
             Response::Scripts(page) => page,
-            other => return Err(super::response_error(other)),
+            other => return Err(response_error(other)),
         };
         let Some(last) = page.last() else {
             return Ok(count);
         };
         after = last.job;
-        count = count + page.len();
+        count += page.len();
         // Reseal concurrently, so that the commands share log entries.
         let results = join_all(page.into_iter().map(|script| reseal(shared, keys, script))).await;
         results.into_iter().collect::<Result<(), ApiError>>()?;
@@ -97,50 +98,34 @@ async fn reseal(
     keys: &SealingKeys,
     script: SealedScript,
 ) -> Result<(), ApiError> {
-    let SealedScript {
-        job,
-        user,
-        sealed: old,
-    } = script;
-    let payload = unseal(keys, &user, &old).ok_or_else(|| {
+    let job = script.job;
+    let payload = unseal(keys, &script.user, &script.sealed).ok_or_else(|| {
         let message = format!("no key of this master decrypts the script of job {job}");
         let hint = format!("put its key back into the file, or run `berth cancel {job}`");
-        ApiError::new(
-            ErrorKind::FailedPrecondition,
-            "NO_SECRET_KEY",
-            message,
-            hint,
-        )
+        key_error(message, hint)
     })?;
     if keys.is_empty() {
-        let message = "this cluster has no key for secrets";
         let hint = "run `berth secret new-key FILE`, and set `secret_keys` to it";
-        return Err(ApiError::new(
-            ErrorKind::FailedPrecondition,
-            "NO_SECRET_KEY",
-            message,
-            hint,
-        ));
+        return Err(key_error("this cluster has no key for secrets", hint));
     }
-    let sealed = seal_payload(shared, keys, &user, payload);
-    if sealed == old {
+    let sealed = seal_payload(shared, keys, &script.user, payload);
+    if sealed == script.sealed {
         return Ok(());
     }
-    match shared
-        .call(Request::ResealScript(SealedScript { job, user, sealed }))
-        .await?
-    {
+    let request = Request::ResealScript(SealedScript { sealed, ..script });
+    match shared.call(request).await? {
         Response::Done(_) => Ok(()),
-        other => Err(super::response_error(other)),
+        other => Err(response_error(other)),
     }
 }
 
 pub(super) fn unseal(keys: &SealingKeys, user: &str, stored: &SecretValue) -> Option<SecretValue> {
     if let Some(pieces) = script_payload::split(stored) {
-        let opened = pieces
-            .iter()
-            .map(|piece| Some(unseal(keys, user, piece)?.0));
-        return Some(SecretValue(opened.collect::<Option<Vec<_>>>()?.concat()));
+        let mut plain = Vec::new();
+        for piece in &pieces {
+            plain.extend(unseal(keys, user, piece)?.0);
+        }
+        return Some(SecretValue(plain));
     }
     match stored.0.split_first()? {
         (&PLAINTEXT, bytes) => Some(SecretValue(bytes.to_vec())),

@@ -6,6 +6,7 @@ use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::{to_status, v1};
 use berth_tls::SealingKeys;
 use berth_types::secret::{MAX_SECRET_BYTES, variable_name_error};
+use berth_types::slurm_job::PAYLOAD_SECRET;
 use berth_types::{
     AccessRole, ApiError, ErrorKind, SealedSecret, SecretChange, SecretValue, TaskSecret,
     ValidationError,
@@ -13,47 +14,33 @@ use berth_types::{
 use tonic::{Request, Response, Status};
 
 use super::access::{caller, denied};
+use super::{WRONG_RESPONSE, script_payloads};
 use crate::shared::MasterContext;
 
 pub(super) struct SecretsService(pub(super) MasterContext);
 
 /// Decrypts the secrets of the tasks that `directive` launches.
 pub(super) fn unseal_for_launches(shared: &MasterContext, directive: &mut Directive) {
-    let mut keys = None;
-    for launch in directive
-        .launch
-        .iter_mut()
-        .filter(|launch| !launch.secrets.is_empty())
-    {
-        let keys = keys.get_or_insert_with(|| {
-            let key_error = |error| {
-                let reason = berth_tls::describe_failure(&error);
-                tracing::error!(
-                    why = reason,
-                    "`secret_keys` cannot be used: tasks get no secrets"
-                );
-                format!(
-                    "master {} cannot use its `secret_keys`, ask an admin: {reason}",
-                    shared.id
-                )
-            };
-            shared.sealing_keys().map_err(key_error)
-        });
+    let id = shared.id;
+    let mut loaded_keys = None;
+    for launch in &mut directive.launch {
+        if launch.secrets.is_empty() {
+            continue;
+        }
+        let keys = loaded_keys.get_or_insert_with(|| load_keys_for_tasks(shared));
         let missing_key = |name: &str| {
             let hint = "set it again, or ask an admin about `secret_keys`";
-            format!(
-                "master {} has no key that decrypts the secret `{name}`: {hint}",
-                shared.id
-            )
+            format!("master {id} has no key that decrypts the secret `{name}`: {hint}")
         };
         let open = |TaskSecret { name, value }: TaskSecret| {
             let value = value.and_then(|sealed| {
                 let keys = keys.as_ref().map_err(String::clone)?;
-                match name == berth_types::slurm_job::PAYLOAD_SECRET {
-                    true => super::script_payloads::unseal(keys, &launch.user, &sealed),
-                    false => keys.open(&launch.user, &name, &sealed),
-                }
-                .ok_or_else(|| missing_key(&name))
+                let opened = if name == PAYLOAD_SECRET {
+                    script_payloads::unseal(keys, &launch.user, &sealed)
+                } else {
+                    keys.open(&launch.user, &name, &sealed)
+                };
+                opened.ok_or_else(|| missing_key(&name))
             });
             TaskSecret { name, value }
         };
@@ -61,25 +48,30 @@ pub(super) fn unseal_for_launches(shared: &MasterContext, directive: &mut Direct
     }
 }
 
+/// The error is the message that tasks get in place of their secrets.
+fn load_keys_for_tasks(shared: &MasterContext) -> Result<SealingKeys, String> {
+    let id = shared.id;
+    shared.sealing_keys().map_err(|error| {
+        let why = berth_tls::describe_failure(&error);
+        tracing::error!(why, "`secret_keys` cannot be used: tasks get no secrets");
+        format!("master {id} cannot use its `secret_keys`, ask an admin: {why}")
+    })
+}
+
 /// Returns the user whose secrets or keys a call refers to: the caller by default. Only admins may name another user.
 pub(super) fn target_user<T>(request: &Request<T>, requested: &str) -> Result<String, Status> {
-    match caller(request) {
-        Some(leaf) if requested.is_empty() => Ok(leaf.identity.name.clone()),
-        Some(leaf)
-            if leaf.identity.role != AccessRole::Admin && leaf.identity.name != requested =>
-        {
+    let caller = caller(request);
+    match caller.as_ref().map(|leaf| &leaf.identity) {
+        Some(identity) if requested.is_empty() => Ok(identity.name.clone()),
+        Some(identity) if identity.role != AccessRole::Admin && identity.name != requested => {
             crate::audit::set_object(|| Some(format!("secrets of {requested}")));
-            let message = format!(
-                "{} may not handle the secrets of {requested}",
-                leaf.identity
-            );
+            let message = format!("{identity} may not handle the secrets of {requested}");
             Err(to_status(&denied("NOT_OWNER", message, "name no user")))
         }
-        None if requested.is_empty() => Err(invalid(ValidationError::new(
-            "user",
-            "missing",
-            "say whose secret it is",
-        ))),
+        None if requested.is_empty() => {
+            let error = ValidationError::new("user", "missing", "say whose secret it is");
+            Err(invalid(error))
+        }
         _ => Ok(requested.to_owned()),
     }
 }
@@ -88,14 +80,14 @@ fn invalid(error: ValidationError) -> Status {
     to_status(&ApiError::validation("SECRET_INVALID", vec![error]))
 }
 
+pub(super) fn key_error(message: impl ToString, hint: impl Into<String>) -> ApiError {
+    let kind = ErrorKind::FailedPrecondition;
+    ApiError::new(kind, "NO_SECRET_KEY", message.to_string(), hint)
+}
+
 fn no_key(message: impl ToString) -> Status {
     let hint = "an admin runs `berth secret new-key FILE`, copies the file to every master, and sets `secret_keys` to it";
-    to_status(&ApiError::new(
-        ErrorKind::FailedPrecondition,
-        "NO_SECRET_KEY",
-        message.to_string(),
-        hint,
-    ))
+    to_status(&key_error(message, hint))
 }
 
 impl SecretsService {
@@ -107,7 +99,7 @@ impl SecretsService {
         match self.0.call(ApiRequest::ListSecrets { user }).await {
             Ok(ApiResponse::Secrets(secrets)) => Ok(secrets),
             Ok(ApiResponse::Error(error)) | Err(error) => Err(to_status(&error)),
-            Ok(_) => Err(Status::internal("the answer does not belong to the call")),
+            Ok(_) => Err(Status::internal(WRONG_RESPONSE)),
         }
     }
 
@@ -142,50 +134,40 @@ impl v1::secrets_server::Secrets for SecretsService {
             } else {
                 "too large"
             };
-            return Err(invalid(ValidationError::new(
-                "value",
-                message,
-                format!("1 to {MAX_SECRET_BYTES} bytes"),
-            )));
+            let hint = format!("1 to {MAX_SECRET_BYTES} bytes");
+            return Err(invalid(ValidationError::new("value", message, hint)));
         }
         let sealed = self.keys()?.seal(&user, &name, &SecretValue(value.into()));
-        let sealed = Some(sealed.ok_or_else(|| no_key("this cluster has no key for secrets"))?);
-        self.change(
-            SecretChange {
-                user,
-                name,
-                sealed,
-                replaces: None,
-            },
-            "set",
-        )
-        .await
+        if sealed.is_none() {
+            return Err(no_key("this cluster has no key for secrets"));
+        }
+        let change = SecretChange {
+            user,
+            name,
+            sealed,
+            replaces: None,
+        };
+        self.change(change, "set").await
     }
 
     async fn delete(
         &self,
         request: Request<v1::DeleteSecretRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        let user = target_user(&request, &request.get_ref().user)?;
-        let name = request.into_inner().name;
-        self.change(
-            SecretChange {
-                user,
-                name,
-                ..SecretChange::default()
-            },
-            "deleted",
-        )
-        .await
+        let change = SecretChange {
+            user: target_user(&request, &request.get_ref().user)?,
+            name: request.into_inner().name,
+            ..SecretChange::default()
+        };
+        self.change(change, "deleted").await
     }
 
     async fn list(
         &self,
         request: Request<v1::ListSecretsRequest>,
     ) -> Result<Response<v1::ListSecretsResponse>, Status> {
-        let secrets = self
-            .list_sealed(Some(target_user(&request, &request.get_ref().user)?))
-            .await?;
+        let user = target_user(&request, &request.get_ref().user)?;
+        let secrets = self.list_sealed(Some(user)).await?;
         let info = |SealedSecret { name, set_ms, .. }| v1::SecretInfo { name, set_ms };
         Ok(Response::new(v1::ListSecretsResponse {
             secrets: secrets.into_iter().map(info).collect(),
@@ -195,49 +177,37 @@ impl v1::secrets_server::Secrets for SecretsService {
     async fn reseal(&self, _: Request<v1::ResealRequest>) -> Result<Response<v1::Done>, Status> {
         let keys = self.keys()?;
         let secrets = self.list_sealed(None).await?;
-        let scripts = super::script_payloads::reseal_all(&self.0, &keys)
+        let scripts = script_payloads::reseal_all(&self.0, &keys)
             .await
             .map_err(|error| to_status(&error))?;
         let text = format!(
             "all secrets ({}) and batch scripts ({scripts}) are encrypted with the first key",
             secrets.len()
         );
+
         // A retried call resumes where the previous one timed out.
-        for SealedSecret {
-            user,
-            name,
-            sealed: old,
-            ..
-        } in secrets
-        {
-            if keys.uses_current_key(&user, &name, &old) {
+        for secret in secrets {
+            let SealedSecret { user, name, .. } = secret;
+            if keys.uses_current_key(&user, &name, &secret.sealed) {
                 continue;
             }
             let sealed = keys
-                .open(&user, &name, &old)
+                .open(&user, &name, &secret.sealed)
                 .and_then(|value| keys.seal(&user, &name, &value));
             if sealed.is_none() {
                 let message = format!("no key of this master decrypts the secret {name} of {user}");
                 let hint = format!(
                     "put its key back into the file, or run `berth secret delete --user {user} {name}`"
                 );
-                return Err(to_status(&ApiError::new(
-                    ErrorKind::FailedPrecondition,
-                    "NO_SECRET_KEY",
-                    message,
-                    hint,
-                )));
+                return Err(to_status(&key_error(message, hint)));
             }
-            self.change(
-                SecretChange {
-                    user,
-                    name,
-                    sealed,
-                    replaces: Some(old),
-                },
-                "resealed",
-            )
-            .await?;
+            let change = SecretChange {
+                user,
+                name,
+                sealed,
+                replaces: Some(secret.sealed),
+            };
+            self.change(change, "resealed").await?;
         }
         Ok(Response::new(v1::Done { text }))
     }

@@ -8,11 +8,14 @@ use berth_tls::{
     MAX_TOKEN_LIFETIME_MS, MAX_TOKEN_USES, MasterAcceptor, NamePattern, TlsError, lifetime_ms,
     now_ms,
 };
-use berth_types::{AccessRole, ApiError, CertIdentity, CertificateGrant, ErrorKind};
+use berth_types::{
+    AccessRole, ApiError, CertIdentity, CertificateGrant, ErrorKind, ValidationError,
+};
 use tonic::{Request, Response, Status};
 use tracing::info;
 
 use super::access::caller;
+use super::{WRONG_RESPONSE, api_status};
 use crate::shared::MasterContext;
 
 const DEFAULT_TOKEN_LIFETIME_MS: u64 = 3_600_000;
@@ -22,12 +25,9 @@ pub(super) struct SecurityService(pub(super) MasterContext);
 impl SecurityService {
     fn acceptor(&self) -> Result<&Arc<MasterAcceptor>, Status> {
         self.0.acceptor.as_ref().ok_or_else(|| {
-            to_status(&ApiError::new(
-                ErrorKind::FailedPrecondition,
-                "NO_AUTHORITY",
-                "this cluster has no certificate authority",
-                "make one with `berth init`, and set `tls_dir` in the files of its masters",
-            ))
+            let message = "this cluster has no certificate authority";
+            let hint = "make one with `berth init`, and set `tls_dir` in the files of its masters";
+            api_status(ErrorKind::FailedPrecondition, "NO_AUTHORITY", message, hint)
         })
     }
 
@@ -38,12 +38,12 @@ impl SecurityService {
         request: &[u8],
         grant: CertificateGrant,
     ) -> Result<Response<v1::Credentials>, Status> {
-        let acceptor = self.acceptor()?;
-        let authority = acceptor.authority();
+        let authority = self.acceptor()?.authority();
         // Validate the signing request before it consumes a use of the token.
         let now = now_ms();
         let dry_run = authority.sign_request(request, &identity, 0, now, now + 1_000);
-        dry_run.map_err(|e| invalid_request("BAD_SIGNING_REQUEST", &e))?;
+        dry_run.map_err(|e| bad_signing_request(&e))?;
+
         let call = ApiRequest::IssueCertificate {
             identity: identity.clone(),
             lifetime_ms: lifetime_ms(identity.role),
@@ -56,11 +56,12 @@ impl SecurityService {
                 expires_ms,
             }) => (serial, issued_ms, expires_ms),
             Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
-            Ok(_) => return Err(Status::internal("the answer does not belong to the call")),
+            Ok(_) => return Err(Status::internal(WRONG_RESPONSE)),
         };
         let signed = authority.sign_request(request, &identity, serial, issued_ms, expires_ms);
-        let certificate = signed.map_err(|e| invalid_request("BAD_SIGNING_REQUEST", &e))?;
+        let certificate = signed.map_err(|e| bad_signing_request(&e))?;
         info!(%identity, serial, "issued a certificate");
+
         let authorities = authority.certificates();
         let masters = self.0.masters.borrow();
         Ok(Response::new(v1::Credentials {
@@ -69,40 +70,31 @@ impl SecurityService {
             certificate: certificate.to_vec().into(),
             authorities: authorities.map(|c| c.to_vec().into()).collect(),
             expires_ms,
+            // Only masters sign certificates.
             authority_key: match identity.role {
                 AccessRole::Master => authority.key_der().into(),
-                AccessRole::Admin
-                | AccessRole::Submitter
-                | AccessRole::Viewer
-                | AccessRole::Node
-                | AccessRole::Gateway
-                | AccessRole::Page
-                | AccessRole::Bridge => Default::default(),
+                _ => Default::default(),
             },
             masters: masters.iter().map(|(_, m)| m.address.clone()).collect(),
         }))
     }
 }
 
-fn invalid_request(reason: &str, error: &TlsError) -> Status {
+fn bad_signing_request(error: &TlsError) -> Status {
     let hint = "client and master may be of different versions";
     let kind = ErrorKind::InvalidArgument;
-    let message = error.to_string();
-    to_status(&ApiError::new(kind, reason, message, hint))
+    api_status(kind, "BAD_SIGNING_REQUEST", error.to_string(), hint)
 }
 
 fn bad_token(error: &TlsError) -> Status {
     let hint = "ask an admin for a new one: `berth token create`";
-    let kind = ErrorKind::Unauthenticated;
     let message = error.to_string();
-    to_status(&ApiError::new(kind, "TOKEN_INVALID", message, hint))
+    api_status(ErrorKind::Unauthenticated, "TOKEN_INVALID", message, hint)
 }
 
-fn out_of_range(field: &str, message: String, hint: String) -> Status {
-    to_status(&ApiError::validation(
-        "MALFORMED_REQUEST",
-        vec![berth_types::ValidationError::new(field, message, hint)],
-    ))
+fn invalid_field(field: &str, message: String, hint: &str) -> Status {
+    let error = ValidationError::new(field, message, hint);
+    to_status(&ApiError::validation("MALFORMED_REQUEST", vec![error]))
 }
 
 #[tonic::async_trait]
@@ -144,20 +136,21 @@ impl v1::security_server::Security for SecurityService {
         let role = convert::decode_role(request.role)?;
         crate::audit::set_object(|| Some(format!("{role} {}", request.name)));
         let names = NamePattern::parse(role, &request.name)
-            .map_err(|message| out_of_range("name", message, "choose another name".to_owned()))?;
+            .map_err(|message| invalid_field("name", message, "choose another name"))?;
         let lifetime_ms = match request.lifetime_ms {
             0 => DEFAULT_TOKEN_LIFETIME_MS,
             ms if ms > MAX_TOKEN_LIFETIME_MS => {
                 let hint = "at most a week: a token is only for joining, and certificates renew themselves";
-                return Err(out_of_range("lifetime_ms", format!("{ms} ms"), hint.into()));
+                return Err(invalid_field("lifetime_ms", format!("{ms} ms"), hint));
             }
             ms => ms,
         };
         let uses = request.uses.max(1);
         if uses > MAX_TOKEN_USES || (uses > 1 && names.exact_name().is_some()) {
             let hint = format!("at most {MAX_TOKEN_USES}, and 1 for exactly one name");
-            return Err(out_of_range("uses", format!("{uses} uses"), hint));
+            return Err(invalid_field("uses", format!("{uses} uses"), &hint));
         }
+
         let expires_ms = now_ms().saturating_add(lifetime_ms);
         let token = authority.issue_token(role, names, uses, expires_ms);
         let token = token.map_err(|e| Status::internal(e.to_string()))?;

@@ -8,6 +8,7 @@ use berth_types::AccessKey;
 use berth_types::gateway::KeyUpdate;
 use tonic::{Request, Response, Status};
 
+use super::privacy::JobDetail;
 use super::secrets::target_user;
 use crate::shared::MasterContext;
 
@@ -19,7 +20,7 @@ impl v1::services_server::Services for ServicesService {
         &self,
         request: Request<v1::ListServicesRequest>,
     ) -> Result<Response<Encoded>, Status> {
-        self.0.serve_job_page(request, false).await
+        self.0.serve_job_page(request, JobDetail::Full).await
     }
 
     async fn route(
@@ -63,10 +64,8 @@ impl v1::services_server::Services for ServicesService {
         let name = request.into_inner().name;
         crate::audit::set_object(|| Some(format!("key {name} of {user}")));
         // Reject an unknown name, so that a typo is not mistaken for a successful revocation.
-        let listed: Response<v1::ListKeysResponse> = self
-            .0
-            .respond(ApiRequest::ListKeys { user: user.clone() })
-            .await?;
+        let list = ApiRequest::ListKeys { user: user.clone() };
+        let listed: Response<v1::ListKeysResponse> = self.0.respond(list).await?;
         if !listed.get_ref().keys.iter().any(|key| key.name == name) {
             return Err(to_status(&Rejection::NoSuchApiKey.to_api()));
         }
@@ -85,11 +84,9 @@ impl v1::services_server::Services for ServicesService {
         let user = target_user(&request, &request.get_ref().user)?;
         let mut response: Response<v1::ListKeysResponse> =
             self.0.respond(ApiRequest::ListKeys { user }).await?;
-        response
-            .get_mut()
-            .keys
-            .iter_mut()
-            .for_each(|key| key.sha256.clear());
+        for key in &mut response.get_mut().keys {
+            key.sha256.clear();
+        }
         Ok(response)
     }
 }

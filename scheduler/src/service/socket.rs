@@ -3,6 +3,7 @@
 use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use berth_tls::AcceptedConnection;
@@ -16,15 +17,14 @@ use crate::StartError;
 pub(crate) fn listen(
     path: Option<&Path>,
 ) -> Result<impl Stream<Item = io::Result<AcceptedConnection>> + use<>, StartError> {
-    let bound = path.map(|path| {
-        bind(path).map_err(|error| {
-            StartError::Setting(format!(
-                "cannot listen on {} (`socket`): {error}",
-                path.display()
-            ))
-        })
-    });
-    Ok(stream::iter(bound.transpose()?)
+    let listener = match path {
+        Some(path) => Some(bind(path).map_err(|error| {
+            let path = path.display();
+            StartError::Setting(format!("cannot listen on {path} (`socket`): {error}"))
+        })?),
+        None => None,
+    };
+    Ok(stream::iter(listener)
         .flat_map(UnixListenerStream::new)
         .map_ok(AcceptedConnection::unix))
 }
@@ -33,7 +33,8 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
     let is_socket = path
         .symlink_metadata()
         .is_ok_and(|metadata| metadata.file_type().is_socket());
-    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
+    // A socket that accepts no connection was left behind by an earlier run.
+    if is_socket && UnixStream::connect(path).is_err() {
         std::fs::remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;

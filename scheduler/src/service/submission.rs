@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use berth_accounts::{AccountError, AccountRules};
 use berth_api::{Request as ApiRequest, Response as ApiResponse};
+use berth_job::launchers::apply_launcher;
 use berth_proto::v1;
 use berth_replica::MAX_WORKFLOW_ERRORS;
 use berth_tls::LeafCert;
@@ -18,7 +19,7 @@ use berth_types::{
 
 use super::access::denied;
 use super::admission::{self, is_admin};
-use super::dependencies;
+use super::{dependencies, inherited_checkpoints, script_payloads};
 use crate::chunk_store;
 use crate::shared::MasterContext;
 
@@ -40,6 +41,7 @@ pub(super) async fn submit_job(
             "upgrade every master, or start it; then it works at once",
         ));
     }
+
     let launchers = request
         .spec
         .as_deref_mut()
@@ -47,21 +49,22 @@ pub(super) async fn submit_job(
     let mut call = ApiRequest::try_from(request)?;
     if let ApiRequest::Submit { key, spec } = &mut call {
         let spec = Arc::make_mut(spec);
-        let errors = prepare(spec, caller, launchers, (*key, ""));
+        let errors = prepare(spec, caller, launchers, *key, "");
         if !errors.is_empty() {
             let errors = errors.into_iter().map(|error| error.nested_in("spec"));
             return Err(ApiError::validation("INVALID_JOB", errors.collect()));
         }
-        super::script_payloads::seal(shared, spec)?;
-        if spec.setup.is_some()
+        script_payloads::seal(shared, spec)?;
+        let needs_resolving = spec.setup.is_some()
             || spec.checkpoint.inherits.is_some()
             || spec.notify.is_some()
-            || shared.user_config.sends_accounts.is_some()
-        {
+            || shared.user_config.sends_accounts.is_some();
+        if needs_resolving {
             // Boxed, so that fetching from other masters does not enlarge every call's future.
             Box::pin(SpecResolver::default().resolve(shared, spec)).await?;
         }
     }
+
     let response =
         v1::SubmitResponse::try_from(admission::submit(shared, call, is_admin(caller)).await?)?;
     crate::audit::set_object(|| Some(format!("job {}", response.job)));
@@ -82,14 +85,16 @@ pub(super) async fn submit_workflow(
     let join_error =
         |error| ApiError::new(ErrorKind::Internal, "LOST", format!("{error}"), "try again");
     let (key, mut workflow, names) = validated.map_err(join_error)??;
+
     let mut resolver = SpecResolver::default();
     for job in &mut workflow.jobs {
         let spec = Arc::make_mut(&mut job.spec);
-        super::script_payloads::seal(shared, spec)?;
+        script_payloads::seal(shared, spec)?;
         resolver.resolve(shared, spec).await?;
     }
     let (earlier, unresolved) =
         dependencies::resolve_all(shared, &workflow.jobs[0].spec.user, names).await;
+
     let call = ApiRequest::SubmitWorkflow {
         key,
         workflow: Arc::new(workflow),
@@ -116,7 +121,7 @@ fn validate_workflow(
         .map(|spec| spec.map_or_else(Vec::new, v1::JobSpec::take_launcher_files))
         .collect();
     let ApiRequest::SubmitWorkflow { key, workflow, .. } = ApiRequest::try_from(request)? else {
-        unreachable!("that is what the message converts to");
+        unreachable!("a SubmitWorkflowRequest converts to Request::SubmitWorkflow");
     };
     let mut workflow = Arc::unwrap_or_clone(workflow);
     let invalid = |mut errors: Vec<ValidationError>| {
@@ -124,24 +129,21 @@ fn validate_workflow(
         ApiError::validation("INVALID_JOB", errors)
     };
     let graph = workflow.graph().map_err(invalid)?;
+
     let mut errors = Vec::new();
     let mut names = BTreeSet::new();
     for (index, launchers) in files.into_iter().enumerate() {
         let job = &mut workflow.jobs[index];
-        let external = job.after.iter().zip(&graph.edges[index]);
-        let external = external.filter(|(_, target)| target.is_none());
-        names.extend(external.map(|(after, _)| after.name.clone()));
-        let job_errors = prepare(
-            Arc::make_mut(&mut job.spec),
-            caller,
-            launchers,
-            (key, &job.key),
-        );
-        errors.extend(
-            job_errors
-                .into_iter()
-                .map(|error| workflow.qualify_error(index, error)),
-        );
+        for (after, target) in job.after.iter().zip(&graph.edges[index]) {
+            // A dependency without a target in the graph refers to a job outside the workflow.
+            if target.is_none() {
+                names.insert(after.name.clone());
+            }
+        }
+        let spec = Arc::make_mut(&mut job.spec);
+        for error in prepare(spec, caller, launchers, key, &job.key) {
+            errors.push(workflow.qualify_error(index, error));
+        }
     }
     if errors.is_empty() {
         errors = berth_template::validate_workflow(&workflow, &graph);
@@ -159,20 +161,18 @@ fn validate_workflow(
     }
 }
 
-/// Sets a job's user and launcher, and returns its validation errors.
+/// Sets a job's user and launcher, and returns its validation errors. `job_key` is empty outside a workflow.
 fn prepare(
     spec: &mut JobSpec,
     caller: Option<&LeafCert>,
     files: LauncherFiles,
-    (key, job): (u128, &str),
+    idempotency_key: u128,
+    job_key: &str,
 ) -> Vec<ValidationError> {
     if spec.pods.is_some() {
         let hint = "make pods with `schedulerName: berth` in Kubernetes";
-        return vec![ValidationError::new(
-            "pods",
-            "only a bridge submits them",
-            hint,
-        )];
+        let error = ValidationError::new("pods", "only a bridge submits them", hint);
+        return vec![error];
     }
     if let Some(leaf) = caller {
         // The certificate determines the user, not the spec.
@@ -180,9 +180,7 @@ fn prepare(
     }
     spec.normalise_roles();
     for (group, name, text) in files {
-        if let Err(errors) =
-            berth_job::launchers::apply_launcher(spec, group, &name, &text, key, job)
-        {
+        if let Err(errors) = apply_launcher(spec, group, &name, &text, idempotency_key, job_key) {
             return errors;
         }
     }
@@ -198,25 +196,29 @@ struct SpecResolver {
 }
 
 impl SpecResolver {
-    /// Sets the account and inherited checkpoints, unpins the image, and makes sure that the upload has arrived and that the notification recipients are allowed.
+    /// Sets the account and inherited checkpoints, and unpins the image. Fails if the upload has not arrived, or a
+    /// notification recipient is not allowed.
     async fn resolve(
         &mut self,
         shared: &MasterContext,
         spec: &mut JobSpec,
     ) -> Result<(), ApiError> {
-        let notify = spec
-            .notify
-            .iter()
-            .filter(|notify| notify.validate(true).is_empty());
-        let errors = notify.flat_map(|notify| shared.notifications.validation_errors(notify));
-        let errors = Vec::from_iter(errors.map(|error| error.nested_in("spec")));
-        if !errors.is_empty() {
-            return Err(ApiError::validation("INVALID_JOB", errors));
+        if let Some(notify) = &spec.notify
+            && notify.validate(true).is_empty()
+        {
+            let errors = shared.notifications.validation_errors(notify);
+            if !errors.is_empty() {
+                let errors = errors.into_iter().map(|error| error.nested_in("spec"));
+                return Err(ApiError::validation("INVALID_JOB", errors.collect()));
+            }
         }
-        super::inherited_checkpoints::resolve(shared, spec).await?;
-        let environment = spec.setup.take().map(Arc::unwrap_or_clone);
-        let mut environment = environment.unwrap_or_default();
-        if let (None, Some(rules)) = (&self.account, &shared.user_config.sends_accounts) {
+        inherited_checkpoints::resolve(shared, spec).await?;
+
+        let requested = spec.setup.take().map(Arc::unwrap_or_clone);
+        let mut environment = requested.unwrap_or_default();
+        if self.account.is_none()
+            && let Some(rules) = &shared.user_config.sends_accounts
+        {
             self.account = Some(look_up_account(rules.clone(), spec.user.clone()).await?);
         }
         environment.account.clone_from(&self.account);
@@ -224,21 +226,24 @@ impl SpecResolver {
             image.pinned.clear();
         }
         if let Some(upload) = &environment.upload
-            && self.uploads.insert(upload.index.clone())
-            && chunk_store::get_or_fetch(shared, &spec.user, &upload.index)
-                .await
-                .is_none()
+            && !self.uploads.contains(&upload.index)
         {
-            let error = ValidationError::new(
-                "spec.setup.upload",
-                "the masters do not have it",
-                "send its chunks first, as `berth submit` does",
-            );
-            return Err(ApiError::validation("INVALID_JOB", vec![error]));
+            check_upload(shared, &spec.user, &upload.index).await?;
+            self.uploads.insert(upload.index.clone());
         }
         spec.setup = (environment != JobEnvironment::default()).then(|| Arc::new(environment));
         Ok(())
     }
+}
+
+async fn check_upload(shared: &MasterContext, user: &str, index: &str) -> Result<(), ApiError> {
+    let found = chunk_store::get_or_fetch(shared, user, index).await;
+    if found.is_none() {
+        let hint = "send its chunks first, as `berth submit` does";
+        let error = ValidationError::new("spec.setup.upload", "the masters do not have it", hint);
+        return Err(ApiError::validation("INVALID_JOB", vec![error]));
+    }
+    Ok(())
 }
 
 async fn look_up_account(rules: AccountRules, user: String) -> Result<UnixAccount, ApiError> {

@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::access::{caller, check_identity};
-use super::{FORWARDED_HEADER, ResponseStream, forwarded, no_leader};
+use super::{ResponseStream, forwarded, is_forwarded, no_leader};
 use crate::chunk_store;
 use crate::shared::MasterContext;
 
@@ -27,20 +27,12 @@ fn calling_user<T>(request: &Request<T>) -> Option<String> {
     Some(leaf.identity.name.clone())
 }
 
-fn is_forwarded<T>(request: &Request<T>) -> bool {
-    request.metadata().contains_key(FORWARDED_HEADER)
-}
-
 fn check_limit(field: &str, count: usize, max: usize) -> Result<(), DecodeError> {
     if count > max {
-        Err(DecodeError::new(
-            field,
-            format!("{count} is too much"),
-            format!("at most {max}"),
-        ))
-    } else {
-        Ok(())
+        let message = format!("{count} is too much");
+        return Err(DecodeError::new(field, message, format!("at most {max}")));
     }
+    Ok(())
 }
 
 /// Number of other masters that form a majority with this one.
@@ -59,10 +51,10 @@ impl v1::supplies_server::Supplies for UploadsService {
         let mut names = request.into_inner();
         names.user = user.unwrap_or(names.user);
         check_limit("sha256", names.sha256.len(), MAX_QUERY_CHUNKS)?;
+
         let copy = names.clone();
-        let mut missing = BTreeSet::from_iter(
-            chunk_store::with_local(&self.0, move |store| store.missing(&copy)).await?,
-        );
+        let local = chunk_store::with_local(&self.0, move |store| store.missing(&copy)).await?;
+        let mut missing = BTreeSet::from_iter(local);
         if !local_only {
             let query = |mut master: SuppliesClient<_>| {
                 let request = forwarded(names.clone());
@@ -81,10 +73,10 @@ impl v1::supplies_server::Supplies for UploadsService {
         let mut chunks = request.into_inner();
         chunks.user = user.unwrap_or(chunks.user);
         check_limit("data", chunks.data.len(), MAX_QUERY_CHUNKS)?;
-        chunks
-            .data
-            .iter()
-            .try_for_each(|data| check_limit("data", data.len(), CHUNK_BYTES))?;
+        for data in &chunks.data {
+            check_limit("data", data.len(), CHUNK_BYTES)?;
+        }
+
         let copy = chunks.clone();
         chunk_store::with_local(&self.0, move |store| store.put(&copy))
             .await?
@@ -108,15 +100,14 @@ impl v1::supplies_server::Supplies for UploadsService {
         check_limit("sha256", sha256.len(), MAX_GET_CHUNKS)?;
         let mut data = Vec::new();
         for name in sha256 {
-            let owner = user.clone();
             let found = if local_only {
+                let owner = user.clone();
                 chunk_store::with_local(&self.0, move |store| store.get(&owner, &name)).await?
             } else {
                 chunk_store::get_or_fetch(&self.0, &user, &name).await
             };
-            data.push(found.ok_or_else(|| {
-                Status::not_found("no master has all of it; submit the job again")
-            })?);
+            let missing = || Status::not_found("no master has all of it; submit the job again");
+            data.push(found.ok_or_else(missing)?);
         }
         Ok(Response::new(v1::Chunks { user, data }))
     }
@@ -133,6 +124,7 @@ impl v1::supplies_server::Supplies for UploadsService {
         let tracker = Arc::clone(&self.0.transfers);
         let transfer_id = self.0.sessions.next_id();
         let source = loop {
+            // Subscribe before trying, so that no change is missed in between.
             let changed = tracker.changed.notified();
             if !self.0.leader.borrow().is_self {
                 return Err(no_leader());
@@ -142,6 +134,8 @@ impl v1::supplies_server::Supplies for UploadsService {
                 None => changed.await,
             }
         };
+
+        // The transfer lasts as long as the node keeps the response stream open.
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
         tokio::spawn(async move {
             let _ = sender.send(Ok(source)).await;

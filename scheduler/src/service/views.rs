@@ -16,9 +16,10 @@ impl v1::views_server::Views for ViewsService {
         &self,
         request: Request<v1::GetCallerRequest>,
     ) -> Result<Response<v1::Caller>, Status> {
-        let identity =
-            caller(&request).map(|leaf| (leaf.identity.role, leaf.identity.name.clone()));
-        let (role, name) = identity.unwrap_or((AccessRole::Admin, String::new()));
+        let (role, name) = match caller(&request) {
+            Some(leaf) => (leaf.identity.role, leaf.identity.name.clone()),
+            None => (AccessRole::Admin, String::new()),
+        };
         let role = v1::Role::from(role).into();
         Ok(Response::new(v1::Caller { role, name }))
     }
@@ -27,9 +28,8 @@ impl v1::views_server::Views for ViewsService {
         &self,
         request: Request<v1::GetOverviewRequest>,
     ) -> Result<Response<Encoded>, Status> {
-        self.0
-            .serve_large(request.into_inner().try_into()?, |_| {})
-            .await
+        let call = request.into_inner().try_into()?;
+        self.0.serve_large(call, |_| {}).await
     }
 
     async fn get_curves(

@@ -11,8 +11,8 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 use tonic::Status;
 
-use super::ResponseStream;
 use super::privacy::ResponseRedactor;
+use super::{ResponseStream, WRONG_RESPONSE};
 use crate::shared::MasterContext;
 
 struct EventWatcher {
@@ -34,7 +34,7 @@ pub(super) fn watch(
 ) -> ResponseStream<v1::Event> {
     // Subscribe before reading the first page, so that no event is missed in between.
     let live = shared.events.subscribe();
-    let watch = EventWatcher {
+    let watcher = EventWatcher {
         shared,
         live,
         job: request.job.map(JobId),
@@ -43,13 +43,9 @@ pub(super) fn watch(
         ready: VecDeque::new(),
         redactor,
     };
-    Box::pin(stream::unfold(Some(watch), |watch| async {
-        let mut watch = watch?;
-        match watch.next().await {
-            Ok(Some(event)) => Some((Ok(event), Some(watch))),
-            Ok(None) => None,
-            Err(status) => Some((Err(status), None)),
-        }
+    Box::pin(stream::try_unfold(watcher, |mut watcher| async move {
+        let event = watcher.next().await?;
+        Ok::<_, Status>(event.map(|event| (event, watcher)))
     }))
 }
 
@@ -58,9 +54,8 @@ impl EventWatcher {
         loop {
             if let Some(mut event) = self.ready.pop_front() {
                 if let Some(redactor) = &mut self.redactor {
-                    redactor
-                        .redact_events(&self.shared, std::slice::from_mut(&mut event))
-                        .await;
+                    let events = std::slice::from_mut(&mut event);
+                    redactor.redact_events(&self.shared, events).await;
                 }
                 return Ok(Some((&event).into()));
             }
@@ -113,7 +108,7 @@ impl EventWatcher {
                 Ok(())
             }
             Ok(Response::Error(error)) | Err(error) => Err(to_status(&error)),
-            Ok(_) => Err(Status::internal("the answer does not belong to the call")),
+            Ok(_) => Err(Status::internal(WRONG_RESPONSE)),
         }
     }
 }

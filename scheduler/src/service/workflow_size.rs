@@ -41,17 +41,19 @@ fn limit_error(message: &[u8]) -> Option<ValidationError> {
     if jobs > MAX_WORKFLOW_JOBS {
         return Some(job_count_error(jobs));
     }
-    submessages(message, JOBS_FIELD)
-        .enumerate()
-        .find_map(|(index, job)| {
-            let groups = submessages(job, SPEC_FIELD)
-                .flat_map(|spec| submessages(spec, GROUPS_FIELD))
-                .count();
-            let field = format!("jobs[{index}].spec.groups");
-            let hint = format!("at most {MAX_GROUPS}");
-            (groups > MAX_GROUPS)
-                .then(|| ValidationError::new(field, format!("{groups} groups"), hint))
-        })
+    for (index, job) in submessages(message, JOBS_FIELD).enumerate() {
+        let groups = submessages(job, SPEC_FIELD)
+            .flat_map(|spec| submessages(spec, GROUPS_FIELD))
+            .count();
+        if groups > MAX_GROUPS {
+            return Some(ValidationError::new(
+                format!("jobs[{index}].spec.groups"),
+                format!("{groups} groups"),
+                format!("at most {MAX_GROUPS}"),
+            ));
+        }
+    }
+    None
 }
 
 /// Iterates over the embedded messages in `field`. Stops at malformed data, which the decoder reports later.
@@ -59,7 +61,7 @@ fn submessages(mut message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         loop {
             let (number, kind) = decode_key(&mut message).ok()?;
-            if (number, kind) != (field, WireType::LengthDelimited) {
+            if number != field || kind != WireType::LengthDelimited {
                 skip_field(kind, number, &mut message, DecodeContext::default()).ok()?;
                 continue;
             }
@@ -100,6 +102,7 @@ mod tests {
         assert_eq!(field(MAX_WORKFLOW_JOBS + 1, 1).unwrap(), "jobs");
         assert_eq!(field(2, MAX_GROUPS), None);
         assert_eq!(field(2, MAX_GROUPS + 1).unwrap(), "jobs[0].spec.groups");
-        assert_eq!(limit_error(&[0x1a, 0xff]), None);
+        let truncated_job = [0x1a, 0xff];
+        assert_eq!(limit_error(&truncated_job), None);
     }
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{ApiError, JobAmendment, JobSpec, JobUpdate, PendingJobUpdate};
+use berth_types::{ApiError, JobSpec, JobUpdate};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 
 /// The hook's JSON output. An absent field leaves the submitted value unchanged.
 #[derive(Default, Deserialize)]
@@ -29,13 +30,22 @@ pub(crate) struct HookVerdict {
 fn deserialize_duration_ms<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u64>, D::Error> {
-    let text = match serde_json::Value::deserialize(deserializer)? {
-        serde_json::Value::Null => return Ok(None),
-        serde_json::Value::String(text) => text,
+    let text = match Value::deserialize(deserializer)? {
+        Value::Null => return Ok(None),
+        Value::String(text) => text,
         other => other.to_string(),
     };
     let ms = berth_job::jobfile::duration_ms(&text).map(Some);
     ms.map_err(|(message, hint)| D::Error::custom(format!("time_limit: {message} ({hint})")))
+}
+
+/// Sets `target` if the hook wants a value other than the current one.
+fn set_if_changed(target: &mut Option<String>, wanted: Option<&str>, current: &str) {
+    if let Some(wanted) = wanted
+        && wanted != current
+    {
+        *target = Some(wanted.to_owned());
+    }
 }
 
 impl HookVerdict {
@@ -64,90 +74,69 @@ impl HookVerdict {
 
     /// Applies the reservation and node constraints, which a `JobUpdate` cannot express.
     fn apply_placement(&self, spec: &mut JobSpec) {
-        if let Some(name) = self
-            .reservation
-            .as_ref()
-            .filter(|name| *name != spec.accounting_field(|accounting| &accounting.reservation))
+        if let Some(name) = &self.reservation
+            && name != spec.accounting_field(|accounting| &accounting.reservation)
         {
-            Arc::make_mut(spec.accounting.get_or_insert_default())
-                .reservation
-                .clone_from(name);
+            let accounting = Arc::make_mut(spec.accounting.get_or_insert_default());
+            accounting.reservation.clone_from(name);
         }
         for group in &mut spec.groups {
             group.node_labels.extend(self.node_labels.clone());
-            let new = self
-                .exclude_nodes
-                .iter()
-                .filter(|node| !group.exclude_nodes.contains(node));
-            let new = Vec::from_iter(new.cloned());
-            group.exclude_nodes.extend(new);
+            let mut added = self.exclude_nodes.clone();
+            added.retain(|node| !group.exclude_nodes.contains(node));
+            group.exclude_nodes.extend(added);
         }
     }
 
     /// Adds the settings that differ from `spec` to `update`.
     fn merge_into(&self, spec: &JobSpec, update: &mut JobUpdate) {
-        let if_changed =
-            |value: &Option<String>, current: &str| value.clone().filter(|value| value != current);
-        let amendment = update.amendment.take().unwrap_or_default();
-        let amendment = JobAmendment {
-            priority: self
-                .priority
-                .filter(|priority| *priority != spec.priority)
-                .or(amendment.priority),
-            comment: if_changed(
-                &self.comment,
-                spec.accounting_field(|accounting| &accounting.comment),
-            )
-            .or(amendment.comment),
-            ..amendment
-        };
-        let revision = update.revision.take().unwrap_or_default();
-        let mut revision = PendingJobUpdate {
-            account: if_changed(
-                &self.account,
-                spec.accounting_field(|accounting| &accounting.account),
-            )
-            .or(revision.account),
-            qos: if_changed(
-                &self.qos,
-                spec.accounting_field(|accounting| &accounting.qos),
-            )
-            .or(revision.qos),
-            ..revision
-        };
+        let mut amendment = update.amendment.take().unwrap_or_default();
+        if let Some(priority) = self.priority
+            && priority != spec.priority
+        {
+            amendment.priority = Some(priority);
+        }
+        let comment = spec.accounting_field(|accounting| &accounting.comment);
+        set_if_changed(&mut amendment.comment, self.comment.as_deref(), comment);
+
+        let mut revision = update.revision.take().unwrap_or_default();
+        let account = spec.accounting_field(|accounting| &accounting.account);
+        set_if_changed(&mut revision.account, self.account.as_deref(), account);
+        let qos = spec.accounting_field(|accounting| &accounting.qos);
+        set_if_changed(&mut revision.qos, self.qos.as_deref(), qos);
         let components = spec.batch.iter().flat_map(|batch| &batch.components);
         let component_queues = components
             .map(|component| component.queue.as_str())
             .filter(|queue| !queue.is_empty());
+        let mut current_queues = spec.queues().chain(component_queues);
         if let Some(queue) = &self.queue
-            && spec
-                .queues()
-                .chain(component_queues)
-                .any(|current| current != queue)
+            && current_queues.any(|current| current != queue)
         {
             revision.queue = Some(queue.clone());
             revision.other_queues = Vec::new();
         }
+
+        let new_time_limit = self.time_limit.filter(|ms| *ms != spec.time_limit_ms);
         *update = JobUpdate {
-            time_limit_ms: self
-                .time_limit
-                .filter(|ms| *ms != spec.time_limit_ms)
-                .or(update.time_limit_ms),
+            time_limit_ms: new_time_limit.or(update.time_limit_ms),
             array_limit: update.array_limit,
             ..JobUpdate::new(amendment, revision)
         };
     }
 
-    /// Amends the update that leads to `after`. If `update` is `None`, the job is being scaled, which can change nothing else.
+    /// Amends the update that leads to `after`. If `update` is `None`, the job is being scaled, which can change
+    /// nothing else.
     pub(crate) fn amend(
         mut self,
         after: &JobSpec,
         update: Option<&mut JobUpdate>,
     ) -> Result<(), ApiError> {
-        let mut placed = after.clone();
+        if update.is_none() {
+            self.comment = None;
+        }
         let mut unsupported = JobUpdate::default();
-        self.comment = self.comment.filter(|_| update.is_some());
         self.merge_into(after, update.unwrap_or(&mut unsupported));
+        let mut placed = after.clone();
         self.apply_placement(&mut placed);
         if placed == *after && unsupported == JobUpdate::default() {
             Ok(())

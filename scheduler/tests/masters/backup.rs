@@ -2,28 +2,29 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::support::agent::{FakeAgent, node};
-use crate::support::{
-    RunningMaster, configs, free_ports, job, ok, one_master, spec, submit, wait_until_finished,
-    with_deadline,
-};
 use berth_proto::v1;
 use berth_raft_store::StoreBackend;
 use berth_scheduler::restore::{RestoreError, RestoreOptions, restore};
 use berth_types::{JobState, MasterId};
 
+use crate::support::agent::{FakeAgent, node};
+use crate::support::{
+    RunningMaster, configs, free_ports, job, ok, one_master, spec, submit, wait_until_finished,
+    with_deadline,
+};
+
 async fn save_backup(master: &RunningMaster, dir: &Path) -> PathBuf {
     let mut chunks = ok(master.cluster().snapshot(v1::SnapshotRequest {})).await;
     let mut data = Vec::new();
     let mut total = 0;
-    while let Some(chunk) = chunks.message().await.expect("no failure") {
+    while let Some(chunk) = chunks.message().await.unwrap() {
         assert!(chunk.index > 0);
         total = chunk.total_bytes;
         data.extend_from_slice(&chunk.data);
     }
     assert_eq!(data.len() as u64, total);
     let path = dir.join("backup");
-    std::fs::write(&path, &data).expect("written");
+    std::fs::write(&path, &data).unwrap();
     path
 }
 
@@ -32,9 +33,7 @@ async fn backup_restores_to_a_new_cluster() {
     with_deadline(async {
         let (dir, master) = one_master().await;
         let mut jobs = master.jobs();
-        let agent = FakeAgent::connect(master.channel(), &node("n1", 2))
-            .await
-            .expect("registered");
+        let agent = FakeAgent::connect(master.channel(), &node("n1", 2)).await;
         let agent = tokio::spawn(agent.run());
         let done = submit(&mut jobs, 1, &spec("done", 1000)).await;
         wait_until_finished(&mut jobs, done).await;
@@ -58,7 +57,7 @@ async fn backup_restores_to_a_new_cluster() {
             backend: StoreBackend::Sled,
             bump: 500,
         };
-        let restored = restore(&options).expect("restored");
+        let restored = restore(&options).unwrap();
         assert_eq!((restored.jobs, restored.finished), (100, 1));
         let again = restore(&options);
         assert!(matches!(again, Err(RestoreError::NotEmpty { .. })));
@@ -69,6 +68,7 @@ async fn backup_restores_to_a_new_cluster() {
         let status = ok(master.cluster().status(v1::StatusRequest {})).await;
         assert_eq!((status.masters.len(), status.masters[0].id), (1, 7));
         assert_eq!(status.alarm, "");
+        // The old cluster issued 101 ids, and the restore skips 500.
         assert_eq!(submit(&mut jobs, 200, &spec("new", 1000)).await, 602);
         drop(jobs);
         master.stop().await;
@@ -78,9 +78,9 @@ async fn backup_restores_to_a_new_cluster() {
 
 #[test]
 fn damaged_backup_creates_no_directory() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
-    std::fs::write(&backup, b"brthbkp1 but no more").expect("written");
+    std::fs::write(&backup, b"brthbkp1 but no more").unwrap();
     let options = RestoreOptions {
         backup,
         data_dir: dir.path().join("m1"),
@@ -91,22 +91,19 @@ fn damaged_backup_creates_no_directory() {
     };
     assert!(matches!(restore(&options), Err(RestoreError::Store(_))));
     assert!(!options.data_dir.exists() && !dir.path().join("m1.restoring").exists());
-    let id = MasterId(2);
-    let base = options.clone();
-    let not_listed = RestoreOptions { id, ..base };
-    assert!(matches!(
-        restore(&not_listed),
-        Err(RestoreError::Masters(_))
-    ));
+
+    let not_listed = restore(&RestoreOptions {
+        id: MasterId(2),
+        ..options
+    });
+    assert!(matches!(not_listed, Err(RestoreError::Masters(_))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_succeeds_while_jobs_finish() {
     with_deadline(async {
         let (dir, master) = one_master().await;
-        let agent = FakeAgent::connect(master.channel(), &node("n1", 2))
-            .await
-            .expect("registered");
+        let agent = FakeAgent::connect(master.channel(), &node("n1", 2)).await;
         let agent = tokio::spawn(agent.run());
         let mut jobs = master.jobs();
         let submitter = tokio::spawn(async move {

@@ -1,8 +1,9 @@
 //! Tests of launching thousands of tasks over gRPC.
 
+use berth_types::FinalOutcome;
+
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{one_master, spec, submit, wait_until_finished, with_deadline};
-use berth_types::FinalOutcome;
 
 /// Enough workers that their launches together exceed the message size limit.
 const WORKERS: u32 = 3_500;
@@ -14,23 +15,24 @@ async fn large_gang_with_large_environment_does_not_disconnect_its_agent() {
         let mut jobs = master.jobs();
         let node = node("n1", 2);
         let agent = FakeAgent::connect_as(master.channel(), &node, reads_groups).await;
-        let agent = tokio::spawn(agent.expect("registered").run());
+        let agent = tokio::spawn(agent.run());
         let mut large = spec("large", 0);
         large.env.insert("LARGE".into(), "x".repeat(20 << 10));
         large.groups[0].min_workers = WORKERS;
         large.groups[0].max_workers = WORKERS;
-        let large = submit(&mut jobs, 1, &large).await;
-        let other = submit(&mut jobs, 2, &spec("other", 1_000)).await;
-        for id in [other, large] {
+        let large_id = submit(&mut jobs, 1, &large).await;
+        let other_id = submit(&mut jobs, 2, &spec("other", 1_000)).await;
+
+        for id in [other_id, large_id] {
             let view = with_deadline(wait_until_finished(&mut jobs, id)).await;
             assert_eq!(
                 view.outcome,
                 Some(FinalOutcome::Completed),
-                "{reads_groups}"
+                "reads_groups: {reads_groups}"
             );
-            assert_eq!(view.past.len(), 1, "at the first attempt");
+            assert_eq!(view.past.len(), 1, "job {id} was restarted");
         }
-        assert!(!agent.is_finished(), "one stream from start to end");
+        assert!(!agent.is_finished(), "the agent was disconnected");
         agent.abort();
         drop(jobs);
         master.stop().await;

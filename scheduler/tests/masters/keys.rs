@@ -6,10 +6,13 @@ use berth_proto::v1::update_key_request::{Expiry, Scope};
 
 use crate::support::{expect_error, ok, one_master, with_deadline};
 
+const USER: &str = "ada";
+const KEY_NAME: &str = "laptop";
+
 fn update(scope: Option<Scope>, expiry: Option<Expiry>) -> v1::UpdateKeyRequest {
     v1::UpdateKeyRequest {
-        user: "ada".into(),
-        name: "laptop".into(),
+        user: USER.into(),
+        name: KEY_NAME.into(),
         scope,
         expiry,
     }
@@ -20,17 +23,14 @@ async fn api_key_update_never_deletes_the_key() {
     with_deadline(async {
         let (_dir, master) = one_master().await;
         let mut client = ServicesClient::new(master.channel());
-        let user = || "ada".to_owned();
-        let name = || "laptop".to_owned();
         let list = async || {
-            ok(ServicesClient::new(master.channel())
-                .list_keys(v1::ListKeysRequest { user: user() }))
-            .await
-            .keys
+            let mut client = ServicesClient::new(master.channel());
+            let request = v1::ListKeysRequest { user: USER.into() };
+            ok(client.list_keys(request)).await.keys
         };
         let key = v1::AccessKey {
-            user: user(),
-            name: name(),
+            user: USER.into(),
+            name: KEY_NAME.into(),
             sha256: "ab".repeat(32),
             ..Default::default()
         };
@@ -42,39 +42,36 @@ async fn api_key_update_never_deletes_the_key() {
             expires_ms: Some(9),
             ..list().await.remove(0)
         };
-        let refusal = expect_error(client.change_key(edited.clone()).await);
+        let refusal = expect_error(client.change_key(edited.clone())).await;
         assert_eq!(refusal.reason, "KEY_INVALID");
 
         let services = vec!["chat".to_owned()];
         let expires_ms = Some(9);
         ok(client.update_key(update(None, Some(Expiry { expires_ms })))).await;
-        ok(client.update_key(update(
-            Some(Scope {
-                services: services.clone(),
-            }),
-            None,
-        )))
-        .await;
+        let scope = Scope {
+            services: services.clone(),
+        };
+        ok(client.update_key(update(Some(scope), None))).await;
         assert_eq!(list().await, [v1::AccessKey { services, ..edited }]);
         ok(client.update_key(update(None, Some(Expiry::default())))).await;
         assert_eq!(list().await[0].expires_ms, None);
         let too_wide = Scope {
             services: vec!["chat".into(); 65],
         };
-        let refusal = expect_error(client.update_key(update(Some(too_wide), None)).await);
+        let refusal = expect_error(client.update_key(update(Some(too_wide), None))).await;
         assert_eq!(refusal.reason, "KEY_INVALID");
 
         // Sending a listed key back unchanged deletes it, as in released versions.
         ok(client.change_key(list().await.remove(0))).await;
-        let refusal = expect_error(client.update_key(update(None, None)).await);
+        let refusal = expect_error(client.update_key(update(None, None))).await;
         assert_eq!(refusal.reason, "KEY_NOT_FOUND");
         ok(client.change_key(key)).await;
         let delete = v1::DeleteKeyRequest {
-            user: user(),
-            name: name(),
+            user: USER.into(),
+            name: KEY_NAME.into(),
         };
         ok(client.delete_key(delete.clone())).await;
-        let refusal = expect_error(client.delete_key(delete).await);
+        let refusal = expect_error(client.delete_key(delete)).await;
         assert_eq!(refusal.reason, "KEY_NOT_FOUND");
         drop(client);
         master.stop().await;

@@ -3,18 +3,19 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::support::agent::{FakeAgent, node};
-use crate::support::tls::TlsCluster;
-use crate::support::{DEADLINE, ok, one_master, spec, submit, until, with_deadline};
 use berth_proto::v1;
 use berth_proto::v1::security_client::SecurityClient;
 use berth_tls::new_metrics_token;
-use berth_types::{AccessRole, NodeSpec};
+use berth_types::{AccessRole, JobSpec, NodeSpec};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::http::Request;
 use tonic::transport::Channel;
+
+use crate::support::agent::{FakeAgent, node};
+use crate::support::tls::TlsCluster;
+use crate::support::{DEADLINE, ok, one_master, spec, submit, until, with_deadline};
 
 /// Returns the status code and body.
 async fn http_get(mut channel: Channel, path: &str, token: &str) -> (u16, String) {
@@ -23,13 +24,13 @@ async fn http_get(mut channel: Channel, path: &str, token: &str) -> (u16, String
         request = request.header("authorization", format!("Bearer {token}"));
     }
     let request = request.body(Body::empty()).unwrap();
-    std::future::poll_fn(|cx| GrpcService::poll_ready(&mut channel, cx))
-        .await
-        .unwrap();
-    let response = GrpcService::call(&mut channel, request).await.unwrap();
+    let ready = std::future::poll_fn(|cx| GrpcService::poll_ready(&mut channel, cx));
+    with_deadline(ready).await.unwrap();
+    let call = GrpcService::call(&mut channel, request);
+    let response = with_deadline(call).await.unwrap();
     let status = response.status().as_u16();
-    let body = axum::body::Body::new(response.into_body());
-    let bytes = axum::body::to_bytes(body, 1 << 20).await.unwrap();
+    let body = axum::body::to_bytes(axum::body::Body::new(response.into_body()), 1 << 20);
+    let bytes = with_deadline(body).await.unwrap();
     (status, String::from_utf8(bytes.to_vec()).unwrap())
 }
 
@@ -46,11 +47,11 @@ fn plain_http(address: &str, request: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_require_a_viewer_role_or_a_token() {
-    let cluster = with_deadline(TlsCluster::start(1)).await;
+    let cluster = TlsCluster::start(1).await;
     let address = cluster.masters[0].address.clone();
     let scrape = async |role, name: &str| {
-        let channel = cluster.channel(&cluster.issue(role, name), 0);
-        with_deadline(http_get(channel, "/metrics", "")).await
+        let channel = cluster.connect_as(role, name);
+        http_get(channel, "/metrics", "").await
     };
     for role in [AccessRole::Viewer, AccessRole::Submitter, AccessRole::Admin] {
         let (status, text) = scrape(role, "ada").await;
@@ -66,25 +67,25 @@ async fn metrics_require_a_viewer_role_or_a_token() {
         with_deadline(connecting).await.unwrap()
     };
     for path in ["/metrics", "/targets"] {
-        let (status, body) = with_deadline(http_get(anonymous().await, path, "")).await;
+        let (status, body) = http_get(anonymous().await, path, "").await;
         assert_eq!(status, 401, "{body}");
     }
     let tls_dir = cluster.dir.path().join("authority");
     let token = new_metrics_token(&tls_dir, "prometheus").unwrap();
-    let (status, _) = with_deadline(http_get(anonymous().await, "/metrics", &token)).await;
+    let (status, _) = http_get(anonymous().await, "/metrics", &token).await;
     assert_eq!(status, 200);
     // A metrics token gives no access to gRPC methods.
     let call = "/berth.v1.Nodes/List";
-    let (_, body) = with_deadline(http_get(anonymous().await, call, &token)).await;
+    let (_, body) = http_get(anonymous().await, call, &token).await;
     assert_eq!(body, "");
     assert!(plain_http(&address, "GET /metrics").contains("write https://"));
 
-    let admin = cluster.channel(&cluster.issue(AccessRole::Admin, "root"), 0);
+    let admin = cluster.connect_as(AccessRole::Admin, "root");
     let request = v1::RevokeRequest {
         role: v1::Role::Viewer.into(),
         name: "ada".into(),
     };
-    with_deadline(ok(SecurityClient::new(admin).revoke(request))).await;
+    ok(SecurityClient::new(admin).revoke(request)).await;
     let (status, body) = scrape(AccessRole::Viewer, "ada").await;
     assert_eq!(status, 401);
     assert!(body.contains("is revoked"), "{body}");
@@ -92,7 +93,7 @@ async fn metrics_require_a_viewer_role_or_a_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn local_http_1_serves_metrics_but_no_grpc_calls() {
-    let (_dir, master) = with_deadline(one_master()).await;
+    let (_dir, master) = one_master().await;
     let responses = tokio::task::spawn_blocking(move || {
         let requests = ["GET /metrics", "GET /targets", "POST /berth.v1.Jobs/Submit"];
         requests.map(|request| plain_http(&master.address, request))
@@ -105,7 +106,7 @@ async fn local_http_1_serves_metrics_but_no_grpc_calls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_master_lists_all_scrape_targets() {
-    let cluster = with_deadline(TlsCluster::start(3)).await;
+    let cluster = TlsCluster::start(3).await;
     let needs_escaping = "rack \"7\"\\\n";
     let spec_of = |name: &str, metrics: &str| NodeSpec {
         metrics: metrics.into(),
@@ -119,19 +120,17 @@ async fn every_master_lists_all_scrape_targets() {
         let dialler = cluster.issue(AccessRole::Node, name);
         for master in 0..3 {
             let spec = spec_of(name, metrics);
-            let agent = FakeAgent::connect(cluster.channel(&dialler, master), &spec);
-            let agent = with_deadline(agent).await.expect("a stream");
+            let agent = FakeAgent::connect(cluster.channel(&dialler, master), &spec).await;
             agents.push(tokio::spawn(agent.run()));
         }
     }
+
     let viewer = cluster.issue(AccessRole::Viewer, "prometheus");
     for master in 0..3 {
-        let nodes = async || {
-            let channel = cluster.channel(&viewer, master);
-            match http_get(channel, "/targets?role=node", "").await {
-                (200, text) if text != "[]" => Ok(text),
-                other => Err(format!("{other:?}")),
-            }
+        let get = |path: &'static str| http_get(cluster.channel(&viewer, master), path, "");
+        let nodes = async || match get("/targets?role=node").await {
+            (200, text) if text != "[]" => Ok(text),
+            other => Err(format!("{other:?}")),
         };
         let (text, _) = until("a node is a target", DEADLINE, nodes).await.unwrap();
         let targets: Value = serde_json::from_str(&text).unwrap();
@@ -147,32 +146,27 @@ async fn every_master_lists_all_scrape_targets() {
             },
         }]);
         assert_eq!(targets, expected);
-        let all = with_deadline(http_get(cluster.channel(&viewer, master), "/targets", "")).await;
-        let targets: Value = serde_json::from_str(&all.1).unwrap();
+
+        let (_, text) = get("/targets").await;
+        let targets: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(targets.as_array().unwrap().len(), 4, "{targets}");
         assert_eq!(targets[2]["labels"]["master"], "3");
         assert_eq!(targets[2]["targets"][0], cluster.masters[2].address);
-        let invalid = with_deadline(http_get(
-            cluster.channel(&viewer, master),
-            "/targets?role=x",
-            "",
-        ))
-        .await;
-        assert_eq!(invalid.0, 400);
+        let (status, _) = get("/targets?role=x").await;
+        assert_eq!(status, 400);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn label_values_are_escaped() {
-    let (_dir, master) = with_deadline(one_master()).await;
+    let (_dir, master) = one_master().await;
     let needs_escaping = "a\"b\\c";
-    let agent = FakeAgent::connect(master.channel(), &node("n\"1", 2)).await;
-    let _agent = agent.expect("registered");
-    let job = berth_types::JobSpec {
+    let _agent = FakeAgent::connect(master.channel(), &node("n\"1", 2)).await;
+    let job = JobSpec {
         user: needs_escaping.into(),
         ..spec("x", 1_000)
     };
-    with_deadline(submit(&mut master.jobs(), 1, &job)).await;
+    submit(&mut master.jobs(), 1, &job).await;
     let has_series = async || {
         let (_, text) = http_get(master.channel(), "/metrics", "").await;
         if text.contains("berth_gpu_time_seconds{") && text.contains("berth_node_state{") {

@@ -1,29 +1,28 @@
 //! Tests of a job's life cycle on a single master, over gRPC.
 
+use berth_proto::v1;
+use berth_types::{FinalOutcome, JobState};
+
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{
     DEADLINE, RunningMaster, configs, free_ports, job, ok, one_master, output, spec, submission,
     submit, until, wait_until_finished, with_deadline,
 };
-use berth_proto::v1;
-use berth_types::{FinalOutcome, JobState};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn submitted_job_runs_and_stays_in_history() {
     with_deadline(async {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
-        let mut agent = FakeAgent::connect(master.channel(), &node("n1", 2))
-            .await
-            .expect("registered");
+        let mut agent = FakeAgent::connect(master.channel(), &node("n1", 2)).await;
         agent.output = b"hello\n".to_vec();
         let agent = tokio::spawn(agent.run());
 
         let response = ok(jobs.submit(submission(1, &spec("first", 1000)))).await;
         assert!(!response.duplicate);
         let view = wait_until_finished(&mut jobs, response.job).await;
-        let ended = (view.state, view.outcome);
-        assert_eq!(ended, (JobState::Completed, Some(FinalOutcome::Completed)));
+        assert_eq!(view.state, JobState::Completed);
+        assert_eq!(view.outcome, Some(FinalOutcome::Completed));
         assert_eq!(*view.spec, spec("first", 1000));
         assert_eq!(output(&mut jobs, response.job).await, b"hello\n");
         agent.abort();
@@ -44,27 +43,24 @@ async fn events_are_replayed_and_then_live() {
         // Skip events without a job, such as a change of the cluster version.
         let mut event_job = None;
         while event_job.is_none() {
-            let event = live_events
-                .message()
-                .await
-                .expect("no failure")
-                .expect("no end");
-            event_job = event.job;
+            event_job = live_events.message().await.unwrap().unwrap().job;
         }
-        assert_eq!(event_job, Some(second), "only what is new");
+        assert_eq!(event_job, Some(second), "an old event was replayed");
 
-        let from_seq = 1;
-        let job = Some(first);
-        let mut events = ok(jobs.watch(v1::WatchRequest { from_seq, job })).await;
+        let replay = v1::WatchRequest {
+            from_seq: 1,
+            job: Some(first),
+        };
+        let mut events = ok(jobs.watch(replay)).await;
         let cancel = v1::CancelJobRequest {
             job: first,
             user: "ada".into(),
         };
         ok(jobs.cancel(cancel)).await;
         let mut kinds = Vec::new();
-        while kinds.last().is_none_or(|k| k != "job.cancelled") {
-            let event = events.message().await.expect("no failure").expect("no end");
-            assert_eq!(event.job, Some(first), "only this job's");
+        while kinds.last().is_none_or(|kind| kind != "job.cancelled") {
+            let event = events.message().await.unwrap().unwrap();
+            assert_eq!(event.job, Some(first), "got another job's event");
             kinds.push(event.kind);
         }
         assert_eq!(kinds[0], "job.submitted");
@@ -96,10 +92,8 @@ async fn pending_jobs_are_listed_explained_and_cancelled() {
         assert_eq!((listed(&page), page.next_page_token), (vec![ids[0]], None));
 
         let explanation = ok(jobs.why(v1::WhyRequest { job: ids[2] })).await;
-        assert!(
-            !explanation.reason.is_empty() && !explanation.text.is_empty(),
-            "{explanation:?}"
-        );
+        assert!(!explanation.reason.is_empty(), "{explanation:?}");
+        assert!(!explanation.text.is_empty(), "{explanation:?}");
 
         let cancel = v1::CancelJobRequest {
             job: ids[2],
@@ -109,10 +103,7 @@ async fn pending_jobs_are_listed_explained_and_cancelled() {
         let view = wait_until_finished(&mut jobs, ids[2]).await;
         assert_eq!(view.state, JobState::Cancelled);
         let again = ok(jobs.cancel(cancel)).await;
-        assert!(
-            !again.text.is_empty(),
-            "it says that there was nothing to do"
-        );
+        assert!(!again.text.is_empty(), "a repeated cancel is not explained");
         drop(jobs);
         master.stop().await;
     })
@@ -123,9 +114,7 @@ async fn pending_jobs_are_listed_explained_and_cancelled() {
 async fn nodes_are_listed_and_drained() {
     with_deadline(async {
         let (_dir, master) = one_master().await;
-        let agent = FakeAgent::connect(master.channel(), &node("n1", 1))
-            .await
-            .expect("registered");
+        let agent = FakeAgent::connect(master.channel(), &node("n1", 1)).await;
         let agent = tokio::spawn(agent.run());
         let mut nodes = master.nodes();
         let listed = async || {
@@ -133,6 +122,7 @@ async fn nodes_are_listed_and_drained() {
             listed.nodes.pop().ok_or("none".to_owned())
         };
         until("a node is listed", DEADLINE, listed).await.unwrap();
+
         let drain = v1::DrainRequest {
             name: "n1".into(),
             reason: "new kernel".into(),
@@ -156,7 +146,7 @@ async fn nodes_are_listed_and_drained() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accepted_job_survives_restart() {
     with_deadline(async {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let config = configs(dir.path(), &free_ports(1)).remove(0);
         let master = RunningMaster::start(&config).await;
         let request = submission(1, &spec("kept", 1000));

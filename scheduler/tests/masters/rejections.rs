@@ -1,23 +1,23 @@
 //! Tests of requests that a master rejects. The error names the reason and the field, and nothing changes.
 
+use berth_proto::v1;
+use berth_types::{ErrorKind, JobSpec};
+
 use crate::support::{
     RunningMaster, expect_error, ok, one_master, spec, submission, submission_key, submit,
     with_deadline,
 };
-use berth_proto::v1;
-use berth_types::{ErrorKind, JobSpec};
 
 type InvalidCase = (v1::SubmitRequest, &'static str, &'static str);
 
 /// Each request comes with the expected error reason and field.
 fn invalid_submissions() -> Vec<InvalidCase> {
-    let valid = spec("sound", 0);
-    let with = |change: &dyn Fn(&mut JobSpec)| {
+    let valid = spec("valid", 0);
+    let invalid = |change: &dyn Fn(&mut JobSpec), field| {
         let mut spec = valid.clone();
         change(&mut spec);
-        submission(2, &spec)
+        (submission(2, &spec), "INVALID_JOB", field)
     };
-    let invalid = |change: &dyn Fn(&mut JobSpec), field| (with(change), "INVALID_JOB", field);
     let bad_key = v1::SubmitRequest {
         key: "7".into(),
         ..submission(2, &valid)
@@ -68,18 +68,16 @@ async fn invalid_submission_errors_name_the_field() {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
         for (request, reason, field) in invalid_submissions() {
-            let refused = expect_error(jobs.submit(request).await);
-            let class = (refused.kind, refused.reason.as_str());
-            assert_eq!(class, (ErrorKind::InvalidArgument, reason), "{refused:?}");
-            let names_field = refused.fields.iter().any(|(f, ..)| f == field);
-            assert!(
-                names_field && !refused.hint.is_empty(),
-                "{field} in {refused:?}"
-            );
+            let refused = expect_error(jobs.submit(request)).await;
+            assert_eq!(refused.kind, ErrorKind::InvalidArgument, "{refused:?}");
+            assert_eq!(refused.reason, reason, "{refused:?}");
+            let names_field = refused.fields.iter().any(|(name, ..)| name == field);
+            assert!(names_field, "{field} is not in {refused:?}");
+            assert!(!refused.hint.is_empty(), "{refused:?}");
         }
-        let mut oversized = spec("sound", 0);
+        let mut oversized = spec("oversized", 0);
         oversized.env = [("BLOB".to_owned(), "x".repeat(2 << 20))].into();
-        let refused = expect_error(jobs.submit(submission(3, &oversized)).await);
+        let refused = expect_error(jobs.submit(submission(3, &oversized))).await;
         assert_eq!(refused.reason, "MESSAGE_TOO_LARGE");
         assert_eq!(job_count(&master).await, 0);
         drop(jobs);
@@ -96,20 +94,17 @@ async fn versioned_submission_requires_that_cluster_version() {
         submit(&mut jobs, 1, &spec("first", 0)).await;
         let plain = submission(2, &spec("second", 0));
         let early = plain.clone().for_version(u32::MAX);
-        assert_eq!(
-            expect_error(jobs.submit(early).await).reason,
-            "CLUSTER_NOT_UPGRADED"
-        );
+        let refused = expect_error(jobs.submit(early)).await;
+        assert_eq!(refused.reason, "CLUSTER_NOT_UPGRADED");
+
         let versioned = plain.clone().for_version(1);
         let mut both = versioned.clone();
-        let mut as_older_masters_read = versioned.clone();
         both.spec.clone_from(&plain.spec);
+        let mut as_older_masters_read = versioned.clone();
         as_older_masters_read.versioned = None;
         for malformed in [both, as_older_masters_read] {
-            assert_eq!(
-                expect_error(jobs.submit(malformed).await).reason,
-                "MALFORMED_REQUEST"
-            );
+            let refused = expect_error(jobs.submit(malformed)).await;
+            assert_eq!(refused.reason, "MALFORMED_REQUEST");
         }
         assert_eq!(job_count(&master).await, 1);
         let accepted = ok(jobs.submit(versioned)).await;
@@ -130,10 +125,8 @@ async fn idempotency_key_identifies_one_job() {
         let first = v1::SubmitRequest::new(key, &spec("first", 0));
         let other = v1::SubmitRequest::new(key, &spec("other", 0));
         let accepted = ok(jobs.submit(first.clone())).await;
-        assert_eq!(
-            expect_error(jobs.submit(other).await).kind,
-            ErrorKind::AlreadyExists
-        );
+        let refused = expect_error(jobs.submit(other)).await;
+        assert_eq!(refused.kind, ErrorKind::AlreadyExists);
         let again = ok(jobs.submit(first)).await;
         assert_eq!((again.job, again.duplicate), (accepted.job, true));
         assert_eq!(job_count(&master).await, 1);
@@ -154,9 +147,8 @@ async fn unknown_jobs_and_nodes_are_not_found() {
             job: existing,
             ..Default::default()
         };
-        assert_eq!(expect_error(jobs.logs(early).await).reason, "NOT_STARTED");
-        let job = 0;
-        let user = String::new();
+        assert_eq!(expect_error(jobs.logs(early)).await.reason, "NOT_STARTED");
+
         let name = || "nowhere".to_owned();
         let drain = v1::DrainRequest {
             name: name(),
@@ -167,21 +159,22 @@ async fn unknown_jobs_and_nodes_are_not_found() {
             ..Default::default()
         };
         let errors = [
-            expect_error(jobs.get(v1::GetJobRequest { job: 999 }).await),
-            expect_error(jobs.cancel(v1::CancelJobRequest { job, user }).await),
-            expect_error(jobs.why(v1::WhyRequest { job: u64::MAX }).await),
-            expect_error(jobs.logs(logs).await),
-            expect_error(nodes.get(v1::GetNodeRequest { name: name() }).await),
-            expect_error(nodes.drain(drain).await),
-            expect_error(nodes.fence(v1::FenceRequest { name: name() }).await),
+            expect_error(jobs.get(v1::GetJobRequest { job: 999 })).await,
+            expect_error(jobs.cancel(v1::CancelJobRequest::default())).await,
+            expect_error(jobs.why(v1::WhyRequest { job: u64::MAX })).await,
+            expect_error(jobs.logs(logs)).await,
+            expect_error(nodes.get(v1::GetNodeRequest { name: name() })).await,
+            expect_error(nodes.drain(drain)).await,
+            expect_error(nodes.fence(v1::FenceRequest { name: name() })).await,
         ];
         for refused in errors {
             assert_eq!(refused.kind, ErrorKind::NotFound, "{refused:?}");
             assert!(!refused.hint.is_empty(), "{refused:?}");
         }
-        let name = String::new();
-        let unnamed = expect_error(nodes.undrain(v1::UndrainRequest { name }).await);
-        assert_eq!(unnamed.fields[0].0, "name");
+
+        let unnamed = expect_error(nodes.undrain(v1::UndrainRequest::default())).await;
+        let (field, ..) = &unnamed.fields[0];
+        assert_eq!(field, "name");
         drop((jobs, nodes));
         master.stop().await;
     })

@@ -19,6 +19,7 @@ use berth_types::{FinalOutcome, JobId, JobSpec, JobState};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 
+/// Id, name and state of each unfinished job in the fixtures.
 const UNFINISHED: [(u64, &str, JobState); 6] = [
     (1, "runs", JobState::Running),
     (2, "gang", JobState::Running),
@@ -27,6 +28,7 @@ const UNFINISHED: [(u64, &str, JobState); 6] = [
     (10, "saves", JobState::Stopping),
     (11, "waits", JobState::Pending),
 ];
+/// Id, name and outcome of each finished one.
 const FINISHED: [(u64, &str, FinalOutcome); 5] = [
     (3, "waits", FinalOutcome::Cancelled),
     (5, "true", FinalOutcome::Completed),
@@ -38,6 +40,11 @@ const FINISHED: [(u64, &str, FinalOutcome); 5] = [
 fn fixture_path(name: &str) -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
     tests.join("0.1.0").join(name)
+}
+
+fn decode_hex(text: &str) -> Bytes {
+    let byte_at = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).unwrap();
+    (0..text.len()).step_by(2).map(byte_at).collect()
 }
 
 fn check_settings(spec: &JobSpec) {
@@ -61,17 +68,14 @@ fn check_state(state: &State) {
     assert_eq!(state.check(), Ok(()));
 }
 
-fn check_finished(jobs: &[FinishedJob]) {
-    let jobs = jobs
-        .iter()
-        .map(|record| (record.job.id.0, (record.outcome, record)));
-    let jobs: BTreeMap<u64, _> = jobs.collect();
+fn check_finished(records: &[FinishedJob]) {
+    let by_id = BTreeMap::from_iter(records.iter().map(|record| (record.job.id, record)));
     for (id, name, outcome) in FINISHED {
-        let (found, job) = jobs[&id];
-        assert_eq!((&*job.job.spec.name, found), (name, outcome));
-        assert!(job.ledger.is_some() || job.job.past.is_empty());
+        let record = by_id[&JobId(id)];
+        assert_eq!((&*record.job.spec.name, record.outcome), (name, outcome));
+        assert!(record.ledger.is_some() || record.job.past.is_empty());
     }
-    assert_eq!(jobs.len(), FINISHED.len());
+    assert_eq!(by_id.len(), FINISHED.len());
 }
 
 #[test]
@@ -82,6 +86,7 @@ fn released_data_directory_loads_completely() {
     let dir = temp.path().join("directory");
     let (recovered, _store, _history) =
         open(&dir, StoreBackend::Sled, StoreOptions::new(1)).unwrap();
+
     let mut state = State::new();
     let mut finished = Vec::new();
     for entry in &recovered.entries {
@@ -92,6 +97,7 @@ fn released_data_directory_loads_completely() {
     }
     check_state(&state);
     check_finished(&finished);
+
     // Check both encodings: with a 0.1.0 master in the cluster, and after the upgrade.
     for version in [state.cluster_version, CLUSTER_VERSION] {
         state.cluster_version = version;
@@ -114,9 +120,7 @@ fn released_peer_messages_round_trip_unchanged() {
     let mut requests = 0;
     let mut responses = 0;
     for line in text.lines() {
-        let pairs = line.as_bytes().chunks(2);
-        let bytes = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16));
-        let bytes: Bytes = bytes.collect::<Result<Vec<u8>, _>>().unwrap().into();
+        let bytes = decode_hex(line);
         let message = PeerMessage::decode(bytes.clone()).unwrap();
         match &message {
             PeerMessage::Forward { layout, .. } => {

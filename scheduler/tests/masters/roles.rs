@@ -4,8 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::tls::TlsCluster;
-use crate::support::with_deadline;
 use berth_proto::from_status;
 use berth_types::{AccessRole, ErrorKind};
 use futures_util::stream;
@@ -14,6 +12,9 @@ use prost_types::FileDescriptorSet;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
+
+use crate::support::tls::TlsCluster;
+use crate::support::with_deadline;
 
 /// Roles by initial: `a`dmin, `s`ubmitter, `v`iewer, `n`ode, `m`aster, `g`ateway, `p`age (the web UI), `b`ridge, and
 /// `-` for no certificate.
@@ -130,7 +131,7 @@ fn served_methods() -> BTreeSet<String> {
 /// True if a call passes the access check. Its message is empty, so it has no effect.
 async fn is_authorized(channel: &Channel, path: &str) -> bool {
     let mut client = tonic::client::Grpc::new(channel.clone());
-    client.ready().await.expect("a connection");
+    client.ready().await.unwrap();
     let path: PathAndQuery = path.parse().unwrap();
     // On the wire, a call with one message is a stream of one.
     let request = tonic::Request::new(stream::iter([()]));
@@ -140,22 +141,19 @@ async fn is_authorized(channel: &Channel, path: &str) -> bool {
         responses.message().await.map(drop)
     };
     // A stream that stays open has passed the check.
-    let response = tokio::time::timeout(Duration::from_millis(300), response).await;
-    match response {
-        Ok(Err(status)) => {
-            let error = from_status(&status);
-            let refused = matches!(error.reason.as_str(), "ROLE" | "NO_CERTIFICATE");
-            let kind = match error.reason.as_str() {
-                "ROLE" => Some(ErrorKind::PermissionDenied),
-                "NO_CERTIFICATE" => Some(ErrorKind::Unauthenticated),
-                _ => None,
-            };
-            assert!(kind.is_none_or(|kind| kind == error.kind), "{error:?}");
-            assert!(!refused || !error.hint.is_empty(), "{error:?}");
-            !refused
-        }
-        Ok(Ok(())) | Err(_) => true,
-    }
+    let Ok(Err(status)) = tokio::time::timeout(Duration::from_millis(300), response).await else {
+        return true;
+    };
+    let error = from_status(&status);
+    let expected_kind = match error.reason.as_str() {
+        "ROLE" => ErrorKind::PermissionDenied,
+        "NO_CERTIFICATE" => ErrorKind::Unauthenticated,
+        // Other errors come from the handler.
+        _ => return true,
+    };
+    assert_eq!(error.kind, expected_kind, "{error:?}");
+    assert!(!error.hint.is_empty(), "{error:?}");
+    false
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,12 +162,9 @@ async fn each_method_admits_exactly_the_listed_roles() {
         .iter()
         .map(|(call, _)| (*call).to_owned())
         .collect();
-    assert_eq!(
-        rows,
-        served_methods(),
-        "each call has a row here, and each row a call"
-    );
-    let cluster = with_deadline(TlsCluster::start(1)).await;
+    assert_eq!(rows, served_methods(), "ALLOWED_ROLES is out of date");
+
+    let cluster = TlsCluster::start(1).await;
     let mut callers: Vec<(char, Channel)> = Vec::new();
     for (letter, role, name) in [
         ('a', AccessRole::Admin, "ada"),
@@ -181,12 +176,12 @@ async fn each_method_admits_exactly_the_listed_roles() {
         ('p', AccessRole::Page, "site"),
         ('b', AccessRole::Bridge, "kube"),
     ] {
-        let dialler = cluster.issue(role, name);
-        callers.push((letter, cluster.channel(&dialler, 0)));
+        callers.push((letter, cluster.connect_as(role, name)));
     }
     let address = &cluster.masters[0].address;
     let anonymous = berth_tls::connect_pinned(address, cluster.authority.fingerprint()).await;
-    callers.push(('-', anonymous.expect("a connection")));
+    callers.push(('-', anonymous.unwrap()));
+
     for (path, allowed) in ALLOWED_ROLES {
         for (letter, channel) in &callers {
             let authorized = with_deadline(is_authorized(channel, path)).await;

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use berth_proto::v1;
+use berth_proto::v1::master_message::Kind;
+use berth_scheduler::MasterConfig;
+
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{
     DEADLINE, RunningMaster, configs, expect_error, free_ports, job, ok, output, spec, submit,
     until, with_deadline,
 };
-use berth_proto::v1;
-use berth_proto::v1::master_message::Kind;
-use berth_scheduler::MasterConfig;
 
 struct ThreeMasters {
     dir: tempfile::TempDir,
@@ -19,7 +20,7 @@ struct ThreeMasters {
 
 impl ThreeMasters {
     async fn start() -> ThreeMasters {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let configs = configs(dir.path(), &free_ports(3));
         let mut masters = BTreeMap::new();
         for config in &configs {
@@ -35,13 +36,13 @@ impl ThreeMasters {
     /// The leader as `via` sees it.
     async fn leader(&self, via: u64) -> u64 {
         let members = ok(self.masters[&via].cluster().members(v1::MembersRequest {})).await;
-        let leader = members.masters.iter().find(|m| m.leader);
-        leader.expect("one leads").id
+        let leader = members.masters.iter().find(|master| master.leader);
+        leader.expect("the cluster has a leader").id
     }
 
     async fn leader_and_follower(&self) -> (&RunningMaster, &RunningMaster) {
         let leader = self.leader(1).await;
-        let follower = (1..=3).find(|id| *id != leader).expect("three masters");
+        let follower = (1..=3).find(|id| *id != leader).unwrap();
         (&self.masters[&leader], &self.masters[&follower])
     }
 
@@ -57,19 +58,15 @@ async fn follower_redirects_agent_to_leader() {
     with_deadline(async {
         let cluster = ThreeMasters::start().await;
         let (leader, follower) = cluster.leader_and_follower().await;
-        let mut agent = FakeAgent::connect(follower.channel(), &node("n1", 1))
-            .await
-            .expect("a stream");
+        let mut agent = FakeAgent::connect(follower.channel(), &node("n1", 1)).await;
         let redirect = loop {
-            if let Some(Kind::Redirect(redirect)) = agent.receive().await.expect("no failure") {
+            if let Some(Kind::Redirect(redirect)) = agent.receive().await.unwrap() {
                 break redirect;
             }
         };
         assert_eq!(redirect.leader_address, leader.address);
-        assert!(
-            agent.receive().await.expect("no failure").is_none(),
-            "the end"
-        );
+        let next = agent.receive().await.unwrap();
+        assert!(next.is_none(), "the stream continues after the redirect");
         drop(agent);
         cluster.stop_all().await;
     })
@@ -82,30 +79,27 @@ async fn follower_forwards_calls_and_streams() {
         let cluster = ThreeMasters::start().await;
         let (leader, follower) = cluster.leader_and_follower().await;
         let mut jobs = follower.jobs();
-        let (from_seq, any_job) = (1, None);
-        let mut events = ok(jobs.watch(v1::WatchRequest {
-            from_seq,
-            job: any_job,
-        }))
-        .await;
-        let mut agent = FakeAgent::connect(leader.channel(), &node("n1", 1))
-            .await
-            .expect("registered");
+        let replay = v1::WatchRequest {
+            from_seq: 1,
+            job: None,
+        };
+        let mut events = ok(jobs.watch(replay)).await;
+        let mut agent = FakeAgent::connect(leader.channel(), &node("n1", 1)).await;
         agent.output = b"from afar".to_vec();
         let agent = tokio::spawn(agent.run());
 
         let id = submit(&mut jobs, 1, &spec("a", 1000)).await;
         loop {
-            let event = events.message().await.expect("no failure").expect("no end");
+            let event = events.message().await.unwrap().unwrap();
             if event.job == Some(id) && event.kind == "job.finished" {
                 break;
             }
         }
         assert_eq!(output(&mut jobs, id).await, b"from afar");
         let mut backup = ok(follower.cluster().snapshot(v1::SnapshotRequest {})).await;
-        let chunk = backup.message().await.expect("no failure");
-        assert!(chunk.is_some_and(|c| !c.data.is_empty()));
-        let refused = expect_error(jobs.get(v1::GetJobRequest { job: 77 }).await);
+        let chunk = backup.message().await.unwrap();
+        assert!(!chunk.unwrap().data.is_empty());
+        let refused = expect_error(jobs.get(v1::GetJobRequest { job: 77 })).await;
         assert_eq!(refused.reason, "JOB_NOT_FOUND");
         agent.abort();
         drop((events, backup, jobs));
@@ -124,23 +118,21 @@ async fn accepted_jobs_survive_loss_of_leader() {
             let mut jobs = cluster.masters[&(n % 3 + 1)].jobs();
             accepted.push(submit(&mut jobs, n, &spec("a", 1000)).await);
         }
-        let old = cluster.masters.remove(&leader).expect("it runs");
-        old.stop().await;
+        cluster.masters.remove(&leader).unwrap().stop().await;
 
-        let survivor = *cluster.masters.keys().next().expect("two are left");
+        let survivor = *cluster.masters.keys().next().unwrap();
         let mut jobs = cluster.masters[&survivor].jobs();
-        accepted.push(submit(&mut jobs, 99, &spec("b", 1000)).await);
+        let missed = submit(&mut jobs, 99, &spec("b", 1000)).await;
+        accepted.push(missed);
         assert_ne!(cluster.leader(survivor).await, leader);
         for id in &accepted {
             job(&mut jobs, *id).await;
         }
+
         // The old leader restarts, and serves the job that it missed.
         let config = cluster.configs.iter().find(|c| c.id.0 == leader);
-        let restarted = RunningMaster::start(config.expect("configured")).await;
-        assert_eq!(
-            job(&mut restarted.jobs(), accepted[20]).await.spec.name,
-            "b"
-        );
+        let restarted = RunningMaster::start(config.unwrap()).await;
+        assert_eq!(job(&mut restarted.jobs(), missed).await.spec.name, "b");
         cluster.masters.insert(leader, restarted);
         drop(jobs);
         cluster.stop_all().await;
@@ -164,16 +156,9 @@ async fn new_master_joins_catches_up_and_votes() {
             replaces: None,
         };
         ok(cluster.masters[&1].cluster().add_master(add)).await;
+        let is_new_voter = |master: &v1::Master| master.id == 4 && master.voter;
         let votes = async || match joined.cluster().members(v1::MembersRequest {}).await {
-            Ok(members)
-                if members
-                    .get_ref()
-                    .masters
-                    .iter()
-                    .any(|m| m.id == 4 && m.voter) =>
-            {
-                Ok(())
-            }
+            Ok(members) if members.get_ref().masters.iter().any(is_new_voter) => Ok(()),
             other => Err(format!("{other:?}")),
         };
         until("master 4 votes", DEADLINE, votes).await.unwrap();
@@ -194,10 +179,10 @@ async fn large_page_through_follower_matches_leader() {
         held.work_dir = "/work".repeat(80);
         let held = &held;
         let jobs = &follower.jobs();
-        futures_util::future::join_all(
-            (0..250).map(|n| async move { submit(&mut jobs.clone(), n, held).await }),
-        )
-        .await;
+        let submissions = (0..250).map(|n| async move { submit(&mut jobs.clone(), n, held).await });
+        futures_util::future::join_all(submissions).await;
+
+        // Whether to ask for briefs, and the expected numbers of jobs and briefs.
         for (briefs, counts) in [(false, (250, 0)), (true, (0, 250))] {
             let request = v1::ListJobsRequest {
                 page_size: 1_000,

@@ -1,6 +1,5 @@
 //! A master that has missed a membership change must answer a leader that is not in its log.
 
-use crate::support::{RunningMaster, configs, free_ports, ok, with_deadline};
 use berth_proto::v1;
 use berth_proto::v1::peers_client::PeersClient;
 use berth_proto::v1::peers_server::{Peers, PeersServer};
@@ -11,6 +10,8 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::support::{RunningMaster, configs, free_ports, ok, with_deadline};
 
 /// A heartbeat from master 9 to master 4 in term 5: `eraftpb` fields 1 (kind), 2 (to), 3 (from) and 4 (term).
 const HEARTBEAT: &[u8] = &[1 << 3, 8, 2 << 3, 4, 3 << 3, 9, 4 << 3, 5];
@@ -44,21 +45,21 @@ impl Peers for FakeLeader {
         &self,
         _: Request<Streaming<v1::SnapshotInstallChunk>>,
     ) -> Result<Response<v1::PeerAck>, Status> {
-        Err(Status::unimplemented("nobody sends one here"))
+        Err(Status::unimplemented("unused in this test"))
     }
 
     async fn fetch_history(
         &self,
         _: Request<v1::FetchHistoryRequest>,
     ) -> Result<Response<v1::FetchHistoryResponse>, Status> {
-        Err(Status::unimplemented("nobody asks for it here"))
+        Err(Status::unimplemented("unused in this test"))
     }
 }
 
 /// Returns the leader's address and the frames that it receives.
 async fn start_fake_leader() -> (String, mpsc::UnboundedReceiver<v1::PeerFrame>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("bound").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     let (sink, received) = mpsc::unbounded_channel();
     let server = tonic::transport::Server::builder()
         .add_service(PeersServer::new(FakeLeader(sink)))
@@ -68,7 +69,7 @@ async fn start_fake_leader() -> (String, mpsc::UnboundedReceiver<v1::PeerFrame>)
 }
 
 fn heartbeat(address: &str) -> v1::PeerFrame {
-    let message = RaftMessage::decode(Bytes::from_static(HEARTBEAT)).expect("well formed");
+    let message = RaftMessage::decode(Bytes::from_static(HEARTBEAT)).unwrap();
     assert_eq!(message.kind(), RaftMessageKind::Heartbeat);
     v1::PeerFrame {
         from: 9,
@@ -82,9 +83,8 @@ fn heartbeat(address: &str) -> v1::PeerFrame {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_leader_is_answered_at_its_advertised_address() {
     with_deadline(async {
-        let dir = tempfile::tempdir().expect("a directory");
-        let ports = free_ports(5);
-        let mut config = configs(dir.path(), &ports).remove(3);
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = configs(dir.path(), &free_ports(5)).remove(3);
         // The lagging master knows only masters 1 to 3, which are all gone.
         config.join = true;
         config.masters.truncate(3);
@@ -94,24 +94,21 @@ async fn unknown_leader_is_answered_at_its_advertised_address() {
         let (frames, outgoing) = mpsc::channel(8);
         // Invalid addresses are ignored.
         for bad_address in ["", "nowhere", "h\u{0}:1"] {
-            frames.send(heartbeat(bad_address)).await.expect("open");
+            frames.send(heartbeat(bad_address)).await.unwrap();
         }
-        frames.send(heartbeat(&address)).await.expect("open");
+        frames.send(heartbeat(&address)).await.unwrap();
         let mut client = PeersClient::new(lagging.channel());
         let _acks = ok(client.stream(ReceiverStream::new(outgoing))).await;
 
         // The master may report its cluster version before it answers the heartbeat.
-        let answer = loop {
-            let frame = received.recv().await.expect("an answer");
+        let answer = 'frames: loop {
+            let frame = received.recv().await.unwrap();
             assert_eq!((frame.from, frame.to), (4, 9));
-            assert_eq!(frame.address, lagging.address, "it says where it listens");
-            let messages = frame.messages.into_iter().map(PeerMessage::decode);
-            let mut raft = messages.filter_map(|message| match message.expect("well formed") {
-                PeerMessage::Raft(message) => Some(message),
-                _ => None,
-            });
-            if let Some(message) = raft.next() {
-                break message;
+            assert_eq!(frame.address, lagging.address);
+            for bytes in frame.messages {
+                if let PeerMessage::Raft(message) = PeerMessage::decode(bytes).unwrap() {
+                    break 'frames message;
+                }
             }
         };
         assert_eq!(answer.kind(), RaftMessageKind::HeartbeatResponse);

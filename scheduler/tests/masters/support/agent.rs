@@ -1,5 +1,7 @@
 //! A fake agent that runs nothing, and reports every task as successful.
 
+use std::time::Duration;
+
 use berth_agent_protocol::{AgentReport, Directive, TaskEvent};
 use berth_proto::v1;
 use berth_proto::v1::agent_message::Kind as AgentKind;
@@ -11,13 +13,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
+use super::ok;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+
 pub(crate) struct FakeAgent {
     sender: mpsc::Sender<v1::AgentMessage>,
     incoming: Streaming<v1::MasterMessage>,
     /// The reply to every `ReadLog`.
     pub(crate) output: Vec<u8>,
-    pub(crate) launched: Vec<TaskKey>,
-    pub(crate) forgotten: Vec<TaskKey>,
+    launched: Vec<TaskKey>,
 }
 
 pub(crate) fn node(name: &str, gpus: u16) -> NodeSpec {
@@ -48,10 +53,7 @@ fn message(kind: AgentKind) -> v1::AgentMessage {
 
 impl FakeAgent {
     /// Connects and registers an empty node.
-    pub(crate) async fn connect(
-        channel: Channel,
-        spec: &NodeSpec,
-    ) -> Result<FakeAgent, tonic::Status> {
+    pub(crate) async fn connect(channel: Channel, spec: &NodeSpec) -> FakeAgent {
         Self::connect_as(channel, spec, true).await
     }
 
@@ -60,7 +62,7 @@ impl FakeAgent {
         channel: Channel,
         spec: &NodeSpec,
         reads_launch_groups: bool,
-    ) -> Result<FakeAgent, tonic::Status> {
+    ) -> FakeAgent {
         let (sender, outgoing) = mpsc::channel(64);
         let inventory = AgentReport {
             full_inventory: true,
@@ -74,99 +76,78 @@ impl FakeAgent {
             reads_origin: reads_launch_groups,
             ..v1::Register::default()
         };
-        sender
-            .send(message(AgentKind::Register(register)))
-            .await
-            .expect("open");
-        let client = AgentsClient::new(channel);
-        let mut client = client.max_decoding_message_size(berth_proto::MAX_RESPONSE_BYTES);
-        let incoming = client
-            .session(ReceiverStream::new(outgoing))
-            .await?
-            .into_inner();
-        Ok(FakeAgent {
+        let registration = message(AgentKind::Register(register));
+        sender.send(registration).await.unwrap();
+        let mut client =
+            AgentsClient::new(channel).max_decoding_message_size(berth_proto::MAX_RESPONSE_BYTES);
+        FakeAgent {
             sender,
-            incoming,
+            incoming: ok(client.session(ReceiverStream::new(outgoing))).await,
             output: vec![],
             launched: vec![],
-            forgotten: vec![],
-        })
+        }
     }
 
     pub(crate) async fn receive(&mut self) -> Result<Option<MasterKind>, tonic::Status> {
         Ok(self.incoming.message().await?.and_then(|m| m.kind))
     }
 
-    pub(crate) async fn report(&self, events: Vec<TaskEvent>) {
+    async fn send(&self, kind: AgentKind) {
+        let _ = self.sender.send(message(kind)).await;
+    }
+
+    async fn report(&self, events: Vec<TaskEvent>) {
         let report = AgentReport {
             full_inventory: false,
             events,
         };
-        let _ = self
-            .sender
-            .send(message(AgentKind::Report((&report).into())))
-            .await;
+        self.send(AgentKind::Report((&report).into())).await;
     }
 
     /// Follows directives until the stream ends. Each launched task exits at once with code 0.
     pub(crate) async fn run(mut self) {
-        let mut heartbeat = tokio::time::interval(std::time::Duration::from_millis(500));
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             tokio::select! {
                 received = self.receive() => match received {
-                    Ok(Some(kind)) => self.handle(kind).await,
-                    _ => return,
+                    Ok(Some(MasterKind::Directive(directive))) => self.launch(directive.try_into().unwrap()).await,
+                    Ok(Some(MasterKind::ReadLog(read))) => self.send_log(&read).await,
+                    // The fake runs no processes, so other messages do not apply.
+                    Ok(Some(_)) => {}
+                    Ok(None) | Err(_) => return,
                 },
                 _ = heartbeat.tick() => self.report(vec![]).await,
             }
         }
     }
 
-    pub(crate) async fn handle(&mut self, kind: MasterKind) {
-        match kind {
-            MasterKind::Directive(directive) => {
-                let directive = Directive::try_from(directive).expect("well formed");
-                let mut events = Vec::new();
-                for task in &directive.launch {
-                    if self.launched.contains(&task.key) {
-                        continue;
-                    }
-                    self.launched.push(task.key);
-                    let exit = TaskExit {
-                        code: 0,
-                        at_ms: 2,
-                        reason: String::new(),
-                        node_fault: false,
-                        usage: None,
-                    };
-                    events.push(TaskEvent::State(
-                        task.key,
-                        TaskInventory::Running { since_ms: 1 },
-                    ));
-                    events.push(TaskEvent::State(task.key, TaskInventory::Ended(exit)));
-                }
-                self.forgotten.extend(&directive.forget);
-                if !events.is_empty() {
-                    self.report(events).await;
-                }
+    async fn launch(&mut self, directive: Directive) {
+        let mut events = Vec::new();
+        for task in &directive.launch {
+            if self.launched.contains(&task.key) {
+                continue;
             }
-            MasterKind::ReadLog(read) => self.send_log(&read).await,
-            // The fake runs no processes, so these do not apply.
-            MasterKind::Redirect(_)
-            | MasterKind::LogCredit(_)
-            | MasterKind::CloseLog(_)
-            | MasterKind::OpenPipe(_)
-            | MasterKind::PipeData(_)
-            | MasterKind::PipeCredit(_)
-            | MasterKind::ImportImage(_)
-            | MasterKind::ClosePipe(_) => {}
+            self.launched.push(task.key);
+            let exit = TaskExit {
+                code: 0,
+                at_ms: 2,
+                reason: String::new(),
+                node_fault: false,
+                usage: None,
+            };
+            let running = TaskInventory::Running { since_ms: 1 };
+            events.push(TaskEvent::State(task.key, running));
+            events.push(TaskEvent::State(task.key, TaskInventory::Ended(exit)));
+        }
+        if !events.is_empty() {
+            self.report(events).await;
         }
     }
 
     async fn send_log(&self, read: &v1::ReadLog) {
         assert!(
             self.output.len() as u64 <= read.credit_bytes,
-            "the fake has no use for more credit"
+            "the output must fit into the first flow-control window"
         );
         let data = v1::LogData {
             request_id: read.request_id,
@@ -176,6 +157,6 @@ impl FakeAgent {
             eof: true,
             error: String::new(),
         };
-        let _ = self.sender.send(message(AgentKind::Log(data))).await;
+        self.send(AgentKind::Log(data)).await;
     }
 }

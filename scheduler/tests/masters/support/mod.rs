@@ -48,11 +48,11 @@ impl RunningMaster {
     /// Shuts the master down gracefully.
     pub(crate) async fn stop(self) {
         let _ = self.stop.send(());
-        self.task.await.expect("no panic").expect("a clean end");
+        self.task.await.unwrap().expect("the master stops cleanly");
     }
 
     pub(crate) fn channel(&self) -> Channel {
-        berth_proto::connect(&self.address).expect("an address")
+        berth_proto::connect(&self.address).unwrap()
     }
 
     pub(crate) fn jobs(&self) -> JobsClient<Channel> {
@@ -70,12 +70,13 @@ impl RunningMaster {
 
 /// Ports that were free a moment ago.
 pub(crate) fn free_ports(n: usize) -> Vec<u16> {
+    // All listeners are open at once, so that the ports differ.
     let listeners: Vec<_> = (0..n)
-        .map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port"))
+        .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
         .collect();
     listeners
         .iter()
-        .map(|listener| listener.local_addr().expect("bound").port())
+        .map(|listener| listener.local_addr().unwrap().port())
         .collect()
 }
 
@@ -97,7 +98,7 @@ pub(crate) fn configs(dir: &Path, ports: &[u16]) -> Vec<MasterConfig> {
             "id = {id}\ndata_dir = '{}'\nlisten = '127.0.0.1:{port}'\ncheck_every = 1\n[timeouts]\nnode = '2m'\n{election}{masters}",
             data_dir.display()
         );
-        MasterConfig::parse(&text, Path::new("test.toml")).expect("a sound configuration")
+        MasterConfig::parse(&text, Path::new("test.toml")).unwrap()
     };
     (1..).zip(ports).map(config).collect()
 }
@@ -117,7 +118,6 @@ pub(crate) fn spec(name: &str, milligpu: u32) -> JobSpec {
                 milligpu,
                 ..WorkerResources::default()
             },
-            node_labels: Default::default(),
             ..GroupSpec::default()
         }],
         ..JobSpec::default()
@@ -126,38 +126,39 @@ pub(crate) fn spec(name: &str, milligpu: u32) -> JobSpec {
 
 /// Returns a UUIDv7 for the current time, made unique by `n`.
 pub(crate) fn submission_key(n: u64) -> u128 {
-    let now = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .expect("after 1970");
-    (now.as_millis() << 80) | (0x7 << 76) | (0b10 << 62) | u128::from(n)
+    let timestamp = u128::from(berth_tls::now_ms()) << 80;
+    let version_and_variant: u128 = (0x7 << 76) | (0b10 << 62);
+    timestamp | version_and_variant | u128::from(n)
 }
 
 pub(crate) fn submission(n: u64, spec: &JobSpec) -> v1::SubmitRequest {
     v1::SubmitRequest::new(submission_key(n), spec)
 }
 
-/// The error of a call that must fail.
-pub(crate) fn expect_error<T: std::fmt::Debug>(result: Result<T, tonic::Status>) -> ApiError {
-    from_status(&result.expect_err("the call must fail"))
+/// The error of a call that must fail within the deadline.
+pub(crate) async fn expect_error<T: std::fmt::Debug>(
+    call: impl Future<Output = Result<T, tonic::Status>>,
+) -> ApiError {
+    from_status(&with_deadline(call).await.expect_err("the call must fail"))
 }
 
-/// The answer of a call that must succeed.
+/// The answer of a call that must succeed within the deadline.
 pub(crate) async fn ok<T>(
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> T {
-    call.await.expect("the call succeeds").into_inner()
+    with_deadline(call).await.unwrap().into_inner()
 }
 
 /// Awaits `work`, and panics if it exceeds the test deadline.
 pub(crate) async fn with_deadline<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, work)
         .await
-        .expect("it must not take that long")
+        .expect("the test deadline has passed")
 }
 
 /// Starts a single master, and waits until it leads.
 pub(crate) async fn one_master() -> (tempfile::TempDir, RunningMaster) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let config = configs(dir.path(), &free_ports(1)).remove(0);
     let master = RunningMaster::start(&config).await;
     // The call returns once the master leads. An agent that connected earlier would be turned away.
@@ -172,7 +173,7 @@ pub(crate) async fn submit(jobs: &mut JobsClient<Channel>, n: u64, spec: &JobSpe
 
 pub(crate) async fn job(jobs: &mut JobsClient<Channel>, id: u64) -> JobView {
     let job = ok(jobs.get(v1::GetJobRequest { job: id })).await;
-    JobView::try_from(job).expect("well formed")
+    JobView::try_from(job).unwrap()
 }
 
 pub(crate) async fn wait_until_finished(jobs: &mut JobsClient<Channel>, id: u64) -> JobView {
@@ -180,10 +181,8 @@ pub(crate) async fn wait_until_finished(jobs: &mut JobsClient<Channel>, id: u64)
         view if view.state.is_final() => Ok(view),
         view => Err(format!("{:?}", view.state)),
     };
-    until("the job ends", DEADLINE, poll)
-        .await
-        .expect("in time")
-        .0
+    let (view, _) = until("the job ends", DEADLINE, poll).await.unwrap();
+    view
 }
 
 /// All output of rank 0.
@@ -194,7 +193,7 @@ pub(crate) async fn output(jobs: &mut JobsClient<Channel>, job: u64) -> Vec<u8> 
     };
     let mut chunks = ok(jobs.logs(request)).await;
     let mut output = Vec::new();
-    while let Some(chunk) = chunks.message().await.expect("no failure") {
+    while let Some(chunk) = chunks.message().await.unwrap() {
         output.extend_from_slice(&chunk.data);
     }
     output

@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use berth_scheduler::MasterConfig;
+use berth_proto::v1::StatusRequest;
+use berth_proto::v1::cluster_client::ClusterClient;
 use berth_tls::{CertAuthority, Dialler, lifetime_ms, now_ms, save_identity};
 use berth_types::{AccessRole, CertIdentity};
 use tonic::transport::Channel;
@@ -19,19 +20,14 @@ pub(crate) struct TlsCluster {
 impl TlsCluster {
     /// Starts `n` masters, and waits for a leader.
     pub(crate) async fn start(n: usize) -> TlsCluster {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let tls_dir = dir.path().join("authority");
-        CertAuthority::generate(now_ms())
-            .unwrap()
-            .save(&tls_dir)
-            .unwrap();
+        let generated = CertAuthority::generate(now_ms()).unwrap();
+        generated.save(&tls_dir).unwrap();
         let authority = CertAuthority::load(&tls_dir).unwrap();
         let mut masters = Vec::new();
-        for config in configs(dir.path(), &free_ports(n)) {
-            let config = MasterConfig {
-                tls_dir: Some(tls_dir.clone()),
-                ..config
-            };
+        for mut config in configs(dir.path(), &free_ports(n)) {
+            config.tls_dir = Some(tls_dir.clone());
             masters.push(RunningMaster::start(&config).await);
         }
         let cluster = TlsCluster {
@@ -39,10 +35,8 @@ impl TlsCluster {
             authority,
             masters,
         };
-        let admin = cluster.issue(AccessRole::Admin, "root");
-        let channel = cluster.channel(&admin, 0);
-        let mut client = berth_proto::v1::cluster_client::ClusterClient::new(channel);
-        ok(client.status(berth_proto::v1::StatusRequest {})).await;
+        let mut client = ClusterClient::new(cluster.connect_as(AccessRole::Admin, "root"));
+        ok(client.status(StatusRequest {})).await;
         cluster
     }
 
@@ -71,13 +65,16 @@ impl TlsCluster {
         dialler(&dir)
     }
 
+    /// Connects to the first master with a new certificate.
+    pub(crate) fn connect_as(&self, role: AccessRole, name: &str) -> Channel {
+        self.channel(&self.issue(role, name), 0)
+    }
+
     pub(crate) fn channel(&self, dialler: &Dialler, master: usize) -> Channel {
-        dialler
-            .connect_lazy(&self.masters[master].address)
-            .expect("an address")
+        dialler.connect_lazy(&self.masters[master].address).unwrap()
     }
 }
 
 pub(crate) fn dialler(dir: &Path) -> Dialler {
-    Dialler::from_dir(dir).expect("a certificate")
+    Dialler::from_dir(dir).unwrap()
 }
