@@ -25,16 +25,16 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(&files, ["."])?;
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out_dir.join("descriptor.bin"), descriptors.encode_to_vec())?;
-    let all_descriptors = protox::compile(
-        files.iter().map(String::as_str).chain(UNSERVED_FILES),
-        ["."],
-    )?;
+
+    // `rpc.rs` gets a constant for each unary method, and a `Wire` implementation for each request and response.
+    let all_files = files.iter().map(String::as_str).chain(UNSERVED_FILES);
+    let all_descriptors = protox::compile(all_files, ["."])?;
     let mut code = String::new();
     let mut messages = BTreeSet::new();
     for service in all_descriptors.file.iter().flat_map(|file| &file.service) {
         for method in &service.method {
-            let [request, response] = [method.input_type(), method.output_type()]
-                .map(|name| name.replace(".berth.v1.", "v1::"));
+            let request = method.input_type().replace(".berth.v1.", "v1::");
+            let response = method.output_type().replace(".berth.v1.", "v1::");
             if !method.client_streaming() && !method.server_streaming() {
                 code += &unary_constant(service.name(), method.name(), &request, &response);
             }
@@ -43,6 +43,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     code.extend(messages.iter().map(|name| format!("wire!({name});\n")));
     fs::write(out_dir.join("rpc.rs"), code)?;
+
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
@@ -56,26 +57,30 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// tonic's generator has no option for a type that differs between client and server.
+/// Replaces `LARGE_RESPONSES` in the server modules, because tonic's generator has no option for a type that differs
+/// between client and server.
 fn with_encoded_responses(stubs: &str) -> String {
-    let modules = stubs.split_inclusive("\npub mod ").map(|module| {
-        let is_server = module
-            .lines()
-            .next()
-            .is_some_and(|line| line.ends_with("_server {"));
-        let names = LARGE_RESPONSES.iter().filter(|_| is_server);
-        names.fold(module.to_owned(), |code, name| {
-            code.replace(&format!("super::{name}"), "crate::rpc::Encoded")
-        })
-    });
-    modules.collect()
+    let mut output = String::new();
+    for module in stubs.split_inclusive("\npub mod ") {
+        let mut code = module.to_owned();
+        let first_line = module.lines().next().unwrap_or_default();
+        if first_line.ends_with("_server {") {
+            for name in LARGE_RESPONSES {
+                code = code.replace(&format!("super::{name}"), "crate::rpc::Encoded");
+            }
+        }
+        output += &code;
+    }
+    output
 }
 
 /// Generates the constant of a unary method in `rpc`, such as `JOBS_GET_LEDGER`.
 fn unary_constant(service: &str, method: &str, request: &str, response: &str) -> String {
     let mut name = service.to_uppercase();
     for letter in method.chars() {
-        name.extend(letter.is_uppercase().then_some('_'));
+        if letter.is_uppercase() {
+            name.push('_');
+        }
         name.push(letter.to_ascii_uppercase());
     }
     format!(

@@ -1,5 +1,6 @@
 //! gRPC channels to a master, and checks of addresses.
 
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
@@ -50,13 +51,11 @@ pub fn is_valid_address(address: &str) -> bool {
     let is_host_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     let bracketed = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
     let is_valid_host = match bracketed {
-        Some(v6) => v6.parse::<std::net::Ipv6Addr>().is_ok(),
+        Some(v6) => v6.parse::<Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.chars().all(is_host_char),
     };
-    let is_valid_port = !port.starts_with('+')
-        && port
-            .parse::<u16>()
-            .is_ok_and(|is_valid_port| is_valid_port != 0);
+    // `parse` accepts a leading plus sign.
+    let is_valid_port = !port.starts_with('+') && matches!(port.parse::<u16>(), Ok(1..));
     address.len() <= MAX_ADDRESS_BYTES
         && is_valid_host
         && is_valid_port
@@ -69,7 +68,7 @@ pub const NEEDS_TLS_HINT: &str = "other hosts need certificates: set `tls_dir` t
 /// Whether `address` is a loopback address, so that its traffic never leaves this host.
 pub fn is_loopback(address: &str) -> bool {
     let is_local = |host: &str| {
-        let ip = host.parse::<std::net::IpAddr>();
+        let ip = host.parse::<IpAddr>();
         host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
     };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::{CheckpointWatch, SubmitContext};
+use berth_types::{AllocationKind, CheckpointWatch, SubmitContext};
 
 /// Directory from which the job was submitted. Tasks start there if it exists on the node and is writable.
 pub const SUBMIT_DIR: &str = "BERTH_SUBMIT_DIR";
@@ -69,6 +69,6 @@ pub fn is_idle_worker(launch: &LaunchTask) -> bool {
     let has_command = launch
         .batch
         .as_ref()
-        .is_none_or(|batch| batch.spec.is_held_for(berth_types::AllocationKind::Script));
+        .is_none_or(|batch| batch.spec.is_held_for(AllocationKind::Script));
     launch.rules.allocation && (launch.key.rank.0 > 0 || !has_command)
 }

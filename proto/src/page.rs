@@ -7,6 +7,10 @@ use prost::bytes::Bytes;
 
 use crate::{DecodeError, v1};
 
+// Field numbers of `v1::ListJobsResponse`.
+const JOBS_TAG: u32 = 1;
+const BRIEFS_TAG: u32 = 3;
+
 /// Wire-compatible with [`v1::ListJobsResponse`], but leaves the entries encoded.
 #[derive(Clone, PartialEq, Message)]
 pub struct JobPage {
@@ -54,10 +58,10 @@ pub(crate) fn encode(
     }
     .encode_to_vec();
     for job in jobs {
-        prost::encoding::message::encode(1, &v1::Job::from(&job), &mut bytes);
+        prost::encoding::message::encode(JOBS_TAG, &v1::Job::from(&job), &mut bytes);
     }
     for brief in briefs {
-        prost::encoding::message::encode(3, &v1::JobBrief::from(brief), &mut bytes);
+        prost::encoding::message::encode(BRIEFS_TAG, &v1::JobBrief::from(brief), &mut bytes);
     }
     bytes
 }
@@ -82,10 +86,9 @@ mod tests {
         let mut page = JobPage::decode(&sent.encode_to_vec()[..]).unwrap();
         assert_eq!(page.next_page_token, Some(7));
         assert_eq!(page.briefs().flatten().count(), 1);
-        assert_eq!(
-            Vec::from_iter(page.jobs().map(|job| job.unwrap().id.0)),
-            [9, 7]
-        );
+        let ids: Vec<u64> = page.jobs().map(|job| job.unwrap().id.0).collect();
+        assert_eq!(ids, [9, 7]);
+
         page.jobs.push(Bytes::from_static(b"\xff"));
         assert_eq!(page.jobs().next_back().unwrap().unwrap_err().field, "jobs");
     }

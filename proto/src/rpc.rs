@@ -1,7 +1,7 @@
 //! The unary methods of `berth.v1` as typed constants, and the codec of all stubs.
 //!
-//! prost's code is generic over the buffer, so every crate that sends a message would compile it again. Behind [`Wire`] it is compiled
-//! once, here.
+//! prost's code is generic over the buffer, so every crate that sends a message would compile it again. Behind [`Wire`]
+//! it is compiled once, here.
 
 use std::marker::PhantomData;
 
@@ -11,6 +11,11 @@ use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::page::JobPage;
 use crate::v1;
+
+/// Buffers grow as needed. tonic's default of 8 KiB for each call and direction pushes a busy master's data out of the
+/// CPU's caches.
+const INITIAL_BUFFER_BYTES: usize = 256;
+const YIELD_THRESHOLD_BYTES: usize = 32 << 10;
 
 /// The request or response type of a gRPC method.
 pub trait Wire: Send + Sync + 'static {
@@ -35,7 +40,7 @@ macro_rules! wire {
     };
 }
 
-/// A response that a master has encoded in advance, so that a large one does not hold up the threads that serve connections.
+/// A response that is encoded in advance, so that a large one does not hold up the threads that serve connections.
 #[derive(Debug, Default)]
 pub struct Encoded(pub(crate) Vec<u8>);
 
@@ -99,11 +104,6 @@ impl<T: Wire, U: Wire> tonic::codec::Codec for Codec<T, U> {
     }
 }
 
-/// Buffers grow as needed. tonic's default of 8 KiB for each call and direction pushes a busy master's data out of the CPU's caches.
-fn small_buffers() -> BufferSettings {
-    BufferSettings::new(256, 32 << 10)
-}
-
 impl<T: Wire> Encoder for CodecHalf<T> {
     type Item = T;
     type Error = Status;
@@ -113,7 +113,7 @@ impl<T: Wire> Encoder for CodecHalf<T> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        small_buffers()
+        BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
     }
 }
 
@@ -126,6 +126,6 @@ impl<T: Wire> Decoder for CodecHalf<T> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        small_buffers()
+        BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
     }
 }

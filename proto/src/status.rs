@@ -1,6 +1,8 @@
 //! Converts an [`ApiError`] to and from a gRPC status whose details hold a `google.rpc.Status` with one
 //! [`ErrorInfo`](v1::ErrorInfo), which is where generic clients look.
 
+use std::error::Error;
+
 use berth_types::{ApiError, ErrorKind};
 use bytes::Bytes;
 use prost::Message;
@@ -87,21 +89,25 @@ pub fn from_status(status: &Status) -> ApiError {
         ErrorKind::Internal if is_broken_connection(status) => ErrorKind::Unavailable,
         kind => kind,
     };
-    if let Some(info) = decode_error_info(status.details()) {
-        let fields = info
-            .fields
-            .into_iter()
-            .map(|f| (f.field, f.what, f.hint))
-            .collect();
-        return ApiError {
-            kind,
-            reason: info.reason,
-            message: status.message().to_owned(),
-            hint: info.hint,
-            fields,
-        };
+    let Some(info) = decode_error_info(status.details()) else {
+        return generic_error(kind, status);
+    };
+    let fields = info
+        .fields
+        .into_iter()
+        .map(|violation| (violation.field, violation.what, violation.hint))
+        .collect();
+    ApiError {
+        kind,
+        reason: info.reason,
+        message: status.message().to_owned(),
+        hint: info.hint,
+        fields,
     }
-    let message = match std::error::Error::source(status) {
+}
+
+fn generic_error(kind: ErrorKind, status: &Status) -> ApiError {
+    let message = match status.source() {
         Some(source) if kind == ErrorKind::Unavailable => {
             format!("{}: {}", status.message(), root_cause(source))
         }
@@ -128,7 +134,7 @@ pub fn from_status(status: &Status) -> ApiError {
 
 /// Detects a transport failure: only a locally created status has a source, or this message from tonic.
 fn is_broken_connection(status: &Status) -> bool {
-    std::error::Error::source(status).is_some() || status.message().starts_with("h2 protocol error")
+    status.source().is_some() || status.message().starts_with("h2 protocol error")
 }
 
 /// tonic rejects oversized messages with these codes and this text.
@@ -137,7 +143,7 @@ fn is_too_large(status: &Status) -> bool {
         && status.message().contains("message length too large")
 }
 
-fn root_cause(mut error: &dyn std::error::Error) -> String {
+fn root_cause(mut error: &dyn Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
@@ -145,9 +151,6 @@ fn root_cause(mut error: &dyn std::error::Error) -> String {
 }
 
 fn decode_error_info(details: &[u8]) -> Option<v1::ErrorInfo> {
-    if details.is_empty() {
-        return None;
-    }
     let status = RpcStatus::decode(details).ok()?;
     let detail = status.details.iter().find(|d| d.type_url == TYPE_URL)?;
     v1::ErrorInfo::decode(detail.value.as_slice()).ok()
@@ -189,11 +192,10 @@ mod tests {
     #[test]
     fn status_without_details_gets_reason_and_hint() {
         let error = from_status(&Status::unavailable("transport error"));
-        assert_eq!(
-            (error.kind, error.reason.as_str()),
-            (ErrorKind::Unavailable, "UNAVAILABLE")
-        );
+        assert_eq!(error.kind, ErrorKind::Unavailable);
+        assert_eq!(error.reason, "UNAVAILABLE");
         assert!(!error.hint.is_empty());
+
         let broken = std::io::Error::other("the peer is gone");
         let reset = "h2 protocol error: error reading a body from connection";
         for status in [
@@ -202,6 +204,7 @@ mod tests {
         ] {
             assert_eq!(from_status(&status).kind, ErrorKind::Unavailable);
         }
+
         let error = from_status(&Status::out_of_range(
             "Error, decoded message length too large: found 9 bytes, the limit is: 8 bytes",
         ));

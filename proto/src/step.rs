@@ -5,6 +5,7 @@ use prost::Message;
 use thiserror::Error;
 
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
+const MAX_VARINT_BYTES: usize = 10;
 const ID_LENGTH: usize = 9;
 
 /// Id of the step that forwards a task's standard input. `berth` assigns it, and it is the default for older jobs.
@@ -33,15 +34,17 @@ pub fn is_valid_id(id: &str) -> bool {
     id.len() == ID_LENGTH && id.chars().all(is_allowed)
 }
 
+/// Derives a step id from the lowest base-36 digits of `random`.
 pub fn id_from_random(random: u128) -> String {
     const ALPHABET: &[u8; 36] = b"abcdefghijklmnopqrstuvwxyz0123456789";
+    let base = ALPHABET.len() as u128;
     let mut remaining = random;
-    let letter = |_| {
-        let letter = ALPHABET[usize::try_from(remaining % 36).unwrap_or(0)];
-        remaining /= 36;
-        char::from(letter)
-    };
-    (0..ID_LENGTH).map(letter).collect()
+    let mut id = String::with_capacity(ID_LENGTH);
+    for _ in 0..ID_LENGTH {
+        id.push(char::from(ALPHABET[(remaining % base) as usize]));
+        remaining /= base;
+    }
+    id
 }
 
 /// Buffers a byte stream and splits it into messages.
@@ -55,21 +58,22 @@ impl FrameDecoder {
 
     /// Returns the next message once it has fully arrived. The stream is unusable after an error.
     pub fn next_message<M: Message + Default>(&mut self) -> Result<Option<M>, StepFrameError> {
-        // A varint length prefix takes at most ten bytes.
-        let length = match prost::decode_length_delimiter(&self.0[..]) {
+        let Self(buffer) = self;
+        let length = match prost::decode_length_delimiter(&buffer[..]) {
             Ok(length) => length,
-            Err(_) if self.0.len() < 10 => return Ok(None),
+            // The length prefix itself may be incomplete.
+            Err(_) if buffer.len() < MAX_VARINT_BYTES => return Ok(None),
             Err(error) => return Err(error.into()),
         };
         if length > MAX_MESSAGE_BYTES {
             return Err(StepFrameError::TooLong(length));
         }
         let prefix_len = prost::length_delimiter_len(length);
-        if self.0.len() < prefix_len + length {
+        if buffer.len() < prefix_len + length {
             return Ok(None);
         }
-        self.0.advance(prefix_len);
-        Ok(Some(M::decode(self.0.split_to(length))?))
+        buffer.advance(prefix_len);
+        Ok(Some(M::decode(buffer.split_to(length))?))
     }
 }
 

@@ -111,25 +111,19 @@ fn check_well_formed(message: &RaftMessage, local: &ValidationContext) -> Result
         | RaftMessageKind::HeartbeatResponse
         | RaftMessageKind::TimeoutNow
         | RaftMessageKind::RequestPreVote
-        | RaftMessageKind::RequestPreVoteResponse
-            if has_entries || has_snapshot =>
-        {
-            Err("carries what its kind never carries")
+        | RaftMessageKind::RequestPreVoteResponse => {
+            if has_entries || has_snapshot {
+                return Err("carries what its kind never carries");
+            }
+            Ok(())
         }
-        RaftMessageKind::AppendResponse
-        | RaftMessageKind::RequestVote
-        | RaftMessageKind::RequestVoteResponse
-        | RaftMessageKind::Heartbeat
-        | RaftMessageKind::HeartbeatResponse
-        | RaftMessageKind::TimeoutNow
-        | RaftMessageKind::RequestPreVote
-        | RaftMessageKind::RequestPreVoteResponse => Ok(()),
     }
 }
 
 fn check_entries(message: &RaftMessage) -> Result<(), &'static str> {
     // raft-rs treats any index beyond its log as having term 0.
-    if (message.index == 0) != (message.log_term == 0) || message.log_term > message.term {
+    let is_consistent = (message.index == 0) == (message.log_term == 0);
+    if !is_consistent || message.log_term > message.term {
         return Err("a position that no log has");
     }
     let mut index = message.index;
@@ -141,7 +135,8 @@ fn check_entries(message: &RaftMessage) -> Result<(), &'static str> {
         if entry.term < term || entry.term > message.term || entry.term == 0 {
             return Err("entries are not in the order of their terms");
         }
-        if entry.entry_type != 0 && entry.entry_type != CONF_CHANGE_V2 {
+        let is_normal = entry.entry_type == 0;
+        if !is_normal && entry.entry_type != CONF_CHANGE_V2 {
             return Err("unknown kind of entry");
         }
         index = entry.index;
@@ -154,7 +149,7 @@ fn check_snapshot(snapshot: Option<&WireSnapshot>, term: u64) -> Result<(), &'st
     let meta = snapshot
         .and_then(|s| s.metadata.as_ref())
         .ok_or("snapshot without metadata")?;
-    if meta.index == 0 || meta.index >= MAX_NUMBER || meta.term == 0 || meta.term > term {
+    if !(1..MAX_NUMBER).contains(&meta.index) || !(1..=term).contains(&meta.term) {
         return Err("snapshot position out of range");
     }
     let conf = meta

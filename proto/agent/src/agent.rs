@@ -7,13 +7,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::metric_series::MetricReport;
+use berth_types::orphan::TaskDescription;
 use berth_types::{
-    ArrayElement, BatchShares, CertIdentity, CheckpointCopyOrder, CheckpointCopyStore,
-    CheckpointHolder, CheckpointKey, CheckpointRecord, CheckpointWatch, Epoch, GpuEvent, GpuShare,
-    HealthCheck, HostLoad, HostReport, JobEnvironment, JobId, LostNodePolicy, NodeHook,
-    SubmitContext, TaskInventory, TaskKey, TaskProgress, TaskRules, TaskSecret, UsageReport,
+    ArrayElement, BatchLaunch, BatchShares, CertIdentity, CheckpointCopyOrder, CheckpointCopyStore,
+    CheckpointHolder, CheckpointKey, CheckpointRecord, CheckpointWatch, Epoch, GenerationOrder,
+    GpuEvent, GpuShare, GradientCompression, HealthCheck, HostLoad, HostReport, JobEnvironment,
+    JobId, LostNodePolicy, MembershipReport, NodeHook, ProbeOrder, ProbeStatus, SignalDelivery,
+    StepExit, StopNotice, SubmitContext, TaskInventory, TaskKey, TaskProgress, TaskRules,
+    TaskSecret, UsageReport,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::{PythonImports, StandbyOrder};
 
 /// Maximum tasks on a node, including ended ones that are not yet recorded. Fits two jobs of the largest size.
 pub const MAX_TASKS: u32 = 2 * berth_types::job::MAX_WORKERS;
@@ -117,10 +123,10 @@ pub struct LaunchTask {
     #[serde(default)]
     pub joins: bool,
     #[serde(default)]
-    pub gradient_compression: Option<berth_types::GradientCompression>,
+    pub gradient_compression: Option<GradientCompression>,
     /// Extra launch data for a task of a batch job.
     #[serde(default)]
-    pub batch: Option<Arc<berth_types::BatchLaunch>>,
+    pub batch: Option<Arc<BatchLaunch>>,
 }
 
 impl LaunchTask {
@@ -215,7 +221,8 @@ pub struct SignalTime {
     pub after_ms: u64,
 }
 
-/// The leader's instructions to one agent. The agent refuses a directive whose (`term`, `applied`) is older than the newest seen.
+/// The leader's instructions to one agent. The agent refuses a directive whose (`term`, `applied`) is older than the
+/// newest that it has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directive {
     /// An agent that has served a different cluster rejects the directive.
@@ -265,16 +272,16 @@ pub struct Directive {
     pub wants_usage: bool,
     /// Service replicas to probe for readiness and liveness.
     #[serde(default)]
-    pub check_orders: Vec<berth_types::ProbeOrder>,
+    pub check_orders: Vec<ProbeOrder>,
     /// Whether the leader understands [`TaskEvent::Membership`], [`TaskEvent::Imports`] and [`TaskEvent::Standbys`].
     #[serde(default)]
     pub knows_resizing: bool,
     /// The current generation of each attempt that regroups.
     #[serde(default)]
-    pub generations: Vec<berth_types::GenerationOrder>,
+    pub generations: Vec<GenerationOrder>,
     /// Jobs for which to prepare a standby.
     #[serde(default)]
-    pub standbys: Vec<crate::StandbyOrder>,
+    pub standbys: Vec<StandbyOrder>,
     /// Jobs that need no standby any more.
     #[serde(default)]
     pub drop_standbys: Vec<JobId>,
@@ -283,10 +290,10 @@ pub struct Directive {
     pub describe: Vec<TaskKey>,
     /// Signals that users have sent to their jobs.
     #[serde(default)]
-    pub deliveries: Vec<berth_types::SignalDelivery>,
+    pub deliveries: Vec<SignalDelivery>,
     /// Why the scripts among `stop` are stopped.
     #[serde(default)]
-    pub stop_notes: Vec<berth_types::StopNotice>,
+    pub stop_notes: Vec<StopNotice>,
     /// The machine must reboot if its keeper still has this incarnation. Repeated in every directive until it has;
     /// otherwise 0.
     #[serde(default)]
@@ -305,9 +312,9 @@ pub struct EpilogAck {
     pub job: JobId,
     pub epoch: Epoch,
     /// How the attempt has ended, if the leader knows.
-    pub exit: Option<berth_types::StepExit>,
+    pub exit: Option<StepExit>,
     /// The worst exit among the attempt's steps.
-    pub worst_step: Option<berth_types::StepExit>,
+    pub worst_step: Option<StepExit>,
 }
 
 /// A fact that an agent reports.
@@ -362,19 +369,19 @@ pub enum TaskEvent {
     /// A task's measured usage since the previous report. Sent once, so a lost report is not counted.
     Usage(TaskKey, Box<UsageReport>),
     /// The result of a replica's probes. Sent on change and after each order to probe it.
-    Readiness(TaskKey, berth_types::ProbeStatus),
+    Readiness(TaskKey, ProbeStatus),
     /// Metrics reported by one of a task's processes.
     #[serde(rename = "Figures")]
-    Metrics(TaskKey, berth_types::metric_series::MetricReport),
+    Metrics(TaskKey, MetricReport),
     /// A task can regroup. Sent when the task announces it, and in each inventory.
-    Membership(TaskKey, berth_types::MembershipReport),
+    Membership(TaskKey, MembershipReport),
     /// A task's Python imports. Sent when the task reports them, and in each inventory.
-    Imports(TaskKey, Arc<crate::PythonImports>),
+    Imports(TaskKey, Arc<PythonImports>),
     /// All jobs whose standby preparation has finished on this node. Sent on change and in each inventory.
     Standbys(Vec<JobId>),
     /// Answers [`Directive::describe`].
-    Described(Box<berth_types::orphan::TaskDescription>),
-    /// The tasks of this task's attempt have ended on the node, and its epilog is due or runs. Repeated in each session.
+    Described(Box<TaskDescription>),
+    /// This task's attempt has ended on the node, and its epilog is due or running. Repeated in each session.
     Completing(TaskKey),
 }
 

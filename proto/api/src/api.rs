@@ -8,14 +8,24 @@ mod cluster;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::gateway::KeyUpdate;
 use berth_types::identity::{CertIdentity, CertificateGrant, CertificateView};
+use berth_types::notifications::{Notification, NotificationChange, SubscriptionView};
+use berth_types::pods::{PodQuery, PodReport, PodSync};
+use berth_types::secret::SealedScript;
 use berth_types::{
-    ApiError, ClusterEvent, Epoch, ExpectedStart, GoodputReport, HealthOrder, ImageImport,
-    InputUpdate, JobChange, JobFilter, JobId, JobLedger, JobSpec, JobState, JobView, MasterId,
-    MasterInfo, NodeDrain, NodeId, NodeView, PolicyChange, PolicyExplanation, PolicyView,
-    QueueChange, QueueView, Rank, SealedSecret, SecretChange, WorkflowSpec,
+    AccessKey, ApiError, ClusterEvent, Epoch, ExpectedStart, GatewayRoutes, GoodputReport,
+    HealthOrder, ImageImport, InputUpdate, JobBrief, JobChange, JobFilter, JobId, JobLedger,
+    JobSpec, JobState, JobView, MasterId, MasterInfo, NodeChange, NodeDrain, NodeId,
+    NodeReservation, NodeView, PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView,
+    Rank, SealedSecret, SecretChange, SiteConfig, TeamUsage, TeamView, WeekReplay, WorkflowSpec,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::GatewayReport;
+use crate::views::{
+    AllocationsPage, AllocationsRequest, ClusterOverview, JobMetricsView, OverviewRequest,
+};
 
 pub use cluster::{MasterView, NodeCounts, StatusView};
 
@@ -183,29 +193,29 @@ pub enum Request {
     /// List unfinished services.
     ListServices,
     /// From a gateway: report traffic and get the current routes.
-    Route(Box<crate::GatewayReport>),
+    Route(Box<GatewayReport>),
     /// Add or delete an API key for a user's services.
-    ChangeKey(berth_types::AccessKey),
+    ChangeKey(AccessKey),
     /// Change an API key's scope or expiry.
-    UpdateKey(berth_types::gateway::KeyUpdate),
+    UpdateKey(KeyUpdate),
     /// List a user's API keys.
     ListKeys {
         user: String,
     },
     /// Get the state of the cluster's GPUs.
-    Overview(crate::views::OverviewRequest),
+    Overview(OverviewRequest),
     /// Get a job's metric series.
     GetCurves {
         job: JobId,
     },
     /// List which attempts were allocated which GPUs.
-    ListHoldings(crate::views::AllocationsRequest),
+    ListHoldings(AllocationsRequest),
     /// Internal to masters: list the recorded certificates of people with this name.
     FindPerson {
         name: String,
     },
     /// Change a subscription or the queue of notifications.
-    OrderMessages(berth_types::notifications::NotificationChange),
+    OrderMessages(NotificationChange),
     /// Get a user's notification settings.
     GetSubscription {
         user: String,
@@ -216,34 +226,34 @@ pub enum Request {
         after: u64,
     },
     /// Create a node reservation, or replace the one with the same name.
-    SetWindow(Arc<berth_types::NodeReservation>),
+    SetWindow(Arc<NodeReservation>),
     /// Delete a node reservation by name.
     DeleteWindow(String),
     /// List current and future node reservations.
     ListWindows,
     /// From a bridge: list pod jobs and nodes.
-    ListPods(berth_types::pods::PodQuery),
+    ListPods(PodQuery),
     /// From a bridge: report the observed state of pods and nodes.
-    ReportPods(Box<berth_types::pods::PodReport>),
+    ReportPods(Box<PodReport>),
     /// Internal to masters: list a page of the encrypted scripts of unfinished jobs.
     ListScripts {
         /// Exclusive lower bound on the job id.
         after: JobId,
     },
     /// Internal to masters: store a script that was re-encrypted under another key.
-    ResealScript(berth_types::secret::SealedScript),
+    ResealScript(SealedScript),
     /// Record the results of the trainer's replay of the last week.
-    RecordReplay(berth_types::WeekReplay),
+    RecordReplay(WeekReplay),
     /// Reboot or remove a node.
     ChangeNode {
         name: String,
-        change: berth_types::NodeChange,
+        change: NodeChange,
     },
     /// Get all queues, teams and QOS.
     GetConfig,
     /// Atomically replace all queues, teams and QOS.
     ApplyConfig {
-        config: Arc<berth_types::SiteConfig>,
+        config: Arc<SiteConfig>,
         /// The expected current revision. `None` replaces any.
         revision: Option<u64>,
     },
@@ -316,35 +326,35 @@ pub enum Response {
     /// The user and index hash of each upload.
     Uploads(Vec<(String, String)>),
     WorkflowSubmitted(AcceptedWorkflow),
-    Routes(berth_types::GatewayRoutes),
-    Keys(Vec<berth_types::AccessKey>),
-    Overview(Box<crate::views::ClusterOverview>),
-    Curves(Box<crate::views::JobMetricsView>),
-    Holdings(crate::views::AllocationsPage),
-    Subscription(berth_types::notifications::SubscriptionView),
+    Routes(GatewayRoutes),
+    Keys(Vec<AccessKey>),
+    Overview(Box<ClusterOverview>),
+    Curves(Box<JobMetricsView>),
+    Holdings(AllocationsPage),
+    Subscription(SubscriptionView),
     /// Undelivered notifications.
-    Messages(Vec<berth_types::notifications::Notification>),
+    Messages(Vec<Notification>),
     /// Node reservations.
-    Windows(Vec<berth_types::NodeReservation>),
-    Pods(Box<berth_types::pods::PodSync>),
+    Windows(Vec<NodeReservation>),
+    Pods(Box<PodSync>),
     /// A page of scripts. Empty after the last page.
-    Scripts(Vec<berth_types::secret::SealedScript>),
+    Scripts(Vec<SealedScript>),
     /// Answers a [`Request::ListJobs`] that allows briefs.
     Briefs {
         /// The jobs that have a brief.
-        briefs: Vec<berth_types::JobBrief>,
+        briefs: Vec<JobBrief>,
         /// The jobs that need a full view.
         jobs: Vec<JobView>,
         /// The token of the next page.
         next: Option<u64>,
     },
     Config {
-        config: Box<berth_types::SiteConfig>,
+        config: Box<SiteConfig>,
         /// Grows with each change.
         revision: u64,
     },
-    Teams(Vec<berth_types::TeamView>),
-    TeamUsage(berth_types::TeamUsage),
+    Teams(Vec<TeamView>),
+    TeamUsage(TeamUsage),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

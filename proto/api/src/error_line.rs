@@ -35,11 +35,9 @@ const CRASH_PATTERNS: [&str; 6] = [
 
 /// Splits output into non-empty lines, keeping only the last redraw of a progress bar.
 pub fn visible_lines(bytes: &[u8]) -> Vec<String> {
-    let text = String::from_utf8_lossy(bytes);
-    let lines = text
+    String::from_utf8_lossy(bytes)
         .lines()
-        .filter_map(|line| line.rsplit('\r').find(|part| !part.trim().is_empty()));
-    lines
+        .filter_map(|line| line.rsplit('\r').find(|part| !part.trim().is_empty()))
         .map(|line| line.chars().take(MAX_LINE_CHARS).collect())
         .collect()
 }
@@ -54,17 +52,19 @@ pub fn is_peer_failure(line: &str) -> bool {
 
 /// Finds the last line with the worker's own error, such as `torch.OutOfMemoryError: CUDA out of memory`.
 pub fn find_error_line(lines: &[String]) -> Option<usize> {
-    let is_exception_name = |word: &str| {
-        let name = word.trim_end_matches(':');
-        name.len() > "Error".len() && (name.ends_with("Error") || name.ends_with("Exception"))
-    };
-    // PyTorch puts `[rank3]:` before each line.
-    let is_error = |line: &String| {
-        let is_source_line = line.contains("raise ") || line.contains("except ");
-        !is_source_line && line.split_whitespace().take(2).any(is_exception_name)
-            || CRASH_PATTERNS.iter().any(|pattern| line.contains(pattern))
-    };
     lines
         .iter()
         .rposition(|line| is_error(line) && !is_peer_failure(line))
+}
+
+fn is_error(line: &str) -> bool {
+    let is_source_line = line.contains("raise ") || line.contains("except ");
+    // The name may be the second word, because PyTorch puts `[rank3]:` before each line.
+    let is_exception = !is_source_line && line.split_whitespace().take(2).any(is_exception_name);
+    is_exception || CRASH_PATTERNS.iter().any(|pattern| line.contains(pattern))
+}
+
+fn is_exception_name(word: &str) -> bool {
+    let name = word.trim_end_matches(':');
+    name != "Error" && (name.ends_with("Error") || name.ends_with("Exception"))
 }

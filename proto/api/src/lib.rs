@@ -1,6 +1,7 @@
 //! Requests to a cluster and its responses, free of any wire format.
 //!
-//! PURE. Must not know: the wire, the log, how a call is served. The state, the planner and the policies do not depend on it.
+//! PURE. Must not know the wire format, the log or how a call is served. The state, the planner and the policies do not
+//! depend on this crate.
 //!
 //! Start reading at [`Request`] and [`Response`].
 

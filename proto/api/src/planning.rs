@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{
-    GroupSpec, JobId, JobSpec, MILLI, NodeId, NodeSpec, QueueQuota, TaskPlacement, ValidationError,
+    JobId, JobSpec, MILLI, NodeId, NodeSpec, QueueQuota, TaskPlacement, ValidationError,
     WorkerResources,
 };
 
@@ -95,7 +95,6 @@ struct FreeResources {
 impl PlanningRequest {
     /// Returns up to `MAX_ERRORS` errors. If there are none, every running task fits its stated placement.
     pub fn validation_errors(&self) -> Vec<ValidationError> {
-        let mut errors = Vec::new();
         for (field, count, max, unit) in [
             ("session", self.session.len(), MAX_LABEL_BYTES, "bytes"),
             ("policy", self.policy.len(), MAX_LABEL_BYTES, "bytes"),
@@ -105,14 +104,15 @@ impl PlanningRequest {
         ] {
             if count > max {
                 let problem = format!("{count} {unit}");
-                errors.push(ValidationError::new(
+                return vec![ValidationError::new(
                     field,
                     problem,
                     format!("at most {max}"),
-                ));
-                return errors;
+                )];
             }
         }
+
+        let mut errors = Vec::new();
         validate_time("now_ms", self.now_ms, &mut errors);
         let mut free = self.validate_nodes(&mut errors);
         self.validate_jobs(&mut free, &mut errors);
@@ -135,13 +135,10 @@ impl PlanningRequest {
             let path = format!("nodes[{i}]");
             errors.extend(nest_errors(&format!("{path}.spec"), node.spec.validate()));
             if !names.insert(&node.spec.name) {
+                let field = format!("{path}.spec.name");
                 let problem = format!("`{}` is there twice", node.spec.name);
                 let hint = "give each node a name of its own";
-                errors.push(ValidationError::new(
-                    format!("{path}.spec.name"),
-                    problem,
-                    hint,
-                ));
+                errors.push(ValidationError::new(field, problem, hint));
             }
             let capacity = FreeResources {
                 milligpu: vec![MILLI; node.spec.gpus.len()],
@@ -165,67 +162,62 @@ impl PlanningRequest {
                 return;
             }
             let path = format!("jobs[{i}]");
-            validate_id(&path, job.id.0, !ids.insert(job.id), errors);
-            for (field, ms) in [
-                ("submitted_ms", job.submitted_ms),
-                ("since_ms", job.since_ms),
-            ] {
-                if ms > self.now_ms {
-                    let problem = format!("{ms} is later than now_ms, {}", self.now_ms);
-                    let hint = "all times are milliseconds on one clock";
-                    errors.push(ValidationError::new(
-                        format!("{path}.{field}"),
-                        problem,
-                        hint,
-                    ));
-                }
-            }
-            for (field, ms) in [
-                ("not_before_ms", job.not_before_ms),
-                ("ran_ms", job.ran_ms),
-                ("restart_ms", job.restart_ms),
-            ] {
-                validate_time(&format!("{path}.{field}"), ms, errors);
-            }
+            let is_duplicate = !ids.insert(job.id);
+            validate_id(&path, job.id.0, is_duplicate, errors);
+            job.validate_times(&path, self.now_ms, errors);
             job.validate_speeds(&path, errors);
+
             let spec_errors = job.spec.validate();
-            let is_valid = spec_errors.is_empty();
-            let spec_errors = spec_errors.into_iter().map(with_proto_field_name).collect();
-            errors.extend(nest_errors(&format!("{path}.spec"), spec_errors));
-            if is_valid && !job.tasks.is_empty() {
-                let error = job.validate_sizes().or_else(|| job.allocate_tasks(free));
-                errors.extend(error.map(|error| error.nested_in(&path)));
+            if !spec_errors.is_empty() {
+                let renamed = spec_errors.into_iter().map(with_proto_field_name).collect();
+                errors.extend(nest_errors(&format!("{path}.spec"), renamed));
+            } else if !job.tasks.is_empty() {
+                let result = job.validate_sizes().and_then(|()| job.allocate_tasks(free));
+                if let Err(error) = result {
+                    errors.push(error.nested_in(&path));
+                }
             }
         }
     }
 
     fn validate_queues(&self, errors: &mut Vec<ValidationError>) {
         let mut names = BTreeSet::new();
-        for (i, (name, rules)) in self.queues.iter().enumerate() {
+        for (i, (name, quota)) in self.queues.iter().enumerate() {
             let path = format!("queues[{i}]");
-            errors.extend(nest_errors(&path, rules.validate(name)));
+            errors.extend(nest_errors(&path, quota.validate(name)));
             if !names.insert(name) {
+                let field = format!("{path}.name");
                 let problem = format!("`{name}` is there twice");
-                errors.push(ValidationError::new(
-                    format!("{path}.name"),
-                    problem,
-                    "name each one once",
-                ));
+                errors.push(ValidationError::new(field, problem, "name each one once"));
             }
         }
     }
 }
 
 impl ExternalJob {
+    fn validate_times(&self, path: &str, now_ms: u64, errors: &mut Vec<ValidationError>) {
+        for (name, ms) in [
+            ("submitted_ms", self.submitted_ms),
+            ("since_ms", self.since_ms),
+        ] {
+            if ms > now_ms {
+                let field = format!("{path}.{name}");
+                let problem = format!("{ms} is later than now_ms, {now_ms}");
+                let hint = "all times are milliseconds on one clock";
+                errors.push(ValidationError::new(field, problem, hint));
+            }
+        }
+        validate_time(&format!("{path}.not_before_ms"), self.not_before_ms, errors);
+        validate_time(&format!("{path}.ran_ms"), self.ran_ms, errors);
+        validate_time(&format!("{path}.restart_ms"), self.restart_ms, errors);
+    }
+
     fn validate_speeds(&self, path: &str, errors: &mut Vec<ValidationError>) {
         if self.speeds.len() > MAX_SPEEDS {
+            let field = format!("{path}.speeds");
             let problem = format!("{} speeds", self.speeds.len());
             let hint = format!("at most {MAX_SPEEDS}");
-            errors.push(ValidationError::new(
-                format!("{path}.speeds"),
-                problem,
-                hint,
-            ));
+            errors.push(ValidationError::new(field, problem, hint));
             return;
         }
         for (i, speed) in self.speeds.iter().enumerate() {
@@ -240,66 +232,62 @@ impl ExternalJob {
                 errors.push(ValidationError::new(field, speed.per_s.to_string(), hint));
             }
         }
+
         let Some(left) = self.work_left else { return };
         let field = || format!("{path}.work_left");
         if !(left.is_finite() && left >= 0.0) {
             errors.push(ValidationError::new(field(), left.to_string(), "0 or more"));
         } else if self.speeds.is_empty() {
+            let problem = "says nothing without speeds";
             let hint = "give speeds, or say in spec.expected_ms how long it runs in all";
-            errors.push(ValidationError::new(
-                field(),
-                "says nothing without speeds",
-                hint,
-            ));
+            errors.push(ValidationError::new(field(), problem, hint));
         }
     }
 
     /// Checks that ranks count from 0, that groups are in order, and that each group's size is within its range.
-    fn validate_sizes(&self) -> Option<ValidationError> {
+    fn validate_sizes(&self) -> Result<(), ValidationError> {
         let mut workers = vec![0u32; self.spec.groups.len()];
-        let mut group = 0;
+        let mut previous_group = 0;
         for (rank, task) in (0u32..).zip(&self.tasks) {
-            let counter = workers.get_mut(usize::from(task.group));
-            let (Some(count), true) = (counter, task.rank.0 == rank && task.group >= group) else {
+            let group = usize::from(task.group);
+            if task.rank.0 != rank || !(previous_group..workers.len()).contains(&group) {
+                let field = format!("tasks[{rank}]");
                 let problem = format!("rank {} of group {}", task.rank, task.group);
                 let hint = "ranks count from 0 without gaps, groups come as in the spec";
-                return Some(ValidationError::new(
-                    format!("tasks[{rank}]"),
-                    problem,
-                    hint,
-                ));
-            };
-            *count += 1;
-            group = task.group;
+                return Err(ValidationError::new(field, problem, hint));
+            }
+            workers[group] += 1;
+            previous_group = group;
         }
-        let mut sizes = self.spec.groups.iter().zip(workers);
-        let is_out_of_range = |(group, count): &(&GroupSpec, u32)| {
-            !(group.min_workers..=group.max_workers).contains(count)
-        };
-        let (group, count) = sizes.find(is_out_of_range)?;
-        let problem = format!("group {} has {count} workers", group.name);
-        let hint = format!("from {} to {}", group.min_workers, group.max_workers);
-        Some(ValidationError::new("tasks", problem, hint))
+        for (group, count) in self.spec.groups.iter().zip(workers) {
+            if !(group.min_workers..=group.max_workers).contains(&count) {
+                let problem = format!("group {} has {count} workers", group.name);
+                let hint = format!("from {} to {}", group.min_workers, group.max_workers);
+                return Err(ValidationError::new("tasks", problem, hint));
+            }
+        }
+        Ok(())
     }
 
     /// Subtracts the tasks' resources from `free`, and reports the first task that does not fit.
+    /// `validate_sizes` must have passed.
     fn allocate_tasks(
         &self,
         free: &mut BTreeMap<NodeId, FreeResources>,
-    ) -> Option<ValidationError> {
-        let mut tasks = self.tasks.iter().enumerate();
-        tasks.find_map(|(i, task)| {
-            let resources = &self.spec.groups.get(usize::from(task.group))?.resources;
-            let error = match free.get_mut(&task.node) {
+    ) -> Result<(), ValidationError> {
+        for (i, task) in self.tasks.iter().enumerate() {
+            let resources = &self.spec.groups[usize::from(task.group)].resources;
+            let result = match free.get_mut(&task.node) {
                 Some(free) => free.allocate(resources, task),
                 None => {
                     let problem = format!("there is no node {}", task.node);
                     let hint = "list it in nodes, or say that the job waits";
-                    Some(ValidationError::new("node", problem, hint))
+                    Err(ValidationError::new("node", problem, hint))
                 }
             };
-            error.map(|error| error.nested_in(&format!("tasks[{i}]")))
-        })
+            result.map_err(|error| error.nested_in(&format!("tasks[{i}]")))?;
+        }
+        Ok(())
     }
 }
 
@@ -308,42 +296,39 @@ impl FreeResources {
         &mut self,
         resources: &WorkerResources,
         task: &TaskPlacement,
-    ) -> Option<ValidationError> {
+    ) -> Result<(), ValidationError> {
         let share = resources.milligpu.min(MILLI);
         let matches_request = task.gpus.len() == resources.devices() as usize
             && task.gpus.is_sorted_by(|a, b| a.gpu < b.gpu)
-            && task
-                .gpus
-                .iter()
-                .all(|allocated| allocated.milligpu == share);
+            && task.gpus.iter().all(|gpu| gpu.milligpu == share);
         if !matches_request {
             let problem = format!("not the {} milligpu that it asks for", resources.milligpu);
-            let hint = format!("{} different GPUs, ascending", resources.devices());
-            let hint = format!("{hint}, with {share} milligpu of each");
-            return Some(ValidationError::new("gpus", problem, hint));
+            let devices = resources.devices();
+            let hint =
+                format!("{devices} different GPUs, ascending, with {share} milligpu of each");
+            return Err(ValidationError::new("gpus", problem, hint));
         }
+
         for (i, allocated) in task.gpus.iter().enumerate() {
-            let left = self.milligpu.get_mut(usize::from(allocated.gpu));
-            match left.and_then(|left| Some((left.checked_sub(allocated.milligpu)?, left))) {
-                Some((rest, left)) => *left = rest,
-                None => {
+            match self.milligpu.get_mut(usize::from(allocated.gpu)) {
+                Some(left) if *left >= allocated.milligpu => *left -= allocated.milligpu,
+                _ => {
                     let problem =
                         format!("GPU {} of node {} is not free", allocated.gpu, task.node);
                     let hint = "indices count from 0; no GPU is held for more than 1000 milligpu";
-                    return Some(ValidationError::new(format!("gpus[{i}]"), problem, hint));
+                    return Err(ValidationError::new(format!("gpus[{i}]"), problem, hint));
                 }
             }
         }
-        let millicpu = self.millicpu.checked_sub(resources.millicpu);
-        let mem_bytes = self.mem_bytes.checked_sub(resources.mem_bytes);
-        let (Some(millicpu), Some(mem_bytes)) = (millicpu, mem_bytes) else {
+
+        if self.millicpu < resources.millicpu || self.mem_bytes < resources.mem_bytes {
             let problem = format!("node {} has too little CPU or memory left", task.node);
             let hint = "say what the node has, or leave both out of the jobs' resources";
-            return Some(ValidationError::new("node", problem, hint));
-        };
-        self.millicpu = millicpu;
-        self.mem_bytes = mem_bytes;
-        None
+            return Err(ValidationError::new("node", problem, hint));
+        }
+        self.millicpu -= resources.millicpu;
+        self.mem_bytes -= resources.mem_bytes;
+        Ok(())
     }
 }
 
@@ -355,10 +340,12 @@ fn validate_time(field: &str, ms: u64, errors: &mut Vec<ValidationError>) {
 }
 
 fn validate_id(path: &str, id: u64, is_duplicate: bool, errors: &mut Vec<ValidationError>) {
-    let problem = match (id, is_duplicate) {
-        (0, _) => "missing".to_owned(),
-        (_, true) => format!("{id} is there twice"),
-        (_, false) => return,
+    let problem = if id == 0 {
+        "missing".to_owned()
+    } else if is_duplicate {
+        format!("{id} is there twice")
+    } else {
+        return;
     };
     let hint = "give each one a number of its own, from 1";
     errors.push(ValidationError::new(format!("{path}.id"), problem, hint));

@@ -4,8 +4,9 @@
 
 /// Returns the number of fields that a struct or variant had in 0.1.0, or `None` if it did not exist.
 pub(crate) fn field_count(name: &str, variant: &str) -> Option<usize> {
-    let index = FIELDS.binary_search_by(|(n, v, _)| (*n, *v).cmp(&(name, variant)));
-    index.ok().map(|index| FIELDS[index].2)
+    let found = FIELDS.binary_search_by(|(n, v, _)| (*n, *v).cmp(&(name, variant)));
+    let (_, _, count) = FIELDS[found.ok()?];
+    Some(count)
 }
 
 /// Type, variant and number of fields, sorted.

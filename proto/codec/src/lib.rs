@@ -12,7 +12,7 @@
 //!
 //! Unlike protobuf, this needs no second description of the types.
 //!
-//! Berth 0.1.0 wrote records without their lengths, so that they could never grow. [`RecordLayout::Fixed`] reads and writes these.
+//! Berth 0.1.0 wrote records without lengths, so they cannot grow. [`RecordLayout::Fixed`] reads and writes these.
 //!
 //! PURE. Must not know what the records mean.
 
@@ -58,13 +58,12 @@ pub fn to_vec<T: Serialize + ?Sized>(layout: RecordLayout, value: &T) -> Vec<u8>
 /// As [`to_vec`].
 pub fn extend<T: Serialize + ?Sized>(layout: RecordLayout, value: &T, bytes: Vec<u8>) -> Vec<u8> {
     let mut writer = write::RecordEncoder::new(layout, bytes);
-    let result = value.serialize(&mut writer);
-    result.expect("plain data in memory serialises");
+    writer.encode(value);
     writer.into_bytes()
 }
 
-/// Appends bytes for a hash that stays valid when records grow: fields with the names in `added` are left out while they are zero,
-/// empty or `None`. The bytes cannot be read back.
+/// Appends bytes for a hash that stays valid when records grow: fields with the names in `added` are left out while
+/// they are zero, empty or `None`. The bytes cannot be read back.
 ///
 /// # Panics
 /// As [`to_vec`].
@@ -75,8 +74,7 @@ pub fn extend_for_hash<T: Serialize + ?Sized>(
 ) -> Vec<u8> {
     let mut writer = write::RecordEncoder::new(RecordLayout::Growing, bytes);
     writer.omit_if_zero = added;
-    let result = value.serialize(&mut writer);
-    result.expect("plain data in memory serialises");
+    writer.encode(value);
     writer.into_bytes()
 }
 
@@ -97,8 +95,7 @@ pub fn take_from_slice<'de, T: Deserialize<'de>>(
 /// As [`to_vec`].
 pub fn to_fixed_layout<T: Serialize + ?Sized>(value: &T) -> (Vec<u8>, bool) {
     let mut writer = write::RecordEncoder::new(RecordLayout::Fixed, Vec::with_capacity(256));
-    let result = value.serialize(&mut writer);
-    result.expect("plain data in memory serialises");
+    writer.encode(value);
     let is_lossless = !writer.is_lossy();
     (writer.into_bytes(), is_lossless)
 }

@@ -30,6 +30,13 @@ impl<'de> RecordDecoder<'de> {
         Ok(value)
     }
 
+    fn elements(&mut self, remaining: usize) -> ElementAccess<'_, 'de> {
+        ElementAccess {
+            reader: self,
+            remaining,
+        }
+    }
+
     fn read_record<V: Visitor<'de>>(
         &mut self,
         name: &str,
@@ -39,10 +46,10 @@ impl<'de> RecordDecoder<'de> {
     ) -> Result<V::Value, RecordError> {
         // Call the visitor in one place for both layouts, because it makes up most of a type's generated code.
         let (remaining, after) = match self.layout {
-            RecordLayout::Fixed => (
-                fixed::field_count(name, variant).map_or(fields, |count| count.min(fields)),
-                None,
-            ),
+            RecordLayout::Fixed => {
+                let stored = fixed::field_count(name, variant).unwrap_or(fields);
+                (stored.min(fields), None)
+            }
             RecordLayout::Growing => (usize::MAX, Some(self.enter_record()?)),
         };
         let value = visitor.visit_seq(FieldAccess {
@@ -50,7 +57,9 @@ impl<'de> RecordDecoder<'de> {
             remaining,
         })?;
         // Skip any fields that a newer version has added.
-        self.rest = after.unwrap_or(self.rest);
+        if let Some(after) = after {
+            self.rest = after;
+        }
         Ok(value)
     }
 
@@ -73,7 +82,7 @@ struct ElementAccess<'a, 'de> {
     remaining: usize,
 }
 
-impl<'de> ElementAccess<'_, 'de> {
+impl ElementAccess<'_, '_> {
     /// The declared length is untrusted, so it is capped by the size of the input.
     fn bounded_len(&self) -> usize {
         self.remaining.min(self.reader.rest.len())
@@ -87,10 +96,10 @@ impl<'de> SeqAccess<'de> for ElementAccess<'_, 'de> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, RecordError> {
-        let Some(remaining) = self.remaining.checked_sub(1) else {
+        if self.remaining == 0 {
             return Ok(None);
-        };
-        self.remaining = remaining;
+        }
+        self.remaining -= 1;
         seed.deserialize(&mut *self.reader).map(Some)
     }
 
@@ -134,9 +143,9 @@ impl<'de> SeqAccess<'de> for FieldAccess<'_, 'de> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, RecordError> {
-        if self.remaining == 0
-            || (self.reader.rest.is_empty() && self.reader.layout == RecordLayout::Growing)
-        {
+        let is_exhausted =
+            self.reader.rest.is_empty() && self.reader.layout == RecordLayout::Growing;
+        if self.remaining == 0 || is_exhausted {
             return Ok(None);
         }
         self.remaining -= 1;
@@ -144,7 +153,7 @@ impl<'de> SeqAccess<'de> for FieldAccess<'_, 'de> {
     }
 }
 
-macro_rules! plain {
+macro_rules! deserialize_primitives {
     ($($name:ident: $visit:ident $type:ty),*) => {
         $(fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
             visitor.$visit(self.read_primitive::<$type>()?)
@@ -155,7 +164,7 @@ macro_rules! plain {
 impl<'de> de::Deserializer<'de> for &mut RecordDecoder<'de> {
     type Error = RecordError;
 
-    plain! {
+    deserialize_primitives! {
         deserialize_bool: visit_bool bool, deserialize_char: visit_char char,
         deserialize_str: visit_borrowed_str &'de str, deserialize_string: visit_borrowed_str &'de str,
         deserialize_bytes: visit_borrowed_bytes &'de [u8], deserialize_byte_buf: visit_borrowed_bytes &'de [u8],
@@ -212,10 +221,7 @@ impl<'de> de::Deserializer<'de> for &mut RecordDecoder<'de> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         let remaining = self.read_primitive()?;
-        visitor.visit_seq(ElementAccess {
-            reader: self,
-            remaining,
-        })
+        visitor.visit_seq(self.elements(remaining))
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(
@@ -223,10 +229,7 @@ impl<'de> de::Deserializer<'de> for &mut RecordDecoder<'de> {
         remaining: usize,
         visitor: V,
     ) -> Result<V::Value, RecordError> {
-        visitor.visit_seq(ElementAccess {
-            reader: self,
-            remaining,
-        })
+        visitor.visit_seq(self.elements(remaining))
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -235,18 +238,12 @@ impl<'de> de::Deserializer<'de> for &mut RecordDecoder<'de> {
         remaining: usize,
         visitor: V,
     ) -> Result<V::Value, RecordError> {
-        visitor.visit_seq(ElementAccess {
-            reader: self,
-            remaining,
-        })
+        visitor.visit_seq(self.elements(remaining))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         let remaining = self.read_primitive()?;
-        visitor.visit_map(ElementAccess {
-            reader: self,
-            remaining,
-        })
+        visitor.visit_map(self.elements(remaining))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -313,8 +310,7 @@ impl<'de> VariantAccess<'de> for VariantDecoder<'_, 'de> {
         remaining: usize,
         visitor: V,
     ) -> Result<V::Value, RecordError> {
-        let reader = self.reader;
-        visitor.visit_seq(ElementAccess { reader, remaining })
+        visitor.visit_seq(self.reader.elements(remaining))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -322,8 +318,7 @@ impl<'de> VariantAccess<'de> for VariantDecoder<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, RecordError> {
-        let variant = self.variants.get(self.index as usize).copied();
-        let variant = variant.unwrap_or_default();
+        let variant = self.variants.get(self.index as usize).unwrap_or(&"");
         self.reader
             .read_record(self.name, variant, fields.len(), visitor)
     }

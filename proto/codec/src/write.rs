@@ -55,6 +55,12 @@ impl RecordEncoder {
         }
     }
 
+    pub(crate) fn encode<T: Serialize + ?Sized>(&mut self, value: &T) {
+        value
+            .serialize(self)
+            .expect("records have no skipped fields and no sequences of unknown length");
+    }
+
     pub(crate) fn is_lossy(&self) -> bool {
         self.lossy
     }
@@ -139,12 +145,13 @@ impl FieldEncoder<'_> {
         }
         let bytes = &mut self.writer.bytes;
         let length = bytes.len() - self.start - MIN_PREFIX;
-        if let Ok(short @ ..0x80) = u8::try_from(length) {
-            bytes[self.start] = short;
+        // A varint below 128 is a single byte, which fits the reserved space.
+        if length < 0x80 {
+            bytes[self.start] = length as u8;
             return Ok(());
         }
-        let mut prefix = [0; MAX_PREFIX];
-        let prefix = postcard::to_slice(&length, &mut prefix)?;
+        let mut buffer = [0; MAX_PREFIX];
+        let prefix = postcard::to_slice(&length, &mut buffer)?;
         // The prefix exceeds the reserved space, so shift the body.
         let body = self.start + MIN_PREFIX;
         bytes.resize(bytes.len() + prefix.len() - MIN_PREFIX, 0);
@@ -154,7 +161,7 @@ impl FieldEncoder<'_> {
     }
 }
 
-macro_rules! plain {
+macro_rules! serialize_primitives {
     ($($name:ident: $type:ty),*) => {
         $(fn $name(self, value: $type) -> Result<(), RecordError> {
             self.write_primitive(&value)
@@ -173,7 +180,7 @@ impl<'a> ser::Serializer for &'a mut RecordEncoder {
     type SerializeStruct = FieldEncoder<'a>;
     type SerializeStructVariant = FieldEncoder<'a>;
 
-    plain! {
+    serialize_primitives! {
         serialize_bool: bool, serialize_char: char, serialize_str: &str,
         serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64, serialize_i128: i128,
         serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128,
@@ -285,7 +292,7 @@ impl<'a> ser::Serializer for &'a mut RecordEncoder {
     }
 }
 
-macro_rules! elements {
+macro_rules! impl_sequence_traits {
     ($($trait:ident: $method:ident),*) => {
         $(impl $trait for &mut RecordEncoder {
             type Ok = ();
@@ -302,7 +309,7 @@ macro_rules! elements {
     };
 }
 
-elements! {
+impl_sequence_traits! {
     SerializeSeq: serialize_element, SerializeTuple: serialize_element,
     SerializeTupleStruct: serialize_field, SerializeTupleVariant: serialize_field
 }
@@ -324,7 +331,7 @@ impl SerializeMap for &mut RecordEncoder {
     }
 }
 
-macro_rules! fields {
+macro_rules! impl_record_traits {
     ($($trait:ident),*) => {
         $(impl $trait for FieldEncoder<'_> {
             type Ok = ();
@@ -349,7 +356,7 @@ macro_rules! fields {
     };
 }
 
-fields! { SerializeStruct, SerializeStructVariant }
+impl_record_traits! { SerializeStruct, SerializeStructVariant }
 
 impl ser::Error for RecordError {
     fn custom<T: Display>(message: T) -> Self {

@@ -1,6 +1,7 @@
 //! Tests of backward and forward compatibility, and of invalid input.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 use berth_codec::{RecordLayout, extend, from_slice, take_from_slice, to_vec};
 use proptest::prelude::*;
@@ -9,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 const GROWING: RecordLayout = RecordLayout::Growing;
 const FIXED: RecordLayout = RecordLayout::Fixed;
+const PID: u32 = 70_000;
 
 mod before {
     use super::*;
@@ -73,7 +75,7 @@ fn old_job() -> before::Job {
         name: "n".repeat(300),
         tasks: vec![
             Task(0, Phase::Pending),
-            Task(1, Phase::Running { pid: 70_000 }),
+            Task(1, Phase::Running { pid: PID }),
             Task(2, Phase::Ended(-9)),
         ],
         limit: Some(u64::MAX),
@@ -82,18 +84,15 @@ fn old_job() -> before::Job {
 
 fn new_job() -> after::Job {
     use after::{Phase, Task};
-    let since_ms = 5;
+    let running = Phase::Running {
+        pid: PID,
+        since_ms: 5,
+    };
     after::Job {
         name: "n".repeat(300),
         tasks: vec![
             Task(0, Phase::Pending),
-            Task(
-                1,
-                Phase::Running {
-                    pid: 70_000,
-                    since_ms,
-                },
-            ),
+            Task(1, running),
             Task(2, Phase::Ended(-9)),
         ],
         limit: Some(u64::MAX),
@@ -107,33 +106,31 @@ fn missing_fields_get_their_defaults() {
     let mut expected = new_job();
     expected.labels.clear();
     expected.ports = 0;
-    let pid = 70_000;
-    expected.tasks[1].1 = after::Phase::Running { pid, since_ms: 0 };
-    assert_eq!(
-        from_slice(GROWING, &to_vec(GROWING, &old_job())),
-        Ok(expected)
-    );
+    let after::Task(_, phase) = &mut expected.tasks[1];
+    *phase = after::Phase::Running {
+        pid: PID,
+        since_ms: 0,
+    };
+    let bytes = to_vec(GROWING, &old_job());
+    assert_eq!(from_slice(GROWING, &bytes), Ok(expected));
 }
 
 #[test]
 fn unknown_fields_are_skipped_but_unknown_variants_fail() {
-    assert_eq!(
-        from_slice(GROWING, &to_vec(GROWING, &new_job())),
-        Ok(old_job())
-    );
+    let bytes = to_vec(GROWING, &new_job());
+    assert_eq!(from_slice(GROWING, &bytes), Ok(old_job()));
+
     let task = after::Task(9, after::Phase::Frozen);
     let decoded = from_slice::<before::Task>(GROWING, &to_vec(GROWING, &task));
-    assert!(decoded.is_err(), "half an order is none");
+    assert!(decoded.is_err(), "an unknown variant was accepted");
 }
 
 #[test]
 fn concatenated_values_decode_in_order() {
     let bytes = extend(GROWING, &new_job(), to_vec(GROWING, &old_job()));
     let (first, rest) = take_from_slice::<before::Job>(GROWING, &bytes).unwrap();
-    assert_eq!(
-        (first, from_slice(GROWING, rest)),
-        (old_job(), Ok(new_job()))
-    );
+    assert_eq!(first, old_job());
+    assert_eq!(from_slice(GROWING, rest), Ok(new_job()));
     assert!(from_slice::<before::Job>(GROWING, &bytes).is_err());
 }
 
@@ -144,6 +141,7 @@ fn records_of_0_1_0_have_no_lengths() {
     assert_eq!(fixed, postcard::to_stdvec(&new_job()).unwrap());
     assert_eq!(from_slice(FIXED, &fixed), Ok(new_job()));
 
+    // 0.1.0 had a record of this name, with only the first two fields.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct GpuShare {
         gpu: u16,
@@ -151,23 +149,19 @@ fn records_of_0_1_0_have_no_lengths() {
         #[serde(default)]
         later: String,
     }
-    let later = "later".to_owned();
-    let (gpu, milligpu) = (3, 500);
     let share = GpuShare {
-        gpu,
-        milligpu,
-        later,
+        gpu: 3,
+        milligpu: 500,
+        later: "later".to_owned(),
     };
     let fixed = to_vec(FIXED, &share);
-    assert_eq!(fixed, postcard::to_stdvec(&(gpu, milligpu)).unwrap());
+    assert_eq!(fixed, postcard::to_stdvec(&(3u16, 500u32)).unwrap());
     let decoded: GpuShare = from_slice(FIXED, &fixed).unwrap();
-    assert_eq!((decoded.gpu, decoded.milligpu), (gpu, milligpu));
+    assert_eq!((decoded.gpu, decoded.milligpu), (3, 500));
     assert!(decoded.later.is_empty());
 }
 
-fn assert_stable_if_decodable<T: DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(
-    bytes: &[u8],
-) {
+fn assert_stable_if_decodable<T: DeserializeOwned + Serialize + PartialEq + Debug>(bytes: &[u8]) {
     for layout in [GROWING, FIXED] {
         if let Ok(decoded) = from_slice::<T>(layout, bytes) {
             assert_eq!(from_slice(layout, &to_vec(layout, &decoded)), Ok(decoded));

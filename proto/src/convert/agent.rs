@@ -4,16 +4,14 @@ use berth_agent_protocol::{
     AgentReport, CheckpointInterval, Directive, PreemptionNotice, SignalTime, TaskEvent, Tombstone,
 };
 use berth_types::orphan::TaskDescription;
-use berth_types::{CertIdentity, Epoch, JobId, TaskExit, TaskInventory, TaskKey};
+use berth_types::{CertIdentity, Epoch, JobId, TaskExit, TaskInventory, TaskKey, UsageReport};
 use v1::task_event::Kind;
 use v1::task_state::{Inventory, Preparing, Running};
 
 use super::host::{bounded_text, decode_hook, encode_hook};
-use super::launch;
 use super::progress::{decode_progress, encode_progress};
-use super::resizing;
 use super::security::decode_role;
-use super::{DecodeError, required};
+use super::{DecodeError, launch, nested, required, resizing, service, views};
 use crate::v1;
 
 convert! { TaskKey: TryFrom<v1::TaskKey> { job, epoch, rank } }
@@ -51,13 +49,13 @@ convert! {
     }
     decode {
         checkpoints_recorded: wire.checkpoints_recorded.into_iter()
-            .map(|c| (JobId(c.job), Epoch(c.epoch), c.step))
+            .map(|checkpoint| (JobId(checkpoint.job), Epoch(checkpoint.epoch), checkpoint.step))
             .collect(),
-        revoked: (wire.revoked.into_iter()).map(|node| (node.name, node.through)).collect(),
-        revoked_people: (wire.revoked_people.into_iter())
+        revoked: wire.revoked.into_iter().map(|node| (node.name, node.through)).collect(),
+        revoked_people: wire.revoked_people.into_iter()
             .map(|person| {
-                let (role, name) = (decode_role(person.role)?, person.name);
-                Ok((CertIdentity { role, name }, person.through))
+                let identity = CertIdentity { role: decode_role(person.role)?, name: person.name };
+                Ok((identity, person.through))
             })
             .collect::<Result<_, DecodeError>>()?,
     }
@@ -120,11 +118,9 @@ impl From<&TaskEvent> for v1::TaskEvent {
                 usage: Some(report.usage.into()),
                 idle_ms: report.idle_ms,
             }),
-            TaskEvent::Metrics(key, report) => {
-                Kind::Figures(super::views::encode_metrics(key, report))
-            }
+            TaskEvent::Metrics(key, report) => Kind::Figures(views::encode_metrics(key, report)),
             TaskEvent::Readiness(key, report) => {
-                Kind::Readiness(super::service::encode_readiness(key, report))
+                Kind::Readiness(service::encode_readiness(key, report))
             }
             TaskEvent::Membership(key, report) => {
                 Kind::Membership(resizing::encode_membership(key, report))
@@ -156,66 +152,56 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
     type Error = DecodeError;
 
     fn try_from(event: v1::TaskEvent) -> Result<Self, DecodeError> {
-        Ok(
-            match event.kind.ok_or_else(|| DecodeError::missing("kind"))? {
-                Kind::State(s) => {
-                    let inventory = s
-                        .inventory
-                        .ok_or_else(|| DecodeError::missing("state.inventory"))?;
-                    TaskEvent::State(required(s.key, "state.key")?, decode_inventory(inventory))
-                }
-                Kind::Progress(p) => TaskEvent::Progress {
-                    key: required(p.key, "progress.key")?,
-                    progress: decode_progress(&p),
-                },
-                Kind::HostLoad(load) => TaskEvent::HostLoad(required(Some(load), "host_load")?),
-                Kind::CheckpointVerified(c) => TaskEvent::CheckpointVerified {
-                    job: JobId(c.job),
-                    record: required(c.record, "checkpoint_verified.record")?,
-                    trains_on: c.trains_on,
-                },
-                Kind::CheckpointDamaged(c) => TaskEvent::CheckpointDamaged {
-                    job: JobId(c.job),
-                    epoch: Epoch(c.epoch),
-                    step: c.step,
-                    reason: c.reason,
-                },
-                Kind::Host(host) => TaskEvent::Host(host.try_into()?),
-                Kind::Figures(report) => super::views::decode_metrics(report)?,
-                Kind::Membership(report) => resizing::decode_membership(report)?,
-                Kind::Imports(report) => resizing::decode_imports(report)?,
-                Kind::Standbys(report) => {
-                    TaskEvent::Standbys(report.jobs.into_iter().map(JobId).collect())
-                }
-                Kind::Described(task) => {
-                    TaskEvent::Described(Box::new(required(Some(task), "described")?))
-                }
-                Kind::Readiness(report) => super::service::decode_readiness(report)?,
-                Kind::Completing(key) => TaskEvent::Completing(required(Some(key), "completing")?),
-                Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
-                Kind::Usage(u) => {
-                    let usage = u.usage.unwrap_or_default().into();
-                    let idle_ms = u.idle_ms;
-                    TaskEvent::Usage(
-                        required(u.key, "usage.key")?,
-                        Box::new(berth_types::UsageReport { usage, idle_ms }),
-                    )
-                }
-                Kind::HookFailed(h) => TaskEvent::HookFailed {
-                    key: required(h.key, "hook_failed.key")?,
-                    hook: decode_hook(h.hook)?,
-                    reason: bounded_text(h.reason, "hook_failed.reason")?,
-                },
-                Kind::Gpu(event) => TaskEvent::Gpu(required(Some(event), "gpu")?),
-                Kind::CopyStore(store) => {
-                    TaskEvent::CopyStore(required(Some(store), "copy_store")?)
-                }
-                Kind::CopyFailed(f) => TaskEvent::CopyFailed {
-                    checkpoint: required(f.checkpoint, "copy_failed.checkpoint")?,
-                    reason: bounded_text(f.reason, "copy_failed.reason")?,
-                },
+        let kind = event.kind.ok_or_else(|| DecodeError::missing("kind"))?;
+        Ok(match kind {
+            Kind::State(v1::TaskState { key, inventory }) => {
+                let inventory = inventory.ok_or_else(|| DecodeError::missing("state.inventory"))?;
+                Self::State(required(key, "state.key")?, decode_inventory(inventory))
+            }
+            Kind::Progress(report) => Self::Progress {
+                key: required(report.key, "progress.key")?,
+                progress: decode_progress(&report),
             },
-        )
+            Kind::HostLoad(load) => Self::HostLoad(nested(load, "host_load")?),
+            Kind::CheckpointVerified(verified) => Self::CheckpointVerified {
+                job: JobId(verified.job),
+                record: required(verified.record, "checkpoint_verified.record")?,
+                trains_on: verified.trains_on,
+            },
+            Kind::CheckpointDamaged(damaged) => Self::CheckpointDamaged {
+                job: JobId(damaged.job),
+                epoch: Epoch(damaged.epoch),
+                step: damaged.step,
+                reason: damaged.reason,
+            },
+            Kind::Host(host) => Self::Host(host.try_into()?),
+            Kind::Figures(report) => views::decode_metrics(report)?,
+            Kind::Membership(report) => resizing::decode_membership(report)?,
+            Kind::Imports(report) => resizing::decode_imports(report)?,
+            Kind::Standbys(report) => Self::Standbys(report.jobs.into_iter().map(JobId).collect()),
+            Kind::Described(task) => Self::Described(Box::new(nested(task, "described")?)),
+            Kind::Readiness(report) => service::decode_readiness(report)?,
+            Kind::Completing(key) => Self::Completing(nested(key, "completing")?),
+            Kind::NotResumed(key) => Self::NotResumed(nested(key, "not_resumed")?),
+            Kind::Usage(wire) => {
+                let report = UsageReport {
+                    usage: wire.usage.unwrap_or_default().into(),
+                    idle_ms: wire.idle_ms,
+                };
+                Self::Usage(required(wire.key, "usage.key")?, Box::new(report))
+            }
+            Kind::HookFailed(failure) => Self::HookFailed {
+                key: required(failure.key, "hook_failed.key")?,
+                hook: decode_hook(failure.hook)?,
+                reason: bounded_text(failure.reason, "hook_failed.reason")?,
+            },
+            Kind::Gpu(event) => Self::Gpu(nested(event, "gpu")?),
+            Kind::CopyStore(store) => Self::CopyStore(nested(store, "copy_store")?),
+            Kind::CopyFailed(failure) => Self::CopyFailed {
+                checkpoint: required(failure.checkpoint, "copy_failed.checkpoint")?,
+                reason: bounded_text(failure.reason, "copy_failed.reason")?,
+            },
+        })
     }
 }
 

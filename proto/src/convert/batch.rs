@@ -10,7 +10,8 @@ use berth_types::{
 };
 use prost::Message;
 
-use super::{DecodeError, optional};
+use super::rules::decode_indices;
+use super::{DecodeError, encode_list, optional};
 use crate::v1;
 use crate::v1::change_job_request::{Change, Finish};
 
@@ -57,12 +58,15 @@ impl v1::Parcel {
     pub fn into_pieces(self) -> Vec<SecretValue> {
         const SHORT_GROUPS: usize = 16;
         const OTHER_GROUPS: usize = 4;
+        const SHORT_BYTES: usize = 256;
+        const LONG_BYTES: usize = 1_024;
+
         let mut pieces = vec![Self::default(); SHORT_GROUPS + OTHER_GROUPS];
         for (name, value) in self.env {
-            let sum: usize = name.bytes().map(usize::from).sum();
+            let hash: usize = name.bytes().map(usize::from).sum();
             let index = match value.len() {
-                ..256 => sum % SHORT_GROUPS,
-                256..1_024 => SHORT_GROUPS + sum % OTHER_GROUPS,
+                ..SHORT_BYTES => hash % SHORT_GROUPS,
+                SHORT_BYTES..LONG_BYTES => SHORT_GROUPS + hash % OTHER_GROUPS,
                 _ => {
                     pieces.push(Self::default());
                     pieces.len() - 1
@@ -82,30 +86,31 @@ impl v1::Parcel {
     }
 
     /// Reverses `pack`. Returns `None` if the payload is empty or encrypted.
-    pub fn unpack(payload: &SecretValue) -> Option<Self> {
-        Self::decode(&payload.0[..])
-            .ok()
-            .filter(|_| !payload.0.is_empty())
+    pub fn unpack(SecretValue(bytes): &SecretValue) -> Option<Self> {
+        if bytes.is_empty() {
+            return None;
+        }
+        Self::decode(&bytes[..]).ok()
     }
 }
 
 convert! { field BatchSpec as v1::Batch }
 
 impl From<&BatchSpec> for v1::Batch {
-    fn from(b: &BatchSpec) -> Self {
+    fn from(spec: &BatchSpec) -> Self {
         Self {
-            held_for: b.held_for as i32,
-            parcel: v1::Parcel::unpack(&b.payload),
-            export: b.export.clone(),
-            signals_script: b.signals_script,
-            submit_host: b.submit_host.clone(),
-            submit_line: b.submit_line.clone(),
-            components: b.components.iter().cloned().map(Into::into).collect(),
-            input: b.input.clone(),
-            deadline_ms: b.deadline_ms,
-            min_time_ms: b.min_time_ms,
-            exact_gpus: b.exact_gpus,
-            options: b.options.iter().cloned().map(Into::into).collect(),
+            held_for: spec.held_for as i32,
+            parcel: v1::Parcel::unpack(&spec.payload),
+            export: spec.export.clone(),
+            signals_script: spec.signals_script,
+            submit_host: spec.submit_host.clone(),
+            submit_line: spec.submit_line.clone(),
+            components: encode_list(&spec.components),
+            input: spec.input.clone(),
+            deadline_ms: spec.deadline_ms,
+            min_time_ms: spec.min_time_ms,
+            exact_gpus: spec.exact_gpus,
+            options: encode_list(&spec.options),
         }
     }
 }
@@ -113,30 +118,35 @@ impl From<&BatchSpec> for v1::Batch {
 impl TryFrom<v1::Batch> for BatchSpec {
     type Error = DecodeError;
 
-    fn try_from(b: v1::Batch) -> Result<Self, DecodeError> {
-        let held_for = usize::try_from(b.held_for)
+    fn try_from(wire: v1::Batch) -> Result<Self, DecodeError> {
+        let held_for = usize::try_from(wire.held_for)
             .ok()
             .and_then(|index| HELD_FOR.get(index));
-        let mut variables = b.parcel.iter().flat_map(|payload| &payload.env);
-        if variables.any(|(name, value)| {
-            name.is_empty() || name.contains(['=', '\0']) || value.contains('\0')
-        }) {
+        let is_invalid = |(name, text): (&String, &String)| {
+            name.is_empty() || name.contains(['=', '\0']) || text.contains('\0')
+        };
+        if let Some(payload) = &wire.parcel
+            && payload.env.iter().any(is_invalid)
+        {
             let hint = "no NUL, and no `=` in a name";
             return Err(DecodeError::new("parcel.env", "an invalid variable", hint));
         }
         Ok(Self {
-            held_for: *held_for.ok_or_else(|| DecodeError::unknown("held_for", b.held_for))?,
-            payload: b.parcel.map(|payload| payload.pack()).unwrap_or_default(),
-            export: b.export,
-            signals_script: b.signals_script,
-            submit_host: b.submit_host,
-            submit_line: b.submit_line,
-            components: b.components.into_iter().map(Into::into).collect(),
-            input: b.input,
-            deadline_ms: b.deadline_ms,
-            min_time_ms: b.min_time_ms,
-            exact_gpus: b.exact_gpus,
-            options: b.options.into_iter().map(Into::into).collect(),
+            held_for: *held_for.ok_or_else(|| DecodeError::unknown("held_for", wire.held_for))?,
+            payload: wire
+                .parcel
+                .map(|payload| payload.pack())
+                .unwrap_or_default(),
+            export: wire.export,
+            signals_script: wire.signals_script,
+            submit_host: wire.submit_host,
+            submit_line: wire.submit_line,
+            components: wire.components.into_iter().map(Into::into).collect(),
+            input: wire.input,
+            deadline_ms: wire.deadline_ms,
+            min_time_ms: wire.min_time_ms,
+            exact_gpus: wire.exact_gpus,
+            options: wire.options.into_iter().map(Into::into).collect(),
         })
     }
 }
@@ -150,26 +160,26 @@ impl From<&StepExit> for v1::StepExit {
 }
 
 impl From<StepExit> for v1::StepExit {
-    fn from(e: StepExit) -> Self {
+    fn from(exit: StepExit) -> Self {
         Self {
-            code: e.code,
-            signal: e.signal,
-            timed_out: e.timed_out,
-            cpu_ms: e.usage.map(|usage| usage.cpu_ms),
-            mem_peak_bytes: e.usage.map_or(0, |usage| usage.mem_peak_bytes),
+            code: exit.code,
+            signal: exit.signal,
+            timed_out: exit.timed_out,
+            cpu_ms: exit.usage.map(|usage| usage.cpu_ms),
+            mem_peak_bytes: exit.usage.map_or(0, |usage| usage.mem_peak_bytes),
         }
     }
 }
 
 impl From<v1::StepExit> for StepExit {
-    fn from(e: v1::StepExit) -> Self {
+    fn from(wire: v1::StepExit) -> Self {
         Self {
-            code: e.code,
-            signal: e.signal,
-            timed_out: e.timed_out,
-            usage: e.cpu_ms.map(|cpu_ms| HostUsage {
+            code: wire.code,
+            signal: wire.signal,
+            timed_out: wire.timed_out,
+            usage: wire.cpu_ms.map(|cpu_ms| HostUsage {
                 cpu_ms,
-                mem_peak_bytes: e.mem_peak_bytes,
+                mem_peak_bytes: wire.mem_peak_bytes,
             }),
         }
     }
@@ -198,35 +208,29 @@ impl v1::Signal {
     }
 
     fn to_signal(self) -> Result<(u8, SignalTarget), DecodeError> {
-        let signal = u8::try_from(self.number)
-            .ok()
-            .filter(|number| (1..=64).contains(number));
-        let invalid = || {
-            DecodeError::new(
-                "signal.number",
-                format!("{} is no signal", self.number),
-                "from 1 to 64",
-            )
+        let Ok(signal @ 1..=64) = u8::try_from(self.number) else {
+            let problem = format!("{} is no signal", self.number);
+            return Err(DecodeError::new("signal.number", problem, "from 1 to 64"));
         };
-        let recipients = match (self.step, self.script, self.all) {
-            (Some(number), ..) => SignalTarget::Step(number),
-            (None, true, true) => SignalTarget::All,
-            (None, true, false) => SignalTarget::Script,
-            (None, false, _) => SignalTarget::Steps,
+        let recipients = match self.step {
+            Some(number) => SignalTarget::Step(number),
+            None if self.script && self.all => SignalTarget::All,
+            None if self.script => SignalTarget::Script,
+            None => SignalTarget::Steps,
         };
-        Ok((signal.ok_or_else(invalid)?, recipients))
+        Ok((signal, recipients))
     }
 }
 
 convert! { field SignalDelivery as v1::Delivery }
 
 impl From<&SignalDelivery> for v1::Delivery {
-    fn from(d: &SignalDelivery) -> Self {
+    fn from(delivery: &SignalDelivery) -> Self {
         Self {
-            job: d.job.0,
-            epoch: d.epoch.0,
-            serial: d.serial,
-            signal: Some(v1::Signal::new(d.signal, d.to)),
+            job: delivery.job.0,
+            epoch: delivery.epoch.0,
+            serial: delivery.serial,
+            signal: Some(v1::Signal::new(delivery.signal, delivery.to)),
         }
     }
 }
@@ -234,12 +238,12 @@ impl From<&SignalDelivery> for v1::Delivery {
 impl TryFrom<v1::Delivery> for SignalDelivery {
     type Error = DecodeError;
 
-    fn try_from(d: v1::Delivery) -> Result<Self, DecodeError> {
-        let (signal, recipients) = d.signal.unwrap_or_default().to_signal()?;
+    fn try_from(wire: v1::Delivery) -> Result<Self, DecodeError> {
+        let (signal, recipients) = wire.signal.unwrap_or_default().to_signal()?;
         Ok(Self {
-            job: JobId(d.job),
-            epoch: Epoch(d.epoch),
-            serial: d.serial,
+            job: JobId(wire.job),
+            epoch: Epoch(wire.epoch),
+            serial: wire.serial,
             signal,
             to: recipients,
         })
@@ -259,11 +263,11 @@ convert! { field StopNotice as v1::StopNote }
 
 impl From<&StopNotice> for v1::StopNote {
     fn from(note: &StopNotice) -> Self {
-        let number = (0..).zip(CAUSES).find(|(_, cause)| *cause == note.cause);
+        let index = CAUSES.iter().position(|cause| *cause == note.cause);
         Self {
             job: note.job.0,
             epoch: note.epoch.0,
-            cause: number.map_or(0, |(number, _)| number),
+            cause: index.unwrap_or(0) as i32,
         }
     }
 }
@@ -271,11 +275,11 @@ impl From<&StopNotice> for v1::StopNote {
 impl From<v1::StopNote> for StopNotice {
     /// An unknown cause from a newer master is no error, because rejecting the directive would lose its tombstones.
     fn from(note: v1::StopNote) -> Self {
-        let entry = (0..).zip(CAUSES).find(|(number, _)| *number == note.cause);
+        let cause = usize::try_from(note.cause).ok().and_then(|i| CAUSES.get(i));
         Self {
             job: JobId(note.job),
             epoch: Epoch(note.epoch),
-            cause: entry.map_or(StopCause::Cancelled, |(_, cause)| cause),
+            cause: cause.copied().unwrap_or(StopCause::Cancelled),
         }
     }
 }
@@ -296,23 +300,19 @@ impl TryFrom<Change> for JobChange {
                 limit_ms,
                 by_admin: false,
             },
-            Change::Cancel(elements) => {
-                Self::CancelElements(super::rules::decode_indices(elements.indices))
-            }
+            Change::Cancel(elements) => Self::CancelElements(decode_indices(elements.indices)),
             Change::BeginStep(step) => Self::BeginStep(Box::new(step.into())),
             Change::EndStep(step) => Self::EndStep(step.key, step.exit.unwrap_or_default().into()),
             Change::Finish(Finish { attempt, exit }) => {
                 Self::Finish(Epoch(attempt), exit.unwrap_or_default().into())
             }
-            Change::Signal(signal) => signal
-                .to_signal()
-                .map(|(signal, recipients)| Self::Signal(signal, recipients))?,
+            Change::Signal(signal) => {
+                let (number, recipients) = signal.to_signal()?;
+                Self::Signal(number, recipients)
+            }
             Change::Update(update) if update == v1::JobUpdate::default() => {
-                return Err(DecodeError::new(
-                    "update",
-                    "is empty",
-                    "set at least one field",
-                ));
+                let hint = "set at least one field";
+                return Err(DecodeError::new("update", "is empty", hint));
             }
             Change::Update(update) => Self::Update(Box::new(JobUpdate {
                 amendment: update.amendment.map(Into::into),
@@ -357,30 +357,30 @@ impl From<&JobUpdate> for Change {
 convert! { field OriginalRequest as v1::Requested }
 
 impl From<&OriginalRequest> for v1::Requested {
-    fn from(r: &OriginalRequest) -> Self {
+    fn from(request: &OriginalRequest) -> Self {
         Self {
-            queue: r.queue.clone(),
-            default_time: r.default_time,
-            qos_priority: r.qos_priority,
-            signal: r.signal.map_or(0, |signal| signal.signal.into()),
-            signal_before_ms: r.signal.map_or(0, |signal| signal.before_ms),
-            groups: r.groups.iter().cloned().map(Into::into).collect(),
+            queue: request.queue.clone(),
+            default_time: request.default_time,
+            qos_priority: request.qos_priority,
+            signal: request.signal.map_or(0, |signal| signal.signal.into()),
+            signal_before_ms: request.signal.map_or(0, |signal| signal.before_ms),
+            groups: encode_list(&request.groups),
         }
     }
 }
 
 impl From<v1::Requested> for OriginalRequest {
-    fn from(r: v1::Requested) -> Self {
-        let signal = u8::try_from(r.signal).ok().filter(|signal| *signal > 0);
+    fn from(wire: v1::Requested) -> Self {
+        let signal = u8::try_from(wire.signal).ok().filter(|signal| *signal > 0);
         Self {
-            queue: r.queue,
-            default_time: r.default_time,
-            qos_priority: r.qos_priority,
+            queue: wire.queue,
+            default_time: wire.default_time,
+            qos_priority: wire.qos_priority,
             signal: signal.map(|signal| TimeLimitSignal {
                 signal,
-                before_ms: r.signal_before_ms,
+                before_ms: wire.signal_before_ms,
             }),
-            groups: r.groups.into_iter().map(Into::into).collect(),
+            groups: wire.groups.into_iter().map(Into::into).collect(),
         }
     }
 }

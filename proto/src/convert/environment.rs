@@ -24,23 +24,27 @@ convert! {
 convert! { field TaskSecret as v1::TaskSecret }
 
 impl From<&TaskSecret> for v1::TaskSecret {
-    fn from(s: &TaskSecret) -> Self {
+    fn from(secret: &TaskSecret) -> Self {
+        let (bytes, error) = match secret.value.clone() {
+            Ok(SecretValue(bytes)) => (bytes, String::new()),
+            Err(error) => (Vec::new(), error),
+        };
         Self {
-            name: s.name.clone(),
-            value: s.value.clone().unwrap_or_default().0.into(),
-            error: s.value.as_ref().err().cloned().unwrap_or_default(),
+            name: secret.name.clone(),
+            value: bytes.into(),
+            error,
         }
     }
 }
 
 impl From<v1::TaskSecret> for TaskSecret {
-    fn from(s: v1::TaskSecret) -> Self {
+    fn from(wire: v1::TaskSecret) -> Self {
         Self {
-            name: s.name,
-            value: if s.error.is_empty() {
-                Ok(SecretValue(s.value.into()))
+            name: wire.name,
+            value: if wire.error.is_empty() {
+                Ok(SecretValue(wire.value.into()))
             } else {
-                Err(s.error)
+                Err(wire.error)
             },
         }
     }

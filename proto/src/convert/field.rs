@@ -58,6 +58,7 @@ pub(super) fn is_default<D: Default + PartialEq>(value: &D) -> bool {
     *value == D::default()
 }
 
+/// Implements `Field` for types that protobuf carries as they are.
 macro_rules! unchanged_fields {
     ($($type:ty $(where $param:ident)?),*) => {$(
         impl$(<$param: Clone>)? Field<Self> for $type {
@@ -137,7 +138,10 @@ impl<D: Field<i32, Error = DecodeError>> Field<i32> for Option<D> {
     }
 
     fn from_wire(wire: i32, path: &dyn Display) -> Result<Self, DecodeError> {
-        (wire != 0).then(|| D::from_wire(wire, path)).transpose()
+        if wire == 0 {
+            return Ok(None);
+        }
+        D::from_wire(wire, path).map(Some)
     }
 }
 

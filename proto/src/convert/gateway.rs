@@ -61,8 +61,8 @@ convert! {
 impl TryFrom<v1::GatewayReport> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::GatewayReport) -> Result<Self, DecodeError> {
-        Ok(Request::Route(Box::new(r.into())))
+    fn try_from(wire: v1::GatewayReport) -> Result<Self, DecodeError> {
+        Ok(Request::Route(Box::new(wire.into())))
     }
 }
 
@@ -93,14 +93,10 @@ impl TryFrom<Response> for v1::Routes {
 
 impl From<v1::Routes> for GatewayRoutes {
     fn from(table: v1::Routes) -> Self {
+        let keys = table.keys.into_iter().chain(table.restricted_keys);
         Self {
             routes: table.routes.into_iter().map(Into::into).collect(),
-            keys: table
-                .keys
-                .into_iter()
-                .chain(table.restricted_keys)
-                .map(Into::into)
-                .collect(),
+            keys: keys.map(Into::into).collect(),
         }
     }
 }

@@ -7,6 +7,7 @@ use berth_types::{
 };
 use v1::gpu_event::{Checked, Digests, Kind, Xid};
 
+use super::request::decode_node_name;
 use super::{DecodeError, decode_list, decode_u16, encode_list, required};
 use crate::v1;
 
@@ -59,21 +60,20 @@ impl TryFrom<v1::GpuEvent> for GpuEvent {
     type Error = DecodeError;
 
     fn try_from(event: v1::GpuEvent) -> Result<Self, DecodeError> {
-        Ok(
-            match event.kind.ok_or_else(|| DecodeError::missing("kind"))? {
-                Kind::Xid(x) => GpuEvent::Xid {
-                    gpu: decode_u16(x.gpu, "xid.gpu")?,
-                    xid: x.xid,
-                    at_ms: x.at_ms,
-                },
-                Kind::Digests(d) => GpuEvent::Digests(decode_list(d.digests, "digests")?),
-                Kind::Checked(c) => GpuEvent::Checked {
-                    check: required(c.check, "checked.check")?,
-                    passed: c.passed,
-                    text: c.text,
-                },
+        let kind = event.kind.ok_or_else(|| DecodeError::missing("kind"))?;
+        Ok(match kind {
+            Kind::Xid(Xid { gpu, xid, at_ms }) => Self::Xid {
+                gpu: decode_u16(gpu, "xid.gpu")?,
+                xid,
+                at_ms,
             },
-        )
+            Kind::Digests(Digests { digests }) => Self::Digests(decode_list(digests, "digests")?),
+            Kind::Checked(result) => Self::Checked {
+                check: required(result.check, "checked.check")?,
+                passed: result.passed,
+                text: result.text,
+            },
+        })
     }
 }
 
@@ -104,11 +104,13 @@ fn decode_gpu_name(gpu: Option<String>) -> Result<Option<String>, DecodeError> {
 impl TryFrom<v1::QuarantineRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::QuarantineRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::QuarantineRequest) -> Result<Self, DecodeError> {
         Ok(Request::SetHealth {
-            name: super::request::decode_node_name(r.name)?,
-            gpu: decode_gpu_name(r.gpu)?,
-            order: HealthOrder::Quarantine { reason: r.reason },
+            name: decode_node_name(wire.name)?,
+            gpu: decode_gpu_name(wire.gpu)?,
+            order: HealthOrder::Quarantine {
+                reason: wire.reason,
+            },
         })
     }
 }
@@ -116,10 +118,10 @@ impl TryFrom<v1::QuarantineRequest> for Request {
 impl TryFrom<v1::ReturnRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::ReturnRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::ReturnRequest) -> Result<Self, DecodeError> {
         Ok(Request::SetHealth {
-            name: super::request::decode_node_name(r.name)?,
-            gpu: decode_gpu_name(r.gpu)?,
+            name: decode_node_name(wire.name)?,
+            gpu: decode_gpu_name(wire.gpu)?,
             order: HealthOrder::Return,
         })
     }

@@ -9,16 +9,16 @@ use crate::v1;
 convert! { field TaskIsolation as v1::Isolation }
 
 impl From<&TaskIsolation> for v1::Isolation {
-    fn from(i: &TaskIsolation) -> Self {
-        let kind = match i.kind {
+    fn from(isolation: &TaskIsolation) -> Self {
+        let kind = match isolation.kind {
             IsolationKind::Unknown => v1::IsolationKind::Unspecified,
             IsolationKind::ProcessGroup => v1::IsolationKind::ProcessGroup,
             IsolationKind::Cgroup => v1::IsolationKind::Cgroup,
         };
         Self {
             kind: kind.into(),
-            enforced: i.enforced.clone(),
-            note: i.note.clone(),
+            enforced: isolation.enforced.clone(),
+            note: isolation.note.clone(),
         }
     }
 }
@@ -26,15 +26,15 @@ impl From<&TaskIsolation> for v1::Isolation {
 impl TryFrom<v1::Isolation> for TaskIsolation {
     type Error = DecodeError;
 
-    fn try_from(i: v1::Isolation) -> Result<Self, DecodeError> {
-        if i.enforced.len() > MAX_ENFORCED_LIMITS {
+    fn try_from(wire: v1::Isolation) -> Result<Self, DecodeError> {
+        if wire.enforced.len() > MAX_ENFORCED_LIMITS {
             let hint = format!("at most {MAX_ENFORCED_LIMITS}");
             return Err(DecodeError::new("isolation.enforced", "too many", hint));
         }
-        let limits = i.enforced.into_iter();
+        let limits = wire.enforced.into_iter();
         Ok(Self {
             // A newer node may report a kind that this version does not know.
-            kind: match v1::IsolationKind::try_from(i.kind) {
+            kind: match v1::IsolationKind::try_from(wire.kind) {
                 Ok(v1::IsolationKind::ProcessGroup) => IsolationKind::ProcessGroup,
                 Ok(v1::IsolationKind::Cgroup) => IsolationKind::Cgroup,
                 Ok(v1::IsolationKind::Unspecified) | Err(_) => IsolationKind::Unknown,
@@ -42,7 +42,7 @@ impl TryFrom<v1::Isolation> for TaskIsolation {
             enforced: limits
                 .map(|name| bounded_text(name, "isolation.enforced"))
                 .collect::<Result<_, _>>()?,
-            note: bounded_text(i.note, "isolation.note")?,
+            note: bounded_text(wire.note, "isolation.note")?,
         })
     }
 }
@@ -82,12 +82,9 @@ pub(super) fn decode_hook(hook: i32) -> Result<NodeHook, DecodeError> {
 /// Rejects text that is longer than any agent sends.
 pub(super) fn bounded_text(text: String, field: &'static str) -> Result<String, DecodeError> {
     if text.len() > MAX_HOST_TEXT_BYTES {
+        let problem = format!("{} bytes", text.len());
         let hint = format!("at most {MAX_HOST_TEXT_BYTES} bytes");
-        return Err(DecodeError::new(
-            field,
-            format!("{} bytes", text.len()),
-            hint,
-        ));
+        return Err(DecodeError::new(field, problem, hint));
     }
     Ok(text)
 }

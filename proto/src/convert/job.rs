@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_types::inheritance::CheckpointInheritance;
 use berth_types::{
-    AdmissionNeeds, CheckpointSpec, GroupSpec, JobSpec, LostNodePolicy, RestartSpec,
+    AdmissionNeeds, CheckpointSpec, GroupSpec, JobId, JobSpec, LostNodePolicy, RestartSpec,
     WorkerResources,
 };
 
@@ -43,20 +43,19 @@ convert! {
         every_ms, grace_ms, copies, watch, resume,
     }
     encode {
-        from_jobs: value.inherits
-            .iter()
-            .flat_map(|inherits| &inherits.from_jobs)
-            .map(|job| job.0)
-            .collect(),
+        from_jobs: value.inherits.as_ref().map_or_else(Vec::new, |inherits| inherits.from_jobs.to_wire()),
     }
-    decode {
-        inherits: (!wire.from_jobs.is_empty()).then(|| {
-            Arc::new(CheckpointInheritance {
-                from_jobs: wire.from_jobs.into_iter().map(berth_types::JobId).collect(),
-                checkpoints: Vec::new(),
-            })
-        }),
+    decode { inherits: decode_inheritance(wire.from_jobs) }
+}
+
+fn decode_inheritance(from_jobs: Vec<u64>) -> Option<Arc<CheckpointInheritance>> {
+    if from_jobs.is_empty() {
+        return None;
     }
+    Some(Arc::new(CheckpointInheritance {
+        from_jobs: from_jobs.into_iter().map(JobId).collect(),
+        checkpoints: Vec::new(),
+    }))
 }
 
 convert! {

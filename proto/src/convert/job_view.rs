@@ -7,6 +7,7 @@ use berth_types::{
     NodeId,
 };
 
+use super::rules::decode_indices;
 use super::{DecodeError, encode_list};
 use crate::v1;
 
@@ -39,16 +40,16 @@ impl From<&FinalOutcome> for v1::Outcome {
 impl TryFrom<v1::Outcome> for FinalOutcome {
     type Error = DecodeError;
 
-    fn try_from(o: v1::Outcome) -> Result<Self, DecodeError> {
-        Ok(match v1::OutcomeKind::try_from(o.kind) {
+    fn try_from(wire: v1::Outcome) -> Result<Self, DecodeError> {
+        Ok(match v1::OutcomeKind::try_from(wire.kind) {
             Ok(v1::OutcomeKind::Completed) => FinalOutcome::Completed,
-            Ok(v1::OutcomeKind::Failed) => FinalOutcome::Failed { code: o.code },
+            Ok(v1::OutcomeKind::Failed) => FinalOutcome::Failed { code: wire.code },
             Ok(v1::OutcomeKind::Cancelled) => FinalOutcome::Cancelled,
             Ok(v1::OutcomeKind::TimedOut) => FinalOutcome::TimedOut,
             Ok(v1::OutcomeKind::NodeLost) => FinalOutcome::NodeLost,
             Ok(v1::OutcomeKind::Rejected) => FinalOutcome::Rejected,
             Ok(v1::OutcomeKind::Unspecified) | Err(_) => {
-                return Err(DecodeError::unknown("kind", o.kind));
+                return Err(DecodeError::unknown("kind", wire.kind));
             }
         })
     }
@@ -56,34 +57,13 @@ impl TryFrom<v1::Outcome> for FinalOutcome {
 
 convert! { JobProgress: From<v1::Progress> { step, samples, loss_micros, step_us, at_ms } }
 
-convert! { field ExpectedStart as v1::ExpectedStart }
-
-impl From<&ExpectedStart> for v1::ExpectedStart {
-    fn from(value: &ExpectedStart) -> Self {
-        (*value).into()
+convert! {
+    ExpectedStart: From<v1::ExpectedStart> |value, wire| { at_ms, measured }
+    encode {
+        earliest_ms: value.between_ms.map(|(earliest_ms, _)| earliest_ms),
+        latest_ms: value.between_ms.map(|(_, latest_ms)| latest_ms),
     }
-}
-
-impl From<ExpectedStart> for v1::ExpectedStart {
-    fn from(e: ExpectedStart) -> Self {
-        let (earliest_ms, latest_ms) = e.between_ms.unzip();
-        Self {
-            at_ms: e.at_ms,
-            earliest_ms,
-            latest_ms,
-            measured: e.measured,
-        }
-    }
-}
-
-impl From<v1::ExpectedStart> for ExpectedStart {
-    fn from(e: v1::ExpectedStart) -> Self {
-        Self {
-            at_ms: e.at_ms,
-            between_ms: e.earliest_ms.zip(e.latest_ms),
-            measured: e.measured,
-        }
-    }
+    decode { between_ms: wire.earliest_ms.zip(wire.latest_ms) }
 }
 
 convert! {
@@ -107,13 +87,13 @@ convert! {
     }
     encode {
         node_names: value.node_names.iter().map(|(id, name)| (id.0, name.clone())).collect(),
-        figures: (value.metrics.iter())
+        figures: value.metrics.iter()
             .map(|(name, metric)| (name.clone(), metric.value()))
             .collect(),
     }
     decode {
         node_names: wire.node_names.into_iter().map(|(id, name)| (NodeId(id), name)).collect(),
-        metrics: (wire.figures.into_iter())
+        metrics: wire.figures.into_iter()
             .map(|(name, value)| (name, MetricValue::new(value)))
             .collect(),
     }
@@ -124,7 +104,7 @@ convert! {
         pending, running, completed, failed, cancelled, timed_out, limit, jobs,
     }
     encode { skipped: encode_list(value.skipped.ranges()) }
-    decode { skipped: super::rules::decode_indices(wire.skipped) }
+    decode { skipped: decode_indices(wire.skipped) }
 }
 
 convert! {

@@ -2,6 +2,7 @@
 //! large directive is split into several messages.
 
 use std::iter::Peekable;
+use std::mem::take;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
@@ -11,8 +12,7 @@ use berth_agent_protocol::{
 use berth_types::{ArrayElement, Rank, TaskKey};
 use prost::Message;
 
-use super::field;
-use super::{DecodeError, decode_list, encode_list, required};
+use super::{DecodeError, decode_list, encode_list, field, required};
 use crate::v1;
 
 /// A message takes no more tasks once it has this size. A task has at most 3 MiB, so messages stay well below
@@ -25,6 +25,7 @@ const PART_BYTES: usize = 4 << 20;
 pub struct DirectiveParts {
     /// `None` once the last part has been returned.
     next: Option<v1::Directive>,
+    /// The fields that go into the last part.
     last: v1::Directive,
     launch: Peekable<IntoIter<LaunchTask>>,
     reads_groups: bool,
@@ -33,16 +34,16 @@ pub struct DirectiveParts {
 impl DirectiveParts {
     /// `reads_groups` is true if the agent supports launch groups ([`v1::Register::reads_launch_groups`]).
     pub fn new(mut directive: Directive, reads_groups: bool) -> Self {
-        let launch = std::mem::take(&mut directive.launch);
+        let launch = take(&mut directive.launch);
         let mut last = v1::Directive::from(&directive);
         let next = v1::Directive {
-            stop: std::mem::take(&mut last.stop),
-            stop_tasks: std::mem::take(&mut last.stop_tasks),
-            notices: std::mem::take(&mut last.notices),
-            forget: std::mem::take(&mut last.forget),
-            masters: std::mem::take(&mut last.masters),
-            revoked: std::mem::take(&mut last.revoked),
-            revoked_people: std::mem::take(&mut last.revoked_people),
+            stop: take(&mut last.stop),
+            stop_tasks: take(&mut last.stop_tasks),
+            notices: take(&mut last.notices),
+            forget: take(&mut last.forget),
+            masters: take(&mut last.masters),
+            revoked: take(&mut last.revoked),
+            revoked_people: take(&mut last.revoked_people),
             ..header_only(&last)
         };
         Self {
@@ -55,10 +56,9 @@ impl DirectiveParts {
 
     fn add_launches(&mut self, part: &mut v1::Directive) {
         let mut bytes = 0;
-        while bytes < PART_BYTES {
-            let Some(first) = self.launch.next() else {
-                return;
-            };
+        while bytes < PART_BYTES
+            && let Some(first) = self.launch.next()
+        {
             if !self.reads_groups {
                 let launch = v1::LaunchTask::from(&first);
                 bytes += launch.encoded_len();
@@ -92,7 +92,8 @@ impl Iterator for DirectiveParts {
             self.next = Some(header_only(&self.last));
             return Some(part);
         }
-        let last = std::mem::take(&mut self.last);
+        // If this part is also the first, it keeps the fields that `new` moved into it.
+        let last = take(&mut self.last);
         Some(v1::Directive {
             stop: part.stop,
             stop_tasks: part.stop_tasks,
@@ -123,13 +124,13 @@ fn header_only(directive: &v1::Directive) -> v1::Directive {
     }
 }
 
+fn with_rank(key: TaskKey, rank: Rank) -> TaskKey {
+    TaskKey { rank, ..key }
+}
+
 fn encode_common(task: &LaunchTask) -> v1::LaunchTask {
-    let key = TaskKey {
-        rank: Rank(0),
-        ..task.key
-    };
     v1::LaunchTask {
-        key: Some((&key).into()),
+        key: Some(with_rank(task.key, Rank(0)).into()),
         gpus: Vec::new(),
         ports: Vec::new(),
         local_rank: 0,
@@ -163,10 +164,7 @@ fn can_share_group(first: &LaunchTask, other: &LaunchTask) -> bool {
 /// Copies a task without its per-member fields and its large shared fields.
 fn comparable_fields(task: &LaunchTask) -> LaunchTask {
     LaunchTask {
-        key: TaskKey {
-            rank: Rank(0),
-            ..task.key
-        },
+        key: with_rank(task.key, Rank(0)),
         local_rank: 0,
         gpus: Vec::new(),
         ports: Vec::new(),
@@ -189,19 +187,15 @@ pub(super) fn decode_launches(
 ) -> Result<Vec<LaunchTask>, DecodeError> {
     let mut tasks = decode_list(singles, "launch")?;
     for (index, group) in groups.into_iter().enumerate() {
-        let path = format!("launch_groups[{index}]");
-        let common: LaunchTask = required(group.common, "common").map_err(|e| e.within(&path))?;
+        let in_group = |error: DecodeError| error.within(&format!("launch_groups[{index}]"));
+        let common: LaunchTask = required(group.common, "common").map_err(in_group)?;
         tasks.reserve(group.members.len());
         for member in group.members {
             tasks.push(LaunchTask {
-                key: TaskKey {
-                    rank: Rank(member.rank),
-                    ..common.key
-                },
+                key: with_rank(common.key, Rank(member.rank)),
                 local_rank: member.local_rank,
-                gpus: decode_list(member.gpus, "gpus").map_err(|e| e.within(&path))?,
-                ports: field::decode::<_, Vec<u16>>(member.ports, "ports")
-                    .map_err(|e| e.within(&path))?,
+                gpus: decode_list(member.gpus, "gpus").map_err(in_group)?,
+                ports: field::decode::<_, Vec<u16>>(member.ports, "ports").map_err(in_group)?,
                 ..common.clone()
             });
         }

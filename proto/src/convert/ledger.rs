@@ -15,17 +15,17 @@ const MAX_KEY_ROWS: usize = 10_000;
 convert! { field GoodputLedger as v1::Ledger }
 
 impl From<&GoodputLedger> for v1::Ledger {
-    fn from(l: &GoodputLedger) -> Self {
+    fn from(ledger: &GoodputLedger) -> Self {
         Self {
-            assembly_milligpu_ms: l[TimeClass::Assembly],
-            startup_milligpu_ms: l[TimeClass::Startup],
-            productive_milligpu_ms: l[TimeClass::Productive],
-            checkpoint_milligpu_ms: l[TimeClass::Checkpoint],
-            rework_milligpu_ms: l[TimeClass::Rework],
-            straggling_milligpu_ms: l[TimeClass::Straggling],
-            hung_milligpu_ms: l[TimeClass::Hung],
-            idle_milligpu_ms: l[TimeClass::Idle],
-            failed_milligpu_ms: l[TimeClass::Failed],
+            assembly_milligpu_ms: ledger[TimeClass::Assembly],
+            startup_milligpu_ms: ledger[TimeClass::Startup],
+            productive_milligpu_ms: ledger[TimeClass::Productive],
+            checkpoint_milligpu_ms: ledger[TimeClass::Checkpoint],
+            rework_milligpu_ms: ledger[TimeClass::Rework],
+            straggling_milligpu_ms: ledger[TimeClass::Straggling],
+            hung_milligpu_ms: ledger[TimeClass::Hung],
+            idle_milligpu_ms: ledger[TimeClass::Idle],
+            failed_milligpu_ms: ledger[TimeClass::Failed],
         }
     }
 }
@@ -33,17 +33,17 @@ impl From<&GoodputLedger> for v1::Ledger {
 impl TryFrom<v1::Ledger> for GoodputLedger {
     type Error = DecodeError;
 
-    fn try_from(l: v1::Ledger) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::Ledger) -> Result<Self, DecodeError> {
         Ok(GoodputLedger::from([
-            (TimeClass::Assembly, l.assembly_milligpu_ms),
-            (TimeClass::Startup, l.startup_milligpu_ms),
-            (TimeClass::Productive, l.productive_milligpu_ms),
-            (TimeClass::Checkpoint, l.checkpoint_milligpu_ms),
-            (TimeClass::Rework, l.rework_milligpu_ms),
-            (TimeClass::Straggling, l.straggling_milligpu_ms),
-            (TimeClass::Hung, l.hung_milligpu_ms),
-            (TimeClass::Idle, l.idle_milligpu_ms),
-            (TimeClass::Failed, l.failed_milligpu_ms),
+            (TimeClass::Assembly, wire.assembly_milligpu_ms),
+            (TimeClass::Startup, wire.startup_milligpu_ms),
+            (TimeClass::Productive, wire.productive_milligpu_ms),
+            (TimeClass::Checkpoint, wire.checkpoint_milligpu_ms),
+            (TimeClass::Rework, wire.rework_milligpu_ms),
+            (TimeClass::Straggling, wire.straggling_milligpu_ms),
+            (TimeClass::Hung, wire.hung_milligpu_ms),
+            (TimeClass::Idle, wire.idle_milligpu_ms),
+            (TimeClass::Failed, wire.failed_milligpu_ms),
         ]))
     }
 }
@@ -51,16 +51,20 @@ impl TryFrom<v1::Ledger> for GoodputLedger {
 impl TryFrom<v1::GetLedgerRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::GetLedgerRequest) -> Result<Self, DecodeError> {
-        Ok(Request::GetLedger { job: JobId(r.job) })
+    fn try_from(wire: v1::GetLedgerRequest) -> Result<Self, DecodeError> {
+        Ok(Request::GetLedger {
+            job: JobId(wire.job),
+        })
     }
 }
 
 impl TryFrom<v1::ReportRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::ReportRequest) -> Result<Self, DecodeError> {
-        Ok(Request::Report { last_ms: r.last_ms })
+    fn try_from(wire: v1::ReportRequest) -> Result<Self, DecodeError> {
+        Ok(Request::Report {
+            last_ms: wire.last_ms,
+        })
     }
 }
 

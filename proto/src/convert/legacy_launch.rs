@@ -21,18 +21,20 @@ exec python3 -I -S "$watch" "$@""#;
 /// Replaces `origin` and `watch` in each task. Tasks that shared their variables and command still do, so these are
 /// sent once.
 pub fn downgrade_tasks(tasks: &mut [LaunchTask]) {
-    let mut last: Option<(LaunchTask, LaunchTask)> = None;
-    let has_fields = |task: &&mut LaunchTask| task.origin.is_some() || task.watch.is_some();
-    for task in tasks.iter_mut().filter(has_fields) {
-        let cached = last
-            .take()
-            .filter(|(original, _)| can_reuse(original, task));
-        let (_, downgraded) =
-            last.insert(cached.unwrap_or_else(|| (task.clone(), downgrade(task))));
+    let mut previous: Option<(LaunchTask, LaunchTask)> = None;
+    for task in tasks {
+        if task.origin.is_none() && task.watch.is_none() {
+            continue;
+        }
+        let (original, downgraded) = match previous.take() {
+            Some((original, downgraded)) if can_reuse(&original, task) => (original, downgraded),
+            _ => (task.clone(), downgrade(task)),
+        };
         task.env = Arc::clone(&downgraded.env);
         task.command = Arc::clone(&downgraded.command);
         task.origin = None;
         task.watch = None;
+        previous = Some((original, downgraded));
     }
 }
 
@@ -94,14 +96,10 @@ mod tests {
                 columns: 99,
             }),
         };
-        let origin = Some(Arc::new(origin));
-        let tasks = downgraded_gang(
-            &LaunchTask {
-                origin,
-                ..watched_task()
-            },
-            2,
-        );
+        let mut first = watched_task();
+        first.origin = Some(Arc::new(origin));
+        let tasks = downgraded_gang(&first, 2);
+
         let env = tasks[0].env.iter().map(|(k, v)| format!("{k}={v}"));
         let expected = [
             "BERTH_CHECKPOINT_COMPLETE=done",

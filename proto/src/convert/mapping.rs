@@ -171,6 +171,7 @@ macro_rules! convert {
         convert!(field $domain as $message, fn into_wire(self) -> $message { self.into() });
     };
 
+    // Wraps the decoding body in the trait that the header names.
     (@impl From, $domain:ident, $message:ty, $wire:ident, $body:block) => {
         impl From<$message> for $domain {
             fn from(wire: $message) -> Self {
@@ -188,12 +189,14 @@ macro_rules! convert {
         }
     };
 
+    // Encodes one field. The brackets hold its annotation, which implies that the protobuf field is optional.
     (@encode $value:expr, $method:ident, []) => { $value.$method() };
     (@encode $value:expr, $method:ident, [omit_default]) => {
-        (!field::is_default(&$value)).then(|| $value.$method())
+        if field::is_default(&$value) { None } else { Some($value.$method()) }
     };
     (@encode $value:expr, $method:ident, $absent:tt) => { Some($value.$method()) };
 
+    // Decodes one field, given its annotation and its custom expression.
     (@decode $wire:ident.$name:ident, $absent:tt [$custom:expr]) => { $custom };
     (@decode $wire:ident.$name:ident, [] []) => { field::decode($wire.$name, stringify!($name))? };
     (@decode $wire:ident.$name:ident, [$($absent:tt)+] []) => {
@@ -203,6 +206,7 @@ macro_rules! convert {
         }
     };
 
+    // The value of an absent field.
     (@absent $name:ident, required) => { return Err($crate::DecodeError::missing(stringify!($name))) };
     (@absent $name:ident, or $default:expr) => { $default };
     (@absent $name:ident, or_default) => { Default::default() };

@@ -94,18 +94,26 @@ impl DecodeError {
 }
 
 impl From<DecodeError> for ApiError {
-    fn from(e: DecodeError) -> Self {
+    fn from(error: DecodeError) -> Self {
         ApiError::validation(
             "MALFORMED_REQUEST",
-            vec![ValidationError::new(e.field, e.problem, e.hint)],
+            vec![ValidationError::new(error.field, error.problem, error.hint)],
         )
     }
 }
 
 impl From<DecodeError> for tonic::Status {
-    fn from(e: DecodeError) -> Self {
-        crate::to_status(&e.into())
+    fn from(error: DecodeError) -> Self {
+        crate::to_status(&error.into())
     }
+}
+
+/// Decodes a message, and prefixes the path of any error with `field`.
+fn nested<W, D>(value: W, field: &str) -> Result<D, DecodeError>
+where
+    D: TryFrom<W, Error = DecodeError>,
+{
+    D::try_from(value).map_err(|e| e.within(field))
 }
 
 /// Decodes a message that must be present.
@@ -113,8 +121,7 @@ fn required<W, D>(value: Option<W>, field: &str) -> Result<D, DecodeError>
 where
     D: TryFrom<W, Error = DecodeError>,
 {
-    let value = value.ok_or_else(|| DecodeError::missing(field))?;
-    D::try_from(value).map_err(|e| e.within(field))
+    nested(value.ok_or_else(|| DecodeError::missing(field))?, field)
 }
 
 /// Decodes a message that may be absent.
@@ -122,9 +129,7 @@ fn optional<W, D>(value: Option<W>, field: &str) -> Result<Option<D>, DecodeErro
 where
     D: TryFrom<W, Error = DecodeError>,
 {
-    value
-        .map(|v| D::try_from(v).map_err(|e| e.within(field)))
-        .transpose()
+    value.map(|value| nested(value, field)).transpose()
 }
 
 fn decode_list<W, D>(items: Vec<W>, field: &str) -> Result<Vec<D>, DecodeError>
@@ -142,11 +147,8 @@ where
 /// Decodes a `u16`, which protobuf carries as a `uint32`.
 fn decode_u16(value: u32, field: &str) -> Result<u16, DecodeError> {
     u16::try_from(value).map_err(|_| {
-        DecodeError::new(
-            field,
-            format!("{value} is too large"),
-            format!("at most {}", u16::MAX),
-        )
+        let hint = format!("at most {}", u16::MAX);
+        DecodeError::new(field, format!("{value} is too large"), hint)
     })
 }
 
@@ -156,10 +158,9 @@ fn decode_enum<D: Copy>(
     number: i32,
     field: &str,
 ) -> Result<D, DecodeError> {
-    let variant = usize::try_from(number)
+    usize::try_from(number)
         .ok()
-        .and_then(|index| variants.get(index));
-    variant
+        .and_then(|index| variants.get(index))
         .map(|(_, value)| *value)
         .ok_or_else(|| DecodeError::unknown(field, number))
 }

@@ -11,28 +11,28 @@ convert! { GpuInfo: TryFrom<v1::GpuInfo> { uuid, model, mem_bytes, nvlink_group,
 convert! { field NodeSpec as v1::NodeSpec }
 
 impl From<&NodeSpec> for v1::NodeSpec {
-    fn from(s: &NodeSpec) -> Self {
+    fn from(spec: &NodeSpec) -> Self {
         Self {
-            name: s.name.clone(),
-            address: s.address.clone(),
-            labels: s.labels.clone(),
-            rack: s.rack.clone(),
-            millicpu: s.millicpu,
-            mem_bytes: s.mem_bytes,
-            gpus: encode_list(&s.gpus),
-            simulated_gpus: s.simulated_gpus,
-            port_first: s.port_first.into(),
-            port_count: s.port_count.into(),
-            agent_version: s.agent_version.clone(),
-            metrics: s.metrics.clone(),
-            counted: s.counted.as_map().clone(),
-            users: s.admission.users.clone(),
-            takes_files: s.admission.abilities.files,
-            takes_images: s.admission.abilities.images,
-            takes_datasets: s.admission.abilities.datasets,
-            takes_services: s.admission.abilities.services,
-            takes_scripts: s.admission.abilities.scripts,
-            only_pods: s.admission.only_pods,
+            name: spec.name.clone(),
+            address: spec.address.clone(),
+            labels: spec.labels.clone(),
+            rack: spec.rack.clone(),
+            millicpu: spec.millicpu,
+            mem_bytes: spec.mem_bytes,
+            gpus: encode_list(&spec.gpus),
+            simulated_gpus: spec.simulated_gpus,
+            port_first: spec.port_first.into(),
+            port_count: spec.port_count.into(),
+            agent_version: spec.agent_version.clone(),
+            metrics: spec.metrics.clone(),
+            counted: spec.counted.as_map().clone(),
+            users: spec.admission.users.clone(),
+            takes_files: spec.admission.abilities.files,
+            takes_images: spec.admission.abilities.images,
+            takes_datasets: spec.admission.abilities.datasets,
+            takes_services: spec.admission.abilities.services,
+            takes_scripts: spec.admission.abilities.scripts,
+            only_pods: spec.admission.only_pods,
         }
     }
 }
@@ -40,50 +40,45 @@ impl From<&NodeSpec> for v1::NodeSpec {
 impl TryFrom<v1::NodeSpec> for NodeSpec {
     type Error = DecodeError;
 
-    fn try_from(s: v1::NodeSpec) -> Result<Self, DecodeError> {
-        if s.name.is_empty() {
+    fn try_from(wire: v1::NodeSpec) -> Result<Self, DecodeError> {
+        if wire.name.is_empty() {
             return Err(DecodeError::new("name", "empty", "give the node a name"));
         }
         let spec = Self {
-            name: s.name,
-            address: s.address,
-            labels: s.labels,
-            rack: s.rack,
-            millicpu: s.millicpu,
-            mem_bytes: s.mem_bytes,
-            gpus: decode_list(s.gpus, "gpus")?,
-            simulated_gpus: s.simulated_gpus,
-            port_first: decode_u16(s.port_first, "port_first")?,
-            port_count: decode_u16(s.port_count, "port_count")?,
-            agent_version: s.agent_version,
-            metrics: s.metrics,
-            counted: s.counted.into_iter().collect(),
+            name: wire.name,
+            address: wire.address,
+            labels: wire.labels,
+            rack: wire.rack,
+            millicpu: wire.millicpu,
+            mem_bytes: wire.mem_bytes,
+            gpus: decode_list(wire.gpus, "gpus")?,
+            simulated_gpus: wire.simulated_gpus,
+            port_first: decode_u16(wire.port_first, "port_first")?,
+            port_count: decode_u16(wire.port_count, "port_count")?,
+            agent_version: wire.agent_version,
+            metrics: wire.metrics,
+            counted: wire.counted.into_iter().collect(),
             admission: NodeAdmission {
-                users: s.users,
-                only_pods: s.only_pods,
+                users: wire.users,
+                only_pods: wire.only_pods,
                 pod_selectors: Vec::new(),
                 abilities: AgentCapabilities {
-                    files: s.takes_files,
-                    images: s.takes_images,
-                    datasets: s.takes_datasets,
-                    services: s.takes_services,
-                    scripts: s.takes_scripts,
+                    files: wire.takes_files,
+                    images: wire.takes_images,
+                    datasets: wire.takes_datasets,
+                    services: wire.takes_services,
+                    scripts: wire.takes_scripts,
                 },
             },
         };
+
         // GPU indices and their shares are 16 bits wide everywhere else.
         if spec.gpus.len() > usize::from(u16::MAX) {
-            return Err(DecodeError::new(
-                "gpus",
-                "too many",
-                format!("at most {}", u16::MAX),
-            ));
+            let hint = format!("at most {}", u16::MAX);
+            return Err(DecodeError::new("gpus", "too many", hint));
         }
-        if spec
-            .port_first
-            .checked_add(spec.port_count.saturating_sub(1))
-            .is_none()
-        {
+        let last_port_offset = spec.port_count.saturating_sub(1);
+        if spec.port_first.checked_add(last_port_offset).is_none() {
             return Err(DecodeError::new(
                 "port_count",
                 "the range ends beyond port 65535",

@@ -8,44 +8,21 @@ use super::DecodeError;
 use super::response::into_error;
 use crate::v1;
 
-convert! { field NotifySettings as v1::Notify }
-
-impl From<&NotifySettings> for v1::Notify {
-    fn from(notify: &NotifySettings) -> Self {
-        Self {
-            on: notify
-                .on
-                .iter()
-                .map(|trigger| trigger.name().to_owned())
-                .collect(),
-            to: notify.to.clone(),
-            wait_ms: Some(notify.wait_ms),
-            idle_ms: Some(notify.idle_ms),
-        }
+convert! {
+    NotifySettings: TryFrom<v1::Notify> |value, wire| {
+        to,
+        wait_ms: or(Self::default().wait_ms),
+        idle_ms: or(Self::default().idle_ms),
     }
+    encode { on: value.on.iter().map(|trigger| trigger.name().to_owned()).collect() }
+    decode { on: wire.on.iter().map(|name| decode_trigger(name)).collect::<Result<_, _>>()? }
 }
 
-impl TryFrom<v1::Notify> for NotifySettings {
-    type Error = DecodeError;
-
-    fn try_from(notify: v1::Notify) -> Result<Self, DecodeError> {
-        let parse_trigger = |name: &String| {
-            let hint = format!("one of {}", NotifyTrigger::NAMES.join(", "));
-            let unknown = || DecodeError::new("on", format!("`{name}` is not known"), hint);
-            NotifyTrigger::from_name(name).ok_or_else(unknown)
-        };
-        let default = Self::default();
-        Ok(Self {
-            on: notify
-                .on
-                .iter()
-                .map(parse_trigger)
-                .collect::<Result<_, _>>()?,
-            to: notify.to,
-            wait_ms: notify.wait_ms.unwrap_or(default.wait_ms),
-            idle_ms: notify.idle_ms.unwrap_or(default.idle_ms),
-        })
-    }
+fn decode_trigger(name: &str) -> Result<NotifyTrigger, DecodeError> {
+    NotifyTrigger::from_name(name).ok_or_else(|| {
+        let hint = format!("one of {}", NotifyTrigger::NAMES.join(", "));
+        DecodeError::new("on", format!("`{name}` is not known"), hint)
+    })
 }
 
 impl TryFrom<Response> for v1::Subscription {

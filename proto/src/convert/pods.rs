@@ -48,19 +48,21 @@ convert! {
 convert! { PodStop: TryFrom<v1::PodStop> { job, epoch, kind, reason } }
 
 impl From<&PodUpdate> for v1::PodNews {
-    fn from(n: &PodUpdate) -> Self {
+    fn from(update: &PodUpdate) -> Self {
+        let (exit_code, is_aborted) = match update.step {
+            PodTransition::Runs | PodTransition::Left => (None, None),
+            PodTransition::Exited(code) => (Some(code), None),
+            PodTransition::Dismissed => (None, Some(false)),
+            PodTransition::Aborted => (None, Some(true)),
+        };
         Self {
-            key: Some((&n.key).into()),
-            is_over: n.step != PodTransition::Runs,
-            exit_code: match n.step {
-                PodTransition::Exited(code) => Some(code),
-                _ => None,
-            },
-            is_aborted: matches!(n.step, PodTransition::Dismissed | PodTransition::Aborted)
-                .then_some(n.step == PodTransition::Aborted),
-            at_ms: n.at_ms,
-            reason: n.reason.clone(),
-            uid: n.uid.clone(),
+            key: Some((&update.key).into()),
+            is_over: update.step != PodTransition::Runs,
+            exit_code,
+            is_aborted,
+            at_ms: update.at_ms,
+            reason: update.reason.clone(),
+            uid: update.uid.clone(),
         }
     }
 }
@@ -68,67 +70,56 @@ impl From<&PodUpdate> for v1::PodNews {
 impl TryFrom<v1::PodNews> for PodUpdate {
     type Error = DecodeError;
 
-    fn try_from(n: v1::PodNews) -> Result<Self, DecodeError> {
-        let step = match (n.exit_code, n.is_aborted) {
-            _ if !n.is_over => PodTransition::Runs,
+    fn try_from(wire: v1::PodNews) -> Result<Self, DecodeError> {
+        let step = match (wire.exit_code, wire.is_aborted) {
+            _ if !wire.is_over => PodTransition::Runs,
             (Some(code), _) => PodTransition::Exited(code),
             (None, None) => PodTransition::Left,
             (None, Some(false)) => PodTransition::Dismissed,
             (None, Some(true)) => PodTransition::Aborted,
         };
         Ok(Self {
-            key: required(n.key, "key")?,
+            key: required(wire.key, "key")?,
             step,
-            at_ms: n.at_ms,
-            reason: n.reason,
-            uid: n.uid,
+            at_ms: wire.at_ms,
+            reason: wire.reason,
+            uid: wire.uid,
         })
     }
 }
 
-impl From<&PodTakeover> for v1::PodTakeover {
-    fn from(t: &PodTakeover) -> Self {
-        Self {
-            key: Some((&t.key).into()),
-            before: t.before.clone(),
-            pod: Some(t.pod.clone().into()),
-        }
+convert! {
+    PodTakeover: TryFrom<v1::PodTakeover> |value, wire| {
+        key: required,
+        before,
+        pod: required = decode_valid_pod(wire.pod)?,
     }
 }
 
-impl TryFrom<v1::PodTakeover> for PodTakeover {
-    type Error = DecodeError;
-
-    fn try_from(t: v1::PodTakeover) -> Result<Self, DecodeError> {
-        let pod = t.pod.map(PodRef::from).filter(PodRef::is_valid);
-        Ok(Self {
-            key: required(t.key, "key")?,
-            before: t.before,
-            pod: pod.ok_or_else(|| {
-                DecodeError::new("pod", "incomplete", "give its name, uid and selector")
-            })?,
-        })
-    }
+fn decode_valid_pod(pod: Option<v1::PodRef>) -> Result<PodRef, DecodeError> {
+    pod.map(PodRef::from)
+        .filter(PodRef::is_valid)
+        .ok_or_else(|| DecodeError::new("pod", "incomplete", "give its name, uid and selector"))
 }
 
 impl From<&PodReport> for v1::PodReport {
-    fn from(r: &PodReport) -> Self {
-        let nodes = r.kubelets.iter().cloned();
-        let nodes = nodes.map(|(name, kubelet)| v1::pod_report::Node {
+    fn from(report: &PodReport) -> Self {
+        let kubelets = report.kubelets.iter().cloned();
+        let nodes = kubelets.map(|(name, kubelet)| v1::pod_report::Node {
             name,
             kubelet: kubelet.map(Into::into),
         });
         Self {
             nodes: nodes.collect(),
-            stops: encode_list(&r.stops),
-            tasks: encode_list(&r.tasks),
-            takeovers: encode_list(&r.takeovers),
-            owner_results: r
+            stops: encode_list(&report.stops),
+            tasks: encode_list(&report.tasks),
+            takeovers: encode_list(&report.takeovers),
+            owner_results: report
                 .owner_results
                 .iter()
                 .map(|(job, result)| (job.0, result.to_wire()))
                 .collect(),
-            protected: r
+            protected: report
                 .protected
                 .iter()
                 .map(|(job, is_protected)| (job.0, *is_protected))
@@ -140,19 +131,19 @@ impl From<&PodReport> for v1::PodReport {
 impl TryFrom<v1::PodReport> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::PodReport) -> Result<Self, DecodeError> {
-        let nodes = r.nodes.into_iter();
+    fn try_from(wire: v1::PodReport) -> Result<Self, DecodeError> {
+        let nodes = wire.nodes.into_iter();
         let kubelets = nodes.map(|node| Ok((node.name, optional(node.kubelet, "nodes.kubelet")?)));
-        let results = r.owner_results.into_iter().map(|(job, number)| {
+        let results = wire.owner_results.into_iter().map(|(job, number)| {
             OwnerResult::from_wire(number, &"owner_results").map(|result| (JobId(job), result))
         });
         Ok(Request::ReportPods(Box::new(PodReport {
             owner_results: results.collect::<Result<_, _>>()?,
             kubelets: kubelets.collect::<Result<_, DecodeError>>()?,
-            stops: decode_list(r.stops, "stops")?,
-            tasks: decode_list(r.tasks, "tasks")?,
-            takeovers: decode_list(r.takeovers, "takeovers")?,
-            protected: r
+            stops: decode_list(wire.stops, "stops")?,
+            tasks: decode_list(wire.tasks, "tasks")?,
+            takeovers: decode_list(wire.takeovers, "takeovers")?,
+            protected: wire
                 .protected
                 .into_iter()
                 .map(|(job, is_protected)| (JobId(job), is_protected))
@@ -166,8 +157,8 @@ convert! { PodQuery: From<v1::PodQuery> { changed_after, reasons_from } }
 impl TryFrom<v1::PodQuery> for Request {
     type Error = DecodeError;
 
-    fn try_from(q: v1::PodQuery) -> Result<Self, DecodeError> {
-        Ok(Request::ListPods(q.into()))
+    fn try_from(wire: v1::PodQuery) -> Result<Self, DecodeError> {
+        Ok(Request::ListPods(wire.into()))
     }
 }
 
@@ -196,21 +187,21 @@ impl TryFrom<Response> for v1::PodWork {
     type Error = ApiError;
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
-        let Response::Pods(w) = response else {
+        let Response::Pods(sync) = response else {
             return Err(into_error(response));
         };
         let reason = |(JobId(job), code, text)| v1::pod_work::Reason { job, code, text };
         Ok(Self {
-            version: w.version,
-            is_whole: w.is_whole,
-            knows_workloads: w.knows_workloads,
-            cluster_version: w.cluster_version,
-            initial_version: w.initial_version,
-            jobs: w.jobs.into_wire(),
-            ended: w.ended.iter().map(|job| job.0).collect(),
-            nodes: w.nodes.into_wire(),
-            reasons: w.reasons.into_iter().map(reason).collect(),
-            more_reasons: w.more_reasons.map(|job| job.0),
+            version: sync.version,
+            is_whole: sync.is_whole,
+            knows_workloads: sync.knows_workloads,
+            cluster_version: sync.cluster_version,
+            initial_version: sync.initial_version,
+            jobs: sync.jobs.into_wire(),
+            ended: sync.ended.iter().map(|job| job.0).collect(),
+            nodes: sync.nodes.into_wire(),
+            reasons: sync.reasons.into_iter().map(reason).collect(),
+            more_reasons: sync.more_reasons.map(|job| job.0),
         })
     }
 }
@@ -218,19 +209,19 @@ impl TryFrom<Response> for v1::PodWork {
 impl TryFrom<v1::PodWork> for PodSync {
     type Error = DecodeError;
 
-    fn try_from(w: v1::PodWork) -> Result<Self, DecodeError> {
-        let reasons = w.reasons.into_iter();
+    fn try_from(wire: v1::PodWork) -> Result<Self, DecodeError> {
+        let reason = |v1::pod_work::Reason { job, code, text }| (JobId(job), code, text);
         Ok(Self {
-            version: w.version,
-            is_whole: w.is_whole,
-            knows_workloads: w.knows_workloads,
-            cluster_version: w.cluster_version,
-            initial_version: w.initial_version,
-            jobs: decode_list(w.jobs, "jobs")?,
-            ended: w.ended.into_iter().map(JobId).collect(),
-            nodes: decode_list(w.nodes, "nodes")?,
-            reasons: reasons.map(|r| (JobId(r.job), r.code, r.text)).collect(),
-            more_reasons: w.more_reasons.map(JobId),
+            version: wire.version,
+            is_whole: wire.is_whole,
+            knows_workloads: wire.knows_workloads,
+            cluster_version: wire.cluster_version,
+            initial_version: wire.initial_version,
+            jobs: decode_list(wire.jobs, "jobs")?,
+            ended: wire.ended.into_iter().map(JobId).collect(),
+            nodes: decode_list(wire.nodes, "nodes")?,
+            reasons: wire.reasons.into_iter().map(reason).collect(),
+            more_reasons: wire.more_reasons.map(JobId),
         })
     }
 }

@@ -4,30 +4,30 @@ use berth_types::{BatchShares, BatchSizeReport, HostLoad, StepTimes, TaskKey, Ta
 
 use crate::v1;
 
-pub(super) fn encode_progress(key: &TaskKey, p: &TaskProgress) -> v1::TaskProgress {
+pub(super) fn encode_progress(key: &TaskKey, progress: &TaskProgress) -> v1::TaskProgress {
     v1::TaskProgress {
         key: Some(key.into()),
-        step: p.step,
-        samples: p.samples,
-        loss_micros: p.loss_micros,
-        step_us: p.step_us,
-        times: p.times.map(Into::into),
-        pause_ms: p.pause_ms,
-        balances: p.balances,
-        batch: p.batch.map(Into::into),
+        step: progress.step,
+        samples: progress.samples,
+        loss_micros: progress.loss_micros,
+        step_us: progress.step_us,
+        times: progress.times.map(Into::into),
+        pause_ms: progress.pause_ms,
+        balances: progress.balances,
+        batch: progress.batch.map(Into::into),
     }
 }
 
-pub(super) fn decode_progress(p: &v1::TaskProgress) -> TaskProgress {
+pub(super) fn decode_progress(wire: &v1::TaskProgress) -> TaskProgress {
     TaskProgress {
-        step: p.step,
-        samples: p.samples,
-        loss_micros: p.loss_micros,
-        step_us: p.step_us,
-        times: p.times.map(Into::into),
-        pause_ms: p.pause_ms,
-        balances: p.balances,
-        batch: p.batch.map(Into::into),
+        step: wire.step,
+        samples: wire.samples,
+        loss_micros: wire.loss_micros,
+        step_us: wire.step_us,
+        times: wire.times.map(Into::into),
+        pause_ms: wire.pause_ms,
+        balances: wire.balances,
+        batch: wire.batch.map(Into::into),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Protobuf conversions for queues and node reservations.
 
+use std::sync::Arc;
+
 use berth_api::{Request, Response};
 use berth_types::{
     ApiError, GpuSharing, NO_LIMIT, NodeReservation, QueueChange, QueueLimits, QueueQuota,
@@ -9,6 +11,7 @@ use berth_types::{
 use super::response::into_error;
 use super::{DecodeError, decode_enum, decode_list, encode_list};
 use crate::v1;
+use crate::v1::set_queue_request::{Labels, Users};
 
 fn decode_queue_name(name: String) -> Result<String, DecodeError> {
     if name.is_empty() {
@@ -23,11 +26,7 @@ fn decode_sharing(number: i32) -> Result<GpuSharing, DecodeError> {
 
 impl v1::SetQueueRequest {
     pub fn new(name: &str, change: &QueueChange) -> Self {
-        let names = |field: &Option<Vec<String>>| {
-            field
-                .clone()
-                .map(|names| v1::set_queue_request::Users { names })
-        };
+        let names = |field: &Option<Vec<String>>| field.clone().map(|names| Users { names });
         Self {
             name: name.to_owned(),
             quota_milligpu: change.quota_milligpu,
@@ -40,10 +39,7 @@ impl v1::SetQueueRequest {
             share_gpus: change.share_gpus.map(|sharing| sharing as i32),
             users: names(&change.users),
             nodes: names(&change.nodes),
-            node_labels: change
-                .node_labels
-                .clone()
-                .map(|labels| v1::set_queue_request::Labels { labels }),
+            node_labels: change.node_labels.clone().map(|labels| Labels { labels }),
             is_default: change.is_default,
             default_time_ms: change.default_time_ms,
             mem_per_cpu_bytes: change.mem_per_cpu_bytes,
@@ -61,34 +57,38 @@ impl v1::SetQueueRequest {
 impl TryFrom<v1::SetQueueRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::SetQueueRequest) -> Result<Self, DecodeError> {
-        if r.unlimited && r.limit_milligpu.is_some() {
+    fn try_from(wire: v1::SetQueueRequest) -> Result<Self, DecodeError> {
+        if wire.unlimited && wire.limit_milligpu.is_some() {
             let hint = "set one of limit_milligpu and unlimited";
             return Err(DecodeError::new("unlimited", "there is a limit, too", hint));
         }
         Ok(Request::SetQueue {
-            name: decode_queue_name(r.name)?,
+            name: decode_queue_name(wire.name)?,
             change: QueueChange {
-                quota_milligpu: r.quota_milligpu,
-                weight: r.weight,
-                limit_milligpu: r.unlimited.then_some(NO_LIMIT).or(r.limit_milligpu),
-                time_limit_ms: r.time_limit_ms,
-                max_priority: r.max_priority,
-                users: r.users.map(|users| users.names),
-                idle_limit_ms: r.idle_limit_ms,
-                nodes: r.nodes.map(|field| field.names),
-                node_labels: r.node_labels.map(|field| field.labels),
-                is_default: r.is_default,
-                default_time_ms: r.default_time_ms,
-                mem_per_cpu_bytes: r.mem_per_cpu_bytes,
-                accounts: r.accounts.map(|field| field.names),
-                qos: r.qos.map(|field| field.names),
-                user_limit_milligpu: r.user_limit_milligpu,
-                user_limit_jobs: r.user_limit_jobs,
-                fair_share: r.fair_share,
-                min_run_ms: r.min_run_ms,
-                max_delay_ms: r.max_delay_ms,
-                share_gpus: r.share_gpus.map(decode_sharing).transpose()?,
+                quota_milligpu: wire.quota_milligpu,
+                weight: wire.weight,
+                limit_milligpu: if wire.unlimited {
+                    Some(NO_LIMIT)
+                } else {
+                    wire.limit_milligpu
+                },
+                time_limit_ms: wire.time_limit_ms,
+                max_priority: wire.max_priority,
+                users: wire.users.map(|users| users.names),
+                idle_limit_ms: wire.idle_limit_ms,
+                nodes: wire.nodes.map(|field| field.names),
+                node_labels: wire.node_labels.map(|field| field.labels),
+                is_default: wire.is_default,
+                default_time_ms: wire.default_time_ms,
+                mem_per_cpu_bytes: wire.mem_per_cpu_bytes,
+                accounts: wire.accounts.map(|field| field.names),
+                qos: wire.qos.map(|field| field.names),
+                user_limit_milligpu: wire.user_limit_milligpu,
+                user_limit_jobs: wire.user_limit_jobs,
+                fair_share: wire.fair_share,
+                min_run_ms: wire.min_run_ms,
+                max_delay_ms: wire.max_delay_ms,
+                share_gpus: wire.share_gpus.map(decode_sharing).transpose()?,
             },
         })
     }
@@ -97,8 +97,8 @@ impl TryFrom<v1::SetQueueRequest> for Request {
 impl TryFrom<v1::DeleteQueueRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::DeleteQueueRequest) -> Result<Self, DecodeError> {
-        let name = decode_queue_name(r.name)?;
+    fn try_from(wire: v1::DeleteQueueRequest) -> Result<Self, DecodeError> {
+        let name = decode_queue_name(wire.name)?;
         Ok(Request::DeleteQueue { name })
     }
 }
@@ -140,8 +140,8 @@ convert! {
 impl TryFrom<v1::ListQueuesResponse> for Vec<QueueView> {
     type Error = DecodeError;
 
-    fn try_from(r: v1::ListQueuesResponse) -> Result<Self, DecodeError> {
-        decode_list(r.queues, "queues")
+    fn try_from(wire: v1::ListQueuesResponse) -> Result<Self, DecodeError> {
+        decode_list(wire.queues, "queues")
     }
 }
 
@@ -167,16 +167,16 @@ convert! {
 impl TryFrom<v1::Reservation> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::Reservation) -> Result<Self, DecodeError> {
-        Ok(Request::SetWindow(std::sync::Arc::new(r.into())))
+    fn try_from(wire: v1::Reservation) -> Result<Self, DecodeError> {
+        Ok(Request::SetWindow(Arc::new(wire.into())))
     }
 }
 
 impl TryFrom<v1::DeleteReservationRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::DeleteReservationRequest) -> Result<Self, DecodeError> {
-        Ok(Request::DeleteWindow(r.name))
+    fn try_from(wire: v1::DeleteReservationRequest) -> Result<Self, DecodeError> {
+        Ok(Request::DeleteWindow(wire.name))
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_api::Request;
 use berth_types::{
-    Epoch, JobChange, JobFilter, JobId, JobSpec, MasterId, MasterInfo, NodeDrain, Rank,
+    Epoch, JobChange, JobFilter, JobId, JobSpec, MasterId, MasterInfo, NodeChange, NodeDrain, Rank,
 };
 use uuid::Uuid;
 
@@ -61,11 +61,8 @@ impl v1::SubmitRequest {
             return Ok(0);
         };
         if self.spec.is_some() {
-            return Err(DecodeError::new(
-                "versioned",
-                "given beside `spec`",
-                "give one of them",
-            ));
+            let problem = "given beside `spec`";
+            return Err(DecodeError::new("versioned", problem, "give one of them"));
         }
         self.spec = versioned.spec.map(Box::new);
         Ok(versioned.min_cluster_version)
@@ -75,9 +72,9 @@ impl v1::SubmitRequest {
 impl TryFrom<v1::SubmitRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::SubmitRequest) -> Result<Self, DecodeError> {
-        let key = decode_key(&r.key)?;
-        let spec: JobSpec = required(r.spec.map(|spec| *spec), "spec")?;
+    fn try_from(wire: v1::SubmitRequest) -> Result<Self, DecodeError> {
+        let key = decode_key(&wire.key)?;
+        let spec: JobSpec = required(wire.spec.map(|spec| *spec), "spec")?;
         Ok(Request::Submit {
             key,
             spec: Arc::new(spec),
@@ -88,8 +85,10 @@ impl TryFrom<v1::SubmitRequest> for Request {
 impl TryFrom<v1::GetJobRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::GetJobRequest) -> Result<Self, DecodeError> {
-        Ok(Request::GetJob { job: JobId(r.job) })
+    fn try_from(wire: v1::GetJobRequest) -> Result<Self, DecodeError> {
+        Ok(Request::GetJob {
+            job: JobId(wire.job),
+        })
     }
 }
 
@@ -104,18 +103,18 @@ convert! {
 impl TryFrom<v1::ListJobsRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::ListJobsRequest) -> Result<Self, DecodeError> {
-        r.try_into().map(Request::ListJobs)
+    fn try_from(wire: v1::ListJobsRequest) -> Result<Self, DecodeError> {
+        wire.try_into().map(Request::ListJobs)
     }
 }
 
 impl TryFrom<v1::CancelJobRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::CancelJobRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::CancelJobRequest) -> Result<Self, DecodeError> {
         Ok(Request::Cancel {
-            job: JobId(r.job),
-            user: r.user,
+            job: JobId(wire.job),
+            user: wire.user,
         })
     }
 }
@@ -123,13 +122,13 @@ impl TryFrom<v1::CancelJobRequest> for Request {
 impl TryFrom<v1::ScaleJobRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::ScaleJobRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::ScaleJobRequest) -> Result<Self, DecodeError> {
         Ok(Request::Scale {
-            job: JobId(r.job),
-            group: r.group,
-            min_workers: r.min_workers,
-            max_workers: r.max_workers.unwrap_or(r.min_workers),
-            user: r.user,
+            job: JobId(wire.job),
+            group: wire.group,
+            min_workers: wire.min_workers,
+            max_workers: wire.max_workers.unwrap_or(wire.min_workers),
+            user: wire.user,
         })
     }
 }
@@ -137,12 +136,12 @@ impl TryFrom<v1::ScaleJobRequest> for Request {
 impl TryFrom<v1::ChangeJobRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::ChangeJobRequest) -> Result<Self, DecodeError> {
-        let change = JobChange::try_from(r.change.ok_or_else(|| DecodeError::missing("change"))?)?;
+    fn try_from(wire: v1::ChangeJobRequest) -> Result<Self, DecodeError> {
+        let change = wire.change.ok_or_else(|| DecodeError::missing("change"))?;
         Ok(Request::ChangeJob {
-            job: JobId(r.job),
-            change,
-            user: r.user,
+            job: JobId(wire.job),
+            change: JobChange::try_from(change)?,
+            user: wire.user,
         })
     }
 }
@@ -150,20 +149,23 @@ impl TryFrom<v1::ChangeJobRequest> for Request {
 impl TryFrom<v1::WhyRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::WhyRequest) -> Result<Self, DecodeError> {
-        Ok(Request::Why { job: JobId(r.job) })
+    fn try_from(wire: v1::WhyRequest) -> Result<Self, DecodeError> {
+        Ok(Request::Why {
+            job: JobId(wire.job),
+        })
     }
 }
 
 impl TryFrom<&v1::LogsRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: &v1::LogsRequest) -> Result<Self, DecodeError> {
-        decode_log_stream(r.stream)?;
+    fn try_from(wire: &v1::LogsRequest) -> Result<Self, DecodeError> {
+        // Only validated here: locating the logs does not depend on the stream.
+        decode_log_stream(wire.stream)?;
         Ok(Request::LocateLogs {
-            job: JobId(r.job),
-            epoch: r.attempt.map(Epoch),
-            rank: Rank(r.rank),
+            job: JobId(wire.job),
+            epoch: wire.attempt.map(Epoch),
+            rank: Rank(wire.rank),
         })
     }
 }
@@ -184,9 +186,9 @@ impl TryFrom<v1::ListNodesRequest> for Request {
 impl TryFrom<v1::GetNodeRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::GetNodeRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::GetNodeRequest) -> Result<Self, DecodeError> {
         Ok(Request::GetNode {
-            name: decode_node_name(r.name)?,
+            name: decode_node_name(wire.name)?,
         })
     }
 }
@@ -194,12 +196,12 @@ impl TryFrom<v1::GetNodeRequest> for Request {
 impl TryFrom<v1::DrainRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::DrainRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::DrainRequest) -> Result<Self, DecodeError> {
         Ok(Request::SetDrain {
-            name: decode_node_name(r.name)?,
+            name: decode_node_name(wire.name)?,
             drain: Some(NodeDrain {
-                reason: r.reason,
-                evict: r.evict,
+                reason: wire.reason,
+                evict: wire.evict,
             }),
         })
     }
@@ -208,9 +210,9 @@ impl TryFrom<v1::DrainRequest> for Request {
 impl TryFrom<v1::UndrainRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::UndrainRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::UndrainRequest) -> Result<Self, DecodeError> {
         Ok(Request::SetDrain {
-            name: decode_node_name(r.name)?,
+            name: decode_node_name(wire.name)?,
             drain: None,
         })
     }
@@ -219,9 +221,9 @@ impl TryFrom<v1::UndrainRequest> for Request {
 impl TryFrom<v1::FenceRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::FenceRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::FenceRequest) -> Result<Self, DecodeError> {
         Ok(Request::FenceNode {
-            name: decode_node_name(r.name)?,
+            name: decode_node_name(wire.name)?,
         })
     }
 }
@@ -229,27 +231,27 @@ impl TryFrom<v1::FenceRequest> for Request {
 impl TryFrom<v1::RebootRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::RebootRequest) -> Result<Self, DecodeError> {
-        let at_once = r.at_once.max(1);
-        let evict = r.evict;
-        Ok(Request::ChangeNode {
-            name: decode_node_name(r.name)?,
-            change: if r.cancel {
-                berth_types::NodeChange::CancelReboot
-            } else {
-                berth_types::NodeChange::Reboot { at_once, evict }
-            },
-        })
+    fn try_from(wire: v1::RebootRequest) -> Result<Self, DecodeError> {
+        let name = decode_node_name(wire.name)?;
+        let change = if wire.cancel {
+            NodeChange::CancelReboot
+        } else {
+            NodeChange::Reboot {
+                at_once: wire.at_once.max(1),
+                evict: wire.evict,
+            }
+        };
+        Ok(Request::ChangeNode { name, change })
     }
 }
 
 impl TryFrom<v1::RemoveNodeRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::RemoveNodeRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::RemoveNodeRequest) -> Result<Self, DecodeError> {
         Ok(Request::ChangeNode {
-            name: decode_node_name(r.name)?,
-            change: berth_types::NodeChange::Remove,
+            name: decode_node_name(wire.name)?,
+            change: NodeChange::Remove,
         })
     }
 }
@@ -272,11 +274,8 @@ impl TryFrom<v1::MembersRequest> for Request {
 
 fn decode_master_id(id: u64, field: &str) -> Result<MasterId, DecodeError> {
     if id == 0 {
-        return Err(DecodeError::new(
-            field,
-            "0 is no master",
-            "ids count from 1",
-        ));
+        let hint = "ids count from 1";
+        return Err(DecodeError::new(field, "0 is no master", hint));
     }
     Ok(MasterId(id))
 }
@@ -284,19 +283,19 @@ fn decode_master_id(id: u64, field: &str) -> Result<MasterId, DecodeError> {
 impl TryFrom<v1::AddMasterRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::AddMasterRequest) -> Result<Self, DecodeError> {
-        let port = r.address.rsplit_once(':').and_then(|(host, port)| {
-            let port = port.parse::<u16>().ok()?;
-            (!host.is_empty()).then_some(port)
-        });
-        if port.is_none_or(|p| p == 0) {
-            let problem = format!("`{}` is no address", r.address);
+    fn try_from(wire: v1::AddMasterRequest) -> Result<Self, DecodeError> {
+        let (host, port) = wire.address.rsplit_once(':').unwrap_or_default();
+        let is_valid_port = port.parse::<u16>().is_ok_and(|port| port != 0);
+        if host.is_empty() || !is_valid_port {
+            let problem = format!("`{}` is no address", wire.address);
             return Err(DecodeError::new("address", problem, "give host:port"));
         }
         Ok(Request::AddMaster {
-            id: decode_master_id(r.id, "id")?,
-            info: MasterInfo { address: r.address },
-            replaces: r
+            id: decode_master_id(wire.id, "id")?,
+            info: MasterInfo {
+                address: wire.address,
+            },
+            replaces: wire
                 .replaces
                 .map(|id| decode_master_id(id, "replaces"))
                 .transpose()?,
@@ -307,9 +306,9 @@ impl TryFrom<v1::AddMasterRequest> for Request {
 impl TryFrom<v1::RemoveMasterRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::RemoveMasterRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::RemoveMasterRequest) -> Result<Self, DecodeError> {
         Ok(Request::RemoveMaster {
-            id: decode_master_id(r.id, "id")?,
+            id: decode_master_id(wire.id, "id")?,
         })
     }
 }
@@ -325,10 +324,10 @@ impl TryFrom<v1::SnapshotRequest> for Request {
 impl TryFrom<v1::EventsRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::EventsRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::EventsRequest) -> Result<Self, DecodeError> {
         Ok(Request::Events {
-            since_seq: r.since_seq,
-            limit: r.limit,
+            since_seq: wire.since_seq,
+            limit: wire.limit,
         })
     }
 }

@@ -37,26 +37,24 @@ pub(super) fn encode_membership(key: &TaskKey, membership: &MembershipReport) ->
     }
 }
 
-pub(super) fn decode_membership(m: v1::Membership) -> Result<TaskEvent, DecodeError> {
+pub(super) fn decode_membership(wire: v1::Membership) -> Result<TaskEvent, DecodeError> {
     let membership = MembershipReport {
-        generation: m.generation,
-        port: decode_u16(m.port, "membership.port")?,
-        survives: m.survives,
-        pause_ms: m.pause_ms,
+        generation: wire.generation,
+        port: decode_u16(wire.port, "membership.port")?,
+        survives: wire.survives,
+        pause_ms: wire.pause_ms,
     };
-    Ok(TaskEvent::Membership(
-        required(m.key, "membership.key")?,
-        membership,
-    ))
+    let key = required(wire.key, "membership.key")?;
+    Ok(TaskEvent::Membership(key, membership))
 }
 
 convert! { field PythonImports as v1::Imports }
 
 impl From<&PythonImports> for v1::Imports {
-    fn from(i: &PythonImports) -> Self {
+    fn from(imports: &PythonImports) -> Self {
         Self {
-            python: i.python.clone(),
-            recipe: i.recipe.clone(),
+            python: imports.python.clone(),
+            recipe: imports.recipe.clone(),
         }
     }
 }
@@ -65,14 +63,12 @@ impl TryFrom<v1::Imports> for PythonImports {
     type Error = DecodeError;
 
     fn try_from(v1::Imports { python, recipe }: v1::Imports) -> Result<Self, DecodeError> {
-        match python.len() + recipe.len() {
-            ..=MAX_RECIPE_BYTES => Ok(Self { python, recipe }),
-            bytes => Err(DecodeError::new(
-                "recipe",
-                format!("{bytes} bytes"),
-                format!("at most {MAX_RECIPE_BYTES}"),
-            )),
+        let bytes = python.len() + recipe.len();
+        if bytes > MAX_RECIPE_BYTES {
+            let hint = format!("at most {MAX_RECIPE_BYTES}");
+            return Err(DecodeError::new("recipe", format!("{bytes} bytes"), hint));
         }
+        Ok(Self { python, recipe })
     }
 }
 
@@ -83,9 +79,10 @@ pub(super) fn encode_imports(key: &TaskKey, imports: &PythonImports) -> v1::Task
     }
 }
 
-pub(super) fn decode_imports(i: v1::TaskImports) -> Result<TaskEvent, DecodeError> {
-    let imports = Arc::new(required(i.imports, "imports.imports")?);
-    Ok(TaskEvent::Imports(required(i.key, "imports.key")?, imports))
+pub(super) fn decode_imports(wire: v1::TaskImports) -> Result<TaskEvent, DecodeError> {
+    let imports = Arc::new(required(wire.imports, "imports.imports")?);
+    let key = required(wire.key, "imports.key")?;
+    Ok(TaskEvent::Imports(key, imports))
 }
 
 convert! { StandbyOrder: TryFrom<v1::StandbyOrder> { launch: required, imports, is_planned } }

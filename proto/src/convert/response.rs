@@ -36,10 +36,10 @@ impl TryFrom<Response> for v1::SubmitResponse {
 }
 
 impl From<v1::SubmitResponse> for Response {
-    fn from(r: v1::SubmitResponse) -> Self {
+    fn from(wire: v1::SubmitResponse) -> Self {
         Response::Submitted {
-            job: JobId(r.job),
-            duplicate: r.duplicate,
+            job: JobId(wire.job),
+            duplicate: wire.duplicate,
         }
     }
 }
@@ -141,7 +141,7 @@ convert! {
     }
     decode {
         jobs: wire.jobs.into_iter().enumerate()
-            .map(|(i, c)| Ok((field::decode(c.state, &format!("jobs[{i}].state"))?, c.jobs)))
+            .map(|(i, count)| Ok((field::decode(count.state, &format!("jobs[{i}].state"))?, count.jobs)))
             .collect::<Result<_, DecodeError>>()?,
         milligpu: (wire.milligpu_used, wire.milligpu_usable),
         rounds: (wire.rounds, wire.last_round_us),

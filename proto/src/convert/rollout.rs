@@ -19,17 +19,14 @@ convert! { field PolicyMode as v1::PolicyMode }
 
 impl From<&PolicyMode> for v1::PolicyMode {
     fn from(mode: &PolicyMode) -> Self {
-        let canary = |canary: &CanaryScope| {
-            let jobs = match canary {
-                CanaryScope::Queue(queue) => Jobs::Queue(queue.clone()),
-                CanaryScope::Percent(percent) => Jobs::Percent(u32::from(*percent)),
-            };
-            policy_mode::Canary { jobs: Some(jobs) }
-        };
+        let canary = |jobs| Mode::Canary(policy_mode::Canary { jobs: Some(jobs) });
         let mode = match mode {
             PolicyMode::Off => Mode::Off(policy_mode::Off {}),
             PolicyMode::Shadow => Mode::Shadow(policy_mode::Shadow {}),
-            PolicyMode::Canary(jobs) => Mode::Canary(canary(jobs)),
+            PolicyMode::Canary(CanaryScope::Queue(queue)) => canary(Jobs::Queue(queue.clone())),
+            PolicyMode::Canary(CanaryScope::Percent(percent)) => {
+                canary(Jobs::Percent(u32::from(*percent)))
+            }
             PolicyMode::Live => Mode::Live(policy_mode::Live {}),
         };
         Self { mode: Some(mode) }
@@ -39,26 +36,25 @@ impl From<&PolicyMode> for v1::PolicyMode {
 impl TryFrom<v1::PolicyMode> for PolicyMode {
     type Error = DecodeError;
 
-    fn try_from(m: v1::PolicyMode) -> Result<Self, DecodeError> {
-        Ok(match m.mode.ok_or_else(|| DecodeError::missing("mode"))? {
+    fn try_from(wire: v1::PolicyMode) -> Result<Self, DecodeError> {
+        let mode = wire.mode.ok_or_else(|| DecodeError::missing("mode"))?;
+        Ok(match mode {
             Mode::Off(_) => PolicyMode::Off,
             Mode::Shadow(_) => PolicyMode::Shadow,
             Mode::Live(_) => PolicyMode::Live,
-            Mode::Canary(canary) => {
-                let jobs = canary.jobs.ok_or_else(|| {
-                    let hint = "name a queue or a percentage";
-                    DecodeError::new("canary.jobs", "missing", hint)
-                })?;
-                PolicyMode::Canary(match jobs {
-                    Jobs::Queue(queue) => CanaryScope::Queue(queue),
-                    // A value above `u8::MAX` saturates, and is later rejected as an invalid percentage.
-                    Jobs::Percent(percent) => {
-                        CanaryScope::Percent(u8::try_from(percent).unwrap_or(u8::MAX))
-                    }
-                })
-            }
+            Mode::Canary(canary) => PolicyMode::Canary(decode_canary_scope(canary.jobs)?),
         })
     }
+}
+
+fn decode_canary_scope(jobs: Option<Jobs>) -> Result<CanaryScope, DecodeError> {
+    let hint = "name a queue or a percentage";
+    let jobs = jobs.ok_or_else(|| DecodeError::new("canary.jobs", "missing", hint))?;
+    Ok(match jobs {
+        Jobs::Queue(queue) => CanaryScope::Queue(queue),
+        // A value above `u8::MAX` saturates, and is later rejected as an invalid percentage.
+        Jobs::Percent(percent) => CanaryScope::Percent(u8::try_from(percent).unwrap_or(u8::MAX)),
+    })
 }
 
 convert! {
@@ -131,9 +127,8 @@ impl From<WeekReplay> for v1::ChangePolicyRequest {
 impl TryFrom<v1::ChangePolicyRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::ChangePolicyRequest) -> Result<Self, DecodeError> {
-        let change = r.change.ok_or_else(|| DecodeError::missing("change"))?;
-        let change = match change {
+    fn try_from(wire: v1::ChangePolicyRequest) -> Result<Self, DecodeError> {
+        let change = match wire.change.ok_or_else(|| DecodeError::missing("change"))? {
             Change::Mode(mode) => PolicyChange::Mode(mode.try_into()?),
             Change::Load(file) => PolicyChange::Load(PolicyArtifact {
                 file: file.into(),
@@ -147,8 +142,8 @@ impl TryFrom<v1::ChangePolicyRequest> for Request {
         };
         Ok(Request::ChangePolicy {
             change,
-            reason: r.reason,
-            user: r.user,
+            reason: wire.reason,
+            user: wire.user,
         })
     }
 }
@@ -164,8 +159,10 @@ impl TryFrom<v1::GetPolicyRequest> for Request {
 impl TryFrom<v1::ExplainPolicyRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::ExplainPolicyRequest) -> Result<Self, DecodeError> {
-        Ok(Request::ExplainPolicy { job: JobId(r.job) })
+    fn try_from(wire: v1::ExplainPolicyRequest) -> Result<Self, DecodeError> {
+        Ok(Request::ExplainPolicy {
+            job: JobId(wire.job),
+        })
     }
 }
 

@@ -43,10 +43,7 @@ convert! {
     }
     encode { hold_if_unmet: value.unmet == UnmetDependencyAction::Hold }
     decode {
-        unmet: match wire.hold_if_unmet {
-            true => UnmetDependencyAction::Hold,
-            false => UnmetDependencyAction::End,
-        },
+        unmet: if wire.hold_if_unmet { UnmetDependencyAction::Hold } else { UnmetDependencyAction::End },
     }
 }
 
@@ -57,7 +54,7 @@ convert! {
         after, begin_ms, queue, other_queues, account, qos,
     }
     encode {
-        exclude_nodes: (value.exclude_nodes.clone()).map(|names| v1::revision::Nodes { names }),
+        exclude_nodes: value.exclude_nodes.clone().map(|names| v1::revision::Nodes { names }),
     }
     decode {
         exclude_nodes: wire.exclude_nodes.map(|nodes| nodes.names),

@@ -3,9 +3,8 @@
 use berth_api::{Request, Response};
 use berth_types::{AccessRole, ApiError, CertIdentity, CertificateView};
 
-use super::field;
 use super::response::into_error;
-use super::{DecodeError, decode_list, encode_list};
+use super::{DecodeError, decode_list, encode_list, field};
 use crate::v1;
 
 convert! {
@@ -15,14 +14,11 @@ convert! {
 
 /// Decodes a `v1::Role` number. Fails if the role is unspecified or unknown.
 pub fn decode_role(number: i32) -> Result<AccessRole, DecodeError> {
-    match v1::Role::try_from(number) {
-        Ok(v1::Role::Unspecified) => Err(DecodeError::new(
-            "role",
-            "missing",
-            "one of admin, submitter, viewer, node, master",
-        )),
-        _ => field::decode(number, "role"),
+    if number == i32::from(v1::Role::Unspecified) {
+        let hint = "one of admin, submitter, viewer, node, master";
+        return Err(DecodeError::new("role", "missing", hint));
     }
+    field::decode(number, "role")
 }
 
 /// Decodes an identity. Fails if the role is invalid or the name is not allowed in a certificate.
@@ -42,45 +38,24 @@ impl TryFrom<v1::ListCertificatesRequest> for Request {
 impl TryFrom<v1::RevokeRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::RevokeRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::RevokeRequest) -> Result<Self, DecodeError> {
         Ok(Request::RevokeCertificates {
-            identity: decode_identity(r.role, r.name)?,
+            identity: decode_identity(wire.role, wire.name)?,
         })
     }
 }
 
-impl From<&CertificateView> for v1::Certificate {
-    fn from(c: &CertificateView) -> Self {
-        Self {
-            role: v1::Role::from(c.identity.role).into(),
-            name: c.identity.name.clone(),
-            serial: c.serial,
-            issued_ms: c.issued_ms,
-            expires_ms: c.expires_ms,
-            revoked: c.revoked,
-        }
-    }
-}
-
-impl TryFrom<v1::Certificate> for CertificateView {
-    type Error = DecodeError;
-
-    fn try_from(c: v1::Certificate) -> Result<Self, DecodeError> {
-        Ok(Self {
-            identity: decode_identity(c.role, c.name)?,
-            serial: c.serial,
-            issued_ms: c.issued_ms,
-            expires_ms: c.expires_ms,
-            revoked: c.revoked,
-        })
-    }
+convert! {
+    CertificateView: TryFrom<v1::Certificate> |value, wire| { serial, issued_ms, expires_ms, revoked }
+    encode { role: value.identity.role.to_wire(), name: value.identity.name.clone() }
+    decode { identity: decode_identity(wire.role, wire.name)? }
 }
 
 impl TryFrom<v1::ListCertificatesResponse> for Vec<CertificateView> {
     type Error = DecodeError;
 
-    fn try_from(r: v1::ListCertificatesResponse) -> Result<Self, DecodeError> {
-        decode_list(r.certificates, "certificates")
+    fn try_from(wire: v1::ListCertificatesResponse) -> Result<Self, DecodeError> {
+        decode_list(wire.certificates, "certificates")
     }
 }
 

@@ -1,5 +1,6 @@
 //! Conversions for inference services and the health checks of their replicas.
 
+use berth_agent_protocol::TaskEvent;
 use berth_types::service::ServiceTraffic;
 use berth_types::{
     ProbeOrder, ProbeStatus, ReplicaState, ReplicaView, ServiceProbe, ServiceSpec, ServiceView,
@@ -53,6 +54,7 @@ convert! {
     ReplicaView: From<v1::Replica> |value, wire| { job, address, node, text, open }
     encode { state: value.state as i32 }
     decode {
+        // `ALL` is in the order of the protobuf values. An unknown value decodes as the first.
         state: ReplicaState::ALL[v1::ReplicaState::try_from(wire.state).unwrap_or_default() as usize],
     }
 }
@@ -75,23 +77,27 @@ pub(super) fn encode_readiness(key: &TaskKey, readiness: &ProbeStatus) -> v1::Re
         ..v1::Readiness::default()
     };
     match readiness.clone() {
-        ProbeStatus::Ready(models) => (wire.ready, wire.models) = (true, models),
+        ProbeStatus::Ready(models) => {
+            wire.ready = true;
+            wire.models = models;
+        }
         ProbeStatus::NotReady(reason) => wire.reason = reason,
-        ProbeStatus::Dead(reason) => (wire.dead, wire.reason) = (true, reason),
+        ProbeStatus::Dead(reason) => {
+            wire.dead = true;
+            wire.reason = reason;
+        }
     }
     wire
 }
 
-pub(super) fn decode_readiness(
-    r: v1::Readiness,
-) -> Result<berth_agent_protocol::TaskEvent, DecodeError> {
-    let readiness = match (r.dead, r.ready) {
-        (true, _) => ProbeStatus::Dead(r.reason),
-        (false, true) => ProbeStatus::Ready(r.models),
-        (false, false) => ProbeStatus::NotReady(r.reason),
+pub(super) fn decode_readiness(wire: v1::Readiness) -> Result<TaskEvent, DecodeError> {
+    let key = required(wire.key, "readiness.key")?;
+    let status = if wire.dead {
+        ProbeStatus::Dead(wire.reason)
+    } else if wire.ready {
+        ProbeStatus::Ready(wire.models)
+    } else {
+        ProbeStatus::NotReady(wire.reason)
     };
-    Ok(berth_agent_protocol::TaskEvent::Readiness(
-        required(r.key, "readiness.key")?,
-        readiness,
-    ))
+    Ok(TaskEvent::Readiness(key, status))
 }

@@ -10,18 +10,18 @@ use crate::v1::launcher::{Source, Template};
 convert! { field LauncherSpec as v1::Launcher }
 
 impl From<&LauncherSpec> for v1::Launcher {
-    fn from(l: &LauncherSpec) -> Self {
+    fn from(spec: &LauncherSpec) -> Self {
         let template = Template {
-            drops: l.drops.clone(),
-            prepare: l.prepare.clone(),
-            first: l.first.clone(),
-            each: l.each.clone(),
-            ready: l.ready.clone(),
-            command: l.command.clone(),
-            ssh: l.ssh,
+            drops: spec.drops.clone(),
+            prepare: spec.prepare.clone(),
+            first: spec.first.clone(),
+            each: spec.each.clone(),
+            ready: spec.ready.clone(),
+            command: spec.command.clone(),
+            ssh: spec.ssh,
         };
         Self {
-            name: l.name.clone(),
+            name: spec.name.clone(),
             source: Some(Source::Template(template)),
         }
     }
@@ -30,21 +30,21 @@ impl From<&LauncherSpec> for v1::Launcher {
 impl TryFrom<v1::Launcher> for LauncherSpec {
     type Error = DecodeError;
 
-    fn try_from(l: v1::Launcher) -> Result<Self, DecodeError> {
-        let Some(Source::Template(t)) = l.source else {
+    fn try_from(wire: v1::Launcher) -> Result<Self, DecodeError> {
+        let Some(Source::Template(template)) = wire.source else {
             let problem = "missing: masters know no launcher by its name";
             let hint = "set `file` to what `berth launchers show NAME` prints, or fill `template`";
             return Err(DecodeError::new("template", problem, hint));
         };
         Ok(Self {
-            name: l.name,
-            drops: t.drops,
-            prepare: t.prepare,
-            first: t.first,
-            each: t.each,
-            ready: t.ready,
-            command: t.command,
-            ssh: t.ssh,
+            name: wire.name,
+            drops: template.drops,
+            prepare: template.prepare,
+            first: template.first,
+            each: template.each,
+            ready: template.ready,
+            command: template.command,
+            ssh: template.ssh,
         })
     }
 }
@@ -54,20 +54,29 @@ impl v1::JobSpec {
     ///
     /// Returns `(group index, name, contents)` for each. The job-level launcher has no index and comes last.
     pub fn take_launcher_files(&mut self) -> Vec<(Option<usize>, String, String)> {
-        let groups = self.groups.iter_mut().enumerate();
-        let role_launchers = groups
-            .filter_map(|(index, group)| Some((Some(index), &mut group.role.as_mut()?.launcher)));
-        let files = role_launchers
-            .chain([(None, &mut self.launcher)])
-            .filter_map(|(group, launcher)| {
-                let launcher = launcher.take_if(|l| matches!(l.source, Some(Source::File(_))))?;
-                match launcher.source? {
-                    Source::File(text) => Some((group, launcher.name, text)),
-                    Source::Template(_) => None,
-                }
-            });
-        files.collect()
+        let mut files = Vec::new();
+        for (index, group) in self.groups.iter_mut().enumerate() {
+            if let Some(role) = &mut group.role
+                && let Some((name, text)) = take_file(&mut role.launcher)
+            {
+                files.push((Some(index), name, text));
+            }
+        }
+        if let Some((name, text)) = take_file(&mut self.launcher) {
+            files.push((None, name, text));
+        }
+        files
     }
+}
+
+/// Takes the launcher's name and contents if it is a file, and leaves any other in place.
+fn take_file(slot: &mut Option<v1::Launcher>) -> Option<(String, String)> {
+    let launcher = slot.take()?;
+    if let Some(Source::File(text)) = launcher.source {
+        return Some((launcher.name, text));
+    }
+    *slot = Some(launcher);
+    None
 }
 
 convert! {

@@ -5,6 +5,8 @@ use berth_agent_protocol::step::{FromStepHost, OutputChunk, ProgramExit, ToStepH
 use crate::v1::to_step::Done;
 use crate::v1::{self, from_step, to_step};
 
+convert! { ProgramExit: From<v1::Ended> { code, reason, timed_out } }
+
 impl From<ToStepHost<v1::Begin>> for to_step::Kind {
     fn from(message: ToStepHost<v1::Begin>) -> Self {
         match message {
@@ -74,25 +76,13 @@ impl From<FromStepHost> for from_step::Kind {
                 signals,
                 ..v1::Ready::default()
             }),
-            FromStepHost::Output(OutputChunk {
-                offset,
-                data,
-                is_stderr: error,
-            }) => Self::Printed(v1::Printed {
-                offset,
-                data: data.into(),
-                error,
+            FromStepHost::Output(chunk) => Self::Printed(v1::Printed {
+                offset: chunk.offset,
+                data: chunk.data.into(),
+                error: chunk.is_stderr,
             }),
             FromStepHost::InputAck(bytes) => Self::Typed(bytes),
-            FromStepHost::Exited(ProgramExit {
-                code,
-                reason,
-                timed_out,
-            }) => Self::Ended(v1::Ended {
-                code,
-                reason,
-                timed_out,
-            }),
+            FromStepHost::Exited(exit) => Self::Ended(exit.into()),
         }
     }
 }
@@ -106,25 +96,13 @@ impl From<from_step::Kind> for FromStepHost {
                 begun: ready.begun,
                 signals: ready.signals,
             },
-            Kind::Printed(v1::Printed {
-                offset,
-                data,
-                error,
-            }) => Self::Output(OutputChunk {
-                offset,
-                data: data.into(),
-                is_stderr: error,
+            Kind::Printed(chunk) => Self::Output(OutputChunk {
+                offset: chunk.offset,
+                data: chunk.data.into(),
+                is_stderr: chunk.error,
             }),
             Kind::Typed(bytes) => Self::InputAck(bytes),
-            Kind::Ended(v1::Ended {
-                code,
-                reason,
-                timed_out,
-            }) => Self::Exited(ProgramExit {
-                code,
-                reason,
-                timed_out,
-            }),
+            Kind::Ended(exit) => Self::Exited(exit.into()),
         }
     }
 }

@@ -10,7 +10,7 @@ use berth_types::{
 };
 
 use super::response::into_error;
-use super::{DecodeError, decode_enum, decode_list, required};
+use super::{DecodeError, decode_enum, decode_list, nested, required};
 use crate::v1;
 
 convert! { UsageLimits: From<v1::UsageLimits> { total, per_user, per_job, time_limit_ms } }
@@ -21,6 +21,8 @@ convert! {
 
 convert! { TeamUsageRow: From<v1::TeamUsageRow> { team, user, gpu_ms, cpu_ms, gpu_ms_by_model } }
 
+convert! { TeamUsage: From<v1::TeamUsage> { from_ms, to_ms, rows } }
+
 convert! {
     MemberOverride: From<v1::MemberOverride> { qos, default_qos, queues, limits: or_default }
 }
@@ -30,8 +32,9 @@ convert! {
 }
 
 fn convert_values<A, B: From<A>>(map: BTreeMap<String, A>) -> BTreeMap<String, B> {
-    let entries = map.into_iter();
-    entries.map(|(name, value)| (name, value.into())).collect()
+    map.into_iter()
+        .map(|(name, value)| (name, value.into()))
+        .collect()
 }
 
 convert! {
@@ -80,13 +83,14 @@ impl TryFrom<v1::SiteConfig> for SiteConfig {
             default_teams: wire.default_teams,
             ..Self::default()
         };
-        for QueueView {
-            name,
-            quota,
-            limits,
-            ..
-        } in decode_list(wire.queues, "queues")?
-        {
+        let queues: Vec<QueueView> = decode_list(wire.queues, "queues")?;
+        for queue in queues {
+            let QueueView {
+                name,
+                quota,
+                limits,
+                ..
+            } = queue;
             if config.queues.contains_key(&name) {
                 let problem = format!("`{name:.64}` is listed twice");
                 return Err(DecodeError::new("queues", problem, "list each queue once"));
@@ -94,7 +98,7 @@ impl TryFrom<v1::SiteConfig> for SiteConfig {
             config.queues.insert(name, QueueConfig { quota, limits });
         }
         for (name, team) in wire.teams {
-            let team = required(Some(team), &format!("teams.{name:.64}"))?;
+            let team = nested(team, &format!("teams.{name:.64}"))?;
             config.teams.insert(name, team);
         }
         Ok(config)
@@ -139,11 +143,8 @@ impl TryFrom<v1::GetTeamUsageRequest> for Request {
         let from_ms = request.from_ms;
         let to_ms = request.to_ms.unwrap_or(u64::MAX);
         if to_ms <= from_ms {
-            return Err(DecodeError::new(
-                "to_ms",
-                "is not after the start",
-                "give a later end",
-            ));
+            let problem = "is not after the start";
+            return Err(DecodeError::new("to_ms", problem, "give a later end"));
         }
         Ok(Self::GetTeamUsage { from_ms, to_ms })
     }
@@ -180,20 +181,6 @@ impl TryFrom<Response> for v1::TeamUsage {
         let Response::TeamUsage(usage) = response else {
             return Err(into_error(response));
         };
-        Ok(Self {
-            from_ms: usage.from_ms,
-            to_ms: usage.to_ms,
-            rows: usage.rows.into_iter().map(Into::into).collect(),
-        })
-    }
-}
-
-impl From<v1::TeamUsage> for TeamUsage {
-    fn from(usage: v1::TeamUsage) -> Self {
-        Self {
-            from_ms: usage.from_ms,
-            to_ms: usage.to_ms,
-            rows: usage.rows.into_iter().map(Into::into).collect(),
-        }
+        Ok(usage.into())
     }
 }

@@ -3,7 +3,8 @@
 
 use berth_agent_protocol::TaskEvent;
 use berth_api::views::{
-    AllocationsRequest, AttemptAllocation, JobName, NodeTiles, OverviewRequest,
+    AllocationsRequest, AttemptAllocation, GpuTile, JobName, NodeTiles, OverviewRequest,
+    RankProgress,
 };
 use berth_api::{Request, Response};
 use berth_types::metric_series::{MetricPoint, MetricReport, MetricValue};
@@ -13,11 +14,13 @@ use super::response::into_error;
 use super::{DecodeError, required};
 use crate::v1;
 
+const MINUTE_MS: u64 = 60_000;
+
 fn encode_series(name: &str, points: &[MetricPoint]) -> v1::Curve {
     v1::Curve {
         name: name.to_owned(),
-        steps: points.iter().map(|point| point.0).collect(),
-        values: points.iter().map(|point| point.1.value()).collect(),
+        steps: points.iter().map(|(step, _)| *step).collect(),
+        values: points.iter().map(|(_, metric)| metric.value()).collect(),
     }
 }
 
@@ -41,10 +44,8 @@ pub(super) fn decode_metrics(wire: v1::TaskFigures) -> Result<TaskEvent, DecodeE
         rank: wire.rank,
         points: points.collect(),
     };
-    Ok(TaskEvent::Metrics(
-        required(wire.key, "figures.key")?,
-        report,
-    ))
+    let key = required(wire.key, "figures.key")?;
+    Ok(TaskEvent::Metrics(key, report))
 }
 
 impl TryFrom<v1::GetOverviewRequest> for Request {
@@ -79,33 +80,13 @@ impl TryFrom<v1::ListHoldingsRequest> for Request {
     }
 }
 
-impl From<JobName> for v1::JobName {
-    fn from(JobName { name, user, queue }: JobName) -> Self {
-        Self { name, user, queue }
-    }
-}
+convert! { JobName: From<v1::JobName> { name, user, queue } }
 
-impl From<NodeTiles> for v1::NodeTiles {
-    fn from(node: NodeTiles) -> Self {
-        let gpus = node.gpus.into_iter().map(|gpu| v1::GpuTile {
-            jobs: gpu.jobs.into_iter().map(|job| job.0).collect(),
-            milligpu: gpu.milligpu,
-            util_pct: gpu.util_pct,
-            mem_pct: gpu.mem_pct,
-            temp_c: gpu.temp_c,
-            fault: gpu.fault,
-        });
-        Self {
-            id: node.id.0,
-            name: node.name,
-            model: node.model,
-            simulated: node.simulated,
-            state: node.state,
-            reason: node.reason,
-            gpus: gpus.collect(),
-        }
-    }
-}
+convert! { GpuTile: From<v1::GpuTile> { jobs, milligpu, util_pct, mem_pct, temp_c, fault } }
+
+convert! { NodeTiles: From<v1::NodeTiles> { id, name, model, simulated, state, reason, gpus } }
+
+convert! { RankProgress: From<v1::RankPace> { rank, step, step_us, straggler_reason as slow } }
 
 impl TryFrom<Response> for v1::Overview {
     type Error = ApiError;
@@ -114,14 +95,15 @@ impl TryFrom<Response> for v1::Overview {
         let Response::Overview(overview) = response else {
             return Err(into_error(response));
         };
+        let (waiting, running) = overview.counts;
         let jobs = overview.jobs.into_iter();
         Ok(Self {
             version: overview.version,
             whole: overview.is_whole,
             nodes: overview.nodes.into_iter().map(Into::into).collect(),
             jobs: jobs.map(|(id, name)| (id.0, name.into())).collect(),
-            waiting: overview.counts.0,
-            running: overview.counts.1,
+            waiting,
+            running,
             next_event: overview.next_event,
             time_ms: overview.time_ms,
             alarm: overview.alarm,
@@ -137,14 +119,9 @@ impl TryFrom<Response> for v1::JobCurves {
             return Err(into_error(response));
         };
         let metrics = job.series.series.iter();
-        let ranks = job.ranks.into_iter().map(|rate| v1::RankPace {
-            rank: rate.rank,
-            step: rate.step,
-            step_us: rate.step_us,
-            slow: rate.straggler_reason,
-        });
+        let utilisation = job.series.gpu_utilisation.points();
         let minutes = job.minutes.iter().map(|stats| v1::ServiceMinute {
-            at_ms: stats.minute.saturating_mul(60_000),
+            at_ms: stats.minute.saturating_mul(MINUTE_MS),
             requests: stats.requests,
             missed: stats.missed,
             ready: stats.ready,
@@ -154,11 +131,8 @@ impl TryFrom<Response> for v1::JobCurves {
             figures: metrics
                 .map(|(name, series)| encode_series(name, series.points()))
                 .collect(),
-            gpu_use: Some(encode_series(
-                "gpu_use",
-                job.series.gpu_utilisation.points(),
-            )),
-            ranks: ranks.collect(),
+            gpu_use: Some(encode_series("gpu_use", utilisation)),
+            ranks: job.ranks.into_iter().map(Into::into).collect(),
             minutes: minutes.collect(),
         })
     }
@@ -173,8 +147,8 @@ impl From<AttemptAllocation> for v1::Holding {
             started_ms: attempt.started_ms,
             ended_ms: attempt.ended_ms,
             waited_ms: attempt.waited_ms,
-            nodes: attempt.gpus.iter().map(|gpu| gpu.0.0).collect(),
-            gpus: attempt.gpus.iter().map(|gpu| gpu.1.into()).collect(),
+            nodes: attempt.gpus.iter().map(|&(NodeId(id), _)| id).collect(),
+            gpus: attempt.gpus.iter().map(|&(_, gpu)| gpu.into()).collect(),
         }
     }
 }

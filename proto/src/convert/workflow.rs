@@ -26,12 +26,12 @@ impl v1::SubmitWorkflowRequest {
 impl TryFrom<v1::SubmitWorkflowRequest> for Request {
     type Error = DecodeError;
 
-    fn try_from(r: v1::SubmitWorkflowRequest) -> Result<Self, DecodeError> {
+    fn try_from(wire: v1::SubmitWorkflowRequest) -> Result<Self, DecodeError> {
         Ok(Request::SubmitWorkflow {
-            key: decode_key(&r.key)?,
+            key: decode_key(&wire.key)?,
             workflow: Arc::new(WorkflowSpec {
-                name: r.name,
-                jobs: decode_list(r.jobs, "jobs")?,
+                name: wire.name,
+                jobs: decode_list(wire.jobs, "jobs")?,
             }),
             earlier: BTreeMap::new(),
         })
@@ -39,11 +39,11 @@ impl TryFrom<v1::SubmitWorkflowRequest> for Request {
 }
 
 impl From<&WorkflowJob> for v1::WorkflowJob {
-    fn from(j: &WorkflowJob) -> Self {
+    fn from(job: &WorkflowJob) -> Self {
         Self {
-            key: j.key.clone(),
-            spec: Some(j.spec.as_ref().into()),
-            after: encode_list(&j.after),
+            key: job.key.clone(),
+            spec: Some(job.spec.as_ref().into()),
+            after: encode_list(&job.after),
         }
     }
 }
@@ -51,15 +51,15 @@ impl From<&WorkflowJob> for v1::WorkflowJob {
 impl TryFrom<v1::WorkflowJob> for WorkflowJob {
     type Error = DecodeError;
 
-    fn try_from(j: v1::WorkflowJob) -> Result<Self, DecodeError> {
-        let mut spec: JobSpec = required(j.spec, "spec")?;
+    fn try_from(wire: v1::WorkflowJob) -> Result<Self, DecodeError> {
+        let mut spec: JobSpec = required(wire.spec, "spec")?;
         if spec.name.is_empty() {
-            spec.name.clone_from(&j.key);
+            spec.name.clone_from(&wire.key);
         }
         Ok(Self {
-            key: j.key,
+            key: wire.key,
             spec: Arc::new(spec),
-            after: decode_list(j.after, "after")?,
+            after: decode_list(wire.after, "after")?,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The caller's state machine for a step: acquires all hosts or none, records the start, runs the tasks and records the exit.
+//! The caller's state machine for a step: acquires all hosts or none, runs the tasks, and records start and exit.
 //!
 //! ```text
 //! Paused --> Placing --all ready--> Recording --> Running --all closed--> Closing --> Finished
@@ -16,8 +16,9 @@ use berth_types::slurm_job::TASKS_COMMAND;
 
 use crate::{KILL_GRACE_MS, SIGKILL, SIGTERM};
 
-/// Minimum and maximum delay before busy workers are tried again.
-const RETRY_DELAY_RANGE_MS: (u64, u64) = (20, 1_000);
+// Bounds of the delay before busy workers are tried again.
+const MIN_RETRY_DELAY_MS: u64 = 20;
+const MAX_RETRY_DELAY_MS: u64 = 1_000;
 /// Tasks that fail within this time are reported together.
 const FAILURE_BATCH_MS: u64 = 50;
 /// Shell exit code for a program that cannot be run.
@@ -223,16 +224,13 @@ impl StepEngine {
 
     /// When the next [`EngineInput::Tick`] is needed.
     pub fn due_ms(&self) -> Option<u64> {
+        let run = &self.run;
         match self.phase {
             EnginePhase::Paused { until_ms } => Some(until_ms),
-            EnginePhase::Running => [
-                self.run.report_at_ms,
-                self.run.stop_at_ms,
-                self.run.kill_at_ms,
-            ]
-            .into_iter()
-            .flatten()
-            .min(),
+            EnginePhase::Running => [run.report_at_ms, run.stop_at_ms, run.kill_at_ms]
+                .into_iter()
+                .flatten()
+                .min(),
             _ => None,
         }
     }
@@ -264,8 +262,14 @@ impl StepEngine {
             (EnginePhase::Closing, EngineInput::EndRecorded) => self.finish(),
             _ => {}
         }
+        if self.placement.open.is_empty() {
+            self.on_all_closed();
+        }
+        std::mem::take(&mut self.effects)
+    }
+
+    fn on_all_closed(&mut self) {
         match self.phase {
-            _ if !self.placement.open.is_empty() => {}
             EnginePhase::Releasing | EnginePhase::Running if self.run.is_recorded => {
                 self.report_failures();
                 self.enter(EnginePhase::Closing, EngineEffect::RecordEnd(self.exit()));
@@ -274,7 +278,10 @@ impl StepEngine {
             EnginePhase::Releasing => self.place(),
             _ => {}
         }
-        std::mem::take(&mut self.effects)
+    }
+
+    fn notify(&mut self, notice: StepNotice) {
+        self.effects.push(EngineEffect::Notify(notice));
     }
 
     fn enter(&mut self, phase: EnginePhase, effect: EngineEffect) {
@@ -284,42 +291,51 @@ impl StepEngine {
 
     fn place(&mut self) {
         let placement = &mut self.placement;
-        if let Some(workers) = (self.select_workers)(&placement.busy) {
-            placement.open = (0..workers.len()).collect();
-            placement.ready.clear();
-            placement.workers.clone_from(&workers);
-            return self.enter(EnginePhase::Placing, EngineEffect::Open(workers));
-        }
-        placement.busy.clear();
-        let waited_ms = self.now_ms - self.created_ms;
-        if !std::mem::take(&mut placement.is_fetching) {
-            if self
-                .config
-                .busy_timeout_ms
-                .is_some_and(|limit| waited_ms >= limit)
-            {
-                self.failure = Some(StepStartError::Busy);
-                return self.finish();
-            }
-            if !std::mem::replace(&mut placement.reported_waiting, true) {
-                self.effects.push(EngineEffect::Notify(StepNotice::Waiting));
-            }
-        }
-        let pause_ms = (waited_ms / 8).clamp(RETRY_DELAY_RANGE_MS.0, RETRY_DELAY_RANGE_MS.1);
-        self.phase = EnginePhase::Paused {
-            until_ms: self.now_ms + pause_ms + pause_ms * (self.config.seed % 16) / 32,
+        let Some(workers) = (self.select_workers)(&placement.busy) else {
+            self.wait_for_workers();
+            return;
         };
+        placement.open = (0..workers.len()).collect();
+        placement.ready.clear();
+        placement.workers.clone_from(&workers);
+        self.enter(EnginePhase::Placing, EngineEffect::Open(workers));
+    }
+
+    /// Pauses before trying all workers again, or gives up. The timeout does not apply while an image is being fetched.
+    fn wait_for_workers(&mut self) {
+        self.placement.busy.clear();
+        let waited_ms = self.now_ms - self.created_ms;
+        if self.placement.is_fetching {
+            self.placement.is_fetching = false;
+        } else if let Some(timeout_ms) = self.config.busy_timeout_ms
+            && waited_ms >= timeout_ms
+        {
+            self.failure = Some(StepStartError::Busy);
+            self.finish();
+            return;
+        } else if !self.placement.reported_waiting {
+            self.placement.reported_waiting = true;
+            self.notify(StepNotice::Waiting);
+        }
+
+        // Back off by an eighth of the wait so far, plus up to half of that as jitter.
+        let pause_ms = (waited_ms / 8).clamp(MIN_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS);
+        let jitter_ms = pause_ms * (self.config.seed % 16) / 32;
+        let until_ms = self.now_ms + pause_ms + jitter_ms;
+        self.phase = EnginePhase::Paused { until_ms };
     }
 
     fn on_closed_before_start(&mut self, host: usize, closed: CloseReason) {
         match closed {
             CloseReason::Busy | CloseReason::Fetching => {
                 self.placement.is_fetching |= matches!(closed, CloseReason::Fetching);
-                self.placement.busy.extend(self.placement.workers.get(host));
+                if let Some(&worker) = self.placement.workers.get(host) {
+                    self.placement.busy.insert(worker);
+                }
             }
             _ if self.phase == EnginePhase::Releasing => {}
             CloseReason::Lost(reason) | CloseReason::Ended(ProgramExit { reason, .. }) => {
-                _ = self.failure.get_or_insert(StepStartError::Failed(reason))
+                self.failure.get_or_insert(StepStartError::Failed(reason));
             }
         }
         // While recording, wait for the masters' answer, so that the record can be closed.
@@ -338,7 +354,9 @@ impl StepEngine {
                 self.run.stop_at_ms = needs_timer.then(|| self.now_ms.saturating_add(limit_ms));
                 self.enter(EnginePhase::Running, EngineEffect::Begin(number));
             }
-            other => self.fail(other.err().unwrap_or_default()),
+            // A host failed while the step was being recorded, and `fail` keeps that reason.
+            Ok(_) => self.fail(String::new()),
+            Err(reason) => self.fail(reason),
         }
     }
 
@@ -362,9 +380,8 @@ impl StepEngine {
                 }
             }
             EngineInput::Abort(code) => {
-                self.run
-                    .exit_override
-                    .get_or_insert(StepExit::from_code(code % 256));
+                let exit = StepExit::from_code(code % 256);
+                self.run.exit_override.get_or_insert(exit);
                 self.effects.push(EngineEffect::Signal(SIGKILL));
             }
             EngineInput::Signal(number, grace_ms) => {
@@ -378,33 +395,33 @@ impl StepEngine {
     }
 
     fn on_tick(&mut self) {
-        let now_ms = self.now_ms;
         self.report_failures();
-        if self.run.stop_at_ms.take_if(|due| *due <= now_ms).is_some() {
+        if self.run.stop_at_ms.is_some_and(|due| due <= self.now_ms) {
+            self.run.stop_at_ms = None;
             self.time_out();
             self.terminate();
         }
-        if self.run.kill_at_ms.take_if(|due| *due <= now_ms).is_some() {
-            self.effects.extend([
-                EngineEffect::Notify(StepNotice::Killing),
-                EngineEffect::Signal(SIGKILL),
-            ]);
+        if self.run.kill_at_ms.is_some_and(|due| due <= self.now_ms) {
+            self.run.kill_at_ms = None;
+            self.notify(StepNotice::Killing);
+            self.effects.push(EngineEffect::Signal(SIGKILL));
         }
     }
 
     fn on_closed(&mut self, host: usize, closed: CloseReason) {
-        let ranks = (0..)
-            .zip(&self.config.hosts_by_rank)
-            .filter(|(_, other)| **other == host)
-            .map(|(rank, _)| rank);
-        let live_ranks: Vec<u32> = ranks
-            .filter(|rank| !self.run.exits.contains_key(rank))
-            .collect();
         if matches!(&closed, CloseReason::Ended(ended) if ended.timed_out) {
             self.time_out();
         }
+        let live_ranks: Vec<u32> = (0u32..)
+            .zip(&self.config.hosts_by_rank)
+            .filter(|(rank, task_host)| **task_host == host && !self.run.exits.contains_key(rank))
+            .map(|(rank, _)| rank)
+            .collect();
+        if live_ranks.is_empty() {
+            return;
+        }
+
         let reason = match closed {
-            _ if live_ranks.is_empty() => return,
             // When the grace period ends, a host kills the relay along with its tasks, so their exits are never
             // reported.
             CloseReason::Ended(ended) if !self.config.is_relayed || ended.timed_out => {
@@ -421,13 +438,10 @@ impl StepEngine {
             CloseReason::Lost(reason) => reason,
             CloseReason::Busy | CloseReason::Fetching => "their host is gone".to_owned(),
         };
-        self.effects
-            .push(EngineEffect::Notify(StepNotice::Lost(host, reason)));
-        self.run.exits.extend(
-            live_ranks
-                .into_iter()
-                .map(|rank| (rank, StepExit::from_signal(SIGKILL))),
-        );
+        self.notify(StepNotice::Lost(host, reason));
+        for rank in live_ranks {
+            self.run.exits.insert(rank, StepExit::from_signal(SIGKILL));
+        }
         // The other tasks would wait for the lost ones.
         self.terminate();
     }
@@ -457,38 +471,36 @@ impl StepEngine {
     }
 
     fn terminate(&mut self) {
-        if self.has_live_tasks() && !std::mem::replace(&mut self.run.is_terminated, true) {
-            self.effects.extend([
-                EngineEffect::Notify(StepNotice::Terminating),
-                EngineEffect::Signal(SIGTERM),
-            ]);
+        if self.has_live_tasks() && !self.run.is_terminated {
+            self.run.is_terminated = true;
+            self.notify(StepNotice::Terminating);
+            self.effects.push(EngineEffect::Signal(SIGTERM));
             self.kill_within(Some(KILL_GRACE_MS));
         }
     }
 
+    /// Schedules SIGKILL after `grace_ms` unless it is due sooner, or cancels it if all tasks have exited.
     fn kill_within(&mut self, grace_ms: Option<u64>) {
-        let at_ms = grace_ms.map(|ms| self.now_ms.saturating_add(ms));
-        self.run.kill_at_ms = at_ms
-            .into_iter()
-            .chain(self.run.kill_at_ms)
-            .min()
-            .filter(|_| self.has_live_tasks());
+        if !self.has_live_tasks() {
+            self.run.kill_at_ms = None;
+        } else if let Some(grace_ms) = grace_ms {
+            let at_ms = self.now_ms.saturating_add(grace_ms);
+            self.run.kill_at_ms = Some(self.run.kill_at_ms.map_or(at_ms, |due| due.min(at_ms)));
+        }
     }
 
     fn time_out(&mut self) {
-        if !std::mem::replace(&mut self.run.timed_out, true) {
-            self.effects
-                .push(EngineEffect::Notify(StepNotice::TimedOut));
+        if !self.run.timed_out {
+            self.run.timed_out = true;
+            self.notify(StepNotice::TimedOut);
         }
     }
 
     fn report_failures(&mut self) {
         self.run.report_at_ms = None;
         if !self.run.unreported.is_empty() {
-            self.effects
-                .push(EngineEffect::Notify(StepNotice::Failed(std::mem::take(
-                    &mut self.run.unreported,
-                ))));
+            let failures = std::mem::take(&mut self.run.unreported);
+            self.notify(StepNotice::Failed(failures));
         }
     }
 
@@ -502,7 +514,10 @@ impl StepEngine {
     }
 
     fn finish(&mut self) {
-        let outcome = self.failure.take().map_or(Ok(self.exit()), Err);
+        let outcome = match self.failure.take() {
+            Some(error) => Err(error),
+            None => Ok(self.exit()),
+        };
         self.enter(EnginePhase::Finished, EngineEffect::Finish(outcome));
     }
 }

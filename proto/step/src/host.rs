@@ -1,9 +1,9 @@
-//! The node side of a step: runs one program, and buffers its output and exit status until the caller acknowledges them.
+//! The node side of a step: runs one program, and buffers its output and exit status until they are acknowledged.
 //!
 //! ```text
-//! Waiting --Begin--> Running --Exited--> Ended --Over--> Done
+//! Waiting --Begin--> Running --Exited--> Ended --ExitAck--> Done
 //! ```
-//! An abandoned host stops its program, and goes to `Done` without waiting for `Begin` or `Over`.
+//! An abandoned host stops its program, and goes to `Done` without waiting for `Begin` or `ExitAck`.
 
 use std::collections::VecDeque;
 
@@ -26,6 +26,8 @@ const LINGER_MS: u64 = 2_000;
 const LEADER_POLL_MS: u64 = 1_000;
 /// Output buffered for a disconnected caller before the program blocks. The buffer counts against the job's memory.
 pub const SPOOL_BYTES: u64 = 16 << 20;
+/// The shell's exit code for SIGTERM.
+const EXIT_TERMINATED: i32 = 143;
 
 /// An event for the host. `B` describes the program to start.
 #[derive(Debug)]
@@ -143,23 +145,20 @@ impl StepHost {
         if self.is_connected {
             bytes < WINDOW_BYTES
         } else {
-            bytes + ((self.spool.len() * size_of::<OutputChunk>()) as u64) < SPOOL_BYTES
+            let overhead = (self.spool.len() * size_of::<OutputChunk>()) as u64;
+            bytes + overhead < SPOOL_BYTES
         }
     }
 
     /// When the next [`HostInput::Tick`] is needed.
     pub fn due_ms(&self) -> Option<u64> {
-        let poll_at_ms =
-            (!self.is_connected).then_some((self.now_ms / LEADER_POLL_MS + 1) * LEADER_POLL_MS);
-        [
-            poll_at_ms,
-            self.idle_at_ms(),
-            self.stop_at_ms,
-            self.kill_at_ms,
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        let next_poll_ms = (self.now_ms / LEADER_POLL_MS + 1) * LEADER_POLL_MS;
+        let poll_at_ms = (!self.is_connected).then_some(next_poll_ms);
+        let idle_at_ms = self.idle_at_ms();
+        [poll_at_ms, idle_at_ms, self.stop_at_ms, self.kill_at_ms]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn idle_at_ms(&self) -> Option<u64> {
@@ -171,7 +170,10 @@ impl StepHost {
         let mut out = Vec::new();
         match input {
             HostInput::Message(message) => self.on_message(message, &mut out),
-            HostInput::Disconnected => (self.is_connected, self.absent_since_ms) = (false, now_ms),
+            HostInput::Disconnected => {
+                self.is_connected = false;
+                self.absent_since_ms = now_ms;
+            }
             HostInput::Printed(data, is_stderr) => self.on_printed(data, is_stderr, &mut out),
             HostInput::Read(bytes) => {
                 self.read_bytes += bytes;
@@ -195,13 +197,13 @@ impl StepHost {
     fn on_message<B>(&mut self, message: ToStepHost<B>, out: &mut Vec<HostEffect<B>>) {
         match message {
             ToStepHost::Resume {
-                output_acked: taken,
+                output_acked,
                 guarded,
             } => {
                 self.is_connected = true;
                 self.is_guarded = guarded;
                 self.has_left = false;
-                self.on_ack(taken);
+                self.on_ack(output_acked);
                 self.replay(out);
             }
             ToStepHost::Begin(program, limit_ms) if self.phase == HostPhase::Waiting => {
@@ -213,13 +215,17 @@ impl StepHost {
             ToStepHost::Input {
                 offset,
                 data,
-                is_last: last,
+                is_last,
             } if self.phase == HostPhase::Running && offset <= self.received_bytes => {
                 let data = skip_received(data, offset, self.received_bytes);
                 self.received_bytes += data.len() as u64;
                 self.last_active_ms = self.now_ms;
-                out.extend((!data.is_empty()).then_some(HostEffect::Write(data)));
-                out.extend(last.then_some(HostEffect::CloseInput));
+                if !data.is_empty() {
+                    out.push(HostEffect::Write(data));
+                }
+                if is_last {
+                    out.push(HostEffect::CloseInput);
+                }
             }
             ToStepHost::Begin(..) | ToStepHost::Input { .. } => {}
             ToStepHost::Resize(rows, columns) => out.push(HostEffect::Resize(rows, columns)),
@@ -275,11 +281,13 @@ impl StepHost {
 
     fn on_tick<B>(&mut self, has_leader: bool, out: &mut Vec<HostEffect<B>>) {
         let now_ms = self.now_ms;
-        if self.kill_at_ms.take_if(|due| *due <= now_ms).is_some() {
+        if self.kill_at_ms.is_some_and(|due| due <= now_ms) {
+            self.kill_at_ms = None;
             out.push(HostEffect::Signal(SIGKILL));
             self.finish();
         }
-        if self.stop_at_ms.take_if(|due| *due <= now_ms).is_some() {
+        if self.stop_at_ms.is_some_and(|due| due <= now_ms) {
+            self.stop_at_ms = None;
             self.timed_out = true;
             self.stop(out);
         }
@@ -289,29 +297,38 @@ impl StepHost {
             self.on_printed(text.to_vec(), false, out);
             self.stop(out);
         }
-        let (timeout_ms, needs_leader) = self.reconnect_timeout();
-        if self.is_connected || (needs_leader && !has_leader) {
-            self.absent_since_ms = now_ms;
-        } else if now_ms >= self.absent_since_ms + timeout_ms {
-            self.abandon(out);
+
+        match self.reconnect_timeout_ms(has_leader) {
+            None => self.absent_since_ms = now_ms,
+            Some(timeout_ms) if now_ms >= self.absent_since_ms + timeout_ms => self.abandon(out),
+            Some(_) => {}
         }
     }
 
-    /// Returns the reconnect timeout in milliseconds, and whether it runs only while the node has a leader.
-    fn reconnect_timeout(&self) -> (u64, bool) {
+    /// How long the caller may stay away, or `None` while that time does not run.
+    fn reconnect_timeout_ms(&self, has_leader: bool) -> Option<u64> {
+        if self.is_connected {
+            return None;
+        }
         let has_ended = matches!(self.phase, HostPhase::Ended(_));
         let holds_job = has_ended && self.is_task;
-        match self.is_guarded {
-            _ if has_ended && self.is_attempt_stopping => (LINGER_MS, false),
-            false if holds_job => (LINGER_MS, false),
-            false if self.has_left => (CLOSED_TIMEOUT_MS, false),
-            true if !holds_job => (GUARDED_TIMEOUT_MS, true),
-            _ => (RECONNECT_TIMEOUT_MS, true),
+        if (has_ended && self.is_attempt_stopping) || (holds_job && !self.is_guarded) {
+            Some(LINGER_MS)
+        } else if self.has_left && !self.is_guarded {
+            Some(CLOSED_TIMEOUT_MS)
+        } else if !has_leader {
+            // Even a living caller could not reach this node.
+            None
+        } else if self.is_guarded && !holds_job {
+            Some(GUARDED_TIMEOUT_MS)
+        } else {
+            Some(RECONNECT_TIMEOUT_MS)
         }
     }
 
     fn abandon<B>(&mut self, out: &mut Vec<HostEffect<B>>) {
-        if !std::mem::replace(&mut self.is_abandoned, true) {
+        if !self.is_abandoned {
+            self.is_abandoned = true;
             self.stop(out);
         }
     }
@@ -319,7 +336,8 @@ impl StepHost {
     fn stop<B>(&mut self, out: &mut Vec<HostEffect<B>>) {
         match self.phase {
             HostPhase::Waiting => {
-                self.end(143, "stopped by a signal before it began".to_owned(), out);
+                let reason = "stopped by a signal before it began".to_owned();
+                self.end(EXIT_TERMINATED, reason, out);
                 self.finish();
             }
             HostPhase::Running => {
@@ -353,6 +371,8 @@ impl StepHost {
     }
 
     fn send<B>(&self, message: FromStepHost, out: &mut Vec<HostEffect<B>>) {
-        out.extend(self.is_connected.then_some(HostEffect::Send(message)));
+        if self.is_connected {
+            out.push(HostEffect::Send(message));
+        }
     }
 }

@@ -17,6 +17,7 @@ use berth_raft_store::{StoreBackend, StoreOptions, open};
 use bytes::Bytes;
 
 const ENTRY_BYTES: usize = 300;
+const PAYLOAD: &[u8] = &[7; ENTRY_BYTES];
 const GROUP_SIZE: u64 = 64;
 const WARM_UP_ROUNDS: u64 = 200;
 
@@ -43,21 +44,19 @@ fn main() -> BenchResult {
 }
 
 fn bench_disk(dir: &Path, count: u64) -> BenchResult {
-    let payload = [7; ENTRY_BYTES];
     let mut growing = File::create(dir.join("growing"))?;
     measure("append, fdatasync", count, |_| {
-        growing.write_all(&payload)?;
+        growing.write_all(PAYLOAD)?;
         Ok(growing.sync_data()?)
     })?;
+
     let path = dir.join("preallocated");
-    fs::write(
-        &path,
-        vec![0; (count + WARM_UP_ROUNDS) as usize * ENTRY_BYTES],
-    )?;
+    let file_bytes = (count + WARM_UP_ROUNDS) as usize * ENTRY_BYTES;
+    fs::write(&path, vec![0; file_bytes])?;
     let preallocated = OpenOptions::new().write(true).open(&path)?;
     preallocated.sync_all()?;
     measure("preallocated, fdatasync", count, |i| {
-        preallocated.write_all_at(&payload, i * ENTRY_BYTES as u64)?;
+        preallocated.write_all_at(PAYLOAD, i * ENTRY_BYTES as u64)?;
         Ok(preallocated.sync_data()?)
     })
 }
@@ -72,7 +71,7 @@ fn bench_sled(dir: &Path, count: u64) -> BenchResult {
     let pages = OpenOptions::new().write(true).open(dir.join("db"))?;
     measure("sled flush, fdatasync", count, |i| {
         let mut batch = sled::Batch::default();
-        batch.insert(&i.to_be_bytes(), [7; ENTRY_BYTES].as_slice());
+        batch.insert(&i.to_be_bytes(), PAYLOAD);
         batch.insert(b"hard state", &i.to_be_bytes());
         tree.apply_batch(batch)?;
         db.flush()?;
@@ -85,24 +84,19 @@ fn bench_redb(path: &Path, count: u64) -> BenchResult {
     let db = redb::Database::create(path)?;
     measure("redb commit", count, |i| {
         let tx = db.begin_write()?;
-        tx.open_table(TABLE)?
-            .insert(i + 1, [7; ENTRY_BYTES].as_slice())?;
+        tx.open_table(TABLE)?.insert(i + 1, PAYLOAD)?;
         Ok(tx.commit()?)
     })
 }
 
 fn bench_store(dir: &Path, backend: StoreBackend, count: u64) -> BenchResult {
-    let (_, mut log, _history) = open(dir, backend, StoreOptions::new(1))?;
+    let (_, mut log, history) = open(dir, backend, StoreOptions::new(1))?;
     let mut index = 0;
     let mut next_batch = |number: u64| {
         index += 1;
         PersistBatch {
             number,
-            entries: vec![RaftEntry::normal(
-                index,
-                1,
-                Bytes::from_static(&[7; ENTRY_BYTES]),
-            )],
+            entries: vec![RaftEntry::normal(index, 1, Bytes::from_static(PAYLOAD))],
             hard_state: Some(HardState {
                 term: 1,
                 vote: 1,
@@ -112,21 +106,16 @@ fn bench_store(dir: &Path, backend: StoreBackend, count: u64) -> BenchResult {
             ..PersistBatch::default()
         }
     };
-    measure(
-        &format!("store on {}, one batch", backend.name()),
-        count,
-        |i| Ok(log.persist(&[next_batch(i)])?),
-    )?;
-    measure(
-        &format!("store on {}, {GROUP_SIZE} batches", backend.name()),
-        count / 8,
-        |i| {
-            let group: Vec<PersistBatch> = (0..GROUP_SIZE).map(|_| next_batch(i)).collect();
-            Ok(log.persist(&group)?)
-        },
-    )?;
+    let name = format!("store on {}, one batch", backend.name());
+    measure(&name, count, |i| Ok(log.persist(&[next_batch(i)])?))?;
+    let name = format!("store on {}, {GROUP_SIZE} batches", backend.name());
+    measure(&name, count / 8, |i| {
+        let group: Vec<PersistBatch> = (0..GROUP_SIZE).map(|_| next_batch(i)).collect();
+        Ok(log.persist(&group)?)
+    })?;
+
     let closing = Instant::now();
-    drop((log, _history));
+    drop((log, history));
     let closed = closing.elapsed();
     let opening = Instant::now();
     let (recovered, ..) = open(dir, backend, StoreOptions::new(1))?;
@@ -157,18 +146,19 @@ fn measure(name: &str, count: u64, mut step: impl FnMut(u64) -> BenchResult) -> 
     for i in 0..WARM_UP_ROUNDS {
         step(i)?;
     }
-    let cpu = cpu_time()?;
+    let cpu_before = cpu_time()?;
     let mut times = Vec::new();
     for i in 0..count {
         let started = Instant::now();
         step(WARM_UP_ROUNDS + i)?;
         times.push(started.elapsed());
     }
-    let cpu = (cpu_time()? - cpu).as_secs_f64() * 1e3 / count as f64;
+    let cpu_ms = (cpu_time()? - cpu_before).as_secs_f64() * 1e3 / count as f64;
+
     times.sort_unstable();
     let percentile = |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1e3;
     println!(
-        "{name:<34} {:>8.3} {:>8.3} {:>8.3} {:>8.3} {cpu:>10.3}",
+        "{name:<34} {:>8.3} {:>8.3} {:>8.3} {:>8.3} {cpu_ms:>10.3}",
         percentile(0),
         percentile(50),
         percentile(90),

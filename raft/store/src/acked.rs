@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 
 use berth_raft::PeerId;
 
-use crate::{StoreError, file};
+use crate::{StoreError, block, file};
 
 pub(crate) const FILE_NAME: &str = "berth.acked";
+const MAGIC: &[u8; 8] = b"brthackd";
 
 /// The file has two slots that are written alternately, so that a torn write leaves one intact.
-const SLOT_BYTES: usize = 64;
+const SLOT_BYTES: usize = block::BLOCK_BYTES;
 
 /// The acknowledged position.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -29,34 +30,16 @@ pub(crate) struct Acked {
 
 impl Acked {
     fn encode(&self) -> [u8; SLOT_BYTES] {
-        let mut slot = [0; SLOT_BYTES];
-        slot[..8].copy_from_slice(b"brthackd");
-        for (i, n) in [self.seq, self.term, self.vote, self.last_index]
-            .into_iter()
-            .enumerate()
-        {
-            slot[8 + 8 * i..16 + 8 * i].copy_from_slice(&n.to_le_bytes());
-        }
-        let crc = crc32fast::hash(&slot[..SLOT_BYTES - 4]);
-        slot[SLOT_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
-        slot
+        block::encode(MAGIC, &[self.seq, self.term, self.vote, self.last_index])
     }
 
     fn decode(slot: &[u8]) -> Option<Acked> {
-        let (body, crc) = slot.split_at_checked(SLOT_BYTES - 4)?;
-        if !body.starts_with(b"brthackd") || crc32fast::hash(body).to_le_bytes() != crc {
-            return None;
-        }
-        let read_u64 = |i: usize| {
-            Some(u64::from_le_bytes(
-                body.get(8 + 8 * i..16 + 8 * i)?.try_into().ok()?,
-            ))
-        };
+        let [seq, term, vote, last_index] = block::decode::<4>(MAGIC, slot)?;
         Some(Acked {
-            seq: read_u64(0)?,
-            term: read_u64(1)?,
-            vote: read_u64(2)?,
-            last_index: read_u64(3)?,
+            seq,
+            term,
+            vote,
+            last_index,
         })
     }
 }
@@ -93,19 +76,18 @@ impl AckedFile {
             .max_by_key(|a| a.seq)
             .copied()
             .unwrap_or_default();
-        let next_slot = u64::from(slots[0] == Some(newest));
+        // The next write must not overwrite the only copy of the newest position.
+        let next_slot = if slots[0] == Some(newest) { 1 } else { 0 };
         let file = OpenOptions::new()
             .write(true)
             .open(&path)
             .map_err(StoreError::io("open", &path))?;
-        Ok((
-            AckedFile {
-                file,
-                path,
-                next_slot,
-            },
-            newest,
-        ))
+        let acked_file = AckedFile {
+            file,
+            path,
+            next_slot,
+        };
+        Ok((acked_file, newest))
     }
 
     /// Records a new position without syncing it.

@@ -1,5 +1,6 @@
 //! The thread that applies durable batches from the journal to the engine, so that acknowledgements do not wait for it.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -62,10 +63,7 @@ impl EngineApplier {
         let thread = std::thread::Builder::new()
             .name("berth-store-apply".to_owned())
             .spawn(move || run(&*engine, table, &groups, &thread_shared))
-            .map_err(|e| StoreError::Engine {
-                operation: "start a thread",
-                message: e.to_string(),
-            })?;
+            .map_err(|e| StoreError::engine("start a thread", e))?;
         Ok(EngineApplier {
             queue: Some(queue),
             thread: Some(thread),
@@ -75,16 +73,16 @@ impl EngineApplier {
 
     /// Queues a group, blocking while the queue is full.
     pub(crate) fn push(&self, group: BatchGroup) -> Result<(), StoreError> {
-        let sent = self
-            .queue
-            .as_ref()
-            .is_some_and(|queue| queue.send(group).is_ok());
-        if sent {
-            self.check_failure()
-        } else {
-            self.check_failure()
-                .and(Err(StoreError::Failed("the engine thread is gone".into())))
+        let is_sent = match &self.queue {
+            Some(queue) => queue.send(group).is_ok(),
+            None => false,
+        };
+        // If the thread has failed, its error is the reason why the send failed.
+        self.check_failure()?;
+        if !is_sent {
+            return Err(thread_gone());
         }
+        Ok(())
     }
 
     /// Returns the thread's error if it has failed.
@@ -107,7 +105,7 @@ impl EngineApplier {
                 return Err(StoreError::Failed(failure.clone()));
             }
             if progress.has_exited {
-                return Err(StoreError::Failed("the engine thread is gone".to_owned()));
+                return Err(thread_gone());
             }
             progress = self
                 .shared
@@ -128,6 +126,10 @@ impl Drop for EngineApplier {
     }
 }
 
+fn thread_gone() -> StoreError {
+    StoreError::Failed("the engine thread is gone".to_owned())
+}
+
 fn run(
     engine: &dyn StorageEngine,
     mut table: LogTable,
@@ -135,10 +137,7 @@ fn run(
     shared: &SharedProgress,
 ) {
     for group in groups {
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            apply(engine, &mut table, &group)
-        }));
-        let result = result
+        let result = catch_unwind(AssertUnwindSafe(|| apply(engine, &mut table, &group)))
             .unwrap_or_else(|_| Err(StoreError::Failed("the storage engine panicked".to_owned())));
         let mut progress = shared.lock();
         match result {
@@ -163,7 +162,9 @@ fn apply(
     table: &mut LogTable,
     group: &BatchGroup,
 ) -> Result<(), StoreError> {
-    group.batches.iter().for_each(|batch| table.stage(batch));
+    for batch in &group.batches {
+        table.stage(batch);
+    }
     table.write(engine, group.seq)?;
     while table.sweep(engine)? {}
     if group.flush { engine.flush() } else { Ok(()) }

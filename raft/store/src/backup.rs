@@ -19,6 +19,7 @@ use crate::record::SnapshotRecord;
 use crate::{HistoryRecord, HistoryStore, LogStore, StoreError, file};
 
 const MAGIC: &[u8; 8] = b"brthbkp1";
+const MAGIC_WITHOUT_VERSION: &[u8] = b"brthbkp";
 
 /// A restored cluster starts this many terms later, so that whatever the old one did after the backup counts as older:
 /// agents refuse directives of an older term.
@@ -83,13 +84,14 @@ pub fn backup(
         snapshot_bytes: snapshot.data.len() as u64,
         history_count: history.count(),
     };
-    let out = AtomicFile::create(path).map_err(StoreError::io("create", path))?;
+    let file = AtomicFile::create(path).map_err(StoreError::io("create", path))?;
     let mut out = ChecksumWriter {
-        out: BufWriter::new(out),
+        out: BufWriter::new(file),
         crc: crc32fast::Hasher::new(),
         bytes: 0,
         path,
     };
+
     let encoded = header.encode_to_vec();
     out.write(MAGIC)?;
     out.write(&(encoded.len() as u32).to_le_bytes())?;
@@ -98,18 +100,9 @@ pub fn backup(
     out.write(&snapshot.data)?;
     let written = write_history(&mut out, history, last_seq)?;
     if written != header.history_count {
-        return Err(StoreError::Engine {
-            operation: "read",
-            message: "the history is not complete".to_owned(),
-        });
+        return Err(StoreError::engine("read", "the history is not complete"));
     }
-    let crc = out.crc.clone().finalize();
-    out.write(&crc.to_le_bytes())?;
-    let bytes = out.bytes;
-    let out = out.out.into_inner().map_err(|e| e.into_error());
-    let finished = out.and_then(AtomicFile::finish);
-    finished.map_err(StoreError::io("write", path))?;
-    Ok(backup_info(header, bytes))
+    Ok(backup_info(header, out.finish()?))
 }
 
 fn backup_info(header: BackupHeader, bytes: u64) -> BackupInfo {
@@ -122,6 +115,7 @@ fn backup_info(header: BackupHeader, bytes: u64) -> BackupInfo {
     }
 }
 
+/// Writes the records up to `last_seq`, and returns their number.
 fn write_history(
     out: &mut ChecksumWriter<'_>,
     history: &dyn HistoryStore,
@@ -165,6 +159,18 @@ impl ChecksumWriter<'_> {
             .write_all(bytes)
             .map_err(StoreError::io("write", self.path))
     }
+
+    /// Appends the checksum, makes the file durable and returns its size.
+    fn finish(mut self) -> Result<u64, StoreError> {
+        let crc = self.crc.clone().finalize();
+        self.write(&crc.to_le_bytes())?;
+        self.out
+            .into_inner()
+            .map_err(|e| e.into_error())
+            .and_then(AtomicFile::finish)
+            .map_err(StoreError::io("write", self.path))?;
+        Ok(self.bytes)
+    }
 }
 
 /// A backup that has been read and checked.
@@ -190,11 +196,8 @@ pub fn read_backup_info(path: &Path) -> Result<BackupInfo, StoreError> {
 /// [`StoreError::Backup`] if the file is corrupt, truncated or not a backup.
 pub fn read_backup(path: &Path) -> Result<(BackupInfo, Bytes, Vec<HistoryRecord>), StoreError> {
     let backup = read(path)?;
-    Ok((
-        backup_info(backup.header, backup.bytes),
-        backup.data,
-        backup.history,
-    ))
+    let info = backup_info(backup.header, backup.bytes);
+    Ok((info, backup.data, backup.history))
 }
 
 fn read(path: &Path) -> Result<BackupContents, StoreError> {
@@ -215,7 +218,7 @@ fn read(path: &Path) -> Result<BackupContents, StoreError> {
     let magic = reader
         .read_up_to(MAGIC.len() as u64)
         .map_err(to_store_error)?;
-    if magic.len() < MAGIC.len() || !magic.starts_with(&MAGIC[..7]) {
+    if magic.len() < MAGIC.len() || !magic.starts_with(MAGIC_WITHOUT_VERSION) {
         return Err(unusable("it is not a backup of berth"));
     }
     if !magic.starts_with(MAGIC) {
@@ -235,7 +238,11 @@ struct BackupReader {
 }
 
 fn require(is_intact: bool) -> io::Result<()> {
-    is_intact.then_some(()).ok_or(ErrorKind::InvalidData.into())
+    if is_intact {
+        Ok(())
+    } else {
+        Err(ErrorKind::InvalidData.into())
+    }
 }
 
 impl BackupReader {
@@ -273,11 +280,15 @@ impl BackupReader {
         require(crc32fast::hash(&encoded) == header_crc)?;
         let header = BackupHeader::decode(encoded)?;
         require(header.snapshot.is_some())?;
+
         let data = self.read_exact(header.snapshot_bytes)?;
         let rows = (0..header.history_count).map(|_| self.read_row());
         let history = rows.collect::<io::Result<_>>()?;
+
         let crc = self.crc.clone().finalize();
-        require(self.read_exact(4)?.get_u32_le() == crc && self.read_up_to(1)?.is_empty())?;
+        require(self.read_exact(4)?.get_u32_le() == crc)?;
+        let trailing = self.read_up_to(1)?;
+        require(trailing.is_empty())?;
         Ok(BackupContents {
             header,
             data,
@@ -287,8 +298,8 @@ impl BackupReader {
     }
 }
 
-/// Makes a fresh store in `dir` from a backup, for a cluster of `voters`. Every voter restores the same file with the same
-/// voters, and they agree from the first moment. The state's term is far ahead of the backup's, so nothing that the old
+/// Creates a store in `dir` from a backup, for a cluster of `membership`. Every voter restores the same file with the
+/// same membership, so they agree from the start. The new term is far ahead of the backup's, so nothing that the old
 /// cluster did later counts as newer.
 ///
 /// # Errors
@@ -298,13 +309,10 @@ pub fn restore(
     dir: &Path,
     backend: StoreBackend,
     options: StoreOptions,
-    voters: Membership,
+    membership: Membership,
 ) -> Result<BackupInfo, StoreError> {
     let backup = read(path)?;
-    if voters.voters.is_empty()
-        || !voters.learners.is_empty()
-        || !voters.voters.contains(&options.member)
-    {
+    if !membership.learners.is_empty() || !membership.voters.contains(&options.member) {
         return Err(StoreError::Invalid(
             "a restored cluster starts with voters only, this member among them".into(),
         ));
@@ -314,12 +322,13 @@ pub fn restore(
             path: dir.to_owned(),
         });
     }
+
     let old: SnapshotMeta = backup.header.snapshot.clone().unwrap_or_default().into();
     let term = old.term + TERM_LEAP;
     let meta = SnapshotMeta {
         index: old.index + 1,
         term,
-        membership: voters.clone(),
+        membership: membership.clone(),
     };
     let batch = PersistBatch {
         number: 1,
@@ -329,7 +338,7 @@ pub fn restore(
             vote: 0,
             commit: meta.index,
         }),
-        membership: Some(voters),
+        membership: Some(membership),
         snapshot: Some(RaftSnapshot {
             meta,
             data: backup.data.clone(),
@@ -337,6 +346,7 @@ pub fn restore(
         must_sync: true,
         ..PersistBatch::default()
     };
+
     let (_, mut store, history) = open_store(dir, backend, &options)?;
     for chunk in backup.history.chunks(HISTORY_CHUNK) {
         history.append(chunk)?;

@@ -15,6 +15,8 @@ use prost::Message;
 use crate::engine::KeyChange;
 use crate::{StoreError, file, frame};
 
+const PREFIX: &str = "changes-";
+
 /// A new file is started when the current one reaches this size.
 const ROTATE_BYTES: u64 = 16 << 20;
 
@@ -42,16 +44,17 @@ struct LiveKeys {
 }
 
 impl LiveKeys {
-    fn record(&mut self, change: &ChangeRecord, file: u64) {
-        let old_file = match &change.value {
-            Some(_) => self.file_by_key.insert(change.key.clone(), file),
-            None => self.file_by_key.remove(&change.key),
-        };
-        if let Some(count) = old_file.and_then(|f| self.count_by_file.get_mut(&f)) {
-            *count -= 1;
-        }
-        if change.value.is_some() {
-            *self.count_by_file.entry(file).or_default() += 1;
+    fn record(&mut self, set: &ChangeSet, file: u64) {
+        for change in &set.changes {
+            let old_file = if change.value.is_some() {
+                *self.count_by_file.entry(file).or_default() += 1;
+                self.file_by_key.insert(change.key.clone(), file)
+            } else {
+                self.file_by_key.remove(&change.key)
+            };
+            if let Some(count) = old_file.and_then(|old| self.count_by_file.get_mut(&old)) {
+                *count -= 1;
+            }
         }
     }
 
@@ -80,8 +83,6 @@ pub(crate) struct Changelog {
     live: LiveKeys,
     buffer: Vec<u8>,
 }
-
-const PREFIX: &str = "changes-";
 
 /// Deletes all changelog files, after an interrupted creation or migration.
 pub(crate) fn remove(dir: &Path) -> Result<(), StoreError> {
@@ -126,30 +127,22 @@ impl Changelog {
             let reason = format!("the files {PREFIX}* are missing");
             StoreError::corrupt(reason, dir, member)
         })?;
+
         let mut live = LiveKeys::default();
         let mut end = FileEnd::default();
-        for (i, first_seq) in files.iter().enumerate() {
-            end = read_file(
-                &file_path(dir, *first_seq),
-                *first_seq,
-                member,
-                &mut |set| {
-                    set.changes.iter().for_each(|c| live.record(c, *first_seq));
-                    apply(set.changes.into_iter().map(|c| (c.key, c.value)).collect())
-                },
-            )?;
-            if files
-                .get(i + 1)
-                .is_some_and(|next_seq| *next_seq != end.next_seq)
-            {
+        for (i, &first_seq) in files.iter().enumerate() {
+            let path = file_path(dir, first_seq);
+            end = read_file(&path, first_seq, member, &mut |set| {
+                live.record(&set, first_seq);
+                apply(set.changes.into_iter().map(|c| (c.key, c.value)).collect())
+            })?;
+            // Each file must end where the next one starts.
+            if files.get(i + 1).is_some_and(|next| *next != end.next_seq) {
                 let reason = format!("change {} is unreadable", end.next_seq);
-                return Err(StoreError::corrupt(
-                    reason,
-                    &file_path(dir, *first_seq),
-                    member,
-                ));
+                return Err(StoreError::corrupt(reason, &path, member));
             }
         }
+
         let path = file_path(dir, last);
         let file = OpenOptions::new()
             .read(true)
@@ -180,28 +173,27 @@ impl Changelog {
             changes: changes.collect(),
         };
         if self.is_torn {
-            let io_error = StoreError::io("cut", &self.path);
-            let truncated = self
-                .file
+            self.file
                 .set_len(self.end)
-                .and_then(|()| self.file.sync_all());
-            truncated.map_err(io_error)?;
+                .and_then(|()| self.file.sync_all())
+                .map_err(StoreError::io("cut", &self.path))?;
             self.is_torn = false;
         }
         if self.end >= ROTATE_BYTES {
             self.rotate()?;
         }
+
         self.buffer.clear();
         frame::write(&mut self.buffer, self.next_seq, &set)?;
         self.file
             .write_all_at(&self.buffer, self.end)
             .map_err(StoreError::io("write", &self.path))?;
         self.end += self.buffer.len() as u64;
-        self.buffer.shrink_to(1 << 20);
+        self.buffer.shrink_to(frame::RETAINED_BUFFER_BYTES);
         self.next_seq += 1;
         self.is_synced = false;
         let file = self.files.last().copied().unwrap_or_default();
-        set.changes.iter().for_each(|c| self.live.record(c, file));
+        self.live.record(&set, file);
         Ok(())
     }
 
@@ -257,10 +249,9 @@ fn read_file(
     while let Some(record) = frame::read(&bytes, offset).filter(|r| r.seq == next_seq) {
         offset += record.size_bytes();
         next_seq += 1;
-        let set = ChangeSet::decode(record.payload);
-        visit(
-            set.map_err(|_| StoreError::corrupt("a change log record is invalid", path, member))?,
-        )?;
+        let set = ChangeSet::decode(record.payload)
+            .map_err(|_| StoreError::corrupt("a change log record is invalid", path, member))?;
+        visit(set)?;
     }
     Ok(FileEnd {
         offset: offset as u64,

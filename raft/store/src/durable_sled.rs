@@ -14,7 +14,7 @@ use berth_raft::PeerId;
 
 use crate::StoreError;
 use crate::changelog::Changelog;
-use crate::engine::{KeyChange, KeyRange, KeySpace, KeyValue, StorageEngine};
+use crate::engine::{KeyChange, KeyRange, KeySpace, KeyValue, OpenMode, StorageEngine};
 use crate::redb_engine::RedbEngine;
 use crate::sled_engine::{self, SledEngine};
 
@@ -28,6 +28,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A process that was just killed takes a moment to release its lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct DurableSled {
     /// `None` only while this is being dropped.
@@ -45,10 +46,11 @@ impl DurableSled {
         member: PeerId,
     ) -> Result<DurableSled, StoreError> {
         let lock = lock_dir(dir)?;
+        let history_path = dir.join(HISTORY_FILE);
         Ok(DurableSled {
             sled: Some(recreate_sled(dir, cache_bytes, member)?),
             changelog: Mutex::new(Changelog::create(dir)?),
-            history: RedbEngine::open(&dir.join(HISTORY_FILE), true, cache_bytes, member)?,
+            history: RedbEngine::open(&history_path, OpenMode::Create, cache_bytes, member)?,
             has_failed: AtomicBool::new(false),
             _lock: lock,
         })
@@ -61,7 +63,8 @@ impl DurableSled {
         member: PeerId,
     ) -> Result<DurableSled, StoreError> {
         let lock = lock_dir(dir)?;
-        let history = RedbEngine::open(&dir.join(HISTORY_FILE), false, cache_bytes, member)?;
+        let history_path = dir.join(HISTORY_FILE);
+        let history = RedbEngine::open(&history_path, OpenMode::Existing, cache_bytes, member)?;
         let sled = recreate_sled(dir, cache_bytes, member)?;
         let changelog = Changelog::open(dir, member, &mut |set| sled.apply(KeySpace::Log, set))?;
         Ok(DurableSled {
@@ -121,7 +124,8 @@ pub(crate) fn close_with_timeout(sled: SledEngine) {
     let (done, closed) = mpsc::channel();
     let thread = std::thread::Builder::new().name("berth-store-end".to_owned());
     let started = thread.spawn(move || done.send(sled.close()));
-    if started.is_err() || !matches!(closed.recv_timeout(CLOSE_TIMEOUT), Ok(Ok(()))) {
+    let has_closed = started.is_ok() && matches!(closed.recv_timeout(CLOSE_TIMEOUT), Ok(Ok(())));
+    if !has_closed {
         tracing::warn!("sled did not shut down cleanly; no data depends on its files");
     }
 }
@@ -168,11 +172,8 @@ fn recreate_sled(dir: &Path, cache_bytes: u64, member: PeerId) -> Result<SledEng
         fs::remove_dir_all(&sled_dir).map_err(StoreError::io("remove", &sled_dir))?;
     }
     // The directory was empty a moment ago, so an error means a disk problem and not a corrupt store.
-    SledEngine::open(&sled_dir, true, cache_bytes, member).map_err(|e| match e {
-        StoreError::Corrupt { reason, .. } => StoreError::Engine {
-            operation: "rebuild sled",
-            message: reason,
-        },
+    SledEngine::open(&sled_dir, OpenMode::Create, cache_bytes, member).map_err(|e| match e {
+        StoreError::Corrupt { reason, .. } => StoreError::engine("rebuild sled", reason),
         other => other,
     })
 }
@@ -191,13 +192,11 @@ pub(crate) fn lock_dir(dir: &Path) -> Result<File, StoreError> {
         match file.try_lock() {
             Ok(()) => return Ok(file),
             Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
-                std::thread::sleep(Duration::from_millis(20));
+                std::thread::sleep(LOCK_RETRY_INTERVAL);
             }
             Err(TryLockError::WouldBlock) => {
-                return Err(StoreError::Engine {
-                    operation: "open",
-                    message: format!("another process uses {}", dir.display()),
-                });
+                let message = format!("another process uses {}", dir.display());
+                return Err(StoreError::engine("open", message));
             }
             Err(TryLockError::Error(e)) => return Err(StoreError::io("lock", &path)(e)),
         }

@@ -3,6 +3,13 @@
 use crate::StoreError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OpenMode {
+    Create,
+    /// A missing or unreadable database counts as corruption.
+    Existing,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeySpace {
     /// Log, hard state, membership.
     Log,
@@ -15,6 +22,11 @@ pub(crate) type KeyChange = (Vec<u8>, Option<Vec<u8>>);
 
 pub(crate) type KeyValue = (Vec<u8>, Vec<u8>);
 
+/// A key that sorts by `tag` and then by `number`.
+pub(crate) fn numbered_key(tag: u8, number: u64) -> Vec<u8> {
+    [&[tag][..], &number.to_be_bytes()].concat()
+}
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeyRange<'a> {
     /// First key, inclusive.
@@ -25,6 +37,17 @@ pub(crate) struct KeyRange<'a> {
     pub(crate) limit: usize,
     /// Whether to scan in descending key order.
     pub(crate) backwards: bool,
+}
+
+impl<'a> KeyRange<'a> {
+    pub(crate) fn forwards(from: &'a [u8], to: &'a [u8], limit: usize) -> KeyRange<'a> {
+        KeyRange {
+            from,
+            to,
+            limit,
+            backwards: false,
+        }
+    }
 }
 
 /// A storage engine. Changes are visible at once and durable after the next flush.

@@ -1,11 +1,13 @@
 //! Errors of the store.
 
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use berth_raft::PeerId;
 
-/// Why the store could not be opened or written. After a failed write a replica must stop: acknowledged data may be lost.
+/// Why the store could not be opened or written. After a failed write a replica must stop, because acknowledged data
+/// may be lost.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("cannot {operation} {}", path.display())]
@@ -54,16 +56,16 @@ impl StoreError {
         }
     }
 
+    pub(crate) fn engine(operation: &'static str, cause: impl Display) -> StoreError {
+        let message = cause.to_string();
+        StoreError::Engine { operation, message }
+    }
+
     pub(crate) fn corrupt(reason: impl Into<String>, path: &Path, member: PeerId) -> StoreError {
         StoreError::Corrupt {
             reason: reason.into(),
             path: path.to_owned(),
-            repair: repair_command(member),
+            repair: format!("berth masters replace {member}"),
         }
     }
-}
-
-/// The command that replaces a damaged member with a new one.
-pub(crate) fn repair_command(member: PeerId) -> String {
-    format!("berth masters replace {member}")
 }

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
 
 use berth_host::AtomicFile;
+use rustix::io::Errno;
 
 use crate::StoreError;
 
@@ -44,7 +45,10 @@ pub(crate) fn is_environment_error(error: &std::io::Error) -> bool {
             | ErrorKind::PermissionDenied
             | ErrorKind::ReadOnlyFilesystem
             | ErrorKind::OutOfMemory
-    ) || matches!(error.raw_os_error(), Some(23 | 24)) // ENFILE, EMFILE
+    ) || matches!(
+        Errno::from_io_error(error),
+        Some(Errno::NFILE | Errno::MFILE)
+    )
 }
 
 pub(crate) fn remove_if_exists(path: &Path) -> Result<(), StoreError> {

@@ -1,6 +1,6 @@
 //! Framing for append-only files: each record is preceded by magic, length, sequence number and checksum.
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
 
 use crate::StoreError;
 
@@ -9,6 +9,9 @@ pub(crate) const MAGIC: &[u8; 4] = b"brec";
 
 /// Magic, length, sequence number and checksum.
 pub(crate) const HEADER_BYTES: usize = 4 + 4 + 8 + 4;
+
+/// Capacity that a write buffer keeps between records, so that one huge record does not hold its memory for ever.
+pub(crate) const RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
 /// A record read from disk, with its checksum verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,19 +36,18 @@ fn checksum(seq: u64, payload: &[u8]) -> u32 {
 
 /// Reads the record at `offset`. Returns `None` if there is no complete, valid one.
 pub(crate) fn read(bytes: &Bytes, offset: usize) -> Option<RecordFrame> {
-    let header = bytes.get(offset..offset.checked_add(HEADER_BYTES)?)?;
-    if &header[..4] != MAGIC {
+    let start = offset.checked_add(HEADER_BYTES)?;
+    let mut header = bytes.get(offset..start)?.strip_prefix(MAGIC)?;
+    let length = header.get_u32_le() as usize;
+    let seq = header.get_u64_le();
+    let crc = header.get_u32_le();
+
+    let end = start.checked_add(length)?;
+    if checksum(seq, bytes.get(start..end)?) != crc {
         return None;
     }
-    let length = u32::from_le_bytes(header[4..8].try_into().ok()?) as usize;
-    let seq = u64::from_le_bytes(header[8..16].try_into().ok()?);
-    let start = offset + HEADER_BYTES;
-    let end = start
-        .checked_add(length)
-        .filter(|end| *end <= bytes.len())?;
     let payload = bytes.slice(start..end);
-    (checksum(seq, &payload).to_le_bytes() == header[16..20])
-        .then_some(RecordFrame { seq, payload })
+    Some(RecordFrame { seq, payload })
 }
 
 /// Appends a record to a buffer.
@@ -57,12 +59,12 @@ pub(crate) fn write(
     let start = buffer.len();
     buffer.extend_from_slice(&[0; HEADER_BYTES]);
     payload.encode_raw(buffer);
-    let (header, body) = buffer[start..].split_at_mut(HEADER_BYTES);
+    let (mut header, body) = buffer[start..].split_at_mut(HEADER_BYTES);
     let length = u32::try_from(body.len())
         .map_err(|_| StoreError::Invalid("one record never holds 4 GiB".to_owned()))?;
-    header[..4].copy_from_slice(MAGIC);
-    header[4..8].copy_from_slice(&length.to_le_bytes());
-    header[8..16].copy_from_slice(&seq.to_le_bytes());
-    header[16..20].copy_from_slice(&checksum(seq, body).to_le_bytes());
+    header.put_slice(MAGIC);
+    header.put_u32_le(length);
+    header.put_u64_le(seq);
+    header.put_u32_le(checksum(seq, body));
     Ok(())
 }

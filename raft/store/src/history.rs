@@ -1,13 +1,13 @@
 //! Records of finished jobs, indexed by their sequence number in the replicated history and by job id.
 
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use prost::Message;
 
 use crate::StoreError;
-use crate::engine::{KeyChange, KeyRange, KeySpace, StorageEngine};
+use crate::engine::{KeyChange, KeyRange, KeySpace, StorageEngine, numbered_key};
 use crate::record::{decode_value, encode_value};
 
 /// Sequence number, job id and payload.
@@ -88,18 +88,24 @@ struct JobIndexRow {
     seq: u64,
 }
 
-fn key(tag: u8, number: u64) -> Vec<u8> {
-    let mut key = Vec::with_capacity(9);
-    key.push(tag);
-    key.extend_from_slice(&number.to_be_bytes());
+/// The inverse of `numbered_key`, without the tag.
+fn key_number(key: &[u8]) -> Option<u64> {
+    let (_tag, number) = key.split_first()?;
+    number.first_chunk::<8>().copied().map(u64::from_be_bytes)
+}
+
+/// The smallest key that is greater than `numbered_key(tag, number)`.
+fn key_after(tag: u8, number: u64) -> Vec<u8> {
+    let mut key = numbered_key(tag, number);
+    key.push(0);
     key
 }
 
-/// The smallest key that is greater than `key(tag, number)`.
-fn key_after(tag: u8, number: u64) -> Vec<u8> {
-    let mut key = key(tag, number);
-    key.push(0);
-    key
+/// The change that points a job's index row at `seq`.
+fn index_job(job: u64, seq: u64) -> KeyChange {
+    let job_key = numbered_key(JOB_TAG, job);
+    let row = encode_value(&job_key, &JobIndexRow { seq });
+    (job_key, Some(row))
 }
 
 /// A `HistoryStore` in the engine's history key space.
@@ -131,27 +137,25 @@ impl EngineHistory {
             Err(unreadable())
         }
     }
-}
 
-impl EngineHistory {
-    /// Returns a change that points the job's index row at `seq`, if that row is missing, unreadable or older.
-    fn job_index_repair(&self, seq: u64, job: u64) -> Option<KeyChange> {
-        let indexed_seq = self.latest_seq(job).ok().flatten();
-        let job_key = key(JOB_TAG, job);
-        indexed_seq.is_none_or(|newest| newest < seq).then(|| {
-            let row = encode_value(&job_key, &JobIndexRow { seq });
-            (job_key, Some(row))
-        })
+    fn head(&self) -> MutexGuard<'_, HistoryHead> {
+        self.head.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn commit(&self, mut changes: Vec<KeyChange>, head: HistoryHead) -> Result<(), StoreError> {
+    /// Stores `changes` and `head` atomically, and returns `head` for the caller to cache.
+    fn commit(
+        &self,
+        mut changes: Vec<KeyChange>,
+        head: HistoryHead,
+    ) -> Result<HistoryHead, StoreError> {
         changes.push((HEAD_KEY.to_vec(), Some(encode_value(HEAD_KEY, &head))));
-        self.engine.apply(KeySpace::History, changes)
+        self.engine.apply(KeySpace::History, changes)?;
+        Ok(head)
     }
 
     /// Looks up the sequence number of a job's newest record.
     fn latest_seq(&self, job: u64) -> Result<Option<u64>, StoreError> {
-        let job_key = key(JOB_TAG, job);
+        let job_key = numbered_key(JOB_TAG, job);
         let Some(value) = self.engine.get(KeySpace::History, &job_key)? else {
             return Ok(None);
         };
@@ -161,59 +165,49 @@ impl EngineHistory {
 }
 
 fn unreadable() -> StoreError {
-    StoreError::Engine {
-        operation: "read",
-        message: "a history record is missing or unreadable".to_owned(),
-    }
+    StoreError::engine("read", "a history record is missing or unreadable")
 }
 
 fn decode(seq_key: &[u8], value: Vec<u8>) -> Result<HistoryRecord, StoreError> {
     let row: StoredRecord = decode_value(seq_key, Bytes::from(value)).ok_or_else(unreadable)?;
-    let seq = seq_key
-        .get(1..9)
-        .and_then(|b| b.try_into().ok())
-        .map(u64::from_be_bytes)
-        .ok_or_else(unreadable)?;
+    let seq = key_number(seq_key).ok_or_else(unreadable)?;
     Ok((seq, row.job, row.data))
 }
 
 impl HistoryStore for EngineHistory {
     fn append(&self, records: &[HistoryRecord]) -> Result<(), StoreError> {
-        let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut head = self.head();
         let mut next = *head;
         let mut changes: Vec<KeyChange> = Vec::with_capacity(2 * records.len() + 1);
         let mut records: Vec<&HistoryRecord> = records.iter().collect();
         records.retain(|(seq, _, _)| head.purged_through == 0 || *seq > head.purged_through);
         records.sort_by_key(|(seq, _, _)| *seq);
         records.dedup_by_key(|(seq, _, _)| *seq);
+
         for (seq, job, data) in records {
-            let seq_key = key(SEQ_TAG, *seq);
+            let seq_key = numbered_key(SEQ_TAG, *seq);
             let is_new = next.last_seq.is_none_or(|last| *seq > last);
             if !is_new && self.engine.get(KeySpace::History, &seq_key)?.is_some() {
                 continue;
             }
-            let value = encode_value(
-                &seq_key,
-                &StoredRecord {
-                    job: *job,
-                    data: data.clone(),
-                },
-            );
+            let row = StoredRecord {
+                job: *job,
+                data: data.clone(),
+            };
+            let value = encode_value(&seq_key, &row);
             changes.push((seq_key, Some(value)));
             // A record that fills a gap may be older than the one in the job index.
             if is_new || self.latest_seq(*job)?.is_none_or(|newest| newest < *seq) {
-                let job_key = key(JOB_TAG, *job);
-                let job_row = encode_value(&job_key, &JobIndexRow { seq: *seq });
-                changes.push((job_key, Some(job_row)));
+                changes.push(index_job(*job, *seq));
             }
             next.count += 1;
-            next.last_seq = next.last_seq.max(Some(*seq));
+            if is_new {
+                next.last_seq = Some(*seq);
+            }
         }
-        if changes.is_empty() {
-            return Ok(());
+        if !changes.is_empty() {
+            *head = self.commit(changes, next)?;
         }
-        self.commit(changes, next)?;
-        *head = next;
         Ok(())
     }
 
@@ -221,7 +215,7 @@ impl HistoryStore for EngineHistory {
         let Some(seq) = self.latest_seq(job)? else {
             return Ok(None);
         };
-        let seq_key = key(SEQ_TAG, seq);
+        let seq_key = numbered_key(SEQ_TAG, seq);
         let value = self
             .engine
             .get(KeySpace::History, &seq_key)?
@@ -236,9 +230,12 @@ impl HistoryStore for EngineHistory {
         newest_first: bool,
     ) -> Result<Vec<HistoryRecord>, StoreError> {
         let (from, to) = if newest_first {
-            (key(SEQ_TAG, 0), key_after(SEQ_TAG, from_seq))
+            (numbered_key(SEQ_TAG, 0), key_after(SEQ_TAG, from_seq))
         } else {
-            (key(SEQ_TAG, from_seq), key_after(SEQ_TAG, u64::MAX))
+            (
+                numbered_key(SEQ_TAG, from_seq),
+                key_after(SEQ_TAG, u64::MAX),
+            )
         };
         let range = KeyRange {
             from: &from,
@@ -254,95 +251,72 @@ impl HistoryStore for EngineHistory {
     }
 
     fn verify(&self, seqs: RangeInclusive<u64>, limit: usize) -> Result<VerifyReport, StoreError> {
-        let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
-        let from = key(SEQ_TAG, *seqs.start());
+        let mut head = self.head();
+        let from = numbered_key(SEQ_TAG, *seqs.start());
         let to = key_after(SEQ_TAG, *seqs.end());
-        let range = KeyRange {
-            from: &from,
-            to: &to,
-            limit,
-            backwards: false,
-        };
-        let pairs = self.engine.range(KeySpace::History, range)?;
+        let range = KeyRange::forwards(&from, &to, limit);
         let mut report = VerifyReport::default();
         let mut changes = Vec::new();
-        for (seq_key, value) in pairs {
-            let number = seq_key.get(1..9).and_then(|b| b.try_into().ok());
-            report.next_seq = number.map(|b| u64::from_be_bytes(b).saturating_add(1));
-            match decode(&seq_key, value) {
-                Ok((seq, job, _)) => {
-                    report.valid += 1;
-                    changes.extend(self.job_index_repair(seq, job));
-                }
-                Err(_) => {
-                    report.damaged += 1;
-                    changes.push((seq_key, None));
-                }
+        for (seq_key, value) in self.engine.range(KeySpace::History, range)? {
+            report.next_seq = key_number(&seq_key).map(|seq| seq.saturating_add(1));
+            let Ok((seq, job, _)) = decode(&seq_key, value) else {
+                report.damaged += 1;
+                changes.push((seq_key, None));
+                continue;
+            };
+            report.valid += 1;
+            // Repair an index row that is missing, unreadable or older.
+            let is_indexed = matches!(self.latest_seq(job), Ok(Some(newest)) if newest >= seq);
+            if !is_indexed {
+                changes.push(index_job(job, seq));
             }
         }
         if !changes.is_empty() {
             let count = head.count.saturating_sub(report.damaged);
-            let next = HistoryHead { count, ..*head };
-            self.commit(changes, next)?;
-            *head = next;
+            *head = self.commit(changes, HistoryHead { count, ..*head })?;
         }
         Ok(report)
     }
 
-    fn record_missing(&self, count: u64) -> Result<(), StoreError> {
-        let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = head.count.saturating_sub(count);
-        let next = HistoryHead { count, ..*head };
-        self.commit(Vec::new(), next)?;
-        *head = next;
+    fn record_missing(&self, missing: u64) -> Result<(), StoreError> {
+        let mut head = self.head();
+        let count = head.count.saturating_sub(missing);
+        *head = self.commit(Vec::new(), HistoryHead { count, ..*head })?;
         Ok(())
     }
 
     fn count(&self) -> u64 {
-        self.head
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .count
+        self.head().count
     }
 
     fn last_seq(&self) -> Option<u64> {
-        self.head
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .last_seq
+        self.head().last_seq
     }
 
     fn purge(&self, oldest: &[HistoryRecord]) -> Result<(), StoreError> {
-        let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut head = self.head();
         let mut next = *head;
         let mut changes = Vec::new();
         for (seq, job, _) in oldest {
-            changes.push((key(SEQ_TAG, *seq), None));
+            changes.push((numbered_key(SEQ_TAG, *seq), None));
             if self.latest_seq(*job)? == Some(*seq) {
-                changes.push((key(JOB_TAG, *job), None));
+                changes.push((numbered_key(JOB_TAG, *job), None));
             }
             next.count = next.count.saturating_sub(1);
             next.purged_through = next.purged_through.max(*seq);
         }
-        self.commit(changes, next)?;
-        *head = next;
+        *head = self.commit(changes, next)?;
         Ok(())
     }
 
     fn purged_through(&self) -> u64 {
-        let head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
-        head.purged_through
+        self.head().purged_through
     }
 
     fn clear(&self) -> Result<(), StoreError> {
-        let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut head = self.head();
         loop {
-            let range = KeyRange {
-                from: &[0],
-                to: &[0xff],
-                limit: CLEAR_BATCH_KEYS,
-                backwards: false,
-            };
+            let range = KeyRange::forwards(&[0], &[u8::MAX], CLEAR_BATCH_KEYS);
             let pairs = self.engine.range(KeySpace::History, range)?;
             if pairs.is_empty() {
                 break;

@@ -1,7 +1,7 @@
 //! The marker file `berth.format`, which names a store's owner and format. It is written last during creation, so its
 //! presence proves that the store was once complete.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use berth_raft::PeerId;
 
@@ -35,6 +35,10 @@ fn read_field<T: std::str::FromStr>(dir: &Path, prefix: &str) -> Result<Option<T
     Ok(value.and_then(|value| value.parse().ok()))
 }
 
+fn checksum_line(body: &str) -> String {
+    format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes()))
+}
+
 /// The contents of the marker file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoreIdentity {
@@ -54,17 +58,13 @@ impl StoreIdentity {
         }
     }
 
-    fn path(dir: &Path) -> PathBuf {
-        dir.join(FILE_NAME)
-    }
-
     /// Writes the marker, durably.
     pub(crate) fn write(&self, dir: &Path) -> Result<(), StoreError> {
         let body = self.body();
-        let crc_line = format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes()));
+        let checksum = checksum_line(&body);
         file::write_atomically(
-            &StoreIdentity::path(dir),
-            &[body.as_bytes(), crc_line.as_bytes()],
+            &dir.join(FILE_NAME),
+            &[body.as_bytes(), checksum.as_bytes()],
         )
     }
 
@@ -78,55 +78,54 @@ impl StoreIdentity {
         )
     }
 
-    /// Reads the marker and compares it with what the caller expects; `None` if there is no store.
-    pub(crate) fn check(&self, dir: &Path) -> Result<Option<StoreIdentity>, StoreError> {
-        let path = StoreIdentity::path(dir);
-        let Some(bytes) = file::read_if_exists(&path)? else {
-            return Ok(None);
-        };
-        let corrupt = |reason: &str| StoreError::corrupt(reason, &path, self.member);
-        let text = String::from_utf8(bytes).map_err(|_| corrupt("the format file is not text"))?;
-        let (body, crc_line) = text.split_at(text.rfind("crc32 ").unwrap_or(0));
-        if crc_line != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
-            return Err(corrupt("the format file is torn or empty"));
+    /// Parses a marker, or says why it is corrupt.
+    fn parse(bytes: &[u8]) -> Result<StoreIdentity, &'static str> {
+        let text = str::from_utf8(bytes).map_err(|_| "the format file is not text")?;
+        let (body, checksum) = text.split_at(text.rfind("crc32 ").unwrap_or(0));
+        if checksum != checksum_line(body) {
+            return Err("the format file is torn or empty");
         }
         let field = |name: &str| {
             body.lines()
-                .find_map(|l| l.strip_prefix(name))
+                .find_map(|line| line.strip_prefix(name))
                 .map(str::trim)
         };
-        let mismatch = |reason: String| StoreError::Mismatch {
-            reason,
-            path: dir.to_owned(),
+        let version = field("berth-raft-store ").and_then(|text| text.parse().ok());
+        let member = field("member ").and_then(|text| text.parse().ok());
+        let backend = field("backend ").and_then(|text| text.parse().ok());
+        Ok(StoreIdentity {
+            version: version.ok_or("no version")?,
+            member: member.ok_or("no member id")?,
+            backend: backend.ok_or("no backend")?,
+            cluster: field("cluster ").filter(|id| *id != "-").map(str::to_owned),
+        })
+    }
+
+    /// Reads the marker and compares it with what the caller expects; `None` if there is no store.
+    pub(crate) fn check(&self, dir: &Path) -> Result<Option<StoreIdentity>, StoreError> {
+        let path = dir.join(FILE_NAME);
+        let Some(bytes) = file::read_if_exists(&path)? else {
+            return Ok(None);
         };
-        let version = field("berth-raft-store ").and_then(|v| v.parse::<u32>().ok());
-        let version = version.ok_or_else(|| corrupt("no version"))?;
-        let member = field("member ")
-            .and_then(|m| m.parse().ok())
-            .ok_or_else(|| corrupt("no member id"))?;
-        let backend = field("backend ")
-            .and_then(|b| b.parse().ok())
-            .ok_or_else(|| corrupt("no backend"))?;
-        let max_version = format_version(backend);
-        if !(1..=max_version).contains(&version) {
-            return Err(mismatch(format!(
-                "format {version}, and this version of berth reads up to {max_version}: upgrade it"
-            )));
-        }
-        let cluster = field("cluster ").filter(|c| *c != "-").map(str::to_owned);
-        let stored = StoreIdentity {
-            member,
-            cluster,
-            backend,
-            version,
-        };
+        let stored = StoreIdentity::parse(&bytes)
+            .map_err(|reason| StoreError::corrupt(reason, &path, self.member))?;
         match self.describe_mismatch(&stored) {
-            Some(reason) => Err(mismatch(reason)),
+            Some(reason) => Err(StoreError::Mismatch {
+                reason,
+                path: dir.to_owned(),
+            }),
             None => Ok(Some(stored)),
         }
     }
 
     fn describe_mismatch(&self, stored: &StoreIdentity) -> Option<String> {
+        let max_version = format_version(stored.backend);
+        if !(1..=max_version).contains(&stored.version) {
+            return Some(format!(
+                "format {}, and this version of berth reads up to {max_version}: upgrade it",
+                stored.version
+            ));
+        }
         if stored.member != self.member {
             return Some(format!(
                 "it is member {}, not {}",
@@ -144,7 +143,7 @@ impl StoreIdentity {
             (Some(actual), Some(expected)) if actual != expected => {
                 Some(format!("it is of cluster {actual}, not {expected}"))
             }
-            (Some(_) | None, Some(_) | None) => None,
+            _ => None,
         }
     }
 }

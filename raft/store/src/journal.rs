@@ -14,11 +14,12 @@ use berth_raft::PeerId;
 use bytes::Bytes;
 
 use crate::frame::{self, RecordFrame};
-use crate::{StoreError, file};
+use crate::{StoreError, block, file};
 
 pub(crate) const FILE_NAMES: [&str; 2] = ["journal-a", "journal-b"];
+pub(crate) const MIN_FILE_BYTES: u64 = 4096;
 
-const HEADER_BYTES: usize = 64;
+const HEADER_BYTES: usize = block::BLOCK_BYTES;
 const HEADER_MAGIC: &[u8; 8] = b"brthjrn1";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,33 +31,16 @@ struct JournalHeader {
 
 impl JournalHeader {
     fn encode(&self) -> [u8; HEADER_BYTES] {
-        let mut out = [0; HEADER_BYTES];
-        out[..8].copy_from_slice(HEADER_MAGIC);
-        for (i, n) in [self.generation, self.first_seq, self.engine_flushed]
-            .into_iter()
-            .enumerate()
-        {
-            out[8 + 8 * i..16 + 8 * i].copy_from_slice(&n.to_le_bytes());
-        }
-        let crc = crc32fast::hash(&out[..HEADER_BYTES - 4]);
-        out[HEADER_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
-        out
+        let numbers = [self.generation, self.first_seq, self.engine_flushed];
+        block::encode(HEADER_MAGIC, &numbers)
     }
 
     fn decode(bytes: &[u8]) -> Option<JournalHeader> {
-        let (body, crc) = bytes.get(..HEADER_BYTES)?.split_at(HEADER_BYTES - 4);
-        if !body.starts_with(HEADER_MAGIC) || crc32fast::hash(body).to_le_bytes() != crc {
-            return None;
-        }
-        let read_u64 = |i: usize| {
-            Some(u64::from_le_bytes(
-                body.get(8 + 8 * i..16 + 8 * i)?.try_into().ok()?,
-            ))
-        };
+        let [generation, first_seq, engine_flushed] = block::decode::<3>(HEADER_MAGIC, bytes)?;
         Some(JournalHeader {
-            generation: read_u64(0)?,
-            first_seq: read_u64(1)?,
-            engine_flushed: read_u64(2)?,
+            generation,
+            first_seq,
+            engine_flushed,
         })
     }
 }
@@ -75,17 +59,13 @@ pub(crate) struct JournalScan {
 }
 
 /// Reads both files. They are preallocated, so a short one has been truncated externally.
-pub(crate) fn scan(
-    dir: &Path,
-    journal_bytes: u64,
-    member: PeerId,
-) -> Result<JournalScan, StoreError> {
+pub(crate) fn scan(dir: &Path, member: PeerId) -> Result<JournalScan, StoreError> {
     let mut scan = JournalScan::default();
     for (i, name) in FILE_NAMES.iter().enumerate() {
         let path = dir.join(name);
         let corrupt = |reason: &str| StoreError::corrupt(reason, &path, member);
         let bytes = file::read_if_exists(&path)?.ok_or_else(|| corrupt("a journal is missing"))?;
-        if bytes.len() < 4096 || (bytes.len() as u64) < journal_bytes.min(4096) {
+        if (bytes.len() as u64) < MIN_FILE_BYTES {
             return Err(corrupt("a journal is empty or was cut short"));
         }
         let bytes = Bytes::from(bytes);
@@ -94,20 +74,18 @@ pub(crate) fn scan(
         };
         scan.generations[i] = header.generation;
         scan.engine_flushed = scan.engine_flushed.max(header.engine_flushed);
-        scan.required_seq = scan.required_seq.max(header.first_seq - 1);
-        let first = scan.records.len();
-        read_records(&bytes, header.first_seq, &mut scan.records);
-        scan.last_seqs[i] = scan.records[first..]
-            .last()
-            .map_or(header.first_seq - 1, |r| r.seq);
+        let records = read_records(&bytes, header.first_seq);
+        scan.last_seqs[i] = records.last().map_or(header.first_seq - 1, |last| last.seq);
         scan.required_seq = scan.required_seq.max(scan.last_seqs[i]);
+        scan.records.extend(records);
     }
     scan.records.sort_by_key(|r| r.seq);
     Ok(scan)
 }
 
 /// Reads consecutive records from `first_seq`, then searches the rest of the file for later ones, which reveal a gap.
-fn read_records(bytes: &Bytes, first_seq: u64, records: &mut Vec<RecordFrame>) {
+fn read_records(bytes: &Bytes, first_seq: u64) -> Vec<RecordFrame> {
+    let mut records = Vec::new();
     let mut offset = HEADER_BYTES;
     let mut next = first_seq;
     while let Some(record) = frame::read(bytes, offset).filter(|r| r.seq == next) {
@@ -115,23 +93,22 @@ fn read_records(bytes: &Bytes, first_seq: u64, records: &mut Vec<RecordFrame>) {
         next += 1;
         records.push(record);
     }
-    let rest = &bytes[offset.min(bytes.len())..];
-    let find_magic = |from: usize| {
-        rest.get(from..)?
-            .windows(frame::MAGIC.len())
-            .position(|w| w == frame::MAGIC)
-            .map(|p| from + p)
-    };
-    let mut from = 0;
-    while let Some(candidate) = find_magic(from) {
-        match frame::read(bytes, offset + candidate).filter(|r| r.seq > next) {
-            Some(record) => {
-                from = candidate + record.size_bytes();
+
+    while let Some(candidate) = find_frame_magic(bytes, offset) {
+        match frame::read(bytes, candidate) {
+            Some(record) if record.seq > next => {
+                offset = candidate + record.size_bytes();
                 records.push(record);
             }
-            None => from = candidate + 1,
+            _ => offset = candidate + 1,
         }
     }
+    records
+}
+
+fn find_frame_magic(bytes: &[u8], from: usize) -> Option<usize> {
+    let mut windows = bytes.get(from..)?.windows(frame::MAGIC.len());
+    Some(from + windows.position(|window| window == frame::MAGIC)?)
 }
 
 #[derive(Debug)]
@@ -185,16 +162,17 @@ impl WriteAheadJournal {
             })
         };
         let files = [open(0)?, open(1)?];
-        let active = usize::from(files[1].generation < files[0].generation);
-        let length = fs::metadata(&files[0].path)
+        // Overwrite the older file first.
+        let is_second_older = files[1].generation < files[0].generation;
+        let capacity = fs::metadata(&files[0].path)
             .map_err(StoreError::io("read", &files[0].path))?
             .len();
         Ok(WriteAheadJournal {
             files,
-            active,
+            active: if is_second_older { 1 } else { 0 },
             offset: 0,
             next_seq: last_seq + 1,
-            capacity: length,
+            capacity,
             buffer: Vec::new(),
         })
     }
@@ -239,18 +217,16 @@ impl WriteAheadJournal {
             self.buffer.extend_from_slice(&header.encode());
         }
         frame::write(&mut self.buffer, seq, payload)?;
-        let file = &mut self.files[self.active];
-        file.file
-            .write_all_at(&self.buffer, offset)
-            .map_err(StoreError::io("write", &file.path))?;
-        file.file
-            .sync_data()
-            .map_err(StoreError::io("sync", &file.path))?;
-        file.last_seq = seq;
+
+        let JournalFile { file, path, .. } = &self.files[self.active];
+        file.write_all_at(&self.buffer, offset)
+            .map_err(StoreError::io("write", path))?;
+        file.sync_data().map_err(StoreError::io("sync", path))?;
+
+        self.files[self.active].last_seq = seq;
         self.offset = offset + self.buffer.len() as u64;
         self.next_seq += 1;
-        // One huge record must not keep its buffer for ever.
-        self.buffer.shrink_to(1 << 20);
+        self.buffer.shrink_to(frame::RETAINED_BUFFER_BYTES);
         Ok(seq)
     }
 }

@@ -17,17 +17,18 @@
 //! berth.acked             how far this member has acknowledged; a log that ends before it has lost something
 //! ```
 //!
-//! Why a journal in front of an engine: a flush of one small entry takes an engine twice as long as a raw append, and several
-//! times the CPU (the example `flush_latency` prints both). The journal also tells how far an engine must have come.
+//! The journal exists because an engine takes twice as long as a raw append to flush one small entry, and several
+//! times the CPU (the example `flush_latency` prints both). It also records how much the engine must have flushed.
 //!
-//! Why redb is the default engine: a power cut can leave sled with a file that it refuses to open, so a store on sled is
-//! rebuilt from synced files at each start.
+//! redb is the default engine because a power cut can leave sled with a file that it refuses to open, so a store on
+//! sled is rebuilt from synced files at each start.
 //!
 //! Start reading at [`open()`], then [`LogStore`] and `store.rs`.
 
 mod acked;
 mod applier;
 mod backup;
+mod block;
 mod changelog;
 mod durable_sled;
 mod engine;

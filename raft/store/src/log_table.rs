@@ -15,7 +15,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::StoreError;
-use crate::engine::{KeyChange, KeyRange, KeySpace, StorageEngine};
+use crate::engine::{KeyChange, KeyRange, KeySpace, StorageEngine, numbered_key};
 use crate::record::{
     BatchRecord, EntryRecord, HardStateRecord, MembershipRecord, SnapshotRecord, decode_value,
     encode_value,
@@ -24,7 +24,7 @@ use crate::record::{
 const HEAD_KEY: &[u8] = &[0x00];
 const ENTRY_TAG: u8 = 0x01;
 
-/// Entries that a compaction removes from the engine at a time: sled stalls for hundreds of milliseconds on larger ones.
+/// Entries that a compaction removes at a time. sled stalls for hundreds of milliseconds on larger batches.
 pub(crate) const SWEEP_ENTRIES: u64 = 2_000;
 
 /// Entries read at a time when a store is opened.
@@ -54,10 +54,7 @@ pub(crate) struct LogHead {
 }
 
 fn entry_key(index: u64) -> Vec<u8> {
-    let mut key = Vec::with_capacity(9);
-    key.push(ENTRY_TAG);
-    key.extend_from_slice(&index.to_be_bytes());
-    key
+    numbered_key(ENTRY_TAG, index)
 }
 
 /// Stages batches for the engine, so that values that a later batch overwrites are never written.
@@ -129,36 +126,26 @@ impl LogTable {
         path: &Path,
         member: PeerId,
     ) -> Result<Vec<RaftEntry>, StoreError> {
+        let corrupt = |reason: String| StoreError::corrupt(reason, path, member);
         let head = &self.head;
         let mut entries = Vec::new();
         let mut next = head.floor + 1;
         while next <= head.last {
             let from = entry_key(next);
             let to = entry_key(head.last + 1);
-            let range = KeyRange {
-                from: &from,
-                to: &to,
-                limit: LOAD_ENTRIES,
-                backwards: false,
-            };
-            let pairs = engine.range(KeySpace::Log, range)?;
+            let pairs =
+                engine.range(KeySpace::Log, KeyRange::forwards(&from, &to, LOAD_ENTRIES))?;
             if pairs.is_empty() {
                 let reason = format!("log entries {next} to {} are missing", head.last);
-                return Err(StoreError::corrupt(reason, path, member));
+                return Err(corrupt(reason));
             }
             for (key, value) in pairs {
                 if key != entry_key(next) {
-                    return Err(StoreError::corrupt(
-                        format!("log entry {next} is missing"),
-                        path,
-                        member,
-                    ));
+                    return Err(corrupt(format!("log entry {next} is missing")));
                 }
                 let record = decode_value::<EntryRecord>(&key, Bytes::from(value))
-                    .filter(|e| e.index == next);
-                let record = record.ok_or_else(|| {
-                    StoreError::corrupt(format!("log entry {next} is unreadable"), path, member)
-                })?;
+                    .filter(|entry| entry.index == next)
+                    .ok_or_else(|| corrupt(format!("log entry {next} is unreadable")))?;
                 entries.push(RaftEntry::from(record));
                 next += 1;
             }
@@ -178,7 +165,9 @@ impl LogTable {
             head.floor = keep_to;
             head.last = keep_to;
         }
+
         if let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) {
+            // An append replaces the rest of the log.
             for index in last.index + 1..=head.last {
                 self.changes.insert(entry_key(index), None);
             }
@@ -193,6 +182,7 @@ impl LogTable {
             }
             head.last = last.index;
         }
+
         head.hard_state = batch.hard_state.or(head.hard_state);
         head.membership = batch.membership.clone().or(head.membership.take());
         head.snapshot = batch.snapshot.clone().or(head.snapshot.take());

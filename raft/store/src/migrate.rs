@@ -10,7 +10,7 @@ use berth_raft::PeerId;
 
 use crate::changelog::{self, Changelog};
 use crate::durable_sled::{self, HISTORY_FILE};
-use crate::engine::{KeyChange, KeyRange, KeySpace, StorageEngine};
+use crate::engine::{KeyChange, KeyRange, KeySpace, OpenMode, StorageEngine};
 use crate::redb_engine::RedbEngine;
 use crate::sled_engine::{self, SledEngine};
 use crate::{StoreError, file};
@@ -18,6 +18,12 @@ use crate::{StoreError, file};
 const BATCH_KEYS: usize = 1_000;
 
 type ChangeSink<'a> = &'a mut dyn FnMut(Vec<KeyChange>) -> Result<(), StoreError>;
+
+struct CopyError {
+    /// The key at which copying stopped.
+    from: Vec<u8>,
+    error: StoreError,
+}
 
 /// Copies the log from sled into the changelog, and the history into redb.
 pub(crate) fn migrate_from_v1(
@@ -29,10 +35,12 @@ pub(crate) fn migrate_from_v1(
     let started = Instant::now();
     // An interrupted migration may have left partial copies.
     remove_copies(dir)?;
-    let bytes = dir_size(&dir.join(sled_engine::DIR_NAME))?;
+    let sled_dir = dir.join(sled_engine::DIR_NAME);
+    let bytes = dir_size(&sled_dir)?;
     check_free_space(dir, bytes)?;
+
     tracing::info!(bytes, "migrating a store of format 1");
-    let sled = SledEngine::open(&dir.join(sled_engine::DIR_NAME), false, cache_bytes, member)?;
+    let sled = SledEngine::open(&sled_dir, OpenMode::Existing, cache_bytes, member)?;
     if let Err(error) = copy(&sled, dir, cache_bytes, member) {
         remove_copies(dir)?;
         return Err(error);
@@ -80,11 +88,13 @@ fn check_free_space(dir: &Path, needed: u64) -> Result<(), StoreError> {
 fn copy(sled: &SledEngine, dir: &Path, cache_bytes: u64, member: PeerId) -> Result<(), StoreError> {
     let mut changelog = Changelog::create(dir)?;
     copy_forwards(sled, KeySpace::Log, &mut |batch| changelog.append(&batch))
-        .map_err(|(_, e)| e)?;
+        .map_err(|failure| failure.error)?;
     changelog.sync()?;
-    let history = RedbEngine::open(&dir.join(HISTORY_FILE), true, cache_bytes, member)?;
+
+    let history_path = dir.join(HISTORY_FILE);
+    let history = RedbEngine::open(&history_path, OpenMode::Create, cache_bytes, member)?;
     let sink: ChangeSink<'_> = &mut |batch| history.apply(KeySpace::History, batch);
-    if let Err((from, error)) = copy_forwards(sled, KeySpace::History, sink) {
+    if let Err(CopyError { from, error }) = copy_forwards(sled, KeySpace::History, sink) {
         // The records in the gap are fetched from other masters once this one runs.
         tracing::warn!(%error, "some finished jobs are unreadable");
         copy_backwards(sled, KeySpace::History, &from, sink)?;
@@ -92,27 +102,25 @@ fn copy(sled: &SledEngine, dir: &Path, cache_bytes: u64, member: PeerId) -> Resu
     history.flush()
 }
 
-/// Passes all pairs of a key space to `sink` in batches. An error carries the key at which copying stopped.
+/// Passes all pairs of a key space to `sink` in batches.
 fn copy_forwards(
     sled: &SledEngine,
     space: KeySpace,
     sink: ChangeSink<'_>,
-) -> Result<(), (Vec<u8>, StoreError)> {
+) -> Result<(), CopyError> {
     let mut from = Vec::new();
     loop {
-        let range = KeyRange {
-            from: &from,
-            to: &[u8::MAX],
-            limit: BATCH_KEYS,
-            backwards: false,
+        let pairs = match sled.range(space, KeyRange::forwards(&from, &[u8::MAX], BATCH_KEYS)) {
+            Ok(pairs) => pairs,
+            Err(error) => return Err(CopyError { from, error }),
         };
-        let pairs = sled.range(space, range).map_err(|e| (from.clone(), e))?;
         let Some((last, _)) = pairs.last() else {
             return Ok(());
         };
+        // Appending a zero gives the smallest key after `last`.
         let next = [&last[..], &[0]].concat();
-        let pairs = pairs.into_iter().map(|(k, v)| (k, Some(v))).collect();
-        sink(pairs).map_err(|e| (from, e))?;
+        let changes = pairs.into_iter().map(|(k, v)| (k, Some(v))).collect();
+        sink(changes).map_err(|error| CopyError { from, error })?;
         from = next;
     }
 }
@@ -132,9 +140,8 @@ fn copy_backwards(
             limit: BATCH_KEYS,
             backwards: true,
         };
-        let pairs = match sled.range(space, range) {
-            Ok(pairs) => pairs,
-            Err(_) => return Ok(()),
+        let Ok(pairs) = sled.range(space, range) else {
+            return Ok(());
         };
         let Some((last, _)) = pairs.last() else {
             return Ok(());

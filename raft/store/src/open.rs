@@ -1,6 +1,7 @@
 //! Creates a new store, or recovers an existing one and checks that it is complete.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use prost::Message;
 use crate::acked::{self, Acked, AckedFile};
 use crate::applier::EngineApplier;
 use crate::durable_sled::{self, DurableSled};
-use crate::engine::StorageEngine;
+use crate::engine::{OpenMode, StorageEngine};
 use crate::history::EngineHistory;
 use crate::identity::{self, StoreIdentity};
 use crate::journal::{self, JournalScan, WriteAheadJournal};
@@ -47,7 +48,7 @@ pub(crate) fn open_store(
     fs::create_dir_all(dir).map_err(StoreError::io("create", dir))?;
     // The store holds all users' commands and environment variables. This fails harmlessly on a directory with another
     // owner, such as a mounted volume.
-    let _ = fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    let _ = fs::set_permissions(dir, Permissions::from_mode(0o700));
     remove_unfinished(dir)?;
     let identity = StoreIdentity::new(options, backend);
     match identity.check(dir)? {
@@ -79,11 +80,10 @@ fn upgrade(
 }
 
 fn remove_unfinished(dir: &Path) -> Result<(), StoreError> {
-    for name in file::list_dir(dir)?
-        .iter()
-        .filter(|n| n.ends_with(berth_host::UNFINISHED_SUFFIX))
-    {
-        file::remove_if_exists(&dir.join(name))?;
+    for name in file::list_dir(dir)? {
+        if name.ends_with(berth_host::UNFINISHED_SUFFIX) {
+            file::remove_if_exists(&dir.join(name))?;
+        }
     }
     Ok(())
 }
@@ -94,7 +94,7 @@ fn create(dir: &Path, identity: &StoreIdentity, options: &StoreOptions) -> Resul
     AckedFile::create(dir)?;
     WriteAheadJournal::create(dir, options.journal_bytes)?;
     {
-        let engine = open_engine(dir, identity.backend, options, true)?;
+        let engine = open_engine(dir, identity.backend, options, OpenMode::Create)?;
         LogTable::empty().write(&*engine, 0)?;
         engine.flush()?;
     }
@@ -118,23 +118,18 @@ fn remove_interrupted_creation(dir: &Path, options: &StoreOptions) -> Result<(),
     if !names.iter().any(|n| store_files.contains(&n.as_str())) {
         return Ok(());
     }
-    let path = dir.join(identity::FILE_NAME);
+
     let corrupt = || {
-        StoreError::corrupt(
-            "the format file of a store in use is missing",
-            &path,
-            options.member,
-        )
+        let reason = "the format file of a store in use is missing";
+        StoreError::corrupt(reason, &dir.join(identity::FILE_NAME), options.member)
     };
     let (_, acked) = AckedFile::open(dir, options.member).map_err(|_| corrupt())?;
     if acked != Acked::default() {
         return Err(corrupt());
     }
-    let created = journal::FILE_NAMES
-        .iter()
-        .copied()
-        .chain([redb_engine::FILE_NAME, durable_sled::HISTORY_FILE]);
-    for name in created {
+
+    let engine_files = [redb_engine::FILE_NAME, durable_sled::HISTORY_FILE];
+    for name in journal::FILE_NAMES.into_iter().chain(engine_files) {
         file::remove_if_exists(&dir.join(name))?;
     }
     changelog::remove(dir)?;
@@ -150,19 +145,21 @@ fn open_engine(
     dir: &Path,
     backend: StoreBackend,
     options: &StoreOptions,
-    create: bool,
+    mode: OpenMode,
 ) -> Result<Arc<dyn StorageEngine>, StoreError> {
     let cache = options.cache_bytes;
     let member = options.member;
-    Ok(match backend {
-        StoreBackend::Sled if create => Arc::new(DurableSled::create(dir, cache, member)?),
-        StoreBackend::Sled => Arc::new(DurableSled::open(dir, cache, member)?),
-        StoreBackend::Redb => Arc::new(RedbEngine::open(
-            &dir.join(redb_engine::FILE_NAME),
-            create,
-            cache,
-            member,
-        )?),
+    Ok(match (backend, mode) {
+        (StoreBackend::Sled, OpenMode::Create) => {
+            Arc::new(DurableSled::create(dir, cache, member)?)
+        }
+        (StoreBackend::Sled, OpenMode::Existing) => {
+            Arc::new(DurableSled::open(dir, cache, member)?)
+        }
+        (StoreBackend::Redb, _) => {
+            let path = dir.join(redb_engine::FILE_NAME);
+            Arc::new(RedbEngine::open(&path, mode, cache, member)?)
+        }
     })
 }
 
@@ -172,25 +169,18 @@ fn load(
     options: &StoreOptions,
 ) -> Result<(RecoveredLog, JournalledStore, EngineHistory), StoreError> {
     let member = options.member;
-    let engine = open_engine(dir, backend, options, false)?;
+    let corrupt = |reason: String| StoreError::corrupt(reason, dir, member);
+    let engine = open_engine(dir, backend, options, OpenMode::Existing)?;
     let engine_path = dir.join(backend.name());
     let mut table = LogTable::load(&*engine, &engine_path, member)?
         .ok_or_else(|| StoreError::corrupt("vote and log are gone", &engine_path, member))?;
     let (acked_file, acked) = AckedFile::open(dir, member)?;
-    let scan = journal::scan(dir, options.journal_bytes, member)?;
-    check_complete(dir, table.head().applied, &scan, acked, options)?;
+    let scan = journal::scan(dir, member)?;
+    check_complete(table.head().applied, &scan, acked).map_err(corrupt)?;
 
     let mut recovered = table.recover(&*engine, &engine_path, member)?;
-    let mut position = acked_position(&recovered, table.head().applied);
-    replay(
-        dir,
-        &scan,
-        &mut table,
-        &mut recovered,
-        &mut position,
-        options,
-    )?;
-    check_acked(dir, acked, position, options)?;
+    let position = replay(&scan, &mut table, &mut recovered).map_err(corrupt)?;
+    check_acked(acked, position).map_err(corrupt)?;
     recovered
         .validate()
         .map_err(|reason| StoreError::corrupt(reason, &engine_path, member))?;
@@ -212,7 +202,8 @@ fn load(
         dir.to_owned(),
         engine,
         journal,
-        (acked_file, position),
+        acked_file,
+        position,
         snapshot_index,
         applier,
     );
@@ -220,87 +211,61 @@ fn load(
 }
 
 /// Engine and journal together must hold every record up to the last one that was acknowledged.
-fn check_complete(
-    dir: &Path,
-    applied: u64,
-    scan: &JournalScan,
-    acked: Acked,
-    options: &StoreOptions,
-) -> Result<(), StoreError> {
-    let lost = |reason: String| Err(StoreError::corrupt(reason, dir, options.member));
+fn check_complete(applied: u64, scan: &JournalScan, acked: Acked) -> Result<(), String> {
     if scan.engine_flushed > applied {
-        return lost(format!(
+        return Err(format!(
             "the storage engine lost what it had flushed: it ends at record {applied}, not {}",
             scan.engine_flushed
         ));
     }
+    let missing =
+        |from: u64, to: u64| format!("acknowledged journal records {from} to {to} are gone");
     let mut next = applied + 1;
     for frame in scan.records.iter().filter(|r| r.seq > applied) {
         if frame.seq != next {
-            return lost(format!(
-                "acknowledged journal records {next} to {} are gone",
-                frame.seq - 1
-            ));
+            return Err(missing(next, frame.seq - 1));
         }
         next += 1;
     }
-    let end = next - 1;
-    if end < scan.required_seq.max(acked.seq) {
-        return lost(format!(
-            "acknowledged journal records {next} to {} are gone",
-            scan.required_seq.max(acked.seq)
-        ));
+    let required_seq = scan.required_seq.max(acked.seq);
+    if next <= required_seq {
+        return Err(missing(next, required_seq));
     }
     Ok(())
 }
 
-/// Applies the journal records that the engine lacks to `table`, `recovered` and `position`.
+/// Applies the journal records that the engine lacks to `table` and `recovered`, and returns the position reached.
 fn replay(
-    dir: &Path,
     scan: &JournalScan,
     table: &mut LogTable,
     recovered: &mut RecoveredLog,
-    position: &mut Acked,
-    options: &StoreOptions,
-) -> Result<(), StoreError> {
+) -> Result<Acked, String> {
     let applied = table.head().applied;
-    for frame in scan.records.iter().filter(|r| r.seq > applied) {
-        let record = JournalRecord::decode(frame.payload.clone()).map_err(|_| {
-            StoreError::corrupt(
-                format!("journal record {} is unreadable", frame.seq),
-                dir,
-                options.member,
-            )
-        })?;
-        for batch in record.batches {
-            table.stage(&batch);
-            advance_acked(position, &batch);
-            recovered.apply(&batch.into_persist());
-        }
-        position.seq = frame.seq;
-    }
-    Ok(())
-}
-
-fn acked_position(recovered: &RecoveredLog, applied: u64) -> Acked {
-    Acked {
+    let mut position = Acked {
         seq: applied,
         term: recovered.hard_state.term,
         vote: recovered.hard_state.vote,
         last_index: recovered.last_index(),
+    };
+    for frame in scan.records.iter().filter(|r| r.seq > applied) {
+        let record = JournalRecord::decode(frame.payload.clone())
+            .map_err(|_| format!("journal record {} is unreadable", frame.seq))?;
+        for batch in record.batches {
+            table.stage(&batch);
+            advance_acked(&mut position, &batch);
+            recovered.apply(&batch.into_persist());
+        }
+        position.seq = frame.seq;
     }
+    Ok(position)
 }
 
 /// If nothing was written after the last acknowledgement, the recovered term, vote and last index must match it.
-fn check_acked(
-    dir: &Path,
-    acked: Acked,
-    position: Acked,
-    options: &StoreOptions,
-) -> Result<(), StoreError> {
+fn check_acked(acked: Acked, position: Acked) -> Result<(), String> {
     if acked.seq > 0 && acked.seq == position.seq && acked != position {
-        let reason = format!("recovered {position:?}, but had acknowledged {acked:?}");
-        return Err(StoreError::corrupt(reason, dir, options.member));
+        return Err(format!(
+            "recovered {position:?}, but had acknowledged {acked:?}"
+        ));
     }
     Ok(())
 }

@@ -2,6 +2,8 @@
 
 use berth_raft::PeerId;
 
+use crate::{StoreError, journal};
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum StoreBackend {
     /// redb 4, the default, which needs no second copy of its data.
@@ -58,18 +60,16 @@ impl StoreOptions {
         }
     }
 
-    pub(crate) fn validate(&self) -> Result<(), crate::StoreError> {
-        let invalid = |reason: &str| Err(crate::StoreError::Invalid(reason.to_owned()));
+    pub(crate) fn validate(&self) -> Result<(), StoreError> {
+        let invalid = |reason: &str| Err(StoreError::Invalid(reason.to_owned()));
         if self.member == 0 {
             return invalid("a member id is never 0");
         }
-        if self.journal_bytes < 4096 {
+        if self.journal_bytes < journal::MIN_FILE_BYTES {
             return invalid("a journal is never smaller than 4096 bytes");
         }
-        if self
-            .cluster
-            .as_ref()
-            .is_some_and(|c| c.is_empty() || c.contains('\n'))
+        if let Some(cluster) = &self.cluster
+            && (cluster.is_empty() || cluster.contains('\n'))
         {
             return invalid("a cluster id is one line of text");
         }

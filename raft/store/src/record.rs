@@ -6,6 +6,10 @@ use berth_raft::{
 use bytes::Bytes;
 use prost::Message;
 
+const CHECKSUM_BYTES: usize = 4;
+const ENTRY_OVERHEAD_BYTES: usize = 32;
+const BATCH_OVERHEAD_BYTES: usize = 64;
+
 /// All batches of one `persist` call.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct JournalRecord {
@@ -122,37 +126,36 @@ impl From<HardStateRecord> for HardState {
 }
 
 impl From<&Membership> for MembershipRecord {
-    fn from(m: &Membership) -> MembershipRecord {
+    fn from(membership: &Membership) -> MembershipRecord {
         MembershipRecord {
-            voters: m.voters.clone(),
-            learners: m.learners.clone(),
+            voters: membership.voters.clone(),
+            learners: membership.learners.clone(),
         }
     }
 }
 
 impl From<MembershipRecord> for Membership {
-    fn from(m: MembershipRecord) -> Membership {
-        Membership::new(m.voters, m.learners)
+    fn from(record: MembershipRecord) -> Membership {
+        Membership::new(record.voters, record.learners)
     }
 }
 
 impl From<&SnapshotMeta> for SnapshotRecord {
-    fn from(s: &SnapshotMeta) -> SnapshotRecord {
+    fn from(meta: &SnapshotMeta) -> SnapshotRecord {
         SnapshotRecord {
-            index: s.index,
-            term: s.term,
-            membership: Some((&s.membership).into()),
+            index: meta.index,
+            term: meta.term,
+            membership: Some((&meta.membership).into()),
         }
     }
 }
 
 impl From<SnapshotRecord> for SnapshotMeta {
-    fn from(s: SnapshotRecord) -> SnapshotMeta {
-        let membership = s.membership.unwrap_or_default().into();
+    fn from(record: SnapshotRecord) -> SnapshotMeta {
         SnapshotMeta {
-            index: s.index,
-            term: s.term,
-            membership,
+            index: record.index,
+            term: record.term,
+            membership: record.membership.unwrap_or_default().into(),
         }
     }
 }
@@ -193,31 +196,30 @@ impl BatchRecord {
 
     /// Estimated size, used to decide when a group of batches is large enough to apply.
     pub(crate) fn payload_bytes(&self) -> usize {
-        self.entries
-            .iter()
-            .map(|entry| entry.data.len() + entry.change.len() + 32)
-            .sum::<usize>()
-            + 64
+        let size =
+            |entry: &EntryRecord| ENTRY_OVERHEAD_BYTES + entry.data.len() + entry.change.len();
+        BATCH_OVERHEAD_BYTES + self.entries.iter().map(size).sum::<usize>()
     }
 }
 
 /// Encodes a value, prefixed by a checksum over key and value.
 pub(crate) fn encode_value(key: &[u8], value: &impl Message) -> Vec<u8> {
-    let mut out = vec![0; 4];
+    let mut out = vec![0; CHECKSUM_BYTES];
     out.reserve(value.encoded_len());
     value.encode_raw(&mut out);
-    let crc = checksum(key, &out[4..]);
-    out[..4].copy_from_slice(&crc.to_le_bytes());
+    let crc = checksum(key, &out[CHECKSUM_BYTES..]);
+    out[..CHECKSUM_BYTES].copy_from_slice(&crc.to_le_bytes());
     out
 }
 
 /// Decodes the output of `encode_value`. Returns `None` if it is corrupt.
 pub(crate) fn decode_value<M: Message + Default>(key: &[u8], stored: Bytes) -> Option<M> {
-    let crc = stored.get(..4)?;
-    let value = stored.slice(4..);
-    (checksum(key, &value).to_le_bytes() == crc)
-        .then(|| M::decode(value).ok())
-        .flatten()
+    let crc = stored.get(..CHECKSUM_BYTES)?;
+    let value = stored.slice(CHECKSUM_BYTES..);
+    if checksum(key, &value).to_le_bytes() != crc {
+        return None;
+    }
+    M::decode(value).ok()
 }
 
 fn checksum(key: &[u8], value: &[u8]) -> u32 {

@@ -10,13 +10,18 @@ use std::time::{Duration, Instant};
 
 use berth_raft::PeerId;
 
-use crate::engine::{KeyChange, KeyRange, KeySpace, KeyValue};
+use crate::engine::{KeyChange, KeyRange, KeySpace, KeyValue, OpenMode};
 use crate::{StoreError, file};
 
 pub(crate) const DIR_NAME: &str = "sled";
 
 /// sled's page file.
 const DB_FILE: &str = "db";
+
+/// sled's threads, or a process that was just killed, release the lock only a moment after the database is closed.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const UNLOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct SledEngine {
     db: sled::Db,
@@ -26,25 +31,22 @@ pub(crate) struct SledEngine {
 }
 
 impl SledEngine {
-    /// Opens the database in `dir`, or creates it if `create` is set. A missing or unreadable file counts as
-    /// corruption.
     pub(crate) fn open(
         dir: &Path,
-        create: bool,
+        mode: OpenMode,
         cache_bytes: u64,
         member: PeerId,
     ) -> Result<SledEngine, StoreError> {
         let pages_path = dir.join(DB_FILE);
-        if create {
-            fs::create_dir_all(dir).map_err(StoreError::io("create", dir))?;
-        } else {
-            check_pages(&pages_path, member)?;
+        match mode {
+            OpenMode::Create => fs::create_dir_all(dir).map_err(StoreError::io("create", dir))?,
+            OpenMode::Existing => check_pages(&pages_path, member)?,
         }
         remove_half_written_snapshots(dir)?;
         let db = open_or_repair(dir, cache_bytes, &pages_path, member)?;
         let tree = |name: &str| {
             db.open_tree(name)
-                .map_err(|e| engine_error("open a tree", e))
+                .map_err(|e| StoreError::engine("open a tree", e))
         };
         Ok(SledEngine {
             log: tree("raft")?,
@@ -74,9 +76,7 @@ impl SledEngine {
             KeySpace::History => &self.history,
         }
     }
-}
 
-impl SledEngine {
     pub(crate) fn apply(&self, space: KeySpace, changes: Vec<KeyChange>) -> Result<(), StoreError> {
         let mut batch = sled::Batch::default();
         for (key, value) in changes {
@@ -87,14 +87,14 @@ impl SledEngine {
         }
         self.tree(space)
             .apply_batch(batch)
-            .map_err(|e| engine_error("write", e))
+            .map_err(|e| StoreError::engine("write", e))
     }
 
     pub(crate) fn get(&self, space: KeySpace, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let value = self
             .tree(space)
             .get(key)
-            .map_err(|e| engine_error("read", e))?;
+            .map_err(|e| StoreError::engine("read", e))?;
         Ok(value.map(|v| v.to_vec()))
     }
 
@@ -105,7 +105,7 @@ impl SledEngine {
     ) -> Result<Vec<KeyValue>, StoreError> {
         let pair = |r: sled::Result<(sled::IVec, sled::IVec)>| {
             r.map(|(k, v)| (k.to_vec(), v.to_vec()))
-                .map_err(|e| engine_error("read", e))
+                .map_err(|e| StoreError::engine("read", e))
         };
         let rows = self
             .tree(space)
@@ -126,16 +126,9 @@ fn wait_for_unlock(pages: &Path) -> Result<(), StoreError> {
         if Instant::now() > deadline {
             return Err(StoreError::Failed("sled's threads do not end".to_owned()));
         }
-        std::thread::sleep(Duration::from_millis(5));
+        std::thread::sleep(UNLOCK_POLL_INTERVAL);
     }
     Ok(())
-}
-
-fn engine_error(operation: &'static str, e: sled::Error) -> StoreError {
-    StoreError::Engine {
-        operation,
-        message: e.to_string(),
-    }
 }
 
 /// sled would treat a missing or empty file as a new database.
@@ -156,12 +149,7 @@ fn open_or_repair(
 ) -> Result<sled::Db, StoreError> {
     let first = match open_database(dir, cache_bytes) {
         Ok(db) => return Ok(db),
-        Err(SledOpenError::Busy(message)) => {
-            return Err(StoreError::Engine {
-                operation: "open",
-                message,
-            });
-        }
+        Err(SledOpenError::Busy(message)) => return Err(StoreError::engine("open", message)),
         Err(SledOpenError::Io(e)) => return Err(StoreError::io("open", dir)(e)),
         Err(SledOpenError::Corrupt(first)) => first,
     };
@@ -182,15 +170,12 @@ enum SledOpenError {
     Corrupt(String),
 }
 
-/// sled's threads, or a process that was just killed, release the lock only a moment after the database is closed.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
-
 fn open_database(dir: &Path, cache_bytes: u64) -> Result<sled::Db, SledOpenError> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match try_open(dir, cache_bytes) {
             Err(SledOpenError::Busy(_)) if Instant::now() < deadline => {
-                std::thread::sleep(Duration::from_millis(20));
+                std::thread::sleep(OPEN_RETRY_INTERVAL);
             }
             result => return result,
         }
@@ -221,7 +206,8 @@ fn try_open(dir: &Path, cache_bytes: u64) -> Result<sled::Db, SledOpenError> {
     }
 }
 
-/// sled writes `snap.<lsn>.generating` but skips only `*.in___motion` when it looks for snapshots, so a partial one makes it refuse to open.
+/// sled writes `snap.<lsn>.generating` but skips only `*.in___motion` when it looks for snapshots, so a partial one
+/// makes it refuse to open.
 fn remove_half_written_snapshots(dir: &Path) -> Result<(), StoreError> {
     for name in sled_snapshots(dir)?.filter(|n| n.ends_with(".generating")) {
         let path = dir.join(name);

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use berth_raft::{PeerId, RaftSnapshot, SnapshotMeta};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use prost::Message;
 
 use crate::record::SnapshotRecord;
@@ -50,17 +50,19 @@ pub(crate) fn read(
 }
 
 fn decode(bytes: &Bytes) -> Option<RaftSnapshot> {
-    let header = bytes.get(..HEADER_BYTES)?;
-    let position_bytes = u32::from_le_bytes(header[8..12].try_into().ok()?) as usize;
-    let data_bytes = usize::try_from(u64::from_le_bytes(header[16..24].try_into().ok()?)).ok()?;
+    let mut header = bytes.get(..HEADER_BYTES)?.strip_prefix(MAGIC)?;
+    let position_bytes = header.get_u32_le() as usize;
+    let position_crc = header.get_u32_le();
+    let data_bytes = usize::try_from(header.get_u64_le()).ok()?;
+    let data_crc = header.get_u32_le();
+
     let data_offset = HEADER_BYTES.checked_add(position_bytes)?;
-    if &header[..8] != MAGIC || bytes.len() != data_offset.checked_add(data_bytes)? {
+    if bytes.len() != data_offset.checked_add(data_bytes)? {
         return None;
     }
     let position = bytes.slice(HEADER_BYTES..data_offset);
     let data = bytes.slice(data_offset..);
-    let crcs = [&position, &data].map(|part| crc32fast::hash(part).to_le_bytes());
-    if crcs[0] != header[12..16] || crcs[1] != header[24..28] {
+    if crc32fast::hash(&position) != position_crc || crc32fast::hash(&data) != data_crc {
         return None;
     }
     Some(RaftSnapshot {
@@ -82,6 +84,7 @@ pub(crate) fn remove_older(dir: &Path, keep: &SnapshotMeta) -> Result<(), StoreE
     })
 }
 
+/// Removes the snapshots that `should_remove` selects by their path and the index in their name.
 fn remove_where(
     dir: &Path,
     should_remove: impl Fn(&Path, Option<u64>) -> bool,

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::thread::JoinHandle;
 
-use berth_raft::{PersistBatch, RaftSnapshot};
+use berth_raft::{PersistBatch, RaftSnapshot, SnapshotMeta};
+use prost::Message;
 
 use crate::acked::{Acked, AckedFile};
 use crate::applier::{BatchGroup, EngineApplier};
 use crate::engine::StorageEngine;
 use crate::journal::WriteAheadJournal;
-use crate::record::{BatchRecord, JournalRecord, MembershipRecord, SnapshotRecord};
+use crate::record::{BatchRecord, JournalRecord};
 use crate::{StoreError, snapshot_file};
 
 /// Pending batches are passed to the engine once they span this many journal records, or `GROUP_BYTES`.
@@ -63,7 +64,8 @@ impl JournalledStore {
         dir: PathBuf,
         engine: Arc<dyn StorageEngine>,
         journal: WriteAheadJournal,
-        acked: (AckedFile, Acked),
+        acked_file: AckedFile,
+        acked: Acked,
         snapshot_index: u64,
         applier: EngineApplier,
     ) -> JournalledStore {
@@ -71,8 +73,8 @@ impl JournalledStore {
             dir,
             engine,
             journal,
-            acked_file: acked.0,
-            acked: acked.1,
+            acked_file,
+            acked,
             snapshot_index,
             applier: Some(applier),
             pending: Vec::new(),
@@ -115,15 +117,17 @@ impl JournalledStore {
                 record.batches.push(batch);
             }
         }
-        let compacted = self.poll_compaction()?;
-        let finished = compacted
-            .as_ref()
-            .and_then(|c| c.snapshot.clone())
-            .map(Into::into);
-        record.batches.extend(compacted);
+
+        let mut compacted = None;
+        if let Some(batch) = self.poll_compaction()?
+            && let Some(meta) = self.newer_snapshot(&batch)
+        {
+            compacted = Some(meta);
+            record.batches.push(batch);
+        }
         self.start_queued_compaction()?;
         self.append(record)?;
-        if let Some(meta) = installed.or(finished) {
+        if let Some(meta) = installed.or(compacted) {
             self.snapshot_index = meta.index;
             snapshot_file::remove_older(&self.dir, &meta)?;
         }
@@ -135,10 +139,7 @@ impl JournalledStore {
         if record.batches.is_empty() {
             return Ok(());
         }
-        if self
-            .journal
-            .is_full_for(prost::Message::encoded_len(&record))
-        {
+        if self.journal.is_full_for(record.encoded_len()) {
             self.switch_journal()?;
         }
         let flushed = self.applier()?.flushed_seq();
@@ -148,6 +149,7 @@ impl JournalledStore {
             advance_acked(&mut self.acked, batch);
         }
         self.acked_file.write(&self.acked)?;
+
         self.pending_records += 1;
         self.pending_bytes += record
             .batches
@@ -156,7 +158,8 @@ impl JournalledStore {
             .sum::<usize>();
         self.pending.extend(record.batches);
         if self.pending_records >= GROUP_RECORDS || self.pending_bytes >= GROUP_BYTES {
-            self.push_pending(false)?;
+            let group = self.take_pending();
+            self.applier()?.push(group)?;
         }
         Ok(())
     }
@@ -164,7 +167,7 @@ impl JournalledStore {
     /// Switches journal files once the engine has flushed the inactive file's records. Also requests a flush of the
     /// active file's.
     fn switch_journal(&mut self) -> Result<(), StoreError> {
-        self.push_pending(true)?;
+        self.flush_pending()?;
         self.applier()?
             .wait_flushed(self.journal.inactive_last_seq())?;
         self.acked_file.sync()?;
@@ -172,16 +175,21 @@ impl JournalledStore {
         Ok(())
     }
 
-    fn push_pending(&mut self, flush: bool) -> Result<(), StoreError> {
-        let batches = std::mem::take(&mut self.pending);
+    fn take_pending(&mut self) -> BatchGroup {
         self.pending_records = 0;
         self.pending_bytes = 0;
-        let seq = self.journal.last_seq();
-        self.applier()?.push(BatchGroup {
-            seq,
-            batches,
-            flush,
-        })
+        BatchGroup {
+            seq: self.journal.last_seq(),
+            batches: std::mem::take(&mut self.pending),
+            flush: false,
+        }
+    }
+
+    /// Asks the engine to apply and flush the pending batches, without waiting for it.
+    fn flush_pending(&mut self) -> Result<(), StoreError> {
+        let mut group = self.take_pending();
+        group.flush = true;
+        self.applier()?.push(group)
     }
 
     /// Returns the running compaction's batch once its snapshot is durable.
@@ -196,16 +204,17 @@ impl JournalledStore {
             }
             Ok(result) => result?,
         }
-        let done = self.compaction.take().map(|c| c.batch);
-        Ok(done.filter(|b| {
-            b.snapshot
-                .as_ref()
-                .is_some_and(|s| s.index > self.snapshot_index)
-        }))
+        Ok(self.compaction.take().map(|compaction| compaction.batch))
     }
 
-    /// Writes the queued snapshot in the background, and flushes the engine so that no history of what the snapshot covers
-    /// can be lost with the log.
+    /// Returns the batch's snapshot if it is newer than the one that the log refers to.
+    fn newer_snapshot(&self, batch: &BatchRecord) -> Option<SnapshotMeta> {
+        let meta = SnapshotMeta::from(batch.snapshot.clone()?);
+        (meta.index > self.snapshot_index).then_some(meta)
+    }
+
+    /// Writes the queued snapshot in the background, and flushes the engine so that the history that the snapshot
+    /// covers is not lost with the log.
     fn start_queued_compaction(&mut self) -> Result<(), StoreError> {
         if self.compaction.is_some() {
             return Ok(());
@@ -222,10 +231,7 @@ impl JournalledStore {
                 let result = snapshot_file::write(&dir, &snapshot).and_then(|()| engine.flush());
                 let _ = sender.send(result);
             })
-            .map_err(|e| StoreError::Engine {
-                operation: "start a thread",
-                message: e.to_string(),
-            })?;
+            .map_err(|e| StoreError::engine("start a thread", e))?;
         self.compaction = Some(RunningCompaction {
             batch,
             done,
@@ -258,12 +264,7 @@ impl JournalledStore {
             let result = compaction.done.recv();
             let _ = compaction.thread.join();
             result.map_err(|_| StoreError::Failed("the snapshot thread is gone".to_owned()))??;
-            let meta = compaction
-                .batch
-                .snapshot
-                .clone()
-                .map(berth_raft::SnapshotMeta::from);
-            if let Some(meta) = meta.filter(|m| m.index > self.snapshot_index) {
+            if let Some(meta) = self.newer_snapshot(&compaction.batch) {
                 self.append(JournalRecord {
                     batches: vec![compaction.batch],
                 })?;
@@ -271,7 +272,7 @@ impl JournalledStore {
                 snapshot_file::remove_older(&self.dir, &meta)?;
             }
         }
-        self.push_pending(true)?;
+        self.flush_pending()?;
         self.applier()?.wait_flushed(self.journal.last_seq())?;
         self.acked_file.sync()
     }
@@ -301,11 +302,9 @@ impl Drop for JournalledStore {
 
 /// Splits off the parts of a batch that must wait until its snapshot is durable.
 fn take_compaction(batch: &mut BatchRecord) -> BatchRecord {
-    let snapshot: Option<SnapshotRecord> = batch.snapshot.take();
-    let membership: Option<MembershipRecord> = batch.membership.take();
     BatchRecord {
-        snapshot,
-        membership,
+        snapshot: batch.snapshot.take(),
+        membership: batch.membership.take(),
         compact_to: batch.compact_to.take(),
         ..BatchRecord::default()
     }
@@ -313,7 +312,9 @@ fn take_compaction(batch: &mut BatchRecord) -> BatchRecord {
 
 /// Updates the acknowledged term, vote and last index from a batch.
 pub(crate) fn advance_acked(acked: &mut Acked, batch: &BatchRecord) {
-    if let (true, Some(snapshot)) = (batch.reset_log, &batch.snapshot) {
+    if batch.reset_log
+        && let Some(snapshot) = &batch.snapshot
+    {
         acked.last_index = snapshot.index;
     }
     if let Some(last) = batch.entries.last() {

@@ -1,126 +1,131 @@
 //! Minimal use of the facade, without faults.
 
-use berth_raft::{EntryKind, Membership, RaftConfig, RaftNode, RaftReady, RaftRole, RecoveredLog};
+use berth_raft::{
+    EntryKind, Membership, RaftConfig, RaftMessage, RaftNode, RaftRole, RecoveredLog,
+};
 use bytes::Bytes;
 
-/// Executes all outputs at once, with a disk that never fails, and appends committed entries to `applied`.
-fn run_until_idle(nodes: &mut [(RaftNode, RecoveredLog)], applied: &mut [Vec<(u64, Bytes)>]) {
-    loop {
-        let mut idle = true;
-        for i in 0..nodes.len() {
-            let ready: RaftReady = nodes[i].0.ready();
+struct SimpleMember {
+    raft: RaftNode,
+    disk: RecoveredLog,
+    /// Index and data of every applied entry.
+    applied: Vec<(u64, Bytes)>,
+}
+
+fn start(config: RaftConfig, disk: RecoveredLog) -> SimpleMember {
+    SimpleMember {
+        raft: RaftNode::new(config, disk.clone()).unwrap(),
+        disk,
+        applied: Vec::new(),
+    }
+}
+
+/// Delivers messages through their wire form. Member `n` is at index `n - 1`.
+fn deliver(members: &mut [SimpleMember], messages: Vec<RaftMessage>) {
+    for message in messages {
+        let decoded = RaftMessage::decode(message.encode()).unwrap();
+        members[message.to as usize - 1].raft.step(decoded).unwrap();
+    }
+}
+
+/// Executes all outputs at once, with a disk that never fails.
+fn run_until_idle(members: &mut [SimpleMember]) {
+    let mut is_idle = false;
+    while !is_idle {
+        is_idle = true;
+        for i in 0..members.len() {
+            let member = &mut members[i];
+            let ready = member.raft.ready();
             if ready.is_empty() {
                 continue;
             }
-            idle = false;
+            is_idle = false;
             if let Some(batch) = &ready.persist {
-                nodes[i].1.apply(batch);
-                nodes[i].0.on_persisted(batch.number).unwrap();
+                member.disk.apply(batch);
+                member.raft.on_persisted(batch.number).unwrap();
             }
             for entry in ready.committed {
                 if entry.kind == EntryKind::Membership {
-                    nodes[i].0.apply_membership(&entry).unwrap();
+                    member.raft.apply_membership(&entry).unwrap();
                 }
-                nodes[i].0.on_applied(entry.index);
-                applied[i].push((entry.index, entry.data));
+                member.raft.on_applied(entry.index);
+                member.applied.push((entry.index, entry.data));
             }
-            for message in ready.messages {
-                let to = message.to as usize - 1;
-                let message = berth_raft::RaftMessage::decode(message.encode()).unwrap();
-                if let Some(node) = nodes.get_mut(to) {
-                    node.0.step(message).unwrap();
-                }
-            }
+            deliver(members, ready.messages);
         }
-        if idle {
-            return;
+    }
+}
+
+/// Ticks until there is a leader, and returns its index.
+fn elect(members: &mut [SimpleMember]) -> usize {
+    let is_leader = |member: &SimpleMember| member.raft.role() == RaftRole::Leader;
+    loop {
+        if let Some(leader) = members.iter().position(is_leader) {
+            return leader;
         }
+        for member in members.iter_mut() {
+            member.raft.tick();
+        }
+        run_until_idle(members);
     }
 }
 
 #[test]
 fn three_members_elect_a_leader_and_agree() {
-    let members = Membership::from_voters([1, 2, 3]);
-    let mut nodes: Vec<(RaftNode, RecoveredLog)> = (1..=3)
-        .map(|id| {
-            let config = RaftConfig {
-                id,
-                seed: id,
-                ..RaftConfig::default()
-            };
-            let recovered = RecoveredLog::bootstrap(members.clone());
-            (RaftNode::new(config, recovered.clone()).unwrap(), recovered)
-        })
-        .collect();
-    let mut applied = vec![Vec::new(); 3];
-    let leader = loop {
-        if let Some(leader) = nodes
-            .iter()
-            .position(|node| node.0.role() == RaftRole::Leader)
-        {
-            break leader;
-        }
-        for node in &mut nodes {
-            node.0.tick();
-        }
-        run_until_idle(&mut nodes, &mut applied);
-    };
-    assert!(nodes[leader].0.is_ready_to_lead());
-    nodes[leader].0.propose(Bytes::from_static(b"a")).unwrap();
-    run_until_idle(&mut nodes, &mut applied);
+    let disk = RecoveredLog::bootstrap(Membership::from_voters([1, 2, 3]));
+    let mut members = [1, 2, 3].map(|id| {
+        let config = RaftConfig {
+            id,
+            seed: id,
+            ..RaftConfig::default()
+        };
+        start(config, disk.clone())
+    });
+    let leader = elect(&mut members);
+    assert!(members[leader].raft.is_ready_to_lead());
+
+    members[leader].raft.propose(Bytes::from("a")).unwrap();
+    run_until_idle(&mut members);
     for _ in 0..3 {
-        nodes[leader].0.tick();
-        run_until_idle(&mut nodes, &mut applied);
+        members[leader].raft.tick();
+        run_until_idle(&mut members);
     }
-    for log in &applied {
-        assert_eq!(log.last().unwrap(), &(2, Bytes::from_static(b"a")));
+    for member in &members {
+        assert_eq!(member.applied.last(), Some(&(2, Bytes::from("a"))));
     }
-    nodes[leader].0.read_index(7).unwrap();
-    let mut read = None;
+
+    members[leader].raft.read_index(7).unwrap();
+    let mut reads = Vec::new();
     for _ in 0..10 {
-        for i in 0..3 {
-            let ready = nodes[i].0.ready();
-            read = ready.reads.first().copied().or(read);
-            for message in ready.messages {
-                nodes[message.to as usize - 1].0.step(message).unwrap();
-            }
+        for i in 0..members.len() {
+            let ready = members[i].raft.ready();
+            reads.extend(ready.reads);
+            deliver(&mut members, ready.messages);
         }
     }
-    let read = read.unwrap();
+    let read = reads.last().unwrap();
     assert_eq!((read.context, read.index), (7, 2));
 }
 
 #[test]
 fn single_member_elects_itself() {
-    let recovered = RecoveredLog::bootstrap(Membership::from_voters([1]));
-    let raft = RaftNode::new(
-        RaftConfig {
-            id: 1,
-            ..RaftConfig::default()
-        },
-        recovered.clone(),
-    )
-    .unwrap();
-    let mut nodes = vec![(raft, recovered)];
-    let mut applied = vec![Vec::new()];
+    let config = RaftConfig {
+        id: 1,
+        ..RaftConfig::default()
+    };
+    let disk = RecoveredLog::bootstrap(Membership::from_voters([1]));
+    let mut members = [start(config.clone(), disk)];
     for _ in 0..30 {
-        nodes[0].0.tick();
-        run_until_idle(&mut nodes, &mut applied);
+        members[0].raft.tick();
+        run_until_idle(&mut members);
     }
-    assert_eq!(nodes[0].0.role(), RaftRole::Leader);
-    nodes[0]
-        .0
-        .propose_all(["x", "y"].map(|s| Bytes::from(s.to_owned())))
-        .unwrap();
-    run_until_idle(&mut nodes, &mut applied);
-    assert_eq!(applied[0].len(), 3);
-    let restarted = RaftNode::new(
-        RaftConfig {
-            id: 1,
-            ..RaftConfig::default()
-        },
-        nodes[0].1.clone(),
-    )
-    .unwrap();
+    assert_eq!(members[0].raft.role(), RaftRole::Leader);
+
+    let proposals = [Bytes::from("x"), Bytes::from("y")];
+    members[0].raft.propose_all(proposals).unwrap();
+    run_until_idle(&mut members);
+    assert_eq!(members[0].applied.len(), 3);
+
+    let restarted = start(config, members[0].disk.clone()).raft;
     assert_eq!((restarted.term(), restarted.status().last_index), (1, 3));
 }

@@ -1,12 +1,18 @@
 //! Tests of the wire form of peer messages, and that no message makes raft-rs panic.
 
 use berth_raft::{
-    Membership, RaftConfig, RaftError, RaftMessage, RaftMessageKind, RaftNode, RaftRole,
-    RaftSnapshot, RecoveredLog, SnapshotMeta,
+    EntryKind, HardState, Membership, RaftConfig, RaftError, RaftMessage, RaftMessageKind,
+    RaftNode, RaftRole, RaftSnapshot, RecoveredLog, SnapshotMeta,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
+
+// Values of `eraftpb.MessageType`.
+const APPEND: u64 = 3;
+const APPEND_RESPONSE: u64 = 4;
+const SNAPSHOT: u64 = 7;
+const HEARTBEAT: u64 = 8;
 
 /// Appends a protobuf varint field.
 fn varint_field(out: &mut Vec<u8>, tag: u64, value: u64) {
@@ -29,7 +35,7 @@ fn bytes_field(out: &mut Vec<u8>, tag: u64, value: &[u8]) {
 }
 
 /// The fields of a message, mostly plausible, so that the checks behind the decoder are reached.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 struct RawMessage {
     kind: u64,
     from: u64,
@@ -37,8 +43,10 @@ struct RawMessage {
     term: u64,
     log_term: u64,
     index: u64,
+    /// Kind, term, index and data of each entry.
     entries: Vec<(u64, u64, u64, Vec<u8>)>,
     commit: u64,
+    /// Index, term, voters and learners.
     snapshot: Option<(u64, u64, Vec<u64>, Vec<u64>)>,
     reject: bool,
     reject_hint: u64,
@@ -48,7 +56,8 @@ struct RawMessage {
 }
 
 impl RawMessage {
-    fn encode(&self) -> Bytes {
+    /// Encodes the fields by hand, and decodes them as a receiver would.
+    fn decoded(&self) -> RaftMessage {
         let mut out = Vec::new();
         for (tag, value) in [
             (1, self.kind),
@@ -87,7 +96,7 @@ impl RawMessage {
             bytes_field(&mut out, 9, &snapshot);
         }
         bytes_field(&mut out, 12, &self.context);
-        out.into()
+        RaftMessage::decode(out.into()).unwrap()
     }
 }
 
@@ -95,7 +104,7 @@ fn mostly_small() -> impl Strategy<Value = u64> {
     prop_oneof![8 => 0..12u64, 1 => any::<u64>(), 1 => Just(u64::MAX)]
 }
 
-fn fields() -> impl Strategy<Value = RawMessage> {
+fn entries() -> impl Strategy<Value = Vec<(u64, u64, u64, Vec<u8>)>> {
     let entry = (
         0..4u64,
         mostly_small(),
@@ -107,74 +116,51 @@ fn fields() -> impl Strategy<Value = RawMessage> {
             .map(|i| (0, term, from.wrapping_add(i), b"x".to_vec()))
             .collect::<Vec<_>>()
     });
-    let entries = prop_oneof![3 => consecutive, 1 => vec(entry, 0..4)];
-    let snapshot = (
-        mostly_small(),
-        mostly_small(),
-        vec(0..6u64, 0..4),
-        vec(0..6u64, 0..3),
-    );
-    (
-        (
-            0..20u64,
-            0..5u64,
-            prop_oneof![9 => Just(1u64), 1 => mostly_small()],
-            mostly_small(),
-            mostly_small(),
-            mostly_small(),
-        ),
-        (
-            entries,
-            mostly_small(),
-            proptest::option::of(snapshot),
-            any::<bool>(),
-            mostly_small(),
-        ),
-        (
-            prop_oneof![9 => Just(0u64), 1 => mostly_small()],
-            mostly_small(),
-            vec(any::<u8>(), 0..18),
-        ),
-    )
-        .prop_map(|(a, b, c)| RawMessage {
-            kind: a.0,
-            from: a.1,
-            to: a.2,
-            term: a.3,
-            log_term: a.4,
-            index: a.5,
-            entries: b.0,
-            commit: b.1,
-            snapshot: b.2,
-            reject: b.3,
-            reject_hint: b.4,
-            request_snapshot: c.0,
-            commit_term: c.1,
-            context: c.2,
-        })
+    prop_oneof![3 => consecutive, 1 => vec(entry, 0..4)]
 }
 
-/// Starts member 1, either as the sole voter and leader, or as one of three voters.
-fn start_member(is_leader: bool) -> RaftNode {
-    let voters = if is_leader {
-        Membership::new([1], [2])
-    } else {
-        Membership::from_voters([1, 2, 3])
+prop_compose! {
+    fn fields()(
+        kind in 0..20u64,
+        from in 0..5u64,
+        to in prop_oneof![9 => Just(1u64), 1 => mostly_small()],
+        (term, log_term, index) in (mostly_small(), mostly_small(), mostly_small()),
+        entries in entries(),
+        commit in mostly_small(),
+        snapshot in proptest::option::of((mostly_small(), mostly_small(), vec(0..6u64, 0..4), vec(0..6u64, 0..3))),
+        (reject, reject_hint) in (any::<bool>(), mostly_small()),
+        request_snapshot in prop_oneof![9 => Just(0u64), 1 => mostly_small()],
+        (commit_term, context) in (mostly_small(), vec(any::<u8>(), 0..18)),
+    ) -> RawMessage {
+        RawMessage {
+            kind, from, to, term, log_term, index, entries, commit, snapshot,
+            reject, reject_hint, request_snapshot, commit_term, context,
+        }
+    }
+}
+
+fn member_one(log: RecoveredLog) -> RaftNode {
+    let config = RaftConfig {
+        id: 1,
+        ..RaftConfig::default()
     };
-    let mut raft = RaftNode::new(
-        RaftConfig {
-            id: 1,
-            ..RaftConfig::default()
-        },
-        RecoveredLog::bootstrap(voters),
-    )
-    .unwrap();
+    RaftNode::new(config, log).unwrap()
+}
+
+/// Starts member 1 and runs it alone. It becomes the leader only if it is the sole voter.
+fn start_member(membership: Membership) -> RaftNode {
+    let is_sole_voter = membership.voters.len() == 1;
+    let mut raft = member_one(RecoveredLog::bootstrap(membership));
     for _ in 0..40 {
         raft.tick();
         drain(&mut raft);
     }
-    assert_eq!(raft.role() == RaftRole::Leader, is_leader);
+    assert_eq!(raft.role() == RaftRole::Leader, is_sole_voter);
     raft
+}
+
+fn start_non_leader() -> RaftNode {
+    start_member(Membership::from_voters([1, 2, 3]))
 }
 
 fn drain(raft: &mut RaftNode) {
@@ -187,9 +173,7 @@ fn drain(raft: &mut RaftNode) {
             raft.on_applied(snapshot.meta.index);
         }
         for entry in ready.committed {
-            if entry.kind == berth_raft::EntryKind::Membership
-                && raft.apply_membership(&entry).is_err()
-            {
+            if entry.kind == EntryKind::Membership && raft.apply_membership(&entry).is_err() {
                 return;
             }
             raft.on_applied(entry.index);
@@ -212,7 +196,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..300)) {
         if let Ok(message) = RaftMessage::decode(bytes.into()) {
-            let mut raft = start_member(false);
+            let mut raft = start_non_leader();
             let _ = raft.step(message);
             drain(&mut raft);
             prop_assert!(!has_panicked(&raft));
@@ -221,7 +205,7 @@ proptest! {
 
     #[test]
     fn messages_round_trip(fields in fields()) {
-        let message = RaftMessage::decode(fields.encode()).unwrap();
+        let message = fields.decoded();
         prop_assert_eq!((message.from, message.to, message.term()), (fields.from, fields.to, fields.term));
         let decoded = RaftMessage::decode(message.encode()).unwrap();
         prop_assert_eq!(message, decoded);
@@ -229,10 +213,9 @@ proptest! {
 
     #[test]
     fn arbitrary_messages_never_panic(is_leader in any::<bool>(), messages in vec(fields(), 1..20)) {
-        let mut raft = start_member(is_leader);
+        let mut raft = if is_leader { start_member(Membership::new([1], [2])) } else { start_non_leader() };
         for (i, fields) in messages.iter().enumerate() {
-            let message = RaftMessage::decode(fields.encode()).unwrap();
-            let _ = raft.step(message);
+            let _ = raft.step(fields.decoded());
             if i % 3 == 0 {
                 raft.tick();
             }
@@ -250,159 +233,83 @@ fn of_kind(kind: u64) -> RawMessage {
         from: 2,
         to: 1,
         term: 1,
-        log_term: 0,
-        index: 0,
-        entries: Vec::new(),
-        commit: 0,
-        snapshot: None,
-        reject: false,
-        reject_hint: 0,
-        request_snapshot: 0,
-        commit_term: 0,
-        context: Vec::new(),
+        ..RawMessage::default()
     }
 }
 
-/// Messages with an invalid header, each with the expected reason for its rejection.
-fn invalid_headers() -> Vec<(RawMessage, &'static str)> {
-    vec![
-        (
-            RawMessage {
-                to: 2,
-                ..of_kind(8)
-            },
-            "addressed to another member",
-        ),
-        (
-            RawMessage {
-                from: 0,
-                ..of_kind(8)
-            },
-            "no valid sender",
-        ),
-        (
-            RawMessage {
-                from: 1,
-                ..of_kind(8)
-            },
-            "no valid sender",
-        ),
-        (
-            RawMessage {
-                term: 0,
-                ..of_kind(8)
-            },
-            "number out of range",
-        ),
-        (
-            RawMessage {
-                index: u64::MAX,
-                ..of_kind(3)
-            },
-            "number out of range",
-        ),
-        (
-            RawMessage {
-                index: 4,
-                ..of_kind(3)
-            },
-            "a position that no log has",
-        ),
-        (of_kind(2), "unknown kind of message"),
-        (of_kind(15), "unknown kind of message"),
-        (of_kind(99), "unknown kind of message"),
-    ]
-}
-
-/// Messages with an invalid payload, each with the expected reason for its rejection.
-fn invalid_payloads() -> Vec<(RawMessage, &'static str)> {
-    vec![
-        (of_kind(7), "snapshot without metadata"),
-        (
-            RawMessage {
-                snapshot: Some((5, 1, vec![], vec![])),
-                ..of_kind(7)
-            },
-            "snapshot with an invalid membership",
-        ),
-        (
-            RawMessage {
-                snapshot: Some((5, 1, vec![1, 2], vec![2])),
-                ..of_kind(7)
-            },
-            "snapshot with an invalid membership",
-        ),
-        (
-            RawMessage {
-                snapshot: Some((5, 9, vec![1, 2], vec![])),
-                ..of_kind(7)
-            },
-            "snapshot position out of range",
-        ),
-        (
-            RawMessage {
-                entries: vec![(0, 1, 2, vec![])],
-                ..of_kind(3)
-            },
-            "entries are not consecutive",
-        ),
-        (
-            RawMessage {
-                entries: vec![(0, 2, 1, vec![])],
-                ..of_kind(3)
-            },
-            "entries are not in the order of their terms",
-        ),
-        (
-            RawMessage {
-                entries: vec![(1, 1, 1, vec![])],
-                ..of_kind(3)
-            },
-            "unknown kind of entry",
-        ),
-        (
-            RawMessage {
-                entries: vec![(0, 1, 1, vec![])],
-                ..of_kind(8)
-            },
-            "carries what its kind never carries",
-        ),
-        (
-            RawMessage {
-                request_snapshot: 1,
-                ..of_kind(4)
-            },
-            "asks for a snapshot, which this version never does",
-        ),
-    ]
+/// Asserts that a message of `kind`, once edited, is rejected for `reason` and changes nothing.
+#[track_caller]
+fn assert_rejected(kind: u64, edit: impl FnOnce(&mut RawMessage), reason: &str) {
+    let mut fields = of_kind(kind);
+    edit(&mut fields);
+    let mut raft = start_non_leader();
+    let before = raft.status();
+    match raft.step(fields.decoded()) {
+        Err(RaftError::Refused { reason: actual, .. }) => assert_eq!(actual, reason, "{fields:?}"),
+        other => panic!("{other:?} for {fields:?}"),
+    }
+    assert_eq!(raft.status(), before);
 }
 
 #[test]
-fn invalid_message_is_rejected_with_a_reason() {
-    let cases = invalid_headers().into_iter().chain(invalid_payloads());
-    for (fields, reason) in cases {
-        let mut raft = start_member(false);
-        let before = raft.status();
-        match raft.step(RaftMessage::decode(fields.encode()).unwrap()) {
-            Err(RaftError::Refused { reason: actual, .. }) => {
-                assert_eq!(actual, reason, "{fields:?}")
-            }
-            other => panic!("{other:?} for {fields:?}"),
-        }
-        assert_eq!(raft.status(), before);
+fn invalid_header_is_rejected_with_a_reason() {
+    assert_rejected(HEARTBEAT, |m| m.to = 2, "addressed to another member");
+    assert_rejected(HEARTBEAT, |m| m.from = 0, "no valid sender");
+    assert_rejected(HEARTBEAT, |m| m.from = 1, "no valid sender");
+    assert_rejected(HEARTBEAT, |m| m.term = 0, "number out of range");
+    assert_rejected(APPEND, |m| m.index = u64::MAX, "number out of range");
+    assert_rejected(APPEND, |m| m.index = 4, "a position that no log has");
+    assert_rejected(
+        APPEND_RESPONSE,
+        |m| m.request_snapshot = 1,
+        "asks for a snapshot, which this version never does",
+    );
+    for kind in [2, 15, 99] {
+        assert_rejected(kind, |_| {}, "unknown kind of message");
+    }
+}
+
+#[test]
+fn invalid_payload_is_rejected_with_a_reason() {
+    assert_rejected(SNAPSHOT, |_| {}, "snapshot without metadata");
+    for (term, voters, learners, reason) in [
+        (1, vec![], vec![], "snapshot with an invalid membership"),
+        (
+            1,
+            vec![1, 2],
+            vec![2],
+            "snapshot with an invalid membership",
+        ),
+        (9, vec![1, 2], vec![], "snapshot position out of range"),
+    ] {
+        let snapshot = (5, term, voters, learners);
+        assert_rejected(SNAPSHOT, |m| m.snapshot = Some(snapshot), reason);
+    }
+    for (kind, entry_kind, term, index, reason) in [
+        (APPEND, 0, 1, 2, "entries are not consecutive"),
+        (
+            APPEND,
+            0,
+            2,
+            1,
+            "entries are not in the order of their terms",
+        ),
+        (APPEND, 1, 1, 1, "unknown kind of entry"),
+        (HEARTBEAT, 0, 1, 1, "carries what its kind never carries"),
+    ] {
+        let entry = (entry_kind, term, index, vec![]);
+        assert_rejected(kind, |m| m.entries.push(entry), reason);
     }
 }
 
 #[test]
 fn member_that_lost_its_log_stops() {
-    let mut raft = start_member(false);
+    let mut raft = start_non_leader();
     let heartbeat = RawMessage {
         commit: 7,
-        ..of_kind(8)
+        ..of_kind(HEARTBEAT)
     };
-    let error = raft
-        .step(RaftMessage::decode(heartbeat.encode()).unwrap())
-        .unwrap_err();
+    let error = raft.step(heartbeat.decoded()).unwrap_err();
     assert!(
         matches!(
             error,
@@ -414,9 +321,7 @@ fn member_that_lost_its_log_stops() {
         ),
         "{error}"
     );
-    let next_error = raft
-        .step(RaftMessage::decode(of_kind(8).encode()).unwrap())
-        .unwrap_err();
+    let next_error = raft.step(of_kind(HEARTBEAT).decoded()).unwrap_err();
     assert!(matches!(next_error, RaftError::Fatal(_)));
     assert!(raft.ready().is_empty() && raft.propose(Bytes::new()).is_err());
 }
@@ -425,7 +330,7 @@ fn member_that_lost_its_log_stops() {
 fn snapshot_payload_can_be_sent_separately() {
     let membership = Membership::new([1], [2]);
     let recovered = RecoveredLog {
-        hard_state: berth_raft::HardState {
+        hard_state: HardState {
             term: 3,
             vote: 1,
             commit: 9,
@@ -441,14 +346,8 @@ fn snapshot_payload_can_be_sent_separately() {
         membership,
         entries: Vec::new(),
     };
-    let mut raft = RaftNode::new(
-        RaftConfig {
-            id: 1,
-            ..RaftConfig::default()
-        },
-        recovered,
-    )
-    .unwrap();
+
+    let mut raft = member_one(recovered);
     let mut sent = None;
     for _ in 0..60 {
         raft.tick();
@@ -465,21 +364,19 @@ fn snapshot_payload_can_be_sent_separately() {
                     term: message.term(),
                     reject: true,
                     index: 9,
-                    ..of_kind(4)
+                    ..of_kind(APPEND_RESPONSE)
                 };
-                raft.step(RaftMessage::decode(answer.encode()).unwrap())
-                    .unwrap();
+                raft.step(answer.decoded()).unwrap();
             }
         }
     }
-    let mut message = sent.expect("a snapshot for the learner");
+
+    let mut message = sent.expect("the learner was sent no snapshot");
     assert_eq!(message.kind(), RaftMessageKind::Snapshot);
     let original = message.clone();
     let data = message.take_snapshot_data().unwrap();
-    assert_eq!(
-        (&data[..], message.encoded_len() < original.encoded_len()),
-        (&b"the state"[..], true)
-    );
+    assert_eq!(data, "the state");
+    assert!(message.encoded_len() < original.encoded_len());
     message.put_snapshot_data(data);
     assert_eq!(message, original);
 }

@@ -1,13 +1,15 @@
 //! Tests of backup and restore.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use berth_raft::{Membership, RaftConfig, RaftNode, RaftRole, RaftSnapshot, SnapshotMeta};
 use berth_raft_store::{
     StoreBackend, StoreError, StoreOptions, backup, open, read_backup_info, restore,
 };
 use bytes::Bytes;
+
+use crate::support::{BACKENDS, options_with_journal};
 
 fn snapshot() -> RaftSnapshot {
     RaftSnapshot {
@@ -21,34 +23,59 @@ fn snapshot() -> RaftSnapshot {
 }
 
 /// Writes a backup with 2,500 history records.
-fn write_backup(dir: &Path, backend: StoreBackend) -> std::path::PathBuf {
+fn write_backup(dir: &Path, backend: StoreBackend) -> PathBuf {
     let (_, store, history) = open(&dir.join("old"), backend, options(1)).unwrap();
     let rows: Vec<_> = (1..=2_500)
-        .map(|s| (s, 10_000 + s, Bytes::from(format!("job {s}"))))
+        .map(|seq| (seq, 10_000 + seq, Bytes::from(format!("job {seq}"))))
         .collect();
     history.append(&rows).unwrap();
     let path = dir.join("cluster.backup");
     let info = backup(&path, "c-1", 1_700_000_000_000, &snapshot(), &*history).unwrap();
     assert_eq!(info.bytes, fs::metadata(&path).unwrap().len());
     assert_eq!(read_backup_info(&path).unwrap(), info);
-    assert_eq!(
-        (info.history_count, info.meta, info.cluster.as_str()),
-        (2_500, snapshot().meta, "c-1")
-    );
+    assert_eq!(info.history_count, 2_500);
+    assert_eq!(info.meta, snapshot().meta);
+    assert_eq!(info.cluster, "c-1");
     drop((store, history));
     path
 }
 
 fn options(member: u64) -> StoreOptions {
-    StoreOptions {
-        journal_bytes: 16 << 10,
-        ..StoreOptions::new(member)
+    options_with_journal(member, 16 << 10)
+}
+
+/// Ticks two members and exchanges their messages for long enough to elect a leader.
+fn run_election(members: &mut [RaftNode]) {
+    for _ in 0..60 {
+        for (from, to) in [(0, 1), (1, 0)] {
+            members[from].tick();
+            for _ in 0..4 {
+                let ready = members[from].ready();
+                if let Some(batch) = ready.persist {
+                    members[from].on_persisted(batch.number).unwrap();
+                }
+                for message in ready.messages {
+                    members[to].step(message).unwrap();
+                }
+            }
+        }
     }
+}
+
+/// Restores the store of `member`, in a cluster whose only voter is member 1.
+fn restore_member(
+    path: &Path,
+    dir: &Path,
+    backend: StoreBackend,
+    member: u64,
+) -> Result<(), StoreError> {
+    let voters = Membership::from_voters([1]);
+    restore(path, dir, backend, options(member), voters).map(drop)
 }
 
 #[test]
 fn restored_group_keeps_all_data_and_starts_in_a_later_term() {
-    for backend in [StoreBackend::Sled, StoreBackend::Redb] {
+    for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
         let path = write_backup(dir.path(), backend);
         let voters = Membership::from_voters([11, 12]);
@@ -60,42 +87,21 @@ fn restored_group_keeps_all_data_and_starts_in_a_later_term() {
             let restored = recovered.snapshot.clone().unwrap();
             assert_eq!(restored.data, snapshot().data);
             assert!(restored.meta.term > 9 && restored.meta.index > 70);
-            assert_eq!(
-                (&recovered.membership, &restored.meta.membership),
-                (&voters, &voters)
-            );
+            assert_eq!(recovered.membership, voters);
+            assert_eq!(restored.meta.membership, voters);
             assert_eq!((history.count(), history.last_seq()), (2_500, Some(2_500)));
             assert_eq!(
                 history.get(12_000).unwrap(),
                 Some(Bytes::from_static(b"job 2000"))
             );
-            members.push(
-                RaftNode::new(
-                    RaftConfig {
-                        id,
-                        ..RaftConfig::default()
-                    },
-                    recovered,
-                )
-                .unwrap(),
-            );
+            let config = RaftConfig {
+                id,
+                ..RaftConfig::default()
+            };
+            members.push(RaftNode::new(config, recovered).unwrap());
         }
-        // The restored members elect a leader.
-        for _ in 0..60 {
-            for i in 0..2 {
-                members[i].tick();
-                for _ in 0..4 {
-                    let ready = members[i].ready();
-                    if let Some(batch) = ready.persist {
-                        members[i].on_persisted(batch.number).unwrap();
-                    }
-                    ready
-                        .messages
-                        .into_iter()
-                        .for_each(|m| members[1 - i].step(m).unwrap());
-                }
-            }
-        }
+
+        run_election(&mut members);
         assert!(
             members
                 .iter()
@@ -109,25 +115,12 @@ fn restored_group_keeps_all_data_and_starts_in_a_later_term() {
 fn restore_rejects_a_non_empty_directory_and_a_non_voter() {
     let dir = tempfile::tempdir().unwrap();
     let path = write_backup(dir.path(), StoreBackend::Sled);
-    let voters = Membership::from_voters([1]);
-    let non_empty = restore(
-        &path,
-        &dir.path().join("old"),
-        StoreBackend::Sled,
-        options(1),
-        voters.clone(),
-    );
+    let non_empty = restore_member(&path, &dir.path().join("old"), StoreBackend::Sled, 1);
     assert!(
         matches!(non_empty, Err(StoreError::NotEmpty { .. })),
         "{non_empty:?}"
     );
-    let non_voter = restore(
-        &path,
-        &dir.path().join("new"),
-        StoreBackend::Sled,
-        options(2),
-        voters,
-    );
+    let non_voter = restore_member(&path, &dir.path().join("new"), StoreBackend::Sled, 2);
     assert!(
         matches!(non_voter, Err(StoreError::Invalid(_))),
         "{non_voter:?}"
@@ -140,6 +133,7 @@ fn corrupt_backup_restores_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let path = write_backup(dir.path(), StoreBackend::Redb);
     let intact = fs::read(&path).unwrap();
+    // Truncated files, then files with one flipped bit.
     let mut cases: Vec<Vec<u8>> = [0, 7, 20, intact.len() / 2, intact.len() - 1]
         .map(|n| intact[..n].to_vec())
         .into();
@@ -151,13 +145,7 @@ fn corrupt_backup_restores_nothing() {
     for bytes in cases {
         fs::write(&path, bytes).unwrap();
         let target = dir.path().join("new");
-        let result = restore(
-            &path,
-            &target,
-            StoreBackend::Redb,
-            options(1),
-            Membership::from_voters([1]),
-        );
+        let result = restore_member(&path, &target, StoreBackend::Redb, 1);
         assert!(
             matches!(result, Err(StoreError::Backup { .. })),
             "{result:?}"

@@ -1,6 +1,6 @@
 //! A damaged store must either recover all acknowledged data, or report the damage and how to repair it.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -9,26 +9,22 @@ use berth_raft::{
 };
 use berth_raft_store::{StoreBackend, StoreError, StoreOptions, open};
 use bytes::Bytes;
+use tempfile::TempDir;
 
-const BACKENDS: [StoreBackend; 2] = [StoreBackend::Sled, StoreBackend::Redb];
+use crate::support::{BACKENDS, options_with_journal};
 
 fn options() -> StoreOptions {
-    StoreOptions {
-        journal_bytes: 32 << 10,
-        ..StoreOptions::new(3)
-    }
+    options_with_journal(3, 32 << 10)
 }
 
 fn batch_at(index: u64) -> PersistBatch {
+    let term = 1 + index / 100;
+    let data = Bytes::from(vec![index as u8; 200]);
     PersistBatch {
         number: index,
-        entries: vec![RaftEntry::normal(
-            index,
-            1 + index / 100,
-            Bytes::from(vec![index as u8; 200]),
-        )],
+        entries: vec![RaftEntry::normal(index, term, data)],
         hard_state: Some(HardState {
-            term: 1 + index / 100,
+            term,
             vote: 3,
             commit: index - 1,
         }),
@@ -73,7 +69,9 @@ fn write_crash_image(backend: StoreBackend, count: u64, copy: &Path) -> Recovere
         must_sync: true,
         ..PersistBatch::default()
     });
-    (11..=10 + count).for_each(|index| persist(batch_at(index)));
+    for index in 11..=10 + count {
+        persist(batch_at(index));
+    }
     copy_dir(dir.path(), copy);
     drop((store, history));
     model
@@ -90,6 +88,16 @@ fn copy_dir(from: &Path, to: &Path) {
             fs::copy(entry.path(), target).unwrap();
         }
     }
+}
+
+fn temporary_copy(from: &Path) -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    copy_dir(from, dir.path());
+    dir
+}
+
+fn open_for_writing(path: &Path) -> File {
+    File::options().write(true).open(path).unwrap()
 }
 
 fn files_in(dir: &Path) -> Vec<PathBuf> {
@@ -113,7 +121,7 @@ fn try_recover(dir: &Path, backend: StoreBackend, model: &RecoveredLog, case: &s
         Ok((recovered, store, history)) => {
             assert!(
                 recovered == *model,
-                "{case}: a silent loss, ends at {}",
+                "{case}: data was lost silently, and the log ends at {}",
                 recovered.last_index()
             );
             drop((store, history));
@@ -163,20 +171,14 @@ fn truncated_file_never_loses_data_silently() {
                 length.saturating_sub(1),
             ];
             for cut in cuts.into_iter().filter(|cut| *cut < length) {
-                let dir = tempfile::tempdir().unwrap();
-                copy_dir(intact.path(), dir.path());
-                OpenOptions::new()
-                    .write(true)
-                    .open(dir.path().join(name))
-                    .unwrap()
+                let dir = temporary_copy(intact.path());
+                open_for_writing(&dir.path().join(name))
                     .set_len(cut)
                     .unwrap();
-                let case = format!(
-                    "{} of {length} cut to {cut} ({})",
-                    name.display(),
-                    backend.name()
-                );
-                refused += u32::from(!try_recover(dir.path(), backend, &model, &case));
+                let case = format!("{name:?} of {length} bytes cut to {cut} ({backend:?})");
+                if !try_recover(dir.path(), backend, &model, &case) {
+                    refused += 1;
+                }
             }
         }
         assert!(refused > 10, "{refused} cuts refused");
@@ -197,11 +199,8 @@ fn torn_unacknowledged_record_is_ignored() {
             let Some(offset) = old.iter().zip(&new).position(|(a, b)| a != b) else {
                 continue;
             };
-            let file = OpenOptions::new()
-                .write(true)
-                .open(before.path().join(name))
-                .unwrap();
-            file.write_all_at(&new[offset..offset + 40], offset as u64)
+            open_for_writing(&before.path().join(name))
+                .write_all_at(&new[offset..offset + 40], offset as u64)
                 .unwrap();
         }
         assert!(try_recover(before.path(), backend, &model, "torn tail"));
@@ -214,15 +213,14 @@ fn store_opens_only_for_its_owner() {
         let dir = tempfile::tempdir().unwrap();
         let options_for = |member, cluster: &str| StoreOptions {
             cluster: Some(cluster.to_owned()),
-            journal_bytes: 8 << 10,
-            ..StoreOptions::new(member)
+            ..options_with_journal(member, 8 << 10)
         };
         drop(open(dir.path(), backend, options_for(3, "a")).unwrap());
-        let other = if backend == StoreBackend::Sled {
-            StoreBackend::Redb
-        } else {
-            StoreBackend::Sled
+        let other = match backend {
+            StoreBackend::Sled => StoreBackend::Redb,
+            StoreBackend::Redb => StoreBackend::Sled,
         };
+        // Another member, another cluster and another backend.
         for (backend, options) in [
             (backend, options_for(4, "a")),
             (backend, options_for(3, "b")),
@@ -276,41 +274,26 @@ mod full_size {
             for file in files_in(intact.path()) {
                 let length = fs::metadata(&file).unwrap().len();
                 let name = file.strip_prefix(intact.path()).unwrap();
-                let mut damages: Vec<(String, u64, Vec<u8>)> = Vec::new();
+                let mut damages: Vec<(&str, u64, Vec<u8>)> = Vec::new();
                 for part in 0..8 {
                     let offset = length * part / 8;
-                    damages.push((
-                        format!("zeros at {offset}"),
-                        offset,
-                        vec![0; 512.min((length - offset) as usize)],
-                    ));
-                    damages.push((
-                        format!("noise at {offset}"),
-                        offset,
-                        vec![0xa5; 16.min((length - offset) as usize)],
-                    ));
+                    let remaining = (length - offset) as usize;
+                    damages.push(("zeros", offset, vec![0; remaining.min(512)]));
+                    damages.push(("noise", offset, vec![0xa5; remaining.min(16)]));
                 }
-                damages.push(("all zeros".to_owned(), 0, vec![0; length as usize]));
+                damages.push(("all zeros", 0, vec![0; length as usize]));
                 for (damage, offset, bytes) in damages {
-                    let dir = tempfile::tempdir().unwrap();
-                    copy_dir(intact.path(), dir.path());
-                    let target = OpenOptions::new()
-                        .write(true)
-                        .open(dir.path().join(name))
-                        .unwrap();
+                    let dir = temporary_copy(intact.path());
+                    let target = open_for_writing(&dir.path().join(name));
                     target.write_all_at(&bytes, offset).unwrap();
-                    let case = format!("{damage} in {} ({})", name.display(), backend.name());
+                    let case = format!("{damage} at {offset} in {name:?} ({backend:?})");
                     try_recover(dir.path(), backend, &model, &case);
                 }
-                let dir = tempfile::tempdir().unwrap();
-                copy_dir(intact.path(), dir.path());
+
+                let dir = temporary_copy(intact.path());
                 fs::remove_file(dir.path().join(name)).unwrap();
-                try_recover(
-                    dir.path(),
-                    backend,
-                    &model,
-                    &format!("{} removed ({})", name.display(), backend.name()),
-                );
+                let case = format!("{name:?} removed ({backend:?})");
+                try_recover(dir.path(), backend, &model, &case);
             }
         }
     }

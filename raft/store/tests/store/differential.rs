@@ -1,13 +1,18 @@
 //! sled, redb and the model in memory are given the same batches and must agree, also after reopening.
 
+use std::path::Path;
+use std::sync::Arc;
+
 use berth_raft::{
     EntryKind, HardState, Membership, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog,
     SnapshotMeta,
 };
-use berth_raft_store::{HistoryStore, LogStore, StoreBackend, StoreOptions, open};
+use berth_raft_store::{HistoryStore, LogStore, StoreBackend, open};
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
+
+use crate::support::{BACKENDS, options_with_journal};
 
 /// An operation on the store. Positions are relative, so that they fit any log.
 #[derive(Debug, Clone)]
@@ -53,6 +58,7 @@ fn ops() -> impl Strategy<Value = Vec<StoreOp>> {
 }
 
 /// Turns operations into batches that are valid for the log so far.
+#[derive(Default)]
 struct BatchGenerator {
     model: RecoveredLog,
     number: u64,
@@ -78,8 +84,9 @@ impl BatchGenerator {
     fn append(&self, back: u64, count: u64, size: usize) -> PersistBatch {
         let hard = self.model.hard_state;
         let last = self.model.last_index();
-        let base = self.snapshot_index();
-        let first = (last - back.min(last - base.max(hard.commit))) + 1;
+        // Only uncommitted entries may be replaced.
+        let uncommitted = last - self.snapshot_index().max(hard.commit);
+        let first = last - back.min(uncommitted) + 1;
         let term = hard.term.max(1);
         PersistBatch {
             entries: (first..first + count)
@@ -116,12 +123,15 @@ impl BatchGenerator {
             .saturating_sub(behind)
             .min(self.model.hard_state.commit);
         let term = self.model.entries.iter().find(|e| e.index == index)?.term;
+        if index <= self.snapshot_index() {
+            return None;
+        }
         let meta = SnapshotMeta {
             index,
             term,
             membership: Membership::from_voters([1, 2]),
         };
-        (index > self.snapshot_index()).then(|| PersistBatch {
+        Some(PersistBatch {
             membership: Some(meta.membership.clone()),
             snapshot: Some(RaftSnapshot {
                 meta,
@@ -172,86 +182,86 @@ fn entry(index: u64, term: u64, size: usize) -> RaftEntry {
     entry
 }
 
-type StoreHandles = (Box<dyn LogStore>, std::sync::Arc<dyn HistoryStore>);
-
-fn reopen(dir: &std::path::Path, backend: StoreBackend) -> (RecoveredLog, StoreHandles) {
-    let options = StoreOptions {
-        journal_bytes: 16 << 10,
-        ..StoreOptions::new(1)
-    };
-    let (recovered, store, history) = open(dir, backend, options).unwrap();
-    (recovered, (store, history))
+struct OpenStore {
+    /// The log as it was when the store was opened.
+    recovered: RecoveredLog,
+    log: Box<dyn LogStore>,
+    history: Arc<dyn HistoryStore>,
 }
 
-/// Summarises two differing logs, without their payloads.
-fn describe_difference(actual: &RecoveredLog, expected: &RecoveredLog) -> String {
-    let summary = |r: &RecoveredLog| {
-        let meta = r.snapshot.as_ref().map(|s| s.meta.clone());
-        (
-            r.hard_state,
-            r.membership.clone(),
-            meta,
-            r.entries.first().map(|e| e.index),
-            r.last_index(),
-        )
-    };
-    format!("{:?} instead of {:?}", summary(actual), summary(expected))
+fn open_store(root: &Path, backend: StoreBackend) -> OpenStore {
+    let options = options_with_journal(1, 16 << 10);
+    let (recovered, log, history) = open(&root.join(backend.name()), backend, options).unwrap();
+    OpenStore {
+        recovered,
+        log,
+        history,
+    }
+}
+
+/// Describes a log without its payloads.
+fn summarise(log: &RecoveredLog) -> String {
+    format!(
+        "{:?}, {:?}, snapshot {:?}, entries {:?} to {}",
+        log.hard_state,
+        log.membership,
+        log.snapshot.as_ref().map(|snapshot| &snapshot.meta),
+        log.entries.first().map(|entry| entry.index),
+        log.last_index()
+    )
+}
+
+/// Checks that both stores recovered the model's log, and have the same history.
+fn check_agreement(stores: &[OpenStore; 2], model: &RecoveredLog) -> Result<(), TestCaseError> {
+    for (store, backend) in stores.iter().zip(BACKENDS) {
+        prop_assert!(
+            store.recovered == *model,
+            "{}: {} instead of {}",
+            backend.name(),
+            summarise(&store.recovered),
+            summarise(model)
+        );
+    }
+    let [sled, redb] = stores.each_ref().map(|store| &store.history);
+    prop_assert_eq!(
+        sled.scan(0, 1_000, false).unwrap(),
+        redb.scan(0, 1_000, false).unwrap()
+    );
+    prop_assert_eq!(sled.count(), redb.count());
+    prop_assert_eq!(sled.last_seq(), redb.last_seq());
+    prop_assert_eq!(sled.get(9).unwrap(), redb.get(9).unwrap());
+    Ok(())
 }
 
 fn run(ops: &[StoreOp], group_size: usize) -> Result<(), TestCaseError> {
-    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let backends = [StoreBackend::Sled, StoreBackend::Redb];
-    let mut handles: Vec<StoreHandles> = (0..2)
-        .map(|i| reopen(dirs[i].path(), backends[i]).1)
-        .collect();
-    let mut generator = BatchGenerator {
-        model: RecoveredLog::default(),
-        number: 0,
-    };
+    let root = tempfile::tempdir().unwrap();
+    let open_both = || BACKENDS.map(|backend| open_store(root.path(), backend));
+    let mut stores = open_both();
+    let mut generator = BatchGenerator::default();
     let mut pending = Vec::new();
     for op in ops.iter().chain([&StoreOp::Reopen]) {
-        pending.extend(generator.batch(op));
+        if let Some(batch) = generator.batch(op) {
+            pending.push(batch);
+        }
         if let StoreOp::History { from, count } = op {
             let rows: Vec<_> = (*from..from + count)
-                .map(|s| (s, s / 2, Bytes::from(vec![s as u8; 40])))
+                .map(|seq| (seq, seq / 2, Bytes::from(vec![seq as u8; 40])))
                 .collect();
-            handles
-                .iter()
-                .try_for_each(|(_, h)| h.append(&rows))
-                .unwrap();
+            for store in &stores {
+                store.history.append(&rows).unwrap();
+            }
         }
         let reopens = matches!(op, StoreOp::Reopen);
         if pending.len() >= group_size || reopens {
-            handles
-                .iter_mut()
-                .try_for_each(|(s, _)| s.persist(&pending))
-                .unwrap();
+            for store in &mut stores {
+                store.log.persist(&pending).unwrap();
+            }
             pending.clear();
         }
         if reopens {
-            handles.clear();
-            for i in 0..2 {
-                let (recovered, pair) = reopen(dirs[i].path(), backends[i]);
-                prop_assert!(
-                    recovered == generator.model,
-                    "{}: {}",
-                    backends[i].name(),
-                    describe_difference(&recovered, &generator.model)
-                );
-                handles.push(pair);
-            }
-            let [(_, sled), (_, redb)] = &handles[..] else {
-                unreachable!()
-            };
-            prop_assert_eq!(
-                sled.scan(0, 1_000, false).unwrap(),
-                redb.scan(0, 1_000, false).unwrap()
-            );
-            prop_assert_eq!(
-                (sled.count(), sled.last_seq()),
-                (redb.count(), redb.last_seq())
-            );
-            prop_assert_eq!(sled.get(9).unwrap(), redb.get(9).unwrap());
+            drop(stores);
+            stores = open_both();
+            check_agreement(&stores, &generator.model)?;
         }
     }
     Ok(())

@@ -14,6 +14,8 @@ use berth_raft_store::{HistoryStore, StoreBackend, StoreOptions, open};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 
+use crate::support::BACKENDS;
+
 const RELEASE: &str = "1d2f392";
 /// Names the store for `opener`, when this test binary runs as a child process.
 const DIR_ENV: &str = "BERTH_STORE_FORMATS_DIR";
@@ -62,7 +64,7 @@ fn assert_fixture(recovered: &RecoveredLog, history: &dyn HistoryStore, last: u6
 #[test]
 fn released_stores_open_intact_and_accept_writes() {
     let root = unpack_fixture();
-    for backend in [StoreBackend::Sled, StoreBackend::Redb] {
+    for backend in BACKENDS {
         for shutdown in ["killed", "stopped"] {
             let dir = root.path().join(format!("{}-{shutdown}", backend.name()));
             for last in 300..303 {
@@ -79,6 +81,7 @@ fn released_stores_open_intact_and_accept_writes() {
     }
 }
 
+/// The child process of the power-cut test. Does nothing when run as an ordinary test.
 #[test]
 fn opener() {
     if let Ok(dir) = std::env::var(DIR_ENV) {
@@ -93,14 +96,13 @@ fn partial_sled_snapshots_are_repaired() {
     let root = unpack_fixture();
     let dir = root.path().join("sled-killed");
     let sled = dir.join("sled");
-    let snapshots = || -> Vec<PathBuf> {
-        let names = fs::read_dir(&sled).unwrap().map(|e| e.unwrap().path());
-        names
-            .filter(|path| path.display().to_string().contains("/snap."))
-            .collect()
-    };
-    assert!(!snapshots().is_empty());
-    for snapshot in snapshots() {
+    let snapshots: Vec<PathBuf> = fs::read_dir(&sled)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.display().to_string().contains("/snap."))
+        .collect();
+    assert!(!snapshots.is_empty());
+    for snapshot in snapshots {
         let length = fs::metadata(&snapshot).unwrap().len();
         let file = File::options().write(true).open(&snapshot).unwrap();
         file.set_len(length / 2).unwrap();
@@ -131,7 +133,7 @@ mod full_size {
             disk.cut_power(syncs.into()).unwrap();
             assert!(open_once(&dir, &disk, u32::MAX), "cut at sync {syncs}");
             if completed {
-                assert!(syncs > 5, "{syncs}");
+                assert!(syncs > 5, "the migration took only {syncs} syncs");
                 break;
             }
         }

@@ -1,47 +1,37 @@
 //! A writer is killed (`kill -9`) repeatedly, and everything that it acknowledged must survive.
 //!
-//! The writer is this same test binary, started with the test `writer` alone and a directory in its environment. It prints
-//! the last index of every batch after `persist` has returned.
+//! The writer is this test binary, running only the test `writer` with a directory in its environment. It prints the
+//! last index of every batch after `persist` has returned.
 
 #![allow(clippy::print_stdout)]
 
-use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use berth_raft::{HardState, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog, SnapshotMeta};
+use berth_raft::{RaftEntry, RecoveredLog};
 use berth_raft_store::{StoreBackend, StoreOptions, open};
 use bytes::Bytes;
+
+use crate::support::{
+    BACKENDS, WriterProcess, append_batch, compaction_batch, options_with_journal, parse_ack,
+};
 
 const DIR_ENV: &str = "BERTH_STORE_KILL_DIR";
 const BACKEND_ENV: &str = "BERTH_STORE_KILL_BACKEND";
 
+/// Entries between snapshots.
+const SNAPSHOT_EVERY: u64 = 97;
+const SNAPSHOT_BYTES: usize = 3_000;
+const KEPT_ENTRIES: u64 = 50;
+
 fn options() -> StoreOptions {
-    StoreOptions {
-        journal_bytes: 64 << 10,
-        ..StoreOptions::new(1)
-    }
+    options_with_journal(1, 64 << 10)
 }
 
 /// The bytes of an entry can be computed from its index, so the reader needs no record of what was written.
 fn data(index: u64) -> Bytes {
     Bytes::from(index.to_le_bytes().repeat(1 + (index % 40) as usize))
-}
-
-fn batch(from: u64, count: u64) -> PersistBatch {
-    PersistBatch {
-        entries: (from..from + count)
-            .map(|i| RaftEntry::normal(i, 1, data(i)))
-            .collect(),
-        hard_state: Some(HardState {
-            term: 1,
-            vote: 1,
-            commit: from - 1,
-        }),
-        must_sync: true,
-        ..PersistBatch::default()
-    }
 }
 
 #[test]
@@ -54,74 +44,38 @@ fn writer() {
     let mut next = recovered.last_index() + 1;
     loop {
         let count = 1 + next % 5;
-        let mut batches = vec![batch(next, count)];
+        let entries = (next..next + count).map(|index| RaftEntry::normal(index, 1, data(index)));
+        let mut batches = vec![append_batch(entries.collect(), 1, next - 1)];
         next += count;
-        if next % 97 < count {
-            let meta = SnapshotMeta {
-                index: next - 1,
-                term: 1,
-                ..SnapshotMeta::default()
-            };
-            batches.push(PersistBatch {
-                snapshot: Some(RaftSnapshot {
-                    meta,
-                    data: Bytes::from(vec![3; 3_000]),
-                }),
-                compact_to: Some((next - 1).saturating_sub(50)),
-                ..PersistBatch::default()
-            });
+        let is_snapshot_due = next % SNAPSHOT_EVERY < count;
+        if is_snapshot_due {
+            batches.push(compaction_batch(next - 1, SNAPSHOT_BYTES, KEPT_ENTRIES));
         }
         store.persist(&batches).unwrap();
         println!("acked {}", next - 1);
     }
 }
 
-/// A writer in its own process group, killed on drop.
-struct WriterProcess(Child);
-
-impl Drop for WriterProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Starts a writer, kills it after `lines` acknowledgements, and returns the last one it printed.
 fn write_and_kill(dir: &Path, backend: StoreBackend, lines: usize) -> u64 {
-    let child = Command::new(std::env::current_exe().unwrap())
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command
         .args(["kill::writer", "--exact", "--nocapture"])
         .env(DIR_ENV, dir)
         .env(BACKEND_ENV, backend.name())
         .stdout(Stdio::piped())
-        .process_group(0)
-        .spawn();
-    let mut writer = WriterProcess(child.unwrap());
-    let mut output = BufReader::new(writer.0.stdout.take().unwrap()).lines();
-    let parse_ack = |line: String| {
-        line.strip_prefix("acked ")
-            .and_then(|n| n.parse::<u64>().ok())
-    };
-    let printed = output
-        .by_ref()
-        .map_while(Result::ok)
-        .filter_map(parse_ack)
-        .nth(lines);
+        .process_group(0);
+    let (writer, output) = WriterProcess::spawn(command);
+    let mut acks = output.filter_map(parse_ack);
+    let last_ack = acks.nth(lines).expect("the writer exited early");
     drop(writer);
-    let printed = printed.expect("the writer goes on until it is killed");
     // Include the acknowledgements printed just before the kill.
-    output
-        .map_while(Result::ok)
-        .filter_map(parse_ack)
-        .last()
-        .unwrap_or(printed)
+    acks.last().unwrap_or(last_ack)
 }
 
 fn assert_recovered(recovered: &RecoveredLog, acked: u64) {
-    assert!(
-        recovered.last_index() >= acked,
-        "acknowledged {acked}, found {}",
-        recovered.last_index()
-    );
+    let last = recovered.last_index();
+    assert!(last >= acked, "acknowledged {acked}, found {last}");
     for entry in &recovered.entries {
         assert_eq!(entry.data, data(entry.index));
     }
@@ -129,16 +83,18 @@ fn assert_recovered(recovered: &RecoveredLog, acked: u64) {
 
 #[test]
 fn acknowledged_entries_survive_a_killed_writer() {
-    for backend in [StoreBackend::Sled, StoreBackend::Redb] {
+    for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
-        let mut snapshots = 0;
+        let mut snapshot_index = 0;
         for round in 0..12 {
             let acked = write_and_kill(dir.path(), backend, 1 + round * 37);
             let (recovered, store, history) = open(dir.path(), backend, options()).unwrap();
             assert_recovered(&recovered, acked);
-            snapshots = recovered.snapshot.map_or(snapshots, |s| s.meta.index);
+            if let Some(snapshot) = recovered.snapshot {
+                snapshot_index = snapshot.meta.index;
+            }
             drop((store, history));
         }
-        assert!(snapshots > 0);
+        assert!(snapshot_index > 0, "no snapshot was ever recovered");
     }
 }

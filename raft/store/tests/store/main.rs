@@ -8,3 +8,4 @@ mod formats;
 mod kill;
 mod power_cuts;
 mod reopen;
+mod support;

@@ -1,19 +1,22 @@
 //! After each of many power cuts, the store must open without repair and hold all acknowledged data.
 //!
-//! The writer is this test binary, running only the test `writer` on a [disk](FaultyDisk) that loses unsynced writes. It
-//! opens the store, verifies it, appends more, and prints each acknowledged index.
+//! The writer is this test binary, running only the test `writer` on a [disk](FaultyDisk) that loses unsynced writes.
+//! It opens the store, verifies it, appends more, and prints each acknowledged index.
 
 #![allow(clippy::print_stdout)]
 
-use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use berth_fake_host::disk::FaultyDisk;
-use berth_raft::{HardState, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog, SnapshotMeta};
+use berth_raft::{RaftEntry, RecoveredLog};
 use berth_raft_store::{HistoryStore, StoreBackend, StoreOptions, open};
 use bytes::Bytes;
+
+use crate::support::{
+    BACKENDS, WriterProcess, append_batch, compaction_batch, options_with_journal, parse_ack,
+};
 
 const DIR_ENV: &str = "BERTH_STORE_POWER_DIR";
 const BACKEND_ENV: &str = "BERTH_STORE_POWER_BACKEND";
@@ -22,14 +25,13 @@ const ACKED_ENV: &str = "BERTH_STORE_POWER_ACKED";
 
 /// Entries between snapshots.
 const SNAPSHOT_EVERY: u64 = 150;
+const SNAPSHOT_BYTES: usize = 50_000;
+const KEPT_ENTRIES: u64 = 40;
 /// The largest entry that masters write.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
 
 fn options() -> StoreOptions {
-    StoreOptions {
-        journal_bytes: 1 << 20,
-        ..StoreOptions::new(1)
-    }
+    options_with_journal(1, 1 << 20)
 }
 
 /// Derives an entry's payload from its index: usually 1 to 30 KB, and sometimes the maximum size.
@@ -39,35 +41,6 @@ fn data(index: u64) -> Bytes {
         i => 1_000 + 7_919 * i as usize % 29_000,
     };
     Bytes::from(vec![index as u8 ^ 0x5a; length])
-}
-
-fn batch(index: u64) -> PersistBatch {
-    PersistBatch {
-        entries: vec![RaftEntry::normal(index, 1, data(index))],
-        hard_state: Some(HardState {
-            term: 1,
-            vote: 1,
-            commit: index - 1,
-        }),
-        must_sync: true,
-        ..PersistBatch::default()
-    }
-}
-
-fn snapshot(index: u64) -> PersistBatch {
-    let meta = SnapshotMeta {
-        index,
-        term: 1,
-        ..SnapshotMeta::default()
-    };
-    PersistBatch {
-        snapshot: Some(RaftSnapshot {
-            meta,
-            data: Bytes::from(vec![3; 50_000]),
-        }),
-        compact_to: Some(index.saturating_sub(40)),
-        ..PersistBatch::default()
-    }
 }
 
 fn assert_recovered(recovered: &RecoveredLog, history: &dyn HistoryStore, acked: u64) {
@@ -100,6 +73,7 @@ fn writer() {
         open(Path::new(&dir), backend.parse().unwrap(), options()).unwrap();
     assert_recovered(&recovered, &*history, acked.parse().unwrap());
     println!("opened");
+
     let finish_job = |index: u64| {
         let finished = (index, index, Bytes::copy_from_slice(&index.to_le_bytes()));
         history.append(&[finished]).unwrap();
@@ -109,22 +83,13 @@ fn writer() {
     (covered + 1..=recovered.last_index()).for_each(finish_job);
     for index in recovered.last_index() + 1.. {
         finish_job(index);
-        let mut batches = vec![batch(index)];
+        let entry = RaftEntry::normal(index, 1, data(index));
+        let mut batches = vec![append_batch(vec![entry], 1, index - 1)];
         if index % SNAPSHOT_EVERY == 0 {
-            batches.push(snapshot(index));
+            batches.push(compaction_batch(index, SNAPSHOT_BYTES, KEPT_ENTRIES));
         }
         store.persist(&batches).unwrap();
         println!("acked {index}");
-    }
-}
-
-/// A child process that is killed on drop.
-struct WriterProcess(Child);
-
-impl Drop for WriterProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
@@ -150,20 +115,14 @@ fn write_and_kill(
 ) -> u64 {
     let mut command = writer_command(dir, backend, acked);
     disk.attach_to(&mut command).unwrap();
-    let mut writer = WriterProcess(command.spawn().unwrap());
-    let output = BufReader::new(writer.0.stdout.take().unwrap()).lines();
-    let mut output = output.map_while(Result::ok);
-    let opened = output.by_ref().any(|line| line == "opened");
-    assert!(opened, "{} refused after {acked}", backend.name());
-    let parse_ack = |line: String| line.strip_prefix("acked ")?.parse::<u64>().ok();
-    let last_ack = output.by_ref().filter_map(parse_ack).take(lines).last();
+    let (writer, mut output) = WriterProcess::spawn(command);
+    let opened = output.any(|line| line == "opened");
+    assert!(opened, "{backend:?} failed to open after entry {acked}");
+    let mut acks = output.filter_map(parse_ack);
+    let last_ack = acks.by_ref().take(lines).last().unwrap_or(acked);
     drop(writer);
     // Include the acknowledgements printed just before the kill.
-    output
-        .filter_map(parse_ack)
-        .last()
-        .or(last_ack)
-        .unwrap_or(acked)
+    acks.last().unwrap_or(last_ack)
 }
 
 /// Runs a writer that loses power after at most `syncs` syncs. Returns whether it acknowledged anything.
@@ -176,7 +135,7 @@ fn write_until_sync(disk: &FaultyDisk, dir: &Path, backend: StoreBackend, syncs:
 
 #[test]
 fn power_cuts_lose_no_acknowledged_data() {
-    for backend in [StoreBackend::Sled, StoreBackend::Redb] {
+    for backend in BACKENDS {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("store");
         let disk = FaultyDisk::new(&dir, &root.path().join("synced")).unwrap();
@@ -188,7 +147,7 @@ fn power_cuts_lose_no_acknowledged_data() {
             acked = write_and_kill(&disk, &dir, backend, acked, lines);
             changed += disk.cut_power(round as u64).unwrap();
         }
-        assert!(acked > 400, "{acked}");
+        assert!(acked > 400, "only {acked} entries were acknowledged");
         assert!(changed > 8, "hardly anything was lost: {changed}");
         write_and_kill(&disk, &dir, backend, acked, 1);
     }
@@ -199,23 +158,20 @@ mod full_size {
 
     #[test]
     fn creation_survives_a_power_cut_at_any_sync() {
-        for backend in [StoreBackend::Sled, StoreBackend::Redb] {
-            let mut syncs = 0;
-            let mut seed = 0;
-            loop {
+        for backend in BACKENDS {
+            for syncs in 0.. {
                 let root = tempfile::tempdir().unwrap();
                 let dir = root.path().join("store");
                 let disk = FaultyDisk::new(&dir, &root.path().join("synced")).unwrap();
                 let has_acked = write_until_sync(&disk, &dir, backend, syncs);
-                seed += 1;
-                disk.cut_power(seed).unwrap();
-                write_and_kill(&disk, &dir, backend, u64::from(has_acked), 1);
+                disk.cut_power(u64::from(syncs) + 1).unwrap();
+                let acked = if has_acked { 1 } else { 0 };
+                write_and_kill(&disk, &dir, backend, acked, 1);
                 if has_acked {
+                    assert!(syncs > 5, "{syncs} syncs before anything is acknowledged");
                     break;
                 }
-                syncs += 1;
             }
-            assert!(syncs > 5, "{syncs} syncs before anything is acknowledged");
         }
     }
 }

@@ -1,37 +1,25 @@
 //! Persisted data survives closing and reopening the store.
 
-use berth_raft::{
-    HardState, Membership, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog, SnapshotMeta,
-};
-use berth_raft_store::{StoreBackend, StoreError, StoreOptions, open};
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use berth_raft::{Membership, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog, SnapshotMeta};
+use berth_raft_store::{HistoryStore, StoreBackend, StoreError, StoreOptions, open};
 use bytes::Bytes;
 
-const BACKENDS: [StoreBackend; 2] = [StoreBackend::Sled, StoreBackend::Redb];
+use crate::support::{BACKENDS, append_batch, options_with_journal};
+
+// Key prefixes of the history's records and of its job index.
+const SEQ_TAG: u8 = 1;
+const JOB_TAG: u8 = 2;
 
 fn options() -> StoreOptions {
-    StoreOptions {
-        journal_bytes: 64 << 10,
-        ..StoreOptions::new(1)
-    }
+    options_with_journal(1, 64 << 10)
 }
 
-fn entries(indices: std::ops::RangeInclusive<u64>, term: u64) -> Vec<RaftEntry> {
-    indices
-        .map(|i| RaftEntry::normal(i, term, Bytes::from(vec![i as u8; 300])))
-        .collect()
-}
-
-fn batch(entries: Vec<RaftEntry>, term: u64, commit: u64) -> PersistBatch {
-    PersistBatch {
-        entries,
-        hard_state: Some(HardState {
-            term,
-            vote: 1,
-            commit,
-        }),
-        must_sync: true,
-        ..PersistBatch::default()
-    }
+fn batch(indexes: RangeInclusive<u64>, term: u64, commit: u64) -> PersistBatch {
+    let entries = indexes.map(|i| RaftEntry::normal(i, term, Bytes::from(vec![i as u8; 300])));
+    append_batch(entries.collect(), term, commit)
 }
 
 #[test]
@@ -45,18 +33,21 @@ fn log_reopens_with_conflicts_resolved() {
             membership: Some(Membership::from_voters([1, 2, 3])),
             ..PersistBatch::default()
         };
-        let mut batches = vec![first, batch(entries(1..=50, 1), 1, 0)];
-        batches.extend((51..=400).map(|i| batch(entries(i..=i, 1), 1, i - 1)));
-        batches.push(batch(entries(399..=399, 2), 2, 398));
+        let mut batches = vec![first, batch(1..=50, 1, 0)];
+        batches.extend((51..=400).map(|i| batch(i..=i, 1, i - 1)));
+        // A later term replaces the last two entries with one.
+        batches.push(batch(399..=399, 2, 398));
         for group in batches.chunks(3) {
             store.persist(group).unwrap();
-            group.iter().for_each(|b| model.apply(b));
+            for batch in group {
+                model.apply(batch);
+            }
         }
         drop((store, history));
-        let (recovered, store, history) = open(dir.path(), backend, options()).unwrap();
+
+        let (recovered, ..) = open(dir.path(), backend, options()).unwrap();
         assert_eq!(recovered, model);
         assert_eq!(recovered.last_index(), 399);
-        drop((store, history));
     }
 }
 
@@ -65,9 +56,7 @@ fn snapshot_compacts_the_log_and_survives_reopening() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
         let (_, mut store, history) = open(dir.path(), backend, options()).unwrap();
-        store
-            .persist(&[batch(entries(1..=5_000, 1), 1, 5_000)])
-            .unwrap();
+        store.persist(&[batch(1..=5_000, 1, 5_000)]).unwrap();
         let meta = SnapshotMeta {
             index: 4_900,
             term: 1,
@@ -84,18 +73,14 @@ fn snapshot_compacts_the_log_and_survives_reopening() {
             ..PersistBatch::default()
         };
         store.persist(&[compaction]).unwrap();
-        store
-            .persist(&[batch(entries(5_001..=5_001, 1), 1, 5_000)])
-            .unwrap();
+        store.persist(&[batch(5_001..=5_001, 1, 5_000)]).unwrap();
         drop((store, history));
-        let (recovered, store, history) = open(dir.path(), backend, options()).unwrap();
+
+        let (recovered, ..) = open(dir.path(), backend, options()).unwrap();
         assert_eq!(recovered.snapshot, Some(snapshot));
         assert_eq!(recovered.membership, meta.membership);
-        assert_eq!(
-            (recovered.entries[0].index, recovered.last_index()),
-            (4_801, 5_001)
-        );
-        drop((store, history));
+        assert_eq!(recovered.entries[0].index, 4_801);
+        assert_eq!(recovered.last_index(), 5_001);
     }
 }
 
@@ -111,7 +96,7 @@ fn history_is_indexed_by_sequence_and_by_job() {
         history
             .append(&(15..=25).map(record).collect::<Vec<_>>())
             .unwrap();
-        let check = |history: &dyn berth_raft_store::HistoryStore| {
+        let check = |history: &dyn HistoryStore| {
             assert_eq!((history.count(), history.last_seq()), (25, Some(25)));
             assert_eq!(
                 history.get(107).unwrap(),
@@ -140,7 +125,7 @@ fn failed_write_blocks_later_writes() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
         let (_, mut store, history) = open(dir.path(), backend, options()).unwrap();
-        store.persist(&[batch(entries(1..=3, 1), 1, 0)]).unwrap();
+        store.persist(&[batch(1..=3, 1, 0)]).unwrap();
         // A directory in the place of the snapshot makes writing it fail.
         let meta = SnapshotMeta {
             index: 9,
@@ -162,13 +147,13 @@ fn failed_write_blocks_later_writes() {
             store.persist(&[install]),
             Err(StoreError::Io { .. })
         ));
-        let next = store.persist(&[batch(entries(4..=4, 1), 1, 0)]);
+        let next = store.persist(&[batch(4..=4, 1, 0)]);
         assert!(matches!(next, Err(StoreError::Failed(_))), "{next:?}");
         drop((store, history));
+
         std::fs::remove_dir(dir.path().join(&name)).unwrap();
-        let (recovered, store, history) = open(dir.path(), backend, options()).unwrap();
+        let (recovered, ..) = open(dir.path(), backend, options()).unwrap();
         assert_eq!(recovered.last_index(), 3);
-        drop((store, history));
     }
 }
 
@@ -188,11 +173,9 @@ fn history_gap_can_be_filled_later() {
             history.scan(0, 99, false).unwrap(),
             (1..=9).map(record).collect::<Vec<_>>()
         );
-        for job in 0..3 {
-            assert_eq!(
-                history.get(job).unwrap(),
-                Some(record([9, 7, 8][job as usize]).2)
-            );
+        for (job, newest_seq) in [(0, 9), (1, 7), (2, 8)] {
+            let (_, _, payload) = record(newest_seq);
+            assert_eq!(history.get(job).unwrap(), Some(payload));
         }
         assert_eq!((history.count(), history.last_seq()), (9, Some(9)));
         drop((store, history));
@@ -200,7 +183,7 @@ fn history_gap_can_be_filled_later() {
 }
 
 /// Overwrites raw history rows, given as tag, number and value. `None` deletes the row.
-fn corrupt_history(file: &std::path::Path, rows: &[(u8, u64, Option<&[u8]>)]) {
+fn corrupt_history(file: &Path, rows: &[(u8, u64, Option<&[u8]>)]) {
     const HISTORY: redb::TableDefinition<&[u8], &[u8]> = redb::TableDefinition::new("history");
     let db = redb::Database::open(file).unwrap();
     let tx = db.begin_write().unwrap();
@@ -224,7 +207,8 @@ fn lost_history_records_are_detected_and_refilled() {
         (StoreBackend::Redb, "redb"),
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let record = |seq: u64| (seq, 1_000 + seq, Bytes::from(vec![seq as u8; 90]));
+        let payload = |seq: u64| Bytes::from(vec![seq as u8; 90]);
+        let record = |seq: u64| (seq, 1_000 + seq, payload(seq));
         let (_, store, history) = open(dir.path(), backend, options()).unwrap();
         history
             .append(&(1..=100).map(record).collect::<Vec<_>>())
@@ -232,9 +216,9 @@ fn lost_history_records_are_detected_and_refilled() {
         drop((store, history));
         // Record 40 is damaged, 50 is gone, and job 1060 is missing from the job index.
         let lost = [
-            (1, 40, Some(&b"noise"[..])),
-            (1, 50, None),
-            (2, 1_060, None),
+            (SEQ_TAG, 40, Some(&b"noise"[..])),
+            (SEQ_TAG, 50, None),
+            (JOB_TAG, 1_060, None),
         ];
         corrupt_history(&dir.path().join(file), &lost);
 
@@ -247,12 +231,12 @@ fn lost_history_records_are_detected_and_refilled() {
         assert_eq!(history.count(), 99);
         history.record_missing(1).unwrap();
         assert_eq!(history.count(), 98);
-        assert_eq!(history.get(1_060).unwrap(), Some(record(60).2));
+        assert_eq!(history.get(1_060).unwrap(), Some(payload(60)));
 
         history.append(&[record(40), record(50)]).unwrap();
         assert_eq!(history.count(), 100);
         for seq in [40, 50] {
-            assert_eq!(history.get(1_000 + seq).unwrap(), Some(record(seq).2));
+            assert_eq!(history.get(1_000 + seq).unwrap(), Some(payload(seq)));
         }
     }
 }

@@ -2,11 +2,13 @@
 //! and membership changes. The harness checks safety at every step. Finally all faults are healed, and the group must
 //! make progress.
 
-use berth_raft::{Membership, MembershipChange, RaftConfig, RaftRole};
+use berth_raft::{MembershipChange, RaftConfig, RaftRole};
 
 use super::harness::{SplitMix64, TestGroup};
 
 const STEPS: usize = 4_000;
+const FIRST_ADDED_MEMBER: u64 = 10;
+const MAX_VOTERS: usize = 6;
 
 struct ChaosRun {
     cluster: TestGroup,
@@ -20,30 +22,29 @@ struct ChaosRun {
 impl ChaosRun {
     fn new(seed: u64) -> ChaosRun {
         let mut rng = SplitMix64(seed);
-        let size = [1, 3, 3, 3, 5][rng.below(5)];
+        let size = rng.choose(&[1, 3, 3, 3, 5]);
         let config = RaftConfig {
-            max_size_per_msg: [0, 64, 1 << 20][rng.below(3)],
-            max_inflight_msgs: [1, 4, 256][rng.below(3)],
-            tail_max_bytes: [0, 200, 1 << 20][rng.below(3)],
+            max_size_per_msg: rng.choose(&[0, 64, 1 << 20]),
+            max_inflight_msgs: rng.choose(&[1, 4, 256]),
+            tail_max_bytes: rng.choose(&[0, 200, 1 << 20]),
             snapshot_timeout_ticks: 40,
             broadcast_commits: rng.chance(50),
             ..RaftConfig::default()
         };
-        let crash_percent = [5, 30, 100][rng.below(3)];
+        let crash_percent = rng.choose(&[5, 30, 100]);
         let mut cluster = TestGroup::new(size, config);
         cluster.instant_disks = false;
         ChaosRun {
             cluster,
             rng,
             proposals: 0,
-            next_member: 10,
+            next_member: FIRST_ADDED_MEMBER,
             crash_percent,
         }
     }
 
     fn random_node(&mut self) -> u64 {
-        let ids: Vec<u64> = self.cluster.nodes.keys().copied().collect();
-        ids[self.rng.below(ids.len())]
+        self.rng.choose(&self.cluster.ids())
     }
 
     fn step(&mut self) {
@@ -81,6 +82,7 @@ impl ChaosRun {
             self.rng.below(self.cluster.queue.len())
         };
         let message = self.cluster.queue.remove(index).unwrap();
+        // One message in 20 is lost, and one is duplicated.
         match self.rng.below(20) {
             0 => {}
             1 => {
@@ -111,18 +113,17 @@ impl ChaosRun {
         };
         let members = self.cluster.raft(leader).membership();
         let change = match self.rng.below(3) {
-            0 if members.learners.is_empty() && members.voters.len() < 6 => {
+            0 if members.learners.is_empty() && members.voters.len() < MAX_VOTERS => {
                 MembershipChange::AddLearner(self.next_member)
             }
             1 if !members.learners.is_empty() => MembershipChange::Promote(members.learners[0]),
             2 if members.voters.len() > 1 => {
-                MembershipChange::Remove(members.voters[self.rng.below(members.voters.len())])
+                MembershipChange::Remove(self.rng.choose(&members.voters))
             }
             _ => return,
         };
-        if self.cluster.change_membership(leader, change).is_ok()
-            && change == MembershipChange::AddLearner(self.next_member)
-        {
+        let result = self.cluster.change_membership(leader, change);
+        if result.is_ok() && change == MembershipChange::AddLearner(self.next_member) {
             self.cluster.add_blank(self.next_member);
             self.next_member += 1;
         }
@@ -166,50 +167,46 @@ impl ChaosRun {
     /// Ends all faults. A leader must then emerge and accept a proposal, and all members must converge.
     fn heal(&mut self, seed: u64) {
         self.cluster.cut_links.clear();
-        let ids: Vec<u64> = self.cluster.nodes.keys().copied().collect();
-        for id in ids {
+        for id in self.cluster.ids() {
             if self.cluster.nodes[&id].raft.is_none() {
                 self.cluster.restart(id);
             }
             self.cluster.flush(id, usize::MAX);
         }
         self.cluster.instant_disks = true;
-        let ready = |cluster: &TestGroup| {
-            cluster
-                .leader()
-                .is_some_and(|l| cluster.nodes[&l].raft.as_ref().unwrap().is_ready_to_lead())
-        };
-        assert!(
-            self.cluster.run_until(400, ready),
-            "seed {seed}: no leader after the heal"
-        );
-        let accepted = self.cluster.run_until(100, |_| true) && {
-            let leader = self.cluster.leader().unwrap();
-            self.cluster.raft(leader).status().transferring_to.is_some()
-                || self.cluster.propose(leader, "final").is_ok()
-        };
-        assert!(accepted, "seed {seed}");
-        let converged = |cluster: &TestGroup| {
-            let Some(leader) = cluster.leader() else {
-                return false;
-            };
-            let leader = &cluster.nodes[&leader];
-            let members = leader.raft.as_ref().unwrap().membership();
-            members
-                .members()
-                .all(|id| cluster.nodes[&id].applied.len() == leader.applied.len())
-                && leader.applied.len() as u64 == leader.raft.as_ref().unwrap().status().last_index
-        };
-        assert!(
-            self.cluster.run_until(400, converged),
-            "seed {seed}: the members do not converge"
-        );
+
+        let has_leader = self.cluster.run_until(400, has_ready_leader);
+        assert!(has_leader, "seed {seed}: no leader after the faults ended");
+        let leader = self.cluster.leader().unwrap();
+        if self.cluster.raft(leader).status().transferring_to.is_none() {
+            assert_eq!(self.cluster.propose(leader, "final"), Ok(()), "seed {seed}");
+        }
+
+        let converged = self.cluster.run_until(400, has_converged);
+        assert!(converged, "seed {seed}: the members do not converge");
         let leader = self.cluster.leader().unwrap();
         assert_eq!(self.cluster.raft(leader).role(), RaftRole::Leader);
-        let members: Membership = self.cluster.raft(leader).membership();
+        let members = self.cluster.raft(leader).membership();
         self.cluster.assert_converged(&members);
         self.cluster.assert_logs_match();
     }
+}
+
+fn has_ready_leader(cluster: &TestGroup) -> bool {
+    cluster
+        .leader()
+        .is_some_and(|id| cluster.nodes[&id].raft().is_ready_to_lead())
+}
+
+/// Whether the leader and all members have applied the leader's whole log.
+fn has_converged(cluster: &TestGroup) -> bool {
+    let Some(leader) = cluster.leader() else {
+        return false;
+    };
+    let raft = cluster.nodes[&leader].raft();
+    let last_index = raft.status().last_index;
+    let is_current = |id: u64| cluster.nodes[&id].applied.len() as u64 == last_index;
+    is_current(leader) && raft.membership().members().all(is_current)
 }
 
 fn run(seed: u64) -> ChaosRun {
@@ -241,18 +238,16 @@ fn invariants_hold_under_chaos_and_progress_resumes() {
         proposals += chaos.proposals;
         reads += chaos.cluster.reads_served;
         installs += chaos.cluster.installs;
-        members += chaos.next_member - 10;
+        members += chaos.next_member - FIRST_ADDED_MEMBER;
     }
     // Guard against vacuous runs, which never reach a read, a snapshot or a membership change.
     println!(
         "{proposals} proposals, {reads} reads, {installs} snapshots installed, {members} members added"
     );
-    assert!(
-        proposals > seeds
-            && reads as u64 > seeds / 10
-            && installs as u64 > seeds / 10
-            && members > seeds / 10
-    );
+    assert!(proposals > seeds);
+    assert!(reads as u64 > seeds / 10);
+    assert!(installs as u64 > seeds / 10);
+    assert!(members > seeds / 10);
 }
 
 #[test]

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use berth_raft::{
     EntryKind, Membership, MembershipChange, PeerId, PersistBatch, ProposeError, RaftConfig,
-    RaftEntry, RaftMessage, RaftNode, RaftRole, RaftSnapshot, RecoveredLog, SnapshotMeta,
+    RaftEntry, RaftError, RaftMessage, RaftNode, RaftRole, RaftSnapshot, RecoveredLog,
+    SnapshotMeta,
 };
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 /// A small seeded random number generator.
 pub(crate) struct SplitMix64(pub u64);
@@ -24,6 +25,10 @@ impl SplitMix64 {
         (self.next_u64() % n.max(1) as u64) as usize
     }
 
+    pub(crate) fn choose<T: Copy>(&mut self, options: &[T]) -> T {
+        options[self.below(options.len())]
+    }
+
     pub(crate) fn chance(&mut self, percent: u64) -> bool {
         self.next_u64() % 100 < percent
     }
@@ -38,8 +43,18 @@ pub(crate) struct TestMember {
     pub(crate) unflushed: VecDeque<PersistBatch>,
     /// Everything applied, in order: index and data. Rebuilt from snapshot and log after a crash.
     pub(crate) applied: Vec<(u64, Bytes)>,
+    /// The lowest index that each pending read may return, by its context.
     reads: BTreeMap<u64, u64>,
-    term: u64,
+}
+
+impl TestMember {
+    pub(crate) fn raft(&self) -> &RaftNode {
+        self.raft.as_ref().expect("the member is down")
+    }
+
+    pub(crate) fn applied_index(&self) -> u64 {
+        self.applied.last().map_or(0, |(index, _)| *index)
+    }
 }
 
 /// The group and the network.
@@ -53,8 +68,11 @@ pub(crate) struct TestGroup {
     pub(crate) reads_served: usize,
     pub(crate) installs: usize,
     config: RaftConfig,
+    /// The leader of each term.
     leaders: BTreeMap<u64, PeerId>,
+    /// The term and data that were first applied at each index.
     history: BTreeMap<u64, (u64, Bytes)>,
+    /// The highest index that a leader has applied in its own term.
     acknowledged: u64,
     next_read: u64,
 }
@@ -93,7 +111,6 @@ impl TestGroup {
             unflushed: VecDeque::new(),
             applied: Vec::new(),
             reads: BTreeMap::new(),
-            term: 0,
         };
         self.nodes.insert(id, node);
         self.restart(id);
@@ -122,18 +139,21 @@ impl TestGroup {
         node.raft = Some(RaftNode::new(config, node.disk.clone()).unwrap());
     }
 
+    pub(crate) fn ids(&self) -> Vec<PeerId> {
+        self.nodes.keys().copied().collect()
+    }
+
     pub(crate) fn raft(&mut self, id: PeerId) -> &mut RaftNode {
         self.nodes.get_mut(&id).unwrap().raft.as_mut().unwrap()
     }
 
     /// The live leader of the highest term.
     pub(crate) fn leader(&self) -> Option<PeerId> {
-        let live = self
-            .nodes
+        self.nodes
             .iter()
-            .filter_map(|(id, n)| n.raft.as_ref().map(|r| (*id, r)));
-        live.filter(|(_, r)| r.role() == RaftRole::Leader)
-            .max_by_key(|(_, r)| r.term())
+            .filter_map(|(id, node)| Some((*id, node.raft.as_ref()?)))
+            .filter(|(_, raft)| raft.role() == RaftRole::Leader)
+            .max_by_key(|(_, raft)| raft.term())
             .map(|(id, _)| id)
     }
 
@@ -145,7 +165,7 @@ impl TestGroup {
     }
 
     pub(crate) fn tick_all(&mut self) {
-        for id in self.nodes.keys().copied().collect::<Vec<_>>() {
+        for id in self.ids() {
             self.tick(id);
         }
     }
@@ -183,7 +203,7 @@ impl TestGroup {
         if let Some(raft) = self.nodes.get_mut(&to).and_then(|n| n.raft.as_mut()) {
             match raft.step(message) {
                 // A member that was removed, or not yet added, may still answer.
-                Ok(()) | Err(berth_raft::RaftError::Refused { .. }) => {}
+                Ok(()) | Err(RaftError::Refused { .. }) => {}
                 Err(e) => panic!("member {to}: {e}"),
             }
             self.execute(to);
@@ -217,7 +237,6 @@ impl TestGroup {
         self.queue.extend(ready.messages);
         if let Some((role, term, _)) = ready.role_changed {
             node.reads.clear();
-            node.term = term;
             if role == RaftRole::Leader {
                 let first = *self.leaders.entry(term).or_insert(id);
                 assert_eq!(first, id, "two leaders in term {term}");
@@ -232,8 +251,8 @@ impl TestGroup {
             let min_index = node
                 .reads
                 .remove(&read.context)
-                .expect("a read that was asked");
-            assert!(read.index >= min_index, "a stale read");
+                .expect("only requested reads are served");
+            assert!(read.index >= min_index, "member {id} served a stale read");
             self.reads_served += 1;
         }
         if let Some(batch) = ready.persist {
@@ -294,13 +313,9 @@ impl TestGroup {
     pub(crate) fn read(&mut self, id: PeerId) -> Result<(), ProposeError> {
         self.next_read += 1;
         let context = self.next_read;
-        let acknowledged = self.acknowledged;
         self.raft(id).read_index(context)?;
-        self.nodes
-            .get_mut(&id)
-            .unwrap()
-            .reads
-            .insert(context, acknowledged);
+        let node = self.nodes.get_mut(&id).unwrap();
+        node.reads.insert(context, self.acknowledged);
         self.execute(id);
         Ok(())
     }
@@ -315,13 +330,8 @@ impl TestGroup {
             index: *index,
             ..SnapshotMeta::default()
         };
-        let compacted = raft.compact(
-            RaftSnapshot {
-                meta,
-                data: encode_state(&node.applied),
-            },
-            keep,
-        );
+        let data = encode_state(&node.applied);
+        let compacted = raft.compact(RaftSnapshot { meta, data }, keep);
         self.execute(id);
         compacted
     }
@@ -329,37 +339,36 @@ impl TestGroup {
     /// Log matching: where two durable logs have an entry of the same index and term, they are equal up to there.
     pub(crate) fn assert_logs_match(&self) {
         let disks: Vec<&RecoveredLog> = self.nodes.values().map(|n| &n.disk).collect();
-        for (i, a) in disks.iter().enumerate() {
-            for b in &disks[i + 1..] {
-                let other_log: BTreeMap<u64, &RaftEntry> =
-                    b.entries.iter().map(|e| (e.index, e)).collect();
-                let same_term =
-                    |e: &&RaftEntry| other_log.get(&e.index).is_some_and(|t| t.term == e.term);
-                let Some(last) = a.entries.iter().rev().find(same_term) else {
-                    continue;
-                };
-                for e in a.entries.iter().filter(|e| e.index <= last.index) {
-                    assert!(
-                        other_log.get(&e.index).is_none_or(|t| *t == e),
-                        "logs differ at {}",
-                        e.index
-                    );
-                }
+        for (i, log) in disks.iter().enumerate() {
+            for other in &disks[i + 1..] {
+                assert_common_prefix(&log.entries, &other.entries);
             }
         }
     }
 
     /// Asserts that all members have the same state, and that it includes every acknowledged entry.
     pub(crate) fn assert_converged(&self, members: &Membership) {
-        let live = members.members().map(|id| &self.nodes[&id]);
-        let states: Vec<&Vec<(u64, Bytes)>> = live.map(|n| &n.applied).collect();
-        for state in &states {
-            assert_eq!(state, &states[0]);
+        let nodes: Vec<&TestMember> = members.members().map(|id| &self.nodes[&id]).collect();
+        for node in &nodes {
+            assert_eq!(node.applied, nodes[0].applied);
             assert!(
-                state.last().map_or(0, |(i, _)| *i) >= self.acknowledged,
+                node.applied_index() >= self.acknowledged,
                 "an acknowledged entry is gone"
             );
         }
+    }
+}
+
+fn assert_common_prefix(log: &[RaftEntry], other: &[RaftEntry]) {
+    let by_index: BTreeMap<u64, &RaftEntry> = other.iter().map(|e| (e.index, e)).collect();
+    // Walk back from the last index at which both logs have the same term.
+    let pairs = log
+        .iter()
+        .rev()
+        .filter_map(|ours| Some((ours, *by_index.get(&ours.index)?)))
+        .skip_while(|(ours, theirs)| ours.term != theirs.term);
+    for (ours, theirs) in pairs {
+        assert!(ours == theirs, "logs differ at {}", ours.index);
     }
 }
 
@@ -374,13 +383,12 @@ fn encode_state(applied: &[(u64, Bytes)]) -> Bytes {
 }
 
 fn decode_state(data: &Bytes) -> Vec<(u64, Bytes)> {
-    let mut offset = 0;
+    let mut rest = data.clone();
     let mut applied = Vec::new();
-    while offset < data.len() {
-        let index = u64::from_le_bytes(data[offset..offset + 8].try_into().unwrap());
-        let length = u32::from_le_bytes(data[offset + 8..offset + 12].try_into().unwrap()) as usize;
-        applied.push((index, data.slice(offset + 12..offset + 12 + length)));
-        offset += 12 + length;
+    while !rest.is_empty() {
+        let index = rest.get_u64_le();
+        let length = rest.get_u32_le() as usize;
+        applied.push((index, rest.split_to(length)));
     }
     applied
 }

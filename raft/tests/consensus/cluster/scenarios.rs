@@ -1,48 +1,66 @@
 //! Scripted scenarios, one for each guarantee of the Raft facade.
 
-use berth_raft::{Membership, MembershipChange, ProgressKind, ProposeError, RaftConfig, RaftRole};
+use berth_raft::MembershipChange::{AddLearner, Promote, Remove};
+use berth_raft::{Membership, ProgressKind, ProposeError, RaftConfig, RaftRole};
 
 use super::harness::TestGroup;
 
-fn new_group(size: u64) -> TestGroup {
-    TestGroup::new(
-        size,
-        RaftConfig {
-            snapshot_timeout_ticks: 50,
-            ..RaftConfig::default()
-        },
-    )
-}
-
 fn with_leader(size: u64) -> (TestGroup, u64) {
-    let mut group = new_group(size);
-    assert!(group.run_until(100, |group| group.leader().is_some()));
-    group.deliver_all();
-    let leader = group.leader().unwrap();
+    let config = RaftConfig {
+        snapshot_timeout_ticks: 50,
+        ..RaftConfig::default()
+    };
+    let mut group = TestGroup::new(size, config);
+    let leader = elect(&mut group);
     (group, leader)
 }
 
+fn elect(group: &mut TestGroup) -> u64 {
+    assert!(group.run_until(100, |group| group.leader().is_some()));
+    group.deliver_all();
+    group.leader().unwrap()
+}
+
+fn first_follower(leader: u64) -> u64 {
+    if leader == 1 { 2 } else { 1 }
+}
+
 fn applied(group: &TestGroup, id: u64) -> u64 {
-    group.nodes[&id].applied.last().map_or(0, |(i, _)| *i)
+    group.nodes[&id].applied_index()
+}
+
+fn last_applied_data(group: &TestGroup, id: u64) -> &[u8] {
+    let (_, data) = group.nodes[&id].applied.last().unwrap();
+    data
+}
+
+/// Proposes an entry and delivers all messages.
+fn replicate(group: &mut TestGroup, leader: u64, data: &str) {
+    group.propose(leader, data).unwrap();
+    group.deliver_all();
+}
+
+#[track_caller]
+fn assert_catches_up(group: &mut TestGroup, id: u64, leader: u64, ticks: usize) {
+    let caught_up = group.run_until(ticks, |group| applied(group, id) == applied(group, leader));
+    assert!(caught_up, "member {id} still lags after {ticks} ticks");
 }
 
 #[test]
 fn lost_leader_is_replaced_within_two_election_timeouts() {
     for size in [3, 5] {
         let (mut group, leader) = with_leader(size);
-        group.propose(leader, "before").unwrap();
-        group.deliver_all();
+        replicate(&mut group, leader, "before");
         group.crash(leader);
         assert!(
             group.run_until(2 * 10, |group| group.leader().is_some_and(|l| l != leader)),
-            "of {size}"
+            "no new leader in a group of {size}"
         );
         let next = group.leader().unwrap();
-        group.propose(next, "after").unwrap();
-        group.deliver_all();
-        assert_eq!(group.nodes[&next].applied.last().unwrap().1, "after");
+        replicate(&mut group, next, "after");
+        assert_eq!(last_applied_data(&group, next), b"after");
         group.restart(leader);
-        assert!(group.run_until(10, |group| applied(group, leader) == applied(group, next)));
+        assert_catches_up(&mut group, leader, next, 10);
     }
 }
 
@@ -51,12 +69,11 @@ fn follower_acknowledges_only_after_its_flush() {
     let (mut group, leader) = with_leader(3);
     group.instant_disks = false;
     let before = applied(&group, leader);
-    group.propose(leader, "x").unwrap();
-    group.deliver_all();
+    replicate(&mut group, leader, "x");
     group.flush(leader, 1);
     group.deliver_all();
     assert_eq!(applied(&group, leader), before, "one flush is no majority");
-    let follower = (1..=3).find(|id| *id != leader).unwrap();
+    let follower = first_follower(leader);
     assert_eq!(group.nodes[&follower].unflushed.len(), 1);
     group.flush(follower, 1);
     group.deliver_all();
@@ -69,8 +86,7 @@ fn one_flush_acknowledges_several_batches() {
     group.instant_disks = false;
     let before = applied(&group, leader);
     for i in 0..5 {
-        group.propose(leader, &format!("{i}")).unwrap();
-        group.deliver_all();
+        replicate(&mut group, leader, &format!("{i}"));
     }
     for id in 1..=3 {
         assert_eq!(group.nodes[&id].unflushed.len(), 5);
@@ -83,39 +99,35 @@ fn one_flush_acknowledges_several_batches() {
 #[test]
 fn member_behind_the_log_tail_gets_a_snapshot() {
     let (mut group, leader) = with_leader(3);
-    let slow = (1..=3).find(|id| *id != leader).unwrap();
+    let slow = first_follower(leader);
     group.crash(slow);
     for i in 0..50 {
-        group.propose(leader, &format!("{i}")).unwrap();
-        group.deliver_all();
+        replicate(&mut group, leader, &format!("{i}"));
     }
     assert!(group.compact(leader, 5));
-    assert!(!group.compact(leader, 5), "the same snapshot twice");
+    assert!(!group.compact(leader, 5), "compacted twice at one index");
     assert_eq!(
         group.raft(leader).status().first_index,
         applied(&group, leader) - 5 + 1
     );
     group.restart(slow);
-    assert!(group.run_until(20, |group| applied(group, slow) == applied(group, leader)));
+    assert_catches_up(&mut group, slow, leader, 20);
     assert_eq!(group.installs, 1);
-    let state = group.nodes[&leader].applied.clone();
-    assert_eq!(group.nodes[&slow].applied, state);
+    assert_eq!(group.nodes[&slow].applied, group.nodes[&leader].applied);
+
+    // The member can restart from the installed snapshot.
     group.crash(slow);
     group.restart(slow);
-    assert!(
-        group.run_until(20, |group| applied(group, slow) == applied(group, leader)),
-        "it lives on after a snapshot"
-    );
+    assert_catches_up(&mut group, slow, leader, 20);
 }
 
 #[test]
 fn lost_snapshot_is_resent() {
     let (mut group, leader) = with_leader(3);
-    let slow = (1..=3).find(|id| *id != leader).unwrap();
+    let slow = first_follower(leader);
     group.crash(slow);
     for i in 0..20 {
-        group.propose(leader, &format!("{i}")).unwrap();
-        group.deliver_all();
+        replicate(&mut group, leader, &format!("{i}"));
     }
     group.compact(leader, 0);
     group.restart(slow);
@@ -131,60 +143,48 @@ fn lost_snapshot_is_resent() {
         }
     }
     assert!(lost);
-    let peer = group
-        .raft(leader)
-        .status()
-        .peers
-        .iter()
-        .find(|p| p.id == slow)
-        .copied()
-        .unwrap();
+    let peers = group.raft(leader).status().peers;
+    let peer = peers.iter().find(|peer| peer.id == slow).unwrap();
     assert_eq!(peer.state, ProgressKind::Snapshot);
-    assert!(
-        group.run_until(60, |group| applied(group, slow) == applied(group, leader)),
-        "the timeout has it sent again"
-    );
+    // The leader resends the snapshot after its timeout.
+    assert_catches_up(&mut group, slow, leader, 60);
 }
 
 #[test]
 fn members_can_be_added_promoted_and_removed() {
     let (mut group, leader) = with_leader(3);
-    group.propose(leader, "old").unwrap();
-    group.deliver_all();
+    replicate(&mut group, leader, "old");
     group.add_blank(4);
-    group
-        .change_membership(leader, MembershipChange::AddLearner(4))
-        .unwrap();
-    let second = group.change_membership(leader, MembershipChange::AddLearner(5));
+    group.change_membership(leader, AddLearner(4)).unwrap();
+    let second = group.change_membership(leader, AddLearner(5));
     assert_eq!(second, Err(ProposeError::Busy));
     group.deliver_all();
-    assert!(group.run_until(20, |group| applied(group, 4) == applied(group, leader)));
+    assert_catches_up(&mut group, 4, leader, 20);
     assert_eq!(group.raft(4).membership(), Membership::new([1, 2, 3], [4]));
     assert_eq!(group.nodes[&4].applied, group.nodes[&leader].applied);
-    group
-        .change_membership(leader, MembershipChange::Promote(4))
-        .unwrap();
+
+    group.change_membership(leader, Promote(4)).unwrap();
     group.deliver_all();
-    assert!(group.run_until(20, |group| applied(group, 4) == applied(group, leader)));
-    let removed = (1..=3).find(|id| *id != leader).unwrap();
-    group
-        .change_membership(leader, MembershipChange::Remove(removed))
-        .unwrap();
+    assert_catches_up(&mut group, 4, leader, 20);
+
+    let removed = first_follower(leader);
+    group.change_membership(leader, Remove(removed)).unwrap();
     group.deliver_all();
-    assert!(group.run_until(20, |group| applied(group, 4) == applied(group, leader)));
+    assert_catches_up(&mut group, 4, leader, 20);
     let members = group.raft(leader).membership();
     assert_eq!(members.voters.len(), 3);
     assert!(members.voters.contains(&4) && !members.contains(removed));
+
     // The change survives a restart of all voters, from the log alone.
-    for id in members.voters.clone() {
+    for &id in &members.voters {
         group.crash(id);
     }
-    for id in members.voters.clone() {
+    for &id in &members.voters {
         group.restart(id);
     }
     assert!(group.run_until(100, |group| group.leader().is_some()));
     let leader = group.leader().unwrap();
-    assert!(group.run_until(20, |group| applied(group, 4) == applied(group, leader)));
+    assert_catches_up(&mut group, 4, leader, 20);
     assert_eq!(group.raft(4).membership(), members);
     assert_eq!(group.raft(removed).role(), RaftRole::Follower);
 }
@@ -193,49 +193,35 @@ fn members_can_be_added_promoted_and_removed() {
 fn member_joins_by_snapshot() {
     let (mut group, leader) = with_leader(3);
     for i in 0..30 {
-        group.propose(leader, &format!("{i}")).unwrap();
-        group.deliver_all();
+        replicate(&mut group, leader, &format!("{i}"));
     }
     group.compact(leader, 0);
     group.add_blank(9);
-    group
-        .change_membership(leader, MembershipChange::AddLearner(9))
-        .unwrap();
-    assert!(group.run_until(30, |group| applied(group, 9) == applied(group, leader)));
-    assert_eq!(
-        (group.installs, group.raft(9).membership()),
-        (1, Membership::new([1, 2, 3], [9]))
-    );
+    group.change_membership(leader, AddLearner(9)).unwrap();
+    assert_catches_up(&mut group, 9, leader, 30);
+    assert_eq!(group.installs, 1);
+    assert_eq!(group.raft(9).membership(), Membership::new([1, 2, 3], [9]));
 }
 
 #[test]
 fn invalid_membership_changes_are_rejected() {
     let (mut group, leader) = with_leader(3);
-    let follower = (1..=3).find(|id| *id != leader).unwrap();
-    for change in [
-        MembershipChange::AddLearner(2),
-        MembershipChange::Promote(2),
-        MembershipChange::Remove(7),
-        MembershipChange::Remove(leader),
-    ] {
+    let follower = first_follower(leader);
+    for change in [AddLearner(2), Promote(2), Remove(7), Remove(leader)] {
+        let result = group.change_membership(leader, change);
         assert!(
-            matches!(
-                group.change_membership(leader, change),
-                Err(ProposeError::Invalid(_))
-            ),
+            matches!(result, Err(ProposeError::Invalid(_))),
             "{change:?}"
         );
     }
-    let refused = group.change_membership(follower, MembershipChange::AddLearner(4));
+    let refused = group.change_membership(follower, AddLearner(4));
     assert_eq!(
         refused,
         Err(ProposeError::NotLeader {
             leader: Some(leader)
         })
     );
-    group
-        .change_membership(leader, MembershipChange::AddLearner(4))
-        .unwrap();
+    group.change_membership(leader, AddLearner(4)).unwrap();
     group.deliver_all();
     // Member 4 does not exist yet; the change is committed by the voters.
     assert!(group.raft(leader).membership().learners.contains(&4));
@@ -244,7 +230,7 @@ fn invalid_membership_changes_are_rejected() {
 #[test]
 fn leadership_transfers_on_request() {
     let (mut group, leader) = with_leader(3);
-    let to = (1..=3).find(|id| *id != leader).unwrap();
+    let to = first_follower(leader);
     group.raft(leader).transfer_leader(to);
     group.execute(leader);
     assert_eq!(group.propose(leader, "x"), Err(ProposeError::Busy));
@@ -254,16 +240,14 @@ fn leadership_transfers_on_request() {
         group.propose(leader, "x"),
         Err(ProposeError::NotLeader { leader: Some(to) })
     );
-    group.propose(to, "y").unwrap();
-    group.deliver_all();
-    assert_eq!(group.nodes[&to].applied.last().unwrap().1, "y");
+    replicate(&mut group, to, "y");
+    assert_eq!(last_applied_data(&group, to), b"y");
 }
 
 #[test]
 fn partitioned_leader_serves_no_read_and_steps_down() {
     let (mut group, old) = with_leader(3);
-    group.propose(old, "x").unwrap();
-    group.deliver_all();
+    replicate(&mut group, old, "x");
     for other in 1..=3 {
         group.cut_links.insert((old.min(other), old.max(other)));
     }
@@ -271,20 +255,19 @@ fn partitioned_leader_serves_no_read_and_steps_down() {
     group.read(old).unwrap();
     assert!(group.run_until(60, |group| group.leader().is_some_and(|l| l != old)));
     let new = group.leader().unwrap();
-    group.propose(new, "y").unwrap();
-    group.deliver_all();
+    replicate(&mut group, new, "y");
     assert_eq!(group.reads_served, served);
-    assert!(
-        group.run_until(30, |group| group.nodes[&old].raft.as_ref().unwrap().role()
-            == RaftRole::Follower)
-    );
+    let has_stepped_down =
+        |group: &TestGroup| group.nodes[&old].raft().role() == RaftRole::Follower;
+    assert!(group.run_until(30, has_stepped_down));
     group.read(new).unwrap();
     group.deliver_all();
     assert_eq!(group.reads_served, served + 1);
+
     // After the partition heals, the old leader follows without forcing an election.
     group.cut_links.clear();
     let term = group.raft(new).term();
-    assert!(group.run_until(30, |group| applied(group, old) == applied(group, new)));
+    assert_catches_up(&mut group, old, new, 30);
     assert_eq!((group.leader(), group.raft(new).term()), (Some(new), term));
 }
 
@@ -296,9 +279,7 @@ fn too_many_uncommitted_bytes_make_the_leader_busy() {
         ..RaftConfig::default()
     };
     let mut group = TestGroup::new(3, config);
-    assert!(group.run_until(100, |group| group.leader().is_some()));
-    group.deliver_all();
-    let leader = group.leader().unwrap();
+    let leader = elect(&mut group);
     group.instant_disks = false;
     let accepted = (0..100)
         .take_while(|_| group.propose(leader, &"x".repeat(256)).is_ok())
@@ -306,7 +287,9 @@ fn too_many_uncommitted_bytes_make_the_leader_busy() {
     assert_eq!(accepted, 16);
     for _ in 0..20 {
         group.deliver_all();
-        (1..=3).for_each(|id| group.flush(id, usize::MAX));
+        for id in 1..=3 {
+            group.flush(id, usize::MAX);
+        }
     }
     assert!(group.propose(leader, "again").is_ok());
 }
@@ -314,10 +297,8 @@ fn too_many_uncommitted_bytes_make_the_leader_busy() {
 #[test]
 fn last_voter_leads_after_a_crash_right_behind_the_removal_of_its_peer() {
     let (mut group, leader) = with_leader(2);
-    let peer = 3 - leader;
-    group
-        .change_membership(leader, MembershipChange::Remove(peer))
-        .unwrap();
+    let peer = first_follower(leader);
+    group.change_membership(leader, Remove(peer)).unwrap();
     group.deliver_all();
     group.crash(peer);
     group.crash(leader);
