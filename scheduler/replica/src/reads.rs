@@ -66,7 +66,7 @@ impl ReadCost {
     }
 }
 
-/// The state and the leader's memory at one moment. It shares their records, so taking it costs the same in any cluster.
+/// The state and the leader's memory at one moment. It shares their records, so it is taken in constant time.
 pub(crate) struct ReadSnapshot {
     pub(crate) state: State,
     pub(crate) wait_reasons: Arc<BTreeMap<JobId, WaitReason>>,
