@@ -9,6 +9,7 @@ pub(crate) mod cache;
 pub(crate) mod class;
 pub(crate) mod domains;
 pub(crate) mod free;
+mod free_index;
 pub(crate) mod memory;
 pub(crate) mod models;
 pub(crate) mod node;

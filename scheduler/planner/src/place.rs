@@ -157,8 +157,8 @@ fn lacks_gpus(
             .filter(|(_, gpu_match)| **gpu_match != GpuMatch::No);
         let free = suitable.filter_map(|(class, _)| {
             let available = capacity.free_for(class, mask);
-            let (max_free, _) = available.by_whole_gpus[class as usize].last()?;
-            (u32::from(*max_free) >= per_worker)
+            let max_free = available.by_whole_gpus[class as usize].max_free_gpus()?;
+            (u32::from(max_free) >= per_worker)
                 .then(|| u64::from(available.whole_in_class[class as usize]))
         });
         per_worker > 0 && free.sum::<u64>() < u64::from(per_worker) * u64::from(*size)

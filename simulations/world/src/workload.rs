@@ -451,7 +451,7 @@ fn groups_fit(groups: &[GroupSpec], nodes: &[NodeSpec]) -> bool {
                 free.milligpu >= request.milligpu
                     && free.millicpu >= request.millicpu
                     && free.mem_bytes >= request.mem_bytes
-                    && group.constraints().accepts_node(node)
+                    && group.constraints().accepts_node(*node)
             });
             let Some((_, free)) = fitting else {
                 return false;

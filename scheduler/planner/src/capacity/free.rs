@@ -6,6 +6,7 @@ use berth_state::Node;
 use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{GpuShare, MILLI, ResourceCounts};
 
+use crate::capacity::free_index::NodesByFreeGpus;
 use crate::capacity::node::NodeCapacity;
 
 /// One whole GPU, in signed milli-GPUs.
@@ -182,8 +183,8 @@ pub(crate) struct FreeCapacity {
     pub(crate) amounts: FreeAmounts,
     /// Number of completely free GPUs per node.
     pub(crate) whole_gpus: Vec<u16>,
-    /// Nodes as (completely free GPUs, node index), per class.
-    pub(crate) by_whole_gpus: Vec<BTreeSet<(u16, u32)>>,
+    /// The nodes of each class.
+    pub(crate) by_whole_gpus: Vec<NodesByFreeGpus>,
     /// Number of completely free GPUs per class.
     pub(crate) whole_in_class: Vec<u32>,
     /// Partly used GPUs as (free milli-GPUs, node index, GPU), per class.
@@ -197,7 +198,7 @@ impl FreeCapacity {
         let mut capacity = Self {
             whole_gpus: vec![0; nodes.len()],
             whole_in_class: vec![0; class_count],
-            by_whole_gpus: vec![BTreeSet::new(); class_count],
+            by_whole_gpus: vec![NodesByFreeGpus::default(); class_count],
             partial_gpus: vec![BTreeSet::new(); class_count],
             touched: Vec::new(),
             amounts,
@@ -214,7 +215,7 @@ impl FreeCapacity {
             }
             capacity.whole_gpus[index as usize] = whole;
             capacity.whole_in_class[class] += u32::from(whole);
-            capacity.by_whole_gpus[class].insert((whole, index));
+            capacity.by_whole_gpus[class].insert(whole, index);
         }
         capacity
     }
@@ -240,7 +241,7 @@ impl FreeCapacity {
             shared.dedup();
         }
         let min_whole = if share > 0 { whole.max(1) } else { whole };
-        let rest = self.by_whole_gpus[class].range((min_whole, 0)..).copied();
+        let rest = self.by_whole_gpus[class].at_least(min_whole);
         shared.into_iter().chain(rest)
     }
 
@@ -285,8 +286,8 @@ impl FreeCapacity {
         let class = node.class as usize;
         let whole = self.whole_gpus[index as usize];
         if whole != before {
-            self.by_whole_gpus[class].remove(&(before, index));
-            self.by_whole_gpus[class].insert((whole, index));
+            self.by_whole_gpus[class].remove(before, index);
+            self.by_whole_gpus[class].insert(whole, index);
             self.whole_in_class[class] += u32::from(whole);
             self.whole_in_class[class] -= u32::from(before);
         }
@@ -331,8 +332,12 @@ impl FreeCapacity {
         let i = index as usize;
         self.amounts.cpu[i] = a.cpu[i].min(b.cpu[i]);
         self.amounts.mem[i] = a.mem[i].min(b.mem[i]);
-        let used = a.used_counted(index).elementwise_max(b.used_counted(index));
-        self.amounts.set_used_counted(index, &used);
+        if a.used_counted.is_empty() && b.used_counted.is_empty() {
+            self.amounts.set_used_counted(index, &NO_COUNTS);
+        } else {
+            let used = a.used_counted(index).elementwise_max(b.used_counted(index));
+            self.amounts.set_used_counted(index, &used);
+        }
     }
 }
 

@@ -36,8 +36,8 @@ struct BlockedRequest {
 #[derive(Clone, Debug, Default)]
 pub(super) struct RequestCache {
     entries: Vec<CachedRequest>,
-    /// Indexes into `entries`, sorted by request.
-    sorted: Vec<u32>,
+    /// Indexes into `entries`, sorted by their [`size_hash`] and then by request.
+    sorted: Vec<(u64, u32)>,
     /// Log of the node indexes that changed between rounds.
     changes: Vec<u32>,
 }
@@ -57,17 +57,37 @@ impl RequestCache {
     }
 }
 
+/// Tells most requests apart, so that a lookup rarely has to read other jobs' specs.
+fn size_hash(spec: &JobSpec) -> u64 {
+    let mut hash = 0_u64;
+    for group in &spec.groups {
+        let worker = &group.resources;
+        for size in [
+            group.min_workers.into(),
+            worker.milligpu.into(),
+            worker.millicpu.into(),
+            worker.mem_bytes,
+        ] {
+            hash = hash.rotate_left(16) ^ size;
+        }
+    }
+    hash
+}
+
 impl ClusterCapacity {
     /// Returns a request's cache id and the GPUs that match it.
     pub(super) fn intern_request(&mut self, spec: &Arc<JobSpec>) -> (usize, &Arc<GpuMatches>) {
         let RequestCache {
             entries, sorted, ..
         } = &mut self.requests;
-        let found = sorted.binary_search_by(|id| {
-            PlacementKey(&entries[*id as usize].spec.groups).cmp(&PlacementKey(&spec.groups))
+        let hash = size_hash(spec);
+        let found = sorted.binary_search_by(|(other_hash, id)| {
+            other_hash.cmp(&hash).then_with(|| {
+                PlacementKey(&entries[*id as usize].spec.groups).cmp(&PlacementKey(&spec.groups))
+            })
         });
         let position = found.unwrap_or_else(|position| {
-            sorted.insert(position, entries.len() as u32);
+            sorted.insert(position, (hash, entries.len() as u32));
             entries.push(CachedRequest {
                 spec: Arc::clone(spec),
                 matches: Arc::new(GpuMatch::for_groups(&spec.groups, &self.classes)),
@@ -76,8 +96,8 @@ impl ClusterCapacity {
             });
             position
         });
-        let id = sorted[position] as usize;
-        (id, &entries[id].matches)
+        let (_, id) = sorted[position];
+        (id as usize, &entries[id as usize].matches)
     }
 
     /// Returns whether a shape fits the empty cluster, calling `compute` on a cache miss.

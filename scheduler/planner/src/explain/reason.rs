@@ -288,8 +288,7 @@ pub(crate) fn best_node<'c>(
         .filter(|&class| shape.matches_class(class))
         .filter_map(|class| {
             let by_whole = &capacity.free.by_whole_gpus[class as usize];
-            let &(max_free, _) = by_whole.last()?;
-            by_whole.range((max_free, 0)..).next().copied()
+            by_whole.at_least(by_whole.max_free_gpus()?).next()
         })
         .max_by_key(|&(whole, node_index)| (whole, Reverse(node_index)))?;
     Some((&capacity.nodes[node_index as usize], whole))

@@ -141,6 +141,13 @@ impl NodeFreeResources {
         gpu_match: &GpuMatch,
         count: usize,
     ) -> Vec<u16> {
+        if let [link_group] = class.nvlink_groups.as_slice() {
+            let free = self.free_gpus_in(link_group, gpu_match);
+            // Taking all of them leaves nothing to choose.
+            if free.len() == count {
+                return free;
+            }
+        }
         let mut link_groups: Vec<Vec<u16>> = class
             .nvlink_groups
             .iter()

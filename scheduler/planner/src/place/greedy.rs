@@ -346,7 +346,10 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         let resources = &self.shape.groups[index].resources;
         let gpu_match = &self.shape.matches[index][class_id];
         let fits = free.assign(class, gpu_match, resources, count, &mut shares);
-        self.touched.insert(node_index, free);
+        // A group visits each node once, so only other groups need what is left.
+        if self.shape.groups.len() > 1 {
+            self.touched.insert(node_index, free);
+        }
         workers.extend(shares.into_iter().map(|gpus| (node_index, gpus)));
         fits.then_some(())
     }

@@ -108,6 +108,11 @@ fn primary_job<'a>(state: &'a State, bundle: &ProposedBundle) -> Option<&'a Job>
 
 impl<'a> UserQueue<'a> {
     fn advance_cursor(&mut self, past: AdvancePast) {
+        // Most users have a single request group, which need not be read to be skipped.
+        if past != AdvancePast::Item && self.user.is_some_and(|(_, user)| user.groups.len() == 1) {
+            self.cursor = Some(Box::default());
+            return;
+        }
         let groups = self.user.iter().flat_map(|(_, user)| &user.groups);
         let cursor = self
             .cursor
