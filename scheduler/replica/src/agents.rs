@@ -6,8 +6,8 @@
 //! nothing, and records what it finds (`orphans`).
 //!
 //! ```text
-//! connected --inventory has tasks that must not run--> told to stop them --all gone--> registered (if new, lost, changed)
-//!     `------nothing stale------------------------------------------------------------^
+//! connected --inventory has stale tasks--> told to stop them --all gone--> registered (if new, lost, changed)
+//!     `------nothing stale------------------------------------------------^
 //! registered node silent for node_timeout --> MarkNodeLost --> (fence) lease + margin --> FenceNode
 //!                                                         `--> (restart) while waiting is cheaper --> ExpireAttempt
 //! ```
@@ -42,7 +42,9 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{CheckpointRecord, JobId, JobProgress, NodeId, TaskInventory, TaskKey};
+use berth_types::{
+    CheckpointRecord, Epoch, JobId, JobProgress, NodeId, TaskInventory, TaskIsolation, TaskKey,
+};
 use imbl::OrdMap;
 
 use berth_planner::estimate::{JobEstimates, JobEstimator};
@@ -56,6 +58,7 @@ use liveness::WaitScan;
 use session::NodeSession;
 pub(super) use session::SessionHello;
 use step_rate::StepRateTracker;
+use task_validity::current_attempt;
 use timers::KeyedTimers;
 
 pub(super) use eviction_notices::checkpoints_before_eviction;
@@ -73,7 +76,7 @@ pub(super) struct AgentTracker {
     sessions_by_name: BTreeMap<String, BTreeSet<u64>>,
     session_by_node: BTreeMap<NodeId, u64>,
     /// The task isolation of each connected node.
-    connected: OrdMap<NodeId, Arc<berth_types::TaskIsolation>>,
+    connected: OrdMap<NodeId, Arc<TaskIsolation>>,
     last_seen_ms: BTreeMap<NodeId, u64>,
     /// The earliest time at which each node may have to be marked lost or fenced.
     liveness_timers: KeyedTimers<NodeId>,
@@ -87,7 +90,7 @@ pub(super) struct AgentTracker {
     pending_reports: BTreeMap<NodeId, Vec<(TaskKey, TaskInventory)>>,
     /// Nodes whose loss or fencing is being proposed.
     marking_lost: BTreeSet<NodeId>,
-    progress: OrdMap<JobId, (berth_types::Epoch, JobProgress)>,
+    progress: OrdMap<JobId, (Epoch, JobProgress)>,
     progress_changed: BTreeSet<JobId>,
     /// The nodes that run the epilog of a job's current attempt.
     epilogs: OrdMap<JobId, imbl::OrdSet<NodeId>>,
@@ -121,10 +124,9 @@ impl AgentTracker {
             .values()
             .filter(|node| !node.is_in_restore_grace(now_ms));
         let mut liveness_timers = KeyedTimers::default();
-        state
-            .nodes
-            .keys()
-            .for_each(|node| liveness_timers.wake(*node));
+        for node in state.nodes.keys() {
+            liveness_timers.wake(*node);
+        }
         AgentTracker {
             liveness_timers,
             last_seen_ms: expected.map(|node| (node.id, now_ms)).collect(),
@@ -148,11 +150,9 @@ impl AgentTracker {
         self.estimator.estimates(now_ms, state)
     }
 
-    pub(super) fn progress(&self, job: JobId, epoch: berth_types::Epoch) -> Option<JobProgress> {
-        self.progress
-            .get(&job)
-            .filter(|(reported_epoch, _)| *reported_epoch == epoch)
-            .map(|(_, progress)| *progress)
+    pub(super) fn progress(&self, job: JobId, epoch: Epoch) -> Option<JobProgress> {
+        let &(reported_epoch, progress) = self.progress.get(&job)?;
+        (reported_epoch == epoch).then_some(progress)
     }
 
     /// Records that the desired tasks of these nodes have changed.
@@ -222,6 +222,18 @@ impl AgentTracker {
         self.dirty_sessions.insert(id);
     }
 
+    /// Ends the eviction notice of an attempt whose task has ended, unless the task had already left the generation or
+    /// a checkpoint is still requested.
+    fn end_notice_for_task(&mut self, state: &State, key: TaskKey) {
+        let job = state.job(key.job);
+        let generation = job.and_then(|job| job.generation());
+        let was_removed = generation.is_some_and(|current| current.position(key.rank).is_none());
+        let awaits_checkpoint = job.is_some_and(|job| job.is_checkpoint_requested());
+        if !was_removed && !awaits_checkpoint {
+            self.end_notice(state, key.job, key.epoch);
+        }
+    }
+
     /// Reacts to the records that a log entry has changed, and drops the state of finished attempts and jobs.
     pub(super) fn on_changes(&mut self, changes: &EntryChanges) {
         for change in &changes.nodes {
@@ -266,17 +278,8 @@ impl AgentTracker {
             Command::RecordTasks { node, tasks } => {
                 self.on_tasks_recorded(state, *node, tasks);
                 for (key, inventory) in tasks {
-                    let generation = state.job(key.job).and_then(|job| job.generation());
-                    let was_removed = generation
-                        .is_some_and(|generation| generation.position(key.rank).is_none());
-                    let awaits_checkpoint = state
-                        .job(key.job)
-                        .is_some_and(|job| job.is_checkpoint_requested());
-                    if matches!(inventory, TaskInventory::Ended(_))
-                        && !was_removed
-                        && !awaits_checkpoint
-                    {
-                        self.end_notice(state, key.job, key.epoch);
+                    if matches!(inventory, TaskInventory::Ended(_)) {
+                        self.end_notice_for_task(state, *key);
                     }
                 }
             }
@@ -318,17 +321,16 @@ impl AgentTracker {
 
     /// Tells the nodes that run the job that its checkpoint is recorded.
     fn acknowledge_checkpoint(&mut self, state: &State, job: JobId, record: &CheckpointRecord) {
-        let attempt = state.job(job).and_then(|job| job.attempt.as_ref());
-        let tasks = attempt
-            .filter(|attempt| attempt.epoch == record.epoch)
-            .map(|attempt| attempt.tasks.as_slice())
-            .unwrap_or_default();
-        let copies = state.speculations_of(job).map(|(_, copy)| &copy.task);
-        let nodes = tasks.iter().chain(copies).map(|task| task.placement.node);
-        let orphan = state.restored.orphans.get(&job).into_iter();
-        let nodes =
-            nodes.chain(orphan.flat_map(|orphan| orphan.tasks.values().map(|task| task.node())));
-        for node in nodes.collect::<BTreeSet<_>>() {
+        let copies = state.speculations_of(job);
+        let mut nodes: BTreeSet<_> = copies.map(|(_, copy)| copy.task.placement.node).collect();
+        if let Some(attempt) = current_attempt(state, job, record.epoch) {
+            nodes.extend(attempt.tasks.iter().map(|task| task.placement.node));
+        }
+        if let Some(orphan) = state.restored.orphans.get(&job) {
+            nodes.extend(orphan.tasks.values().map(|task| task.node()));
+        }
+
+        for node in nodes {
             let Some((id, session)) = self.session_of(node) else {
                 continue;
             };

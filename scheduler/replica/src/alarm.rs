@@ -1,4 +1,5 @@
-//! The invariant alarm. The shell checks a shared copy of the state off the event loop, and a violation stops this master's planning.
+//! The invariant alarm. The shell checks a shared copy of the state off the event loop, and a violation stops this
+//! master's planning.
 
 use super::{Effect, Replica};
 
@@ -30,7 +31,8 @@ impl Replica {
     /// latches, so that brief violations are seen too.
     pub(super) fn on_state_checked(&mut self, violation: Option<String>) {
         self.alarm.due_ms = self.clock.steady_ms.saturating_add(CHECK_EVERY_MS);
-        if self.config.check_every == 0 || self.alarm.violation.is_none() {
+        let is_latched = self.config.check_every > 0 && self.alarm.violation.is_some();
+        if !is_latched {
             self.alarm.violation = violation;
         }
     }

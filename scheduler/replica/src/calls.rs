@@ -8,20 +8,23 @@
 //! A call is only ever answered by the master that its client called. When leadership moves, every open call is routed
 //! again: submissions carry a key, and the other calls are idempotent.
 //!
-//! Large calls and answers are sent again only after a reported loss: on a slow link, copies would keep the first from arriving.
+//! Large calls and answers are sent again only after a reported loss: on a slow link, copies would keep the first from
+//! arriving.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::mem;
 
 use berth_api::{Request, Response};
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::job_rules::{RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::pods::PodTransition;
 use berth_types::{ApiError, ErrorKind, MasterId};
 
 use super::leader::Leader;
+use super::membership::leader_is_leaving;
 use super::proposals::{PendingCall, max_call_bytes};
 use super::{Effect, PeerMessage, Replica};
 use berth_state::codec::{self, RecordLayout};
-use berth_state::command::SETUP_SINCE;
+use berth_state::command::{Command, GUARANTEES_SINCE, SETUP_SINCE};
 
 /// Where a call came from, and so where its response goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +66,7 @@ struct ForwardedCall {
     request: Request,
     client: u64,
     to: MasterId,
-    /// When to resend; `u64::MAX` for a large call that is still in flight.
+    /// When to resend, or [`ONLY_AFTER_LOSS`].
     retry_ms: u64,
     /// Whether the link has failed since the call was sent.
     may_be_lost: bool,
@@ -80,8 +83,11 @@ pub(super) struct CallRouter {
     /// Forwarded bulk calls that this leader has accepted, with their deadlines, so that it ignores duplicates.
     accepted_bulk: BTreeMap<(MasterId, u64), u64>,
     next_id: u64,
+    /// Reads for which no confirmation of leadership has been requested yet.
     reads: ReadBatch,
+    /// By the context of their read-index request.
     confirming: BTreeMap<u64, ReadBatch>,
+    /// Each with the log index that must be applied before it is answered.
     confirmed: Vec<(u64, ReadBatch)>,
     /// Callers of `Snapshot`, by the index that is being encoded.
     pub(super) snapshot_callers: BTreeMap<u64, Vec<CallOrigin>>,
@@ -93,12 +99,15 @@ const UPGRADE_WAIT_MS: u64 = 2_000;
 const MAX_CONFIRMATIONS: usize = 4;
 /// A forwarded call of this size may well be in flight when its retry is due.
 const LARGE_CALL_BYTES: usize = 256 << 10;
+/// The retry time of a large call that is still in flight.
+const ONLY_AFTER_LOSS: u64 = u64::MAX;
 
 impl CallRouter {
     /// Ids start at a value derived from `proposer`, so that a response to a call from before a restart matches no new
     /// call.
     pub(super) fn new(proposer: u64) -> Self {
         CallRouter {
+            // Clearing the top bit and the low 32 bits leaves room to count.
             next_id: (proposer >> 1) & !u64::from(u32::MAX),
             ..CallRouter::default()
         }
@@ -118,7 +127,7 @@ impl CallRouter {
         self.accepted_bulk.retain(|(from, _), _| *from != peer);
         for call in self.forwarded.values_mut().filter(|call| call.to == peer) {
             call.may_be_lost = true;
-            if call.retry_ms == u64::MAX {
+            if call.retry_ms == ONLY_AFTER_LOSS {
                 call.retry_ms = 0;
             }
         }
@@ -131,10 +140,8 @@ impl CallRouter {
 
     pub(super) fn on_read_ready(&mut self, context: u64, index: u64) {
         // One confirmation covers all earlier read-index requests.
-        while let Some(batch) = self
-            .confirming
-            .first_entry()
-            .filter(|entry| *entry.key() <= context)
+        while let Some(batch) = self.confirming.first_entry()
+            && *batch.key() <= context
         {
             self.confirmed.push((index, batch.remove()));
         }
@@ -159,37 +166,32 @@ fn not_upgraded() -> Response {
 impl Replica {
     /// Handles a call from a client of this master.
     pub(super) fn on_request(&mut self, id: u64, request: Request, out: &mut Vec<Effect>) {
-        let deadline_ms = self.clock.steady_ms + self.config.call_timeout_ms;
-        if self.calls.pending_count() + self.proposals.pending_count()
-            >= self.config.max_waiting_calls
-        {
+        let origin = CallOrigin::Local(id);
+        let waiting = self.calls.pending_count() + self.proposals.pending_count();
+        if waiting >= self.config.max_waiting_calls {
             let error = ApiError::new(
                 ErrorKind::ResourceExhausted,
                 "TOO_MANY_CALLS",
                 "too many requests are queued on this master",
                 "slow down",
             );
-            out.push(Effect::Reply {
-                id,
-                response: Response::Error(error),
-            });
+            origin.respond(Response::Error(error), out);
             return;
         }
-        self.route(
-            PendingCall {
-                origin: CallOrigin::Local(id),
-                request,
-                deadline_ms,
-            },
-            out,
-        );
+        let call = PendingCall {
+            origin,
+            request,
+            deadline_ms: self.clock.steady_ms + self.config.call_timeout_ms,
+        };
+        self.route(call, out);
     }
 
     /// Handles a call that another master has forwarded.
     pub(super) fn on_forward(
         &mut self,
         from: MasterId,
-        (id, layout): (u64, RecordLayout),
+        id: u64,
+        layout: RecordLayout,
         request: Request,
         out: &mut Vec<Effect>,
     ) {
@@ -199,22 +201,21 @@ impl Replica {
             deadline_ms: self.clock.steady_ms + self.config.call_timeout_ms,
         };
         if self.leader_memory.is_some() {
-            let is_repeat = is_bulk(&call.request)
-                && self
-                    .calls
-                    .accepted_bulk
-                    .insert((from, id), call.deadline_ms)
-                    .is_some();
-            if !is_repeat {
-                self.route(call, out);
+            if is_bulk(&call.request) {
+                let accepted = &mut self.calls.accepted_bulk;
+                let is_repeat = accepted.insert((from, id), call.deadline_ms).is_some();
+                if is_repeat {
+                    return;
+                }
             }
+            self.route(call, out);
             return;
         }
         // If elected but not serving yet, park the call, since the sender would retry only much later. Otherwise drop
         // it: the sender will learn of the leader and retry there.
         let elected = self.raft.leader() == Some(self.config.id.0);
         if elected && self.calls.pending_count() < self.config.max_waiting_calls {
-            self.calls.parked.push_back(call);
+            self.calls.park(call);
         }
     }
 
@@ -222,10 +223,7 @@ impl Replica {
     pub(super) fn on_answer(&mut self, id: u64, response: Response, out: &mut Vec<Effect>) {
         // A duplicate response, to a retried call, is dropped.
         if let Some(call) = self.calls.forwarded.remove(&id) {
-            out.push(Effect::Reply {
-                id: call.client,
-                response,
-            });
+            CallOrigin::Local(call.client).respond(response, out);
         }
     }
 
@@ -237,16 +235,11 @@ impl Replica {
         let CallOrigin::Local(client) = call.origin else {
             return;
         };
-        match self
-            .raft
-            .leader()
-            .map(MasterId)
-            .filter(|leader| *leader != self.config.id)
-        {
-            Some(to) if self.can_forward(&call.request) => {
-                self.forward(call.request, client, to, call.deadline_ms, out);
+        match self.raft.leader().map(MasterId) {
+            Some(to) if to != self.config.id && self.can_forward(&call.request) => {
+                self.forward(call, client, to, out)
             }
-            _ => self.calls.parked.push_back(call),
+            _ => self.calls.park(call),
         }
     }
 
@@ -258,45 +251,33 @@ impl Replica {
             && (codec::layout(version) != RecordLayout::Fixed || is_known_to_0_1_0(request))
     }
 
-    fn forward(
-        &mut self,
-        request: Request,
-        client: u64,
-        to: MasterId,
-        deadline_ms: u64,
-        out: &mut Vec<Effect>,
-    ) {
-        if matches!(request, Request::Snapshot) {
+    fn forward(&mut self, call: PendingCall, client: u64, to: MasterId, out: &mut Vec<Effect>) {
+        if matches!(call.request, Request::Snapshot) {
             let error = ApiError::new(
                 ErrorKind::Unavailable,
                 "NOT_LEADER",
                 "only the leader copies the state",
                 "ask it",
             );
-            out.push(Effect::Reply {
-                id: client,
-                response: Response::Error(error),
-            });
+            call.origin.respond(Response::Error(error), out);
             return;
         }
         let id = self.calls.allocate_id();
         let message = PeerMessage::Forward {
             id,
             layout: codec::layout(self.state.cluster_version),
-            request: request.clone(),
+            request: call.request.clone(),
         };
         out.push(Effect::SendPeer { to, message });
-        self.calls.forwarded.insert(
-            id,
-            ForwardedCall {
-                request,
-                client,
-                to,
-                retry_ms: self.clock.steady_ms + self.config.forward_retry_ms,
-                may_be_lost: false,
-                deadline_ms,
-            },
-        );
+        let forwarded = ForwardedCall {
+            request: call.request,
+            client,
+            to,
+            retry_ms: self.clock.steady_ms + self.config.forward_retry_ms,
+            may_be_lost: false,
+            deadline_ms: call.deadline_ms,
+        };
+        self.calls.forwarded.insert(id, forwarded);
     }
 }
 
@@ -331,23 +312,19 @@ fn min_cluster_version(request: &Request) -> u32 {
         Request::ChangePolicy { change, .. } if change.min_cluster_version() >= RELEASE_0_3 => {
             change.min_cluster_version()
         }
-        Request::SetWindow(reservation) if reservation.repeat_ms > 0 => {
-            berth_types::job_rules::REQUESTS_SINCE
-        }
+        Request::SetWindow(reservation) if reservation.repeat_ms > 0 => REQUESTS_SINCE,
         Request::RecordReplay(_)
         | Request::ChangeNode { .. }
         | Request::GetConfig
         | Request::ApplyConfig { .. }
         | Request::ListTeams
-        | Request::GetTeamUsage { .. } => berth_types::job_rules::REQUESTS_SINCE,
+        | Request::GetTeamUsage { .. } => REQUESTS_SINCE,
         Request::ChangeSecret(_)
         | Request::ListSecrets { .. }
         | Request::RecordSupply(_)
         | Request::ListImports
         | Request::ListUploads => SETUP_SINCE,
-        Request::ListScripts { .. } | Request::ResealScript(_) => {
-            berth_state::command::GUARANTEES_SINCE
-        }
+        Request::ListScripts { .. } | Request::ResealScript(_) => GUARANTEES_SINCE,
         Request::ListServices
         | Request::Route(_)
         | Request::ChangeKey(_)
@@ -376,7 +353,8 @@ fn is_known_to_0_1_0(request: &Request) -> bool {
     match request {
         Request::Submit { spec, .. } => {
             let stripped = spec.to_legacy_labels();
-            berth_codec::to_fixed_layout(stripped.as_ref().unwrap_or(spec)).1
+            let (_, is_lossless) = berth_codec::to_fixed_layout(stripped.as_ref().unwrap_or(spec));
+            is_lossless
         }
         Request::ChangeJob { .. } => false,
         _ => true,
@@ -386,48 +364,43 @@ fn is_known_to_0_1_0(request: &Request) -> bool {
 impl Leader<'_> {
     /// Queues a call as a command or as a read.
     fn serve(&mut self, call: PendingCall, out: &mut Vec<Effect>) {
-        if matches!(
-            call.request,
-            Request::AddMaster { .. } | Request::RemoveMaster { .. }
-        ) {
+        if let Request::AddMaster { .. } | Request::RemoveMaster { .. } = call.request {
             self.change_members(call, out);
             return;
         }
         if let Request::ReportPods(report) = &call.request {
             // The last readings of a task count only before its end.
-            let ended = report
-                .tasks
-                .iter()
-                .filter(|update| update.step != PodTransition::Runs);
-            let ended = Vec::from_iter(ended.map(|update| update.key));
+            let updates = report.tasks.iter();
+            let ended: Vec<_> = updates
+                .filter(|update| update.step != PodTransition::Runs)
+                .map(|update| update.key)
+                .collect();
             self.propose_usage_of(ended.iter().map(|key| key.job).collect(), &ended);
         }
-        let command = self.command_for(&call.request);
-        let bytes = command.iter().flatten().map(codec::command_bytes).sum();
-        match command {
-            Some(Ok(command)) if bytes > max_call_bytes(&command) => {
-                let error = ApiError::new(
-                    ErrorKind::InvalidArgument,
-                    "REQUEST_TOO_LARGE",
-                    format!(
-                        "the request takes more than {} bytes",
-                        max_call_bytes(&command)
-                    ),
-                    "shorten its texts",
-                );
-                call.origin.respond(Response::Error(error), out);
-            }
-            Some(Ok(command)) if command.since() > self.state.cluster_version => {
-                // Right after a cluster starts, its masters are still exchanging their versions.
-                let deadline_ms = call.deadline_ms.min(self.clock.steady_ms + UPGRADE_WAIT_MS);
-                self.calls.parked.push_back(PendingCall {
-                    deadline_ms,
-                    ..call
-                });
-            }
-            Some(Ok(command)) => self.proposals.push_call(command, bytes, call),
+        match self.command_for(&call.request) {
+            Some(Ok(command)) => self.queue_call(command, call, out),
             Some(Err(error)) => call.origin.respond(Response::Error(error), out),
             None => self.calls.reads.push(call),
+        }
+    }
+
+    fn queue_call(&mut self, command: Command, mut call: PendingCall, out: &mut Vec<Effect>) {
+        let bytes = codec::command_bytes(&command);
+        let max_bytes = max_call_bytes(&command);
+        if bytes > max_bytes {
+            let error = ApiError::new(
+                ErrorKind::InvalidArgument,
+                "REQUEST_TOO_LARGE",
+                format!("the request takes more than {max_bytes} bytes"),
+                "shorten its texts",
+            );
+            call.origin.respond(Response::Error(error), out);
+        } else if command.since() > self.state.cluster_version {
+            // Right after a cluster starts, its masters are still exchanging their versions.
+            call.deadline_ms = call.deadline_ms.min(self.clock.steady_ms + UPGRADE_WAIT_MS);
+            self.calls.park(call);
+        } else {
+            self.proposals.push_call(command, bytes, call);
         }
     }
 
@@ -440,7 +413,7 @@ impl Leader<'_> {
         if self.raft.read_index(context).is_err() {
             return false;
         }
-        let batch = std::mem::take(&mut self.calls.reads);
+        let batch = mem::take(&mut self.calls.reads);
         self.calls.confirming.insert(context, batch);
         true
     }
@@ -451,7 +424,7 @@ impl Leader<'_> {
             return;
         }
         let applied = self.applied;
-        let (due, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.calls.confirmed)
+        let (due, rest): (Vec<_>, Vec<_>) = mem::take(&mut self.calls.confirmed)
             .into_iter()
             .partition(|(index, _)| *index <= applied);
         self.calls.confirmed = rest;
@@ -469,18 +442,11 @@ impl Replica {
             self.calls.accepted_bulk.clear();
             open.extend(self.proposals.drain());
             open.append(&mut self.calls.reads);
-            open.extend(
-                std::mem::take(&mut self.calls.confirming)
-                    .into_values()
-                    .flatten(),
-            );
-            open.extend(
-                std::mem::take(&mut self.calls.confirmed)
-                    .into_iter()
-                    .flat_map(|(_, batch)| batch),
-            );
+            let confirming = mem::take(&mut self.calls.confirming);
+            open.extend(confirming.into_values().flatten());
+            open.extend(self.calls.confirmed.drain(..).flat_map(|(_, batch)| batch));
         }
-        let forwarded = std::mem::take(&mut self.calls.forwarded);
+        let forwarded = mem::take(&mut self.calls.forwarded);
         open.extend(forwarded.into_values().map(|call| PendingCall {
             origin: CallOrigin::Local(call.client),
             request: call.request,
@@ -495,22 +461,19 @@ impl Replica {
     pub(super) fn tick_calls(&mut self, out: &mut Vec<Effect>) {
         let now_ms = self.clock.steady_ms;
         if self.leader_memory.is_none() && self.is_follower() {
-            for call in std::mem::take(&mut self.calls.parked) {
+            for call in mem::take(&mut self.calls.parked) {
                 self.route(call, out);
             }
         }
-        while let Some(call) = self
-            .calls
-            .parked
-            .pop_front_if(|call| call.deadline_ms <= now_ms)
-        {
+        let is_expired = |call: &mut PendingCall| call.deadline_ms <= now_ms;
+        while let Some(call) = self.calls.parked.pop_front_if(is_expired) {
             let is_too_new = self.raft.leader().is_some() && !self.can_forward(&call.request);
-            let response = match self.leader_memory.is_some() || is_too_new {
-                true if let Request::RemoveMaster { id } = call.request => {
-                    super::membership::leader_is_leaving(id)
-                }
-                true => not_upgraded(),
-                false => unavailable("NO_LEADER", "no leader could be reached in time"),
+            let response = if self.leader_memory.is_none() && !is_too_new {
+                unavailable("NO_LEADER", "no leader could be reached in time")
+            } else if let Request::RemoveMaster { id } = call.request {
+                leader_is_leaving(id)
+            } else {
+                not_upgraded()
             };
             call.origin.respond(response, out);
         }
@@ -523,54 +486,34 @@ impl Replica {
     }
 
     fn retry_forwarded(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
-        let retry_ms = self.config.forward_retry_ms;
-        let is_due = |call: &ForwardedCall| call.deadline_ms <= now_ms || call.retry_ms <= now_ms;
-        let due: Vec<u64> = self
-            .calls
-            .forwarded
-            .iter()
-            .filter(|(_, call)| is_due(call))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in due {
-            let Some(call) = self.calls.forwarded.get_mut(&id) else {
-                continue;
-            };
+        let layout = codec::layout(self.state.cluster_version);
+        for (&id, call) in &mut self.calls.forwarded {
             if call.deadline_ms <= now_ms {
-                let client = call.client;
-                self.calls.forwarded.remove(&id);
                 let response = unavailable("TIMEOUT", "the leader did not answer in time");
-                out.push(Effect::Reply {
-                    id: client,
-                    response,
-                });
-            } else {
+                CallOrigin::Local(call.client).respond(response, out);
+            } else if call.retry_ms <= now_ms {
                 let message = PeerMessage::Forward {
                     id,
-                    layout: codec::layout(self.state.cluster_version),
+                    layout,
                     request: call.request.clone(),
                 };
-                if !std::mem::take(&mut call.may_be_lost)
-                    && message.encode().len() >= LARGE_CALL_BYTES
-                {
-                    call.retry_ms = u64::MAX;
+                if !call.may_be_lost && message.encode().len() >= LARGE_CALL_BYTES {
+                    call.retry_ms = ONLY_AFTER_LOSS;
                     continue;
                 }
-                call.retry_ms = now_ms + retry_ms;
+                call.may_be_lost = false;
+                call.retry_ms = now_ms + self.config.forward_retry_ms;
                 let to = call.to;
                 out.push(Effect::SendPeer { to, message });
             }
         }
+        self.calls
+            .forwarded
+            .retain(|_, call| now_ms < call.deadline_ms);
     }
 
     fn expire_commands(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
-        let due: Vec<CallOrigin> = self
-            .proposals
-            .expire(now_ms)
-            .into_iter()
-            .map(|waiter| waiter.origin)
-            .collect();
-        for origin in due {
+        for call in self.proposals.expire(now_ms) {
             let response = match self.disk_stalled_ms() {
                 None => unavailable(
                     "TIMEOUT",
@@ -585,24 +528,19 @@ impl Replica {
                     unavailable("DISK_TAKES_NOTHING", &text)
                 }
             };
-            origin.respond(response, out);
+            call.origin.respond(response, out);
         }
     }
 
     fn expire_reads(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
-        let mut expired = Vec::new();
-        let batches = self
-            .calls
-            .confirming
-            .values_mut()
-            .chain([&mut self.calls.reads]);
-        for batch in batches.chain(self.calls.confirmed.iter_mut().map(|(_, batch)| batch)) {
-            expired.extend(batch.extract_if(.., |call| call.deadline_ms <= now_ms));
+        let confirming = self.calls.confirming.values_mut();
+        let confirmed = self.calls.confirmed.iter_mut().map(|(_, batch)| batch);
+        for batch in confirming.chain([&mut self.calls.reads]).chain(confirmed) {
+            for call in batch.extract_if(.., |call| call.deadline_ms <= now_ms) {
+                let text = "no majority of masters confirmed the leader in time";
+                call.origin.respond(unavailable("TIMEOUT", text), out);
+            }
         }
         self.calls.confirming.retain(|_, batch| !batch.is_empty());
-        for call in expired {
-            let text = "no majority of masters confirmed the leader in time";
-            call.origin.respond(unavailable("TIMEOUT", text), out);
-        }
     }
 }

@@ -97,6 +97,10 @@ impl MasterClock {
         self.steady_ms.saturating_add_signed(offset)
     }
 
+    fn wall_ms(&self) -> u64 {
+        self.time_at(self.wall_offset)
+    }
+
     fn offset_of(&self, ms: u64) -> i64 {
         ms.wrapping_sub(self.steady_ms).cast_signed()
     }
@@ -110,7 +114,7 @@ impl MasterClock {
     /// True unless that master's clock is known to differ from this one's.
     pub(super) fn agrees_with(&self, id: MasterId) -> bool {
         let mut peers = self.fresh_peers().filter(|(master, _)| *master == id);
-        peers.all(|(_, wall)| wall.abs_diff(self.wall_offset) <= MAX_CLOCK_DIFFERENCE_MS)
+        peers.all(|(_, wall)| are_in_sync(wall, self.wall_offset))
     }
 
     pub(super) fn on_time_set(&mut self) {
@@ -150,9 +154,11 @@ impl MasterClock {
             return TakeoverStatus::Waiting;
         }
         self.transfer_tried_ms = self.steady_ms;
-        let is_near = |wall: i64| wall.abs_diff(median) <= MAX_CLOCK_DIFFERENCE_MS;
-        let in_sync = self.fresh_peers().filter(|(_, wall)| is_near(*wall));
-        let in_sync: Vec<MasterId> = in_sync.map(|(id, _)| id).collect();
+        let in_sync: Vec<MasterId> = self
+            .fresh_peers()
+            .filter(|(_, wall)| are_in_sync(*wall, median))
+            .map(|(id, _)| id)
+            .collect();
         transfer_to_best_voter(raft, |peer| in_sync.contains(&MasterId(peer.id)));
         TakeoverStatus::Progressed
     }
@@ -163,18 +169,22 @@ fn is_close_to_wall_clock(state_ms: u64, wall_ms: u64) -> bool {
     state_ms <= wall_ms + MAX_CLOCK_DIFFERENCE_MS && wall_ms <= state_ms + MAX_GAP_MS
 }
 
+fn are_in_sync(a: i64, b: i64) -> bool {
+    a.abs_diff(b) <= MAX_CLOCK_DIFFERENCE_MS
+}
+
 fn compare_clocks(local: i64, mut others: Vec<i64>, voters: usize) -> ClockAgreement {
     let majority = voters / 2 + 1;
     if others.len() + 1 < majority {
         return ClockAgreement::Unknown;
     }
     others.sort_unstable();
-    let is_near = |a: i64, b: i64| a.abs_diff(b) <= MAX_CLOCK_DIFFERENCE_MS;
+    // Among sorted clocks, a majority agrees if its first and its last clock do.
     let agreed = others
         .windows(majority)
-        .find(|window| is_near(window[0], window[majority - 1]));
+        .find(|window| are_in_sync(window[0], window[majority - 1]));
     match agreed.map(|window| window[majority / 2]) {
-        Some(median) if !is_near(local, median) => ClockAgreement::Skewed { median },
+        Some(median) if !are_in_sync(local, median) => ClockAgreement::Skewed { median },
         _ => ClockAgreement::Good,
     }
 }
@@ -207,7 +217,7 @@ impl Replica {
             return;
         }
         self.clock.broadcast_ms = self.clock.steady_ms;
-        let now_ms = self.clock.time_at(self.clock.wall_offset);
+        let now_ms = self.clock.wall_ms();
         let masters = self.announced.masters.iter().map(|(id, _)| *id);
         let others = masters.filter(|id| *id != self.config.id);
         out.extend(others.map(|to| Effect::SendPeer {
@@ -223,7 +233,9 @@ impl Replica {
         let mut offsets: Vec<i64> = ahead_ms.values().copied().collect();
         offsets.sort_unstable();
         let median = offsets[(offsets.len() - 1) / 2];
-        ahead_ms.values_mut().for_each(|wall| *wall -= median);
+        for offset in ahead_ms.values_mut() {
+            *offset -= median;
+        }
         let skew_ms = match self.clock.agreement(&self.raft) {
             ClockAgreement::Skewed { median } => Some(self.clock.wall_offset - median),
             ClockAgreement::Unknown | ClockAgreement::Good => None,
@@ -239,38 +251,48 @@ impl Replica {
         let steady_ms = self.clock.steady_ms;
         let waited_ms = steady_ms - *self.clock.elected_ms.get_or_insert(steady_ms);
         let agreement = self.clock.agreement(&self.raft);
-        match agreement {
-            ClockAgreement::Skewed { .. } if waited_ms < TRANSFER_TIMEOUT_MS => {
-                return self.clock.transfer_if_skewed(&mut self.raft);
-            }
-            ClockAgreement::Unknown if self.may_set_time() && waited_ms < PEER_CLOCK_WAIT_MS => {
-                return TakeoverStatus::Waiting;
-            }
-            ClockAgreement::Skewed { .. } | ClockAgreement::Unknown | ClockAgreement::Good => {}
+        let is_skewed = matches!(agreement, ClockAgreement::Skewed { .. });
+        if is_skewed && waited_ms < TRANSFER_TIMEOUT_MS {
+            return self.clock.transfer_if_skewed(&mut self.raft);
         }
+        let waits_for_clocks =
+            agreement == ClockAgreement::Unknown && waited_ms < PEER_CLOCK_WAIT_MS;
+        if waits_for_clocks && self.may_set_time() {
+            return TakeoverStatus::Waiting;
+        }
+
         let elapsed_ms = steady_ms.saturating_sub(self.clock.applied_ms);
         let log_time_ms = self.state.time_ms.saturating_add(elapsed_ms);
-        let wall_ms = self.clock.time_at(self.clock.wall_offset);
-        let is_skewed = matches!(agreement, ClockAgreement::Skewed { .. });
+        let wall_ms = self.clock.wall_ms();
         let waits_for_versions = waited_ms < 2 * PEER_CLOCK_WAIT_MS
             && !self.state.has_guarantees()
             && self.versions.common_version(&self.raft) == 0;
-        let now_ms = match is_close_to_wall_clock(log_time_ms, wall_ms) {
-            true if is_skewed || self.clock.is_live => log_time_ms,
-            true => log_time_ms.max(wall_ms),
-            false if is_skewed || !self.may_set_time() => log_time_ms,
-            false if waits_for_versions => return TakeoverStatus::Waiting,
-            false if log_time_ms < wall_ms && self.must_stamp_gap(wall_ms) => wall_ms,
-            false => return self.propose_time(log_time_ms, wall_ms),
+        let now_ms = if is_close_to_wall_clock(log_time_ms, wall_ms) {
+            // After a restart, only the wall clock knows how long the cluster had no leader.
+            if is_skewed || self.clock.is_live {
+                log_time_ms
+            } else {
+                log_time_ms.max(wall_ms)
+            }
+        } else if is_skewed || !self.may_set_time() {
+            log_time_ms
+        } else if waits_for_versions {
+            return TakeoverStatus::Waiting;
+        } else if log_time_ms < wall_ms && self.must_stamp_gap(wall_ms) {
+            wall_ms
+        } else {
+            return self.propose_time(log_time_ms, wall_ms);
         };
+
         self.clock.state_offset = self.clock.offset_of(now_ms);
         self.clock.is_live = true;
         self.now_ms = now_ms;
         TakeoverStatus::Ready
     }
 
-    /// True if data of an older release was just opened, and some masters have not said yet that they are upgraded. `SetTime` would
-    /// rewrite recorded times then, so the gap counts as time that has passed, unless that would end a job at its limit.
+    /// True if data of an older release was just opened, and some masters have not said yet that they are upgraded.
+    /// `SetTime` would rewrite recorded times then, so the gap counts as time that has passed, unless that would end a
+    /// job at its limit.
     fn must_stamp_gap(&self, wall_ms: u64) -> bool {
         let mut deadlines = self.state.active_jobs().filter_map(|job| job.deadline_ms());
         !self.clock.is_live
@@ -282,14 +304,12 @@ impl Replica {
     /// Whether every master can apply `SetTime`, and the wall clock is plausible.
     fn may_set_time(&self) -> bool {
         let since = Command::SetTime { now_ms: 0 }.since();
-        self.state.cluster_version >= since
-            && self.clock.time_at(self.clock.wall_offset) >= MIN_VALID_TIME_MS
+        self.state.cluster_version >= since && self.clock.wall_ms() >= MIN_VALID_TIME_MS
     }
 
     /// Whether the leader has to correct state time, because its clock was stepped or all clocks were wrong before.
     pub(super) fn must_set_time(&self) -> bool {
-        let wall_ms = self.clock.time_at(self.clock.wall_offset);
-        !is_close_to_wall_clock(self.now_ms, wall_ms)
+        !is_close_to_wall_clock(self.now_ms, self.clock.wall_ms())
             && self.may_set_time()
             && !matches!(
                 self.clock.agreement(&self.raft),
@@ -302,16 +322,15 @@ impl Replica {
     fn propose_time(&mut self, before_ms: u64, now_ms: u64) -> TakeoverStatus {
         // Raise the cluster version first, since older versions also shift recorded times.
         let version = self.versions.common_version(&self.raft);
-        let raise = (version > self.state.cluster_version)
-            .then_some(Command::SetClusterVersion { version });
-        let commands = raise
-            .into_iter()
-            .chain([Command::SetTime { now_ms }])
-            .collect();
-        if !self
+        let mut commands = Vec::new();
+        if version > self.state.cluster_version {
+            commands.push(Command::SetClusterVersion { version });
+        }
+        commands.push(Command::SetTime { now_ms });
+        let is_proposed = self
             .proposals
-            .propose_now(&mut self.raft, before_ms, commands)
-        {
+            .propose_now(&mut self.raft, before_ms, commands);
+        if !is_proposed {
             return TakeoverStatus::Waiting;
         }
         self.clock.is_setting = true;

@@ -3,25 +3,24 @@
 mod job_changes;
 mod job_kinds;
 
+use std::sync::Arc;
+
 use berth_api::{Request, Response};
 use berth_state::apply::{CommandResult, Rejection};
 use berth_state::command::{Command, JobCommand, PolicyCommand, ServiceCommand};
+use berth_state::{Node, State};
 use berth_types::{AccessRole, AdminChange, ApiError, JobChange, JobId, NodeId};
 
 use self::job_changes::{change_result_text, change_text};
-use crate::agents::operator_drain;
 use crate::errors::{no_such_node, unknown_job};
 use crate::leader::Leader;
+use crate::{job_scaling, membership, node_admin, notifications, rollout, submission};
 
 /// The response to a caller whose command was applied or rejected.
-pub(super) fn response_to(
-    state: &berth_state::State,
-    request: &Request,
-    result: &CommandResult,
-) -> Response {
+pub(super) fn response_to(state: &State, request: &Request, result: &CommandResult) -> Response {
     match result {
         CommandResult::Submitted { job, duplicate } => {
-            super::submission::submit_response(request, *job, *duplicate)
+            submission::submit_response(request, *job, *duplicate)
         }
         CommandResult::Rejected(Rejection::AlreadyFinished(job))
             if !needs_live_job(request) && !state.is_uncreated_element(*job) =>
@@ -49,10 +48,8 @@ pub(super) fn response_to(
             if let Request::Scale { job, .. } = request
                 && let Some(spec) = state.job(*job).and_then(|job| job.spec.service.as_ref()) =>
         {
-            Response::Done(format!(
-                "service {job} is set to {} replicas",
-                spec.replicas_text()
-            ))
+            let replicas = spec.replicas_text();
+            Response::Done(format!("service {job} is set to {replicas} replicas"))
         }
         CommandResult::Done
             if let Request::ChangeJob { job, change, .. } = request
@@ -64,28 +61,29 @@ pub(super) fn response_to(
             if let Request::SetDrain { name, drain: None } = request
                 && let Some(node) = state.node_named(name) =>
         {
-            let done = done_text(request);
-            Response::Done(match node.drain_reason() {
-                Some(reason) => format!("node {name} stays drained: {reason}"),
-                None if node.lost => format!("{done}, but is lost"),
-                None if node.quarantined => {
-                    format!("{done}, but is quarantined: see `berth node {name}`")
-                }
-                None if state.reboots.contains_key(&node.id) => {
-                    format!("{done}, but is still to reboot")
-                }
-                None => done,
-            })
+            Response::Done(undrain_text(state, node, done_text(request)))
         }
         CommandResult::Done | CommandResult::Bundles(_) => {
-            let warning = super::membership::upgrade_warning(state, request);
+            let warning = membership::upgrade_warning(state, request);
             Response::Done(done_text(request) + api_keys_text(state, request) + &warning)
         }
     }
 }
 
+/// Qualifies the confirmation `done` if an undrained node still takes no work.
+fn undrain_text(state: &State, node: &Node, done: String) -> String {
+    let name = node.name();
+    match node.drain_reason() {
+        Some(reason) => format!("node {name} stays drained: {reason}"),
+        None if node.lost => format!("{done}, but is lost"),
+        None if node.quarantined => format!("{done}, but is quarantined: see `berth node {name}`"),
+        None if state.reboots.contains_key(&node.id) => format!("{done}, but is still to reboot"),
+        None => done,
+    }
+}
+
 /// Describes the effect of a revocation on a person's API keys.
-fn api_keys_text(state: &berth_state::State, request: &Request) -> &'static str {
+fn api_keys_text(state: &State, request: &Request) -> &'static str {
     match request {
         Request::RevokeCertificates { identity }
             if matches!(identity.role, AccessRole::Admin | AccessRole::Submitter) =>
@@ -102,20 +100,19 @@ fn api_keys_text(state: &berth_state::State, request: &Request) -> &'static str 
 
 /// Whether the request is an error, rather than a no-op, for a finished job.
 fn needs_live_job(request: &Request) -> bool {
-    use JobChange::{Amend, BeginStep, Requeue, Revise, Signal, TimeLimit, Update};
+    let Request::ChangeJob { change, .. } = request else {
+        return false;
+    };
     matches!(
-        request,
-        Request::ChangeJob {
-            change: Requeue { .. }
-                | JobChange::ByAdmin(AdminChange::RequeueAndHold)
-                | TimeLimit { .. }
-                | BeginStep(_)
-                | Signal(..)
-                | Amend(_)
-                | Revise(_)
-                | Update(_),
-            ..
-        }
+        change,
+        JobChange::Requeue { .. }
+            | JobChange::ByAdmin(AdminChange::RequeueAndHold)
+            | JobChange::TimeLimit { .. }
+            | JobChange::BeginStep(_)
+            | JobChange::Signal(..)
+            | JobChange::Amend(_)
+            | JobChange::Revise(_)
+            | JobChange::Update(_)
     )
 }
 
@@ -128,24 +125,20 @@ fn done_text(request: &Request) -> String {
             min_workers,
             max_workers,
             ..
-        } => super::job_scaling::done_text(*job, &(*min_workers..=*max_workers)),
-        Request::SetDrain {
-            name,
-            drain: Some(drain),
-        } if drain.evict => {
-            format!("node {name} takes no new work and its jobs move where they fit")
-        }
-        Request::SetDrain {
-            name,
-            drain: Some(_),
-        } => format!("node {name} takes no new work; what runs may finish"),
-        Request::SetDrain { name, drain: None } => format!("node {name} is no longer drained"),
+        } => job_scaling::done_text(*job, &(*min_workers..=*max_workers)),
+        Request::SetDrain { name, drain } => match drain {
+            Some(drain) if drain.evict => {
+                format!("node {name} takes no new work and its jobs move where they fit")
+            }
+            Some(_) => format!("node {name} takes no new work; what runs may finish"),
+            None => format!("node {name} is no longer drained"),
+        },
         Request::FenceNode { name } => {
             format!("node {name} is fenced; its jobs may start elsewhere")
         }
-        Request::ChangeNode { name, change } => super::node_admin::node_change_text(name, *change),
+        Request::ChangeNode { name, change } => node_admin::node_change_text(name, *change),
         Request::SetHealth { name, gpu, order } => {
-            super::node_admin::health_done_text(name, gpu.as_deref(), order)
+            node_admin::health_done_text(name, gpu.as_deref(), order)
         }
         Request::AddMaster {
             id,
@@ -160,7 +153,7 @@ fn done_text(request: &Request) -> String {
             format!("master {id} joins as a learner and votes once it has caught up")
         }
         Request::RemoveMaster { id } => format!("master {id} is removed"),
-        Request::OrderMessages(order) => crate::notifications::done_text(order),
+        Request::OrderMessages(order) => notifications::done_text(order),
         Request::SetQueue { name, .. } => format!("the settings of queue {name} are in effect"),
         Request::ApplyConfig { .. } => "the configuration is in effect".to_owned(),
         Request::SetWindow(reservation) => format!("reservation {} is set", reservation.name),
@@ -168,7 +161,7 @@ fn done_text(request: &Request) -> String {
         Request::DeleteQueue { name } => {
             format!("the settings of queue {name} are deleted; its jobs use those of `default`")
         }
-        Request::ChangePolicy { change, .. } => super::rollout::done_text(change),
+        Request::ChangePolicy { change, .. } => rollout::done_text(change),
         Request::RevokeCertificates { identity } => format!(
             "every certificate of {identity} is revoked, and its connections end; a new join token for this name lets it in again"
         ),
@@ -187,13 +180,10 @@ fn admin_command(request: &Request) -> Option<Command> {
             lifetime_ms: *lifetime_ms,
             grant: *grant,
         }),
-        Request::ApplyConfig { config, revision } => Some(Command::ApplyConfig(
-            std::sync::Arc::clone(config),
-            *revision,
-        )),
-        Request::SetWindow(reservation) => {
-            Some(Command::SetWindow(std::sync::Arc::clone(reservation)))
+        Request::ApplyConfig { config, revision } => {
+            Some(Command::ApplyConfig(Arc::clone(config), *revision))
         }
+        Request::SetWindow(reservation) => Some(Command::SetWindow(Arc::clone(reservation))),
         Request::DeleteWindow(name) => Some(Command::DeleteWindow(name.clone())),
         Request::RevokeCertificates { identity } => Some(Command::RevokeCertificates {
             identity: identity.clone(),
@@ -205,8 +195,10 @@ fn admin_command(request: &Request) -> Option<Command> {
 impl Leader<'_> {
     /// The command that a call asks for; `None` for a read.
     pub(super) fn command_for(&self, request: &Request) -> Option<Result<Command, ApiError>> {
-        let refusal = self.check_notify_addresses(request).err();
-        if let Some(error) = refusal.or_else(|| job_kinds::unsupported_error(self.state, request)) {
+        if let Err(error) = self.check_notify_addresses(request) {
+            return Some(Err(error));
+        }
+        if let Some(error) = job_kinds::unsupported_error(self.state, request) {
             return Some(Err(error));
         }
         Some(match request {
@@ -233,13 +225,7 @@ impl Leader<'_> {
                 let user = user.clone();
                 Ok(Command::ChangeJob(JobCommand { job, change, user }))
             }),
-            Request::SetDrain { name, drain } => {
-                let node = self.check_not_terminating(name).and(self.node_id(name));
-                node.map(|node| match drain.as_ref().map(operator_drain) {
-                    None => self.undrain(node),
-                    drain => Command::SetDrain { node, drain },
-                })
-            }
+            Request::SetDrain { name, drain } => self.drain_command(name, drain.as_ref()),
             Request::FenceNode { name } => self.node_id(name).map(|node| Command::FenceNode {
                 node,
                 by_operator: true,
@@ -274,10 +260,11 @@ impl Leader<'_> {
     }
 
     fn require_job(&self, job: JobId) -> Result<JobId, ApiError> {
-        let exists = self.state.was_issued(job);
-        exists
-            .then_some(job)
-            .ok_or_else(|| unknown_job(job, self.awaits_inventories()))
+        if self.state.was_issued(job) {
+            Ok(job)
+        } else {
+            Err(unknown_job(job, self.awaits_inventories()))
+        }
     }
 
     pub(super) fn node_id(&self, name: &str) -> Result<NodeId, ApiError> {

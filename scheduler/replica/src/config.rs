@@ -4,6 +4,7 @@ use berth_types::{MasterId, MasterInfo};
 
 use super::pools::PoolConfig;
 use berth_planner::PlanLimits;
+use berth_state::health::HealthRules;
 
 /// Settings of a replica. [`Default`] is what a daemon uses on a LAN.
 #[derive(Clone, Debug)]
@@ -62,8 +63,8 @@ pub struct ReplicaConfig {
     pub plan_limits: PlanLimits,
     /// Autoscaled node pools.
     pub pools: Vec<PoolConfig>,
-    /// Which soft signs take hardware out of service, and which are ignored.
-    pub health: berth_state::health::HealthRules,
+    /// Which health warnings take hardware out of service, and which are ignored.
+    pub health: HealthRules,
 }
 
 /// The initial identity and membership of a new cluster.
@@ -107,7 +108,7 @@ impl Default for ReplicaConfig {
                 ..PlanLimits::default()
             },
             pools: Vec::new(),
-            health: Default::default(),
+            health: HealthRules::default(),
         }
     }
 }

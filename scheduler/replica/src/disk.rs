@@ -39,21 +39,18 @@ impl DiskWatchdog {
     }
 
     pub(super) fn on_persisted(&mut self, number: u64) {
-        while self
-            .pending
-            .front()
-            .is_some_and(|write| write.number <= number)
+        while let Some(write) = self.pending.front()
+            && write.number <= number
         {
             self.pending.pop_front();
         }
     }
 
     fn stalled_ms(&self, now_ms: u64) -> Option<u64> {
-        let oldest = self
-            .pending
-            .front()
-            .filter(|write| write.submitted_ms > 0)?;
-        Some(now_ms.saturating_sub(oldest.submitted_ms)).filter(|ms| *ms >= STALL_THRESHOLD_MS)
+        let oldest = self.pending.front()?;
+        let waited_ms = now_ms.saturating_sub(oldest.submitted_ms);
+        let is_stalled = oldest.submitted_ms > 0 && waited_ms >= STALL_THRESHOLD_MS;
+        is_stalled.then_some(waited_ms)
     }
 }
 
@@ -67,28 +64,19 @@ impl Replica {
     /// since a transfer gains nothing if all disks are equally slow.
     pub(super) fn poll_disk(&mut self) {
         let now_ms = self.clock.steady_ms;
-        let undated = self.disk.pending.iter_mut();
-        undated
-            .take_while(|write| write.submitted_ms == 0)
-            .for_each(|write| write.submitted_ms = now_ms);
+        let writes = self.disk.pending.iter_mut();
+        for undated in writes.take_while(|write| write.submitted_ms == 0) {
+            undated.submitted_ms = now_ms;
+        }
+
         let tried_lately = now_ms < self.disk.transfer_tried_ms + STALL_THRESHOLD_MS;
         if self.disk_stalled_ms().is_some() && !tried_lately {
             self.disk.transfer_tried_ms = now_ms;
-            let stuck_index = self
-                .disk
-                .pending
-                .front()
-                .map_or(0, |write| write.last_index);
-            let agrees = |id| self.clock.agrees_with(MasterId(id));
-            let candidates: Vec<u64> = self
-                .raft
-                .status()
-                .peers
-                .iter()
-                .filter(|peer| peer.matched >= stuck_index && agrees(peer.id))
-                .map(|peer| peer.id)
-                .collect();
-            transfer_to_best_voter(&mut self.raft, |peer| candidates.contains(&peer.id));
+            let oldest = self.disk.pending.front();
+            let stuck_index = oldest.map_or(0, |write| write.last_index);
+            transfer_to_best_voter(&mut self.raft, |peer| {
+                peer.matched >= stuck_index && self.clock.agrees_with(MasterId(peer.id))
+            });
         }
     }
 }

@@ -24,12 +24,10 @@ impl Replica {
                 Ok(log_entry) => self.apply_entry(entry.index, &log_entry, out),
                 Err(error) => {
                     let index = entry.index;
-                    self.stop(
-                        format!(
-                            "log entry {index} cannot be read, is this binary too old? {error}"
-                        ),
-                        out,
+                    let reason = format!(
+                        "log entry {index} cannot be read, is this binary too old? {error}"
                     );
+                    self.stop(reason, out);
                     return;
                 }
             }
@@ -56,10 +54,11 @@ impl Replica {
             // The old cluster version could not record checkpoint copies.
             self.if_leading(|leader| leader.reconcile_all_copies());
         }
+
         let has_finished_jobs = !finished.is_empty();
         // Emit history and events before the responses, so that a client that subscribes after its response sees only
         // later events.
-        if !finished.is_empty() {
+        if has_finished_jobs {
             let layout = codec::layout(self.state.cluster_version);
             out.push(Effect::AppendHistory(finished, layout));
         }
@@ -73,6 +72,7 @@ impl Replica {
             let response = response_to(&self.state, &waiter.request, result);
             waiter.origin.respond(response, out);
         }
+
         for (command, result) in entry.commands.iter().zip(&results) {
             self.on_applied_command(command, out);
             self.if_leading(|leader| leader.on_applied_command(command, result, out));
@@ -85,10 +85,10 @@ impl Replica {
                     .pools
                     .on_node_changed(&leader.config.pools, leader.state, change);
             }
+            if has_finished_jobs {
+                leader.rounds.on_jobs_finished(leader.now_ms);
+            }
         });
-        if has_finished_jobs {
-            self.if_leading(|leader| leader.rounds.on_jobs_finished(leader.now_ms));
-        }
     }
 
     /// Handles a command's side effects on every master.
@@ -114,11 +114,13 @@ impl Leader<'_> {
     ) {
         self.agents.on_committed(self.state, command, self.now_ms);
         match (command, result) {
-            (Command::ApplyPlan { .. }, CommandResult::Bundles(results)) => {
-                self.rounds
-                    .on_plan_applied(results.iter().any(Result::is_err));
+            (Command::ApplyPlan { .. }, _) => {
+                let has_rejections = match result {
+                    CommandResult::Bundles(results) => results.iter().any(Result::is_err),
+                    _ => true,
+                };
+                self.rounds.on_plan_applied(has_rejections);
             }
-            (Command::ApplyPlan { .. }, _) => self.rounds.on_plan_applied(true),
             (Command::RegisterNode { spec, .. }, CommandResult::Rejected(reason)) => {
                 let reason = format!("the registration was refused: {reason}");
                 self.close_session_of(&spec.name, &reason, out);
@@ -130,19 +132,12 @@ impl Leader<'_> {
             (Command::RecordOperation(OperationStep::SetInstance(name, _)), _) => {
                 self.pools.records.on_applied(name);
             }
-            (Command::RecordOrphans(node, tasks), _) => {
-                _ = self.on_orphans_recorded(*node, tasks, out)
-            }
+            (Command::RecordOrphans(node, tasks), _) => self.on_orphans_recorded(*node, tasks, out),
             (Command::MarkNodeLost { node, .. }, _) => {
                 self.rounds.request();
-                if let Some(name) = self
-                    .state
-                    .nodes
-                    .get(node)
-                    .map(|node| node.spec.name.clone())
-                {
+                if let Some(node) = self.state.nodes.get(node) {
                     let reason = "this node was out of contact and counts as lost";
-                    self.close_session_of(&name, reason, out);
+                    self.close_session_of(&node.spec.name, reason, out);
                 }
             }
             (Command::RecordTasks { tasks, .. }, _) => {
@@ -162,6 +157,7 @@ impl Leader<'_> {
             }
             (Command::RecordCheckpoint { job, .. }, _) => self.on_checkpoint_recorded(*job),
             (Command::RecordUsage(_), _) if !self.state.pending.is_empty() => self.rounds.request(),
+            // These commands need no new round.
             (
                 Command::RecordProgress { .. }
                 | Command::RecordUsage(_)

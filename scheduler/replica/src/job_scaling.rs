@@ -19,26 +19,26 @@ impl Leader<'_> {
         workers: RangeInclusive<u32>,
         user: &str,
     ) -> Result<Command, ApiError> {
-        let exists = self.state.was_issued(job);
         let Some(record) = self.state.job(job) else {
-            return Err(if exists {
+            return Err(if self.state.was_issued(job) {
                 job_finished_error(job)
             } else {
                 no_such_job(job)
             });
         };
         let spec = self.state.next_spec(record);
-        let (min_workers, max_workers) = workers.clone().into_inner();
-        let user = user.to_owned();
+        let min_workers = *workers.start();
+        let command = |group| Command::ScaleJob {
+            job,
+            group,
+            min_workers,
+            max_workers: *workers.end(),
+            user: user.to_owned(),
+        };
         if record.service.is_some() {
-            return Ok(Command::ScaleJob {
-                job,
-                group: 0,
-                min_workers,
-                max_workers,
-                user,
-            });
+            return Ok(command(0));
         }
+
         let group = group_index(spec, group)?;
         let new_spec = scaled_spec(spec, group, workers.clone(), self.state.cluster_version)
             .map_err(|rejection| rejection.to_api())?;
@@ -54,13 +54,7 @@ impl Leader<'_> {
         {
             return Err(ApiError::validation("JOB_NEVER_FITS", vec![error]));
         }
-        Ok(Command::ScaleJob {
-            job,
-            group,
-            min_workers,
-            max_workers,
-            user,
-        })
+        Ok(command(group))
     }
 }
 
@@ -70,34 +64,27 @@ fn job_finished_error(job: JobId) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, "JOB_FINISHED", message, hint)
 }
 
+/// The index of the named group. A job with one group needs no name.
 fn group_index(spec: &JobSpec, name: Option<&str>) -> Result<u16, ApiError> {
-    let names: Vec<&str> = spec
-        .groups
-        .iter()
-        .map(|group| group.name.as_str())
-        .collect();
+    let groups = spec.groups.iter();
+    let names: Vec<&str> = groups.map(|group| group.name.as_str()).collect();
     let Some(name) = name else {
-        return match names.len() {
-            1 => Ok(0),
-            count => {
-                let message = format!("the job has {count} groups");
-                let hint = format!("name one of {}", names.join(", "));
-                let kind = ErrorKind::InvalidArgument;
-                Err(ApiError::new(kind, "GROUP_MISSING", message, hint))
-            }
-        };
+        if names.len() == 1 {
+            return Ok(0);
+        }
+        let message = format!("the job has {} groups", names.len());
+        let hint = format!("name one of {}", names.join(", "));
+        let kind = ErrorKind::InvalidArgument;
+        return Err(ApiError::new(kind, "GROUP_MISSING", message, hint));
     };
-    let found = (0u16..)
-        .zip(&names)
-        .find(|(_, candidate)| **candidate == name);
-    found.map(|(index, _)| index).ok_or_else(|| {
-        let message = format!("the job has no group `{name}`");
-        not_found(
-            "GROUP_NOT_FOUND",
-            message,
-            format!("it has {}", names.join(", ")),
-        )
-    })
+    for (index, group) in (0u16..).zip(&spec.groups) {
+        if group.name == name {
+            return Ok(index);
+        }
+    }
+    let message = format!("the job has no group `{name}`");
+    let hint = format!("it has {}", names.join(", "));
+    Err(not_found("GROUP_NOT_FOUND", message, hint))
 }
 
 pub(super) fn done_text(job: JobId, workers: &RangeInclusive<u32>) -> String {

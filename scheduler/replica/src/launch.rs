@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use berth_agent_protocol::{ArrayElementInfo, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo};
 use berth_types::{
-    Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord, GroupSpec, JobId,
-    JobSpec, NodeId, Rank, ServiceProbe, TaskKey, TaskPhase, TaskRecord, TaskSecret,
+    Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord, JobId, JobSpec, NodeId,
+    Rank, ServiceProbe, TaskKey, TaskPhase, TaskRecord, TaskSecret,
 };
 
 use berth_template::{ExpandedJob, JobInstance};
@@ -21,16 +21,21 @@ use world::{RankScope, group_of, has_mixed_groups};
 /// A command that runs until it is stopped.
 const IDLE_COMMAND: [&str; 2] = ["sleep", "infinity"];
 
+pub(super) fn task_key(job: &Job, attempt: &Attempt, task: &TaskRecord) -> TaskKey {
+    TaskKey {
+        job: job.id,
+        epoch: attempt.epoch,
+        rank: task.placement.rank,
+    }
+}
+
 /// The attempts that hold resources on a node, with their jobs. Excludes pods, which the agent does not run.
 pub(super) fn attempts_on<'a>(
     state: &'a State,
     node: &'a Node,
 ) -> impl Iterator<Item = (&'a Job, &'a Attempt)> + 'a {
     node.jobs.keys().filter_map(|id| {
-        let job = state
-            .jobs
-            .get(id)
-            .filter(|job| job.kind().is_run_by_agents())?;
+        let job = state.job(*id).filter(|job| job.kind().is_run_by_agents())?;
         Some((job.as_ref(), job.attempt.as_deref()?))
     })
 }
@@ -77,11 +82,12 @@ struct WorldLayout {
 }
 
 /// An attempt's tasks on one node.
+#[derive(Default)]
 struct NodeLayout {
     /// The node rank.
     rank: u32,
     tasks: u32,
-    /// The tasks' GPUs, in the order of their local ranks.
+    /// The tasks' GPUs, in the order of their local ranks. Moved to `shared_gpus` once complete.
     gpus: Vec<u16>,
     shared_gpus: Arc<[u16]>,
 }
@@ -94,6 +100,13 @@ fn rank_blocks(attempt: &Attempt, nodes: &BTreeMap<NodeId, NodeLayout>) -> Arc<[
     };
     let same_node = |a: &TaskRecord, b: &TaskRecord| a.placement.node == b.placement.node;
     attempt.tasks.chunk_by(same_node).map(block).collect()
+}
+
+/// The address of the node with the first gang task, or else with the first task.
+fn master_address(state: &State, spec: &JobSpec, attempt: &Attempt) -> Option<String> {
+    let first_in_gang = attempt.tasks.iter().find(|task| group_of(spec, task).gang);
+    let task = first_in_gang.or(attempt.tasks.first())?;
+    Some(state.nodes.get(&task.placement.node)?.spec.address.clone())
 }
 
 fn saturating_u32(count: usize) -> u32 {
@@ -114,16 +127,14 @@ impl WorldLayout {
         let mut addresses = Vec::new();
         for task in &attempt.tasks {
             let id = task.placement.node;
-            let next = saturating_u32(nodes.len());
+            let rank = saturating_u32(nodes.len());
             let local = nodes.entry(id).or_insert_with(|| {
-                let spec = state.nodes.get(&id).map(|node| &node.spec);
-                names.push(spec.map(|spec| spec.name.clone()).unwrap_or_default());
-                addresses.push(spec.map(|spec| spec.address.clone()).unwrap_or_default());
+                let node = state.nodes.get(&id).map(|node| &node.spec);
+                names.push(node.map(|node| node.name.clone()).unwrap_or_default());
+                addresses.push(node.map(|node| node.address.clone()).unwrap_or_default());
                 NodeLayout {
-                    rank: next,
-                    tasks: 0,
-                    gpus: Vec::new(),
-                    shared_gpus: Arc::default(),
+                    rank,
+                    ..NodeLayout::default()
                 }
             });
             local_ranks.push(local.tasks);
@@ -134,9 +145,7 @@ impl WorldLayout {
         for local in nodes.values_mut() {
             local.shared_gpus = std::mem::take(&mut local.gpus).into();
         }
-        let first = attempt.tasks.iter().find(|task| group_of(spec, task).gang);
-        let first = first.or(attempt.tasks.first());
-        let master = first.and_then(|task| state.nodes.get(&task.placement.node));
+
         // A rank that is launched late must not resume from what its own attempt has saved meanwhile.
         let older = reachable_checkpoints(state, job).filter(|record| record.epoch < attempt.epoch);
         let (mut rendered, element) = render_spec(state, job, attempt);
@@ -152,9 +161,7 @@ impl WorldLayout {
             nodes,
             local_ranks,
             node_names: names.into(),
-            master_addr: master
-                .map(|node| node.spec.address.clone())
-                .unwrap_or_default(),
+            master_addr: master_address(state, spec, attempt).unwrap_or_default(),
             idle_command: IDLE_COMMAND.map(String::from).into(),
             master_port: attempt.master_port,
             envs: world::take_envs(&mut rendered),
@@ -164,7 +171,10 @@ impl WorldLayout {
             addresses: addresses.into(),
             peers: peers_of(&groups, &ports),
             secrets: super::secrets::for_job(state, spec),
-            batch: batch_launch(state, job, &groups),
+            batch: spec
+                .batch
+                .is_some()
+                .then(|| batch_launch(state, job, &groups)),
             groups,
             ports,
             element,
@@ -180,22 +190,17 @@ impl WorldLayout {
     }
 }
 
-fn batch_launch(state: &State, job: &Job, groups: &[TaskGroupInfo]) -> Option<Arc<BatchLaunch>> {
-    job.spec.batch.as_ref()?;
-    let array = job
-        .element
-        .and_then(|element| state.job(element.array)?.spec.array.as_ref());
-    let step = array.and_then(|array| {
-        array
-            .indices
-            .index_at(1)?
-            .checked_sub(array.indices.index_at(0)?)
+fn batch_launch(state: &State, job: &Job, groups: &[TaskGroupInfo]) -> Arc<BatchLaunch> {
+    // The distance between the first two indices of the job's array.
+    let step = job.element.and_then(|element| {
+        let indices = &state.job(element.array)?.spec.array.as_ref()?.indices;
+        indices.index_at(1)?.checked_sub(indices.index_at(0)?)
     });
-    Some(Arc::new(BatchLaunch {
+    Arc::new(BatchLaunch {
         spec: Arc::clone(&job.spec),
         sizes: groups.iter().map(|group| group.size).collect(),
         array_step: step.unwrap_or(1),
-    }))
+    })
 }
 
 /// Substitutes the replica's port into a probe.
@@ -259,13 +264,13 @@ fn render_spec(
 
 /// Thousandths of CPUs that a task may use on its node.
 fn usable_millicpu(state: &State, spec: &JobSpec, task: &TaskRecord) -> u32 {
-    let resources = &spec.groups[usize::from(task.placement.group)].resources;
-    let node = resources
-        .cpus_by_gpus
-        .then(|| state.nodes.get(&task.placement.node));
-    node.flatten().map_or(resources.millicpu, |node| {
-        resources.usable_millicpu(node.spec.millicpu, node.spec.gpus.len())
-    })
+    let resources = &group_of(spec, task).resources;
+    if resources.cpus_by_gpus
+        && let Some(node) = state.nodes.get(&task.placement.node)
+    {
+        return resources.usable_millicpu(node.spec.millicpu, node.spec.gpus.len());
+    }
+    resources.millicpu
 }
 
 /// Sets each group's CPUs to what every one of its workers may use, since a launcher has one script per group.
@@ -302,25 +307,22 @@ fn peers_of(groups: &[TaskGroupInfo], ports: &[Vec<u16>]) -> Arc<[GroupPorts]> {
 }
 
 fn groups_of(job: &Job, attempt: &Attempt) -> Vec<TaskGroupInfo> {
-    let sizes = (0u16..).zip(&job.spec.groups).map(|(index, group)| {
-        let tasks = attempt.tasks.iter();
-        let size = tasks.filter(|task| task.placement.group == index).count();
-        (group, u32::try_from(size).unwrap_or(u32::MAX))
-    });
+    let mut groups = Vec::with_capacity(job.spec.groups.len());
     let mut first_rank = 0;
-    let group = |(group, size): (&GroupSpec, u32)| {
-        let first = first_rank;
-        first_rank += size;
-        TaskGroupInfo {
+    for (index, group) in (0u16..).zip(&job.spec.groups) {
+        let tasks = attempt.tasks.iter();
+        let size = saturating_u32(tasks.filter(|task| task.placement.group == index).count());
+        groups.push(TaskGroupInfo {
             name: group.name.clone(),
-            first_rank: first,
+            first_rank,
             size,
             independent: !group.gang,
             serves: !group.gang && !group.has_own_world() && has_mixed_groups(&job.spec),
             ..TaskGroupInfo::default()
-        }
-    };
-    sizes.map(group).collect()
+        });
+        first_rank += size;
+    }
+    groups
 }
 
 /// An attempt with these tasks alone, numbered from 0.
@@ -368,13 +370,12 @@ impl<'a> LaunchBuilder<'a> {
         let new = || world.layout(state, job, attempt);
         let layout = self.layouts.entry((job.id, world)).or_insert_with(new);
         let reader = task.placement.node;
-        let cached = self.holders.take();
-        let cached = cached.filter(|(id, node, _)| (*id, *node) == (job.id, reader));
-        let (.., holders) = self.holders.insert(cached.unwrap_or_else(|| {
-            let holders = nearest_holders(state, job.id, &layout.resume_from, reader);
-            (job.id, reader, holders.into())
-        }));
-        build_launch(state, layout, (job, attempt), task, Arc::clone(holders))
+        let holders: Arc<[CheckpointHolder]> = match self.holders.take() {
+            Some((id, node, cached)) if id == job.id && node == reader => cached,
+            _ => nearest_holders(state, job.id, &layout.resume_from, reader).into(),
+        };
+        self.holders = Some((job.id, reader, Arc::clone(&holders)));
+        build_launch(state, layout, job, attempt, task, holders)
     }
 
     /// The launch order for a task that joins a running attempt, with the rank that it will have there.
@@ -389,13 +390,8 @@ impl<'a> LaunchBuilder<'a> {
             .layouts
             .entry((job.id, RankScope::Job))
             .or_insert_with(|| RankScope::Job.layout(self.state, job, &projected));
-        let mut launch = build_launch(
-            self.state,
-            layout,
-            (job, &projected),
-            &projected.tasks[index],
-            Arc::default(),
-        );
+        let member = &projected.tasks[index];
+        let mut launch = build_launch(self.state, layout, job, &projected, member, Arc::default());
         launch.group.rank_offset = rank.0 - launch.key.rank.0;
         launch.key.rank = rank;
         launch.joins = true;
@@ -406,17 +402,17 @@ impl<'a> LaunchBuilder<'a> {
 
     /// The order to run a task that a job has on this node, or will have.
     pub(super) fn any_task(&self, job: &Job, node: NodeId) -> Option<LaunchTask> {
-        let nominated = self
-            .state
-            .nominations
-            .get(&job.id)
-            .into_iter()
-            .flat_map(|nominated| &nominated.placements);
-        let allocated = self.state.tasks_on(job, node).map(|task| &task.placement);
-        let placement = nominated
-            .filter(|placement| placement.node == node)
-            .chain(allocated)
-            .next()?;
+        let nomination = self.state.nominations.get(&job.id);
+        let nominated = nomination.and_then(|nomination| {
+            let mut placements = nomination.placements.iter();
+            placements.find(|placement| placement.node == node)
+        });
+        let placement = match nominated {
+            Some(placement) => placement,
+            None => &self.state.tasks_on(job, node).next()?.placement,
+        };
+
+        // Project an attempt that consists of this task alone.
         let attempt = Attempt {
             epoch: job.epoch,
             phase: AttemptPhase::Starting,
@@ -435,19 +431,11 @@ impl<'a> LaunchBuilder<'a> {
             phase: TaskPhase::Assigned,
         };
         let projected = renumbered(&attempt, [task].into_iter());
-        let layout =
-            RankScope::for_task(&job.spec, &projected.tasks[0]).layout(self.state, job, &projected);
-        let launch = build_launch(
-            self.state,
-            &layout,
-            (job, &projected),
-            &projected.tasks[0],
-            Arc::default(),
-        );
-        Some(LaunchTask {
-            resume_from: Arc::default(),
-            ..launch
-        })
+        let task = &projected.tasks[0];
+        let layout = RankScope::for_task(&job.spec, task).layout(self.state, job, &projected);
+        let mut launch = build_launch(self.state, &layout, job, &projected, task, Arc::default());
+        launch.resume_from = Arc::default();
+        Some(launch)
     }
 
     /// The launch order for a speculative copy. It has the original's rank, but shares no writable path with it except
@@ -458,22 +446,22 @@ impl<'a> LaunchBuilder<'a> {
         attempt: &Attempt,
         copy: &SpeculativeCopy,
     ) -> LaunchTask {
+        // Project an attempt in which the copy and its ports replace the original's.
         let mut projected = attempt.clone();
-        let ports = &copy.ports;
-        let copy = &copy.task;
-        let rank = copy.placement.rank;
+        let task = &copy.task;
+        let rank = task.placement.rank;
         if let Some(original) = projected.tasks.get_mut(rank.0 as usize) {
-            *original = copy.clone();
+            *original = task.clone();
         }
-        let before = ports_of(&job.spec, attempt).take(rank.0 as usize);
-        let first: usize = before.map(|(_, ports)| ports.len()).sum();
-        for (slot, port) in projected.ports.iter_mut().skip(first).zip(ports) {
+        let lower_ranks = ports_of(&job.spec, attempt).take(rank.0 as usize);
+        let first_port: usize = lower_ranks.map(|(_, ports)| ports.len()).sum();
+        for (slot, port) in projected.ports.iter_mut().skip(first_port).zip(&copy.ports) {
             *slot = *port;
         }
-        let layout = RankScope::for_task(&job.spec, copy).layout(self.state, job, &projected);
-        let reader = copy.placement.node;
-        let holders = nearest_holders(self.state, job.id, &layout.resume_from, reader);
-        let mut launch = build_launch(self.state, &layout, (job, &projected), copy, holders.into());
+
+        let layout = RankScope::for_task(&job.spec, task).layout(self.state, job, &projected);
+        let holders = nearest_holders(self.state, job.id, &layout.resume_from, task.placement.node);
+        let mut launch = build_launch(self.state, &layout, job, &projected, task, holders.into());
         // The port is leased on the first task's node.
         if !has_mixed_groups(&job.spec) {
             launch.master_port = 0;
@@ -495,42 +483,42 @@ fn waits_for_steps(spec: &JobSpec, task: &TaskRecord) -> bool {
 
 /// Above 0 for a requeued job that inherits checkpoints, as under Slurm: programs resume only then.
 fn restart_count(spec: &JobSpec, attempt: &Attempt) -> u32 {
-    attempt
-        .epoch
-        .0
-        .saturating_sub(spec.inherited_checkpoints().is_empty().into())
+    if spec.inherited_checkpoints().is_empty() {
+        attempt.epoch.0.saturating_sub(1)
+    } else {
+        attempt.epoch.0
+    }
 }
 
 fn build_launch(
     state: &State,
     layout: &WorldLayout,
-    (job, attempt): (&Job, &Attempt),
+    job: &Job,
+    attempt: &Attempt,
     task: &TaskRecord,
     holders: Arc<[CheckpointHolder]>,
 ) -> LaunchTask {
     let spec = &job.spec;
-    let placement = &task.placement;
-    let group = usize::from(placement.group);
-    let resources = &spec.groups[group].resources;
+    let group = usize::from(task.placement.group);
     let outsiders = RankScope::for_task(spec, task).outside_tasks(spec, attempt, group);
-    let rank = placement.rank.0 as usize - outsiders;
-    let local = layout.nodes.get(&placement.node);
+    let rank = task.placement.rank.0 as usize - outsiders;
+    let local = layout.nodes.get(&task.placement.node);
     let is_idle = waits_for_steps(spec, task);
-    let script = (!is_idle).then(|| state.script_payload_of(job)).flatten();
+    let script = if is_idle {
+        None
+    } else {
+        state.script_payload_of(job)
+    };
     let launch = LaunchTask {
-        key: TaskKey {
-            job: job.id,
-            epoch: attempt.epoch,
-            rank: placement.rank,
-        },
+        key: task_key(job, attempt, task),
         job_name: layout.rendered.name.clone(),
         user: spec.user.clone(),
         command: layout.command(group, is_idle),
         env: Arc::clone(&layout.envs[group]),
         work_dir: layout.rendered.work_dir.clone(),
-        gpus: placement.gpus.clone(),
-        millicpu: resources.millicpu,
-        mem_bytes: resources.mem_bytes,
+        gpus: task.placement.gpus.clone(),
+        millicpu: spec.groups[group].resources.millicpu,
+        mem_bytes: spec.groups[group].resources.mem_bytes,
         world_size: saturating_u32(layout.local_ranks.len()),
         local_rank: layout.local_ranks[rank],
         local_world_size: local.map_or(1, |local| local.tasks),

@@ -20,8 +20,8 @@ use super::rounds::RoundScheduler;
 use super::services::ServiceManager;
 use super::version::MasterVersions;
 use super::{Effect, Replica, ReplicaConfig};
-use berth_state::State;
 use berth_state::command::Command;
+use berth_state::{Job, State};
 
 /// The interval for checking node timeouts, time limits and membership.
 const SLOW_TICK_MS: u64 = 200;
@@ -94,18 +94,7 @@ pub(super) struct Leader<'r> {
 impl Replica {
     /// This master as a leader, while it is one.
     pub(super) fn leader(&mut self) -> Option<Leader<'_>> {
-        let LeaderMemory {
-            agents,
-            rounds,
-            rollout_stats,
-            pools,
-            services,
-            changes,
-            long_wait_cursor,
-            replacing,
-            last_slow_ms,
-            last_progress_ms,
-        } = self.leader_memory.as_mut()?;
+        let memory = self.leader_memory.as_mut()?;
         Some(Leader {
             config: &self.config,
             raft: &mut self.raft,
@@ -118,16 +107,16 @@ impl Replica {
             versions: &mut self.versions,
             announced: &self.announced,
             alarm: self.alarm.violation.as_deref(),
-            agents,
-            rounds,
-            rollout_stats,
-            pools,
-            services,
-            changes,
-            long_wait_cursor,
-            replacing,
-            last_slow_ms,
-            last_progress_ms,
+            agents: &mut memory.agents,
+            rounds: &mut memory.rounds,
+            rollout_stats: &mut memory.rollout_stats,
+            pools: &mut memory.pools,
+            services: &mut memory.services,
+            changes: &mut memory.changes,
+            long_wait_cursor: &mut memory.long_wait_cursor,
+            replacing: &mut memory.replacing,
+            last_slow_ms: &mut memory.last_slow_ms,
+            last_progress_ms: &mut memory.last_progress_ms,
         })
     }
 
@@ -158,6 +147,7 @@ impl Leader<'_> {
             self.propose_usage();
             self.reconcile_all_copies();
         }
+
         self.log_timestamp();
         self.advance_rollout();
         self.clock.transfer_if_skewed(self.raft);
@@ -173,6 +163,7 @@ impl Leader<'_> {
         self.poll_long_waits();
         self.reconcile_services();
         self.expire_role_starts();
+
         let knows_all_tasks = !self.awaits_inventories();
         if knows_all_tasks {
             self.poll_speculation();
@@ -180,30 +171,35 @@ impl Leader<'_> {
         }
         self.request_copies();
         self.expire_attempts();
-        if self
-            .state
-            .node_reservations
-            .values()
-            .any(|reservation| reservation.next_occurrence(self.now_ms).is_some())
-        {
-            self.proposals.push(Command::RenewWindows, None);
-        }
+        self.renew_reservations();
         if knows_all_tasks {
             self.reconcile_pools(out);
         }
         self.advance_members(out);
     }
 
-    fn expire_attempts(&mut self) {
-        let due = self
-            .state
-            .index
-            .deadlines
-            .range(..=(self.now_ms, JobId(u64::MAX)));
-        for job in due.filter_map(|(_, id)| self.state.job(*id)) {
-            let (job, epoch) = (job.id, job.epoch);
-            self.proposals
-                .push(Command::ExpireAttempt { job, epoch }, None);
+    fn renew_reservations(&mut self) {
+        let mut reservations = self.state.node_reservations.values();
+        if reservations.any(|reservation| reservation.next_occurrence(self.now_ms).is_some()) {
+            self.proposals.push(Command::RenewWindows, None);
         }
+    }
+
+    /// Ends the attempts that are past their deadline.
+    fn expire_attempts(&mut self) {
+        let state = self.state;
+        let last_due = (self.now_ms, JobId(u64::MAX));
+        let due = state.index.deadlines.range(..=last_due);
+        for job in due.filter_map(|(_, id)| state.job(*id)) {
+            self.expire_attempt(job);
+        }
+    }
+
+    pub(super) fn expire_attempt(&mut self, job: &Job) {
+        let command = Command::ExpireAttempt {
+            job: job.id,
+            epoch: job.epoch,
+        };
+        self.proposals.push(command, None);
     }
 }

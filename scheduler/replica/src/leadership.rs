@@ -9,11 +9,17 @@ use super::{Effect, Replica};
 use berth_state::Revocations;
 use berth_state::command::Command;
 
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct LeadershipStatus {
+    leader: Option<MasterId>,
+    term: u64,
+    is_serving: bool,
+}
+
 /// The leader, masters and revocations last announced to the shell and the agents.
 #[derive(Default)]
 pub(super) struct AnnouncedPeers {
-    /// `(leader, term, whether this master serves)`.
-    leadership: (Option<MasterId>, u64, bool),
+    leadership: LeadershipStatus,
     /// All masters, learners included.
     pub(super) masters: Vec<(MasterId, MasterInfo)>,
     revoked: Revocations,
@@ -23,9 +29,8 @@ impl AnnouncedPeers {
     /// Where the leader listens, if that is another master.
     pub(super) fn leader(&self, raft: &RaftNode) -> Option<MasterInfo> {
         let leader = raft.leader().filter(|id| *id != raft.id())?;
-        let mut masters = self.masters.iter();
-        let found = masters.find(|(id, _)| id.0 == leader);
-        found.map(|(_, info)| info.clone())
+        let (_, info) = self.masters.iter().find(|(id, _)| id.0 == leader)?;
+        Some(info.clone())
     }
 }
 
@@ -50,58 +55,60 @@ impl Replica {
             let takeover = self.try_take_over();
             changed = !matches!(takeover, TakeoverStatus::Waiting);
             if let TakeoverStatus::Ready = takeover {
-                self.versions.reset();
-                self.tenures = self.tenures.wrapping_add(1);
-                let term = self.raft.term();
-                self.leader_memory = Some(LeaderMemory::new(
-                    &self.config,
-                    &self.state,
-                    self.now_ms,
-                    term,
-                    self.tenures,
-                ));
+                self.start_serving();
             }
         }
-        let current = (
-            self.raft.leader().map(MasterId),
-            self.raft.term(),
-            self.leader_memory.is_some(),
-        );
-        if current != self.announced.leadership {
-            self.announced.leadership = current;
-            let (leader, term, is_self) = current;
-            let leader =
-                leader.map(|id| (id, self.state.masters.get(&id).cloned().unwrap_or_default()));
-            out.push(Effect::LeaderChanged {
-                leader,
-                term,
-                is_self,
-            });
-            self.reroute(out);
-            // Rerouting has emptied the command queue, including any queued bootstrap.
-            self.bootstrapping &= self.leader_memory.is_some();
-            changed = true;
-        }
+        changed |= self.announce_leader(out);
+
         // Queue the bootstrap last, so that nothing above drops it.
-        if self.raft.is_ready_to_lead()
-            && self.state.cluster_id == 0
-            && caught_up
-            && !self.bootstrapping
+        let needs_bootstrap = self.state.cluster_id == 0 && !self.bootstrapping;
+        if caught_up
+            && needs_bootstrap
+            && self.raft.is_ready_to_lead()
             && let Some(bootstrap) = &self.config.bootstrap
         {
-            let cluster_id = bootstrap.cluster_id;
-            let masters = bootstrap.masters.clone();
-            self.proposals.push(
-                Command::Bootstrap {
-                    cluster_id,
-                    masters,
-                },
-                None,
-            );
+            let command = Command::Bootstrap {
+                cluster_id: bootstrap.cluster_id,
+                masters: bootstrap.masters.clone(),
+            };
+            self.proposals.push(command, None);
             self.bootstrapping = true;
             changed = true;
         }
         changed
+    }
+
+    /// Announces a change of leadership, and reroutes the open calls. Returns whether there was one.
+    fn announce_leader(&mut self, out: &mut Vec<Effect>) -> bool {
+        let current = LeadershipStatus {
+            leader: self.raft.leader().map(MasterId),
+            term: self.raft.term(),
+            is_serving: self.is_serving(),
+        };
+        if current == self.announced.leadership {
+            return false;
+        }
+        self.announced.leadership = current;
+        let info_of = |id: MasterId| self.state.masters.get(&id).cloned().unwrap_or_default();
+        out.push(Effect::LeaderChanged {
+            leader: current.leader.map(|id| (id, info_of(id))),
+            term: current.term,
+            is_self: current.is_serving,
+        });
+        self.reroute(out);
+        if !self.is_serving() {
+            // Rerouting has emptied the command queue, including any queued bootstrap.
+            self.bootstrapping = false;
+        }
+        true
+    }
+
+    fn start_serving(&mut self) {
+        self.versions.reset();
+        self.tenures = self.tenures.wrapping_add(1);
+        let term = self.raft.term();
+        let memory = LeaderMemory::new(&self.config, &self.state, self.now_ms, term, self.tenures);
+        self.leader_memory = Some(memory);
     }
 
     /// Drops the leader's memory and disconnects the agents, which reconnect to the next leader.
@@ -117,14 +124,10 @@ impl Replica {
 
     /// Announces the masters and revocations to the shell and the agents, if they have changed.
     pub(super) fn announce_peers(&mut self, out: &mut Vec<Effect>) {
-        let masters: Vec<_> = match (&self.config.bootstrap, self.state.masters.is_empty()) {
-            (Some(bootstrap), true) => bootstrap.masters.clone(),
-            _ => self
-                .state
-                .masters
-                .iter()
-                .map(|(id, info)| (*id, info.clone()))
-                .collect(),
+        let known = &self.state.masters;
+        let masters: Vec<_> = match &self.config.bootstrap {
+            Some(bootstrap) if known.is_empty() => bootstrap.masters.clone(),
+            _ => known.iter().map(|(id, info)| (*id, info.clone())).collect(),
         };
         let revoked = &self.state.certificates.revoked;
         let mut has_changed = !revoked.ptr_eq(&self.announced.revoked);

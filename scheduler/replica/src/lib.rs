@@ -60,7 +60,9 @@ mod snapshots;
 mod submission;
 mod version;
 
-use berth_raft::{RaftNode, RaftReady, RaftSnapshot, RaftStatus, RecoveredLog};
+use berth_raft::{
+    Membership, RaftConfig, RaftError, RaftNode, RaftReady, RaftSnapshot, RaftStatus, RecoveredLog,
+};
 use berth_types::MasterId;
 use thiserror::Error;
 
@@ -91,7 +93,7 @@ use version::MasterVersions;
 pub enum ReplicaError {
     /// The Raft log or its settings are unusable.
     #[error("the log cannot be used")]
-    Raft(#[from] berth_raft::RaftError),
+    Raft(#[from] RaftError),
     #[error("the snapshot at index {index} cannot be read")]
     Snapshot {
         index: u64,
@@ -132,13 +134,10 @@ impl Replica {
         config: ReplicaConfig,
         mut recovered: RecoveredLog,
     ) -> Result<(Replica, Vec<Effect>), ReplicaError> {
-        if let (true, true, Some(bootstrap)) = (
-            recovered.is_blank(),
-            recovered.membership.is_empty(),
-            &config.bootstrap,
-        ) {
-            recovered.membership =
-                berth_raft::Membership::from_voters(bootstrap.masters.iter().map(|(id, _)| id.0));
+        let is_new = recovered.is_blank() && recovered.membership.is_empty();
+        if is_new && let Some(bootstrap) = &config.bootstrap {
+            let voters = bootstrap.masters.iter().map(|(id, _)| id.0);
+            recovered.membership = Membership::from_voters(voters);
         }
         let mut state = State::new();
         let mut applied = 0;
@@ -148,12 +147,13 @@ impl Replica {
                 .map_err(|source| ReplicaError::Snapshot { index, source })?;
             applied = index;
         }
-        let raft_config = berth_raft::RaftConfig {
+
+        let raft_config = RaftConfig {
             id: config.id.0,
             seed: config.seed,
             election_ticks: config.election_ticks,
             heartbeat_ticks: config.heartbeat_ticks,
-            ..berth_raft::RaftConfig::default()
+            ..RaftConfig::default()
         };
         let raft = RaftNode::new(raft_config, recovered)?;
         let calls = CallRouter::new(config.proposer);
@@ -177,6 +177,7 @@ impl Replica {
             alarm: alarm::InvariantAlarm::default(),
             stopped: None,
         };
+
         let mut out = Vec::new();
         replica.announce_peers(&mut out);
         replica.run_until_idle(&mut out);
@@ -266,18 +267,15 @@ impl Replica {
                 max_tasks,
                 machine,
             } => {
-                self.on_agent_connected(
-                    session,
-                    SessionHello {
-                        spec,
-                        incarnation,
-                        cluster_id,
-                        inventory,
-                        max_tasks,
-                        machine,
-                    },
-                    out,
-                );
+                let hello = SessionHello {
+                    spec,
+                    incarnation,
+                    cluster_id,
+                    inventory,
+                    max_tasks,
+                    machine,
+                };
+                self.on_agent_connected(session, hello, out);
             }
             Input::AgentReport { session, report } => {
                 self.if_leading(|leader| leader.on_agent_report(session, report));
@@ -298,16 +296,14 @@ impl Replica {
         match message {
             PeerMessage::Raft(message) => match self.raft.step(message) {
                 // A refused message changed nothing; peers repeat what matters.
-                Ok(())
-                | Err(berth_raft::RaftError::Refused { .. } | berth_raft::RaftError::Decode(_)) => {
-                }
+                Ok(()) | Err(RaftError::Refused { .. } | RaftError::Decode(_)) => {}
                 Err(error) => self.stop(error.to_string(), out),
             },
             PeerMessage::Forward {
                 id,
                 layout,
                 request,
-            } => self.on_forward(from, (id, layout), request, out),
+            } => self.on_forward(from, id, layout, request, out),
             PeerMessage::Answer { id, response, .. } => self.on_answer(id, response, out),
             PeerMessage::Version { version } => self.versions.on_report(from, version),
             PeerMessage::Clock { now_ms } => self.clock.on_peer_clock(from, now_ms),
@@ -324,6 +320,7 @@ impl Replica {
         self.if_leading(|leader| leader.on_tick(out));
     }
 
+    /// Proposes, applies and answers until none of these makes progress, and then sends the agents' directives.
     fn run_until_idle(&mut self, out: &mut Vec<Effect>) {
         while self.stopped.is_none() {
             self.if_leading(|leader| leader.propose_reports());
@@ -350,9 +347,8 @@ impl Replica {
 
     fn on_ready(&mut self, ready: RaftReady, out: &mut Vec<Effect>) {
         for message in ready.messages {
-            let to = MasterId(message.to);
             out.push(Effect::SendPeer {
-                to,
+                to: MasterId(message.to),
                 message: PeerMessage::Raft(message),
             });
         }
@@ -378,8 +374,9 @@ impl Replica {
         if self.stopped.is_none() {
             self.raft.stop(reason.clone());
             if let Some(memory) = self.leader_memory.take() {
-                let reason = "this master has stopped";
-                memory.agents.close_all(reason, None, out);
+                memory
+                    .agents
+                    .close_all("this master has stopped", None, out);
             }
             self.stopped = Some(reason.clone());
             out.push(Effect::Stopped(reason));

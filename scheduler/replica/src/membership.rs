@@ -3,8 +3,9 @@
 //! ```text
 //! add: AddLearner (with its address) --caught up--> Promote --(replace)--> Remove of the one replaced
 //! ```
-//! The log has the learners and the retiring masters, so a failover in the middle only delays. A retiring leader transfers
-//! leadership, and the next one removes it. Below cluster version 18, only the leader knows whom a new master replaces.
+//! The log has the learners and the retiring masters, so a failover in the middle only delays. A retiring leader
+//! transfers leadership, and the next one removes it. Below cluster version 18, only the leader knows whom a new master
+//! replaces.
 
 use berth_api::{Request, Response};
 use berth_raft::{MembershipChange, PeerProgress, ProposeError, RaftNode};
@@ -74,12 +75,8 @@ pub(super) fn transfer_to_best_voter(
     let is_candidate = |peer: &&PeerProgress| {
         peer.recent_active && status.membership.voters.contains(&peer.id) && is_eligible(peer)
     };
-    if let Some(best) = status
-        .peers
-        .iter()
-        .filter(is_candidate)
-        .max_by_key(|peer| peer.matched)
-    {
+    let candidates = status.peers.iter().filter(is_candidate);
+    if let Some(best) = candidates.max_by_key(|peer| peer.matched) {
         raft.transfer_leader(best.id);
     }
 }
@@ -88,33 +85,35 @@ impl Leader<'_> {
     /// Handles a client's request to add or remove a master.
     pub(super) fn change_members(&mut self, call: PendingCall, out: &mut Vec<Effect>) {
         let result = match &call.request {
-            // The new master was added earlier, so only the removal is left.
             Request::AddMaster {
                 id,
                 info,
                 replaces: Some(old),
-            } if self.logs_operations()
-                && id != old
-                && self.state.masters.get(id) == Some(info)
-                && self.state.masters.contains_key(old)
-                // A repeated call would be logged behind the removal, and be refused.
-                && self.state.operations.retiring.get(old) != Some(&Some(*id)) =>
-            {
-                return self
-                    .proposals
-                    .push(retire_command(*old, Some(*id)), Some(call));
+            } if self.needs_only_retirement(*id, info, *old) => {
+                let command = retire_command(*old, Some(*id));
+                self.proposals.push(command, Some(call));
+                return;
             }
             Request::AddMaster { id, info, replaces } => self.add_master(*id, info, *replaces),
             Request::RemoveMaster { id } => self.remove_master(*id),
             _ => return,
         };
         match result {
-            Ok(change) if change.change == MembershipChange::Remove(self.config.id.0) => {
+            Ok(proposal) if proposal.change == MembershipChange::Remove(self.config.id.0) => {
                 self.remove_self(call, out)
             }
-            Ok(change) => self.propose_change(change, Some(call), out),
+            Ok(proposal) => self.propose_change(proposal, Some(call), out),
             Err(response) => call.origin.respond(response, out),
         }
+    }
+
+    /// Whether master `new` was added earlier, so that only the removal of `old` is left.
+    fn needs_only_retirement(&self, new: MasterId, info: &MasterInfo, old: MasterId) -> bool {
+        let masters = &self.state.masters;
+        let are_members = masters.get(&new) == Some(info) && masters.contains_key(&old);
+        // A repeated call would be logged behind the removal, and be refused.
+        let is_repeat = self.state.operations.retiring.get(&old) == Some(&Some(new));
+        self.logs_operations() && new != old && are_members && !is_repeat
     }
 
     fn logs_operations(&self) -> bool {
@@ -146,17 +145,11 @@ impl Leader<'_> {
     /// True if a majority of the other voters is in contact.
     fn has_quorum_without(&self, id: MasterId) -> bool {
         let status = self.raft.status();
-        let others = status
-            .membership
-            .voters
-            .iter()
-            .filter(|voter| **voter != id.0);
-        let is_active = |voter: &&u64| {
-            **voter == status.id
-                || status
-                    .peers
-                    .iter()
-                    .any(|peer| peer.id == **voter && peer.recent_active)
+        let voters = status.membership.voters.iter().copied();
+        let others = voters.filter(|voter| *voter != id.0);
+        let is_active = |&voter: &u64| {
+            let mut peers = status.peers.iter();
+            voter == status.id || peers.any(|peer| peer.id == voter && peer.recent_active)
         };
         2 * others.clone().filter(is_active).count() > others.count()
     }
@@ -178,37 +171,32 @@ impl Leader<'_> {
         }
         if let Some(member) = self.state.masters.get(&id) {
             let text = format!("master {id} is a member already, at {}", member.address);
-            let joined = Response::Done(format!("{text}; nothing to do"));
-            let clash =
-                || precondition_error("MASTER_EXISTS", text, "choose an id that was never used");
-            return Err(if member == info { joined } else { clash() });
+            if member == info {
+                return Err(Response::Done(format!("{text}; nothing to do")));
+            }
+            let hint = "choose an id that was never used";
+            return Err(precondition_error("MASTER_EXISTS", text, hint));
         }
-        if self
-            .state
-            .masters
-            .values()
-            .any(|member| member.address == info.address)
-        {
+        let mut masters = self.state.masters.values();
+        if masters.any(|member| member.address == info.address) {
             let text = format!("{} belongs to a member already", info.address);
-            return Err(precondition_error(
-                "ADDRESS_IN_USE",
-                text,
-                "remove that master first, or choose another address",
-            ));
+            let hint = "remove that master first, or choose another address";
+            return Err(precondition_error("ADDRESS_IN_USE", text, hint));
         }
         if let Some(old) = replaces.filter(|old| !members.contains(old.0)) {
             return Err(no_such_master(old));
         }
-        let set_master = Command::SetMaster {
-            id,
-            info: Some(info.clone()),
-        };
-        let retirement = replaces
-            .filter(|_| self.logs_operations())
-            .map(|old| retire_command(old, Some(id)));
+
+        let info = Some(info.clone());
+        let mut commands = vec![Command::SetMaster { id, info }];
+        if let Some(old) = replaces
+            && self.logs_operations()
+        {
+            commands.push(retire_command(old, Some(id)));
+        }
         Ok(MembershipProposal {
             change: MembershipChange::AddLearner(id.0),
-            commands: [set_master].into_iter().chain(retirement).collect(),
+            commands,
         })
     }
 
@@ -220,11 +208,8 @@ impl Leader<'_> {
         }
         if members.voters == [id.0] {
             let text = format!("master {id} is the only one that votes");
-            return Err(precondition_error(
-                "LAST_MASTER",
-                text,
-                "add another master first",
-            ));
+            let hint = "add another master first";
+            return Err(precondition_error("LAST_MASTER", text, hint));
         }
         // A leader's removal was checked when it was logged. Its successor may not have heard from all voters yet.
         let is_checked = self.state.operations.retiring.get(&id) == Some(&None);
@@ -245,15 +230,15 @@ impl Leader<'_> {
 
     fn propose_change(
         &mut self,
-        change: MembershipProposal,
+        proposal: MembershipProposal,
         call: Option<PendingCall>,
         out: &mut Vec<Effect>,
     ) {
-        let commands = change.commands;
+        let MembershipProposal { change, commands } = proposal;
         let has_commands = !commands.is_empty();
         let entry = self.proposals.next_entry(self.now_ms, commands);
         let encoded = self.proposals.encode(&entry);
-        match self.raft.propose_membership(change.change, encoded) {
+        match self.raft.propose_membership(change, encoded) {
             Ok(()) if has_commands => {
                 if let Some(Request::AddMaster {
                     id,
@@ -298,34 +283,28 @@ impl Leader<'_> {
             })
         };
         if let Some(id) = status.membership.learners.iter().find(is_caught_up) {
-            self.propose_change(
-                MembershipProposal {
-                    change: MembershipChange::Promote(*id),
-                    commands: Vec::new(),
-                },
-                None,
-                out,
-            );
+            let promotion = MembershipProposal {
+                change: MembershipChange::Promote(*id),
+                commands: Vec::new(),
+            };
+            self.propose_change(promotion, None, out);
             return;
         }
+
         let members = &status.membership;
         self.replacing
             .retain(|new, old| members.contains(new.0) && members.contains(old.0));
-        let logged = self
-            .state
-            .operations
-            .retiring
-            .iter()
-            .map(|(old, new)| (*old, *new));
+        let retiring = &self.state.operations.retiring;
+        let logged = retiring.iter().map(|(old, new)| (*old, *new));
         let unlogged = self.replacing.iter().map(|(new, old)| (*old, Some(*new)));
         let due = logged
             .chain(unlogged)
             .filter(|(_, new)| new.is_none_or(|new| members.voters.contains(&new.0)))
-            .filter_map(|(old, _)| Some((old == self.config.id, self.remove_master(old).ok()?)));
+            .filter_map(|(old, _)| Some((old, self.remove_master(old).ok()?)));
         // The leader goes last, which saves elections.
-        match due.min_by_key(|(is_leader, _)| *is_leader) {
-            Some((true, _)) => self.transfer_leadership(),
-            Some((false, change)) => self.propose_change(change, None, out),
+        match due.min_by_key(|(old, _)| *old == self.config.id) {
+            Some((old, _)) if old == self.config.id => self.transfer_leadership(),
+            Some((_, removal)) => self.propose_change(removal, None, out),
             None => {}
         }
     }

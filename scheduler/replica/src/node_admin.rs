@@ -1,11 +1,27 @@
-//! Operators' requests about nodes and GPUs: quarantine, reboot and removal.
+//! Operators' requests about nodes and GPUs: drain, quarantine, reboot and removal.
 
-use berth_types::{ApiError, ErrorKind, HealthOrder, NodeChange};
+use berth_types::{ApiError, ErrorKind, HealthOrder, NodeChange, NodeDrain};
 
+use super::agents::operator_drain;
+use super::errors::not_found;
 use super::leader::Leader;
 use berth_state::command::{Command, NodeCommand};
 
 impl Leader<'_> {
+    pub(super) fn drain_command(
+        &self,
+        name: &str,
+        drain: Option<&NodeDrain>,
+    ) -> Result<Command, ApiError> {
+        self.check_not_terminating(name)?;
+        let node = self.node_id(name)?;
+        if drain.is_none() {
+            return Ok(self.undrain(node));
+        }
+        let drain = drain.map(operator_drain);
+        Ok(Command::SetDrain { node, drain })
+    }
+
     /// `gpu` is an index, a UUID or a UUID prefix.
     pub(super) fn health_command(
         &self,
@@ -18,19 +34,17 @@ impl Leader<'_> {
             return Err(ApiError::validation("ORDER_INVALID", errors));
         }
         let node = self.node_id(name)?;
-        let gpu = match gpu {
-            Some(gpu) => Some(self.gpu_index(name, gpu)?),
-            None => None,
-        };
+        let gpu = gpu.map(|gpu| self.gpu_index(name, gpu)).transpose()?;
         let order = order.clone();
         Ok(Command::OrderHealth { node, gpu, order })
     }
 
     pub(super) fn node_command(&self, name: &str, change: NodeChange) -> Result<Command, ApiError> {
-        let node = self.check_not_terminating(name).and(self.node_id(name))?;
+        self.check_not_terminating(name)?;
+        let node = self.node_id(name)?;
         let host = self.agents.host_report(node);
-        if matches!(change, NodeChange::Reboot { .. }) && !host.is_some_and(|host| host.can_reboot)
-        {
+        let can_reboot = host.is_some_and(|host| host.can_reboot);
+        if matches!(change, NodeChange::Reboot { .. }) && !can_reboot {
             let (message, hint) = match host {
                 Some(_) => (
                     format!("the agent of node {name} has no way to reboot it"),
@@ -50,8 +64,9 @@ impl Leader<'_> {
     fn gpu_index(&self, name: &str, gpu: &str) -> Result<u16, ApiError> {
         let node = self.state.node_named(name);
         let gpus = node.map_or(&[][..], |node| &node.spec.gpus);
-        let index = gpu.parse::<u16>().ok();
-        if let Some(index) = index.filter(|index| usize::from(*index) < gpus.len()) {
+        if let Ok(index) = gpu.parse::<u16>()
+            && usize::from(index) < gpus.len()
+        {
             return Ok(index);
         }
         let matching = (0u16..).zip(gpus).filter(|(_, info)| {
@@ -59,22 +74,13 @@ impl Leader<'_> {
             info.uuid.starts_with(gpu) || uuid.starts_with(gpu)
         });
         let found: Vec<u16> = matching.map(|(index, _)| index).collect();
-        match found.as_slice() {
-            [index] => Ok(*index),
-            several => {
-                let message = match several.len() {
-                    0 => format!("node {name} has no GPU `{gpu}`"),
-                    count => format!("`{gpu}` means {count} GPUs of node {name}"),
-                };
-                let hint = "give its number or UUID, as `berth node NAME` shows them";
-                Err(ApiError::new(
-                    ErrorKind::NotFound,
-                    "GPU_NOT_FOUND",
-                    message,
-                    hint,
-                ))
-            }
-        }
+        let message = match found.as_slice() {
+            [index] => return Ok(*index),
+            [] => format!("node {name} has no GPU `{gpu}`"),
+            several => format!("`{gpu}` means {} GPUs of node {name}", several.len()),
+        };
+        let hint = "give its number or UUID, as `berth node NAME` shows them";
+        Err(not_found("GPU_NOT_FOUND", message, hint))
     }
 }
 

@@ -23,11 +23,12 @@ impl Leader<'_> {
         let mut jobs = state.jobs.range(*self.long_wait_cursor..);
         for (id, job) in jobs.by_ref().take(JOBS_PER_SCAN) {
             if state.needs_wait_notification(job, self.now_ms) {
-                let (job, reason) = (*id, self.snapshot().view_of(job).reason_text);
-                let order = NotificationChange::RecordWait { job, reason };
+                let reason = self.snapshot().view_of(job).reason_text;
+                let order = NotificationChange::RecordWait { job: *id, reason };
                 self.proposals.push(Command::OrderMessages(order), None);
             }
         }
+        // After the last job, the scan starts again at the first.
         *self.long_wait_cursor = jobs.next().map_or(JobId(0), |(id, _)| *id);
     }
 

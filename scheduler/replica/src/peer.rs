@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_codec::RecordLayout;
-use berth_types::{JobSpec, JobView};
+use berth_types::JobSpec;
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
@@ -51,6 +51,7 @@ pub enum PeerDecodeError {
     Call(#[from] berth_codec::RecordError),
 }
 
+// The first byte of an encoded message, which gives its kind.
 const RAFT: u8 = 1;
 const FORWARD: u8 = 2;
 const ANSWER: u8 = 3;
@@ -63,16 +64,12 @@ const ANSWER_GROWING: u8 = 7;
 impl PeerMessage {
     /// Whether this is a call or a response in the layout of 0.1.0.
     pub fn has_fixed_layout(&self) -> bool {
-        matches!(
-            self,
-            PeerMessage::Forward {
-                layout: RecordLayout::Fixed,
-                ..
-            } | PeerMessage::Answer {
-                layout: RecordLayout::Fixed,
-                ..
+        match self {
+            PeerMessage::Forward { layout, .. } | PeerMessage::Answer { layout, .. } => {
+                *layout == RecordLayout::Fixed
             }
-        )
+            _ => false,
+        }
     }
 
     /// True for the bytes of a [`PeerMessage::Answer`], which other messages may overtake.
@@ -90,48 +87,34 @@ impl PeerMessage {
             }
             PeerMessage::Forward {
                 id,
-                layout: layout @ RecordLayout::Growing,
-                request,
-            } => {
-                out.put_u8(FORWARD_GROWING);
-                put(&mut out, *layout, &(id, request));
-            }
-            PeerMessage::Forward {
-                id,
                 layout,
                 request,
             } => {
-                out.put_u8(FORWARD);
-                let mut request = request.clone();
-                change_spec(&mut request, without_settings);
-                put(&mut out, *layout, &(id, request));
-            }
-            PeerMessage::Answer {
-                id,
-                layout: layout @ RecordLayout::Growing,
-                response,
-            } => {
-                out.put_u8(ANSWER_GROWING);
-                put(&mut out, *layout, &(id, response));
+                if *layout == RecordLayout::Growing {
+                    put(&mut out, FORWARD_GROWING, *layout, &(id, request));
+                } else {
+                    let mut request = request.clone();
+                    convert_request(&mut request, settings_to_labels);
+                    put(&mut out, FORWARD, *layout, &(id, request));
+                }
             }
             PeerMessage::Answer {
                 id,
                 layout,
                 response,
             } => {
-                out.put_u8(ANSWER);
-                let mut response = response.clone();
-                change_specs(&mut response, without_settings);
-                put(&mut out, *layout, &(id, response));
+                if *layout == RecordLayout::Growing {
+                    put(&mut out, ANSWER_GROWING, *layout, &(id, response));
+                } else {
+                    let mut response = response.clone();
+                    convert_response(&mut response, settings_to_labels);
+                    put(&mut out, ANSWER, *layout, &(id, response));
+                }
             }
             PeerMessage::Version { version } => {
-                out.put_u8(VERSION);
-                put(&mut out, RecordLayout::Fixed, version);
+                put(&mut out, VERSION, RecordLayout::Fixed, version)
             }
-            PeerMessage::Clock { now_ms } => {
-                out.put_u8(CLOCK);
-                put(&mut out, RecordLayout::Fixed, now_ms);
-            }
+            PeerMessage::Clock { now_ms } => put(&mut out, CLOCK, RecordLayout::Fixed, now_ms),
         }
         out.freeze()
     }
@@ -142,44 +125,33 @@ impl PeerMessage {
             return Err(PeerDecodeError::Kind);
         }
         let payload = bytes.split_off(1);
-        match bytes[0] {
+        let kind = bytes[0];
+        let layout = match kind {
+            FORWARD_GROWING | ANSWER_GROWING => RecordLayout::Growing,
+            _ => RecordLayout::Fixed,
+        };
+        match kind {
             RAFT => {
                 let message = berth_raft::RaftMessage::decode(payload)
                     .map_err(|error| PeerDecodeError::Raft(error.to_string()))?;
                 Ok(PeerMessage::Raft(message))
             }
-            FORWARD => {
-                let layout = RecordLayout::Fixed;
+            FORWARD | FORWARD_GROWING => {
                 let (id, mut request) = berth_codec::from_slice(layout, &payload)?;
-                change_spec(&mut request, take_settings);
+                if layout == RecordLayout::Fixed {
+                    convert_request(&mut request, labels_to_settings);
+                }
                 Ok(PeerMessage::Forward {
                     id,
                     layout,
                     request,
                 })
             }
-            ANSWER => {
-                let layout = RecordLayout::Fixed;
+            ANSWER | ANSWER_GROWING => {
                 let (id, mut response) = berth_codec::from_slice(layout, &payload)?;
-                change_specs(&mut response, take_settings);
-                Ok(PeerMessage::Answer {
-                    id,
-                    layout,
-                    response,
-                })
-            }
-            FORWARD_GROWING => {
-                let layout = RecordLayout::Growing;
-                let (id, request) = berth_codec::from_slice(layout, &payload)?;
-                Ok(PeerMessage::Forward {
-                    id,
-                    layout,
-                    request,
-                })
-            }
-            ANSWER_GROWING => {
-                let layout = RecordLayout::Growing;
-                let (id, response) = berth_codec::from_slice(layout, &payload)?;
+                if layout == RecordLayout::Fixed {
+                    convert_response(&mut response, labels_to_settings);
+                }
                 Ok(PeerMessage::Answer {
                     id,
                     layout,
@@ -187,11 +159,11 @@ impl PeerMessage {
                 })
             }
             VERSION => {
-                let version = berth_codec::from_slice(RecordLayout::Fixed, &payload)?;
+                let version = berth_codec::from_slice(layout, &payload)?;
                 Ok(PeerMessage::Version { version })
             }
             CLOCK => {
-                let now_ms = berth_codec::from_slice(RecordLayout::Fixed, &payload)?;
+                let now_ms = berth_codec::from_slice(layout, &payload)?;
                 Ok(PeerMessage::Clock { now_ms })
             }
             _ => Err(PeerDecodeError::Kind),
@@ -199,33 +171,37 @@ impl PeerMessage {
     }
 }
 
-fn put<T: serde::Serialize>(out: &mut BytesMut, layout: RecordLayout, value: &T) {
+fn put<T: serde::Serialize>(out: &mut BytesMut, kind: u8, layout: RecordLayout, value: &T) {
+    out.put_u8(kind);
     out.put_slice(&berth_codec::to_vec(layout, value));
 }
 
 /// Converts a spec for 0.1.0, which stores some settings as labels.
-fn without_settings(spec: &mut Arc<JobSpec>) {
+fn settings_to_labels(spec: &mut Arc<JobSpec>) {
     if let Some(stripped) = spec.to_legacy_labels() {
         *spec = Arc::new(stripped);
     }
 }
 
 /// Converts the labels of a spec from 0.1.0 back into settings.
-fn take_settings(spec: &mut Arc<JobSpec>) {
+fn labels_to_settings(spec: &mut Arc<JobSpec>) {
     Arc::make_mut(spec).migrate_legacy_labels();
 }
 
-fn change_spec(request: &mut Request, change: fn(&mut Arc<JobSpec>)) {
+fn convert_request(request: &mut Request, convert: fn(&mut Arc<JobSpec>)) {
     if let Request::Submit { spec, .. } = request {
-        change(spec);
+        convert(spec);
     }
 }
 
-fn change_specs(response: &mut Response, change: fn(&mut Arc<JobSpec>)) {
-    let view = |view: &mut JobView| change(&mut view.spec);
+fn convert_response(response: &mut Response, convert: fn(&mut Arc<JobSpec>)) {
     match response {
-        Response::Job(job) => view(job),
-        Response::Jobs { jobs, .. } => jobs.iter_mut().for_each(view),
+        Response::Job(job) => convert(&mut job.spec),
+        Response::Jobs { jobs, .. } => {
+            for job in jobs {
+                convert(&mut job.spec);
+            }
+        }
         _ => {}
     }
 }

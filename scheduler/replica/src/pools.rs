@@ -7,9 +7,9 @@
 //!     '------------terminating-------'-----------------------'-------------------------------'
 //! ```
 //! A released node drains with the reason [`SCALE_DOWN_REASON`]. The leader names the nodes by the lowest free number.
-//! Each launch and termination is in the log before the provider is called (`records`). A new leader repeats a call whose result
-//! the log lacks, so providers must be idempotent. A node that was released and launched again takes work once it has registered:
-//! until then the log keeps its old record.
+//! Each launch and termination is in the log before the provider is called (`records`). A new leader repeats a call
+//! whose result the log lacks, so providers must be idempotent. A node that was released and launched again takes work
+//! once it has registered: until then the log keeps its old record.
 //!
 //! Scaling down never harms a job: only idle nodes are released, and none with the last copy of a checkpoint that
 //! may be needed. Lost nodes are not terminated during a network partition.
@@ -44,6 +44,8 @@ pub const SCALE_DOWN_REASON: &str = "given back by its pool";
 /// The initial back-off after a failed provider request. It doubles with each further failure.
 const RETRY_MS: u64 = 30_000;
 const MAX_RETRY_MS: u64 = 600_000;
+/// Keeps the back-off's shift from overflowing.
+const MAX_DOUBLINGS: u32 = 8;
 /// A node has this multiple of its usual boot time, plus `TIMEOUT_SLACK_MS`, to register or to return.
 const BOOT_TIMEOUT_FACTOR: u64 = 3;
 const TIMEOUT_SLACK_MS: u64 = 60_000;
@@ -84,6 +86,7 @@ pub enum ProviderRequest {
 }
 
 /// The leader's in-memory state of all pools.
+#[derive(Default)]
 pub(super) struct PoolManager {
     /// No node is removed before this time.
     settled_ms: u64,
@@ -114,7 +117,7 @@ enum LaunchStage {
 
 #[derive(Clone, Copy, Default)]
 struct ProviderBackoff {
-    count: u32,
+    failures: u32,
     until_ms: u64,
 }
 
@@ -155,7 +158,7 @@ fn is_absent(state: &State, name: &str) -> bool {
 }
 
 fn backoff_ms(failures: u32) -> u64 {
-    (RETRY_MS << failures.min(8)).min(MAX_RETRY_MS)
+    (RETRY_MS << failures.min(MAX_DOUBLINGS)).min(MAX_RETRY_MS)
 }
 
 impl PoolManager {
@@ -167,13 +170,7 @@ impl PoolManager {
         let mut pools = Self {
             rosters: rosters.collect(),
             settled_ms: now_ms + SETTLE_MS,
-            sizes_seen_by_policy: BTreeMap::new(),
-            targets: BTreeMap::new(),
-            launching: BTreeMap::new(),
-            records: PendingInstanceRecords::default(),
-            terminating: PoolTerminations::default(),
-            backoffs: BTreeMap::new(),
-            observed_specs: BTreeMap::new(),
+            ..Self::default()
         };
         for change in state.nodes.insertions() {
             pools.on_node_changed(configs, state, &change);
@@ -195,13 +192,11 @@ impl PoolManager {
             .iter()
             .map(|pool| self.policy_view(pool, state, now_ms))
             .collect();
-        let size = |pool: &NodePool| {
-            (
-                pool.name.clone(),
-                pool.nodes.saturating_add(pool.provisioning),
-            )
-        };
-        self.sizes_seen_by_policy = views.iter().map(size).collect();
+        self.sizes_seen_by_policy.clear();
+        for view in views.iter() {
+            let size = view.nodes.saturating_add(view.provisioning);
+            self.sizes_seen_by_policy.insert(view.name.clone(), size);
+        }
         views
     }
 
@@ -244,15 +239,14 @@ impl PoolManager {
         state: &State,
         now_ms: u64,
     ) -> Vec<Node> {
-        let newest = state.max_node_id();
         let specs = pools.iter().flat_map(|pool| {
             let spec = Arc::new(self.node_spec(pool).clone());
             let count = self.max_growth(pool, state, now_ms) as usize;
             std::iter::repeat_n(spec, count)
         });
-        let ids = newest.saturating_add(1)..u32::MAX;
-        let nodes = ids.zip(specs);
-        nodes
+        let unused_ids = state.max_node_id().saturating_add(1)..u32::MAX;
+        unused_ids
+            .zip(specs)
             .map(|(id, spec)| Node::new(NodeId(id), spec, 0, now_ms))
             .collect()
     }
@@ -275,8 +269,8 @@ impl PoolManager {
 
     fn back_off(&mut self, pool: &PoolConfig, now_ms: u64) {
         let backoff = self.backoffs.entry(pool.name.clone()).or_default();
-        backoff.until_ms = now_ms + backoff_ms(backoff.count);
-        backoff.count += 1;
+        backoff.until_ms = now_ms + backoff_ms(backoff.failures);
+        backoff.failures += 1;
     }
 
     /// Applies a policy's target size, and returns the nodes to release. The excess is based on the size that the
@@ -289,11 +283,7 @@ impl PoolManager {
         state: &State,
         now_ms: u64,
     ) -> Vec<NodeId> {
-        let size = self
-            .sizes_seen_by_policy
-            .get(&pool.name)
-            .copied()
-            .unwrap_or(0);
+        let size = *self.sizes_seen_by_policy.get(&pool.name).unwrap_or(&0);
         if target > size {
             self.targets.insert(pool.name.clone(), target);
             return Vec::new();
@@ -312,28 +302,32 @@ impl PoolManager {
         self.observe_spec(pool, state);
         let mut actions = self.admit_registered(pool, state);
         self.expire_launches(pool, now_ms);
+
         let members = self.members(pool, state, now_ms);
         if now_ms >= self.settled_ms {
             self.terminate_unneeded(pool, &members, state, now_ms);
         }
-        let terminating = self
+        let due = self
             .terminating
-            .start_due(&pool.name, &self.records, state, now_ms)
-            .into_iter();
-        actions
-            .extend(terminating.map(|name| PoolAction::Provide(name, ProviderRequest::TakeAway)));
+            .start_due(&pool.name, &self.records, state, now_ms);
+        for name in due {
+            actions.push(PoolAction::Provide(name, ProviderRequest::TakeAway));
+        }
+
+        // The terminations may have changed the members.
         let members = self.members(pool, state, now_ms);
         let target = self.targets.get(&pool.name).copied().unwrap_or(0);
         let target = target.min(pool.max_nodes).max(pool.min_nodes);
         let shortfall = target.saturating_sub(members.size());
         self.grow(pool, state, &members, shortfall, now_ms, &mut actions);
+
+        // The provider is called only once a launch is in the log.
+        let records = &self.records;
         for (name, launch) in &mut self.launching {
             let is_due = matches!(*launch, LaunchStage::Due(from_ms) if from_ms <= now_ms);
             if is_due
                 && pool.owns_name(name)
-                && self
-                    .records
-                    .is_logged(state, name, InstancePhase::Launching)
+                && records.is_logged(state, name, InstancePhase::Launching)
             {
                 *launch = LaunchStage::Requested;
                 actions.push(PoolAction::Provide(name.clone(), ProviderRequest::Bring));
@@ -349,14 +343,16 @@ impl PoolManager {
         let in_transit = self.in_transit(state).into_values();
         for node in in_transit.filter(|node| !node.lost && pool.owns(node)) {
             if self.terminating.contains(node.name()) {
-                let needs_drain = node.drain.is_none();
-                actions.extend(
-                    needs_drain.then(|| PoolAction::Drain(node.id, Some(scale_down_drain()))),
-                );
-            } else if self.launching.contains_key(node.name()) && is_released(node) {
-                actions.push(PoolAction::Drain(node.id, None));
-            } else if self.launching.remove(node.name()).is_some() {
-                self.backoffs.remove(&pool.name);
+                if node.drain.is_none() {
+                    actions.push(PoolAction::Drain(node.id, Some(scale_down_drain())));
+                }
+            } else if self.launching.contains_key(node.name()) {
+                if is_released(node) {
+                    actions.push(PoolAction::Drain(node.id, None));
+                } else {
+                    self.launching.remove(node.name());
+                    self.backoffs.remove(&pool.name);
+                }
             }
         }
         actions
@@ -389,20 +385,19 @@ impl PoolManager {
         state: &State,
         now_ms: u64,
     ) {
-        let idle = members.released.iter();
-        let idle = idle.filter(|node| node.is_idle());
-        let gone = members.dead.iter().filter(|_| !members.is_partitioned());
-        let lost = self.lost_while_draining(pool, state);
-        let mut unneeded = idle.chain(gone).chain(&lost).peekable();
-        if unneeded.peek().is_none() {
+        let mut unneeded = members.released.clone();
+        unneeded.retain(|node| node.is_idle());
+        if !members.is_partitioned() {
+            unneeded.extend_from_slice(&members.dead);
+        }
+        unneeded.extend(self.lost_while_draining(pool, state));
+        if unneeded.is_empty() {
             return;
         }
-        let terminating = self
-            .terminating
-            .names()
-            .filter_map(|name| state.node_named(name));
-        let mut checkpoints =
-            LocalCheckpoints::new(state, terminating.map(|node| node.id).collect());
+
+        let names = self.terminating.names();
+        let terminating = names.filter_map(|name| Some(state.node_named(name)?.id));
+        let mut checkpoints = LocalCheckpoints::new(state, terminating.collect());
         for node in unneeded {
             if checkpoints.try_release(node) {
                 self.terminating.add(&pool.name, node.name(), now_ms);
@@ -422,8 +417,8 @@ impl PoolManager {
     ) {
         let reused = members.released.iter().take(shortfall as usize);
         actions.extend(reused.clone().map(|node| PoolAction::Drain(node.id, None)));
-        let shortfall = (shortfall as usize - reused.len()).min(members.headroom(pool) as usize);
-        if shortfall == 0 || self.backoff_until_ms(pool, now_ms).is_some() {
+        let to_launch = (shortfall as usize - reused.len()).min(members.headroom(pool) as usize);
+        if to_launch == 0 || self.backoff_until_ms(pool, now_ms).is_some() {
             return;
         }
         let names = (0..u32::MAX).map(|number| format!("{}-{number}", pool.name));
@@ -432,7 +427,7 @@ impl PoolManager {
                 && !self.terminating.contains(name)
                 && is_absent(state, name)
         };
-        let names: Vec<String> = names.filter(is_free).take(shortfall).collect();
+        let names: Vec<String> = names.filter(is_free).take(to_launch).collect();
         for name in names {
             self.launching.insert(name, LaunchStage::Due(now_ms));
         }
@@ -493,10 +488,10 @@ impl Leader<'_> {
             let Some(&target) = plan.pools.get(&pool.name) else {
                 continue;
             };
-            for node in self
+            let released = self
                 .pools
-                .set_target(pool, target, &keep, self.state, now_ms)
-            {
+                .set_target(pool, target, &keep, self.state, now_ms);
+            for node in released {
                 let drain = Some(scale_down_drain());
                 self.proposals.push(Command::SetDrain { node, drain }, None);
                 let name = self.state.nodes[&node].name();
@@ -537,10 +532,13 @@ impl Leader<'_> {
             }
             ProviderRequest::TakeAway => {
                 self.pools.terminating.on_result(name, ok, now_ms);
-                let node = self.state.node_named(name);
                 // Log that a lost node is terminated and will not return.
-                if let Some(lost) = node.filter(|node| ok && node.lost && !is_released(node)) {
-                    let node = lost.id;
+                if ok
+                    && let Some(record) = self.state.node_named(name)
+                    && record.lost
+                    && !is_released(record)
+                {
+                    let node = record.id;
                     let drain = Some(scale_down_drain());
                     self.proposals.push(Command::SetDrain { node, drain }, None);
                 }

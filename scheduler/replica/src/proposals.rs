@@ -7,13 +7,20 @@ use std::collections::{BTreeMap, VecDeque};
 
 use berth_api::Request;
 use berth_raft::RaftNode;
+use berth_types::site::MAX_CONFIG_BYTES;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use bytes::Bytes;
 
-use super::Replica;
 use super::calls::CallOrigin;
+use super::{Replica, ReplicaConfig};
 use berth_state::codec;
-use berth_state::command::{Command, LogEntry, ProposalTag};
+use berth_state::command::{Command, LogEntry, PlanBundle, ProposalTag};
+
+/// An entry holds at least one command whatever its size, and must stay below what the codec reads back. The largest
+/// are plans that place a gang: 7 bytes for each worker and 3 for each of its GPUs.
+pub(super) const MAX_COMMAND_BYTES: usize = codec::MAX_PLAIN_ENTRY_BYTES - 4_096;
+/// A larger batch would only make one flush long.
+const MAX_ENTRIES_PER_BATCH: usize = 16;
 
 /// A client call that awaits its response.
 #[derive(Clone, Debug)]
@@ -32,24 +39,28 @@ struct QueuedCommand {
 
 #[derive(Default)]
 pub(super) struct ProposalQueue {
-    /// See [`ReplicaConfig::proposer`](super::ReplicaConfig::proposer).
+    /// See [`ReplicaConfig::proposer`].
     proposer: u64,
     queue: VecDeque<QueuedCommand>,
     /// Last sequence number of each batch in flight.
     batches: VecDeque<u64>,
+    /// The callers of each entry in flight, by sequence number, with one slot per command.
     waiters: BTreeMap<u64, Vec<Option<PendingCall>>>,
     last_seq: u64,
     pub(super) cluster_version: u32,
 }
 
 /// An estimate of a bundle's encoded size.
-pub(super) fn bundle_size(bundle: &berth_state::PlanBundle) -> usize {
-    let starts: usize = bundle
-        .starts
-        .iter()
-        .map(|start| 24 + start.reason.len() + 16 * start.placements.len())
-        .sum();
-    starts + 64 * bundle.evictions.len()
+pub(super) fn bundle_size(bundle: &PlanBundle) -> usize {
+    const START_BYTES: usize = 24;
+    const PLACEMENT_BYTES: usize = 16;
+    const EVICTION_BYTES: usize = 64;
+
+    let mut bytes = EVICTION_BYTES * bundle.evictions.len();
+    for start in &bundle.starts {
+        bytes += START_BYTES + start.reason.len() + PLACEMENT_BYTES * start.placements.len();
+    }
+    bytes
 }
 
 impl ProposalQueue {
@@ -84,11 +95,10 @@ impl ProposalQueue {
 
     /// Queues a client's command, whose version and size have already been checked.
     pub(super) fn push_call(&mut self, command: Command, bytes: usize, call: PendingCall) {
-        let waiter = Some(call);
         self.queue.push_back(QueuedCommand {
             command,
             bytes,
-            waiter,
+            waiter: Some(call),
         });
     }
 
@@ -145,11 +155,8 @@ impl ProposalQueue {
 
     /// Empties the queue and returns all callers, when leadership is lost.
     pub(super) fn drain(&mut self) -> Vec<PendingCall> {
-        let in_flight = std::mem::take(&mut self.waiters)
-            .into_values()
-            .flatten()
-            .flatten();
-        let mut calls: Vec<PendingCall> = in_flight.collect();
+        let slots = std::mem::take(&mut self.waiters).into_values().flatten();
+        let mut calls: Vec<PendingCall> = slots.flatten().collect();
         calls.extend(self.queue.drain(..).filter_map(|queued| queued.waiter));
         self.batches.clear();
         calls
@@ -165,9 +172,8 @@ impl ProposalQueue {
     }
 
     /// The next batch of entries, and their callers; `None` if there is nothing to do or enough in flight.
-    fn next_batch(&mut self, stamp_ms: u64, limits: (usize, usize)) -> Option<Vec<DraftEntry>> {
-        let (max_entry_bytes, max_in_flight) = limits;
-        if self.queue.is_empty() || self.batches.len() >= max_in_flight {
+    fn next_batch(&mut self, stamp_ms: u64, config: &ReplicaConfig) -> Option<Vec<DraftEntry>> {
+        if self.queue.is_empty() || self.batches.len() >= config.max_batches_in_flight {
             return None;
         }
         let mut batch = Vec::new();
@@ -175,10 +181,9 @@ impl ProposalQueue {
             let mut commands = Vec::new();
             let mut waiters = Vec::new();
             let mut bytes = 0;
-            while let Some(next) = self
-                .queue
-                .pop_front_if(|next| commands.is_empty() || bytes + next.bytes <= max_entry_bytes)
-            {
+            while let Some(next) = self.queue.pop_front_if(|next| {
+                commands.is_empty() || bytes + next.bytes <= config.max_entry_bytes
+            }) {
                 bytes += next.bytes;
                 commands.push(next.command);
                 waiters.push(next.waiter);
@@ -211,15 +216,11 @@ impl ProposalQueue {
     }
 }
 
-/// An entry holds at least one command whatever its size, and must stay below what the codec reads back. The largest are plans
-/// that place a gang: 7 bytes for each worker and 3 for each of its GPUs.
-pub(super) const MAX_COMMAND_BYTES: usize = codec::MAX_PLAIN_ENTRY_BYTES - 4_096;
-
 /// Largest command of this kind that a call may ask for.
 pub(super) fn max_call_bytes(command: &Command) -> usize {
     match command {
         Command::SubmitWorkflow(_) => MAX_WORKFLOW_BYTES,
-        Command::ApplyConfig(..) => berth_types::site::MAX_CONFIG_BYTES,
+        Command::ApplyConfig(..) => MAX_CONFIG_BYTES,
         _ => codec::MAX_PLAIN_ENTRY_BYTES / 2,
     }
 }
@@ -227,9 +228,6 @@ pub(super) fn max_call_bytes(command: &Command) -> usize {
 fn max_bytes(command: &Command) -> usize {
     max_call_bytes(command).max(MAX_COMMAND_BYTES)
 }
-
-/// A larger batch would only make one flush long.
-const MAX_ENTRIES_PER_BATCH: usize = 16;
 
 struct DraftEntry {
     entry: LogEntry,
@@ -242,11 +240,7 @@ impl Replica {
         if !self.raft.is_ready_to_lead() {
             return false;
         }
-        let limits = (
-            self.config.max_entry_bytes,
-            self.config.max_batches_in_flight,
-        );
-        let Some(batch) = self.proposals.next_batch(self.now_ms, limits) else {
+        let Some(batch) = self.proposals.next_batch(self.now_ms, &self.config) else {
             return false;
         };
         let encoded: Vec<_> = batch

@@ -48,9 +48,10 @@ impl CopyTracker {
 impl Leader<'_> {
     /// Records that a checkpoint is on the disk of the node that verified it.
     pub(super) fn on_checkpoint_written(&mut self, session: u64, checkpoint: CheckpointKey) {
-        let job = self.state.job(checkpoint.job);
-        let node = self.agents.node_of(session);
-        if let (Some(node), true) = (node, job.is_some_and(|job| may_use_local_disk(job))) {
+        if let Some(node) = self.agents.node_of(session)
+            && let Some(job) = self.state.job(checkpoint.job)
+            && may_use_local_disk(job)
+        {
             let note = CheckpointCopyUpdate::Written(checkpoint);
             self.proposals
                 .push(Command::RecordCopy { node, note }, None);
@@ -74,28 +75,27 @@ impl Leader<'_> {
             return;
         };
         let stored: BTreeSet<&CheckpointKey> = store.copies.iter().collect();
-        let copies = self.state.checkpoint_copies.iter();
-        for (key, _) in
-            copies.filter(|(key, copies)| copies.nodes.contains(&node) && !stored.contains(key))
-        {
-            let note = CheckpointCopyUpdate::Lost(*key);
-            self.proposals
-                .push(Command::RecordCopy { node, note }, None);
+        for (key, copies) in self.state.checkpoint_copies.iter() {
+            if copies.nodes.contains(&node) && !stored.contains(key) {
+                let note = CheckpointCopyUpdate::Lost(*key);
+                self.proposals
+                    .push(Command::RecordCopy { node, note }, None);
+            }
         }
     }
 
     pub(super) fn on_copy_failed(&mut self, id: u64, checkpoint: CheckpointKey) {
         let until_ms = self.now_ms + RETRY_MS;
         let tracker = &mut self.agents.copies;
-        let is_match =
-            |pending: &PendingCopy| pending.session == id && pending.checkpoint == checkpoint;
-        if tracker.in_flight.get(&checkpoint.job).is_some_and(is_match)
-            && let Some(pending) = tracker.in_flight.remove(&checkpoint.job)
+        let job = checkpoint.job;
+        if let Some(pending) = tracker.in_flight.get(&job)
+            && pending.session == id
+            && pending.checkpoint == checkpoint
         {
-            tracker
-                .backoff_until_ms
-                .insert((checkpoint.job, pending.node), until_ms);
-            tracker.mark_due(checkpoint.job);
+            let node = pending.node;
+            tracker.in_flight.remove(&job);
+            tracker.backoff_until_ms.insert((job, node), until_ms);
+            tracker.mark_due(job);
         }
     }
 
@@ -120,11 +120,8 @@ impl Leader<'_> {
         let (Some(node), Some(store)) = (session.node, &mut session.copy_store) else {
             return;
         };
-        let has_moved = state
-            .copy_stores
-            .get(&node)
-            .map_or("", |address| &**address)
-            != store.address;
+        let logged_address = state.copy_stores.get(&node);
+        let has_moved = logged_address.map_or("", |address| &**address) != store.address;
         if has_moved || !store.copies.is_empty() {
             self.agents.copies.to_reconcile.insert(node);
         }
@@ -132,20 +129,15 @@ impl Leader<'_> {
             let note = CheckpointCopyUpdate::Served(store.address.clone());
             proposals.push(Command::RecordCopy { node, note }, None);
         }
-        let is_obsolete = |key: &CheckpointKey| {
-            // Keep copies that a restored master does not know about.
-            let is_adopted = state.restored.orphans.contains_key(&key.job);
-            let is_known = state.was_issued(key.job)
-                && (is_adopted || !state.may_be_orphan(key.job, key.epoch));
-            is_known && !is_registered(state, key)
-        };
+
         let (obsolete, kept): (Vec<_>, Vec<_>) =
-            store.copies.iter().partition(|key| is_obsolete(key));
+            store.copies.iter().partition(|key| is_obsolete(state, key));
         store.copies = kept;
         if !obsolete.is_empty() {
             session.outbox.drop_copies.extend(obsolete);
             self.agents.dirty_sessions.insert(id);
         }
+
         for key in &store.copies {
             let logged = state.checkpoint_copies.get(key);
             let is_logged = logged.is_some_and(|copies| {
@@ -176,6 +168,7 @@ impl Leader<'_> {
             let is_done = copies.is_none_or(|copies| copies.nodes.contains(&pending.node));
             !is_done && sessions.contains_key(&pending.session)
         });
+
         let due = std::mem::take(&mut tracker.due);
         for job in due.into_iter().filter_map(|id| state.job(id)) {
             let Some((record, checkpoint)) = under_replicated(state, job) else {
@@ -226,12 +219,11 @@ fn may_use_local_disk(job: &Job) -> bool {
 /// The number of copies per checkpoint. On a node's local disk it defaults to one, so that the checkpoint survives the
 /// node.
 fn desired_copies(job: &Job) -> usize {
-    let copies = job
-        .spec
-        .checkpoint
-        .copies
-        .unwrap_or(job.spec.checkpoint.dir.is_empty().into());
-    usize::try_from(copies).unwrap_or(0)
+    match job.spec.checkpoint.copies {
+        Some(copies) => copies as usize,
+        None if job.spec.checkpoint.dir.is_empty() => 1,
+        None => 0,
+    }
 }
 
 /// A job's newest checkpoint, if it has fewer copies than it should.
@@ -243,14 +235,21 @@ fn under_replicated<'a>(
     let key = record.key(job.id);
     let copies = state.checkpoint_copies.get(&key)?;
     let is_present = |id: &&NodeId| state.nodes.get(*id).is_some_and(|node| !node.lost);
-    (copies.nodes.iter().filter(is_present).count() < desired_copies(job)).then_some((record, key))
+    let present = copies.nodes.iter().filter(is_present).count();
+    (present < desired_copies(job)).then_some((record, key))
+}
+
+/// Whether no job needs the checkpoint. Copies that a restored master does not know about are kept.
+fn is_obsolete(state: &State, key: &CheckpointKey) -> bool {
+    let is_adopted = state.restored.orphans.contains_key(&key.job);
+    let is_known =
+        state.was_issued(key.job) && (is_adopted || !state.may_be_orphan(key.job, key.epoch));
+    is_known && !is_registered(state, key)
 }
 
 fn is_registered(state: &State, key: &CheckpointKey) -> bool {
-    let job = state.job(key.job);
-    job.is_some_and(|job| {
-        job.checkpoints
-            .iter()
-            .any(|record| record.key(key.job) == *key)
-    })
+    let is_match = |record: &CheckpointRecord| record.key(key.job) == *key;
+    state
+        .job(key.job)
+        .is_some_and(|job| job.checkpoints.iter().any(is_match))
 }

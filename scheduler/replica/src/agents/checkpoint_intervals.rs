@@ -16,6 +16,7 @@ const CHANGE_DIVISOR: u64 = 10;
 #[derive(Default)]
 pub(super) struct CheckpointIntervals {
     by_attempt: BTreeMap<(JobId, Epoch), u64>,
+    /// When the cached failure rates were computed, and the rates.
     rates: Option<(u64, FailureRates)>,
 }
 
@@ -47,13 +48,13 @@ impl CheckpointIntervals {
 
     fn compute(&mut self, state: &State, job: &Job, attempt: &Attempt) -> u64 {
         let now_ms = state.time_ms;
-        let is_fresh = |(at_ms, _): &(u64, FailureRates)| now_ms < at_ms + RATES_TTL_MS;
-        let (_, rates) = match self.rates.filter(is_fresh) {
-            Some(cached) => cached,
-            None => *self.rates.insert((
-                now_ms,
-                FailureRates::new(state.node_reliability.values(), now_ms),
-            )),
+        let rates = match self.rates {
+            Some((computed_ms, rates)) if now_ms < computed_ms + RATES_TTL_MS => rates,
+            _ => {
+                let rates = FailureRates::new(state.node_reliability.values(), now_ms);
+                self.rates = Some((now_ms, rates));
+                rates
+            }
         };
         interval_ms(state, &rates, job, attempt).max(1)
     }

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_agent_protocol::{
-    CheckpointInterval, Directive, PreemptionNotice, SignalTime, Tombstone,
-};
+use berth_agent_protocol::{CheckpointInterval, Directive, PreemptionNotice, SignalTime};
 use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{
     AllocationKind, Attempt, AttemptPhase, Epoch, JobId, JobProgress, NodeId, StopCause,
@@ -13,15 +11,17 @@ use berth_types::{
 
 use super::checkpoint_intervals::CheckpointIntervals;
 use super::eviction_notices::EvictionNotices;
+use super::generations::RegroupTracker;
 use super::health::queue_health_tests;
 use super::readiness::queue_probes;
 use super::session::NodeSession;
-use super::speculation;
+use super::standbys::StandbyTracker;
 use super::task_validity::is_awaited;
+use super::{orphans, speculation};
 use crate::Effect;
-use crate::launch;
-use crate::launch::LaunchBuilder;
+use crate::launch::{self, LaunchBuilder, task_key};
 use crate::leader::Leader;
+use crate::services::GatewayTracker;
 use berth_state::reboot::RebootStage;
 use berth_state::{Job, Node, State};
 
@@ -42,14 +42,16 @@ impl Leader<'_> {
         };
         let mut launcher = LaunchBuilder::new(self.state);
         for node in std::mem::take(&mut agents.dirty_nodes) {
-            let id = agents.session_by_node.get(&node).copied();
-            let session = id.and_then(|id| Some((id, agents.sessions.get_mut(&id)?)));
-            let Some((id, session)) = session else {
+            let Some(&id) = agents.session_by_node.get(&node) else {
+                continue;
+            };
+            let Some(session) = agents.sessions.get_mut(&id) else {
                 continue;
             };
             let mut never_started = fail_unlaunched_tasks(self.state, node, session, now_ms);
-            let added_tests = queue_health_tests(self.state, node, session);
-            if refresh_node(&mut launcher, node, session, &mut context) || added_tests {
+            let mut added = queue_health_tests(self.state, node, session);
+            added |= refresh_node(&mut launcher, node, session, &mut context);
+            if added {
                 agents.dirty_sessions.insert(id);
             }
             never_started.extend(fail_excess_tasks(session, now_ms));
@@ -62,8 +64,6 @@ impl Leader<'_> {
 
     pub(crate) fn send_directives(&mut self, out: &mut Vec<Effect>) {
         self.refresh_dirty_nodes();
-        let term = self.raft.term();
-        let applied = self.applied;
         let now_ms = self.now_ms;
         let agents = &mut *self.agents;
         for id in std::mem::take(&mut agents.dirty_sessions) {
@@ -77,11 +77,10 @@ impl Leader<'_> {
             }
             session.reply_due = false;
             session.sent_ms = now_ms;
-            agents
-                .lease_renewed_ms
-                .extend(session.node.map(|node| (node, now_ms)));
-            let cluster_id = self.state.cluster_id;
-            let lease_ms = self.config.lease_ms;
+            if let Some(node) = session.node {
+                agents.lease_renewed_ms.insert(node, now_ms);
+            }
+
             let mut masters = Vec::new();
             let mut revoked = BTreeMap::new();
             let mut revoked_people = BTreeMap::new();
@@ -92,18 +91,13 @@ impl Leader<'_> {
                 revoked_people.extend(self.state.certificates.revoked_users());
             }
             let directive = Directive {
-                cluster_id,
-                term,
-                applied,
-                lease_ms,
+                cluster_id: self.state.cluster_id,
+                term: self.raft.term(),
+                applied: self.applied,
+                lease_ms: self.config.lease_ms,
                 wants_usage: true,
                 knows_epilogs: true,
-                reboot: match session.node.and_then(|node| self.state.reboots.get(&node)) {
-                    Some(reboot) if let RebootStage::Rebooting(incarnation) = reboot.stage => {
-                        incarnation
-                    }
-                    Some(_) | None => 0,
-                },
+                reboot: rebooting_incarnation(self.state, session).unwrap_or(0),
                 knows_resizing: self.state.cluster_version >= RELEASE_0_3,
                 masters,
                 revoked,
@@ -115,6 +109,14 @@ impl Leader<'_> {
                 directive,
             });
         }
+    }
+}
+
+/// The incarnation that has to reboot, if the session's node is rebooting.
+fn rebooting_incarnation(state: &State, session: &NodeSession) -> Option<u64> {
+    match state.reboots.get(&session.node?)?.stage {
+        RebootStage::Rebooting(incarnation) => Some(incarnation),
+        _ => None,
     }
 }
 
@@ -145,9 +147,9 @@ struct DirectiveContext<'a> {
     notices: &'a mut EvictionNotices,
     intervals: &'a mut CheckpointIntervals,
     progress: &'a imbl::OrdMap<JobId, (Epoch, JobProgress)>,
-    generations: &'a super::generations::RegroupTracker,
-    standbys: &'a mut super::standbys::StandbyTracker,
-    gateways: &'a mut crate::services::GatewayTracker,
+    generations: &'a RegroupTracker,
+    standbys: &'a mut StandbyTracker,
+    gateways: &'a mut GatewayTracker,
     now_ms: u64,
     steady_ms: u64,
 }
@@ -181,37 +183,34 @@ fn fail_unlaunched_tasks(
     let Some(record) = state.nodes.get(&node) else {
         return Vec::new();
     };
-    let stopping = launch::attempts_on(state, record).filter(|(job, attempt)| {
+    let mut exits = Vec::new();
+    let mut fail_if_unsent = |key: TaskKey| {
+        if !session.tasks.contains(&key) {
+            exits.push(never_started_exit(key, "its attempt ended first", now_ms));
+        }
+    };
+    for (job, attempt) in launch::attempts_on(state, record) {
+        let generation = job.generation();
         let is_launched = session.launched.contains(&(job.id, attempt.epoch));
         let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
-        job.task_counts.assigned > 0
-            && (attempt.generation.is_some() || (is_stopping && !is_launched))
-    });
-    let stopping = stopping.flat_map(|(job, attempt)| {
-        let tasks = state.tasks_on(job, node);
-        let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
-        let must_stop = move |rank| {
-            is_stopping
-                || job
-                    .generation()
-                    .is_some_and(|generation| generation.has_removed(rank))
-        };
-        let assigned = tasks.filter(move |task| {
-            task.phase == TaskPhase::Assigned && must_stop(task.placement.rank)
-        });
-        assigned.map(move |task| (job, attempt, task))
-    });
-    let copies = speculation::copies_on(state, record)
-        .filter(|(_, _, copy)| !copy.is_needed() && copy.task.phase == TaskPhase::Assigned)
-        .map(|(job, attempt, copy)| (job, attempt, &copy.task));
-    let keys = stopping.chain(copies).map(|(job, attempt, task)| TaskKey {
-        job: job.id,
-        epoch: attempt.epoch,
-        rank: task.placement.rank,
-    });
-    keys.filter(|key| !session.tasks.contains(key))
-        .map(|key| never_started_exit(key, "its attempt ended first", now_ms))
-        .collect()
+        let may_have_unsent = generation.is_some() || (is_stopping && !is_launched);
+        if job.task_counts.assigned == 0 || !may_have_unsent {
+            continue;
+        }
+        let is_removed = |rank| generation.is_some_and(|generation| generation.has_removed(rank));
+        for task in state.tasks_on(job, node) {
+            if task.phase == TaskPhase::Assigned && (is_stopping || is_removed(task.placement.rank))
+            {
+                fail_if_unsent(task_key(job, attempt, task));
+            }
+        }
+    }
+    for (job, attempt, copy) in speculation::copies_on(state, record) {
+        if !copy.is_needed() && copy.task.phase == TaskPhase::Assigned {
+            fail_if_unsent(task_key(job, attempt, &copy.task));
+        }
+    }
+    exits
 }
 
 /// Synthesises exits for tasks beyond the agent's limit. The agent would refuse them, and older agents do so silently.
@@ -246,7 +245,7 @@ fn refresh_node(
     };
     let may_launch = may_launch(state, record, session);
     let mut added = speculation::refresh(launcher, record, session, may_launch);
-    added |= super::orphans::queue_stops(state, record, session);
+    added |= orphans::queue_stops(state, record, session);
     added |= context
         .standbys
         .refresh(launcher, record, session, context.now_ms);
@@ -260,40 +259,39 @@ fn refresh_node(
             .generations
             .refresh(state, record, job, session, now_ms);
         added |= queue_signals(job, attempt, session, now_ms);
-        added |= match attempt.phase {
-            AttemptPhase::Stopping(_) if context.standbys.defers_eviction(job) => false,
-            AttemptPhase::Stopping(_) if context.gateways.keep_draining(job, context.steady_ms) => {
-                false
+        match attempt.phase {
+            AttemptPhase::Stopping(_) => {
+                let is_withheld = context.standbys.defers_eviction(job)
+                    || context.gateways.keep_draining(job, context.steady_ms);
+                if !is_withheld {
+                    added |= queue_stop(job, attempt, session, context);
+                }
             }
-            AttemptPhase::Stopping(_) => queue_stop(job, attempt, session, context),
             AttemptPhase::Starting | AttemptPhase::Running => {
-                let launched =
-                    may_launch && queue_launches(launcher, record, (job, attempt), session);
-                let added_orders = queue_signal_time(state, node, (job, attempt), session)
-                    | queue_probes(job, node, session);
-                let notified = !context.standbys.defers_eviction(job)
-                    && queue_notice(job, attempt, session, context) == Some(true);
-                queue_interval(state, (job, attempt), session, context)
-                    || launched
-                    || added_orders
-                    || notified
+                if may_launch {
+                    added |= queue_launches(launcher, record, job, attempt, session);
+                }
+                added |= queue_signal_time(state, node, job, attempt, session);
+                added |= queue_probes(job, node, session);
+                if !context.standbys.defers_eviction(job)
+                    && let Some(notice) = context.notice(job, attempt)
+                {
+                    added |= queue_notice(notice, session);
+                }
+                added |= queue_interval(state, job, attempt, session, context);
             }
-        };
+        }
     }
     added
 }
 
-/// Returns `None` unless the attempt is in its notice period, and otherwise whether the notice is new to the session.
-fn queue_notice(
-    job: &Job,
-    attempt: &Attempt,
-    session: &mut NodeSession,
-    context: &mut DirectiveContext<'_>,
-) -> Option<bool> {
-    let notice = context.notice(job, attempt)?;
-    let is_new = session.sent_notices.insert((job.id, attempt.epoch));
-    session.outbox.notices.extend(is_new.then_some(notice));
-    Some(is_new)
+/// Sends an eviction notice, once per session.
+fn queue_notice(notice: PreemptionNotice, session: &mut NodeSession) -> bool {
+    let is_new = session.sent_notices.insert((notice.job, notice.epoch));
+    if is_new {
+        session.outbox.notices.push(notice);
+    }
+    is_new
 }
 
 /// Orders an attempt to stop, once its notice period is over.
@@ -303,27 +301,20 @@ fn queue_stop(
     session: &mut NodeSession,
     context: &mut DirectiveContext<'_>,
 ) -> bool {
-    if let Some(is_new) = queue_notice(job, attempt, session, context) {
-        return is_new;
+    if let Some(notice) = context.notice(job, attempt) {
+        return queue_notice(notice, session);
     }
-    let tombstone = Tombstone {
-        job: job.id,
-        through: attempt.epoch,
-    };
-    let is_new = session.sent_tombstones.insert(tombstone);
-    if is_new {
-        session.outbox.stop.push(tombstone);
-        if let AttemptPhase::Stopping(end) = &attempt.phase
-            && let Some(cause) = StopCause::from_end(end)
-            && job.spec.is_held_for(AllocationKind::Script)
-        {
-            let job = job.id;
-            let epoch = attempt.epoch;
-            session
-                .outbox
-                .stop_notes
-                .push(StopNotice { job, epoch, cause });
-        }
+    let is_new = session.queue_tombstone(job.id, attempt.epoch);
+    if is_new
+        && let AttemptPhase::Stopping(end) = &attempt.phase
+        && let Some(cause) = StopCause::from_end(end)
+        && job.spec.is_held_for(AllocationKind::Script)
+    {
+        session.outbox.stop_notes.push(StopNotice {
+            job: job.id,
+            epoch: attempt.epoch,
+            cause,
+        });
     }
     is_new
 }
@@ -333,23 +324,22 @@ fn queue_stop(
 fn queue_launches(
     launcher: &mut LaunchBuilder<'_>,
     node: &Node,
-    (job, attempt): (&Job, &Attempt),
+    job: &Job,
+    attempt: &Attempt,
     session: &mut NodeSession,
 ) -> bool {
     let state = launcher.state();
-    let key = (job.id, attempt.epoch);
+    let attempt_id = (job.id, attempt.epoch);
     let generation = job.generation();
-    if !(session.launched.insert(key) || generation.is_some()) || job.task_counts.assigned == 0 {
+    let was_launched = !session.launched.insert(attempt_id);
+    if (was_launched && generation.is_none()) || job.task_counts.assigned == 0 {
         return false;
     }
+
     let before = session.outbox.launch.len();
     let tasks = state.tasks_on(job, node.id);
     for task in tasks.filter(|task| task.phase == TaskPhase::Assigned) {
-        let key = TaskKey {
-            job: job.id,
-            epoch: attempt.epoch,
-            rank: task.placement.rank,
-        };
+        let key = task_key(job, attempt, task);
         // An agent that cannot stop a single task gets a tombstone when the whole attempt stops.
         let is_removed = generation.is_some_and(|generation| generation.has_removed(key.rank));
         if speculation::is_superseded(state, key) || is_removed || session.tasks.contains(&key) {
@@ -357,7 +347,7 @@ fn queue_launches(
         }
         let group = &job.spec.groups[usize::from(task.placement.group)];
         if job.awaited_by(group).is_some() {
-            session.launched.remove(&(job.id, attempt.epoch));
+            session.launched.remove(&attempt_id);
             continue;
         }
         if session.tasks.len() >= session.max_tasks as usize {
@@ -369,7 +359,7 @@ fn queue_launches(
         session.outbox.launch.push(launch);
         // A late task has missed the checkpoint interval, so send it again.
         if generation.is_some() || !group.after().is_empty() {
-            session.sent_intervals.remove(&(job.id, attempt.epoch));
+            session.sent_intervals.remove(&attempt_id);
         }
     }
     session.outbox.launch.len() > before
@@ -379,31 +369,36 @@ fn queue_launches(
 fn queue_signal_time(
     state: &State,
     node: NodeId,
-    (job, attempt): (&Job, &Attempt),
+    job: &Job,
+    attempt: &Attempt,
     session: &mut NodeSession,
 ) -> bool {
     let Some(after_ms) = job.signal_after_ms() else {
         return false;
     };
     // Agents count from a task's start, and the limit from the attempt's.
-    let waited_ms = state.tasks_on(job, node).filter_map(|task| {
-        let TaskPhase::Running { since_ms } = task.phase else {
-            return None;
-        };
+    let mut waited_ms = 0;
+    for task in state.tasks_on(job, node) {
         let group = &job.spec.groups[usize::from(task.placement.group)];
-        (!group.after().is_empty() && job.spec.is_in_main_world(group))
-            .then(|| since_ms.saturating_sub(attempt.started_ms))
-    });
-    let after_ms = after_ms.saturating_sub(waited_ms.max().unwrap_or(0));
-    let job = job.id;
+        if let TaskPhase::Running { since_ms } = task.phase
+            && !group.after().is_empty()
+            && job.spec.is_in_main_world(group)
+        {
+            waited_ms = since_ms.saturating_sub(attempt.started_ms).max(waited_ms);
+        }
+    }
+    let after_ms = after_ms.saturating_sub(waited_ms);
+
     let epoch = attempt.epoch;
-    let is_new = session.sent_signal_times.insert((job, epoch), after_ms) != Some(after_ms);
-    let time = SignalTime {
-        job,
-        epoch,
-        after_ms,
-    };
-    session.outbox.signals.extend(is_new.then_some(time));
+    let last_sent = session.sent_signal_times.insert((job.id, epoch), after_ms);
+    let is_new = last_sent != Some(after_ms);
+    if is_new {
+        session.outbox.signals.push(SignalTime {
+            job: job.id,
+            epoch,
+            after_ms,
+        });
+    }
     is_new
 }
 
@@ -426,7 +421,8 @@ fn queue_signals(job: &Job, attempt: &Attempt, session: &mut NodeSession, now_ms
 /// Sends the checkpoint interval, if it has changed.
 fn queue_interval(
     state: &State,
-    (job, attempt): (&Job, &Attempt),
+    job: &Job,
+    attempt: &Attempt,
     session: &mut NodeSession,
     context: &mut DirectiveContext<'_>,
 ) -> bool {

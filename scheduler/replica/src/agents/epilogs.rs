@@ -4,12 +4,13 @@
 use berth_agent_protocol::EpilogAck;
 use berth_state::Job;
 use berth_types::slurm_job::SCRIPT_STEP;
-use berth_types::{AttemptEnd, AttemptPhase, NodeId, StepExit, TaskKey, TaskPhase};
+use berth_types::{AttemptEnd, AttemptPhase, NodeId, StepExit, TaskKey, TaskPhase, TaskRecord};
 use imbl::OrdSet;
 
 use crate::leader::Leader;
 
 impl Leader<'_> {
+    /// Records that a node has begun an attempt's epilog, and replies with how the attempt has ended.
     pub(super) fn on_completing(&mut self, id: u64, key: TaskKey) {
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
@@ -19,7 +20,8 @@ impl Leader<'_> {
             epoch: key.epoch,
             ..EpilogAck::default()
         };
-        if let Some((job, node)) = self.state.job(key.job).zip(session.node)
+        if let Some(job) = self.state.job(key.job)
+            && let Some(node) = session.node
             && job.epoch == key.epoch
             && self.state.tasks_on(job, node).next().is_some()
         {
@@ -46,27 +48,29 @@ fn exit_of(job: &Job) -> Option<StepExit> {
         _ => return None,
     };
     // Only a step's record distinguishes a signal from an exit code.
-    let mut exits = job
+    let recorded = job
         .steps()
         .filter(|step| step.epoch == job.epoch)
-        .filter_map(|step| step.exit);
-    exits
-        .find(|exit| exit.shell_code() == code)
-        .or(Some(StepExit::from_code(code.unsigned_abs())))
+        .filter_map(|step| step.exit)
+        .find(|exit| exit.shell_code() == code);
+    Some(recorded.unwrap_or_else(|| StepExit::from_code(code.unsigned_abs())))
 }
 
 /// True if a job's work is over, given the nodes that have begun its epilog.
 pub(super) fn is_completing(job: &Job, nodes: &OrdSet<NodeId>) -> bool {
-    let deciding_tasks = if job.spec.tasks.allocation {
-        1
-    } else {
-        usize::MAX
+    let Some(attempt) = &job.attempt else {
+        return false;
     };
-    job.attempt.as_ref().is_some_and(|attempt| {
-        !matches!(attempt.phase, AttemptPhase::Stopping(_))
-            && attempt.tasks.iter().take(deciding_tasks).all(|task| {
-                matches!(task.phase, TaskPhase::Ended { .. })
-                    || nodes.contains(&task.placement.node)
-            })
-    })
+    if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
+        return false;
+    }
+    let is_done = |task: &TaskRecord| {
+        matches!(task.phase, TaskPhase::Ended { .. }) || nodes.contains(&task.placement.node)
+    };
+    if job.spec.tasks.allocation {
+        // An allocation's other tasks only wait for steps.
+        attempt.tasks.first().is_none_or(is_done)
+    } else {
+        attempt.tasks.iter().all(is_done)
+    }
 }

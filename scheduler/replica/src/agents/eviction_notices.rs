@@ -16,6 +16,7 @@ use berth_types::{
 };
 
 use super::AgentTracker;
+use super::task_validity::current_attempt;
 use crate::leader::Leader;
 use berth_state::{Command, Job, State};
 
@@ -27,12 +28,14 @@ const MAX_NOTICE_MS: u64 = 600_000;
 
 /// A job may have requeued itself, and its `scontrol requeue` must return before it is stopped.
 const REQUEUE_GRACE_MS: u64 = 1_000;
+/// The deadline of an attempt that must stop now.
+const NOTICE_OVER: u64 = 0;
 
 #[derive(Default)]
 pub(super) struct EvictionNotices {
     /// When this leader last saw a checkpoint of each job recorded.
     checkpoint_ms: BTreeMap<JobId, u64>,
-    /// The end of each evicted attempt's notice period; 0 once it must stop.
+    /// The end of each evicted attempt's notice period, or [`NOTICE_OVER`].
     until_ms: BTreeMap<(JobId, Epoch), u64>,
 }
 
@@ -58,15 +61,14 @@ impl EvictionNotices {
         let until_ms = *self.until_ms.entry(key).or_insert_with(|| {
             let latest = progress.get(&job.id);
             let is_reporting = latest.is_some_and(|(epoch, _)| *epoch == attempt.epoch);
-            if job.is_checkpoint_requested()
-                || (is_reporting || has_reported(job, attempt))
-                    && is_worth_checkpointing(job, attempt, checkpoint_ms, now_ms)
-            {
+            let has_work_to_save = (is_reporting || has_reported(job, attempt))
+                && is_worth_checkpointing(job, attempt, checkpoint_ms, now_ms);
+            if job.is_checkpoint_requested() || has_work_to_save {
                 now_ms.saturating_add(notice_period_ms(job))
             } else if job.kind().is_slurm() || job.spec.tasks.signal.is_some() {
                 now_ms.saturating_add(REQUEUE_GRACE_MS)
             } else {
-                0
+                NOTICE_OVER
             }
         });
         (until_ms > now_ms).then(|| PreemptionNotice {
@@ -75,24 +77,17 @@ impl EvictionNotices {
             save_ms: until_ms - now_ms,
         })
     }
-
-    /// Ends the notice of an attempt. True if it had one.
-    fn end(&mut self, job: JobId, epoch: Epoch) -> bool {
-        let until_ms = self.until_ms.get_mut(&(job, epoch));
-        until_ms.is_some_and(|until_ms| std::mem::take(until_ms) > 0)
-    }
 }
 
 impl AgentTracker {
     pub(super) fn on_checkpoint(&mut self, state: &State, job: JobId, epoch: Epoch, now_ms: u64) {
         let Some(job) = state.job(job) else { return };
         self.notices.checkpoint_ms.insert(job.id, now_ms);
-        if let Some(attempt) = job
-            .attempt
-            .as_ref()
-            .filter(|attempt| attempt.epoch == epoch)
-            && self.intervals.update(state, job, attempt)
-        {
+        let Some(attempt) = current_attempt(state, job.id, epoch) else {
+            return;
+        };
+        let has_changed = self.intervals.update(state, job, attempt);
+        if has_changed {
             self.dirty_nodes.extend(live_nodes(attempt));
         }
     }
@@ -133,9 +128,11 @@ impl AgentTracker {
 
     /// Ends an attempt's notice period and updates its nodes.
     pub(super) fn end_notice(&mut self, state: &State, job: JobId, epoch: Epoch) {
-        if self.notices.end(job, epoch)
-            && let Some(attempt) = state.job(job).and_then(|job| job.attempt.as_ref())
-        {
+        match self.notices.until_ms.get_mut(&(job, epoch)) {
+            Some(until_ms) if *until_ms != NOTICE_OVER => *until_ms = NOTICE_OVER,
+            _ => return,
+        }
+        if let Some(attempt) = state.job(job).and_then(|job| job.attempt.as_ref()) {
             self.dirty_nodes.extend(live_nodes(attempt));
         }
     }
@@ -147,29 +144,23 @@ impl Leader<'_> {
         let state = self.state;
         let now_ms = self.now_ms;
         self.agents.begin_notices(state, now_ms);
-        let notices = &mut self.agents.notices;
 
-        let is_current = |job: JobId, epoch: Epoch| {
-            let attempt = state.job(job).and_then(|job| job.attempt.as_ref());
-            attempt.is_some_and(|attempt| attempt.epoch == epoch)
-        };
-        notices
-            .until_ms
-            .retain(|(job, epoch), _| is_current(*job, *epoch));
-        let notices = &self.agents.notices;
-        let expired = notices.until_ms.iter();
-        let expired: Vec<(JobId, Epoch)> = expired
-            .filter(|(_, until_ms)| (1..=now_ms).contains(*until_ms))
+        let deadlines = &mut self.agents.notices.until_ms;
+        deadlines.retain(|&(job, epoch), _| current_attempt(state, job, epoch).is_some());
+        let expired: Vec<(JobId, Epoch)> = deadlines
+            .iter()
+            .filter(|&(_, &until_ms)| until_ms != NOTICE_OVER && until_ms <= now_ms)
             .map(|(key, _)| *key)
             .collect();
         for (job, epoch) in expired {
             self.agents.end_notice(state, job, epoch);
         }
+
+        // An eviction that must lose no work is withdrawn if its checkpoint has not come.
         for (&(job, epoch), until_ms) in &self.agents.notices.until_ms {
-            if *until_ms == 0
-                && state
-                    .job(job)
-                    .is_some_and(|job| job.is_checkpoint_requested())
+            if *until_ms == NOTICE_OVER
+                && let Some(record) = state.job(job)
+                && record.is_checkpoint_requested()
             {
                 self.proposals
                     .push(Command::WithdrawEviction { job, epoch }, None);
@@ -189,7 +180,7 @@ pub(super) fn is_evicted(attempt: &Attempt) -> bool {
 /// True if a job is being evicted and has yet to checkpoint.
 pub(super) fn is_eviction_pending(job: &Job) -> bool {
     job.is_checkpoint_requested()
-        || job.attempt.as_deref().is_some_and(is_evicted) && !job.was_stopped_at_checkpoint()
+        || (job.attempt.as_deref().is_some_and(is_evicted) && !job.was_stopped_at_checkpoint())
 }
 
 /// Whether the log has progress or a checkpoint from this attempt. One that reports neither would not answer a

@@ -15,7 +15,7 @@ use berth_types::{
 };
 
 use super::session::NodeSession;
-use super::task_validity::is_awaited;
+use super::task_validity::{current_attempt, is_awaited};
 use crate::leader::Leader;
 
 /// Long, because members may be in an evaluation, and new workers may have to fetch an image.
@@ -35,6 +35,7 @@ pub(super) struct RegroupTracker {
     unsettled: BTreeSet<JobId>,
 }
 
+/// The keys of all tasks that a job may have, in any attempt.
 fn task_range(job: JobId) -> RangeInclusive<TaskKey> {
     let key = |bound: u32| TaskKey {
         job,
@@ -55,20 +56,33 @@ impl RegroupTracker {
         self.due.insert(job);
     }
 
-    fn membership(&self, job: &Job, rank: Rank) -> Option<&MembershipReport> {
-        let (job, epoch) = (job.id, job.epoch);
-        self.memberships.get(&TaskKey { job, epoch, rank })
+    /// Drops the reports of earlier attempts, and those of ended tasks unless a generation is forming.
+    fn forget_ended_tasks(&mut self, state: &State, job: JobId) {
+        let generation = state.job(job).and_then(|job| job.generation());
+        let is_forming = generation.is_some_and(|generation| generation.is_forming);
+        let ended = self.memberships.extract_if(task_range(job), |key, _| {
+            let attempt = current_attempt(state, job, key.epoch);
+            let task = attempt.and_then(|attempt| attempt.tasks.get(key.rank.0 as usize));
+            task.is_none_or(|task| !is_forming && matches!(task.phase, TaskPhase::Ended { .. }))
+        });
+        ended.for_each(drop);
     }
 
-    /// The regroup step that follows from the membership reports.
+    fn membership(&self, job: &Job, rank: Rank) -> Option<&MembershipReport> {
+        self.memberships.get(&TaskKey {
+            job: job.id,
+            epoch: job.epoch,
+            rank,
+        })
+    }
+
+    /// The regroup step that follows from the membership reports; `None` while one that it needs is missing.
     fn next_step(&self, job: &Job, attempt: &Attempt) -> Option<RegroupStep> {
         let Some(generation) = &attempt.generation else {
-            let members = attempt
-                .tasks
-                .iter()
-                .map(|task| self.membership(job, task.placement.rank));
-            let members: Vec<&MembershipReport> = members.collect::<Option<_>>()?;
-            let survives = members.iter().all(|membership| membership.survives);
+            let mut survives = true;
+            for task in &attempt.tasks {
+                survives &= self.membership(job, task.placement.rank)?.survives;
+            }
             return job.may_regroup().then_some(RegroupStep::Open { survives });
         };
         if generation.is_forming {
@@ -89,8 +103,10 @@ impl RegroupTracker {
             .iter()
             .all(|rank| self.membership(job, *rank).is_some());
         let are_enough = !job.lacks_workers() || generation.loss.is_none();
-        (!generation.joining.is_empty() && are_ready && are_enough)
-            .then(|| RegroupStep::Admit(generation.joining.clone()))
+        if generation.joining.is_empty() || !are_ready || !are_enough {
+            return None;
+        }
+        Some(RegroupStep::Admit(generation.joining.clone()))
     }
 
     /// Adds the current generation and the stops of removed tasks to the session's next directive. Returns whether
@@ -117,11 +133,12 @@ impl RegroupTracker {
             let must_stop = generation.has_removed(rank)
                 || (generation.leaving.contains(&rank)
                     && are_leavers_overdue(job, generation, now_ms));
-            if must_stop && session.sent_task_stops.insert(key) {
-                session.outbox.stop_tasks.push(key);
-                added = true;
+            if must_stop {
+                added |= session.queue_task_stop(key);
             }
         }
+
+        // The first member hosts the rendezvous.
         let first = generation.members.first().copied().unwrap_or_default();
         let host = attempt
             .workers()
@@ -163,33 +180,25 @@ fn timeout_reason(
     generation: &Generation,
     now_ms: u64,
 ) -> Option<String> {
-    let (since_ms, limit_ms, reason) = match generation {
-        _ if generation.is_forming && !generation.survives && !generation.leaving.is_empty() => (
-            generation.since_ms,
-            LEAVE_TIMEOUT_MS.max(job.spec.grace_ms),
-            "its workers did not complete the rendezvous",
-        ),
-        _ if generation.is_forming => (
-            generation.since_ms,
-            REGROUP_TIMEOUT_MS,
-            "its workers did not complete the rendezvous",
-        ),
-        _ if generation.loss.is_some()
-            && job.lacks_workers()
-            && !state.nominations.contains_key(&job.id) =>
-        {
-            (
-                generation.since_ms,
-                REPLACEMENT_TIMEOUT_MS,
-                "there was no room for a replacement",
-            )
-        }
-        _ if !generation.joining.is_empty() => (
-            generation.joining_ms,
-            REGROUP_TIMEOUT_MS,
-            "new workers were not ready",
-        ),
-        _ => return None,
+    let lacks_replacement = generation.loss.is_some()
+        && job.lacks_workers()
+        && !state.nominations.contains_key(&job.id);
+    let (since_ms, limit_ms, reason) = if generation.is_forming {
+        let limit_ms = if !generation.survives && !generation.leaving.is_empty() {
+            LEAVE_TIMEOUT_MS.max(job.spec.grace_ms)
+        } else {
+            REGROUP_TIMEOUT_MS
+        };
+        let reason = "its workers did not complete the rendezvous";
+        (generation.since_ms, limit_ms, reason)
+    } else if lacks_replacement {
+        let reason = "there was no room for a replacement";
+        (generation.since_ms, REPLACEMENT_TIMEOUT_MS, reason)
+    } else if !generation.joining.is_empty() {
+        let reason = "new workers were not ready";
+        (generation.joining_ms, REGROUP_TIMEOUT_MS, reason)
+    } else {
+        return None;
     };
     (now_ms >= since_ms.saturating_add(limit_ms))
         .then(|| format!("{reason} within {} s", limit_ms / 1_000))
@@ -214,15 +223,10 @@ impl Leader<'_> {
 
     pub(super) fn propose_regroups(&mut self) {
         for id in std::mem::take(&mut self.agents.generations.due) {
-            let Some(job) = self.state.job(id) else {
-                continue;
-            };
-            let attempt = job
-                .attempt
-                .as_deref()
-                .filter(|attempt| attempt.phase == AttemptPhase::Running);
-            if let Some(step) =
-                attempt.and_then(|attempt| self.agents.generations.next_step(job, attempt))
+            if let Some(job) = self.state.job(id)
+                && let Some(attempt) = &job.attempt
+                && attempt.phase == AttemptPhase::Running
+                && let Some(step) = self.agents.generations.next_step(job, attempt)
             {
                 self.proposals.push(regroup_command(job, step), None);
                 self.agents.generations.unsettled.insert(id);
@@ -236,21 +240,7 @@ impl Leader<'_> {
         let now_ms = self.now_ms.max(self.state.time_ms);
         let generations = &mut self.agents.generations;
         for id in std::mem::take(&mut generations.unsettled) {
-            let attempt = state.job(id).and_then(|job| job.attempt.as_ref());
-            let is_forming = attempt
-                .and_then(|attempt| attempt.generation.as_ref())
-                .is_some_and(|generation| generation.is_forming);
-            let ended = generations
-                .memberships
-                .extract_if(task_range(id), |key, _| {
-                    let task = attempt
-                        .filter(|attempt| attempt.epoch == key.epoch)
-                        .and_then(|attempt| attempt.tasks.get(key.rank.0 as usize));
-                    task.is_none_or(|task| {
-                        !is_forming && matches!(task.phase, TaskPhase::Ended { .. })
-                    })
-                });
-            ended.for_each(drop);
+            generations.forget_ended_tasks(state, id);
             generations.mark_due(id);
         }
         for job in state.jobs_with(JobConcern::Regrouping) {

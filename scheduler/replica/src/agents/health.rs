@@ -5,8 +5,8 @@ use std::sync::Arc;
 use berth_types::health::MAX_EVIDENCE_BYTES;
 use berth_types::node::MAX_GPUS;
 use berth_types::{
-    GpuDigest, GpuEvent, GpuOutage, HealthCheck, HealthEvidence, HealthFinding, HealthStage,
-    HealthSymptom, NodeId,
+    GpuCondition, GpuDigest, GpuEvent, GpuOutage, HealthCheck, HealthEvidence, HealthFinding,
+    HealthStage, HealthSymptom, NodeId,
 };
 
 use super::AgentTracker;
@@ -14,8 +14,7 @@ use super::session::NodeSession;
 use crate::leader::Leader;
 use berth_state::State;
 use berth_state::command::{Command, REQUESTS_SINCE};
-use berth_state::health;
-use berth_state::health::GpuContext;
+use berth_state::health::{self, GpuContext};
 
 /// The first cluster version whose log has dedicated variants for the driver's recovery advice.
 const DRIVER_ADVICE_SINCE: u32 = 5;
@@ -44,11 +43,10 @@ impl Leader<'_> {
                 mut text,
             } => {
                 truncate_evidence(&mut text);
-                let number = check.number;
                 vec![HealthFinding {
                     gpu: check.gpu,
                     evidence: HealthEvidence::Checked {
-                        number,
+                        number: check.number,
                         passed,
                         text,
                     },
@@ -82,32 +80,28 @@ impl Leader<'_> {
             };
             Some(HealthFinding { gpu, evidence })
         };
-        let new_findings: Vec<HealthFinding> = findings
+        let findings: Vec<HealthFinding> = findings
             .into_iter()
             .filter_map(apply_rules)
             .filter(|finding| is_new_finding(self.state, node, finding))
             .collect();
-        if !new_findings.is_empty() {
-            let command = Command::RecordHealth {
-                node,
-                findings: new_findings,
-            };
+        if !findings.is_empty() {
+            let command = Command::RecordHealth { node, findings };
             self.proposals.push(command, None);
         }
     }
 
     fn on_digests(&mut self, node: NodeId, mut digests: Vec<GpuDigest>) -> Vec<HealthFinding> {
         digests.truncate(MAX_GPUS);
-        let gpu_count = self
-            .state
-            .nodes
-            .get(&node)
-            .map_or(0, |node| node.spec.gpus.len());
+        let record = self.state.nodes.get(&node);
+        let gpu_count = record.map_or(0, |record| record.spec.gpus.len());
         digests.retain(|digest| usize::from(digest.gpu) < gpu_count);
-        let texts = digests
-            .iter_mut()
-            .filter_map(|digest| digest.occupied.as_mut());
-        texts.for_each(truncate_evidence);
+        for digest in &mut digests {
+            if let Some(text) = &mut digest.occupied {
+                truncate_evidence(text);
+            }
+        }
+
         let watch = self.agents.gpu_watches.entry(node).or_default();
         let mut findings = watch.observe(&digests, &GpuContext::for_node(self.state, node));
         if self.state.cluster_version < DRIVER_ADVICE_SINCE {
@@ -115,12 +109,7 @@ impl Leader<'_> {
         }
         let newest: Vec<GpuDigest> = watch.newest().cloned().collect();
         self.agents.telemetry.insert(node, Arc::new(newest));
-        if self
-            .state
-            .nodes
-            .get(&node)
-            .is_some_and(|node| !node.jobs.is_empty())
-        {
+        if record.is_some_and(|record| !record.jobs.is_empty()) {
             self.rounds.on_gpu_readings(self.now_ms);
         }
         findings
@@ -129,36 +118,30 @@ impl Leader<'_> {
     /// Proposes the health transitions that are due by time alone.
     pub(crate) fn poll_health(&mut self) {
         let now_ms = self.now_ms.max(self.state.time_ms);
-        let due = health::due_reviews(self.state, now_ms);
-        let ready = due
-            .into_iter()
-            .filter(|(node, _)| self.agents.is_connected(*node));
-        for (node, gpu) in ready {
-            self.proposals
-                .push(Command::ReviewHealth { node, gpu }, None);
+        for (node, gpu) in health::due_reviews(self.state, now_ms) {
+            if self.agents.is_connected(node) {
+                self.proposals
+                    .push(Command::ReviewHealth { node, gpu }, None);
+            }
         }
     }
 }
 
 impl AgentTracker {
     fn update_gpu_responsiveness(&mut self, session: u64, node: NodeId) {
-        let readings = self
-            .telemetry
-            .get(&node)
-            .into_iter()
-            .flat_map(|digests| digests.iter());
-        let answering =
-            readings.filter(|gpu| gpu.condition == berth_types::GpuCondition::Answering);
-        if let Some(session) = self.sessions.get_mut(&session) {
-            session.gpus_responsive =
-                session.spec.simulated_gpus || answering.count() >= session.spec.gpus.len();
-        }
+        let Some(session) = self.sessions.get_mut(&session) else {
+            return;
+        };
+        let is_answering = |gpu: &&GpuDigest| gpu.condition == GpuCondition::Answering;
+        let digests = self.telemetry.get(&node);
+        let answering = digests.map_or(0, |digests| digests.iter().filter(is_answering).count());
+        session.gpus_responsive =
+            session.spec.simulated_gpus || answering >= session.spec.gpus.len();
     }
 
     /// Drops the readings of GPUs that a re-registered node no longer offers.
     pub(super) fn trim_readings(&mut self, state: &State, name: &str) {
-        let node = state.node_ids.get(name).and_then(|id| state.nodes.get(id));
-        if let Some(node) = node
+        if let Some(node) = state.node_named(name)
             && let Some(watch) = self.gpu_watches.get_mut(&node.id)
         {
             watch.trim(node.spec.gpus.len());
@@ -170,8 +153,7 @@ impl AgentTracker {
 
 /// Bounds an agent's text, to keep log entries small.
 fn truncate_evidence(text: &mut String) {
-    let end = (0..=MAX_EVIDENCE_BYTES.min(text.len())).rfind(|index| text.is_char_boundary(*index));
-    text.truncate(end.unwrap_or(0));
+    text.truncate(text.floor_char_boundary(MAX_EVIDENCE_BYTES));
 }
 
 /// Rewrites a finding so that older masters can read it. Returns false if that is impossible.
@@ -220,10 +202,10 @@ pub(super) fn queue_health_tests(state: &State, node: NodeId, session: &mut Node
     for (gpu, record) in machine.chain(gpus) {
         let number = record.tests;
         let check = HealthCheck { gpu, number };
-        if record.stage == HealthStage::Testing && session.sent_health_tests.insert(check) {
-            session
-                .sent_health_tests
-                .retain(|sent| sent.gpu != gpu || sent.number == number);
+        let sent = &mut session.sent_health_tests;
+        if record.stage == HealthStage::Testing && !sent.contains(&check) {
+            sent.retain(|earlier| earlier.gpu != gpu);
+            sent.insert(check);
             session.outbox.checks.push(check);
             added = true;
         }

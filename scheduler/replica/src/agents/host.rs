@@ -35,43 +35,45 @@ pub(crate) fn operator_drain(drain: &NodeDrain) -> NodeDrain {
     }
 }
 
-/// The node's new drain, given the health check's `failure`, if any. `None` means no change, and `Some(None)` ends the
-/// drain.
-fn drain_update(drain: Option<&NodeDrain>, failure: Option<&str>) -> Option<Option<NodeDrain>> {
-    let check_drain = |reason: &str| NodeDrain {
-        reason: format!("{HEALTH_CHECK_PREFIX}{reason}"),
+fn health_check_drain(failure: &str) -> NodeDrain {
+    NodeDrain {
+        reason: format!("{HEALTH_CHECK_PREFIX}{failure}"),
         evict: false,
-    };
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum DrainUpdate {
+    Keep,
+    Set(NodeDrain),
+    Clear,
+}
+
+/// How a node's drain changes, given the health check's `failure`, if any.
+fn drain_update(drain: Option<&NodeDrain>, failure: Option<&str>) -> DrainUpdate {
     // A reboot or shutdown drain is out of date once the node reports another failure.
     let is_superseded = |drain: &NodeDrain, reason: &str| {
-        let is_transient = reboot::is_reboot_drain(drain) || *drain == check_drain(SHUTTING_DOWN);
+        let is_transient =
+            reboot::is_reboot_drain(drain) || *drain == health_check_drain(SHUTTING_DOWN);
         is_transient && !drain.evict && reason != SHUTTING_DOWN
     };
-    match (drain, failure) {
-        (None, Some(reason)) => Some(Some(check_drain(reason))),
-        (Some(drain), Some(reason)) if is_superseded(drain, reason) => {
-            Some(Some(check_drain(reason)))
+    match failure {
+        Some(reason) if drain.is_none_or(|drain| is_superseded(drain, reason)) => {
+            DrainUpdate::Set(health_check_drain(reason))
         }
-        (Some(drain), None) if is_health_check_drain(drain) => Some(None),
-        (None, None) | (Some(_), _) => None,
+        None if drain.is_some_and(is_health_check_drain) => DrainUpdate::Clear,
+        _ => DrainUpdate::Keep,
     }
 }
 
 impl AgentTracker {
     pub(crate) fn host_report(&self, node: NodeId) -> Option<&HostReport> {
-        self.sessions
-            .get(self.session_by_node.get(&node)?)?
-            .host
-            .as_ref()
+        self.node_session(node)?.host.as_ref()
     }
 
     pub(super) fn record_isolation(&mut self, node: NodeId) {
-        if let Some(id) = self.session_by_node.get(&node) {
-            let host = self
-                .sessions
-                .get(id)
-                .and_then(|session| session.host.as_ref());
-            let isolation = host.map(|host| host.isolation.clone());
+        if self.is_connected(node) {
+            let isolation = self.host_report(node).map(|host| host.isolation.clone());
             self.connected
                 .insert(node, isolation.unwrap_or_default().into());
         }
@@ -91,28 +93,32 @@ impl Leader<'_> {
     /// Drains a node whose health check fails, and undrains it on recovery. Runs on every report, so that a lost
     /// proposal is retried; the commands are idempotent.
     pub(super) fn sync_health_drain(&mut self, id: u64) {
-        let session = self.agents.sessions.get(&id);
-        let Some((node, host)) =
-            session.and_then(|session| Some((session.node?, session.host.as_ref()?)))
-        else {
+        let Some(session) = self.agents.sessions.get(&id) else {
+            return;
+        };
+        let (Some(node), Some(host)) = (session.node, &session.host) else {
             return;
         };
         let Some(record) = self.state.nodes.get(&node) else {
             return;
         };
+
         let rules = &self.config.health;
-        let ports = (!host.ports_down.is_empty() && !rules.ignore.contains(INFINIBAND))
-            .then(|| format!("InfiniBand ports have gone down: {}", host.ports_down));
-        let drains = rules.quarantine_on.contains(INFINIBAND);
-        let failure = host
-            .unhealthy_reason
-            .as_deref()
-            .or(ports.as_deref().filter(|_| drains));
-        if let Some(drain) = drain_update(record.drain.as_ref(), failure)
-            && (drain.is_some() || !host.is_checking)
-        {
-            self.proposals.push(Command::SetDrain { node, drain }, None);
+        let has_ports_down = !host.ports_down.is_empty() && !rules.ignore.contains(INFINIBAND);
+        let port_failure =
+            has_ports_down.then(|| format!("InfiniBand ports have gone down: {}", host.ports_down));
+        let drains_for_ports = rules.quarantine_on.contains(INFINIBAND);
+        let mut failure = host.unhealthy_reason.as_deref();
+        if failure.is_none() && drains_for_ports {
+            failure = port_failure.as_deref();
         }
+        let mut set_drain = |drain| self.proposals.push(Command::SetDrain { node, drain }, None);
+        match drain_update(record.drain.as_ref(), failure) {
+            DrainUpdate::Set(drain) => set_drain(Some(drain)),
+            DrainUpdate::Clear if !host.is_checking => set_drain(None),
+            DrainUpdate::Clear | DrainUpdate::Keep => {}
+        }
+
         if host.is_shutting_down
             && self.state.cluster_version >= REQUESTS_SINCE
             && self.state.jobs_to_vacate(record).next().is_some()
@@ -120,9 +126,7 @@ impl Leader<'_> {
             self.proposals
                 .push(Command::OrderNode(node, NodeCommand::Vacate), None);
         }
-        if let Some(text) = ports
-            && !drains
-        {
+        if !drains_for_ports && let Some(text) = port_failure {
             self.propose_node_warning(node, INFINIBAND, text);
         }
     }
@@ -131,13 +135,10 @@ impl Leader<'_> {
     /// next report.
     pub(crate) fn undrain(&self, node: NodeId) -> Command {
         let host = self.agents.host_report(node);
-        let drain =
-            drain_update(None, host.and_then(|host| host.unhealthy_reason.as_deref())).flatten();
-        let is_drained = self
-            .state
-            .nodes
-            .get(&node)
-            .is_some_and(|record| record.drain.is_some());
+        let failure = host.and_then(|host| host.unhealthy_reason.as_deref());
+        let drain = failure.map(health_check_drain);
+        let record = self.state.nodes.get(&node);
+        let is_drained = record.is_some_and(|record| record.drain.is_some());
         // A reboot that is still queued has no drain to end.
         if !is_drained && self.state.reboots.contains_key(&node) {
             Command::OrderNode(node, NodeCommand::Change(NodeChange::CancelReboot))
@@ -155,8 +156,7 @@ impl Leader<'_> {
         }
         self.agents.reboots_polled_ms = self.now_ms;
         let is_healthy = |node| {
-            let session = self.agents.session_by_node.get(&node);
-            let session = session.and_then(|id| self.agents.sessions.get(id));
+            let session = self.agents.node_session(node);
             let host = session
                 .filter(|session| session.gpus_responsive)
                 .and_then(|session| session.host.as_ref());
@@ -200,19 +200,16 @@ mod tests {
         let check_drain = drain("health check: no link");
         let manual = drain("new fan");
         for (current, failure, expected) in [
-            (None, None, None),
-            (None, Some("no link"), Some(Some(&check_drain))),
-            (Some(&check_drain), Some("no link"), None),
-            (Some(&check_drain), Some("no disk"), None),
-            (Some(&check_drain), None, Some(None)),
-            (Some(&manual), Some("no link"), None),
-            (Some(&manual), None, None),
+            (None, None, DrainUpdate::Keep),
+            (None, Some("no link"), DrainUpdate::Set(check_drain.clone())),
+            (Some(&check_drain), Some("no link"), DrainUpdate::Keep),
+            (Some(&check_drain), Some("no disk"), DrainUpdate::Keep),
+            (Some(&check_drain), None, DrainUpdate::Clear),
+            (Some(&manual), Some("no link"), DrainUpdate::Keep),
+            (Some(&manual), None, DrainUpdate::Keep),
         ] {
-            assert_eq!(
-                drain_update(current, failure),
-                expected.map(|drain| drain.cloned()),
-                "{current:?} {failure:?}"
-            );
+            let update = drain_update(current, failure);
+            assert_eq!(update, expected, "{current:?} {failure:?}");
         }
         assert_eq!(operator_drain(&check_drain), drain("operator: no link"));
         assert_eq!(operator_drain(&manual), manual);

@@ -28,14 +28,25 @@ pub(super) struct WaitScan {
     cursor: Option<JobId>,
 }
 
+impl WaitScan {
+    /// Moves the jobs after the cursor to the front, and returns how many of them to scan now. `jobs` is sorted by id.
+    fn advance(&mut self, jobs: &mut [&Job]) -> usize {
+        if let Some(cursor) = self.cursor {
+            let next = jobs.partition_point(|job| job.id <= cursor);
+            jobs.rotate_left(next);
+        }
+        let count = jobs.len().min(MAX_JOBS_PER_SCAN);
+        self.cursor = jobs[..count].last().map(|job| job.id);
+        count
+    }
+}
+
 impl Leader<'_> {
     pub(super) fn record_heartbeat(&mut self, node: NodeId) {
         let fence_ms = self.config.lease_ms + self.config.fence_margin_ms;
         self.agents.last_seen_ms.insert(node, self.now_ms);
-        self.agents.liveness_timers.set(
-            node,
-            self.now_ms + fence_ms.min(self.config.node_timeout_ms),
-        );
+        let check_ms = self.now_ms + fence_ms.min(self.config.node_timeout_ms);
+        self.agents.liveness_timers.set(node, check_ms);
     }
 
     /// Finds nodes that were silent for too long, and lost ones whose lease is certainly over.
@@ -52,29 +63,28 @@ impl Leader<'_> {
         let agents = &mut *self.agents;
         let now_ms = self.now_ms;
         let node = self.state.nodes.get(&id)?;
-        if agents.marking_lost.contains(&id) || node.lost && node.fenced {
+        if agents.marking_lost.contains(&id) || (node.lost && node.fenced) {
             return None;
         }
         // After a restore a node has time to report, unless an operator wants its jobs moved.
-        if !agents.last_seen_ms.contains_key(&id)
-            && !node.drain.as_ref().is_some_and(|drain| drain.evict)
-            && (node.is_in_restore_grace(now_ms) || agents.census.unreported.contains(&id))
-        {
+        let is_expected =
+            node.is_in_restore_grace(now_ms) || agents.census.unreported.contains(&id);
+        let is_evicting = node.drain.as_ref().is_some_and(|drain| drain.evict);
+        if is_expected && !is_evicting && !agents.last_seen_ms.contains_key(&id) {
             return Some(now_ms);
         }
+
         let last_seen_ms = *agents.last_seen_ms.entry(id).or_insert(now_ms);
         let due_ms = if node.lost {
-            let renewed_ms = agents
-                .lease_renewed_ms
-                .get(&id)
-                .map_or(last_seen_ms, |ms| last_seen_ms.max(*ms));
-            renewed_ms + self.config.lease_ms + self.config.fence_margin_ms
+            let renewed_ms = agents.lease_renewed_ms.get(&id).copied().unwrap_or(0);
+            last_seen_ms.max(renewed_ms) + self.config.lease_ms + self.config.fence_margin_ms
         } else {
             last_seen_ms.saturating_add(self.config.node_timeout_ms)
         };
         if now_ms < due_ms {
             return Some(due_ms);
         }
+
         let command = if node.lost {
             Command::FenceNode {
                 node: id,
@@ -100,39 +110,38 @@ impl Leader<'_> {
             return;
         }
         scan.scanned_ms = now_ms;
-        let expired = state.absences.waits.iter();
-        let expired = expired.filter(|(_, wait)| wait.until_ms <= now_ms);
-        let mut expired: Vec<&Job> = expired
+        let waits = state.absences.waits.iter();
+        let mut expired: Vec<&Job> = waits
+            .filter(|(_, wait)| wait.until_ms <= now_ms)
             .filter_map(|(id, _)| state.jobs.get(id).map(AsRef::as_ref))
             .collect();
         if expired.is_empty() {
             return;
         }
+
         let launchable = self
             .pools
             .launchable_nodes(&self.config.pools, state, now_ms);
-        let Some(mut elsewhere) = FailoverPlanner::new(state, &launchable) else {
+        let Some(mut planner) = FailoverPlanner::new(state, &launchable) else {
             return;
         };
-        let next = expired.partition_point(|job| Some(job.id) <= scan.cursor);
-        expired.rotate_left(next);
-        let scanned = expired.len().min(MAX_JOBS_PER_SCAN);
-        scan.cursor = expired[..scanned].last().map(|job| job.id);
-        let moves = expired[..scanned].iter();
-        let mut moves: Vec<JobId> = moves
-            .filter(|job| elsewhere.try_move(job))
-            .map(|job| job.id)
-            .collect();
-        expired.retain(|job| !moves.contains(&job.id));
+        let scanned = scan.advance(&mut expired);
+        let mut restarts = Vec::new();
+        for &job in &expired[..scanned] {
+            if planner.try_move(job) {
+                restarts.push(job.id);
+            }
+        }
+
+        // Of the others, those with the lowest priority and the least to lose yield first.
+        expired.retain(|job| !restarts.contains(&job.id));
         expired.sort_by_cached_key(|job| (job.spec.priority, gpu_time_at_risk(state, job)));
         expired.truncate(MAX_YIELDING_JOBS);
-        moves.extend(elsewhere.select_victims(expired, |job, queued| {
+        restarts.extend(planner.select_victims(expired, |job, queued| {
             should_yield(state, job, queued, now_ms)
         }));
-        for job in moves.iter().filter_map(|id| state.jobs.get(id)) {
-            let (job, epoch) = (job.id, job.epoch);
-            self.proposals
-                .push(Command::ExpireAttempt { job, epoch }, None);
+        for job in restarts.iter().filter_map(|id| state.job(*id)) {
+            self.expire_attempt(job);
         }
     }
 }

@@ -8,17 +8,20 @@ use berth_types::job_rules::RELEASE_0_3;
 use berth_types::metric_series::{
     JobMetricSeries, MetricBuffer, MetricReport, MetricValue, PointsByMetric,
 };
-use berth_types::{JobId, TaskKey, TaskProgress};
+use berth_types::{Epoch, JobId, TaskKey, TaskProgress};
 
 use crate::leader::Leader;
 
 /// The number of points at which a command is full.
 const MAX_POINTS: usize = 4_096;
+/// A metric's name takes about as much space as this many points.
+const POINTS_PER_NAME: usize = 8;
 /// Gives a loss from a progress report a lower precedence than any rank's explicit metrics.
 const PROGRESS_RANK_OFFSET: u32 = 1 << 31;
 
-pub(super) type MetricBuffers = imbl::OrdMap<JobId, (berth_types::Epoch, Arc<MetricBuffer>)>;
+pub(super) type MetricBuffers = imbl::OrdMap<JobId, (Epoch, Arc<MetricBuffer>)>;
 
+/// The buffered points of a job's current attempt, by metric name.
 pub(super) fn buffered_series<'a>(
     buffers: &'a MetricBuffers,
     job: &Job,
@@ -34,7 +37,8 @@ pub(super) fn buffered_series<'a>(
 impl Leader<'_> {
     fn metric_buffer(&mut self, key: TaskKey) -> &mut MetricBuffer {
         let (epoch, buffer) = self.agents.metrics.entry(key.job).or_default();
-        if std::mem::replace(epoch, key.epoch) != key.epoch {
+        if *epoch != key.epoch {
+            *epoch = key.epoch;
             *buffer = Arc::default();
         }
         Arc::make_mut(buffer)
@@ -61,12 +65,9 @@ impl Leader<'_> {
     /// A job's metrics, including points that are not in the log yet.
     pub(crate) fn metric_series(&self, job: &Job) -> JobMetricSeries {
         let mut series = job.metrics.as_deref().cloned().unwrap_or_default();
-        let buffered = buffered_series(&self.agents.metrics, job);
-        series.add(
-            &buffered
-                .map(|(name, points)| (name.clone(), points.to_vec()))
-                .collect(),
-        );
+        let buffered = buffered_series(&self.agents.metrics, job)
+            .map(|(name, points)| (name.clone(), points.to_vec()));
+        series.add(&buffered.collect());
         series
     }
 
@@ -86,12 +87,13 @@ impl Leader<'_> {
             };
             let reports = Arc::make_mut(buffer).take_reports(0).into_iter();
             let points: PointsByMetric = reports.flat_map(|report| report.points).collect();
-            // A name takes as much space as a few points.
-            size += points
-                .values()
-                .map(|points| points.len() + 8)
-                .sum::<usize>();
-            batch.extend((!points.is_empty()).then_some((job, *epoch, points)));
+            if points.is_empty() {
+                continue;
+            }
+            for series in points.values() {
+                size += series.len() + POINTS_PER_NAME;
+            }
+            batch.push((job, *epoch, points));
             if size >= MAX_POINTS {
                 let command = Command::RecordFigures(std::mem::take(&mut batch));
                 self.proposals.push(command, None);

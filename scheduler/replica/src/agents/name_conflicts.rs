@@ -38,23 +38,27 @@ impl Leader<'_> {
         let node = self.state.nodes.get(&id)?;
         let last_seen_ms = *self.agents.last_seen_ms.get(&id)?;
         let conflicts = &mut self.agents.name_conflicts;
-        if hello.machine == 0
+        // A machine id of 0 is unknown.
+        let may_be_same_machine = hello.machine == 0
             || hello.incarnation == node.incarnation
-            || conflicts.machines.get(&id) == Some(&hello.machine)
-            || match conflicts.duplicates.get(&id) == Some(&hello.machine) {
-                true => self.now_ms >= last_seen_ms + TAKEOVER_SILENCE_MS,
-                false => node.lost || self.now_ms >= last_seen_ms + REBOOT_SILENCE_MS,
-            }
-        {
+            || conflicts.machines.get(&id) == Some(&hello.machine);
+        let may_take_over = if conflicts.duplicates.get(&id) == Some(&hello.machine) {
+            self.now_ms >= last_seen_ms + TAKEOVER_SILENCE_MS
+        } else {
+            node.lost || self.now_ms >= last_seen_ms + REBOOT_SILENCE_MS
+        };
+        if may_be_same_machine || may_take_over {
             return None;
         }
+
         let name = node.name();
         let address = &node.spec.address;
         let reason = format!(
             "{NAME_TAKEN}: the machine at {address} is node {name}; set another `name` in agent.toml, or stop that agent and run `berth node remove {name}`"
         );
+        let first_refused_ms = *conflicts.first_refused_ms.entry(id).or_insert(self.now_ms);
         // Warn only if the first machine still reports. After a fast reboot it does not.
-        if last_seen_ms > *conflicts.first_refused_ms.entry(id).or_insert(self.now_ms) {
+        if last_seen_ms > first_refused_ms {
             conflicts.duplicates.insert(id, hello.machine);
             let other = &hello.spec.address;
             let text = format!("a second machine, at {other}, has the same name and is refused");

@@ -1,15 +1,18 @@
 //! Discovers orphans after a restore: tasks that agents run but the backup lacks.
 //!
 //! ```text
-//! unknown task in an inventory --describe--> described --RecordOrphans--> recorded --all nodes heard--> its end may be recorded
+//! unknown task in an inventory --describe--> described --RecordOrphans--> recorded
+//!     --all nodes heard--> its end may be recorded
 //! ```
-//! Nothing is planned until every node is accounted for: a job that waits in the backup may run already, on GPUs that look free.
+//! Nothing is planned until every node is accounted for: a job that waits in the backup may run already, on GPUs that
+//! look free.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_agent_protocol::{TaskEvent, Tombstone};
-use berth_state::command::Command;
+use berth_agent_protocol::TaskEvent;
+use berth_state::command::{Command, RELEASE_0_5};
 use berth_state::{Node, RESTORE_GRACE_MS, State};
+use berth_types::job::{MAX_ITEMS, MAX_NAME_LEN};
 use berth_types::orphan::TaskDescription;
 use berth_types::{NodeId, TaskInventory, TaskKey};
 
@@ -24,6 +27,7 @@ const DESCRIBE_TIMEOUT_MS: u64 = 5_000;
 const NEW_NODE_WAIT_MS: u64 = 2_000;
 /// Keeps a command below the size of an entry, also with the longest names.
 const TASKS_PER_COMMAND: usize = 100;
+const MAX_LISTED_NODES: usize = 4;
 
 /// The leader's progress in collecting task inventories after a restore.
 #[derive(Default)]
@@ -70,15 +74,11 @@ impl Leader<'_> {
         self.agents.census.is_open()
     }
 
-    /// Up to four nodes that have not reported since the restore.
+    /// The first few nodes that have not reported since the restore.
     pub(crate) fn unreported_nodes(&self) -> Vec<&str> {
-        let nodes = self
-            .agents
-            .census
-            .unreported
-            .iter()
-            .filter_map(|id| self.state.nodes.get(id));
-        nodes.map(|node| node.name()).take(4).collect()
+        let ids = self.agents.census.unreported.iter();
+        let names = ids.filter_map(|id| Some(self.state.nodes.get(id)?.name()));
+        names.take(MAX_LISTED_NODES).collect()
     }
 
     /// Asks a newly connected agent about its tasks that may be orphans.
@@ -102,20 +102,13 @@ impl Leader<'_> {
             .collect();
         if !session.outbox.describe.is_empty() {
             session.has_unrecorded_orphans = true;
-            let tasks = session
-                .outbox
-                .describe
-                .iter()
-                .map(|key| (*key, None))
-                .collect();
-            census.unrecorded.insert(
-                id,
-                UnrecordedOrphans {
-                    tasks,
-                    requested_ms: self.now_ms,
-                    is_proposed: false,
-                },
-            );
+            let keys = session.outbox.describe.iter();
+            let orphans = UnrecordedOrphans {
+                tasks: keys.map(|key| (*key, None)).collect(),
+                requested_ms: self.now_ms,
+                is_proposed: false,
+            };
+            census.unrecorded.insert(id, orphans);
         }
     }
 
@@ -123,11 +116,11 @@ impl Leader<'_> {
         let pending = self.agents.census.unrecorded.get_mut(&id);
         if let Some(slot) = pending.and_then(|pending| pending.tasks.get_mut(&task.key)) {
             for name in [&mut task.job_name, &mut task.user] {
-                name.truncate(name.floor_char_boundary(berth_types::job::MAX_NAME_LEN));
+                name.truncate(name.floor_char_boundary(MAX_NAME_LEN));
             }
-            task.gpus.truncate(berth_types::job::MAX_ITEMS);
-            task.ports.truncate(berth_types::job::MAX_ITEMS);
-            if self.state.cluster_version < berth_state::command::RELEASE_0_5 {
+            task.gpus.truncate(MAX_ITEMS);
+            task.ports.truncate(MAX_ITEMS);
+            if self.state.cluster_version < RELEASE_0_5 {
                 task.ports.clear();
             }
             *slot = Some(task);
@@ -159,24 +152,34 @@ impl Leader<'_> {
         let census = &mut self.agents.census;
         let sessions = &self.agents.sessions;
         census.awaits_new_nodes &= self.now_ms < census.since_ms + NEW_NODE_WAIT_MS;
-        let is_expected = |node: &NodeId| {
-            self.state
-                .nodes
-                .get(node)
-                .is_some_and(|node| node.drain.is_none() && !node.lost)
-        };
-        census
-            .unreported
-            .retain(|node| self.now_ms < census.since_ms + RESTORE_GRACE_MS && is_expected(node));
+        let is_in_grace = self.now_ms < census.since_ms + RESTORE_GRACE_MS;
+        census.unreported.retain(|id| {
+            let node = self.state.nodes.get(id);
+            is_in_grace && node.is_some_and(|node| node.drain.is_none() && !node.lost)
+        });
         census.unrecorded.retain(|id, _| sessions.contains_key(id));
         census.deferred.retain(|(id, _)| sessions.contains_key(id));
-        for (id, pending) in &mut census.unrecorded {
+        self.propose_orphans();
+
+        // Exits wait for the end of the census. A checkpoint is deferred again if it is still too early.
+        let is_open = self.awaits_inventories();
+        let is_due =
+            |(_, event): &mut (u64, TaskEvent)| !is_open || !matches!(event, TaskEvent::State(..));
+        let due: Vec<_> = self.agents.census.deferred.extract_if(.., is_due).collect();
+        for (id, event) in due {
+            self.process_events(id, vec![event]);
+        }
+    }
+
+    fn propose_orphans(&mut self) {
+        for (id, pending) in &mut self.agents.census.unrecorded {
             let is_due = pending.tasks.values().all(Option::is_some)
                 || self.now_ms >= pending.requested_ms + DESCRIBE_TIMEOUT_MS;
-            let session = &sessions[id];
-            let Some(node) = session.node.filter(|_| is_due && !pending.is_proposed) else {
+            if !is_due || pending.is_proposed {
                 continue;
-            };
+            }
+            let session = &self.agents.sessions[id];
+            let Some(node) = session.node else { continue };
             pending.is_proposed = true;
             let placeholder = |key| TaskDescription {
                 key,
@@ -194,59 +197,51 @@ impl Leader<'_> {
                     .push(Command::RecordOrphans(node, chunk.to_vec()), None);
             }
         }
-        let is_open = census.is_open();
-        let is_due =
-            |(_, event): &mut (u64, TaskEvent)| !is_open || !matches!(event, TaskEvent::State(..));
-        for (id, event) in Vec::from_iter(census.deferred.extract_if(.., is_due)) {
-            self.process_events(id, vec![event]);
-        }
     }
 
+    /// Lets the node launch tasks again, once all its orphans are in the log.
     pub(crate) fn on_orphans_recorded(
         &mut self,
         node: NodeId,
         tasks: &[TaskDescription],
         out: &mut Vec<Effect>,
-    ) -> Option<()> {
-        let id = *self.agents.session_by_node.get(&node)?;
-        let pending = self.agents.census.unrecorded.get_mut(&id)?;
+    ) {
+        let Some(&id) = self.agents.session_by_node.get(&node) else {
+            return;
+        };
+        let Some(pending) = self.agents.census.unrecorded.get_mut(&id) else {
+            return;
+        };
         for task in tasks {
             pending.tasks.remove(&task.key);
         }
-        pending.tasks.is_empty().then_some(())?;
+        if !pending.tasks.is_empty() {
+            return;
+        }
+
         self.agents.census.unrecorded.remove(&id);
         self.agents.dirty_nodes.insert(node);
-        let session = self.agents.sessions.get_mut(&id)?;
+        let Some(session) = self.agents.sessions.get_mut(&id) else {
+            return;
+        };
         session.has_unrecorded_orphans = false;
         let mut live = session.tasks.difference(&session.ended);
         if live.any(|key| !session.stale.contains(key) && is_abandoned(self.state, node, *key)) {
             let name = session.spec.name.clone();
-            self.close_session_of(
-                &name,
-                "later attempts have superseded tasks of this node",
-                out,
-            );
+            let reason = "later attempts have superseded tasks of this node";
+            self.close_session_of(&name, reason, out);
         }
-        Some(())
     }
 }
 
 /// Adds tombstones for the node's orphans that must stop. Returns whether any were added.
 pub(super) fn queue_stops(state: &State, node: &Node, session: &mut NodeSession) -> bool {
-    let before = session.outbox.stop.len();
+    let mut added = false;
     for key in &node.orphans {
-        let tombstone = Tombstone {
-            job: key.job,
-            through: key.epoch,
-        };
-        let stops = state
-            .restored
-            .orphans
-            .get(&key.job)
-            .is_some_and(|orphan| orphan.stops);
-        if stops && session.sent_tombstones.insert(tombstone) {
-            session.outbox.stop.push(tombstone);
+        let orphan = state.restored.orphans.get(&key.job);
+        if orphan.is_some_and(|orphan| orphan.stops) {
+            added |= session.queue_tombstone(key.job, key.epoch);
         }
     }
-    session.outbox.stop.len() > before
+    added
 }

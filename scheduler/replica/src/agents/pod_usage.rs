@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_state::JobKind;
+use berth_state::{JobKind, Node, State};
 use berth_types::{GpuDigest, MeasuredUsage, NodeId, TaskKey, TaskPhase, UsageReport};
 
 use crate::leader::Leader;
@@ -27,6 +27,7 @@ pub(super) struct PodOnGpu {
 }
 
 impl PodOnGpu {
+    /// The usage since the previous reading.
     fn sample(&mut self, digest: &GpuDigest) -> MeasuredUsage {
         let previous_ms = std::mem::replace(&mut self.sampled_ms, digest.at_ms);
         let elapsed_ms = digest.at_ms.saturating_sub(previous_ms);
@@ -56,67 +57,81 @@ impl PodOnGpu {
     }
 }
 
+/// Records which pod holds each GPU of the node, and returns the usage of the running ones.
+fn sample_pods(
+    state: &State,
+    node: &Node,
+    pods: &mut BTreeMap<u16, PodOnGpu>,
+    digests: &[GpuDigest],
+    now_ms: u64,
+) -> BTreeMap<TaskKey, UsageReport> {
+    let mut reports: BTreeMap<TaskKey, UsageReport> = BTreeMap::new();
+    for job in node.jobs.keys().filter_map(|id| state.job(*id)) {
+        if job.kind() != JobKind::Pods || !state.has_exact_gpus(job, node.id) {
+            continue;
+        }
+        for task in state.tasks_on(job, node.id) {
+            let key = TaskKey {
+                job: job.id,
+                epoch: job.epoch,
+                rank: task.placement.rank,
+            };
+            for share in &task.placement.gpus {
+                let pod = pods.entry(share.gpu).or_default();
+                if pod.key != key {
+                    *pod = PodOnGpu {
+                        key,
+                        ..PodOnGpu::default()
+                    };
+                }
+                pod.seen_ms = now_ms;
+                if matches!(task.phase, TaskPhase::Running { .. })
+                    && let Some(digest) = digests.iter().find(|digest| digest.gpu == share.gpu)
+                {
+                    let usage = pod.sample(digest);
+                    reports.entry(key).or_default().usage.add(&usage);
+                }
+            }
+        }
+    }
+    reports.retain(|_, report| report.usage != MeasuredUsage::default());
+    reports
+}
+
 impl Leader<'_> {
+    /// Accounts the readings as pods' usage, and clears `occupied` for the GPUs that pods hold.
     pub(super) fn attribute_to_pods(
         &mut self,
         session: u64,
         node: NodeId,
         digests: &mut [GpuDigest],
     ) {
-        let state = self.state;
         let now_ms = self.now_ms;
-        let Some(record) = state.nodes.get(&node).filter(|node| node.kubelet.is_some()) else {
+        let Some(record) = self.state.nodes.get(&node) else {
+            return;
+        };
+        let Some(kubelet) = &record.kubelet else {
             return;
         };
         let pods = self.agents.pods_on_gpus.entry(node).or_default();
-        let mut reports: BTreeMap<TaskKey, UsageReport> = BTreeMap::new();
-        let jobs = record.jobs.keys().filter_map(|id| state.job(*id));
-        for job in jobs.filter(|job| job.kind() == JobKind::Pods && state.has_exact_gpus(job, node))
-        {
-            for task in state.tasks_on(job, node) {
-                let key = TaskKey {
-                    job: job.id,
-                    epoch: job.epoch,
-                    rank: task.placement.rank,
-                };
-                for share in &task.placement.gpus {
-                    let pod = pods.entry(share.gpu).or_default();
-                    if pod.key != key {
-                        *pod = PodOnGpu {
-                            key,
-                            ..PodOnGpu::default()
-                        };
-                    }
-                    pod.seen_ms = now_ms;
-                    let digest = digests.iter().find(|digest| digest.gpu == share.gpu);
-                    if let (Some(digest), TaskPhase::Running { .. }) = (digest, task.phase) {
-                        reports
-                            .entry(key)
-                            .or_default()
-                            .usage
-                            .add(&pod.sample(digest));
-                    }
-                }
-            }
-        }
-        for gpu in record
-            .kubelet
-            .iter()
-            .flat_map(|kubelet| &kubelet.foreign.gpus)
-        {
+        let mut reports = sample_pods(self.state, record, pods, digests, now_ms);
+        for gpu in &kubelet.foreign.gpus {
             pods.entry(*gpu).or_default().seen_ms = now_ms;
         }
         pods.retain(|_, pod| now_ms < pod.seen_ms + LINGER_MS);
-        reports.retain(|_, report| report.usage != MeasuredUsage::default());
-        for pod in pods.values() {
-            if let Some(report) = reports.get_mut(&pod.key) {
-                report.usage.busy_gpus += u32::from(pod.was_busy);
-                report.idle_ms = report.idle_ms.max(pod.idle_ms);
-            }
-        }
+
         for digest in digests {
             if record.spec.admission.only_pods || pods.contains_key(&digest.gpu) {
                 digest.occupied = None;
+            }
+        }
+
+        for pod in pods.values() {
+            if let Some(report) = reports.get_mut(&pod.key) {
+                if pod.was_busy {
+                    report.usage.busy_gpus += 1;
+                }
+                report.idle_ms = report.idle_ms.max(pod.idle_ms);
             }
         }
         for (key, report) in reports {

@@ -13,6 +13,14 @@ use crate::leader::Leader;
 /// Keeps log entries small.
 const MAX_REASON_CHARS: usize = 400;
 
+/// The last result of a role's probe in this session. A replica's stays `Pending`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProbeOutcome {
+    Pending,
+    Passed,
+    Failed,
+}
+
 /// Orders probes of a replica's first task, or of roles' tasks, once per session. Returns whether any were added.
 pub(super) fn queue_probes(job: &Job, node: NodeId, session: &mut NodeSession) -> bool {
     let before = session.outbox.check_orders.len();
@@ -27,29 +35,24 @@ pub(super) fn queue_probes(job: &Job, node: NodeId, session: &mut NodeSession) -
             rank,
         };
         if session.tasks.contains(&key) && !session.probes.contains_key(&key) {
-            session.probes.insert(key, false);
-            let ready = check_with_port(ready, port);
-            let live = live.map(|live| check_with_port(live, port));
+            session.probes.insert(key, ProbeOutcome::Pending);
             session.outbox.check_orders.push(ProbeOrder {
                 key,
                 port,
-                ready,
-                live,
+                ready: check_with_port(ready, port),
+                live: live.map(|live| check_with_port(live, port)),
                 was_ready,
             });
         }
     };
-    let endpoint = job.endpoint().filter(|(host, _)| *host == node);
-    if let (Some((_, port)), Some(spec), Some(replica)) =
-        (endpoint, &job.spec.service, &job.replica)
+
+    if let Some((host, port)) = job.endpoint()
+        && host == node
+        && let Some(spec) = &job.spec.service
+        && let Some(replica) = &job.replica
     {
-        queue_probe(
-            Rank(0),
-            port,
-            &spec.ready,
-            spec.live.as_ref(),
-            replica.was_ready,
-        );
+        let live = spec.live.as_ref();
+        queue_probe(Rank(0), port, &spec.ready, live, replica.was_ready);
     }
     if let Some(attempt) = job.attempt.as_ref()
         && job.spec.has_roles()
@@ -57,9 +60,8 @@ pub(super) fn queue_probes(job: &Job, node: NodeId, session: &mut NodeSession) -
         for ((host, ports), rank) in ports_of(&job.spec, attempt).zip((0..).map(Rank)) {
             if host == node
                 && job.is_probed(rank)
-                && let Some(role) = job
-                    .task_and_group(rank)
-                    .and_then(|(_, group)| group.role.as_ref())
+                && let Some((_, group)) = job.task_and_group(rank)
+                && let Some(role) = &group.role
                 && let (Some(ready), Some(port)) = (&role.ready, ports.first())
             {
                 queue_probe(rank, *port, ready, role.live.as_ref(), job.was_ready(rank));
@@ -90,48 +92,38 @@ impl Leader<'_> {
                 rank: task.placement.rank,
             };
             // The task may have become ready during an outage, so only results reported to this leader count.
-            let session = self
-                .agents
-                .sessions
-                .get(self.agents.session_by_node.get(&task.placement.node)?)?;
-            let is_unready = !session.ended.contains(&key)
-                && (group.ready().is_none() || session.probes.get(&key) == Some(&true));
-            let ran_ms = self
-                .now_ms
-                .saturating_sub(since_ms)
-                .saturating_sub(job.uncounted_ms);
-            (is_unready && ran_ms >= group.start_timeout_ms()).then(|| {
-                let timeout = exact_duration(group.start_timeout_ms());
-                let detail = job.unready_text(key.rank);
-                let reason = format!("not ready within its `start_timeout` of {timeout}: {detail}");
-                ServiceCommand::RecordRoleReadiness(key, ProbeStatus::Dead(reason))
-            })
+            let session = self.agents.node_session(task.placement.node)?;
+            let has_failed_probe = session.probes.get(&key) == Some(&ProbeOutcome::Failed);
+            let is_unready =
+                !session.ended.contains(&key) && (group.ready().is_none() || has_failed_probe);
+            let elapsed_ms = self.now_ms.saturating_sub(since_ms);
+            let ran_ms = elapsed_ms.saturating_sub(job.uncounted_ms);
+            if !is_unready || ran_ms < group.start_timeout_ms() {
+                return None;
+            }
+            let timeout = exact_duration(group.start_timeout_ms());
+            let detail = job.unready_text(key.rank);
+            let reason = format!("not ready within its `start_timeout` of {timeout}: {detail}");
+            let status = ProbeStatus::Dead(reason);
+            Some(ServiceCommand::RecordRoleReadiness(key, status))
         })
     }
 
-    fn on_role_readiness(
-        &mut self,
-        session: u64,
-        job: &Job,
-        key: TaskKey,
-        mut readiness: ProbeStatus,
-    ) -> Option<()> {
-        let is_unready = self
-            .agents
-            .sessions
-            .get_mut(&session)?
-            .probes
-            .get_mut(&key)?;
-        *is_unready = !matches!(readiness, ProbeStatus::Ready(_));
+    fn on_role_readiness(&mut self, id: u64, job: &Job, key: TaskKey, mut readiness: ProbeStatus) {
+        let session = self.agents.sessions.get_mut(&id);
+        let Some(outcome) = session.and_then(|session| session.probes.get_mut(&key)) else {
+            return;
+        };
+        *outcome = match readiness {
+            ProbeStatus::Ready(_) => ProbeOutcome::Passed,
+            ProbeStatus::NotReady(_) | ProbeStatus::Dead(_) => ProbeOutcome::Failed,
+        };
         let should_record = match &mut readiness {
             // A generation server may be too busy to answer for minutes, so `ready` is no liveness probe by default.
             ProbeStatus::Dead(_) => job
-                .task_and_group(key.rank)?
-                .1
-                .role
-                .as_ref()?
-                .live
-                .is_some(),
+                .task_and_group(key.rank)
+                .and_then(|(_, group)| group.role.as_ref())
+                .is_some_and(|role| role.live.is_some()),
             ProbeStatus::NotReady(_) => !job.was_ready(key.rank),
             ProbeStatus::Ready(models) => {
                 models.clear();
@@ -139,12 +131,9 @@ impl Leader<'_> {
             }
         };
         if should_record {
-            self.proposals.push(
-                Command::Serve(ServiceCommand::RecordRoleReadiness(key, readiness)),
-                None,
-            );
+            let order = ServiceCommand::RecordRoleReadiness(key, readiness);
+            self.proposals.push(Command::Serve(order), None);
         }
-        Some(())
     }
 
     pub(super) fn on_readiness(&mut self, session: u64, key: TaskKey, mut readiness: ProbeStatus) {
@@ -158,11 +147,12 @@ impl Leader<'_> {
         }
         if job.is_probed(key.rank) {
             self.on_role_readiness(session, job, key, readiness);
-            return;
+        } else if job.endpoint().is_some_and(|(host, _)| Some(host) == node) {
+            self.on_replica_readiness(job, key, readiness);
         }
-        if job.endpoint().is_none_or(|(host, _)| Some(host) != node) {
-            return;
-        }
+    }
+
+    fn on_replica_readiness(&mut self, job: &Job, key: TaskKey, mut readiness: ProbeStatus) {
         if let ProbeStatus::Ready(models) = &mut readiness {
             // Exceed each limit by one, so that the state can detect the truncation.
             models.truncate(MAX_MODELS + 1);
@@ -177,15 +167,15 @@ impl Leader<'_> {
             .services
             .defer_death(job, readiness, self.clock.steady_ms);
         let is_deferred = is_dead && !matches!(readiness, ProbeStatus::Dead(_));
-        let TaskKey { job, epoch, .. } = key;
+
         let order = ServiceCommand::RecordReadiness {
-            job,
-            epoch,
+            job: key.job,
+            epoch: key.epoch,
             readiness,
         };
         self.proposals.push(Command::Serve(order), None);
-        if is_deferred && state.cluster_version >= RELEASE_0_5 {
-            let order = ServiceCommand::RecordUnresponsive(job, epoch);
+        if is_deferred && self.state.cluster_version >= RELEASE_0_5 {
+            let order = ServiceCommand::RecordUnresponsive(key.job, key.epoch);
             self.proposals.push(Command::Serve(order), None);
         }
     }

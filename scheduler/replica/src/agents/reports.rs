@@ -1,26 +1,28 @@
 //! Processes agents' reports: the inventory on connection, and the task events after it.
 
-use std::sync::Arc;
-
-use berth_agent_protocol::{AgentReport, TaskEvent, Tombstone};
+use berth_agent_protocol::{AgentReport, TaskEvent};
 use berth_types::{
-    AttemptEnd, AttemptPhase, HostLoad, JobId, JobProgress, NodeId, TaskExit, TaskInventory,
-    TaskKey, TaskPhase, TaskProgress,
+    AttemptEnd, AttemptPhase, Epoch, HostLoad, JobId, JobProgress, JobState, NodeId, TaskExit,
+    TaskInventory, TaskKey, TaskPhase, TaskProgress,
 };
 
 use super::MAX_TASKS_PER_COMMAND;
+use super::session::NodeSession;
 use super::speculation::copies_on;
 use super::task_validity::{TaskValidity, classify_task, is_awaited};
 use crate::launch;
 use crate::leader::Leader;
-use berth_state::Job;
 use berth_state::command::Command;
+use berth_state::{Job, State};
 
 /// Bounds a task's exit reason, to keep log entries small.
 const MAX_REASON_BYTES: usize = 512;
 
 /// Exit code of a task that SIGTERM has ended.
 const EXIT_SIGTERM: i32 = 143;
+
+/// A report is answered if the agent has had no directive for this long.
+const REPLY_INTERVAL_MS: u64 = 500;
 
 impl Leader<'_> {
     /// Classifies a newly connected agent's tasks as current, stale or unknown.
@@ -37,40 +39,23 @@ impl Leader<'_> {
                 continue;
             }
             if let TaskValidity::Stale = classify_task(self.state, session.node, *key) {
-                session.stale.insert(*key);
-                // A tombstone would block the tasks that its attempt starts here later.
-                let job = self.state.job(key.job).filter(|job| job.epoch == key.epoch);
-                if job.is_some_and(|job| {
-                    job.generation().is_some() && job.state() != berth_types::JobState::Stopping
-                }) {
-                    session.outbox.stop_tasks.push(*key);
-                    continue;
-                }
-                let tombstone = Tombstone {
-                    job: key.job,
-                    through: key.epoch,
-                };
-                if session.sent_tombstones.insert(tombstone) {
-                    session.outbox.stop.push(tombstone);
-                }
+                stop_stale_task(self.state, session, *key);
             }
         }
+
         self.find_orphans(id);
         let missing = self.missing_tasks(id);
         self.process_events(id, inventory.events);
-        if let Some(session) = self.agents.sessions.get_mut(&id) {
-            // Missing tasks must not be launched while their end is being recorded.
-            let unlaunched = missing.iter().map(|(_, key)| *key).filter(|key| {
-                let task = self
-                    .state
-                    .job(key.job)
-                    .filter(|job| job.epoch == key.epoch)
-                    .and_then(|job| job.task_and_group(key.rank));
-                task.is_some_and(|(task, _)| task.phase == TaskPhase::Assigned)
-            });
-            session.tasks.extend(unlaunched);
-        }
         for (node, key) in missing {
+            // Missing tasks must not be launched while their end is being recorded.
+            if let Some(job) = self.state.job(key.job)
+                && job.epoch == key.epoch
+                && let Some((task, _)) = job.task_and_group(key.rank)
+                && task.phase == TaskPhase::Assigned
+                && let Some(session) = self.agents.sessions.get_mut(&id)
+            {
+                session.tasks.insert(key);
+            }
             let exit = TaskExit {
                 code: -1,
                 at_ms: self.now_ms,
@@ -78,11 +63,8 @@ impl Leader<'_> {
                 node_fault: true,
                 usage: None,
             };
-            self.agents
-                .pending_reports
-                .entry(node)
-                .or_default()
-                .push((key, TaskInventory::Ended(exit)));
+            let reports = self.agents.pending_reports.entry(node).or_default();
+            reports.push((key, TaskInventory::Ended(exit)));
         }
         if let Some(node) = self.agents.node_of(id) {
             self.agents.dirty_nodes.insert(node);
@@ -111,11 +93,7 @@ impl Leader<'_> {
                 }
                 _ => matches!(task.phase, TaskPhase::Running { .. }),
             })
-            .map(|(job, attempt, task)| TaskKey {
-                job: job.id,
-                epoch: attempt.epoch,
-                rank: task.placement.rank,
-            })
+            .map(|(job, attempt, task)| launch::task_key(job, attempt, task))
             .chain(node.orphans.iter().copied())
             .filter(|key| !session.tasks.contains(key))
             .map(|key| (node.id, key))
@@ -128,7 +106,7 @@ impl Leader<'_> {
         };
 
         // Directives renew a busy agent's lease anyway; an idle agent needs a reply.
-        if report.events.is_empty() || session.sent_ms + 500 <= self.now_ms {
+        if report.events.is_empty() || session.sent_ms + REPLY_INTERVAL_MS <= self.now_ms {
             session.reply_due = true;
             self.agents.dirty_sessions.insert(id);
         }
@@ -165,16 +143,13 @@ impl Leader<'_> {
                     record,
                     trains_on,
                 } => {
-                    let trains_on = trains_on && self.state.has_guarantees();
                     let checkpoint = record.key(job);
-                    self.proposals.push(
-                        Command::RecordCheckpoint {
-                            job,
-                            record,
-                            trains_on,
-                        },
-                        None,
-                    );
+                    let command = Command::RecordCheckpoint {
+                        job,
+                        record,
+                        trains_on: trains_on && self.state.has_guarantees(),
+                    };
+                    self.proposals.push(command, None);
                     self.on_checkpoint_written(id, checkpoint);
                 }
                 TaskEvent::CheckpointDamaged {
@@ -183,15 +158,13 @@ impl Leader<'_> {
                     step,
                     reason,
                 } => {
-                    self.proposals.push(
-                        Command::RejectCheckpoint {
-                            job,
-                            epoch,
-                            step,
-                            reason,
-                        },
-                        None,
-                    );
+                    let command = Command::RejectCheckpoint {
+                        job,
+                        epoch,
+                        step,
+                        reason,
+                    };
+                    self.proposals.push(command, None);
                 }
                 TaskEvent::NotResumed(TaskKey { job, epoch, .. }) => {
                     let command = Command::RecordFreshStart { job, epoch };
@@ -210,22 +183,19 @@ impl Leader<'_> {
     }
 
     /// Whether the attempt has regrouped without this session's node, whose later results then do not count.
-    fn is_regrouped_out(&self, id: u64, job: JobId, epoch: berth_types::Epoch) -> bool {
-        let job = self
-            .state
-            .job(job)
-            .filter(|job| job.epoch == epoch && job.generation().is_some());
+    fn is_regrouped_out(&self, id: u64, job: JobId, epoch: Epoch) -> bool {
+        let Some(job) = self.state.job(job) else {
+            return false;
+        };
         let node = self.agents.node_of(id);
-        job.is_some_and(|job| {
-            node.is_none_or(|node| self.state.tasks_on(job, node).next().is_none())
-        })
+        let has_task = node.is_some_and(|node| self.state.tasks_on(job, node).next().is_some());
+        job.epoch == epoch && job.generation().is_some() && !has_task
     }
 
     fn on_task_state(&mut self, id: u64, key: TaskKey, mut task: TaskInventory) {
         if let TaskInventory::Ended(exit) = &mut task {
-            let end = (0..=MAX_REASON_BYTES.min(exit.reason.len()))
-                .rfind(|index| exit.reason.is_char_boundary(*index));
-            exit.reason.truncate(end.unwrap_or(0));
+            let end = exit.reason.floor_char_boundary(MAX_REASON_BYTES);
+            exit.reason.truncate(end);
             // The earliest failure counts as the cause, so a task that was stopped for it must end later, whatever its
             // node's clock says. The exit code is checked too, since a restarted agent no longer knows that it sent the
             // signal.
@@ -234,29 +204,30 @@ impl Leader<'_> {
                 exit.at_ms = exit.at_ms.max(failed_ms.unwrap_or(0));
             }
         }
+
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
-        // An elastic attempt may come back to a node that it has left.
-        if matches!(task, TaskInventory::Running { .. })
-            && let Some((nodes, node)) = self.agents.epilogs.get_mut(&key.job).zip(session.node)
-        {
-            nodes.remove(&node);
-        }
         let awaited = is_awaited(self.state, session.node, key);
         match &task {
-            TaskInventory::Preparing => {}
+            TaskInventory::Preparing => return,
             TaskInventory::Running { .. } => {
                 session.tasks.insert(key);
+                // An elastic attempt may come back to a node that it has left.
+                if let Some(node) = session.node
+                    && let Some(nodes) = self.agents.epilogs.get_mut(&key.job)
+                {
+                    nodes.remove(&node);
+                }
             }
             TaskInventory::Ended(_) => {
                 session.ended.insert(key);
-                if session.stale.remove(&key) {
+                let was_stale = session.stale.remove(&key);
+                if was_stale && let Some(node) = session.node {
                     // Other tasks may be waiting for its resources.
-                    self.agents.dirty_nodes.extend(session.node);
+                    self.agents.dirty_nodes.insert(node);
                 }
-                let known_to_state = self.state.was_issued(key.job);
-                if !awaited && known_to_state {
+                if !awaited && self.state.was_issued(key.job) {
                     session.tasks.remove(&key);
                     session.ended.remove(&key);
                     session.outbox.forget.push(key);
@@ -264,40 +235,24 @@ impl Leader<'_> {
                 }
             }
         }
-        if let (true, Some(node), false) = (awaited, session.node, task == TaskInventory::Preparing)
-        {
-            self.agents
-                .pending_reports
-                .entry(node)
-                .or_default()
-                .push((key, task));
+        if awaited && let Some(node) = session.node {
+            let reports = self.agents.pending_reports.entry(node).or_default();
+            reports.push((key, task));
         }
     }
 
     fn on_progress(&mut self, id: u64, key: TaskKey, report: &TaskProgress) {
-        let job = self.state.jobs.get(&key.job);
-        let is_current = |job: &&Arc<Job>| job.epoch == key.epoch && job.attempt.is_some();
-        let Some(job) = job.filter(is_current) else {
+        let job = self.state.job(key.job);
+        let Some(job) = job.filter(|job| is_training_member(job, key)) else {
             return;
         };
-        if job
-            .generation()
-            .is_some_and(|generation| !generation.members.contains(&key.rank))
-        {
-            return;
-        }
-        if job
-            .task_and_group(key.rank)
-            .is_some_and(|(_, group)| !job.spec.is_in_main_world(group))
-        {
-            return;
-        }
         // Ignore a speculative copy, or the task's progress would seem to jump back and forth.
         let node = self.agents.node_of(id);
         let copy = self.state.speculation(key.job, key.rank);
         if copy.is_some_and(|copy| Some(copy.task.placement.node) == node) {
             return;
         }
+
         if steps_in_lockstep(job, key) {
             self.agents
                 .step_rates
@@ -306,6 +261,7 @@ impl Leader<'_> {
         let estimator = &mut self.agents.estimator;
         estimator.record_progress(self.now_ms, self.state, job, key.rank, report);
         self.on_loss(key, report);
+
         let progress = JobProgress {
             step: report.step,
             samples: report.samples,
@@ -313,14 +269,12 @@ impl Leader<'_> {
             step_us: report.step_us,
             at_ms: self.now_ms,
         };
-        let newest = self
-            .agents
-            .progress
-            .entry(key.job)
-            .or_insert((key.epoch, progress));
+        let entry = self.agents.progress.entry(key.job);
+        let (epoch, newest) = entry.or_insert((key.epoch, progress));
         // Ranks of a gang report the same step one after the other; the furthest is the gang's.
-        if newest.0 != key.epoch || newest.1.step <= progress.step {
-            *newest = (key.epoch, progress);
+        if *epoch != key.epoch || newest.step <= progress.step {
+            *epoch = key.epoch;
+            *newest = progress;
             self.agents.progress_changed.insert(key.job);
         }
     }
@@ -348,13 +302,9 @@ impl Leader<'_> {
         self.propose_usage_of(ended.iter().map(|key| key.job).collect(), &ended);
         for (node, tasks) in std::mem::take(&mut self.agents.pending_reports) {
             for chunk in tasks.chunks(MAX_TASKS_PER_COMMAND) {
-                self.proposals.push(
-                    Command::RecordTasks {
-                        node,
-                        tasks: chunk.to_vec(),
-                    },
-                    None,
-                );
+                let tasks = chunk.to_vec();
+                self.proposals
+                    .push(Command::RecordTasks { node, tasks }, None);
             }
         }
     }
@@ -367,21 +317,39 @@ impl Leader<'_> {
 
     fn propose_progress_of(&mut self, jobs: impl IntoIterator<Item = JobId>) {
         let entry = |job| {
-            self.agents
-                .progress
-                .get(&job)
-                .map(|(epoch, progress)| (job, *epoch, *progress))
+            let &(epoch, progress) = self.agents.progress.get(&job)?;
+            Some((job, epoch, progress))
         };
-        let progress: Vec<_> = jobs.into_iter().filter_map(entry).collect();
-        for chunk in progress.chunks(MAX_TASKS_PER_COMMAND) {
-            self.proposals.push(
-                Command::RecordProgress {
-                    progress: chunk.to_vec(),
-                },
-                None,
-            );
+        let entries: Vec<_> = jobs.into_iter().filter_map(entry).collect();
+        for chunk in entries.chunks(MAX_TASKS_PER_COMMAND) {
+            let progress = chunk.to_vec();
+            self.proposals
+                .push(Command::RecordProgress { progress }, None);
         }
     }
+}
+
+fn stop_stale_task(state: &State, session: &mut NodeSession, key: TaskKey) {
+    session.stale.insert(key);
+    let may_return = state.job(key.job).is_some_and(|job| {
+        job.epoch == key.epoch && job.generation().is_some() && job.state() != JobState::Stopping
+    });
+    if may_return {
+        // A tombstone would block the tasks that its attempt starts here later.
+        session.outbox.stop_tasks.push(key);
+    } else {
+        session.queue_tombstone(key.job, key.epoch);
+    }
+}
+
+/// Whether a task belongs to the job's current attempt, its current generation and its main world.
+fn is_training_member(job: &Job, key: TaskKey) -> bool {
+    let generation = job.generation();
+    let task = job.task_and_group(key.rank);
+    job.epoch == key.epoch
+        && job.attempt.is_some()
+        && generation.is_none_or(|generation| generation.members.contains(&key.rank))
+        && task.is_none_or(|(_, group)| job.spec.is_in_main_world(group))
 }
 
 /// The end time of the failed rank, if the attempt is stopping because of a failure.
@@ -400,10 +368,7 @@ fn failed_at_ms(job: &Job) -> Option<u64> {
 /// straggler.
 fn steps_in_lockstep(job: &Job, key: TaskKey) -> bool {
     let attempt = job.attempt.as_ref();
-    attempt.is_some_and(|attempt| {
-        let index = usize::try_from(key.rank.0).unwrap_or(usize::MAX);
-        let task = attempt.tasks.get(index);
-        let group = task.and_then(|task| job.spec.groups.get(usize::from(task.placement.group)));
-        attempt.tasks.len() == 1 || group.is_some_and(|group| group.gang)
-    })
+    let task = job.task_and_group(key.rank);
+    attempt.is_some_and(|attempt| attempt.tasks.len() == 1)
+        || task.is_some_and(|(_, group)| group.gang)
 }

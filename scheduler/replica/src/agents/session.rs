@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, Directive, Tombstone};
-use berth_types::ResourceCounts;
 use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{
-    CheckpointCopyStore, Epoch, HealthCheck, HostReport, JobId, MasterInfo, NodeAdmission, NodeId,
-    NodeSpec, TaskKey,
+    CheckpointCopyStore, Epoch, GenerationOrder, HealthCheck, HostReport, JobId, MasterInfo,
+    NodeAdmission, NodeId, NodeSpec, ResourceCounts, TaskKey,
 };
 
 use super::AgentTracker;
+use super::readiness::ProbeOutcome;
+use super::standbys::SentStandby;
 use super::task_validity::is_abandoned;
 use crate::leader::Leader;
 use crate::{Effect, Replica};
@@ -20,6 +21,7 @@ use berth_state::codec::{self, RecordLayout};
 use berth_state::command::{Command, REQUESTS_SINCE, SETUP_SINCE};
 
 /// One agent connection, and what has been sent over it.
+#[derive(Default)]
 pub(super) struct NodeSession {
     pub(super) spec: Arc<NodeSpec>,
     pub(super) incarnation: u64,
@@ -47,11 +49,11 @@ pub(super) struct NodeSession {
     pub(super) sent_signal_times: BTreeMap<(JobId, Epoch), u64>,
     /// The serial of the last user signal forwarded to each attempt.
     pub(super) sent_signal_serials: BTreeMap<(JobId, Epoch), u32>,
-    /// Tasks that the agent probes. The value is true for a role's task whose last probe failed.
-    pub(super) probes: BTreeMap<TaskKey, bool>,
-    pub(super) sent_generations: BTreeMap<JobId, berth_types::GenerationOrder>,
+    /// Tasks that the agent probes.
+    pub(super) probes: BTreeMap<TaskKey, ProbeOutcome>,
+    pub(super) sent_generations: BTreeMap<JobId, GenerationOrder>,
     /// Standbys that the agent has, or was ordered to prepare.
-    pub(super) standbys: BTreeMap<JobId, super::standbys::SentStandby>,
+    pub(super) standbys: BTreeMap<JobId, SentStandby>,
     /// Jobs whose standby is ready; `None` if the agent does not support standbys.
     pub(super) ready_standbys: Option<BTreeSet<JobId>>,
     pub(super) sent_health_tests: BTreeSet<HealthCheck>,
@@ -78,32 +80,30 @@ impl NodeSession {
             incarnation: hello.incarnation,
             node,
             max_tasks: hello.max_tasks,
-            tasks: BTreeSet::new(),
-            ended: BTreeSet::new(),
-            excess_tasks: Vec::new(),
-            stale: BTreeSet::new(),
-            launched: BTreeSet::new(),
-            sent_tombstones: BTreeSet::new(),
-            sent_task_stops: BTreeSet::new(),
-            sent_notices: BTreeSet::new(),
-            sent_intervals: BTreeMap::new(),
-            sent_signal_times: BTreeMap::new(),
-            sent_signal_serials: BTreeMap::new(),
-            sent_health_tests: BTreeSet::new(),
             peers_due: true,
-            outbox: Directive::default(),
             reply_due: true,
-            sent_ms: 0,
-            registering: false,
-            has_unrecorded_orphans: false,
-            host: None,
-            copy_store: None,
             gpus_responsive: hello.spec.simulated_gpus || hello.spec.gpus.is_empty(),
-            probes: BTreeMap::new(),
-            sent_generations: BTreeMap::new(),
-            standbys: BTreeMap::new(),
-            ready_standbys: None,
+            ..NodeSession::default()
         }
+    }
+
+    /// Orders the agent to stop a job's attempts up to `through`. Returns whether the order is new to this session.
+    pub(super) fn queue_tombstone(&mut self, job: JobId, through: Epoch) -> bool {
+        let tombstone = Tombstone { job, through };
+        let is_new = self.sent_tombstones.insert(tombstone);
+        if is_new {
+            self.outbox.stop.push(tombstone);
+        }
+        is_new
+    }
+
+    /// Orders the agent to stop one task. Returns whether the order is new to this session.
+    pub(super) fn queue_task_stop(&mut self, key: TaskKey) -> bool {
+        let is_new = self.sent_task_stops.insert(key);
+        if is_new {
+            self.outbox.stop_tasks.push(key);
+        }
+        is_new
     }
 }
 
@@ -115,6 +115,22 @@ pub(crate) struct SessionHello {
     pub(crate) inventory: AgentReport,
     pub(crate) max_tasks: u32,
     pub(crate) machine: u64,
+}
+
+/// Strips the fields that the cluster version lacks, since older masters would accept placements that this one refuses.
+fn supported_spec(mut spec: Arc<NodeSpec>, cluster_version: u32) -> Arc<NodeSpec> {
+    if cluster_version < SETUP_SINCE {
+        Arc::make_mut(&mut spec).admission = NodeAdmission::default();
+    }
+    if cluster_version < RELEASE_0_3 {
+        let abilities = &mut Arc::make_mut(&mut spec).admission.abilities;
+        abilities.services = false;
+        abilities.scripts = false;
+    }
+    if cluster_version < REQUESTS_SINCE && !spec.counted.is_empty() {
+        Arc::make_mut(&mut spec).counted = ResourceCounts::default();
+    }
+    spec
 }
 
 /// Strips the fields that 0.1.0 does not know. While such masters remain, the log stores only this much.
@@ -137,6 +153,10 @@ impl AgentTracker {
             reason: reason.to_owned(),
             leader: leader.cloned(),
         }));
+    }
+
+    pub(super) fn node_session(&self, node: NodeId) -> Option<&NodeSession> {
+        self.sessions.get(self.session_by_node.get(&node)?)
     }
 
     fn add_session(&mut self, id: u64, session: NodeSession) {
@@ -189,16 +209,15 @@ impl Leader<'_> {
         }
         let node = self.state.node_ids.get(&hello.spec.name).copied();
         if let Some(reason) = node.and_then(|node| self.name_conflict(node, &hello)) {
-            let session = id;
-            let leader = None;
-            return out.push(Effect::CloseAgent {
-                session,
+            out.push(Effect::CloseAgent {
+                session: id,
                 reason,
-                leader,
+                leader: None,
             });
+            return;
         }
-        let session = NodeSession::new(&hello, node);
-        self.agents.add_session(id, session);
+
+        self.agents.add_session(id, NodeSession::new(&hello, node));
         self.agents.dirty_sessions.insert(id);
         if let Some(node) = node {
             self.adopt_session(node, id, out);
@@ -215,17 +234,14 @@ impl Leader<'_> {
                 .name_conflicts
                 .on_accepted(node, session.machine);
         }
-        if let Some(old) = self
-            .agents
-            .session_by_node
-            .insert(node, id)
-            .filter(|old| *old != id)
+        let previous = self.agents.session_by_node.insert(node, id);
+        if let Some(old) = previous
+            && old != id
         {
             self.agents.remove_session(old);
-            let reason = "a newer connection of this node took over".to_owned();
             out.push(Effect::CloseAgent {
                 session: old,
-                reason,
+                reason: "a newer connection of this node took over".to_owned(),
                 leader: None,
             });
         }
@@ -242,22 +258,10 @@ impl Leader<'_> {
         }
         let registered = session.node.and_then(|node| self.state.nodes.get(&node));
         let logs_full_spec = codec::layout(self.state.cluster_version) == RecordLayout::Growing;
-        let mut spec = Arc::clone(&session.spec);
-        // Older masters would accept placements that this one refuses.
-        if self.state.cluster_version < SETUP_SINCE {
-            Arc::make_mut(&mut spec).admission = NodeAdmission::default();
-        }
-        if self.state.cluster_version < RELEASE_0_3 {
-            let abilities = &mut Arc::make_mut(&mut spec).admission.abilities;
-            abilities.services = false;
-            abilities.scripts = false;
-        }
-        if self.state.cluster_version < REQUESTS_SINCE && !spec.counted.is_empty() {
-            Arc::make_mut(&mut spec).counted = ResourceCounts::default();
-        }
+        let spec = supported_spec(Arc::clone(&session.spec), self.state.cluster_version);
         let is_unchanged = |node: &Arc<Node>| {
             let is_same_spec = *node.registered_spec() == spec
-                || !logs_full_spec && *node.spec == to_0_1_0_spec(&spec);
+                || (!logs_full_spec && *node.spec == to_0_1_0_spec(&spec));
             !node.lost && node.incarnation == session.incarnation && is_same_spec
         };
         if !registered.is_some_and(is_unchanged) {
@@ -274,12 +278,10 @@ impl Leader<'_> {
             return;
         };
         self.record_heartbeat(node);
-        let newest = self
-            .agents
-            .sessions_by_name
-            .get(name)
-            .and_then(BTreeSet::last);
-        let Some(id) = newest.copied() else { return };
+        let ids = self.agents.sessions_by_name.get(name);
+        let Some(&id) = ids.and_then(BTreeSet::last) else {
+            return;
+        };
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
@@ -316,13 +318,11 @@ impl Leader<'_> {
             return;
         };
         self.agents.dirty_sessions.remove(&id);
+        let Some(node) = session.node else { return };
         if session.has_unrecorded_orphans {
-            self.agents.census.unreported.extend(session.node);
+            self.agents.census.unreported.insert(node);
         }
-        if let Some(node) = session
-            .node
-            .filter(|node| self.agents.session_by_node.get(node) == Some(&id))
-        {
+        if self.agents.session_by_node.get(&node) == Some(&id) {
             self.agents.session_by_node.remove(&node);
             self.agents.connected.remove(&node);
         }

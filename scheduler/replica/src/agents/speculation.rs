@@ -2,14 +2,11 @@
 //!
 //! Everything follows from the replicated state, so a new leader continues where the old one stopped.
 
-use std::cell::{LazyCell, RefCell};
-
 use berth_types::units::pluralise;
-use berth_types::{Attempt, Epoch, JobId, Rank, TaskKey, TaskPhase, TaskRecord};
+use berth_types::{Attempt, Epoch, JobId, TaskKey, TaskPhase, TaskRecord};
 
 use super::session::NodeSession;
-use crate::launch;
-use crate::launch::LaunchBuilder;
+use crate::launch::{self, LaunchBuilder, task_key};
 use crate::leader::Leader;
 use crate::stragglers::LateTasks;
 use berth_planner::{SpareCapacity, all_free_capacity, uncontended_capacity};
@@ -67,40 +64,33 @@ pub(super) fn refresh(
     may_launch: bool,
 ) -> bool {
     let state = launcher.state();
-    let key = |job: &Job, attempt: &Attempt, rank: Rank| TaskKey {
-        job: job.id,
-        epoch: attempt.epoch,
-        rank,
-    };
     let mut added = false;
-    let mut stop = Vec::new();
     for (job, attempt, copy) in copies_on(state, node) {
-        let key = key(job, attempt, copy.task.placement.rank);
+        let key = task_key(job, attempt, &copy.task);
+        let is_unsent = copy.task.phase == TaskPhase::Assigned && !session.tasks.contains(&key);
         if !copy.is_needed() {
-            stop.push(key);
-        } else if copy.task.phase == TaskPhase::Assigned && may_launch && session.tasks.insert(key)
-        {
+            added |= session.queue_task_stop(key);
+        } else if is_unsent && may_launch {
+            session.tasks.insert(key);
             let launch = launcher.speculative_copy(job, attempt, copy);
             session.outbox.launch.push(launch);
             added = true;
         }
     }
     for (job, attempt) in launch::attempts_on(state, node) {
-        let won = state
-            .speculations_of(job.id)
-            .filter(|(_, copy)| copy.has_won());
-        let originals = won.filter_map(|(rank, _)| {
-            let key = key(job, attempt, rank);
-            let task = state.task_on(node.id, key)?;
-            let is_live = !matches!(task.phase, TaskPhase::Ended { .. });
-            (is_live && !is_copy(state, key, task)).then_some(key)
-        });
-        stop.extend(originals);
-    }
-    for key in stop {
-        if session.sent_task_stops.insert(key) {
-            session.outbox.stop_tasks.push(key);
-            added = true;
+        for (rank, copy) in state.speculations_of(job.id) {
+            let key = TaskKey {
+                job: job.id,
+                epoch: attempt.epoch,
+                rank,
+            };
+            if copy.has_won()
+                && let Some(task) = state.task_on(node.id, key)
+                && !matches!(task.phase, TaskPhase::Ended { .. })
+                && !is_copy(state, key, task)
+            {
+                added |= session.queue_task_stop(key);
+            }
         }
     }
     added
@@ -115,20 +105,21 @@ impl Leader<'_> {
         if now_ms < self.agents.search_backoff.stragglers_ms {
             return;
         }
-        let spare = LazyCell::new(|| {
-            self.agents.search_backoff.stragglers_ms = next_search_ms(state, now_ms);
-            RefCell::new(uncontended_capacity(state, now_ms))
+        let mut search = StragglerSearch {
+            state,
+            now_ms,
+            spare: None,
+        };
+        let command = state.jobs_with(JobConcern::Stragglers).find_map(|job| {
+            let attempt = job.attempt.as_deref()?;
+            let stop = search.stop_blocking_copy(job, attempt);
+            stop.or_else(|| search.copy_late_task(job, attempt))
         });
-        let command = state
-            .jobs_with(JobConcern::Stragglers)
-            .filter_map(|job| Some((job, job.attempt.as_deref()?)))
-            .find_map(|(job, attempt)| {
-                stop_blocking_copy(state, job, attempt, &spare)
-                    .or_else(|| copy_late_task(now_ms, state, job, attempt, &spare))
-            });
         if let Some(command) = command {
             self.agents.search_backoff.stragglers_ms = 0;
             self.proposals.push(command, None);
+        } else if search.spare.is_some() {
+            self.agents.search_backoff.stragglers_ms = next_search_ms(state, now_ms);
         }
     }
 
@@ -139,36 +130,14 @@ impl Leader<'_> {
         if now_ms < self.agents.search_backoff.lost_tasks_ms {
             return;
         }
-        let free = LazyCell::new(|| {
-            self.agents.search_backoff.lost_tasks_ms = next_search_ms(state, now_ms);
-            RefCell::new(all_free_capacity(state))
-        });
-        let command = state
-            .jobs_with(JobConcern::LostTasks)
-            .filter_map(|job| Some((job, job.attempt.as_deref()?)))
-            .find_map(|(job, attempt)| {
-                // A copy that is stopping still holds its resources.
-                let has_copy = |rank: &&Rank| {
-                    let copy = state.speculation(job.id, **rank);
-                    copy.is_some_and(SpeculativeCopy::is_live)
-                };
-                job.lost
-                    .iter()
-                    .filter(|rank| !has_copy(rank))
-                    .find_map(|rank| {
-                        let task = attempt.tasks.get(rank.0 as usize)?;
-                        let placement =
-                            free.borrow_mut()
-                                .place_copy(job, attempt, &task.placement)?;
-                        check_extra_task(state, job, &placement).ok()?;
-                        let reason = "its node was lost".to_owned();
-                        let start = SpeculationChange::JobStart(placement);
-                        Some(speculation_command(job.id, attempt.epoch, start, reason))
-                    })
-            });
+        let mut free = None;
+        let mut jobs = state.jobs_with(JobConcern::LostTasks);
+        let command = jobs.find_map(|job| copy_lost_task(state, job, &mut free));
         if let Some(command) = command {
             self.agents.search_backoff.lost_tasks_ms = 0;
             self.proposals.push(command, None);
+        } else if free.is_some() {
+            self.agents.search_backoff.lost_tasks_ms = next_search_ms(state, now_ms);
         }
     }
 }
@@ -187,69 +156,101 @@ fn speculation_command(
     })
 }
 
-/// Stops a copy on a node that a pending job needs.
-fn stop_blocking_copy<'s, F: FnOnce() -> RefCell<SpareCapacity<'s>>>(
-    state: &State,
+/// Starts a copy of the first lost task that can be placed. Computes `free` on first use.
+fn copy_lost_task<'s>(
+    state: &'s State,
     job: &Job,
-    attempt: &Attempt,
-    spare: &LazyCell<RefCell<SpareCapacity<'s>>, F>,
+    free: &mut Option<SpareCapacity<'s>>,
 ) -> Option<Command> {
-    let is_racing = |copy: &SpeculativeCopy| copy.is_live() && copy.role == CopyRole::Race;
-    let mut copies = state.speculations_of(job.id);
-    let (rank, _) = copies.find(|(_, copy)| {
-        is_racing(copy) && spare.borrow().is_contended(copy.task.placement.node)
-    })?;
-    let reason = "other jobs wait for what it holds".to_owned();
-    let stop = SpeculationChange::Stop(rank);
-    Some(speculation_command(job.id, attempt.epoch, stop, reason))
+    let attempt = job.attempt.as_deref()?;
+    job.lost.iter().find_map(|&rank| {
+        // A copy that is stopping still holds its resources.
+        let copy = state.speculation(job.id, rank);
+        if copy.is_some_and(SpeculativeCopy::is_live) {
+            return None;
+        }
+        let task = attempt.tasks.get(rank.0 as usize)?;
+        let capacity = free.get_or_insert_with(|| all_free_capacity(state));
+        let placement = capacity.place_copy(job, attempt, &task.placement)?;
+        check_extra_task(state, job, &placement).ok()?;
+        let reason = "its node was lost".to_owned();
+        let start = SpeculationChange::JobStart(placement);
+        Some(speculation_command(job.id, attempt.epoch, start, reason))
+    })
 }
 
-/// Starts a copy of the first late task without one, if that is worthwhile.
-fn copy_late_task<'s, F: FnOnce() -> RefCell<SpareCapacity<'s>>>(
+struct StragglerSearch<'s> {
+    state: &'s State,
     now_ms: u64,
-    state: &State,
-    job: &Job,
-    attempt: &Attempt,
-    spare: &LazyCell<RefCell<SpareCapacity<'s>>, F>,
-) -> Option<Command> {
-    let groups = (0u16..).zip(&job.spec.groups);
-    for (index, _) in groups.filter(|(_, group)| !group.gang) {
-        let tasks = attempt.tasks.iter();
-        let tasks: Vec<&TaskRecord> = tasks.filter(|task| task.placement.group == index).collect();
-        let ran_ms = now_ms.saturating_sub(attempt.started_ms);
-        let finished_ms = tasks.iter().filter_map(|task| match task.phase {
-            TaskPhase::Ended { code: 0, at_ms } => Some(at_ms.saturating_sub(attempt.started_ms)),
-            _ => None,
-        });
-        let Some(late) = LateTasks::detect(tasks.len(), ran_ms, finished_ms.collect()) else {
-            continue;
-        };
-        let copies = state.speculations_of(job.id);
-        let live = copies.filter(|(_, copy)| copy.is_live() && copy.task.placement.group == index);
-        if live.count() >= late.max_copies {
-            continue;
-        }
-        let is_candidate = |task: &&&TaskRecord| {
-            let rank = task.placement.rank;
-            let is_running = matches!(task.phase, TaskPhase::Running { .. });
-            is_running && state.speculation(job.id, rank).is_none()
-        };
-        for task in tasks.iter().filter(is_candidate).take(late.max_copies) {
-            let placement = spare.borrow_mut().place_copy(job, attempt, &task.placement);
-            // The job's queue may be at its limit.
-            let placement =
-                placement.filter(|placement| check_extra_task(state, job, placement).is_ok());
-            if let Some(placement) = placement {
-                let reason = copy_reason(&late, tasks.len(), task);
-                let start = SpeculationChange::JobStart(placement);
-                return Some(speculation_command(job.id, attempt.epoch, start, reason));
+    /// Computed on first use, since that reads every node.
+    spare: Option<SpareCapacity<'s>>,
+}
+
+impl<'s> StragglerSearch<'s> {
+    fn spare(&mut self) -> &mut SpareCapacity<'s> {
+        self.spare
+            .get_or_insert_with(|| uncontended_capacity(self.state, self.now_ms))
+    }
+
+    /// Stops a copy on a node that a pending job needs.
+    fn stop_blocking_copy(&mut self, job: &Job, attempt: &Attempt) -> Option<Command> {
+        let state = self.state;
+        let is_racing = |copy: &SpeculativeCopy| copy.is_live() && copy.role == CopyRole::Race;
+        let mut copies = state.speculations_of(job.id);
+        let (rank, _) = copies.find(|(_, copy)| {
+            is_racing(copy) && self.spare().is_contended(copy.task.placement.node)
+        })?;
+        let reason = "other jobs wait for what it holds".to_owned();
+        let stop = SpeculationChange::Stop(rank);
+        Some(speculation_command(job.id, attempt.epoch, stop, reason))
+    }
+
+    /// Starts a copy of the first late task without one, if that is worthwhile.
+    fn copy_late_task(&mut self, job: &Job, attempt: &Attempt) -> Option<Command> {
+        let state = self.state;
+        let ran_ms = self.now_ms.saturating_sub(attempt.started_ms);
+        let groups = (0u16..).zip(&job.spec.groups);
+        for (index, _) in groups.filter(|(_, group)| !group.gang) {
+            let tasks = attempt.tasks.iter();
+            let tasks: Vec<&TaskRecord> =
+                tasks.filter(|task| task.placement.group == index).collect();
+            let finished_ms = tasks.iter().filter_map(|task| match task.phase {
+                TaskPhase::Ended { code: 0, at_ms } => {
+                    Some(at_ms.saturating_sub(attempt.started_ms))
+                }
+                _ => None,
+            });
+            let Some(late) = LateTasks::detect(tasks.len(), ran_ms, finished_ms.collect()) else {
+                continue;
+            };
+            let copies = state.speculations_of(job.id);
+            let live =
+                copies.filter(|(_, copy)| copy.is_live() && copy.task.placement.group == index);
+            if live.count() >= late.max_copies {
+                continue;
+            }
+
+            let candidates = tasks.iter().filter(|task| {
+                let is_running = matches!(task.phase, TaskPhase::Running { .. });
+                is_running && state.speculation(job.id, task.placement.rank).is_none()
+            });
+            for task in candidates.take(late.max_copies) {
+                let placement = self.spare().place_copy(job, attempt, &task.placement);
+                // The job's queue may be at its limit.
+                if let Some(placement) = placement
+                    && check_extra_task(state, job, &placement).is_ok()
+                {
+                    let reason = copy_reason(&late, tasks.len(), task);
+                    let start = SpeculationChange::JobStart(placement);
+                    return Some(speculation_command(job.id, attempt.epoch, start, reason));
+                }
             }
         }
+        None
     }
-    None
 }
 
-/// Explains a copy: `it takes 95.0 s so far, 6 of 8 tasks took 20.1 s in the median; a copy costs about 20.1 s of 1 GPU`.
+/// Explains to users why a task is copied, and what the copy costs.
 fn copy_reason(late: &LateTasks, tasks: usize, task: &TaskRecord) -> String {
     let seconds = |ms: u64| ms as f64 / 1000.0;
     let median = seconds(late.median_ms);

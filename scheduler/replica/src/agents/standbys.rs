@@ -11,10 +11,10 @@ use berth_agent_protocol::{PythonImports, StandbyOrder};
 use berth_state::command::PlanBundle;
 use berth_state::{Job, Node, State};
 use berth_types::job_rules::RELEASE_0_3;
-use berth_types::{JobId, NodeId, TaskKey};
+use berth_types::{JobId, JobState, NodeId, TaskKey};
 
 use super::AgentTracker;
-use super::eviction_notices::checkpoints_before_eviction;
+use super::eviction_notices::{checkpoints_before_eviction, is_eviction_pending};
 use super::session::NodeSession;
 use super::task_validity::is_awaited;
 use crate::launch::LaunchBuilder;
@@ -61,35 +61,40 @@ impl StandbyTracker {
 
     /// Whether the job's eviction is being withheld from its tasks.
     pub(super) fn defers_eviction(&self, job: &Job) -> bool {
-        self.deferred.contains_key(&job.id) && super::eviction_notices::is_eviction_pending(job)
+        self.deferred.contains_key(&job.id) && is_eviction_pending(job)
     }
 
-    /// The jobs that should have a standby on a node, each with whether its start there is planned.
+    /// The standbys that a node should have.
     fn desired_on(
         &self,
         state: &State,
         node: &Node,
-        session: &NodeSession,
-    ) -> BTreeMap<JobId, bool> {
-        let planned = self
-            .planned
-            .range((node.id, JobId(0))..=(node.id, JobId(u64::MAX)));
-        let is_due = |id: &&JobId| {
-            let grows = state
-                .job(**id)
-                .and_then(|job| job.generation())
-                .is_some_and(|generation| !generation.joining.is_empty());
-            let is_eligible =
-                !self.eligible_at_ms.contains_key(id) || grows || session.standbys.contains_key(id);
-            self.imports_on(state, node.id, **id).is_some() && is_eligible
-        };
-        let mut desired: BTreeMap<_, _> = node
-            .jobs
-            .keys()
-            .filter(is_due)
-            .map(|id| (*id, false))
-            .collect();
-        desired.extend(planned.map(|(_, id)| (*id, true)));
+        sent: &BTreeMap<JobId, SentStandby>,
+    ) -> BTreeMap<JobId, SentStandby> {
+        let mut desired = BTreeMap::new();
+        for id in node.jobs.keys() {
+            let Some(imports) = self.imports_on(state, node.id, *id) else {
+                continue;
+            };
+            let generation = state.job(*id).and_then(|job| job.generation());
+            let grows = generation.is_some_and(|generation| !generation.joining.is_empty());
+            let is_old_enough = !self.eligible_at_ms.contains_key(id);
+            if is_old_enough || grows || sent.contains_key(id) {
+                let standby = SentStandby {
+                    imports: Some(Arc::clone(imports)),
+                    is_planned: false,
+                };
+                desired.insert(*id, standby);
+            }
+        }
+        let on_node = (node.id, JobId(0))..=(node.id, JobId(u64::MAX));
+        for &(_, id) in self.planned.range(on_node) {
+            let standby = SentStandby {
+                imports: self.imports_on(state, node.id, id).cloned(),
+                is_planned: true,
+            };
+            desired.insert(id, standby);
+        }
         desired
     }
 
@@ -102,38 +107,33 @@ impl StandbyTracker {
         now_ms: u64,
     ) -> bool {
         let state = launcher.state();
-        if session.ready_standbys.is_none()
-            || (self.imports.is_empty() && self.planned.is_empty() && session.standbys.is_empty())
-        {
+        let Some(ready) = &mut session.ready_standbys else {
+            return false;
+        };
+        if self.imports.is_empty() && self.planned.is_empty() && session.standbys.is_empty() {
             return false;
         }
-        let desired = self.desired_on(state, node, session);
-        let before = session.outbox.standbys.len() + session.outbox.drop_standbys.len();
-        for (id, is_planned) in &desired {
+
+        let desired = self.desired_on(state, node, &session.standbys);
+        let mut added = false;
+        for (id, standby) in &desired {
             self.lingering.remove(&(node.id, *id));
-            let standby = SentStandby {
-                imports: self.imports_on(state, node.id, *id).cloned(),
-                is_planned: *is_planned,
-            };
-            if session.standbys.get(id) != Some(&standby)
-                && let Some(launch) = state
-                    .job(*id)
-                    .and_then(|job| launcher.any_task(job, node.id))
+            if session.standbys.get(id) != Some(standby)
+                && let Some(job) = state.job(*id)
+                && let Some(launch) = launcher.any_task(job, node.id)
             {
-                session
-                    .ready_standbys
-                    .iter_mut()
-                    .for_each(|ready| _ = ready.remove(id));
-                let imports = standby.imports.clone();
-                let is_planned = standby.is_planned;
+                ready.remove(id);
                 session.outbox.standbys.push(StandbyOrder {
                     launch,
-                    imports,
-                    is_planned,
+                    imports: standby.imports.clone(),
+                    is_planned: standby.is_planned,
                 });
-                session.standbys.insert(*id, standby);
+                session.standbys.insert(*id, standby.clone());
+                added = true;
             }
         }
+
+        // The other standbys linger while their jobs may return.
         session.standbys.retain(|id, _| {
             if desired.contains_key(id) {
                 return true;
@@ -141,16 +141,17 @@ impl StandbyTracker {
             let since_ms = *self.lingering.entry((node.id, *id)).or_insert(now_ms);
             let may_return = |job: &Arc<Job>| {
                 job.may_start_warm(node)
-                    && (node.jobs.contains_key(id) || job.state() != berth_types::JobState::Running)
+                    && (node.jobs.contains_key(id) || job.state() != JobState::Running)
             };
             let stays = now_ms < since_ms + LINGER_MS && state.job(*id).is_some_and(may_return);
             if !stays {
                 self.lingering.remove(&(node.id, *id));
                 session.outbox.drop_standbys.push(*id);
+                added = true;
             }
             stays
         });
-        session.outbox.standbys.len() + session.outbox.drop_standbys.len() > before
+        added
     }
 }
 
@@ -168,42 +169,32 @@ impl AgentTracker {
         }
         for eviction in evictions {
             // If the bundle was rejected as a duplicate, the job may already have had its notice.
-            if state
-                .nominations
-                .get(&eviction.job)
-                .is_some_and(|nomination| nomination.since_ms == state.time_ms)
-            {
-                self.standbys
-                    .deferred
-                    .insert(eviction.job, now_ms + MAX_DEFERRAL_MS);
+            let nomination = state.nominations.get(&eviction.job);
+            if nomination.is_some_and(|nomination| nomination.since_ms == state.time_ms) {
+                let until_ms = now_ms + MAX_DEFERRAL_MS;
+                self.standbys.deferred.insert(eviction.job, until_ms);
             }
         }
         self.update_standbys(state, now_ms);
     }
 
+    /// Plans standbys on the nominated nodes, and releases the evictions that need not wait any longer.
     fn update_standbys(&mut self, state: &State, now_ms: u64) {
         let mut planned = BTreeSet::new();
         for (id, nomination) in &state.nominations {
-            let has_files = |job: &Arc<Job>| {
-                job.spec
-                    .setup
-                    .as_ref()
-                    .is_some_and(|setup| setup.has_inputs())
-            };
-            let is_allowed = |job: &&Arc<Job>| job.spec.restart.standby != Some(false);
-            let job = state.job(*id).filter(is_allowed);
-            if job.is_some_and(|job| has_files(job) || self.standbys.imports.contains_key(id)) {
-                planned.extend(
-                    nomination
-                        .placements
-                        .iter()
-                        .map(|placement| (placement.node, *id)),
-                );
+            let Some(job) = state.job(*id) else { continue };
+            let setup = job.spec.setup.as_ref();
+            let has_files = setup.is_some_and(|setup| setup.has_inputs());
+            if allows_standby(job) && (has_files || self.standbys.imports.contains_key(id)) {
+                for placement in &nomination.placements {
+                    planned.insert((placement.node, *id));
+                }
             }
         }
         let changed = planned.symmetric_difference(&self.standbys.planned);
         self.dirty_nodes.extend(changed.map(|(node, _)| *node));
         self.standbys.planned = planned;
+
         let released =
             self.standbys.deferred.iter().filter(|(id, until_ms)| {
                 now_ms >= **until_ms || !self.is_worth_waiting(state, **id)
@@ -221,54 +212,53 @@ impl AgentTracker {
         let blocks_pending_job = state.nominations.values().any(|other| {
             !state.active.contains(&other.job) && other.waits_for.contains(&(id, job.epoch))
         });
-        let is_preparing = |node: NodeId| {
-            let session = self
-                .session_by_node
-                .get(&node)
-                .and_then(|id| self.sessions.get(id));
-            let is_unready = |session: &NodeSession| {
-                // A standby is replaced if the job has reported different imports since.
-                let sent = session.standbys.get(&id);
-                let is_stale = sent.is_some_and(|sent| {
-                    sent.imports.as_ref() != self.standbys.imports_on(state, node, id)
-                });
-                let ready = session.ready_standbys.as_ref();
-                ready.is_some_and(|ready| is_stale || !ready.contains(&id))
-            };
-            self.standbys.planned.contains(&(node, id)) && session.is_some_and(is_unready)
+        let mut placements = nomination.placements.iter();
+        self.is_training(job)
+            && !blocks_pending_job
+            && placements.any(|placement| self.is_preparing_standby(state, placement.node, id))
+    }
+
+    /// Whether the job reports progress and has all its workers.
+    fn is_training(&self, job: &Job) -> bool {
+        let Some(attempt) = &job.attempt else {
+            return false;
         };
         let is_reporting =
-            checkpoints_before_eviction(job) || self.progress(id, job.epoch).is_some();
-        let is_complete = job
-            .attempt
-            .as_ref()
-            .is_some_and(|attempt| job.task_counts.running as usize >= attempt.size());
-        let is_training = is_reporting
-            && is_complete
-            && job
-                .generation()
-                .is_none_or(|generation| generation.loss.is_none());
-        is_training
-            && !blocks_pending_job
-            && nomination
-                .placements
-                .iter()
-                .any(|placement| is_preparing(placement.node))
+            checkpoints_before_eviction(job) || self.progress(job.id, job.epoch).is_some();
+        let generation = job.generation();
+        is_reporting
+            && job.task_counts.running as usize >= attempt.size()
+            && generation.is_none_or(|generation| generation.loss.is_none())
     }
+
+    fn is_preparing_standby(&self, state: &State, node: NodeId, job: JobId) -> bool {
+        let Some(session) = self.node_session(node) else {
+            return false;
+        };
+        let Some(ready) = &session.ready_standbys else {
+            return false;
+        };
+        // A standby is replaced if the job has reported different imports since.
+        let imports = self.standbys.imports_on(state, node, job);
+        let sent = session.standbys.get(&job);
+        let is_stale = sent.is_some_and(|sent| sent.imports.as_ref() != imports);
+        self.standbys.planned.contains(&(node, job)) && (is_stale || !ready.contains(&job))
+    }
+}
+
+fn allows_standby(job: &Job) -> bool {
+    job.spec.restart.standby != Some(false)
 }
 
 impl Leader<'_> {
     pub(super) fn on_imports(&mut self, id: u64, key: TaskKey, imports: Arc<PythonImports>) {
-        let job = self
-            .state
-            .job(key.job)
-            .filter(|job| job.spec.restart.standby != Some(false));
-        let attempt = job.and_then(|job| job.attempt.as_ref());
-        let Some(attempt) =
-            attempt.filter(|_| is_awaited(self.state, self.agents.node_of(id), key))
-        else {
+        let Some(job) = self.state.job(key.job) else {
             return;
         };
+        let Some(attempt) = &job.attempt else { return };
+        if !allows_standby(job) || !is_awaited(self.state, self.agents.node_of(id), key) {
+            return;
+        }
         let standbys = &mut self.agents.standbys;
         if standbys.imports.get(&key.job) != Some(&imports) {
             standbys.imports.insert(key.job, imports);
@@ -291,7 +281,9 @@ impl Leader<'_> {
             session.standbys.entry(*job).or_default();
         }
         session.ready_standbys = Some(ready.into_iter().collect());
-        self.agents.dirty_nodes.extend(session.node);
+        if let Some(node) = session.node {
+            self.agents.dirty_nodes.insert(node);
+        }
         if !self.agents.standbys.deferred.is_empty() {
             self.agents.update_standbys(self.state, self.now_ms);
         }

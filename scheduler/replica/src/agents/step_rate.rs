@@ -1,7 +1,7 @@
 //! Monitors the step rate of running attempts: detects stragglers and hangs, and mitigates them.
 //!
 //! ```text
-//! steps --none for too long--> hangs (event, stacks are logged) --none for the job's `hang_timeout`--> its attempt ends
+//! steps --none for too long--> hangs (event, stacks are logged) --none for the job's `hang_timeout`--> attempt ends
 //!   ^-----------a step-----------'
 //! ```
 //! Only batch splits are replicated. A new leader reads the step time from the job's record, and relearns the rest.
@@ -20,9 +20,12 @@ use berth_types::{
 };
 
 use super::AgentTracker;
+use super::task_validity::current_attempt;
 use super::timers::KeyedTimers;
+use crate::launch::task_key;
 use crate::leader::Leader;
 use crate::stragglers::{HangDetector, SlowdownChange, SlowdownThresholds, StragglerDetector};
+use batch_splits::BatchSplitProgress;
 use berth_state::command::{Command, StragglerDelay, StragglerEvent};
 use berth_state::{Job, State};
 use mitigation::PendingSplit;
@@ -68,7 +71,7 @@ struct AttemptMonitor {
     balancing_ranks: BTreeSet<Rank>,
     /// A batch split that has not taken effect yet.
     pending_split: Option<PendingSplit>,
-    splits: batch_splits::BatchSplitProgress,
+    splits: BatchSplitProgress,
     /// `(step, time)` at which a slowdown was last detected.
     slow_since: (u64, u64),
     /// The time up to which straggler losses have been logged.
@@ -86,15 +89,12 @@ impl StepRateTracker {
         key: TaskKey,
         progress: &TaskProgress,
     ) {
-        let Some((attempt, rank)) = job
-            .attempt
-            .as_ref()
-            .and_then(|attempt| Some((attempt, attempt.member_rank(key.rank)?)))
-        else {
+        let Some(attempt) = &job.attempt else { return };
+        let Some(rank) = attempt.member_rank(key.rank) else {
             return;
         };
         let (generation, ranks) = attempt.generation_and_size();
-        let new = || AttemptMonitor {
+        let new_monitor = || AttemptMonitor {
             epoch: key.epoch,
             generation,
             stragglers: StragglerDetector::new(ranks, SlowdownThresholds::default()),
@@ -106,14 +106,15 @@ impl StepRateTracker {
             hang: None,
             balancing_ranks: BTreeSet::new(),
             pending_split: None,
-            splits: batch_splits::BatchSplitProgress::default(),
+            splits: BatchSplitProgress::default(),
             slow_since: (0, now_ms),
             accounted_ms: now_ms,
         };
-        let monitor = self.attempts.entry(key.job).or_insert_with(new);
+        let monitor = self.attempts.entry(key.job).or_insert_with(new_monitor);
         if (monitor.epoch, monitor.generation) != (key.epoch, generation) {
-            *monitor = new();
+            *monitor = new_monitor();
         }
+
         monitor
             .hang_detector
             .on_progress(now_ms, key.rank, progress);
@@ -145,46 +146,52 @@ impl StepRateTracker {
 
     /// Nodes that have begun to slow several jobs down, each with its job count. `due` includes every slow job.
     fn new_slow_nodes(&mut self, state: &State, due: &[JobId]) -> Vec<(NodeId, usize)> {
-        let mut jobs: BTreeMap<NodeId, BTreeSet<JobId>> = BTreeMap::new();
+        let mut jobs_by_node: BTreeMap<NodeId, BTreeSet<JobId>> = BTreeMap::new();
         for (id, monitor) in due.iter().filter_map(|id| self.attempts.get_key_value(id)) {
-            let slow = monitor
-                .stragglers
-                .slowdowns()
-                .filter(|slow| slow.cause.is_node_related());
-            for node in slow.filter_map(|slow| node_of(state.job(*id)?, slow.rank?)) {
-                jobs.entry(node).or_default().insert(*id);
+            for slowdown in monitor.stragglers.slowdowns() {
+                if slowdown.cause.is_node_related()
+                    && let Some(rank) = slowdown.rank
+                    && let Some(node) = state.job(*id).and_then(|job| node_of(job, rank))
+                {
+                    jobs_by_node.entry(node).or_default().insert(*id);
+                }
             }
         }
-        jobs.retain(|_, jobs| jobs.len() >= MIN_SLOWED_JOBS);
-        let previous = std::mem::replace(&mut self.slow_nodes, jobs.keys().copied().collect());
-        let new = jobs.iter().filter(|(node, _)| !previous.contains(node));
-        new.map(|(node, jobs)| (*node, jobs.len())).collect()
+        jobs_by_node.retain(|_, jobs| jobs.len() >= MIN_SLOWED_JOBS);
+        let new_nodes = jobs_by_node
+            .iter()
+            .filter(|(node, _)| !self.slow_nodes.contains(node))
+            .map(|(node, jobs)| (*node, jobs.len()))
+            .collect();
+        self.slow_nodes = jobs_by_node.into_keys().collect();
+        new_nodes
     }
 }
 
 impl Leader<'_> {
     /// The ranks of a job's current attempt that have reported steps.
     pub(crate) fn rank_step_rates(&self, job: &Job) -> Vec<RankProgress> {
-        let monitor = self.agents.step_rates.attempts.get(&job.id);
-        let Some(monitor) = monitor.filter(|monitor| is_current(self.state, job.id, monitor.epoch))
-        else {
+        let Some(monitor) = self.agents.step_rates.attempts.get(&job.id) else {
             return Vec::new();
         };
-        let slow = monitor.stragglers.slowdowns();
-        let slow: BTreeMap<_, _> = slow
+        let Some(attempt) = current_attempt(self.state, job.id, monitor.epoch) else {
+            return Vec::new();
+        };
+        let slowdowns = monitor.stragglers.slowdowns();
+        let causes: BTreeMap<_, _> = slowdowns
             .filter_map(|slow| Some((slow.rank?, slow.cause)))
             .collect();
-        let to_view = |(rank, (step, step_us)): (&Rank, &(u64, Option<u64>))| RankProgress {
-            rank: rank.0,
-            step: *step,
-            step_us: *step_us,
-            straggler_reason: job
-                .attempt
-                .as_ref()
-                .and_then(|attempt| slow.get(&attempt.member_rank(*rank)?))
-                .map_or_else(String::new, ToString::to_string),
-        };
-        monitor.steps.iter().map(to_view).collect()
+        let cause_of = |rank| causes.get(&attempt.member_rank(rank)?);
+        let views = monitor
+            .steps
+            .iter()
+            .map(|(&rank, &(step, step_us))| RankProgress {
+                rank: rank.0,
+                step,
+                step_us,
+                straggler_reason: cause_of(rank).map_or_else(String::new, ToString::to_string),
+            });
+        views.collect()
     }
 
     /// Checks the attempts that have reported, changed or gone silent, and proposes events and mitigations.
@@ -195,43 +202,21 @@ impl Leader<'_> {
         let due = tracker.timers.take_due(now_ms);
         for id in &due {
             let monitor = tracker.attempts.get_mut(id).filter(|monitor| {
-                is_current(state, *id, monitor.epoch)
+                current_attempt(state, *id, monitor.epoch).is_some()
                     && is_membership_stable(state, *id, monitor.generation)
             });
             let (Some(monitor), Some(job)) = (monitor, state.job(*id)) else {
                 tracker.attempts.remove(id);
                 continue;
             };
-            let host_loads = &tracker.host_loads;
-            let host = |rank| host_loads.get(&node_of(job, rank)?).copied();
-            let changes = monitor.stragglers.observe(host);
-            if changes
-                .iter()
-                .any(|change| matches!(change, SlowdownChange::Began(_)))
-            {
-                monitor.slow_since = monitor.hang_detector.last_step();
-            }
-            let mut events: Vec<StepRateEvent> = Vec::new();
-            let telemetry = &self.agents.telemetry;
-            let described = changes
-                .iter()
-                .map(|change| event_text::slowdown_event(state, telemetry, job, change));
-            events.extend(described);
-            if self.agents.all_nodes_reporting(job, now_ms) {
-                events.extend(monitor.check_hang(now_ms, job));
-            }
-            if events
-                .iter()
-                .any(|(note, _)| *note == StragglerEvent::Hangs)
-            {
-                self.agents.request_stack_dumps(job);
-            }
+            let mut events = self.detect_step_rate_events(job, monitor, &tracker.host_loads);
             let history = tracker.mitigations.entry(*id).or_default();
-            events.extend(history.measure_gain(monitor));
-            let mitigation = monitor.mitigate(now_ms, state, job, history);
+            if let Some(event) = history.measure_gain(monitor) {
+                events.push(event);
+            }
+            let relocation = monitor.mitigate(now_ms, state, job, history, &mut events);
             self.advance_split(job, monitor);
-            let (bundle, event) = mitigation.unzip();
-            events.extend(event);
+
             for event in events {
                 self.proposals.push(monitor.event_command(*id, event), None);
             }
@@ -240,23 +225,50 @@ impl Leader<'_> {
             }
             tracker.timers.set(*id, monitor.next_poll_ms(history));
             // Propose the move last, because events of a stopping attempt are dropped.
-            if let Some(bundle) = bundle.flatten() {
+            if let Some(bundle) = relocation {
                 self.proposals
                     .push(self.rounds.single_bundle_plan(bundle), None);
             }
         }
+
         for (node, jobs) in tracker.new_slow_nodes(state, &due) {
-            let text = format!("{jobs} jobs have stragglers on this node");
-            let sign = HealthSymptom::SlowsJobs;
-            let points = SLOW_NODE_POINTS;
-            let evidence = HealthEvidence::Sign { sign, points, text };
-            let findings = vec![HealthFinding {
-                gpu: None,
-                evidence,
-            }];
-            self.propose_findings(node, findings);
+            let evidence = HealthEvidence::Sign {
+                sign: HealthSymptom::SlowsJobs,
+                points: SLOW_NODE_POINTS,
+                text: format!("{jobs} jobs have stragglers on this node"),
+            };
+            let gpu = None;
+            self.propose_findings(node, vec![HealthFinding { gpu, evidence }]);
         }
         self.agents.step_rates = tracker;
+    }
+
+    /// Returns events for the slowdowns and hangs that have begun or ended. A new hang also requests stack dumps.
+    fn detect_step_rate_events(
+        &mut self,
+        job: &Job,
+        monitor: &mut AttemptMonitor,
+        host_loads: &BTreeMap<NodeId, HostLoad>,
+    ) -> Vec<StepRateEvent> {
+        let mut events = Vec::new();
+        let load_of = |rank| host_loads.get(&node_of(job, rank)?).copied();
+        for change in monitor.stragglers.observe(load_of) {
+            if matches!(change, SlowdownChange::Began(_)) {
+                monitor.slow_since = monitor.hang_detector.last_step();
+            }
+            let event =
+                event_text::slowdown_event(self.state, &self.agents.telemetry, job, &change);
+            events.push(event);
+        }
+        if self.agents.all_nodes_reporting(job, self.now_ms)
+            && let Some((kind, text)) = monitor.check_hang(self.now_ms, job)
+        {
+            if kind == StragglerEvent::Hangs {
+                self.agents.request_stack_dumps(job);
+            }
+            events.push((kind, text));
+        }
+        events
     }
 }
 
@@ -276,10 +288,9 @@ impl AttemptMonitor {
     }
 
     fn event_command(&self, job: JobId, (note, text): StepRateEvent) -> Command {
-        let epoch = self.epoch;
         Command::RecordPace {
             job,
-            epoch,
+            epoch: self.epoch,
             note,
             text,
         }
@@ -302,34 +313,25 @@ impl AttemptMonitor {
 
     /// Returns an event if the attempt has begun to hang, timed out, or recovered.
     fn check_hang(&mut self, now_ms: u64, job: &Job) -> Option<StepRateEvent> {
-        let default_ms = self
-            .stragglers
-            .is_reporting()
-            .then_some(DEFAULT_HANG_TIMEOUT_MS);
-        let timeout_ms = job.spec.restart.hang_timeout_ms.or(default_ms);
-        let silent_ms = self.hang_detector.hung_for_ms(now_ms);
-        let has_timed_out =
-            |silent_ms| timeout_ms.is_some_and(|timeout_ms| silent_ms >= timeout_ms);
-        let hang = silent_ms.map(|silent_ms| {
-            if has_timed_out(silent_ms) {
-                StragglerEvent::Hung
-            } else {
-                StragglerEvent::Hangs
-            }
-        });
-        if self.hang == hang {
+        let Some(silent_ms) = self.hang_detector.hung_for_ms(now_ms) else {
+            let was_hanging = self.hang.take().is_some();
+            let text = "is making progress again";
+            return was_hanging.then(|| (StragglerEvent::Recovered, text.to_owned()));
+        };
+        let has_timed_out = match job.spec.restart.hang_timeout_ms {
+            Some(timeout_ms) => silent_ms >= timeout_ms,
+            None => self.stragglers.is_reporting() && silent_ms >= DEFAULT_HANG_TIMEOUT_MS,
+        };
+        let kind = if has_timed_out {
+            StragglerEvent::Hung
+        } else {
+            StragglerEvent::Hangs
+        };
+        if self.hang == Some(kind) {
             return None;
         }
-        self.hang = hang;
-        Some(match (hang, silent_ms) {
-            (Some(note), Some(silent_ms)) => {
-                (note, event_text::hang_text(&self.hang_detector, silent_ms))
-            }
-            _ => (
-                StragglerEvent::Recovered,
-                "is making progress again".to_owned(),
-            ),
-        })
+        self.hang = Some(kind);
+        Some((kind, event_text::hang_text(&self.hang_detector, silent_ms)))
     }
 }
 
@@ -350,22 +352,13 @@ impl AgentTracker {
             return;
         };
         for task in attempt.workers() {
-            let key = TaskKey {
-                job: job.id,
-                epoch: attempt.epoch,
-                rank: task.placement.rank,
-            };
+            let key = task_key(job, attempt, task);
             if let Some((id, session)) = self.session_of(task.placement.node) {
                 session.outbox.show_stacks.push(key);
                 self.dirty_sessions.insert(id);
             }
         }
     }
-}
-
-fn is_current(state: &State, job: JobId, epoch: Epoch) -> bool {
-    let attempt = state.job(job).and_then(|job| job.attempt.as_ref());
-    attempt.is_some_and(|attempt| attempt.epoch == epoch)
 }
 
 /// False once the attempt has regrouped, or has lost a member.

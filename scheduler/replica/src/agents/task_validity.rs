@@ -1,6 +1,6 @@
 //! Classifies the tasks that an agent reports against the replicated state.
 
-use berth_types::{AttemptPhase, NodeId, TaskKey, TaskPhase};
+use berth_types::{Attempt, AttemptPhase, Epoch, JobId, NodeId, TaskKey, TaskPhase};
 
 use super::eviction_notices::is_evicted;
 use super::speculation::is_copy;
@@ -15,6 +15,12 @@ pub(super) enum TaskValidity {
     Unknown,
 }
 
+/// The job's current attempt, if it has this epoch.
+pub(super) fn current_attempt(state: &State, job: JobId, epoch: Epoch) -> Option<&Attempt> {
+    let attempt = state.job(job)?.attempt.as_deref();
+    attempt.filter(|attempt| attempt.epoch == epoch)
+}
+
 pub(super) fn classify_task(state: &State, node: Option<NodeId>, key: TaskKey) -> TaskValidity {
     match node.and_then(|node| state.orphan_task(node, key)) {
         Some(task) if task.is_live() => return TaskValidity::Current,
@@ -22,6 +28,7 @@ pub(super) fn classify_task(state: &State, node: Option<NodeId>, key: TaskKey) -
         None if state.may_be_orphan(key.job, key.epoch) => return TaskValidity::Unknown,
         None => {}
     }
+
     let Some(job) = state.job(key.job) else {
         return if state.was_issued(key.job) {
             TaskValidity::Stale
@@ -32,15 +39,11 @@ pub(super) fn classify_task(state: &State, node: Option<NodeId>, key: TaskKey) -
     if key.epoch > job.epoch {
         return TaskValidity::Unknown;
     }
-    let Some(attempt) = job
-        .attempt
-        .as_ref()
-        .filter(|attempt| attempt.epoch == key.epoch)
-    else {
+    let Some(attempt) = current_attempt(state, key.job, key.epoch) else {
         return TaskValidity::Stale;
     };
-    let record = node.and_then(|node| state.task_on(node, key));
-    match record {
+
+    match node.and_then(|node| state.task_on(node, key)) {
         Some(task) if matches!(task.phase, TaskPhase::Ended { .. }) => TaskValidity::Stale,
         // An unwanted copy is stopped individually, since a tombstone would stop other tasks too.
         Some(task) if is_copy(state, key, task) => TaskValidity::Current,
@@ -60,7 +63,8 @@ pub(super) fn is_abandoned(state: &State, node: NodeId, key: TaskKey) -> bool {
 
 /// True while the state still waits for the end of this task on this node, whether it runs or is being stopped.
 pub(super) fn is_awaited(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
-    let orphan_record = |node| Some(&state.orphan_task(node, key)?.record);
-    let task = node.and_then(|node| state.task_on(node, key).or_else(|| orphan_record(node)));
+    let Some(node) = node else { return false };
+    let orphan_record = || Some(&state.orphan_task(node, key)?.record);
+    let task = state.task_on(node, key).or_else(orphan_record);
     task.is_some_and(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
 }

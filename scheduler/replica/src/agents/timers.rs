@@ -11,10 +11,11 @@ pub(super) struct KeyedTimers<K> {
 impl<K: Ord + Copy> KeyedTimers<K> {
     /// Replaces a key's deadline.
     pub(super) fn set(&mut self, key: K, at_ms: u64) {
-        match self.deadlines.insert(key, at_ms) {
-            Some(old_ms) if old_ms == at_ms => return,
-            Some(old_ms) => _ = self.by_deadline.remove(&(old_ms, key)),
-            None => {}
+        if let Some(old_ms) = self.deadlines.insert(key, at_ms) {
+            if old_ms == at_ms {
+                return;
+            }
+            self.by_deadline.remove(&(old_ms, key));
         }
         self.by_deadline.insert((at_ms, key));
     }
@@ -26,11 +27,9 @@ impl<K: Ord + Copy> KeyedTimers<K> {
 
     /// Removes the keys that are due, and returns them in ascending order.
     pub(super) fn take_due(&mut self, now_ms: u64) -> Vec<K> {
-        let mut due: Vec<K> = Vec::new();
-        while let Some(&(_, key)) = self
-            .by_deadline
-            .first()
-            .filter(|(at_ms, _)| *at_ms <= now_ms)
+        let mut due = Vec::new();
+        while let Some(&(at_ms, key)) = self.by_deadline.first()
+            && at_ms <= now_ms
         {
             self.by_deadline.pop_first();
             self.deadlines.remove(&key);

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_state::Job;
 use berth_state::command::Command;
+use berth_state::{Job, State};
 use berth_types::{Epoch, JobId, MeasuredUsage, Rank, TaskKey, UsageReport};
 
 use super::MAX_TASKS_PER_COMMAND;
@@ -22,48 +22,57 @@ pub(super) struct AttemptMeter {
     epoch: Epoch,
     /// Usage that has not been proposed yet.
     pending: Option<MeasuredUsage>,
-    /// Each task's last report: `(time, GPU idle time, number of GPUs that were ever busy)`.
-    tasks: BTreeMap<Rank, (u64, u64, u32)>,
+    tasks: BTreeMap<Rank, LastReport>,
     recorded_ms: u64,
+}
+
+#[derive(Clone)]
+struct LastReport {
+    at_ms: u64,
+    gpu_idle_ms: u64,
+    /// The number of the task's GPUs that were ever busy.
+    busy_gpus: u32,
 }
 
 impl AttemptMeter {
     /// The current attempt's usage that is not in the log yet.
     pub(super) fn unrecorded(&self, job: &Job, now_ms: u64) -> Option<MeasuredUsage> {
-        Some(
-            self.report(now_ms)
-                .filter(|_| self.epoch == job.epoch)?
-                .usage,
-        )
+        if self.epoch != job.epoch {
+            return None;
+        }
+        self.report(now_ms).map(|report| report.usage)
     }
 
+    /// The pending usage, with the busy GPUs of all tasks and the longest recent idle time.
     fn report(&self, now_ms: u64) -> Option<UsageReport> {
-        let busy_gpus = self
-            .tasks
-            .values()
-            .map(|task| task.2)
-            .fold(0, u32::saturating_add);
-        let recent = self
-            .tasks
-            .values()
-            .filter(|task| now_ms < task.0 + MAX_REPORT_AGE_MS);
-        Some(UsageReport {
-            usage: MeasuredUsage {
-                busy_gpus,
-                ..self.pending?
-            },
-            idle_ms: recent.map(|task| task.1).max().unwrap_or(0),
-        })
+        let mut usage = self.pending?;
+        usage.busy_gpus = 0;
+        let mut idle_ms = 0;
+        for task in self.tasks.values() {
+            usage.busy_gpus = usage.busy_gpus.saturating_add(task.busy_gpus);
+            if now_ms < task.at_ms + MAX_REPORT_AGE_MS {
+                idle_ms = task.gpu_idle_ms.max(idle_ms);
+            }
+        }
+        Some(UsageReport { usage, idle_ms })
+    }
+
+    /// Whether to log the usage now. An attempt near its queue's idle limit is always due.
+    fn is_due(&self, state: &State, job: &Job, now_ms: u64) -> bool {
+        let limits = state.limits_for(&job.spec);
+        let limit_ms = limits.map_or(0, |(_, limits)| limits.idle_limit_ms);
+        let is_near_limit = |report: UsageReport| report.idle_ms >= limit_ms / 2;
+        let is_idle = limit_ms > 0 && self.report(now_ms).is_some_and(is_near_limit);
+        is_idle
+            || job.idle_warned_ms.is_some()
+            || self.recorded_ms + RECORD_EVERY_MS <= now_ms + SLACK_MS
     }
 }
 
 impl Leader<'_> {
     pub(super) fn on_usage(&mut self, session: u64, key: TaskKey, report: &UsageReport) {
         let node = self.agents.node_of(session);
-        if node
-            .and_then(|node| self.state.task_on(node, key))
-            .is_none()
-        {
+        if node.is_none_or(|node| self.state.task_on(node, key).is_none()) {
             return;
         }
         let meter = Arc::make_mut(self.agents.meters.entry(key.job).or_default());
@@ -74,59 +83,50 @@ impl Leader<'_> {
             };
         }
         meter.pending.get_or_insert_default().add(&report.usage);
-        meter.tasks.insert(
-            key.rank,
-            (self.now_ms, report.idle_ms, report.usage.busy_gpus),
-        );
+        let last_report = LastReport {
+            at_ms: self.now_ms,
+            gpu_idle_ms: report.idle_ms,
+            busy_gpus: report.usage.busy_gpus,
+        };
+        meter.tasks.insert(key.rank, last_report);
     }
 
-    /// Proposes the usage of the attempts that are due. An attempt near its queue's idle limit is always due.
+    /// Proposes the usage of the attempts that are due.
     pub(crate) fn propose_usage(&mut self) {
-        let state = self.state;
-        let now_ms = self.now_ms;
-
-        let is_due = |id: &JobId, meter: &AttemptMeter| {
-            let job = state.job(*id)?;
-            let limit_ms = state
-                .limits_for(&job.spec)
-                .map_or(0, |(_, limits)| limits.idle_limit_ms);
-            let is_idle = limit_ms > 0 && meter.report(now_ms)?.idle_ms >= limit_ms / 2;
-            Some(
-                is_idle
-                    || job.idle_warned_ms.is_some()
-                    || meter.recorded_ms + RECORD_EVERY_MS <= now_ms + SLACK_MS,
-            )
-        };
-        let due = self
-            .agents
-            .meters
-            .iter()
-            .filter(|(id, meter)| meter.pending.is_some() && is_due(id, meter) == Some(true));
-        self.propose_usage_of(Vec::from_iter(due.map(|(id, _)| *id)), &[]);
+        let mut due = Vec::new();
+        for (id, meter) in &self.agents.meters {
+            if meter.pending.is_some()
+                && let Some(job) = self.state.job(*id)
+                && meter.is_due(self.state, job, self.now_ms)
+            {
+                due.push(*id);
+            }
+        }
+        self.propose_usage_of(due, &[]);
     }
 
     /// Proposes the usage of `jobs`. The GPUs of `ended` tasks are released, so they do not count as idle.
     pub(crate) fn propose_usage_of(&mut self, jobs: Vec<JobId>, ended: &[TaskKey]) {
         for key in ended {
-            let meter = self
-                .agents
-                .meters
-                .get_mut(&key.job)
-                .filter(|meter| meter.epoch == key.epoch);
-            if let Some(task) =
-                meter.and_then(|meter| Arc::make_mut(meter).tasks.get_mut(&key.rank))
+            if let Some(meter) = self.agents.meters.get_mut(&key.job)
+                && meter.epoch == key.epoch
+                && let Some(task) = Arc::make_mut(meter).tasks.get_mut(&key.rank)
             {
-                task.1 = 0;
+                task.gpu_idle_ms = 0;
             }
         }
-        let report = |id: JobId| {
-            let meter = Arc::make_mut(self.agents.meters.get_mut(&id)?);
-            let report = meter.pending.and_then(|_| meter.report(self.now_ms))?;
-            meter.pending = None;
-            meter.recorded_ms = self.now_ms;
-            Some((id, meter.epoch, report))
-        };
-        let reports: Vec<_> = jobs.into_iter().filter_map(report).collect();
+
+        let mut reports = Vec::new();
+        for id in jobs {
+            if let Some(meter) = self.agents.meters.get_mut(&id)
+                && let Some(report) = meter.report(self.now_ms)
+            {
+                let meter = Arc::make_mut(meter);
+                meter.pending = None;
+                meter.recorded_ms = self.now_ms;
+                reports.push((id, meter.epoch, report));
+            }
+        }
         for chunk in reports.chunks(MAX_TASKS_PER_COMMAND) {
             self.proposals
                 .push(Command::RecordUsage(chunk.to_vec()), None);

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use berth_state::Job;
 use berth_state::health::GpuTelemetry;
+use berth_types::slurm_job::EPILOG_REASON;
 use berth_types::{Epoch, JobId, JobProgress, JobView, NodeId, TaskIsolation};
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 
 use super::AgentTracker;
+use super::epilogs::is_completing;
 use super::metrics::{MetricBuffers, buffered_series};
 use super::usage::AttemptMeter;
 
@@ -17,7 +19,7 @@ pub(crate) struct AgentsView {
     progress: OrdMap<JobId, (Epoch, JobProgress)>,
     meters: OrdMap<JobId, Arc<AttemptMeter>>,
     metrics: MetricBuffers,
-    epilogs: OrdMap<JobId, imbl::OrdSet<NodeId>>,
+    epilogs: OrdMap<JobId, OrdSet<NodeId>>,
 }
 
 impl AgentTracker {
@@ -36,27 +38,25 @@ impl AgentTracker {
 impl AgentsView {
     /// Adds the newest metrics, progress and usage to the view of a job.
     pub(crate) fn add_live_data(&self, job: &Job, now_ms: u64, view: &mut JobView) {
-        if self
-            .epilogs
-            .get(&job.id)
-            .is_some_and(|nodes| super::epilogs::is_completing(job, nodes))
+        if let Some(nodes) = self.epilogs.get(&job.id)
+            && is_completing(job, nodes)
         {
-            view.reason = berth_types::slurm_job::EPILOG_REASON.to_owned();
+            view.reason = EPILOG_REASON.to_owned();
             view.reason_text = "its work has ended, and the epilog runs".to_owned();
         }
-        let buffered = buffered_series(&self.metrics, job);
-        view.metrics
-            .extend(buffered.filter_map(|(name, points)| Some((name.clone(), points.last()?.1))));
+        for (name, points) in buffered_series(&self.metrics, job) {
+            if let Some(&(_, newest)) = points.last() {
+                view.metrics.insert(name.clone(), newest);
+            }
+        }
         if let Some((epoch, progress)) = self.progress.get(&job.id)
             && *epoch == job.epoch
         {
             view.progress = Some(*progress);
         }
         if let Some(attempt) = &mut view.attempt
-            && let Some(usage) = self
-                .meters
-                .get(&job.id)
-                .and_then(|meter| meter.unrecorded(job, now_ms))
+            && let Some(meter) = self.meters.get(&job.id)
+            && let Some(usage) = meter.unrecorded(job, now_ms)
         {
             attempt.usage.get_or_insert_default().add(&usage);
         }

@@ -8,10 +8,8 @@ use berth_types::{JobChange, JobId};
 pub(super) fn change_result_text(state: &State, job: &Job, change: &JobChange) -> String {
     let id = job.id;
     let is_running = || {
-        state
-            .with_children(job)
-            .iter()
-            .any(|job| state.active.contains(job))
+        let ids = state.with_children(job);
+        ids.iter().any(|id| state.active.contains(id))
     };
     match change.unprivileged() {
         JobChange::Requeue { hold: false } if !is_running() => {
@@ -30,14 +28,13 @@ pub(super) fn change_result_text(state: &State, job: &Job, change: &JobChange) -
     }
 }
 
+/// Describes a change without regard to the job's state.
 pub(super) fn change_text(job: JobId, change: &JobChange) -> String {
     match change {
         JobChange::TimeLimit { limit_ms: 0, .. } => format!("job {job} has no time limit any more"),
         JobChange::TimeLimit { limit_ms, .. } => {
-            format!(
-                "job {job} has a time limit of {}",
-                exact_duration(*limit_ms)
-            )
+            let limit = exact_duration(*limit_ms);
+            format!("job {job} has a time limit of {limit}")
         }
         JobChange::Hold => format!("job {job} is held"),
         JobChange::ByAdmin(_) => change_text(job, change.unprivileged()),

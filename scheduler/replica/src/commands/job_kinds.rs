@@ -46,15 +46,15 @@ fn scale_error(job: &Job) -> Option<ApiError> {
             ),
             "submit it again with other --nodes or --ntasks",
         )),
-        JobKind::Service => Some(precondition_error(
-            "IS_REPLICA",
-            format!(
-                "job {} is a replica of service {}",
-                job.id,
-                job.replica.as_ref()?.service
-            ),
-            "scale the service for another number of replicas, or submit its file with other `workers`",
-        )),
+        JobKind::Service => {
+            // The service itself has no `replica`, and can be scaled.
+            let service = job.replica.as_ref()?.service;
+            Some(precondition_error(
+                "IS_REPLICA",
+                format!("job {} is a replica of service {service}", job.id),
+                "scale the service for another number of replicas, or submit its file with other `workers`",
+            ))
+        }
         JobKind::Pods => use_kubectl_error(job, "scale their owner"),
     }
 }
@@ -64,13 +64,15 @@ fn change_error(job: &Job, change: &JobChange) -> Option<ApiError> {
         JobKind::Command | JobKind::Script | JobKind::Allocation => None,
         JobKind::Service => {
             let holds = matches!(change, JobChange::Hold | JobChange::Requeue { hold: true });
-            (holds && job.service.as_ref()?.begun.is_some()).then(|| {
-                precondition_error(
-                    "JOB_RUNS",
-                    format!("service {} is active, and cannot be held", job.id),
-                    "`berth scale ID 0` stops its replicas",
-                )
-            })
+            let is_active = job.service.as_ref()?.begun.is_some();
+            if !holds || !is_active {
+                return None;
+            }
+            Some(precondition_error(
+                "JOB_RUNS",
+                format!("service {} is active, and cannot be held", job.id),
+                "`berth scale ID 0` stops its replicas",
+            ))
         }
         JobKind::Pods => match change {
             JobChange::Requeue { .. } => {

@@ -27,12 +27,8 @@ pub(super) enum RankScope {
 /// Whether the job's world has both gangs and independent tasks, such as trainers beside TensorBoard, or a Ray head and
 /// its workers.
 pub(super) fn has_mixed_groups(spec: &JobSpec) -> bool {
-    let has = |gang: bool| {
-        spec.groups
-            .iter()
-            .any(|group| group.gang == gang && !group.has_own_world())
-    };
-    has(true) && has(false)
+    let groups = || spec.groups.iter().filter(|group| !group.has_own_world());
+    groups().any(|group| group.gang) && groups().any(|group| !group.gang)
 }
 
 pub(super) fn group_of<'a>(spec: &'a JobSpec, task: &TaskRecord) -> &'a GroupSpec {
@@ -61,6 +57,7 @@ impl RankScope {
     fn restrict(self, spec: &JobSpec, attempt: &Attempt) -> Attempt {
         let tasks = || ports_of(spec, attempt).zip(&attempt.tasks);
         let members = || tasks().filter(|(_, task)| self.contains(spec, task.placement.group));
+        // The rendezvous port is the last port of the first task that leases one.
         let first = members().find(|(_, task)| group_of(spec, task).leases_rendezvous());
         let port = first.and_then(|((_, ports), _)| ports.last().copied());
         Attempt {
@@ -75,15 +72,26 @@ impl RankScope {
 
     /// Counts the tasks of other worlds in the groups before `end`. Tasks are sorted by group.
     pub(super) fn outside_tasks(self, spec: &JobSpec, attempt: &Attempt, end: usize) -> usize {
-        let before = |end: u16| {
-            attempt
-                .tasks
-                .partition_point(|task| task.placement.group < end)
-        };
+        let tasks = &attempt.tasks;
+        let before = |group: u16| tasks.partition_point(|task| task.placement.group < group);
         let others = (0u16..)
             .take(end)
             .filter(|index| !self.contains(spec, *index));
         others.map(|index| before(index + 1) - before(index)).sum()
+    }
+
+    /// Whether tasks of this world may treat their peers as a framework's cluster, as in `TF_CONFIG`.
+    fn is_framework_cluster(self, spec: &JobSpec) -> bool {
+        let reads_peers = |group: &GroupSpec| {
+            if spec.has_roles() {
+                spec.launcher_of(group)
+                    .is_some_and(|launcher| launcher.mentions(PEERS_VAR))
+            } else {
+                group.listens()
+            }
+        };
+        let mut groups = (0u16..).zip(&spec.groups);
+        groups.any(|(index, group)| self.contains(spec, index) && reads_peers(group))
     }
 
     pub(super) fn layout(self, state: &State, job: &Job, attempt: &Attempt) -> WorldLayout {
@@ -94,49 +102,40 @@ impl RankScope {
         let mut workers: Vec<Vec<WorkerEndpoint<'_>>> = vec![Vec::new(); spec.groups.len()];
         for ((node, ports), task) in ports_of(spec, attempt).zip(&attempt.tasks) {
             let host = state.nodes.get(&node).map_or("", |node| &node.spec.address);
-            let port = ports
-                .first()
-                .copied()
-                .filter(|_| group_of(spec, task).listens());
+            let listens = group_of(spec, task).listens();
+            let port = if listens {
+                ports.first().copied()
+            } else {
+                None
+            };
             workers[usize::from(task.placement.group)].push((host, port));
         }
-        // If tasks may treat their peers as a framework's cluster, as in `TF_CONFIG`, the agent lists only this world.
-        let reads_peers = |group: &GroupSpec| {
-            if spec.has_roles() {
-                spec.launcher_of(group)
-                    .is_some_and(|launcher| launcher.mentions(PEERS_VAR))
-            } else {
-                group.listens()
-            }
+
+        // For a framework's cluster, the agent lists only this world.
+        let peers = if self.is_framework_cluster(spec) {
+            None
+        } else {
+            roles::peers_json(spec, &workers)
         };
-        let mut groups = (0u16..).zip(&spec.groups);
-        let is_cluster =
-            groups.any(|(index, group)| self.contains(spec, index) && reads_peers(group));
-        let peers = roles::peers_json(spec, &workers).filter(|_| !is_cluster);
         let has_peers = peers.is_some();
-        let mut layout = WorldLayout::for_attempt(
-            state,
-            job,
-            &self.restrict(spec, attempt),
-            |rendered: &mut ExpandedJob| {
-                if spec.has_roles() {
-                    rendered.set_variables(roles::variables(spec, &workers));
-                }
-                rendered
-                    .env
-                    .extend(peers.map(|peers| (PEERS_VAR.to_owned(), peers)));
-            },
-        );
+        let restricted = self.restrict(spec, attempt);
+        let mut layout = WorldLayout::for_attempt(state, job, &restricted, |rendered| {
+            if spec.has_roles() {
+                rendered.set_variables(roles::variables(spec, &workers));
+            }
+            if let Some(peers) = peers {
+                rendered.env.insert(PEERS_VAR.to_owned(), peers);
+            }
+        });
         if has_peers {
             layout.peers = Arc::default();
         }
+
         if spec.has_roles() && spec.tasks.gpu_binding == GpuBinding::Task {
             // NCCL opens the other roles' GPUs on the node when it sends them weights.
             for (node, gpu) in attempt.gpus() {
-                if let Some(local) = layout
-                    .nodes
-                    .get_mut(&node)
-                    .filter(|local| !local.shared_gpus.contains(&gpu))
+                if let Some(local) = layout.nodes.get_mut(&node)
+                    && !local.shared_gpus.contains(&gpu)
                 {
                     local.shared_gpus = local.shared_gpus.iter().copied().chain([gpu]).collect();
                 }
@@ -157,13 +156,13 @@ pub(super) fn world_size(spec: &JobSpec, attempt: &Attempt, task: &TaskRecord) -
 
 /// The ports of each task, by rank, without that of the rendezvous.
 pub(super) fn task_ports(spec: &JobSpec, attempt: &Attempt) -> Vec<Vec<u16>> {
-    let ports = ports_of(spec, attempt)
+    ports_of(spec, attempt)
         .zip(&attempt.tasks)
-        .map(|((_, ports), task)| {
-            let hidden = usize::from(group_of(spec, task).leases_rendezvous());
-            ports[..ports.len().saturating_sub(hidden)].to_vec()
-        });
-    ports.collect()
+        .map(|((_, ports), task)| match ports.split_last() {
+            Some((_, others)) if group_of(spec, task).leases_rendezvous() => others.to_vec(),
+            _ => ports.to_vec(),
+        })
+        .collect()
 }
 
 /// Moves each group's environment out of `rendered`.
@@ -193,23 +192,21 @@ pub(super) fn apply_role(
     } else {
         launch.rank()
     };
-    if let Some(&port) = group
-        .ready()
-        .and_then(|_| layout.ports.get(probed_rank as usize)?.first())
+    if group.ready().is_some()
+        && let Some(ports) = layout.ports.get(probed_rank as usize)
+        && let Some(&port) = ports.first()
     {
-        launch.command = launch
-            .command
-            .iter()
-            .map(|word| expand_port(word, port))
-            .collect();
+        let words = launch.command.iter();
+        launch.command = words.map(|word| expand_port(word, port)).collect();
         let env = Arc::make_mut(&mut launch.env);
-        env.values_mut()
-            .for_each(|value| *value = expand_port(value, port));
+        for value in env.values_mut() {
+            *value = expand_port(value, port);
+        }
         env.insert(PORT_VAR.to_owned(), port.to_string());
         // A launcher takes all of `BERTH_PORTS` for its framework.
-        launch
-            .ports
-            .drain(..usize::from(group.launcher().is_some()).min(launch.ports.len()));
+        if group.launcher().is_some() && !launch.ports.is_empty() {
+            launch.ports.remove(0);
+        }
     }
     launch
 }

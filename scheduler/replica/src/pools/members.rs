@@ -37,29 +37,26 @@ impl PoolMembers<'_> {
     /// The number of nodes that count towards the target size.
     pub(super) fn size(&self) -> u32 {
         self.serving
-            .saturating_add(count(&self.lost))
+            .saturating_add(saturating_u32(self.lost.len()))
             .saturating_add(self.launching)
     }
 
     /// How many more nodes `max_nodes` allows. Released and terminating nodes still count.
     pub(super) fn headroom(&self, pool: &PoolConfig) -> u32 {
         let total = self.size().saturating_add(self.terminating);
-        let total = total.saturating_add(count(&self.released));
+        let total = total.saturating_add(self.reusable());
         pool.max_nodes.saturating_sub(total)
     }
 
     /// The number of released nodes, which only need to be undrained.
     pub(super) fn reusable(&self) -> u32 {
-        count(&self.released)
+        saturating_u32(self.released.len())
     }
 
     /// The number of lost nodes that would count as dead if no job waited for them.
     pub(super) fn overdue(&self, pool: &PoolConfig, now_ms: u64) -> u32 {
-        let late = self
-            .lost
-            .iter()
-            .filter(|node| is_overdue(pool, node, now_ms));
-        u32::try_from(late.count()).unwrap_or(u32::MAX)
+        let lost = self.lost.iter();
+        saturating_u32(lost.filter(|node| is_overdue(pool, node, now_ms)).count())
     }
 
     /// Whether most nodes are lost. Machines rarely die together, so the network is the likely cause, and they may
@@ -80,7 +77,8 @@ impl PoolManager {
     ) {
         // Most changes are tasks that come and go.
         if let (Some(before), Some(after)) = (&change.before, &change.after)
-            && (before.state, after.state) == (NodeState::Ready, NodeState::Ready)
+            && before.state == NodeState::Ready
+            && after.state == NodeState::Ready
             && Arc::ptr_eq(&before.spec, &after.spec)
         {
             return;
@@ -98,10 +96,14 @@ impl PoolManager {
             let Some(node) = state.nodes.get(&id).filter(|node| pool.owns(node)) else {
                 continue;
             };
-            match (node.lost, is_released(node)) {
-                (true, true) => {}
-                (false, false) => _ = roster.serving.insert(id),
-                _ => _ = roster.out_of_service.insert(id),
+            let has_left = node.lost && is_released(node);
+            if has_left {
+                continue;
+            }
+            if node.lost || is_released(node) {
+                roster.out_of_service.insert(id);
+            } else {
+                roster.serving.insert(id);
             }
             if !node.lost {
                 roster.by_size.insert((node.spec.gpus.len(), id));
@@ -139,8 +141,8 @@ impl PoolManager {
         let in_transit = self.in_transit(state);
         let moving = in_transit.keys().filter(|id| roster.serving.contains(id));
         let mut members = PoolMembers {
-            serving: u32::try_from(roster.serving.len() - moving.count()).unwrap_or(u32::MAX),
-            launching: u32::try_from(launching.count()).unwrap_or(u32::MAX),
+            serving: saturating_u32(roster.serving.len() - moving.count()),
+            launching: saturating_u32(launching.count()),
             terminating: self.terminating.count(&pool.name),
             ..PoolMembers::default()
         };
@@ -168,14 +170,12 @@ fn is_dead(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
 
 /// Whether a node has been lost for longer than the boot timeout. A node that an operator has drained is exempt.
 fn is_overdue(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
-    let is_operator_drained = node
-        .drain
-        .as_ref()
-        .is_some_and(|drain| !is_health_check_drain(drain));
-    let is_overdue = node.since_ms.saturating_add(pool.boot_timeout_ms()) <= now_ms;
-    node.lost && is_overdue && !is_operator_drained
+    let drain = node.drain.as_ref();
+    let is_operator_drained = drain.is_some_and(|drain| !is_health_check_drain(drain));
+    let deadline_ms = node.since_ms.saturating_add(pool.boot_timeout_ms());
+    node.lost && deadline_ms <= now_ms && !is_operator_drained
 }
 
-fn count(nodes: &[&Node]) -> u32 {
-    u32::try_from(nodes.len()).unwrap_or(u32::MAX)
+fn saturating_u32(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
 }

@@ -11,19 +11,24 @@ use crate::leader::Leader;
 
 /// How many records of each instance are proposed and not applied yet.
 #[derive(Default)]
-pub(crate) struct PendingInstanceRecords(BTreeMap<String, u32>);
+pub(crate) struct PendingInstanceRecords {
+    counts: BTreeMap<String, u32>,
+}
 
 impl PendingInstanceRecords {
     /// True if any later leader will find the instance in this phase, or the cluster version is too low to record it.
     pub(super) fn is_logged(&self, state: &State, name: &str, phase: InstancePhase) -> bool {
         state.cluster_version < RELEASE_0_5
-            || !self.0.contains_key(name) && logged_phase(state, name) == Some(phase)
+            || (!self.counts.contains_key(name) && logged_phase(state, name) == Some(phase))
     }
 
     pub(crate) fn on_applied(&mut self, name: &str) {
-        match self.0.get_mut(name) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => _ = self.0.remove(name),
+        if let Some(count) = self.counts.get_mut(name)
+            && *count > 1
+        {
+            *count -= 1;
+        } else {
+            self.counts.remove(name);
         }
     }
 }
@@ -51,12 +56,14 @@ impl PoolManager {
         let wait = LaunchStage::Booting(now_ms.saturating_add(pool.boot_timeout_ms()));
         for (name, phase) in logged_instances(pool, state) {
             match phase {
-                InstancePhase::Launching => _ = self.launching.insert(name.clone(), retry),
+                InstancePhase::Launching => {
+                    self.launching.insert(name.clone(), retry);
+                }
                 InstancePhase::Booting if pool.owns_name(name) => {
-                    _ = self.launching.insert(name.clone(), wait)
+                    self.launching.insert(name.clone(), wait);
                 }
                 InstancePhase::Terminating => {
-                    self.terminating.add(&pool.name, name, self.settled_ms)
+                    self.terminating.add(&pool.name, name, self.settled_ms);
                 }
                 InstancePhase::Booting | InstancePhase::Draining => {}
             }
@@ -82,6 +89,7 @@ impl PoolManager {
             Some(LaunchStage::Due(_) | LaunchStage::Requested) => Some(InstancePhase::Launching),
             Some(LaunchStage::Booting(_)) => Some(InstancePhase::Booting),
             None if self.terminating.contains(name) => Some(InstancePhase::Terminating),
+            // A drain stays in the log for as long as its node is released.
             None => logged_phase(state, name).filter(|phase| {
                 *phase == InstancePhase::Draining
                     && state.node_named(name).is_some_and(|node| is_released(node))
@@ -99,7 +107,7 @@ impl Leader<'_> {
             .map(|(name, _)| name)
             .chain(pools.launching.keys().filter(|name| pool.owns_name(name)))
             .chain(pools.terminating.names_in(&pool.name))
-            .filter(|name| !pools.records.0.contains_key(*name))
+            .filter(|name| !pools.records.counts.contains_key(*name))
             .map(|name| (name.clone(), pools.desired_phase(state, name)))
             .filter(|(name, phase)| *phase != logged_phase(state, name))
             .collect();
@@ -118,12 +126,12 @@ impl Leader<'_> {
             pool: pool.name.clone(),
             phase,
         });
-        let step = OperationStep::SetInstance(name.to_owned(), instance);
-        if self
-            .proposals
-            .try_push(Command::RecordOperation(step), None)
-        {
-            *self.pools.records.0.entry(name.to_owned()).or_default() += 1;
+        let command =
+            Command::RecordOperation(OperationStep::SetInstance(name.to_owned(), instance));
+        let is_queued = self.proposals.try_push(command, None);
+        if is_queued {
+            let counts = &mut self.pools.records.counts;
+            *counts.entry(name.to_owned()).or_default() += 1;
         }
     }
 }

@@ -17,17 +17,26 @@ pub(super) fn nodes_to_release<'s>(
     if count == 0 {
         return Vec::new();
     }
-    let placements = state.nominations.values();
-    let placements = placements.flat_map(|nomination| &nomination.placements);
+    let nominations = state.nominations.values();
+    let placements = nominations.flat_map(|nomination| &nomination.placements);
     let nominated: BTreeSet<NodeId> = placements.map(|placement| placement.node).collect();
     let released = state.nodes.values().filter(|node| is_released(node));
     let mut checkpoints = LocalCheckpoints::new(state, released.map(|node| node.id).collect());
-    let idle = serving.filter(|node| {
+
+    let mut chosen = Vec::new();
+    for node in serving {
         let is_needed = keep.contains(&node.id) || nominated.contains(&node.id);
-        node.drain.is_none() && node.is_idle() && !is_needed
-    });
-    let idle = idle.filter(|node| checkpoints.try_release(node));
-    idle.take(count as usize).map(|node| node.id).collect()
+        if is_needed || node.drain.is_some() || !node.is_idle() {
+            continue;
+        }
+        if checkpoints.try_release(node) {
+            chosen.push(node.id);
+        }
+        if chosen.len() == count as usize {
+            break;
+        }
+    }
+    chosen
 }
 
 /// The newest checkpoints of unfinished jobs that are stored on nodes' local disks.
@@ -44,7 +53,8 @@ impl<'s> LocalCheckpoints<'s> {
         let mut last_job = None;
         // In reverse key order, each job's newest checkpoint comes first.
         for (key, copies) in state.checkpoint_copies.iter().rev() {
-            if last_job.replace(key.job) != Some(key.job) {
+            if last_job != Some(key.job) {
+                last_job = Some(key.job);
                 newest.push(copies);
             }
         }
@@ -119,6 +129,8 @@ mod tests {
         assert_eq!(released_nodes(&state(&[(1, &[1]), (2, &[2])])), [1, 3]);
         // Releasing the first holder makes the second one the last.
         assert_eq!(released_nodes(&state(&[(2, &[1, 2])])), [1, 3]);
+
+        // A lost node's copy does not count.
         let mut with_lost_node = state(&[(2, &[1, 2])]);
         let mut lost = (*with_lost_node.nodes[&NodeId(2)]).clone();
         lost.lost = true;

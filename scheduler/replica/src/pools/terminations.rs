@@ -14,9 +14,11 @@ use super::{PendingInstanceRecords, TIMEOUT_SLACK_MS, backoff_ms, is_absent};
 use berth_state::State;
 use berth_state::operations::InstancePhase;
 
-/// Terminations in progress, by node name.
+/// Terminations in progress.
 #[derive(Default)]
-pub(super) struct PoolTerminations(BTreeMap<String, Termination>);
+pub(super) struct PoolTerminations {
+    by_name: BTreeMap<String, Termination>,
+}
 
 struct Termination {
     pool: String,
@@ -37,39 +39,39 @@ enum TerminationStage {
 
 impl PoolTerminations {
     pub(super) fn contains(&self, name: &str) -> bool {
-        self.0.contains_key(name)
+        self.by_name.contains_key(name)
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &String> {
-        self.0.keys()
+        self.by_name.keys()
     }
 
     pub(super) fn names_in(&self, pool: &str) -> impl Iterator<Item = &String> {
-        let in_pool = self
-            .0
+        self.by_name
             .iter()
-            .filter(move |(_, termination)| termination.pool == pool);
-        in_pool.map(|(name, _)| name)
+            .filter(move |(_, termination)| termination.pool == pool)
+            .map(|(name, _)| name)
     }
 
     pub(super) fn count(&self, pool: &str) -> u32 {
         u32::try_from(self.names_in(pool).count()).unwrap_or(u32::MAX)
     }
 
+    /// Schedules a termination, unless the node has one already.
     pub(super) fn add(&mut self, pool: &str, name: &str, now_ms: u64) {
-        let termination = || Termination {
+        let entry = self.by_name.entry(name.to_owned());
+        entry.or_insert_with(|| Termination {
             pool: pool.to_owned(),
             stage: TerminationStage::Due(now_ms),
             failures: 0,
-        };
-        self.0.entry(name.to_owned()).or_insert_with(termination);
+        });
     }
 
     /// Drops the completed terminations whose nodes are gone.
     pub(super) fn forget_absent(&mut self, state: &State) {
-        self.0.retain(|name, termination| match termination.stage {
-            TerminationStage::Due(_) | TerminationStage::Requested => true,
-            TerminationStage::Done(_) => !is_absent(state, name),
+        self.by_name.retain(|name, termination| {
+            let is_done = matches!(termination.stage, TerminationStage::Done(_));
+            !is_done || !is_absent(state, name)
         });
     }
 
@@ -88,7 +90,7 @@ impl PoolTerminations {
                 && records.is_logged(state, name, InstancePhase::Terminating)
         };
         let mut started = Vec::new();
-        for (name, termination) in &mut self.0 {
+        for (name, termination) in &mut self.by_name {
             let is_due = match termination.stage {
                 TerminationStage::Due(from_ms) | TerminationStage::Done(from_ms) => {
                     from_ms <= now_ms
@@ -104,7 +106,7 @@ impl PoolTerminations {
     }
 
     pub(super) fn on_result(&mut self, name: &str, ok: bool, now_ms: u64) {
-        let Some(termination) = self.0.get_mut(name) else {
+        let Some(termination) = self.by_name.get_mut(name) else {
             return;
         };
         if ok {

@@ -11,7 +11,7 @@ use berth_state::codec::decode_entry;
 use berth_state::{FinishedJob, State};
 use berth_types::{JobId, NodeSpec};
 
-use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, EPOCH_MS, PowerCycle};
+use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, EPOCH_MS};
 use crate::ChaosPolicyFactory;
 use crate::client::SimClient;
 use crate::disk::DiskSpeed;
@@ -73,6 +73,7 @@ pub(crate) struct ReplayRecorder {
     until_ms: u64,
     jobs: usize,
     digest: RunDigest,
+    /// First start and end of each finished job, counted from `begin_ms`.
     finished: BTreeMap<JobId, (u64, u64)>,
 }
 
@@ -120,67 +121,56 @@ pub fn run_full_mode(
     latency: &MaxLatencies,
     policies: ChaosPolicyFactory<'_>,
 ) -> Result<FullModeResult, WorkloadSimError> {
-    if config.rounds != (RoundSchedule::OnEvent { coalesce_ms: 0 }) {
-        return Err(WorkloadSimError::UnsupportedInFullMode(
-            "its rounds are others".to_owned(),
-        ));
+    check_supported(config)?;
+    let mut workload = ChaosWorkload { jobs: Vec::new() };
+    for (index, job) in config.trace.jobs.iter().enumerate() {
+        workload.jobs.push(plan_job(index, job, latency.stop_ms)?);
     }
-    let overheads = &config.overheads;
-    let is_free =
-        [JobOverhead::default(), JobOverhead::NO_CHECKPOINTS].contains(&overheads.default);
-    if !is_free
-        || !overheads.by_family.is_empty()
+    let options = fault_free_options(config.seed, masters, latency);
+    let verbose = false;
+    let mut sim = ChaosSim::empty(options, workload, policies, verbose);
+    sim.replica_config.plan_limits = config.limits.clone();
+    // Disable periodic rounds, so that only events trigger planning, as in fast mode.
+    sim.replica_config.round_tick_ms = u64::MAX / 2;
+    sim.add_replay(config);
+    let mut replay = sim.run_replay()?;
+
+    let mut jobs = Vec::new();
+    for (id, job) in (1..).map(JobId).zip(&config.trace.jobs) {
+        let Some(&(start_ms, end_ms)) = replay.finished.get(&id) else {
+            return Err(WorkloadSimError::InconsistentModel {
+                at_ms: replay.until_ms - replay.begin_ms,
+                key: job.key.clone(),
+                detail: "has not ended".to_owned(),
+            });
+        };
+        jobs.push((job.submit_ms, start_ms, end_ms));
+    }
+    Ok(FullModeResult {
+        jobs,
+        hash: replay.digest.hash(),
+    })
+}
+
+fn check_supported(config: &SimSettings) -> Result<(), WorkloadSimError> {
+    let unsupported = |reason: &str| Err(WorkloadSimError::UnsupportedInFullMode(reason.into()));
+    if config.rounds != (RoundSchedule::OnEvent { coalesce_ms: 0 }) {
+        return unsupported("its rounds are others");
+    }
+    let free_overheads = [JobOverhead::default(), JobOverhead::NO_CHECKPOINTS];
+    if !free_overheads.contains(&config.overheads.default)
+        || !config.overheads.by_family.is_empty()
         || config.faults != FaultConfig::default()
         || !config.speeds.is_empty()
         || !config.queue_settings.is_empty()
         || config.warm_start.is_some()
         || config.scaling != ScalingModel::None
     {
-        let reason =
-            "it has costs, faults, speeds, queue settings, an outset or jobs that scale".to_owned();
-        return Err(WorkloadSimError::UnsupportedInFullMode(reason));
+        return unsupported(
+            "it has costs, faults, speeds, queue settings, an outset or jobs that scale",
+        );
     }
-    let planned = config
-        .trace
-        .jobs
-        .iter()
-        .enumerate()
-        .map(|(index, job)| plan_job(index, job, latency.stop_ms));
-    let workload = ChaosWorkload {
-        jobs: planned.collect::<Result<_, _>>()?,
-    };
-    let mut sim = ChaosSim::empty(
-        fault_free_options(config.seed, masters, latency),
-        workload,
-        policies,
-        false,
-    );
-    sim.replica_config.plan_limits = config.limits.clone();
-    // Disable periodic rounds, so that only events trigger planning, as in fast mode.
-    sim.replica_config.round_tick_ms = u64::MAX / 2;
-    let begin_ms = sim.add_replay(config);
-    let (mut replay, violation) = sim.run_replay()?;
-    if let Some(violation) = violation {
-        return Err(WorkloadSimError::InvariantViolated {
-            at_ms: 0,
-            detail: violation,
-        });
-    }
-    let jobs = config.trace.jobs.iter().enumerate().map(|(index, job)| {
-        let id = JobId(index as u64 + 1);
-        let times = replay.finished.get(&id).copied();
-        let (start_ms, end_ms) = times.ok_or_else(|| WorkloadSimError::InconsistentModel {
-            at_ms: replay.until_ms - begin_ms,
-            key: job.key.clone(),
-            detail: "has not ended".to_owned(),
-        })?;
-        Ok((job.submit_ms, start_ms, end_ms))
-    });
-    let jobs = jobs.collect::<Result<_, WorkloadSimError>>()?;
-    Ok(FullModeResult {
-        jobs,
-        hash: replay.digest.hash(),
-    })
+    Ok(())
 }
 
 /// Converts a trace job to a simulated job, whose command carries `index`.
@@ -271,8 +261,8 @@ pub(super) fn fault_free_options(seed: u64, masters: usize, latency: &MaxLatenci
 }
 
 impl ChaosSim<'_> {
-    /// Adds the masters, the machines and one client per job. Returns the time at which the trace begins.
-    fn add_replay(&mut self, config: &SimSettings) -> u64 {
+    /// Adds the masters, the machines, one client per job, and the recorder.
+    fn add_replay(&mut self, config: &SimSettings) {
         self.add_masters();
         for (index, node) in config.cluster.nodes.iter().enumerate() {
             self.add_machine(index, node);
@@ -289,6 +279,7 @@ impl ChaosSim<'_> {
             self.calendar
                 .schedule_at(begin_ms + job.submit_ms, ChaosEvent::ClientActs(index));
         }
+
         let work_ms = jobs.iter().fold(0u64, |sum, job| match &job.truth {
             JobTruth::Rigid(rigid) => sum.saturating_add(rigid.run_ms),
             JobTruth::Model(_) => sum,
@@ -307,36 +298,32 @@ impl ChaosSim<'_> {
         });
         self.calendar
             .schedule_at(CHECK_INTERVAL_MS, ChaosEvent::Check);
-        begin_ms
     }
 
     fn add_machine(&mut self, index: usize, spec: &NodeSpec) {
         let spec = (*direct_log::with_defaults(spec)).clone();
         let incarnation = self.rng.machine.bits() | 1;
         let machine = SimMachine::new(index, spec, self.options.masters, 0, incarnation);
-        let boot = machine.boot;
-        self.machines.push(machine);
         let start_ms = FIRST_AGENT_MS + index as u64 * BETWEEN_AGENTS_MS;
-        self.calendar
-            .schedule_at(start_ms, ChaosEvent::AgentStarts(index));
-        let keeper = PowerCycle {
-            machine: index,
-            boot,
-        };
-        self.calendar
-            .schedule_at(100, ChaosEvent::KeeperLease(keeper));
+        self.start_machine(machine, start_ms);
     }
 
-    /// Runs until every job has ended. Returns the recording and the first invariant violation.
-    fn run_replay(mut self) -> Result<(ReplayRecorder, Option<String>), WorkloadSimError> {
+    /// Runs until every job has ended or an invariant is violated.
+    fn run_replay(mut self) -> Result<ReplayRecorder, WorkloadSimError> {
         while self.violation.is_none() && !self.done {
-            match self.calendar.pop(u64::MAX) {
-                Some(event) => self.on_event(event),
-                None => break,
-            }
+            let Some(event) = self.calendar.pop(u64::MAX) else {
+                break;
+            };
+            self.on_event(event);
         }
-        let violation = self.violation.take().map(|violation| violation.to_string());
         let missing = || WorkloadSimError::UnsupportedInFullMode("nothing was recorded".to_owned());
-        Ok((self.replay.take().ok_or_else(missing)?, violation))
+        let replay = self.replay.take().ok_or_else(missing)?;
+        match &self.violation {
+            Some(violation) => Err(WorkloadSimError::InvariantViolated {
+                at_ms: 0,
+                detail: violation.to_string(),
+            }),
+            None => Ok(replay),
+        }
     }
 }

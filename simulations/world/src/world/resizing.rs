@@ -22,6 +22,14 @@ pub(super) const POLL_INTERVAL_MS: u64 = 150;
 const STEADY_KILLS_PER_MILLE: u32 = 4;
 const FORMING_KILLS_PER_MILLE: u32 = 40;
 const KILLED_CODE: i32 = 137;
+const RNG_STREAM: u64 = 32;
+
+enum ProcessExit {
+    /// The process exits now, before training has ended.
+    Early { code: i32 },
+    /// The process succeeds when training ends.
+    AfterTraining { ends_ms: u64 },
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GenerationState {
@@ -36,13 +44,8 @@ pub(super) fn add_elastic_jobs(workload: &mut ChaosWorkload, nodes: &[NodeSpec],
     if !seed.is_multiple_of(3) || gpus < 4 {
         return;
     }
-    let mut rng = SimRng::new(seed, 32);
-    for (number, job) in workload
-        .jobs
-        .iter_mut()
-        .enumerate()
-        .filter(|(number, _)| number % 4 == 1)
-    {
+    let mut rng = SimRng::new(seed, RNG_STREAM);
+    for (number, job) in workload.jobs.iter_mut().enumerate().skip(1).step_by(4) {
         *job = elastic_job(number, job, &mut rng);
     }
 }
@@ -93,20 +96,15 @@ fn elastic_job(number: usize, original: &PlannedJob, rng: &mut SimRng) -> Planne
 impl ChaosSim<'_> {
     /// Draws a new worker range for one of the client's elastic jobs.
     pub(super) fn draw_scale_request(&mut self, client: usize) -> Option<Request> {
-        let resizing = self.clients[client].jobs.iter().filter_map(|job| {
+        let elastic = self.clients[client].jobs.iter().filter_map(|job| {
             let planned = &self.workload.jobs[self.checkers.submissions.jobs.get(job)?.planned];
             let group = planned.spec.groups.first()?;
-            planned
-                .behaviour
-                .has_imports
-                .then_some((*job, group.min_workers, group.max_workers))
+            let is_elastic = planned.behaviour.has_imports;
+            is_elastic.then_some((*job, group.min_workers, group.max_workers))
         });
-        let resizing: Vec<_> = resizing.collect();
-        if resizing.is_empty() {
-            return None;
-        }
+        let elastic: Vec<_> = elastic.collect();
         let rng = &mut self.rng.client;
-        let (job, min, max) = rng.pick(&resizing)?;
+        let (job, min, max) = rng.pick(&elastic)?;
         let min_workers = rng.between(1, u64::from(min) + 1) as u32;
         Some(Request::Scale {
             job,
@@ -131,42 +129,34 @@ impl ChaosSim<'_> {
     /// Repeats the process's announcements, as a real one does for each new agent, and enters a newer generation if
     /// possible.
     pub(super) fn on_process_poll(&mut self, boot: PowerCycle, key: TaskKey) {
-        let machine = &self.machines[boot.machine];
-        let process = machine
-            .keeper
-            .processes
-            .get(&key)
-            .filter(|_| self.has_power(boot));
-        let Some(process) = process.filter(|process| !process.dying).cloned() else {
-            return;
+        let process = match self.machines[boot.machine].keeper.processes.get(&key) {
+            Some(process) if self.has_power(boot) && !process.dying => process.clone(),
+            _ => return,
         };
         self.calendar.schedule_in(
             POLL_INTERVAL_MS,
             ChaosEvent::Process(boot, key, ProcessEvent::Polls),
         );
         if key.rank.0 == 0 {
-            self.send_to_agent(
-                boot.machine,
-                AgentInput::Imports(key, Arc::new(PythonImports::default())),
-            );
+            let imports = Arc::new(PythonImports::default());
+            self.send_to_agent(boot.machine, AgentInput::Imports(key, imports));
         }
         let Some(survives) = process.behaviour.regroups else {
             return;
         };
+
         let mut generation = process.membership.entered;
-        let upcoming = process
-            .membership
-            .announced
-            .as_ref()
-            .filter(|order| order.number > generation && !order.is_broken);
+        let announced = process.membership.announced.as_ref();
+        let upcoming = announced.filter(|order| order.number > generation && !order.is_broken);
         let kill_rate = if upcoming.is_some() {
             FORMING_KILLS_PER_MILLE
         } else {
             STEADY_KILLS_PER_MILLE
         };
         if self.healing.is_none() && self.rng.machine.chance(kill_rate) {
-            return self.end_process(boot, key, (self.now(), KILLED_CODE), true);
+            return self.end_process(boot, key, ProcessExit::Early { code: KILLED_CODE });
         }
+
         match upcoming {
             Some(order) if order.members.contains(&key.rank) => {
                 if let Some(ends_ms) = self.rendezvous(order) {
@@ -174,7 +164,10 @@ impl ChaosSim<'_> {
                     self.enter_generation(boot, &process, order, ends_ms);
                 }
             }
-            Some(_) if generation > 0 => return self.end_process(boot, key, (self.now(), 0), true),
+            // A former member that the new generation leaves out exits cleanly.
+            Some(_) if generation > 0 => {
+                return self.end_process(boot, key, ProcessExit::Early { code: 0 });
+            }
             _ => {}
         }
         let membership = MembershipReport {
@@ -198,8 +191,8 @@ impl ChaosSim<'_> {
                 .machines
                 .iter()
                 .find_map(|machine| machine.keeper.processes.get(&key))?;
-            (process.membership.announced.as_ref()?.number >= order.number && !process.dying)
-                .then_some(process)
+            let is_informed = process.membership.announced.as_ref()?.number >= order.number;
+            (is_informed && !process.dying).then_some(process)
         });
         members.collect::<Option<Vec<_>>>()?.first()?.ends_ms
     }
@@ -211,43 +204,34 @@ impl ChaosSim<'_> {
         order: &GenerationOrder,
         ends_ms: u64,
     ) {
-        let verdict =
-            self.checkers
-                .generations
-                .on_enter(process.key, process.membership.entered, order);
+        let key = process.key;
+        let checker = &mut self.checkers.generations;
+        let verdict = checker.on_enter(key, process.membership.entered, order);
         self.record_verdict(verdict);
-        self.counts.regroups += u64::from(order.members.first() == Some(&process.key.rank));
-        if let Some(stored) = self.machines[boot.machine]
-            .keeper
-            .processes
-            .get_mut(&process.key)
-        {
+        if order.members.first() == Some(&key.rank) {
+            self.counts.regroups += 1;
+        }
+        if let Some(stored) = self.machines[boot.machine].keeper.processes.get_mut(&key) {
             stored.membership.entered = order.number;
         }
-        self.end_process(boot, process.key, (ends_ms.max(self.now()), 0), false);
+        self.end_process(boot, key, ProcessExit::AfterTraining { ends_ms });
     }
 
-    fn end_process(
-        &mut self,
-        machine: PowerCycle,
-        key: TaskKey,
-        (ends_ms, code): (u64, i32),
-        is_early: bool,
-    ) {
-        if let Some(process) = self.machines[machine.machine]
-            .keeper
-            .processes
-            .get_mut(&key)
-        {
-            process.ends_ms = Some(ends_ms);
-            process.code = code;
-            process.dying = is_early;
-            process.version += 1;
-            let version = process.version;
-            self.calendar.schedule_at(
-                ends_ms,
-                ChaosEvent::Process(machine, key, ProcessEvent::Ends { version }),
-            );
-        }
+    /// Replaces the process's scheduled end.
+    fn end_process(&mut self, boot: PowerCycle, key: TaskKey, exit: ProcessExit) {
+        let (ends_ms, code) = match exit {
+            ProcessExit::Early { code } => (self.now(), code),
+            ProcessExit::AfterTraining { ends_ms } => (ends_ms.max(self.now()), 0),
+        };
+        let Some(process) = self.machines[boot.machine].keeper.processes.get_mut(&key) else {
+            return;
+        };
+        process.ends_ms = Some(ends_ms);
+        process.code = code;
+        process.dying = matches!(exit, ProcessExit::Early { .. });
+        process.version += 1;
+        let version = process.version;
+        let event = ChaosEvent::Process(boot, key, ProcessEvent::Ends { version });
+        self.calendar.schedule_at(ends_ms, event);
     }
 }

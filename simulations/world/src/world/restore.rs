@@ -1,7 +1,7 @@
 //! Disaster recovery: all masters are lost, and new ones start from a backup while tasks run on.
 //!
-//! Clients and checkers forget what the backup lacks. The models of gateways, bridges, steps, notifications and the pool cannot,
-//! so seeds that have one restore nothing.
+//! Clients and checkers forget what the backup lacks. The models of gateways, bridges, steps, notifications and the
+//! pool cannot, so seeds that have one restore nothing.
 
 use berth_raft::{Membership, RaftSnapshot, RecoveredLog, SnapshotMeta};
 use berth_state::codec::encode_state;
@@ -26,7 +26,7 @@ pub(super) struct RestoreProgress {
 }
 
 impl ChaosSim<'_> {
-    /// Takes a backup on the first call, and destroys the masters on the second.
+    /// Takes a backup on the first call, and destroys the masters on the second. Returns whether it destroyed them.
     pub(super) fn back_up_or_lose_masters(&mut self) -> bool {
         let has_other_models =
             self.clients.len() > self.operator() + 1 || !self.replica_config.pools.is_empty();
@@ -56,15 +56,16 @@ impl ChaosSim<'_> {
     }
 
     pub(super) fn restore_if_due(&mut self) {
-        let is_due = self
-            .restore
-            .due_ms
-            .is_some_and(|due_ms| due_ms <= self.now());
-        let Some(mut state) = self.restore.backup.take_if(|_| is_due) else {
+        let now_ms = self.now();
+        if self.restore.due_ms.is_none_or(|due_ms| now_ms < due_ms) {
+            return;
+        }
+        let Some(mut state) = self.restore.backup.take() else {
             return;
         };
         self.log_event(Actor::World, "restores the backup", [0; 4]);
         self.rewind(&state);
+
         let hosts: Vec<_> = (0..self.options.masters)
             .map(|_| self.add_host(ClusterKind::Real, None))
             .collect();
@@ -74,34 +75,17 @@ impl ChaosSim<'_> {
             .collect();
         state.restore(DEFAULT_ID_BUMP);
         let index = self.latest.index + 1;
-        let membership = Membership::from_voters(state.masters.keys().map(|id| id.0));
-        let meta = SnapshotMeta {
-            index,
-            term: RESTORED_TERM,
-            membership: membership.clone(),
-        };
-        let snapshot = Some(RaftSnapshot {
-            meta,
-            data: encode_state(&state),
-        });
-        let mut recovered = RecoveredLog {
-            snapshot,
-            membership,
-            ..RecoveredLog::default()
-        };
-        recovered.hard_state.term = RESTORED_TERM;
-        recovered.hard_state.commit = index;
+        let recovered = restored_log(&state, index);
         for host in &hosts {
             let mut disk = SimDisk::new(recovered.clone(), self.options.disk);
-            disk.append_history(
-                self.checkers.finished.all().cloned().collect(),
-                &mut self.rng.disk,
-            );
+            let history = self.checkers.finished.all().cloned().collect();
+            disk.append_history(history, &mut self.rng.disk);
             disk.finish_flush(&mut self.rng.disk);
             self.hosts[*host].disk = disk;
             self.calendar
                 .schedule_in(10, ChaosEvent::MasterStarts(*host));
         }
+
         for machine in &mut self.machines {
             machine.configured_hosts.clone_from(&hosts);
             machine.load_masters();
@@ -109,6 +93,7 @@ impl ChaosSim<'_> {
         self.latest = AppliedState { index, state };
     }
 
+    /// Makes checkers, clients and machines forget what happened after the backup.
     fn rewind(&mut self, backup: &State) {
         self.checkers.rewind(backup);
         for (number, client) in self.clients.iter_mut().enumerate() {
@@ -125,4 +110,23 @@ impl ChaosSim<'_> {
                 .retain(|key| machine.keeper.records.contains_key(key));
         }
     }
+}
+
+/// A log that consists of a committed snapshot of `state` at `index`.
+fn restored_log(state: &State, index: u64) -> RecoveredLog {
+    let membership = Membership::from_voters(state.masters.keys().map(|id| id.0));
+    let meta = SnapshotMeta {
+        index,
+        term: RESTORED_TERM,
+        membership: membership.clone(),
+    };
+    let data = encode_state(state);
+    let mut log = RecoveredLog {
+        snapshot: Some(RaftSnapshot { meta, data }),
+        membership,
+        ..RecoveredLog::default()
+    };
+    log.hard_state.term = RESTORED_TERM;
+    log.hard_state.commit = index;
+    log
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use berth_types::{GroupSpec, JobSpec, NodeSpec, RoleSpec, ServiceProbe, TaskKey};
+use berth_types::{GroupSpec, NodeSpec, RoleSpec, ServiceProbe, TaskKey};
 
 use super::ChaosSim;
 use crate::checkers::CheckResult;
 use crate::report::ChaosViolation;
 use crate::workload::{ChaosWorkload, SERVER_ROLE};
 
-/// For a fifth of the seeds, adds a server role to some jobs.
+/// For a fifth of the seeds, adds a server role to every other job, unless it has several groups already.
 pub(super) fn add_server_roles(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec], seed: u64) {
     if seed % 5 != 3 {
         return;
@@ -18,7 +18,7 @@ pub(super) fn add_server_roles(workload: &mut ChaosWorkload, nodes: &mut [NodeSp
         node.port_count = node.port_count.max(100);
     }
     for (number, job) in workload.jobs.iter_mut().enumerate().step_by(2) {
-        let spec: &mut JobSpec = Arc::make_mut(&mut job.spec);
+        let spec = Arc::make_mut(&mut job.spec);
         let [trainer] = spec.groups.as_mut_slice() else {
             continue;
         };

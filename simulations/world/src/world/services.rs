@@ -12,6 +12,7 @@ use berth_types::{
     TaskKey, WorkerResources,
 };
 
+use super::clients::CORRECT_RESPONSES;
 use super::{ChaosEvent, ChaosSim};
 use crate::checkers::CheckResult;
 use crate::client::{CallPurpose, SimClient};
@@ -29,6 +30,8 @@ const MAX_STREAM_MS: u64 = 6_000;
 const READY_AFTER_MS: u64 = 600;
 /// Path of a readiness check that never passes.
 const FAILING_PATH: &str = "/never";
+const OWNER: &str = "user-1";
+const RNG_STREAM: u64 = 9;
 
 #[derive(Debug, Default)]
 pub(crate) struct GatewayModel {
@@ -40,9 +43,67 @@ pub(crate) struct GatewayModel {
     sent_ms: u64,
     /// When the last answered report was sent.
     answered_ms: u64,
-    /// Requests in flight, with their end times. Includes only those during which the gateway has always been in
-    /// contact.
-    open_requests: Vec<((JobId, Epoch), u64)>,
+    /// Requests in flight during which the gateway has always been in contact.
+    open_requests: Vec<OpenRequest>,
+}
+
+/// The attempt that serves a request, and the time at which the request ends.
+type OpenRequest = ((JobId, Epoch), u64);
+
+impl GatewayModel {
+    fn is_in_contact(&self, now_ms: u64) -> bool {
+        now_ms < self.answered_ms + CONTACT_TIMEOUT_MS
+    }
+
+    /// Draws new requests for each service, and opens a stream to one of its replicas.
+    fn draw_traffic(&mut self, now_ms: u64, rng: &mut SimRng) -> Vec<RequestCounts> {
+        let mut counts = Vec::new();
+        for route in &self.routes.routes {
+            let requests = rng.between(0, 2) as u32;
+            let chosen = rng.pick(&route.endpoints);
+            if let Some(endpoint) = &chosen
+                && requests > 0
+            {
+                let end_ms = now_ms + rng.between(1, MAX_STREAM_MS);
+                self.open_requests
+                    .push(((endpoint.job, endpoint.epoch), end_ms));
+            }
+            counts.push(RequestCounts {
+                service: route.service.clone(),
+                requests,
+                missed: 0,
+                held: if chosen.is_some() { 0 } else { requests },
+                answered: vec![BucketStats {
+                    requests,
+                    late: 0,
+                    busy_us: u64::from(requests) * 1_000_000,
+                }],
+                light: 0,
+                waited_ms: 0,
+            });
+        }
+        counts
+    }
+
+    /// The replicas that the gateway routes to or still has requests on.
+    fn held_endpoints(&self, now_ms: u64) -> Vec<ReplicaEndpoint> {
+        let mut open_by_attempt = BTreeMap::new();
+        for endpoint in self.routes.routes.iter().flat_map(|route| &route.endpoints) {
+            open_by_attempt.insert((endpoint.job, endpoint.epoch), 0);
+        }
+        for (attempt, _) in &self.open_requests {
+            *open_by_attempt.entry(*attempt).or_default() += 1;
+        }
+        open_by_attempt
+            .into_iter()
+            .map(|((job, epoch), open)| ReplicaEndpoint {
+                job,
+                epoch,
+                open,
+                ..endpoint_stats(job, now_ms)
+            })
+            .collect()
+    }
 }
 
 fn draw_version(number: usize, rng: &mut SimRng) -> PlannedJob {
@@ -52,11 +113,12 @@ fn draw_version(number: usize, rng: &mut SimRng) -> PlannedJob {
         2 => (ExitPattern::Succeeds, 8_000, "/"),
         _ => (ExitPattern::NeverExits, 0, "/"),
     };
-    let workers = 1 + u32::from(rng.chance(200));
+    let workers = if rng.chance(200) { 2 } else { 1 };
     let min_replicas = rng.between(0, 2) as u32;
     let spec = JobSpec {
+        // A quarter of the versions belong to the second service.
         name: format!("service-{}", rng.between(0, 3) / 3),
-        user: "user-1".to_owned(),
+        user: OWNER.to_owned(),
         queue: QUEUES[number % QUEUES.len()].to_owned(),
         priority: rng.pick(&[0, -5, 5]).unwrap_or(0),
         grace_ms: 300,
@@ -103,17 +165,14 @@ fn draw_version(number: usize, rng: &mut SimRng) -> PlannedJob {
 
 /// Every fifth replica passes its checks and fails its requests.
 fn endpoint_stats(job: JobId, now_ms: u64) -> ReplicaEndpoint {
-    let fails = job.0.is_multiple_of(5);
-    ReplicaEndpoint {
-        succeeded: u32::from(!fails),
-        failed: u32::from(fails),
-        ejections: if fails {
-            (now_ms / 2_000 % 4) as u32
-        } else {
-            0
-        },
-        ..ReplicaEndpoint::default()
+    let mut stats = ReplicaEndpoint::default();
+    if job.0.is_multiple_of(5) {
+        stats.failed = 1;
+        stats.ejections = (now_ms / 2_000 % 4) as u32;
+    } else {
+        stats.succeeded = 1;
     }
+    stats
 }
 
 fn usage(counts: &RequestCounts) -> KeyUsage {
@@ -133,17 +192,18 @@ impl ChaosSim<'_> {
         if self.options.seed % 2 == 1 {
             return;
         }
-        let mut rng = SimRng::new(self.options.seed, 9);
+        let mut rng = SimRng::new(self.options.seed, RNG_STREAM);
         let first = self.workload.jobs.len();
-        self.workload
-            .jobs
-            .extend((first..first + VERSIONS).map(|number| draw_version(number, &mut rng)));
+        for number in first..first + VERSIONS {
+            self.workload.jobs.push(draw_version(number, &mut rng));
+        }
         // The third submission only widens the range of the second, and so adopts its replicas.
         let mut widened = self.workload.jobs[first + 1].clone();
         if let Some(service) = &mut Arc::make_mut(&mut widened.spec).service {
             Arc::make_mut(service).max_replicas += 1;
         }
         self.workload.jobs[first + 2] = widened;
+
         let owner = SimClient {
             unsubmitted: (first..first + VERSIONS).collect(),
             think_ms: (self.options.safety_ms / (3 * VERSIONS as u64)).max(100),
@@ -167,36 +227,34 @@ impl ChaosSim<'_> {
         client: usize,
     ) -> Option<Option<(CallPurpose, Request)>> {
         let gateway = self.gateway.client?;
-        let is_over = self.healing.is_some() && self.latest.state.services.is_empty();
-        match gateway.checked_sub(client)? {
-            0 => Some((!is_over).then(|| {
-                (
-                    CallPurpose::Route,
-                    Request::Route(Box::new(self.gateway_report())),
-                )
-            })),
-            1 => Some(self.next_owner_call(client)),
-            _ => None,
+        if client + 1 == gateway {
+            return Some(self.next_owner_call(client));
         }
+        if client != gateway {
+            return None;
+        }
+        if self.healing.is_some() && self.latest.state.services.is_empty() {
+            return Some(None);
+        }
+        let request = Request::Route(Box::new(self.gateway_report()));
+        Some(Some((CallPurpose::Route, request)))
+    }
+
+    fn submit_next_version(&mut self, client: usize) -> Option<(CallPurpose, Request)> {
+        let planned = self.clients[client].unsubmitted.pop_front()?;
+        let key = self.draw_key();
+        let spec = Arc::clone(&self.workload.jobs[planned].spec);
+        let request = Request::Submit { key, spec };
+        Some((CallPurpose::Submit { planned, key }, request))
     }
 
     fn next_owner_call(&mut self, client: usize) -> Option<(CallPurpose, Request)> {
         let roll = self.rng.client.between(0, 9);
-        let user = "user-1".to_owned();
-        let Some(job) = self.clients[client]
-            .jobs
-            .last()
-            .copied()
-            .filter(|_| roll < 6 && self.healing.is_none())
-        else {
-            let planned = self.clients[client].unsubmitted.pop_front()?;
-            let key = self.draw_key();
-            let spec = Arc::clone(&self.workload.jobs[planned].spec);
-            return Some((
-                CallPurpose::Submit { planned, key },
-                Request::Submit { key, spec },
-            ));
+        let job = match self.clients[client].jobs.last() {
+            Some(&job) if roll < 6 && self.healing.is_none() => job,
+            _ => return self.submit_next_version(client),
         };
+        let user = OWNER.to_owned();
         let min_replicas = self.rng.client.between(0, 3) as u32;
         let request = match roll {
             0 => Request::ChangeJob {
@@ -220,61 +278,19 @@ impl ChaosSim<'_> {
     fn gateway_report(&mut self) -> GatewayReport {
         let now = self.now();
         let gateway = &mut self.gateway;
-        let rng = &mut self.rng.client;
-        let in_contact = now < gateway.answered_ms + CONTACT_TIMEOUT_MS;
-        gateway
-            .open_requests
-            .retain(|(_, end_ms)| now < *end_ms && in_contact);
-        let mut counts = Vec::new();
-        for route in gateway.routes.routes.iter().filter(|_| in_contact) {
-            let requests = rng.between(0, 2) as u32;
-            let chosen = rng.pick(&route.endpoints);
-            let opened = chosen.iter().filter(|_| requests > 0);
-            gateway.open_requests.extend(opened.map(|endpoint| {
-                (
-                    (endpoint.job, endpoint.epoch),
-                    now + rng.between(1, MAX_STREAM_MS),
-                )
-            }));
-            counts.push(RequestCounts {
-                service: route.service.clone(),
-                requests,
-                missed: 0,
-                held: if chosen.is_some() { 0 } else { requests },
-                answered: vec![BucketStats {
-                    requests,
-                    late: 0,
-                    busy_us: u64::from(requests) * 1_000_000,
-                }],
-                light: 0,
-                waited_ms: 0,
-            });
-        }
-        let endpoints = gateway
-            .routes
-            .routes
-            .iter()
-            .flat_map(|route| &route.endpoints);
-        let mut holds =
-            BTreeMap::from_iter(endpoints.map(|endpoint| ((endpoint.job, endpoint.epoch), 0)));
-        gateway
-            .open_requests
-            .iter()
-            .for_each(|(attempt, _)| *holds.entry(*attempt).or_default() += 1);
-        gateway.serial = gateway.serial + 1;
+        let counts = if gateway.is_in_contact(now) {
+            gateway.open_requests.retain(|(_, end_ms)| now < *end_ms);
+            gateway.draw_traffic(now, &mut self.rng.client)
+        } else {
+            gateway.open_requests.clear();
+            Vec::new()
+        };
+        gateway.serial += 1;
         gateway.sent_ms = now;
         GatewayReport {
             gateway: 1,
             serial: gateway.serial,
-            holds: holds
-                .into_iter()
-                .map(|((job, epoch), open)| ReplicaEndpoint {
-                    job,
-                    epoch,
-                    open,
-                    ..endpoint_stats(job, now)
-                })
-                .collect(),
+            holds: gateway.held_endpoints(now),
             usage: counts.iter().map(usage).collect(),
             usage_serial: gateway.serial,
             counts,
@@ -287,16 +303,16 @@ impl ChaosSim<'_> {
         let gateway = &mut self.gateway;
         match response {
             Response::Routes(routes) => {
-                gateway
-                    .open_requests
-                    .retain(|_| now < gateway.answered_ms + CONTACT_TIMEOUT_MS);
+                if !gateway.is_in_contact(now) {
+                    gateway.open_requests.clear();
+                }
                 gateway.routes = routes;
                 gateway.answered_ms = gateway.sent_ms;
                 Ok(())
             }
             Response::Error(error) if error.reason == "CLUSTER_NOT_UPGRADED" => Ok(()),
             other => Err(ChaosViolation::new(
-                super::clients::CORRECT_RESPONSES,
+                CORRECT_RESPONSES,
                 format!("a gateway was answered {other:?}"),
             )),
         }
@@ -315,7 +331,7 @@ impl ChaosSim<'_> {
                 && job.is_draining()
                 && job.task_counts.live() == job.spec.min_workers()
         });
-        let is_cut = is_open && drains && now < gateway.answered_ms + CONTACT_TIMEOUT_MS;
+        let is_cut = is_open && drains && gateway.is_in_contact(now);
         ChaosViolation::ensure(
             !is_cut,
             "a replica is stopped only once its requests are answered",
@@ -324,30 +340,22 @@ impl ChaosSim<'_> {
     }
 
     pub(super) fn run_probe(&mut self, agent: AgentInstance, probe: &ReplicaProbe) {
-        let process = self.machines[agent.machine]
-            .keeper
-            .processes
-            .get(&probe.key);
+        let key = probe.key;
+        let process = self.machines[agent.machine].keeper.processes.get(&key);
         let listens =
             process.is_some_and(|process| self.now() >= process.started_ms + READY_AFTER_MS);
         let ready = if listens && probe.ready != ServiceProbe::Http(FAILING_PATH.to_owned()) {
+            self.passed_probes.insert((key.job, key.epoch));
             ProbeResult::Passed(vec!["model".to_owned()])
         } else {
             ProbeResult::Failed("it listens on no port yet".to_owned())
         };
-        let key = probe.key;
         let delay = self.rng.machine.between(1, 50);
-        if matches!(ready, ProbeResult::Passed(_)) {
-            self.passed_probes.insert((key.job, key.epoch));
-        }
-        self.schedule_agent_input(
-            agent,
-            delay,
-            AgentInput::Probed {
-                key,
-                ready,
-                live: None,
-            },
-        );
+        let input = AgentInput::Probed {
+            key,
+            ready,
+            live: None,
+        };
+        self.schedule_agent_input(agent, delay, input);
     }
 }

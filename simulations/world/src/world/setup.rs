@@ -1,15 +1,14 @@
 //! Builds a chaos simulation from the options that its seed drew.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
+use berth_planner::{BackgroundPlanner, Planner};
 use berth_raft::RecoveredLog;
 use berth_replica::{Bootstrap, ReplicaConfig};
 use berth_state::State;
 use berth_types::{MasterId, NodeSpec};
 
-use super::{
-    AppliedState, CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, PowerCycle, RngStreams, RunCounters,
-};
+use super::{AppliedState, CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, RngStreams, RunCounters};
 use crate::ChaosPolicyFactory;
 use crate::checkers::Checkers;
 use crate::client::SimClient;
@@ -23,6 +22,12 @@ use crate::options::SeedOptions;
 use crate::rng::SimRng;
 use crate::stream::AgentStreams;
 use crate::workload::{self, ChaosWorkload};
+
+/// By host. Some are low, so that leaders plan with background passes, without them, and switch between the two.
+const BACKGROUND_THRESHOLDS: [usize; 3] = [usize::MAX, 12, 0];
+const FIRST_LEASE_CHECK_MS: u64 = 100;
+/// Added to the time of the first fault of each kind.
+const FAULT_FREE_START_MS: u64 = 3_000;
 
 impl<'p> ChaosSim<'p> {
     /// Creates a simulation at time 0, with all starts and first faults scheduled.
@@ -46,6 +51,7 @@ impl<'p> ChaosSim<'p> {
         for node in &mut nodes {
             node.admission.abilities.services = true;
         }
+
         let mut sim = ChaosSim::empty(options, workload, policies, verbose);
         sim.add_masters();
         sim.add_machines(nodes, &mut rng);
@@ -55,11 +61,13 @@ impl<'p> ChaosSim<'p> {
         sim.add_pods();
         sim.add_steps();
         sim.add_pool();
-        sim.change_teams(true);
+        let has_budgets = true;
+        sim.change_teams(has_budgets);
+
         for (kind, interval_ms) in sim.options.faults.clone() {
-            let first = sim.rng.fault.between(1_000, 2 * interval_ms);
+            let first_ms = FAULT_FREE_START_MS + sim.rng.fault.between(1_000, 2 * interval_ms);
             sim.calendar
-                .schedule_at(first + 3_000, ChaosEvent::InjectFault { kind, interval_ms });
+                .schedule_at(first_ms, ChaosEvent::InjectFault { kind, interval_ms });
         }
         sim.calendar
             .schedule_at(CHECK_INTERVAL_MS, ChaosEvent::Check);
@@ -138,14 +146,15 @@ impl<'p> ChaosSim<'p> {
     }
 
     /// Adds a host with an empty disk, without starting its process.
-    pub(crate) fn add_host(&mut self, realm: ClusterKind, bootstrap: Option<Bootstrap>) -> usize {
+    pub(crate) fn add_host(&mut self, cluster: ClusterKind, bootstrap: Option<Bootstrap>) -> usize {
         let index = self.hosts.len();
         let id = master_id(index);
         let choice = self.options.policy_choice;
+        let threshold = BACKGROUND_THRESHOLDS[index % BACKGROUND_THRESHOLDS.len()];
         let host = MasterHost {
             number: index,
             id,
-            cluster: realm,
+            cluster,
             disk: SimDisk::new(RecoveredLog::default(), self.options.disk),
             replica: None,
             boot: 0,
@@ -154,10 +163,8 @@ impl<'p> ChaosSim<'p> {
             clock_error_ms: 0,
             boot_clock_error_ms: 0,
             policy: (self.policies)(choice),
-            // Low thresholds, so that leaders plan with background passes, without them, and switch between the two.
-            planner: berth_planner::Planner::with_background_passes([usize::MAX, 12, 0][index % 3])
-                .audited(true),
-            background_planner: berth_planner::BackgroundPlanner::new((self.policies)(choice)),
+            planner: Planner::with_background_passes(threshold).audited(true),
+            background_planner: BackgroundPlanner::new((self.policies)(choice)),
             bootstrap,
             peers: BTreeMap::new(),
             announced_peers: BTreeMap::new(),
@@ -170,7 +177,7 @@ impl<'p> ChaosSim<'p> {
             applied: 0,
             history_gap: None,
         };
-        self.host_by_id.insert((realm, id), index);
+        self.host_by_id.insert((cluster, id), index);
         self.hosts.push(host);
         index
     }
@@ -180,44 +187,39 @@ impl<'p> ChaosSim<'p> {
             let skew = rng.between(0, self.options.skew_ms);
             let incarnation = self.rng.machine.bits() | 1;
             let machine = SimMachine::new(index, spec, self.options.masters, skew, incarnation);
-            let boot = machine.boot;
-            self.machines.push(machine);
             let start_ms = self.rng.machine.between(0, 2_000);
-            self.calendar
-                .schedule_at(start_ms, ChaosEvent::AgentStarts(index));
-            let keeper = PowerCycle {
-                machine: index,
-                boot,
-            };
-            self.calendar
-                .schedule_at(100, ChaosEvent::KeeperLease(keeper));
+            self.start_machine(machine, start_ms);
         }
     }
 
+    /// Adds the machine, and schedules the start of its agent and the first lease check of its keeper.
+    pub(super) fn start_machine(&mut self, machine: SimMachine, start_ms: u64) {
+        let index = machine.number;
+        self.machines.push(machine);
+        self.calendar
+            .schedule_at(start_ms, ChaosEvent::AgentStarts(index));
+        let lease_check = ChaosEvent::KeeperLease(self.power_cycle(index));
+        self.calendar.schedule_at(FIRST_LEASE_CHECK_MS, lease_check);
+    }
+
+    /// Adds the clients, which get the jobs in rotation, and the operator.
     fn add_clients(&mut self) {
         let count = self.options.clients;
-        let mut queues = vec![VecDeque::new(); count];
-        for job in 0..self.workload.jobs.len() {
-            if let Some(queue) = queues.get_mut(job % count) {
-                queue.push_back(job);
-            }
-        }
-        let per_client = self.workload.jobs.len() as u64 / count as u64 + 1;
-        let think_ms = self.options.safety_ms / (2 * per_client);
-        for queue in queues {
-            let client = SimClient {
-                unsubmitted: queue,
+        let jobs = self.workload.jobs.len();
+        let jobs_per_client = (jobs / count + 1) as u64;
+        let think_ms = self.options.safety_ms / (2 * jobs_per_client);
+        for first_job in 0..count {
+            self.clients.push(SimClient {
+                unsubmitted: (first_job..jobs).step_by(count).collect(),
                 think_ms: think_ms.clamp(20, 2_000),
                 ..SimClient::default()
-            };
-            self.clients.push(client);
+            });
         }
-        let operator = SimClient {
+        self.clients.push(SimClient {
             is_operator: true,
             think_ms: 200,
             ..SimClient::default()
-        };
-        self.clients.push(operator);
+        });
         for index in 0..self.clients.len() {
             let start = self.rng.client.between(0, 3_000);
             self.calendar

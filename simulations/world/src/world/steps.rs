@@ -1,5 +1,5 @@
-//! Callers that run steps in running jobs, with the real engine, links and hosts. Records go through the masters, and a connection
-//! lasts as long as the agent's stream to a leader that the caller reaches.
+//! Callers that run steps in running jobs, with the real engine, links and hosts. Records go through the masters, and a
+//! connection lasts as long as the agent's stream to a leader that the caller reaches.
 
 mod connection;
 
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use berth_api::{Request, Response};
 use berth_step::engine::{EngineConfig, EngineEffect, EngineInput, OnFailure, StepEngine};
-use berth_step::link;
+use berth_step::link::LinkRequest;
 use berth_types::job_rules::GUARANTEES_SINCE;
 use berth_types::{AttemptPhase, JobChange, StepExit, StepRecord, TaskKey};
 
@@ -21,6 +21,8 @@ use crate::rng::SimRng;
 use connection::{NodeRoute, SIGUSR1, TaskConnection};
 
 const CALLERS: usize = 3;
+const MAX_TASKS_PER_STEP: usize = 3;
+const RNG_STREAM: u64 = 46;
 const TICK_MS: u64 = 50;
 /// A step must end within this time, counted while all its nodes are reachable and no call is pending.
 const ENDS_WITHIN_MS: u64 = 15_000;
@@ -34,7 +36,7 @@ pub(crate) struct StepModel {
 }
 
 struct StepCaller {
-    step: StepEngine,
+    engine: StepEngine,
     key: String,
     connections: Vec<TaskConnection>,
     inputs: Vec<EngineInput>,
@@ -63,17 +65,17 @@ impl StepCaller {
         if !self.has_begun || self.is_dead || self.connections.iter().all(|conn| conn.is_closed) {
             return;
         }
-        self.connections
-            .iter_mut()
-            .for_each(|conn| conn.write_stdin(rng));
+        for conn in &mut self.connections {
+            conn.write_stdin(rng);
+        }
         if self.connections[0].trace.signals_sent == 0 && rng.chance(300) {
             self.inputs.push(EngineInput::Signal(SIGUSR1, None));
         }
         if rng.chance(3) {
             self.is_dead = true;
-            self.connections
-                .iter_mut()
-                .for_each(|conn| conn.abandon(now_ms));
+            for conn in &mut self.connections {
+                conn.abandon(now_ms);
+            }
         }
     }
 }
@@ -84,7 +86,7 @@ impl ChaosSim<'_> {
         if self.options.seed % 8 != 6 {
             return;
         }
-        self.steps.rng = Some(SimRng::new(self.options.seed, 46));
+        self.steps.rng = Some(SimRng::new(self.options.seed, RNG_STREAM));
         self.calendar.schedule_at(1_000, ChaosEvent::StepTick);
         for _ in 0..CALLERS {
             self.steps.callers.insert(self.clients.len(), None);
@@ -100,15 +102,11 @@ impl ChaosSim<'_> {
             return;
         };
         for (client, mut caller) in std::mem::take(&mut self.steps.callers) {
-            match &mut caller {
-                Some(caller) => {
-                    let verdict = self.advance_step(client, caller, &mut rng);
-                    self.record_verdict(verdict);
-                }
-                None if self.healing.is_none() && rng.chance(200) => {
-                    caller = self.draw_step(&mut rng)
-                }
-                None => {}
+            if let Some(caller) = &mut caller {
+                let verdict = self.advance_step(client, caller, &mut rng);
+                self.record_verdict(verdict);
+            } else if self.healing.is_none() && rng.chance(200) {
+                caller = self.draw_step(&mut rng);
             }
             self.steps
                 .callers
@@ -120,42 +118,39 @@ impl ChaosSim<'_> {
         }
     }
 
+    /// Draws a step in the attempt of a random process, if that attempt is running.
     fn draw_step(&self, rng: &mut SimRng) -> Option<StepCaller> {
-        let state =
-            Some(&self.latest.state).filter(|state| state.cluster_version >= GUARANTEES_SINCE)?;
-        let processes = self.machines.iter().flat_map(|machine| {
-            machine
-                .keeper
-                .processes
-                .keys()
-                .map(|key| (*key, machine.number))
-        });
-        let processes = Vec::from_iter(BTreeMap::from_iter(processes));
+        let state = &self.latest.state;
+        if state.cluster_version < GUARANTEES_SINCE {
+            return None;
+        }
+        let mut machine_by_task = BTreeMap::new();
+        for machine in &self.machines {
+            for key in machine.keeper.processes.keys() {
+                machine_by_task.insert(*key, machine.number);
+            }
+        }
+        let mut processes = Vec::from_iter(machine_by_task);
         let (TaskKey { job, epoch, .. }, _) = rng.pick(&processes)?;
-        state
-            .job(job)?
-            .attempt
-            .as_ref()
-            .filter(|attempt| attempt.epoch == epoch && attempt.phase == AttemptPhase::Running)?;
+        let attempt = state.job(job)?.attempt.as_ref()?;
+        if attempt.epoch != epoch || attempt.phase != AttemptPhase::Running {
+            return None;
+        }
+        processes.retain(|(key, _)| key.job == job && key.epoch == epoch);
+
         let time_limit_ms = rng.pick(&[0, 0, 0, 700])?;
         let mut connections = Vec::new();
-        for (key, machine) in processes
-            .into_iter()
-            .filter(|(key, _)| (key.job, key.epoch) == (job, epoch))
-            .take(3)
-        {
+        for (key, machine) in processes.into_iter().take(MAX_TASKS_PER_STEP) {
             let mut conn = TaskConnection::default();
             conn.index = connections.len();
             conn.key = key;
             conn.machine = machine;
-            (conn.run_ms, conn.code, conn.limit_ms) = (
-                rng.pick(&[100, 1_000, 5_000])?,
-                rng.pick(&[0, 0, 0, 3])?,
-                time_limit_ms,
-            );
+            conn.run_ms = rng.pick(&[100, 1_000, 5_000])?;
+            conn.code = rng.pick(&[0, 0, 0, 3])?;
+            conn.limit_ms = time_limit_ms;
             connections.push(conn);
         }
-        let spec = EngineConfig {
+        let config = EngineConfig {
             hosts_by_rank: (0..connections.len()).collect(),
             on_failure: rng.pick(&[OnFailure::Continue, OnFailure::Stop])?,
             time_limit_ms,
@@ -163,7 +158,7 @@ impl ChaosSim<'_> {
         };
         let workers: Vec<_> = connections.iter().map(|conn| conn.key.rank.0).collect();
         Some(StepCaller {
-            step: StepEngine::new(self.now(), spec, Box::new(move |_| Some(workers.clone()))),
+            engine: StepEngine::new(self.now(), config, Box::new(move |_| Some(workers.clone()))),
             key: format!("{:x}", rng.bits()),
             connections,
             inputs: Vec::new(),
@@ -178,32 +173,23 @@ impl ChaosSim<'_> {
 
     /// Returns the route to a task's node, and whether that node is connected to a leader.
     fn route_to(&self, client: usize, conn: &TaskConnection) -> (NodeRoute, bool) {
-        let is_leader = |host: usize| {
-            self.hosts[host].cluster == ClusterKind::Real && self.hosts[host].leader_term.is_some()
+        let reaches_leader = |from: NetworkEndpoint, host: usize| {
+            self.hosts[host].cluster == ClusterKind::Real
+                && self.hosts[host].leader_term.is_some()
+                && self
+                    .network
+                    .are_connected(from, NetworkEndpoint::Master(host))
         };
-        let is_reachable = |host: usize| {
-            is_leader(host)
-                && self.network.are_connected(
-                    NetworkEndpoint::Client(client),
-                    NetworkEndpoint::Master(host),
-                )
-        };
+        let is_reachable = |host: usize| reaches_leader(NetworkEndpoint::Client(client), host);
         let stream = self.machines[conn.machine]
             .session
             .and_then(|session| self.streams.open.get_key_value(&session));
         let stream = stream.filter(|(_, stream)| {
             stream.registered_since_ms.is_some()
-                && is_leader(stream.host)
-                && self.network.are_connected(
-                    NetworkEndpoint::Machine(conn.machine),
-                    NetworkEndpoint::Master(stream.host),
-                )
+                && reaches_leader(NetworkEndpoint::Machine(conn.machine), stream.host)
         });
-        let attempt = self
-            .latest
-            .state
-            .job(conn.key.job)
-            .and_then(|job| job.attempt.as_ref());
+        let job = self.latest.state.job(conn.key.job);
+        let attempt = job.and_then(|job| job.attempt.as_ref());
         let is_over = attempt.is_none_or(|attempt| attempt.epoch != conn.key.epoch);
         let route = match stream {
             _ if is_over && (0..self.hosts.len()).any(is_reachable) => NodeRoute::AttemptEnded,
@@ -220,19 +206,17 @@ impl ChaosSim<'_> {
         rng: &mut SimRng,
     ) -> CheckResult {
         let now_ms = self.now();
-        if caller.step.due_ms().is_some_and(|due_ms| due_ms <= now_ms) {
+        let due_ms = caller.engine.due_ms();
+        if due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             caller.inputs.push(EngineInput::Tick);
         }
         caller.simulate_user(now_ms, rng);
+
         let mut is_undisturbed = self.clients[client].is_idle();
         for conn in &mut caller.connections {
             let (mut route, has_leader) = self.route_to(client, conn);
-            if route == NodeRoute::AttemptEnded
-                || !self.machines[conn.machine]
-                    .keeper
-                    .processes
-                    .contains_key(&conn.key)
-            {
+            let processes = &self.machines[conn.machine].keeper.processes;
+            if route == NodeRoute::AttemptEnded || !processes.contains_key(&conn.key) {
                 conn.host = None;
                 conn.trace.is_lost = true;
             }
@@ -245,25 +229,23 @@ impl ChaosSim<'_> {
             conn.deliver_messages(now_ms, route, rng);
             caller.inputs.append(&mut conn.engine_inputs);
         }
-        caller.undisturbed_ms += if is_undisturbed { TICK_MS } else { 0 };
+        if is_undisturbed {
+            caller.undisturbed_ms += TICK_MS;
+        }
+
+        if caller.is_dead {
+            caller.inputs.clear();
+            caller.is_over |= caller.connections.iter().all(TaskConnection::is_finished);
+        }
         for input in std::mem::take(&mut caller.inputs) {
-            let effects = if caller.is_dead {
-                Vec::new()
-            } else {
-                caller.step.step(now_ms, input)
-            };
-            for effect in effects {
+            for effect in caller.engine.step(now_ms, input) {
                 self.on_step_effect(caller, effect)?;
             }
         }
         if caller.change.is_some() {
             self.calendar.schedule_in(0, ChaosEvent::ClientActs(client));
         }
-        caller.is_over |= caller.is_dead
-            && caller
-                .connections
-                .iter()
-                .all(|conn| conn.is_closed && (conn.host.is_none() || conn.trace.code.is_some()));
+
         let traces = caller.traces();
         ChaosViolation::ensure(
             caller.undisturbed_ms < ENDS_WITHIN_MS,
@@ -274,41 +256,38 @@ impl ChaosSim<'_> {
     }
 
     fn step_record(&self, caller: &StepCaller) -> Option<&StepRecord> {
-        self.latest
-            .state
-            .job(caller.connections[0].key.job)?
-            .steps()
-            .find(|step| step.key == caller.key)
+        let job = self.latest.state.job(caller.connections[0].key.job)?;
+        job.steps().find(|step| step.key == caller.key)
     }
 
     fn on_step_effect(&mut self, caller: &mut StepCaller, effect: EngineEffect) -> CheckResult {
         match effect {
             EngineEffect::Open(_) | EngineEffect::ReleaseFence(_) | EngineEffect::Notify(_) => {}
-            EngineEffect::Cancel => caller
-                .connections
-                .iter_mut()
-                .for_each(|conn| conn.request(link::LinkRequest::Cancel)),
+            EngineEffect::Cancel => {
+                for conn in &mut caller.connections {
+                    conn.request(LinkRequest::Cancel);
+                }
+            }
             EngineEffect::Begin(_) => {
                 caller.has_begun = true;
                 for conn in &mut caller.connections {
-                    conn.request(link::LinkRequest::Begin(Box::new(()), conn.limit_ms));
+                    conn.request(LinkRequest::Begin(Box::new(()), conn.limit_ms));
                 }
             }
             EngineEffect::Signal(signal) => {
                 for conn in &mut caller.connections {
-                    conn.trace.signals_sent += u32::from(signal == SIGUSR1);
-                    conn.request(link::LinkRequest::Signal(signal));
+                    if signal == SIGUSR1 {
+                        conn.trace.signals_sent += 1;
+                    }
+                    conn.request(LinkRequest::Signal(signal));
                 }
             }
             EngineEffect::RecordBegin => {
+                let ranks = caller.connections.iter().map(|conn| conn.key.rank.0);
                 caller.change = Some(JobChange::BeginStep(Box::new(StepRecord {
                     key: caller.key.clone(),
                     epoch: caller.connections[0].key.epoch,
-                    workers: caller
-                        .connections
-                        .iter()
-                        .map(|conn| conn.key.rank.0)
-                        .collect(),
+                    workers: ranks.collect(),
                     ..StepRecord::default()
                 })))
             }
@@ -319,12 +298,11 @@ impl ChaosSim<'_> {
             EngineEffect::Finish(outcome) => {
                 caller.is_over = true;
                 let has_resumed = caller.connections.iter().any(|conn| conn.has_resumed);
-                self.steps.resumed += u64::from(has_resumed && outcome == Ok(StepExit::default()));
-                return steps::check_end(
-                    &caller.traces(),
-                    &outcome,
-                    self.step_record(caller).map(|record| record.exit),
-                );
+                if has_resumed && outcome == Ok(StepExit::default()) {
+                    self.steps.resumed += 1;
+                }
+                let recorded_exit = self.step_record(caller).map(|record| record.exit);
+                return steps::check_end(&caller.traces(), &outcome, recorded_exit);
             }
         }
         Ok(())
@@ -335,18 +313,14 @@ impl ChaosSim<'_> {
         &mut self,
         client: usize,
     ) -> Option<Option<(CallPurpose, Request)>> {
-        Some(
-            self.steps
-                .callers
-                .get_mut(&client)?
-                .as_mut()
-                .and_then(|caller| {
-                    let job = caller.connections[0].key.job;
-                    let change = caller.change.take()?;
-                    let user = "tester".to_owned();
-                    Some((CallPurpose::Step, Request::ChangeJob { job, change, user }))
-                }),
-        )
+        let Some(caller) = self.steps.callers.get_mut(&client)? else {
+            return Some(None);
+        };
+        let job = caller.connections[0].key.job;
+        Some(caller.change.take().map(|change| {
+            let user = "tester".to_owned();
+            (CallPurpose::Step, Request::ChangeJob { job, change, user })
+        }))
     }
 
     pub(super) fn on_step_response(
@@ -366,21 +340,19 @@ impl ChaosSim<'_> {
             .flat_map(|job| job.steps())
             .filter(|step| step.key == caller.key)
             .collect();
-        caller
-            .inputs
-            .push(match (change, response, records.first()) {
-                (JobChange::EndStep(..), ..) => EngineInput::EndRecorded,
-                (_, Response::Done(_), Some(record)) => {
-                    EngineInput::BeginRecorded(Ok(record.number))
-                }
-                _ => {
-                    caller.is_refused = true;
-                    EngineInput::BeginRecorded(Err(format!("{response:?}")))
-                }
-            });
+        let input = match (change, response, records.first()) {
+            (JobChange::EndStep(..), ..) => EngineInput::EndRecorded,
+            (_, Response::Done(_), Some(record)) => EngineInput::BeginRecorded(Ok(record.number)),
+            _ => {
+                caller.is_refused = true;
+                EngineInput::BeginRecorded(Err(format!("{response:?}")))
+            }
+        };
+        caller.inputs.push(input);
+
         let must_exist = job.is_some() && matches!(response, Response::Done(_));
         ChaosViolation::ensure(
-            (usize::from(must_exist)..=1).contains(&records.len()),
+            records.len() == 1 || (records.is_empty() && !must_exist),
             "a step has one record",
             || format!("{records:?} after {response:?}"),
         )

@@ -9,7 +9,7 @@ use super::{ChaosEvent, ChaosSim, HostBoot};
 use crate::event_log::Actor;
 use crate::machine::AgentInstance;
 use crate::master_host::MasterHost;
-use crate::network::NetworkEndpoint;
+use crate::network::{NetworkEndpoint, SimNetwork};
 use crate::stream::{AgentStream, StreamFrame};
 
 /// Both ends drop a stream that has stalled for this long (HTTP/2 keepalive).
@@ -17,6 +17,12 @@ const KEEPALIVE_MS: u64 = 3_000;
 const CONNECT_TIMEOUT_MS: u64 = 1_000;
 /// Extra delay of a frame whose TCP segment was lost.
 const RETRANSMIT_MS: u64 = 200;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FrameDirection {
+    ToMaster,
+    ToAgent,
+}
 
 impl ChaosSim<'_> {
     pub(crate) fn current_agent(&self, machine: usize) -> AgentInstance {
@@ -46,10 +52,12 @@ impl ChaosSim<'_> {
             .agent
             .as_ref()
             .is_some_and(|core| core.wants_connection());
-        let target = machine.next_host();
-        let Some(target) = target.filter(|_| wants_connection) else {
-            machine.dialing = false;
-            return;
+        let target = match machine.next_host() {
+            Some(target) if wants_connection => target,
+            _ => {
+                machine.dialing = false;
+                return;
+            }
         };
         let endpoint = NetworkEndpoint::Master(target);
         let host = self.current_boot(target);
@@ -57,10 +65,11 @@ impl ChaosSim<'_> {
             .network
             .are_connected(NetworkEndpoint::Machine(agent.machine), endpoint);
         let delay = self.network.delay(&mut self.rng.network);
-        let (wait, ok) = match (reachable, self.is_master_running(host)) {
-            (true, true) => (2 * delay, true),
-            (true, false) => (2 * delay, false),
-            (false, _) => (CONNECT_TIMEOUT_MS, false),
+        let ok = reachable && self.is_master_running(host);
+        let wait = if reachable {
+            2 * delay
+        } else {
+            CONNECT_TIMEOUT_MS
         };
         let machine = agent;
         self.calendar
@@ -90,30 +99,33 @@ impl ChaosSim<'_> {
     }
 
     pub(crate) fn send_to_master(&mut self, session: u64, frame: StreamFrame) {
-        self.send_frame(session, true, frame);
+        self.send_frame(session, FrameDirection::ToMaster, frame);
     }
 
     pub(crate) fn send_from_master(&mut self, session: u64, frame: StreamFrame) {
-        self.send_frame(session, false, frame);
+        self.send_frame(session, FrameDirection::ToAgent, frame);
     }
 
-    fn send_frame(&mut self, session: u64, up: bool, frame: StreamFrame) {
+    fn send_frame(&mut self, session: u64, direction: FrameDirection, frame: StreamFrame) {
         let now = self.calendar.now_ms();
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
-        let is_open = is_link_open(&self.network, stream, up);
+        let is_open = is_link_open(&self.network, stream, direction);
+        let up = direction == FrameDirection::ToMaster;
         let channel = if up { &mut stream.up } else { &mut stream.down };
         if !is_open || !channel.stalled.is_empty() {
             channel.stalled.push_back(frame);
             channel.stalled_since_ms.get_or_insert(now);
             return;
         }
+
         let mut delay = self.network.delay(&mut self.rng.network);
         let loss = self.network.rates.loss_per_mille + self.network.storm_per_mille;
         if self.rng.network.chance(loss) {
             delay += RETRANSMIT_MS;
         }
+        // A frame never overtakes an earlier one.
         channel.last_arrival_ms = channel.last_arrival_ms.max(now + delay);
         let arrival_ms = channel.last_arrival_ms;
         let frame = Box::new(frame);
@@ -125,7 +137,7 @@ impl ChaosSim<'_> {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
-        let machine = stream.machine;
+        let agent = stream.machine;
         let host = stream.host;
         let host_boot = HostBoot {
             host,
@@ -136,21 +148,21 @@ impl ChaosSim<'_> {
                 stream.master_open = true;
             }
             if stream.master_open && self.is_master_running(host_boot) {
-                self.deliver_to_master(host, session, machine.machine, frame);
+                self.deliver_to_master(host, session, agent.machine, frame);
             }
             return;
         }
-        if !stream.agent_open || !self.is_agent_running(machine) {
+        if !stream.agent_open || !self.is_agent_running(agent) {
             return;
         }
         match frame {
             StreamFrame::Directive(directive) => {
                 let input = AgentInput::Directive { session, directive };
-                self.step_agent(machine.machine, input);
+                self.step_agent(agent.machine, input);
             }
             StreamFrame::Close(hint) => {
-                self.on_stream_broken(session, true);
-                self.machines[machine.machine].on_redirect(host, hint);
+                self.close_agent_end(session);
+                self.machines[agent.machine].on_redirect(host, hint);
             }
             StreamFrame::Register { .. } | StreamFrame::Report(_) => {}
         }
@@ -205,18 +217,16 @@ impl ChaosSim<'_> {
             return;
         };
         stream.master_open = false;
-        let delay = if is_link_open(&self.network, stream, false) {
+        let delay = if is_link_open(&self.network, stream, FrameDirection::ToAgent) {
             self.network.delay(&mut self.rng.network)
         } else {
             KEEPALIVE_MS
         };
-        self.calendar.schedule_in(
-            delay,
-            ChaosEvent::StreamBroken {
-                session,
-                agent: true,
-            },
-        );
+        let event = ChaosEvent::StreamBroken {
+            session,
+            agent: true,
+        };
+        self.calendar.schedule_in(delay, event);
     }
 
     /// Closes the agent's end. With `silent`, the machine itself is gone, so the master notices only by keepalive.
@@ -225,38 +235,52 @@ impl ChaosSim<'_> {
             return;
         };
         stream.agent_open = false;
-        let delay = if !silent && is_link_open(&self.network, stream, true) {
+        let delay = if !silent && is_link_open(&self.network, stream, FrameDirection::ToMaster) {
             self.network.delay(&mut self.rng.network)
         } else {
             KEEPALIVE_MS
         };
-        self.calendar.schedule_in(
-            delay,
-            ChaosEvent::StreamBroken {
-                session,
-                agent: false,
-            },
-        );
+        let event = ChaosEvent::StreamBroken {
+            session,
+            agent: false,
+        };
+        self.calendar.schedule_in(delay, event);
     }
 
     /// Handles a break that the agent notices. It has no redirect, so it tries another master first.
     pub(crate) fn on_agent_stream_broken(&mut self, session: u64) {
-        if let Some(stream) = self
-            .streams
-            .open
-            .get(&session)
-            .filter(|stream| stream.agent_open)
+        if let Some(stream) = self.streams.open.get(&session)
+            && stream.agent_open
+            && self.is_agent_running(stream.machine)
         {
-            let machine = stream.machine;
-            let host = stream.host;
-            if self.is_agent_running(machine) {
-                self.machines[machine.machine].on_connection_lost(host);
-            }
+            self.machines[stream.machine.machine].on_connection_lost(stream.host);
         }
-        self.on_stream_broken(session, true);
+        self.close_agent_end(session);
     }
 
     pub(crate) fn on_stream_broken(&mut self, session: u64, at_agent: bool) {
+        if at_agent {
+            self.close_agent_end(session);
+        } else {
+            self.close_master_end(session);
+        }
+    }
+
+    fn close_agent_end(&mut self, session: u64) {
+        let Some(stream) = self.streams.open.get_mut(&session) else {
+            return;
+        };
+        let agent = stream.machine;
+        let was_open = std::mem::take(&mut stream.agent_open);
+        if was_open && self.is_agent_running(agent) {
+            self.machines[agent.machine].session = None;
+            let actor = Actor::Machine(agent.machine);
+            self.log_event(actor, "loses session {}", [session, 0, 0, 0]);
+            self.step_agent(agent.machine, AgentInput::Disconnected { session });
+        }
+    }
+
+    fn close_master_end(&mut self, session: u64) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
@@ -264,21 +288,8 @@ impl ChaosSim<'_> {
             host: stream.host,
             boot: stream.host_boot,
         };
-        let machine = stream.machine;
-        if at_agent && std::mem::take(&mut stream.agent_open) {
-            if self.is_agent_running(machine) {
-                self.machines[machine.machine].session = None;
-                self.log_event(
-                    Actor::Machine(machine.machine),
-                    "loses session {}",
-                    [session, 0, 0, 0],
-                );
-                self.step_agent(machine.machine, AgentInput::Disconnected { session });
-            }
-        } else if !at_agent
-            && std::mem::take(&mut stream.master_open)
-            && self.is_master_running(host)
-        {
+        let was_open = std::mem::take(&mut stream.master_open);
+        if was_open && self.is_master_running(host) {
             self.hosts[host.host].sessions.remove(&session);
             self.step_master(host.host, Input::AgentGone { session });
         }
@@ -289,54 +300,51 @@ impl ChaosSim<'_> {
         let now = self.now();
         let sessions: Vec<u64> = self.streams.open.keys().copied().collect();
         for session in sessions {
-            self.flush_held_frames(session, true);
-            self.flush_held_frames(session, false);
+            self.flush_held_frames(session, FrameDirection::ToMaster);
+            self.flush_held_frames(session, FrameDirection::ToAgent);
             let Some(stream) = self.streams.open.get_mut(&session) else {
                 continue;
             };
-            let stalled =
-                |since: Option<u64>| since.is_some_and(|since_ms| since_ms + KEEPALIVE_MS <= now);
-            let broken =
-                stalled(stream.up.stalled_since_ms) || stalled(stream.down.stalled_since_ms);
-            let is_flowing =
-                stream.up.stalled_since_ms.is_none() && stream.down.stalled_since_ms.is_none();
-            let open = stream.agent_open && stream.master_open && is_flowing;
+            let stalls = [stream.up.stalled_since_ms, stream.down.stalled_since_ms];
+            let stalled_since_ms = stalls.into_iter().flatten().min();
+            let is_healthy = stream.agent_open && stream.master_open && stalled_since_ms.is_none();
             let host = &self.hosts[stream.host];
-            if open && host.leader_term.is_some() && host.boot == stream.host_boot {
+            if is_healthy && host.leader_term.is_some() && host.boot == stream.host_boot {
                 stream.registered_since_ms.get_or_insert(now);
             } else {
                 stream.registered_since_ms = None;
             }
-            if broken {
+            if stalled_since_ms.is_some_and(|since_ms| since_ms + KEEPALIVE_MS <= now) {
                 self.on_agent_stream_broken(session);
-                self.on_stream_broken(session, false);
+                self.close_master_end(session);
             }
         }
         self.streams.remove_closed();
     }
 
-    fn flush_held_frames(&mut self, session: u64, up: bool) {
+    fn flush_held_frames(&mut self, session: u64, direction: FrameDirection) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
-        if !is_link_open(&self.network, stream, up) {
+        if !is_link_open(&self.network, stream, direction) {
             return;
         }
-        let channel = if up { &mut stream.up } else { &mut stream.down };
+        let channel = match direction {
+            FrameDirection::ToMaster => &mut stream.up,
+            FrameDirection::ToAgent => &mut stream.down,
+        };
         channel.stalled_since_ms = None;
         for frame in std::mem::take(&mut channel.stalled) {
-            self.send_frame(session, up, frame);
+            self.send_frame(session, direction, frame);
         }
     }
 }
 
-/// True if the network passes frames to the master (`up`) or from it.
-fn is_link_open(network: &crate::network::SimNetwork, stream: &AgentStream, up: bool) -> bool {
+fn is_link_open(network: &SimNetwork, stream: &AgentStream, direction: FrameDirection) -> bool {
     let machine = NetworkEndpoint::Machine(stream.machine.machine);
     let host = NetworkEndpoint::Master(stream.host);
-    if up {
-        network.can_reach(machine, host)
-    } else {
-        network.can_reach(host, machine)
+    match direction {
+        FrameDirection::ToMaster => network.can_reach(machine, host),
+        FrameDirection::ToAgent => network.can_reach(host, machine),
     }
 }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use berth_state::command::RELEASE_0_5;
+use berth_state::query::site_config;
 use berth_types::{GpuBudget, NO_LIMIT, Qos, ResourceAmounts, SiteConfig, Team};
 
 use super::ChaosSim;
@@ -9,6 +11,8 @@ use crate::client::AdminOperation;
 use crate::rng::SimRng;
 use crate::workload::{QUEUES, draw_queue_quota};
 
+const RNG_STREAM: u64 = 53;
+const GPU_RESOURCES: [&str; 2] = ["gpus", "gpus:a100"];
 /// Name, parent and member.
 const TEAMS: [(&str, &str, &str); 5] = [
     ("research", "", "nobody"),
@@ -30,9 +34,10 @@ impl ChaosSim<'_> {
         if self.options.seed % 4 != 3 {
             return;
         }
-        let mut rng = SimRng::new(self.options.seed ^ (self.now() << 24), 53);
-        let mut queues = berth_state::query::site_config(&self.latest.state).queues;
-        if self.latest.state.cluster_version >= berth_state::command::RELEASE_0_5 {
+        // The time enters the seed, so that each change draws a different configuration.
+        let mut rng = SimRng::new(self.options.seed ^ (self.now() << 24), RNG_STREAM);
+        let mut queues = site_config(&self.latest.state).queues;
+        if self.latest.state.cluster_version >= RELEASE_0_5 {
             for queue in queues.values_mut() {
                 queue.limits.strict_backfill = Some(rng.chance(300));
                 queue.limits.strict_fair_share = Some(rng.chance(300));
@@ -42,6 +47,7 @@ impl ChaosSim<'_> {
             queues,
             ..SiteConfig::default()
         };
+
         for (name, priority, preemptible) in QOS {
             let mut qos = Qos {
                 priority,
@@ -53,6 +59,7 @@ impl ChaosSim<'_> {
             }
             config.qos.insert(name.to_owned(), qos);
         }
+
         for (name, parent, member) in TEAMS {
             let mut team = Team {
                 parent: parent.to_owned(),
@@ -63,19 +70,19 @@ impl ChaosSim<'_> {
             if member != "*" {
                 team.limits.total = self.draw_limits(&mut rng);
                 team.weight = rng.pick(&[1, 2, 10]).unwrap_or(1);
-                rng.pick(&QOS)
-                    .unwrap_or(QOS[0])
-                    .0
-                    .clone_into(&mut team.default_qos);
-                let resource = rng.pick(&["gpus", "gpus:a100"]).unwrap_or_default();
+                let (default_qos, ..) = rng.pick(&QOS).unwrap_or(QOS[0]);
+                team.default_qos = default_qos.to_owned();
+                let resource = rng.pick(&GPU_RESOURCES).unwrap_or_default();
                 let limit = team.limits.total.get(resource).copied().unwrap_or(NO_LIMIT);
                 team.quota
                     .insert(resource.to_owned(), limit.min(1_000 * rng.between(0, 6)));
                 let gpu_ms = rng.between(0, 40_000);
-                team.budget = (has_budgets && rng.chance(300)).then_some(GpuBudget {
-                    gpu_ms,
-                    ..GpuBudget::default()
-                });
+                if has_budgets && rng.chance(300) {
+                    team.budget = Some(GpuBudget {
+                        gpu_ms,
+                        ..GpuBudget::default()
+                    });
+                }
             }
             config.teams.insert(name.to_owned(), team);
         }
@@ -84,22 +91,24 @@ impl ChaosSim<'_> {
 
     /// Draws limits under which each job can still run.
     fn draw_limits(&self, rng: &mut SimRng) -> ResourceAmounts {
-        let milligpu = draw_queue_quota(QUEUES[0], &self.workload.jobs, rng).limit_milligpu;
-        let gpus = rng
-            .pick(&["gpus", "gpus:a100"])
-            .zip(milligpu.filter(|limit| *limit < NO_LIMIT));
-        let jobs = rng.chance(300).then(|| ("jobs", rng.between(1, 4)));
-        // Clients scale some jobs to one worker more.
-        let workers = self
-            .workload
-            .jobs
-            .iter()
-            .map(|job| u64::from(job.spec.min_workers()) + 1);
-        let nodes = rng.chance(300).then_some("nodes").zip(workers.max());
-        gpus.into_iter()
-            .chain(jobs)
-            .chain(nodes)
-            .map(|(name, limit)| (name.to_owned(), limit))
-            .collect()
+        let jobs = &self.workload.jobs;
+        let mut limits = ResourceAmounts::new();
+        let milligpu = draw_queue_quota(QUEUES[0], jobs, rng).limit_milligpu;
+        let resource = rng.pick(&GPU_RESOURCES).unwrap_or_default();
+        if let Some(milligpu) = milligpu
+            && milligpu < NO_LIMIT
+        {
+            limits.insert(resource.to_owned(), milligpu);
+        }
+        if rng.chance(300) {
+            limits.insert("jobs".to_owned(), rng.between(1, 4));
+        }
+        if rng.chance(300)
+            && let Some(workers) = jobs.iter().map(|job| job.spec.min_workers()).max()
+        {
+            // Clients scale some jobs to one worker more.
+            limits.insert("nodes".to_owned(), u64::from(workers) + 1);
+        }
+        limits
     }
 }

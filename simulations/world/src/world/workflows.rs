@@ -7,10 +7,17 @@ use berth_api::{Request, Response};
 use berth_types::{DependencyKind, NamedDependency, WorkflowJob, WorkflowSpec};
 
 use super::ChaosSim;
+use super::clients::CORRECT_RESPONSES;
+use crate::checkers::CheckResult;
 use crate::client::{CallPurpose, SentWorkflow};
 use crate::report::ChaosViolation;
 
 const WORKFLOW_JOBS: usize = 3;
+const DEPENDENCY_KINDS: [DependencyKind; 3] = [
+    DependencyKind::Any,
+    DependencyKind::Ok,
+    DependencyKind::Started,
+];
 /// Probability that a client dies while it waits for the response.
 const CLIENT_DIES_PER_MILLE: u32 = 300;
 
@@ -22,28 +29,23 @@ impl ChaosSim<'_> {
             return None;
         }
         let planned: Vec<usize> = queue.drain(..WORKFLOW_JOBS).collect();
-        let job = |(index, planned): (usize, &usize)| {
-            let spec = Arc::clone(&self.workload.jobs[*planned].spec);
+        let mut jobs = Vec::new();
+        for (index, &number) in planned.iter().enumerate() {
+            let spec = Arc::clone(&self.workload.jobs[number].spec);
             // Each job depends on the next one, so that ids are not in request order.
-            let after = NamedDependency {
-                name: (index + 1).to_string(),
-                when: [
-                    DependencyKind::Any,
-                    DependencyKind::Ok,
-                    DependencyKind::Started,
-                ][planned % 3],
-            };
-            let waits = index + 1 < WORKFLOW_JOBS && !spec.start_now;
-            WorkflowJob {
-                key: index.to_string(),
-                after: Vec::from_iter(waits.then_some(after)),
-                spec,
+            let mut after = Vec::new();
+            if index + 1 < WORKFLOW_JOBS && !spec.start_now {
+                after.push(NamedDependency {
+                    name: (index + 1).to_string(),
+                    when: DEPENDENCY_KINDS[number % DEPENDENCY_KINDS.len()],
+                });
             }
-        };
-        let workflow = Arc::new(WorkflowSpec {
-            name: "flow".to_owned(),
-            jobs: planned.iter().enumerate().map(job).collect(),
-        });
+            let key = index.to_string();
+            jobs.push(WorkflowJob { key, after, spec });
+        }
+        let name = "flow".to_owned();
+        let workflow = Arc::new(WorkflowSpec { name, jobs });
+
         let key = self.draw_key();
         let id = workflow.id(key);
         self.checkers.workflows.on_sent(id.clone(), WORKFLOW_JOBS);
@@ -65,19 +67,18 @@ impl ChaosSim<'_> {
     pub(super) fn on_workflow_response(
         &mut self,
         client: usize,
-        SentWorkflow {
-            planned, key, id, ..
-        }: &SentWorkflow,
+        sent: &SentWorkflow,
         response: &Response,
-    ) -> Result<(), ChaosViolation> {
+    ) -> CheckResult {
+        let SentWorkflow { planned, id, .. } = sent;
         let may_not_fit = planned.iter().any(|job| !self.workload.jobs[*job].fits);
         match response {
             Response::WorkflowSubmitted(accepted) if accepted.jobs.len() == planned.len() => {
                 self.checkers.workflows.on_answered(id, true);
                 // The submission checker expects a distinct key for each job.
-                let keys = (0u128..).map(|index| key ^ index);
-                for ((planned, job), key) in planned.iter().zip(&accepted.jobs).zip(keys) {
-                    self.on_acknowledged(client, *planned, key, *job, accepted.duplicate)?;
+                let keys = (0u128..).map(|index| sent.key ^ index);
+                for ((number, job), key) in planned.iter().zip(&accepted.jobs).zip(keys) {
+                    self.on_acknowledged(client, *number, key, *job, accepted.duplicate)?;
                 }
                 Ok(())
             }
@@ -91,7 +92,7 @@ impl ChaosSim<'_> {
                 Ok(())
             }
             _ => Err(ChaosViolation::new(
-                super::clients::CORRECT_RESPONSES,
+                CORRECT_RESPONSES,
                 format!("workflow {id} was answered {response:?}"),
             )),
         }

@@ -1,9 +1,7 @@
 //! Complete chaos runs under a FIFO policy: determinism, invariants and termination.
 
-use berth_planner::policy::{
-    BackfillMode, ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle,
-};
-use berth_world::{FaultKind, SeedOptions, run_options, run_seed};
+use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal, ProposedBundle};
+use berth_world::{FaultKind, SeedOptions, SeedReport, run_options, run_seed};
 use rand_chacha::ChaCha8Rng;
 
 /// Starts pending jobs in queue order.
@@ -15,15 +13,9 @@ impl Policy for FifoPolicy {
     }
 
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
-        let start = |job| PolicyAction::Start {
-            job,
-            workers: None,
-            slots: None,
-        };
         let bundles = view.state.pending.iter().map(|key| ProposedBundle {
-            actions: vec![start(key.job)],
-            score: 0.0,
             reason: "its turn".into(),
+            ..ProposedBundle::start(key.job)
         });
         Proposal {
             bundles: bundles.collect(),
@@ -37,18 +29,30 @@ fn fifo_policy(_: u64) -> Box<dyn Policy> {
     Box::new(FifoPolicy)
 }
 
+fn run_quietly(seed: u64) -> SeedReport {
+    run_seed(seed, &fifo_policy, false)
+}
+
+/// Runs a simulation, and asserts that it violates no invariant and that the cluster recovers.
+fn run_to_recovery(options: SeedOptions) -> SeedReport {
+    let seed = options.seed;
+    let report = run_options(options, &fifo_policy, false);
+    if let Some(violation) = &report.violation {
+        panic!("seed {seed}: {violation}\n{}", report.lines.join("\n"));
+    }
+    assert!(report.healed_ms.is_some(), "seed {seed} did not recover");
+    report
+}
+
 #[test]
 fn same_seed_gives_same_events() {
     for seed in [1, 2, 3] {
-        let quiet = run_seed(seed, &fifo_policy, false);
+        let quiet = run_quietly(seed);
         let verbose = run_seed(seed, &fifo_policy, true);
         assert_eq!(quiet.hash, verbose.hash, "seed {seed}");
         assert_eq!(quiet.lines.last(), verbose.lines.last());
     }
-    assert_ne!(
-        run_seed(1, &fifo_policy, false).hash,
-        run_seed(2, &fifo_policy, false).hash
-    );
+    assert_ne!(run_quietly(1).hash, run_quietly(2).hash);
 }
 
 /// The clocks of one or all masters are repeatedly off by an hour or a day, while leaders crash. This must not time out
@@ -62,18 +66,14 @@ fn wrong_clocks_violate_no_invariant() {
             (FaultKind::WrongClock, 3_000),
             (FaultKind::LeaderCrash, 15_000),
         ];
-        let report = run_options(options, &fifo_policy, false);
-        if let Some(violation) = report.violation {
-            let lines = report.lines.join("\n");
-            panic!("seed {seed}: {violation}\n{lines}");
-        }
-        assert!(report.healed_ms.is_some(), "seed {seed} came to its end");
+        run_to_recovery(options);
     }
 }
 
 #[test]
 fn steps_complete_despite_broken_connections() {
-    let reports = [22, 30, 38].map(|seed| run_seed(seed, &fifo_policy, false));
+    // These seeds have step callers.
+    let reports = [22, 30, 38].map(run_quietly);
     for report in &reports {
         assert_eq!(report.violation, None, "seed {}", report.seed);
     }
@@ -91,23 +91,14 @@ mod full_size {
             jobs: 5,
             ..SeedOptions::from_seed(4)
         };
-        let report = run_options(options, &fifo_policy, false);
-        if let Some(violation) = report.violation {
-            panic!("{violation}\n{}", report.lines.join("\n"));
-        }
-        assert!(report.healed_ms.is_some(), "it came to its end");
+        let report = run_to_recovery(options);
         assert!(report.jobs.spawned >= 2_000, "{:?}", report.jobs);
     }
 
     #[test]
     fn twenty_seeds_keep_all_invariants() {
         for seed in 1..=20 {
-            let report = run_seed(seed, &fifo_policy, false);
-            if let Some(violation) = report.violation {
-                let lines = report.lines.join("\n");
-                panic!("seed {seed}: {violation}\n{lines}");
-            }
-            assert!(report.healed_ms.is_some(), "seed {seed} came to its end");
+            run_to_recovery(SeedOptions::from_seed(seed));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Distributes a batch split to every rank through the log, so that no leader change or broken connection leaves ranks disagreeing.
+//! Distributes a batch split to every rank through the log, so that no leader change or broken connection leaves ranks
+//! disagreeing.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use berth_state::operations::{BatchSplit, OperationStep};
 use berth_types::BatchShares;
 
 use super::AttemptMonitor;
-use super::mitigation::PendingSplit;
+use super::mitigation::{PendingSplit, SHARE_SCALE};
 use crate::leader::Leader;
 
 /// The distribution state of an attempt's newest batch split.
@@ -21,63 +22,59 @@ pub(super) struct BatchSplitProgress {
 }
 
 impl Leader<'_> {
+    /// Proposes a newly chosen split, and sends the logged ones to the sessions that lack them.
     pub(super) fn advance_split(&mut self, job: &Job, monitor: &mut AttemptMonitor) {
         if let Some(split) = monitor.splits.unproposed.take() {
-            let step = OperationStep::SplitBatch(job.id, split.clone());
-            if !self
-                .proposals
-                .try_push(Command::RecordOperation(step), None)
-            {
+            let command =
+                Command::RecordOperation(OperationStep::SplitBatch(job.id, split.clone()));
+            let is_queued = self.proposals.try_push(command, None);
+            if !is_queued {
                 // The cluster version is too low to log it.
                 self.send_splits(job, &[&split], &mut BTreeSet::new());
             }
         }
-        let logged = self
-            .state
-            .operations
-            .splits
-            .get(&job.id)
-            .into_iter()
-            .flatten();
-        let mut splits = Vec::from_iter(logged.filter(|split| {
-            (split.epoch, split.generation) == (monitor.epoch, monitor.generation)
-        }));
+
+        let Some(logged) = self.state.operations.splits.get(&job.id) else {
+            return;
+        };
+        let mut splits: Vec<&BatchSplit> = logged
+            .iter()
+            .filter(|split| split.epoch == monitor.epoch && split.generation == monitor.generation)
+            .collect();
         let Some(&newest) = splits.last() else {
             return;
         };
         if monitor.splits.from_step != newest.from_step {
             monitor.splits.from_step = newest.from_step;
             monitor.splits.sessions.clear();
+            let parts = newest.parts.iter();
             monitor.pending_split.get_or_insert_with(|| PendingSplit {
                 from_step: newest.from_step,
-                parts: newest
-                    .parts
-                    .iter()
-                    .map(|part| f64::from(*part) / 1000.0)
-                    .collect(),
+                parts: parts.map(|part| f64::from(*part) / SHARE_SCALE).collect(),
             });
         }
-        // A task keeps its last two messages, so repeating only the newest would displace the split that is still in force.
+        // A task keeps its last two messages, so repeating only the newest would displace the split that is still in
+        // force.
         if monitor.hang_detector.step() >= newest.from_step {
             splits = vec![newest];
         }
         self.send_splits(job, &splits, &mut monitor.splits.sessions);
     }
 
+    /// Sends `splits` to each of the job's sessions that is not in `sent` yet, and adds it there.
     fn send_splits(&mut self, job: &Job, splits: &[&BatchSplit], sent: &mut BTreeSet<u64>) {
         for task in job.attempt.iter().flat_map(|attempt| &attempt.tasks) {
             if let Some((id, session)) = self.agents.session_of(task.placement.node)
-                && sent.insert(id)
+                && !sent.contains(&id)
             {
-                session
-                    .outbox
-                    .shares
-                    .extend(splits.iter().map(|split| BatchShares {
-                        job: job.id,
-                        epoch: split.epoch,
-                        from_step: split.from_step,
-                        parts: split.parts.clone(),
-                    }));
+                let shares = splits.iter().map(|split| BatchShares {
+                    job: job.id,
+                    epoch: split.epoch,
+                    from_step: split.from_step,
+                    parts: split.parts.clone(),
+                });
+                session.outbox.shares.extend(shares);
+                sent.insert(id);
                 self.agents.dirty_sessions.insert(id);
             }
         }

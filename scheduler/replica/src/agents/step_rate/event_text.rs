@@ -6,11 +6,11 @@ use berth_state::command::StragglerEvent;
 use berth_state::health::GpuTelemetry;
 use berth_state::{Job, State};
 
-/// NVML's throttle bits (`nvmlClocksEventReason…`), the most severe first.
+/// Masks of NVML's throttle bits (`nvmlClocksEventReason…`) with their descriptions, the most severe first.
 const THROTTLE_REASONS: [(u64, &str); 3] = [
-    (0x20 | 0x40, "by heat"),
-    (0x8 | 0x80, "by its hardware"),
-    (0x4, "by its power limit"),
+    (0x20 | 0x40, "by heat"),        // SwThermalSlowdown, HwThermalSlowdown
+    (0x8 | 0x80, "by its hardware"), // HwSlowdown, HwPowerBrakeSlowdown
+    (0x4, "by its power limit"),     // SwPowerCap
 ];
 
 pub(super) fn slowdown_event(
@@ -56,8 +56,10 @@ pub(super) fn culprit(state: &State, job: &Job, slow: &DetectedSlowdown) -> Stri
 
 /// Describes the throttling of a straggler's GPU, if the cause is compute.
 fn throttle_text(telemetry: &GpuTelemetry, job: &Job, slow: &DetectedSlowdown) -> Option<String> {
-    let rank = slow.rank.filter(|_| slow.cause == SlowdownCause::Compute)?;
-    let placement = &job.attempt.as_ref()?.workers().nth(rank)?.placement;
+    if slow.cause != SlowdownCause::Compute {
+        return None;
+    }
+    let placement = &job.attempt.as_ref()?.workers().nth(slow.rank?)?.placement;
     let digests = telemetry.get(&placement.node)?;
     let mut rank_digests = digests
         .iter()

@@ -16,6 +16,10 @@ const SPLIT_PROPAGATION_MS: u64 = 2_000;
 const MIN_RESTART_MS: u64 = 5_000;
 /// Each move doubles the price of the job's next one, up to this many times, since the job itself may be the cause.
 const MAX_DOUBLINGS: u32 = 6;
+/// The log stores each rank's share in thousandths.
+pub(super) const SHARE_SCALE: f64 = 1000.0;
+/// Steps that a new split waits in addition to its propagation time.
+const SPLIT_MARGIN_STEPS: u64 = 2;
 
 /// Each rank's share of a batch, effective from `from_step`.
 pub(super) struct PendingSplit {
@@ -25,34 +29,29 @@ pub(super) struct PendingSplit {
 
 /// The nodes that a job leaves when it is moved or restarted.
 fn nodes_to_avoid(job: &Job, mitigation: Mitigation, slow: &[DetectedSlowdown]) -> Vec<NodeId> {
-    let nodes: BTreeSet<NodeId> = match mitigation {
-        Mitigation::Restart => job
-            .attempt
-            .iter()
-            .flat_map(|attempt| attempt.workers())
-            .map(|task| task.placement.node)
-            .collect(),
-        _ => slow
-            .iter()
-            .filter_map(|slow| node_of(job, slow.rank?))
-            .collect(),
+    let nodes: BTreeSet<NodeId> = if mitigation == Mitigation::Restart {
+        let workers = job.attempt.iter().flat_map(|attempt| attempt.workers());
+        workers.map(|task| task.placement.node).collect()
+    } else {
+        let ranks = slow.iter().filter_map(|slowdown| slowdown.rank);
+        ranks.filter_map(|rank| node_of(job, rank)).collect()
     };
     nodes.into_iter().collect()
 }
 
 impl AttemptMonitor {
-    /// Applies a mitigation if one is due. Schedules a new batch split, or returns the bundle that moves the job.
+    /// Applies a mitigation if one is due, and adds its event. Schedules a new batch split, or returns the bundle that
+    /// moves the job.
     pub(super) fn mitigate(
         &mut self,
         now_ms: u64,
         state: &State,
         job: &Job,
         history: &mut MitigationHistory,
-    ) -> Option<(Option<PlanBundle>, StepRateEvent)> {
-        if let Some(split) = self
-            .pending_split
-            .take_if(|split| split.from_step <= self.hang_detector.step())
-        {
+        events: &mut Vec<StepRateEvent>,
+    ) -> Option<PlanBundle> {
+        let step = self.hang_detector.step();
+        if let Some(split) = self.pending_split.take_if(|split| split.from_step <= step) {
             self.stragglers.set_shares(&split.parts);
         }
         if job.spec.restart.cure_slow == Some(false) {
@@ -61,11 +60,12 @@ impl AttemptMonitor {
         let shares = self.new_shares();
         if self.stragglers.slowdowns().next().is_none() {
             // No rank is slow any more, and going back to equal shares is free.
-            let parts = shares?;
-            self.schedule_split(parts);
+            self.schedule_split(shares?);
             let text = "gives every rank an equal part of each batch again".to_owned();
-            return Some((None, (StragglerEvent::Mitigated, text)));
+            events.push((StragglerEvent::Mitigated, text));
+            return None;
         }
+
         let backoff = 1 << history.moves.min(MAX_DOUBLINGS);
         let restart_ms = self.restart_ms(now_ms, job).saturating_mul(backoff);
         let option = |mitigation, cost_ms| MitigationOption {
@@ -82,59 +82,61 @@ impl AttemptMonitor {
         let lost_ms = self.stragglers.lost_ms();
         let chosen = self.stragglers.due_mitigation(&options)?;
         let slow: Vec<DetectedSlowdown> = self.stragglers.slowdowns().copied().collect();
-        let culprits: Vec<String> = slow
-            .iter()
-            .map(|slow| event_text::culprit(state, job, slow))
-            .collect();
+        let culprit = |slowdown| event_text::culprit(state, job, slowdown);
+        let culprits: Vec<String> = slow.iter().map(culprit).collect();
         let reason = format!(
             "{} cost it {:.1} s so far, and the mitigation costs {:.1} s",
             culprits.join(", "),
             lost_ms as f64 / 1000.0,
             chosen.cost_ms as f64 / 1000.0
         );
+
         if chosen.mitigation == Mitigation::Rebalance {
-            history.record(self, false);
+            history.record(self, chosen.mitigation);
             self.schedule_split(shares?);
             let text = format!("gives stragglers less of each batch: {reason}");
-            return Some((None, (StragglerEvent::Mitigated, text)));
+            events.push((StragglerEvent::Mitigated, text));
+            return None;
         }
         let avoid = nodes_to_avoid(job, chosen.mitigation, &slow);
         // Without free capacity the job stays, and lost time accumulates from zero again.
         let bundle = relocate(state, job, &avoid, &reason, now_ms)?;
-        history.record(self, true);
+        history.record(self, chosen.mitigation);
         let text = format!("moves away from the slow nodes: {reason}");
-        Some((Some(bundle), (StragglerEvent::Mitigated, text)))
+        events.push((StragglerEvent::Mitigated, text));
+        Some(bundle)
     }
 
     /// Better batch shares, if every rank supports them and no split is pending.
     fn new_shares(&self) -> Option<Vec<f64>> {
-        let can_balance =
-            self.stragglers.ranks() > 1 && self.balancing_ranks.len() == self.stragglers.ranks();
-        let shares = self.stragglers.better_shares()?;
-        (can_balance && self.pending_split.is_none()).then_some(shares)
+        let ranks = self.stragglers.ranks();
+        let can_balance = ranks > 1 && self.balancing_ranks.len() == ranks;
+        if !can_balance || self.pending_split.is_some() {
+            return None;
+        }
+        self.stragglers.better_shares()
     }
 
     /// The time for a new attempt to catch up: its start-up, plus the steps since the last checkpoint.
     fn restart_ms(&self, now_ms: u64, job: &Job) -> u64 {
-        let started_ms = job
-            .attempt
-            .as_ref()
-            .map_or(now_ms, |attempt| attempt.started_ms);
-        let start_ms = self.first_report_ms.saturating_sub(started_ms);
+        let attempt = job.attempt.as_ref();
+        let started_ms = attempt.map_or(now_ms, |attempt| attempt.started_ms);
+        let start_up_ms = self.first_report_ms.saturating_sub(started_ms);
         let checkpoint_step = job.checkpoints.first().map_or(0, |record| record.step);
         let steps = self.hang_detector.step().saturating_sub(checkpoint_step);
         let redo_ms = steps.saturating_mul(self.hang_detector.step_ms());
-        start_ms.max(MIN_RESTART_MS).saturating_add(redo_ms)
+        start_up_ms.max(MIN_RESTART_MS).saturating_add(redo_ms)
     }
 
     fn schedule_split(&mut self, parts: Vec<f64>) {
-        let steps = SPLIT_PROPAGATION_MS / self.hang_detector.step_ms().max(1) + 2;
+        let steps = SPLIT_PROPAGATION_MS / self.hang_detector.step_ms().max(1) + SPLIT_MARGIN_STEPS;
         let from_step = self.hang_detector.step().saturating_add(steps);
+        let scaled = parts.iter().map(|part| (part * SHARE_SCALE) as u32);
         self.splits.unproposed = Some(BatchSplit {
             epoch: self.epoch,
             generation: self.generation,
             from_step,
-            parts: parts.iter().map(|part| (part * 1000.0) as u32).collect(),
+            parts: scaled.collect(),
         });
         self.pending_split = Some(PendingSplit { from_step, parts });
     }

@@ -3,6 +3,7 @@
 use berth_types::Epoch;
 
 use super::{AttemptMonitor, StepRateEvent};
+use crate::stragglers::Mitigation;
 use berth_state::command::StragglerEvent;
 
 /// The number of steps over which the gain is measured.
@@ -32,8 +33,11 @@ impl MitigationHistory {
         self.latest.is_some()
     }
 
-    pub(super) fn record(&mut self, monitor: &AttemptMonitor, is_move: bool) {
-        self.moves += u32::from(is_move);
+    pub(super) fn record(&mut self, monitor: &AttemptMonitor, mitigation: Mitigation) {
+        let is_move = mitigation != Mitigation::Rebalance;
+        if is_move {
+            self.moves += 1;
+        }
         let before_ms = mean_step_ms(monitor.slow_since, monitor.hang_detector.last_step());
         self.latest = before_ms.map(|before_ms| AppliedMitigation {
             epoch: monitor.epoch,
@@ -63,9 +67,11 @@ impl MitigationHistory {
         if !is_in_force {
             return None;
         }
+
         let last = monitor.hang_detector.last_step();
         let (_, from) = *latest.measured_from.get_or_insert((monitor.epoch, last));
-        if last.0 < from.0.saturating_add(MEASURED_STEPS) {
+        let (from_step, _) = from;
+        if monitor.hang_detector.step() < from_step.saturating_add(MEASURED_STEPS) {
             return None;
         }
         let after_ms = mean_step_ms(from, last)?;
@@ -78,8 +84,10 @@ impl MitigationHistory {
     }
 }
 
-/// The mean step time between two `(step, time)` points.
-fn mean_step_ms(from: (u64, u64), to: (u64, u64)) -> Option<f64> {
-    let steps = to.0.checked_sub(from.0).filter(|steps| *steps > 0)?;
-    Some(to.1.saturating_sub(from.1) as f64 / steps as f64)
+/// The mean step time between two points; `None` if no step lies between them.
+fn mean_step_ms((from_step, from_ms): (u64, u64), (to_step, to_ms): (u64, u64)) -> Option<f64> {
+    if to_step <= from_step {
+        return None;
+    }
+    Some(to_ms.saturating_sub(from_ms) as f64 / (to_step - from_step) as f64)
 }

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use berth_agent_protocol::step::{FromStepHost, ToStepHost};
-use berth_step::engine::{self, CloseReason};
-use berth_step::host::{self, StepHost};
-use berth_step::link::{self, HostLink, LinkRequest};
+use berth_step::engine::{CloseReason, EngineInput};
+use berth_step::host::{HostEffect, HostInput, StepHost};
+use berth_step::link::{HostLink, LinkEffect, LinkRequest};
 use berth_types::{ApiError, ErrorKind, TaskKey};
 
 use crate::checkers::steps::StepTaskTrace;
@@ -15,6 +15,8 @@ use crate::rng::SimRng;
 pub(super) const SIGUSR1: u32 = 10;
 /// Bytes that each task reads.
 const INPUT_BYTES: usize = 4;
+/// The exit code after SIGTERM.
+const TERMINATED_CODE: i32 = 143;
 
 /// Whether a caller can reach a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,10 +48,15 @@ pub(super) struct TaskConnection {
     session: Option<u64>,
     to_host: VecDeque<ToStepHost<()>>,
     from_host: VecDeque<FromStepHost>,
-    pub(super) engine_inputs: Vec<engine::EngineInput>,
+    pub(super) engine_inputs: Vec<EngineInput>,
 }
 
 impl TaskConnection {
+    /// True once the connection is closed and the task has exited or has no host.
+    pub(super) fn is_finished(&self) -> bool {
+        self.is_closed && (self.host.is_none() || self.trace.code.is_some())
+    }
+
     pub(super) fn request(&mut self, request: LinkRequest<()>) {
         let effects = self.link.on_request(request);
         self.execute_effects(effects);
@@ -75,13 +82,13 @@ impl TaskConnection {
         }
     }
 
-    fn execute_effects(&mut self, effects: Vec<link::LinkEffect<()>>) {
+    fn execute_effects(&mut self, effects: Vec<LinkEffect<()>>) {
         for effect in effects {
             match effect {
-                link::LinkEffect::Send(message) => self.to_host.push_back(message),
-                link::LinkEffect::Print(..) if self.is_guard => {}
-                link::LinkEffect::Print(data, _) => self.trace.delivered.extend(data),
-                link::LinkEffect::Close(ended) => {
+                LinkEffect::Send(message) => self.to_host.push_back(message),
+                LinkEffect::Print(..) if self.is_guard => {}
+                LinkEffect::Print(data, _) => self.trace.delivered.extend(data),
+                LinkEffect::Close(ended) => {
                     self.close(CloseReason::Ended(ended.unwrap_or_default()))
                 }
             }
@@ -89,21 +96,20 @@ impl TaskConnection {
     }
 
     fn close(&mut self, reason: CloseReason) {
-        if !std::mem::replace(&mut self.is_closed, true) {
+        if !self.is_closed {
+            self.is_closed = true;
             self.engine_inputs
-                .push(engine::EngineInput::Closed(self.index, reason));
+                .push(EngineInput::Closed(self.index, reason));
         }
     }
 
     fn disconnect(&mut self, now_ms: u64) {
         if self.session.take().is_some() {
             // The worst case: to the leader it looks as if the caller had hung up.
-            self.step_host(
-                now_ms,
-                host::HostInput::Message(ToStepHost::CallerDisconnected),
-            );
-            self.step_host(now_ms, host::HostInput::Disconnected);
-            self.link.on_broken(now_ms, None, true);
+            self.step_host(now_ms, HostInput::Message(ToStepHost::CallerDisconnected));
+            self.step_host(now_ms, HostInput::Disconnected);
+            let creates_host = true;
+            self.link.on_broken(now_ms, None, creates_host);
             self.has_resumed |= self.started_ms.is_some() && !self.is_closed;
         }
         self.to_host.clear();
@@ -111,36 +117,33 @@ impl TaskConnection {
     }
 
     fn connect(&mut self, now_ms: u64, route: NodeRoute) {
-        if matches!(route, NodeRoute::Up(_))
-            && self.link.can_create_host()
-            && !self.is_guard
-            && !self.trace.is_lost
-        {
+        let creates_host = !self.is_guard;
+        let is_reachable = matches!(route, NodeRoute::Up(_)) && !self.trace.is_lost;
+        if is_reachable && creates_host && self.link.can_create_host() {
             self.host.get_or_insert_with(|| StepHost::new(now_ms));
         }
         let (kind, reason) = match route {
             NodeRoute::Up(session) if self.host.is_some() => {
                 self.session = Some(session);
-                return self.to_host.push_back(self.link.resume());
+                self.to_host.push_back(self.link.resume());
+                return;
             }
             NodeRoute::Up(_) => (ErrorKind::NotFound, "NO_SUCH_TARGET"),
             NodeRoute::AttemptEnded => (ErrorKind::FailedPrecondition, "NOT_RUNNING"),
             NodeRoute::Down => (ErrorKind::Unavailable, "NODE_UNREACHABLE"),
         };
-        if !self.link.on_broken(
-            now_ms,
-            Some(&ApiError::new(kind, reason, "", "")),
-            !self.is_guard,
-        ) {
+        let error = ApiError::new(kind, reason, "", "");
+        let reconnects = self.link.on_broken(now_ms, Some(&error), creates_host);
+        if !reconnects {
             self.close(CloseReason::Lost(reason.to_owned()));
         }
     }
 
     /// Delivers some of the queued messages. A broken connection loses its messages.
     pub(super) fn deliver_messages(&mut self, now_ms: u64, route: NodeRoute, rng: &mut SimRng) {
-        if self.session.map(NodeRoute::Up) != Some(route)
-            || (self.host.is_none() && self.from_host.is_empty())
-        {
+        let is_connected = self.session.map(NodeRoute::Up) == Some(route);
+        let is_host_gone = self.host.is_none() && self.from_host.is_empty();
+        if !is_connected || is_host_gone {
             self.disconnect(now_ms);
             if !self.is_closed {
                 self.connect(now_ms, route);
@@ -149,14 +152,14 @@ impl TaskConnection {
         while rng.chance(800)
             && let Some(message) = self.to_host.pop_front()
         {
-            self.step_host(now_ms, host::HostInput::Message(message));
+            self.step_host(now_ms, HostInput::Message(message));
         }
         while rng.chance(800)
             && let Some(message) = self.from_host.pop_front()
         {
             if matches!(message, FromStepHost::Ready { .. }) {
                 self.engine_inputs
-                    .push(engine::EngineInput::Ready(self.index, true));
+                    .push(EngineInput::Ready(self.index, true));
             }
             let effects = self.link.on_message(message);
             self.execute_effects(effects);
@@ -177,40 +180,41 @@ impl TaskConnection {
             if now_ms < started_ms + self.run_ms && !self.trace.was_stopped {
                 let data = rng.bits().to_le_bytes()[..2].to_vec();
                 self.trace.printed.extend(&data);
-                self.step_host(now_ms, host::HostInput::Printed(data, rng.chance(100)));
+                self.step_host(now_ms, HostInput::Printed(data, rng.chance(100)));
             } else if can_exit || self.trace.was_stopped {
-                let code = *self.trace.code.insert(if self.trace.was_stopped {
-                    143
+                let code = if self.trace.was_stopped {
+                    TERMINATED_CODE
                 } else {
                     self.code
-                });
-                self.step_host(now_ms, host::HostInput::Exited(code, String::new()));
+                };
+                self.trace.code = Some(code);
+                self.step_host(now_ms, HostInput::Exited(code, String::new()));
             }
         }
         if is_due {
-            self.step_host(now_ms, host::HostInput::Tick { has_leader });
+            self.step_host(now_ms, HostInput::Tick { has_leader });
         }
     }
 
-    fn step_host(&mut self, now_ms: u64, input: host::HostInput<()>) {
+    fn step_host(&mut self, now_ms: u64, input: HostInput<()>) {
         let Some(host) = &mut self.host else { return };
         for effect in host.step(now_ms, input) {
             match effect {
-                host::HostEffect::Send(message) => self.from_host.push_back(message),
-                host::HostEffect::Start(()) => {
+                HostEffect::Send(message) => self.from_host.push_back(message),
+                HostEffect::Start(()) => {
                     self.trace.starts += 1;
                     self.started_ms = Some(now_ms);
                 }
-                host::HostEffect::Write(data) => {
-                    self.step_host(now_ms, host::HostInput::Read(data.len() as u64));
+                HostEffect::Write(data) => {
+                    self.step_host(now_ms, HostInput::Read(data.len() as u64));
                     self.trace.read.extend(data);
                 }
-                host::HostEffect::CloseInput => self.has_all_input = true,
-                host::HostEffect::Signal(SIGUSR1) => self.trace.signals_got += 1,
-                host::HostEffect::Signal(_) | host::HostEffect::Stop => {
+                HostEffect::CloseInput => self.has_all_input = true,
+                HostEffect::Signal(SIGUSR1) => self.trace.signals_got += 1,
+                HostEffect::Signal(_) | HostEffect::Stop => {
                     self.trace.was_stopped |= self.trace.code.is_none()
                 }
-                host::HostEffect::Resize(..) => {}
+                HostEffect::Resize(..) => {}
             }
         }
         self.host.take_if(|host| host.exit_code().is_some());

@@ -3,18 +3,16 @@
 use berth_types::{LostNodePolicy, TimeClass};
 use berth_world::workload_sim::{
     ColocationSpeeds, GpuInterference, JobOverhead, NodeFaultRates, SimSettings, StragglerConfig,
-    TraceJob,
 };
 
-use super::fixtures::{StrictFifo, cluster, job, run_sim, sim_config, times, with_spec};
+use super::fixtures::{cluster, job, run_fifo, sim_config, times, with_spec, with_workers};
 
 /// One job, a node that fails about every second, and a second node that never fails.
 fn flaky_node_config(run_ms: u64, rule: LostNodePolicy, overhead: JobOverhead) -> SimSettings {
-    let set_rule = |spec: &mut berth_types::JobSpec| spec.restart.on_lost_node = rule;
-    let mut config = sim_config(
-        cluster(&[1, 2]),
-        vec![with_spec(job("a", 0, 1_000, run_ms), set_rule)],
-    );
+    let trace_job = with_spec(job("a", 0, 1_000, run_ms), |spec| {
+        spec.restart.on_lost_node = rule;
+    });
+    let mut config = sim_config(cluster(&[1, 2]), vec![trace_job]);
     let faults = NodeFaultRates {
         fails_every_ms: 1_000,
         repair_ms: 10,
@@ -37,7 +35,7 @@ fn node_failure_loses_work_since_last_checkpoint() {
         LostNodePolicy::Fence,
         LostNodePolicy::Wait,
     ] {
-        let outcome = run_sim(&flaky_node_config(20_000, rule, overhead), &mut StrictFifo).unwrap();
+        let outcome = run_fifo(&flaky_node_config(20_000, rule, overhead));
         let job = &outcome.jobs[0];
         let lost_ms = job.ledger[TimeClass::Rework] / 1_000;
         let restarts = u64::from(job.restarts);
@@ -62,15 +60,10 @@ fn continuous_checkpointing_costs_only_restarts() {
         ..JobOverhead::default()
     };
     let config = flaky_node_config(20_000, LostNodePolicy::Restart, overhead);
-    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
+    let outcome = run_fifo(&config);
     let job = &outcome.jobs[0];
-    assert_eq!(
-        (
-            job.ledger[TimeClass::Rework],
-            job.ledger[TimeClass::Productive]
-        ),
-        (0, 1_000 * 20_000)
-    );
+    assert_eq!(job.ledger[TimeClass::Rework], 0);
+    assert_eq!(job.ledger[TimeClass::Productive], 1_000 * 20_000);
     assert_eq!(job.end_ms, Some(20_000 + 30 * u64::from(job.restarts)));
 }
 
@@ -91,21 +84,18 @@ fn jobs_wait_for_booting_nodes() {
     };
     config.faults.by_node.insert("n0".into(), slow);
     config.timeline = true;
-    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
+    let outcome = run_fifo(&config);
     assert_eq!(
         times(&outcome),
         [(Some(500), Some(510)), (Some(510), Some(520))]
     );
     let nodes: Vec<usize> = outcome.timeline.iter().map(|span| span.node).collect();
-    assert_eq!(nodes, [1, 1], "by the cluster's order, whoever came first");
+    assert_eq!(nodes, [1, 1], "indices follow the cluster, not boot order");
 }
 
 #[test]
 fn degraded_gpu_slows_whole_gang_until_it_recovers() {
-    let gang = with_spec(job("gang", 0, 1_000, 10_000), |spec| {
-        spec.groups[0].min_workers = 2;
-        spec.groups[0].max_workers = 2;
-    });
+    let gang = with_workers(job("gang", 0, 1_000, 10_000), 2);
     let mut config = sim_config(cluster(&[1, 1]), vec![gang]);
     let faults = NodeFaultRates {
         degrades_every_ms: 1_000,
@@ -114,7 +104,7 @@ fn degraded_gpu_slows_whole_gang_until_it_recovers() {
         ..NodeFaultRates::default()
     };
     config.faults.by_node.insert("n1".into(), faults);
-    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
+    let outcome = run_fifo(&config);
     let end_ms = outcome.jobs[0].end_ms.unwrap();
     assert!(
         (11_000..19_000).contains(&end_ms),
@@ -132,17 +122,14 @@ fn gpus_of_a_node_fail_independently() {
         ..NodeFaultRates::default()
     };
     config.faults.by_node.insert("n1".into(), faults);
-    let broken = run_sim(&config, &mut StrictFifo).unwrap().warnings.failures;
-    assert!(
-        (720..880).contains(&broken.len()),
-        "each of 16 every 2 s for 100 s: {}",
-        broken.len()
-    );
+    let failures = run_fifo(&config).warnings.failures.len();
+    // Each of the 16 GPUs fails about every 2 s, for 100 s.
+    assert!((720..880).contains(&failures), "{failures} failures");
 }
 
 #[test]
 fn colocated_jobs_slow_each_other_while_they_overlap() {
-    let jobs: Vec<TraceJob> = vec![job("a", 0, 500, 100), job("b", 40, 500, 100)];
+    let jobs = vec![job("a", 0, 500, 100), job("b", 40, 500, 100)];
     let mut config = sim_config(cluster(&[1]), jobs);
     let half = ColocationSpeeds {
         default: 0.5,
@@ -152,25 +139,23 @@ fn colocated_jobs_slow_each_other_while_they_overlap() {
         other_gpus: half.clone(),
         ..GpuInterference::default()
     };
-    let together = run_sim(&config, &mut StrictFifo).unwrap();
+    let together = run_fifo(&config);
     assert_eq!(
         times(&together),
         [(Some(0), Some(160)), (Some(40), Some(200))]
     );
+
     let pair = ("a".to_owned(), "b".to_owned());
     let mut uneven = half;
     uneven.by_pair.insert(pair, 0.25);
-    let interference = &mut config.faults.interference;
-    interference
-        .by_gpu
-        .insert("h100".to_owned(), uneven.clone());
-    let elsewhere = run_sim(&config, &mut StrictFifo).unwrap();
-    assert_eq!(elsewhere, together, "these are no h100");
-    let interference = &mut config.faults.interference;
-    interference.by_gpu.insert("a100".to_owned(), uneven);
-    let uneven = run_sim(&config, &mut StrictFifo).unwrap();
+    let by_gpu = &mut config.faults.interference.by_gpu;
+    by_gpu.insert("h100".to_owned(), uneven.clone());
+    assert_eq!(run_fifo(&config), together, "the cluster has no h100");
+
+    let by_gpu = &mut config.faults.interference.by_gpu;
+    by_gpu.insert("a100".to_owned(), uneven);
     assert_eq!(
-        times(&uneven),
+        times(&run_fifo(&config)),
         [(Some(0), Some(240 + 10)), (Some(40), Some(240))],
         "a does 40, then 50 beside b, then 10 alone"
     );
@@ -183,8 +168,7 @@ fn straggler_slows_its_attempt() {
         per_mille: 1_000,
         speed_per_mille: 250,
     };
-    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
-    assert_eq!(outcome.jobs[0].end_ms, Some(400));
+    assert_eq!(run_fifo(&config).jobs[0].end_ms, Some(400));
 }
 
 #[test]
@@ -195,6 +179,5 @@ fn run_with_only_unschedulable_jobs_ends_despite_node_churn() {
         repair_ms: 50,
         ..NodeFaultRates::default()
     };
-    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
-    assert_eq!(outcome.unfinished, 1);
+    assert_eq!(run_fifo(&config).unfinished, 1);
 }

@@ -47,7 +47,6 @@ pub(crate) fn job(key: &str, submit_ms: u64, milligpu: u32, run_ms: u64) -> Trac
             milligpu,
             ..WorkerResources::default()
         },
-        node_labels: Default::default(),
         ..GroupSpec::default()
     };
     TraceJob {
@@ -69,6 +68,14 @@ pub(crate) fn job(key: &str, submit_ms: u64, milligpu: u32, run_ms: u64) -> Trac
 pub(crate) fn with_spec(mut job: TraceJob, change: impl FnOnce(&mut JobSpec)) -> TraceJob {
     change(Arc::make_mut(&mut job.spec));
     job
+}
+
+/// Gives the job exactly `workers` workers.
+pub(crate) fn with_workers(job: TraceJob, workers: u32) -> TraceJob {
+    with_spec(job, |spec| {
+        spec.groups[0].min_workers = workers;
+        spec.groups[0].max_workers = workers;
+    })
 }
 
 pub(crate) fn with_end(mut job: TraceJob, end: RecordedEnd) -> TraceJob {
@@ -96,6 +103,10 @@ pub(crate) fn run_sim(
     run(config, policy, &mut ignore_progress)
 }
 
+pub(crate) fn run_fifo(config: &SimSettings) -> SimOutcome {
+    run_sim(config, &mut StrictFifo).expect("the simulation should succeed")
+}
+
 /// First start and end of each job.
 pub(crate) fn times(outcome: &SimOutcome) -> Vec<(Option<u64>, Option<u64>)> {
     outcome
@@ -103,6 +114,14 @@ pub(crate) fn times(outcome: &SimOutcome) -> Vec<(Option<u64>, Option<u64>)> {
         .iter()
         .map(|job| (job.first_start_ms, job.end_ms))
         .collect()
+}
+
+/// A bundle that stops `victim` and starts `job`.
+fn preemption(victim: JobId, job: JobId, reason: &str) -> ProposedBundle {
+    let mut bundle = ProposedBundle::start(job);
+    bundle.actions.insert(0, PolicyAction::Stop(victim));
+    bundle.reason = reason.into();
+    bundle
 }
 
 /// First come, first served, without backfill.
@@ -136,29 +155,16 @@ impl Policy for NewestFirst {
             backfill: BackfillMode::Greedy,
             ..Proposal::default()
         };
-        let waiting = |job: &JobId| !view.state.nominations.contains_key(job);
-        let newest = view
-            .state
-            .pending
-            .iter()
-            .map(|key| key.job)
-            .filter(waiting)
-            .max();
-        let Some(newest) = newest else {
+        let pending = view.state.pending.iter().map(|key| key.job);
+        let waiting = pending.filter(|job| !view.state.nominations.contains_key(job));
+        let Some(newest) = waiting.max() else {
             return proposal;
         };
-        let oldest = view.state.active.iter().copied().next();
-        match oldest.filter(|oldest| *oldest < newest) {
-            Some(oldest) => proposal.bundles.push(ProposedBundle {
-                actions: vec![
-                    PolicyAction::Stop(oldest),
-                    ProposedBundle::start(newest).actions.remove(0),
-                ],
-                score: 0.0,
-                reason: "newest first".into(),
-            }),
-            None => proposal.bundles.push(ProposedBundle::start(newest)),
-        }
+        let bundle = match view.state.active.iter().copied().next() {
+            Some(oldest) if oldest < newest => preemption(oldest, newest, "newest first"),
+            _ => ProposedBundle::start(newest),
+        };
+        proposal.bundles.push(bundle);
         proposal
     }
 }
@@ -186,13 +192,7 @@ impl Policy for PriorityPreemption {
                     && size(victim) == size(&job)
             };
             if let Some(index) = victims.iter().position(is_preemptible) {
-                let mut actions = vec![PolicyAction::Stop(victims.remove(index))];
-                actions.extend(ProposedBundle::start(job).actions);
-                bundles.push(ProposedBundle {
-                    actions,
-                    score: 0.0,
-                    reason: "more urgent".into(),
-                });
+                bundles.push(preemption(victims.remove(index), job, "more urgent"));
             }
         }
         Proposal {

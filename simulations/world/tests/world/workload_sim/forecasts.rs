@@ -4,35 +4,26 @@ use berth_state::health::forecast::model::FITTED;
 use berth_types::TimeClass;
 use berth_world::workload_sim::{JobOverhead, NodeFaultRates, SimOutcome, TelemetryMode, readings};
 
-use super::fixtures::{StrictFifo, cluster, job, run_sim, sim_config, with_spec};
+use super::fixtures::{cluster, job, run_fifo, sim_config, with_workers};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Three jobs for 100 days on four nodes, whose GPUs break far more often than real ones.
-fn run(readings: TelemetryMode) -> SimOutcome {
-    let jobs = (0..3).map(|number| {
-        let whole_node = |spec: &mut berth_types::JobSpec| {
-            spec.groups[0].min_workers = 8;
-            spec.groups[0].max_workers = 8;
-        };
-        with_spec(
-            job(&format!("job-{number}"), 0, 1_000, 100 * DAY_MS),
-            whole_node,
-        )
-    });
+fn run(telemetry: TelemetryMode) -> SimOutcome {
+    let jobs = (0..3).map(|n| with_workers(job(&format!("job-{n}"), 0, 1_000, 100 * DAY_MS), 8));
     let mut config = sim_config(cluster(&[8; 4]), jobs.collect());
     config.faults.default = NodeFaultRates {
         gpu_fails_every_ms: 64 * DAY_MS,
         gpu_repair_ms: DAY_MS,
         ..NodeFaultRates::default()
     };
-    config.faults.telemetry = readings;
+    config.faults.telemetry = telemetry;
     config.overheads.default = JobOverhead {
         checkpoint_every_ms: 3 * HOUR_MS,
         ..JobOverhead::default()
     };
-    run_sim(&config, &mut StrictFifo).expect("it comes to its end")
+    run_fifo(&config)
 }
 
 mod full_size {
@@ -43,7 +34,7 @@ mod full_size {
         assert_eq!(
             readings::fit::fit(&mut |_| {}),
             FITTED,
-            "`berth-sim forecast fit` prints them"
+            "update the weights from the output of `berth-sim forecast fit`"
         );
     }
 
@@ -53,18 +44,15 @@ mod full_size {
         let ignored = run(TelemetryMode::WithoutForecasts);
         assert_eq!(ignored.warnings.raised, []);
         assert_eq!(enforced.unfinished, 0);
-        let score = enforced.warnings.score_failures(32, enforced.end_ms);
+
+        let gpus = 32;
+        let score = enforced.warnings.score_failures(gpus, enforced.end_ms);
         assert!(score.incidents > 20, "{score:?}");
-        assert!(
-            score.detected > 0 && score.detected < score.incidents,
-            "{score:?}"
-        );
-        assert!(
-            enforced.ledger()[TimeClass::Rework] < ignored.ledger()[TimeClass::Rework],
-            "{} instead of {}",
-            enforced.ledger()[TimeClass::Rework],
-            ignored.ledger()[TimeClass::Rework]
-        );
-        assert_eq!(run(TelemetryMode::Enforced), enforced, "the same again");
+        assert!((1..score.incidents).contains(&score.detected), "{score:?}");
+
+        let rework = enforced.ledger()[TimeClass::Rework];
+        let baseline = ignored.ledger()[TimeClass::Rework];
+        assert!(rework < baseline, "rework {rework}, baseline {baseline}");
+        assert_eq!(run(TelemetryMode::Enforced), enforced, "reruns must agree");
     }
 }

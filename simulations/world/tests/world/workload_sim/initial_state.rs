@@ -1,9 +1,9 @@
 //! Simulations that start with jobs already running.
 
 use berth_types::{GpuShare, MILLI, NodeId, Rank, TaskPlacement};
-use berth_world::workload_sim::WarmStart;
+use berth_world::workload_sim::{SimSettings, TraceJob, WarmStart};
 
-use super::fixtures::{StrictFifo, cluster, job, run_sim, sim_config, times};
+use super::fixtures::{cluster, job, run_fifo, sim_config, times};
 
 fn placement_on(node: u32) -> Vec<TaskPlacement> {
     vec![TaskPlacement {
@@ -18,23 +18,28 @@ fn placement_on(node: u32) -> Vec<TaskPlacement> {
     }]
 }
 
-#[test]
-fn running_jobs_keep_their_placement_and_pending_jobs_follow() {
-    let jobs = vec![
+/// Starts at 100 ms with one pending job, and one running job on each of two nodes.
+fn warm_config(later_jobs: Vec<TraceJob>, drained: Vec<String>) -> SimSettings {
+    let mut jobs = vec![
         job("waits", 10, 1_000, 5),
         job("runs", 20, 1_000, 70),
         job("runs too", 30, 1_000, 50),
-        job("new", 120, 1_000, 5),
     ];
+    jobs.extend(later_jobs);
     let mut config = sim_config(cluster(&[1, 1]), jobs);
-    let initial = WarmStart {
+    config.warm_start = Some(WarmStart {
         at_ms: 100,
         running: vec![(1, placement_on(1)), (2, placement_on(2))],
-        drained: Vec::new(),
-    };
-    config.warm_start = Some(initial);
+        drained,
+    });
+    config
+}
+
+#[test]
+fn running_jobs_keep_their_placement_and_pending_jobs_follow() {
+    let mut config = warm_config(vec![job("new", 120, 1_000, 5)], Vec::new());
     config.timeline = true;
-    let result = run_sim(&config, &mut StrictFifo).unwrap();
+    let result = run_fifo(&config);
     assert_eq!(
         times(&result),
         [
@@ -45,30 +50,16 @@ fn running_jobs_keep_their_placement_and_pending_jobs_follow() {
         ]
     );
     let node_of = |job: usize| {
-        result
-            .timeline
-            .iter()
-            .find(|span| span.job == job)
-            .unwrap()
-            .node
+        let span = result.timeline.iter().find(|span| span.job == job);
+        span.unwrap().node
     };
     assert_eq!((node_of(1), node_of(2)), (0, 1));
 }
 
 #[test]
 fn drained_node_finishes_its_jobs_and_takes_no_new_ones() {
-    let jobs = vec![
-        job("waits", 10, 1_000, 5),
-        job("runs", 20, 1_000, 70),
-        job("runs too", 30, 1_000, 50),
-    ];
-    let mut config = sim_config(cluster(&[1, 1]), jobs);
-    config.warm_start = Some(WarmStart {
-        at_ms: 100,
-        running: vec![(1, placement_on(1)), (2, placement_on(2))],
-        drained: vec!["n1".to_owned()],
-    });
-    let result = run_sim(&config, &mut StrictFifo).unwrap();
+    let config = warm_config(Vec::new(), vec!["n1".to_owned()]);
+    let result = run_fifo(&config);
     assert_eq!(
         times(&result),
         [

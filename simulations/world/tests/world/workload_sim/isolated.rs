@@ -13,8 +13,9 @@ use super::fixtures::{cluster, job, sim_config, times, with_spec};
 #[test]
 fn jobs_do_not_wait_for_each_other_and_get_the_fastest_gpus() {
     let mut cluster = cluster(&[1, 2]);
-    let fast = &mut cluster.nodes[1].gpus;
-    fast.iter_mut().for_each(|gpu| gpu.model = "h100".into());
+    for gpu in &mut cluster.nodes[1].gpus {
+        gpu.model = "h100".into();
+    }
     cluster
         .gpu_models
         .insert("h100".into(), SimGpuModel { speed: 2.0 });
@@ -28,6 +29,7 @@ fn jobs_do_not_wait_for_each_other_and_get_the_fastest_gpus() {
         job("too-large", 9, 3_000, 100),
         job("for-ever", 9, 1_000, u64::MAX),
     ];
+
     let outcome = run_solo(&sim_config(cluster, jobs));
     assert_eq!(
         times(&outcome),
@@ -72,5 +74,6 @@ fn elastic_job_gets_its_fastest_worker_count() {
     });
     elastic.truth = JobTruth::Model(Arc::new(model));
     let outcome = run_solo(&sim_config(cluster(&[4, 4]), vec![elastic]));
+    // Two workers halve the 1,000 ms of work.
     assert_eq!(times(&outcome), [(Some(3), Some(503))]);
 }

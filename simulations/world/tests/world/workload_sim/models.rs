@@ -1,23 +1,22 @@
 //! Models of elastic jobs and services.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use berth_planner::estimate::WorkerConfiguration;
 use berth_planner::policy::{ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle};
 use berth_types::{TimeClass, TopologyLayer};
 use berth_world::workload_sim::{
-    ElasticModel, ElasticProfile, JobOverhead, JobTruth, RecordedEnd, ServiceModel, ServiceProfile,
-    SimRequestCounts, StepTimeModel, TraceJob,
+    ElasticModel, ElasticProfile, JobOverhead, JobTruth, RecordedEnd, RoundSchedule, ServiceModel,
+    ServiceProfile, SimRequestCounts, StepTimeModel, TraceJob,
 };
 use rand_chacha::ChaCha8Rng;
 
-use super::fixtures::{
-    NewestFirst, StrictFifo, cluster, job, run_sim, sim_config, times, with_spec,
-};
+use super::fixtures::{NewestFirst, cluster, job, run_fifo, run_sim, sim_config, times, with_spec};
 
 /// Twice the workers do 1.6 times the work on one node, and 1.25 times the work on two.
-fn elastic_job(key: &str, submit_ms: u64, work_ms: u64, workers: (u32, u32)) -> TraceJob {
+fn elastic_job(key: &str, submit_ms: u64, work_ms: u64, workers: RangeInclusive<u32>) -> TraceJob {
     let steps = StepTimeModel {
         compute_s: 1.0,
         intra_node_s: 0.25,
@@ -38,8 +37,8 @@ fn elastic_job(key: &str, submit_ms: u64, work_ms: u64, workers: (u32, u32)) -> 
         is_known: true,
     };
     let mut trace_job = with_spec(job(key, submit_ms, 1_000, 0), |spec| {
-        spec.groups[0].min_workers = workers.0;
-        spec.groups[0].max_workers = workers.1;
+        spec.groups[0].min_workers = *workers.start();
+        spec.groups[0].max_workers = *workers.end();
     });
     trace_job.truth = JobTruth::Model(Arc::new(ElasticModel(Arc::new(model))));
     trace_job
@@ -48,9 +47,8 @@ fn elastic_job(key: &str, submit_ms: u64, work_ms: u64, workers: (u32, u32)) -> 
 #[test]
 fn throughput_follows_workers_and_nodes() {
     let run = |nodes: &[usize], workers| {
-        let jobs = vec![elastic_job("e", 0, 1_600, (workers, workers))];
-        let outcome = run_sim(&sim_config(cluster(nodes), jobs), &mut StrictFifo).unwrap();
-        outcome.jobs[0].end_ms
+        let jobs = vec![elastic_job("e", 0, 1_600, workers..=workers)];
+        run_fifo(&sim_config(cluster(nodes), jobs)).jobs[0].end_ms
     };
     assert_eq!(run(&[2], 1), Some(1_600));
     assert_eq!(run(&[2], 2), Some(1_000));
@@ -60,28 +58,19 @@ fn throughput_follows_workers_and_nodes() {
 #[test]
 fn gang_pays_for_each_oversubscribed_layer_it_spans() {
     // Nodes 0 and 1 share a rack, 2 is in the same pod, 3 in another one.
+    let racks_and_pods = [("a", "p"), ("a", "p"), ("b", "p"), ("c", "q")];
     let run = |nodes: [usize; 2]| {
         let mut cluster = cluster(&[1; 4]);
-        for (index, (rack, pod)) in [("a", "p"), ("a", "p"), ("b", "p"), ("c", "q")]
-            .iter()
-            .enumerate()
-        {
-            let node = &mut cluster.nodes[index];
-            node.rack = (*rack).to_owned();
+        for (node, (rack, pod)) in cluster.nodes.iter_mut().zip(racks_and_pods) {
+            node.rack = rack.to_owned();
             node.labels
-                .insert(TopologyLayer::Pod.name().to_owned(), (*pod).to_owned());
+                .insert(TopologyLayer::Pod.name().to_owned(), pod.to_owned());
         }
-        let mut index = 0..;
-        cluster
-            .nodes
-            .retain(|_| index.next().is_some_and(|index| nodes.contains(&index)));
+        cluster.nodes = nodes.map(|index| cluster.nodes[index].clone()).into();
         cluster.oversubscription =
             BTreeMap::from([(TopologyLayer::Rack, 2.0), (TopologyLayer::Pod, 1.5)]);
-        let jobs = vec![elastic_job("e", 0, 1_600, (2, 2))];
-        run_sim(&sim_config(cluster, jobs), &mut StrictFifo)
-            .unwrap()
-            .jobs[0]
-            .end_ms
+        let jobs = vec![elastic_job("e", 0, 1_600, 2..=2)];
+        run_fifo(&sim_config(cluster, jobs)).jobs[0].end_ms
     };
     // Steps of 1.6 s, 1 + 2 x 0.6 s and 1 + 3 x 0.6 s do two steps' work of one worker.
     assert_eq!(run([0, 1]), Some(1_280));
@@ -98,12 +87,8 @@ impl Policy for GrowingPolicy {
     }
 
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
-        let pending = view
-            .state
-            .pending
-            .iter()
-            .map(|key| ProposedBundle::start(key.job));
-        let mut bundles: Vec<ProposedBundle> = pending.collect();
+        let pending = view.state.pending.iter();
+        let mut bundles: Vec<_> = pending.map(|key| ProposedBundle::start(key.job)).collect();
         for job in &view.state.active {
             let estimate = &view.estimates[job];
             let speed = estimate.speed.as_ref().expect("the speed is known");
@@ -113,7 +98,7 @@ impl Policy for GrowingPolicy {
                     nodes: 1,
                     workers,
                 };
-                speed.goodput(&shape).expect("runs there")
+                speed.goodput(&shape).expect("the model covers the a100")
             };
             assert!((goodput(2) / goodput(1) - 1.6).abs() < 1e-9);
             let attempt = view.state.jobs[job].attempt.as_ref();
@@ -140,12 +125,12 @@ impl Policy for GrowingPolicy {
 #[test]
 fn resized_job_restarts_and_keeps_its_progress() {
     let jobs = vec![
-        elastic_job("short", 0, 100, (1, 1)),
-        elastic_job("grows", 0, 1_000, (1, 2)),
-        elastic_job("late", 5_000, 10, (1, 1)),
+        elastic_job("short", 0, 100, 1..=1),
+        elastic_job("grows", 0, 1_000, 1..=2),
+        elastic_job("late", 5_000, 10, 1..=1),
     ];
     let mut config = sim_config(cluster(&[2]), jobs);
-    config.rounds = berth_world::workload_sim::RoundSchedule::Every { ms: 200 };
+    config.rounds = RoundSchedule::Every { ms: 200 };
     let outcome = run_sim(&config, &mut GrowingPolicy).unwrap();
     assert_eq!(
         times(&outcome)[..2],
@@ -171,15 +156,9 @@ fn service_runs_for_its_lifetime_and_counts_unserved_requests() {
     assert_eq!((web.end_ms, web.restarts), (Some(11_000), 1));
     // The load is 10 requests/s for 4 s, then 30/s for 6 s, of which 20/s are served. The replica warms up from 1 to 2
     // s and from 9 to 10 s, and is evicted from 7 to 9 s.
-    let requested = 10.0 * 4.0 + 30.0 * 6.0;
-    let answered = 10.0 * 3.0 + 20.0 * (2.0 + 1.0);
-    assert_eq!(
-        web.requests,
-        Some(SimRequestCounts {
-            received: requested,
-            served: answered
-        })
-    );
+    let received = 10.0 * 4.0 + 30.0 * 6.0;
+    let served = 10.0 * 3.0 + 20.0 * (2.0 + 1.0);
+    assert_eq!(web.requests, Some(SimRequestCounts { received, served }));
     assert_eq!(web.ledger[TimeClass::Productive], 1_000 * 6_000);
     assert_eq!(web.ledger[TimeClass::Startup], 1_000 * 2_000);
 }

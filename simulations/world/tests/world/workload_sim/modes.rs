@@ -1,6 +1,6 @@
 //! Compares fast mode with full mode, which simulates replicas, logs, disks, the network and agents.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_planner::policy::Policy;
@@ -10,13 +10,18 @@ use berth_world::workload_sim::{
 use berth_world::{MaxLatencies, run_full_mode};
 
 use super::fixtures::{
-    PriorityPreemption, StrictFifo, cluster, job, run_sim, sim_config, with_spec,
+    PriorityPreemption, StrictFifo, cluster, job, run_fifo, run_sim, sim_config, with_spec,
+    with_workers,
 };
+
+/// Masters batch arrivals for 20 ms after a round in which nothing fitted, and tick every 50 ms.
+const MAX_ARRIVAL_DELAY_MS: u64 = 20 + 50;
 
 /// Jobs of mixed sizes that form a queue. `stretch` scales their durations, and `salt` perturbs them.
 fn workload(count: u64, pause_ms: u64, stretch: u64, salt: u64) -> SimSettings {
     let make_job = |n: u64| -> TraceJob {
         let milligpu = [1_000, 2_000, 500, 1_000, 4_000, 250][(n * 7 % 6) as usize];
+        // Remainders by primes scatter the times, so that few events coincide.
         let run_ms = stretch * (3_001 + n * 7_919 % 9_973) + (n + salt) * (n + salt) * 31 % 1_999;
         let key = format!("job-{n}");
         let base = job(&key, n * pause_ms + n * n % 211, milligpu, run_ms);
@@ -35,25 +40,20 @@ fn workload(count: u64, pause_ms: u64, stretch: u64, salt: u64) -> SimSettings {
 /// same millisecond.
 fn shrink_gangs(config: &mut SimSettings) {
     for job in &mut Arc::make_mut(&mut config.trace).jobs {
-        *job = with_spec(job.clone(), |spec| {
-            spec.groups[0].min_workers = 1;
-            spec.groups[0].max_workers = 1;
-        });
+        *job = with_workers(job.clone(), 1);
     }
 }
 
-/// True if no two arrivals or ends share a millisecond, and no job arrives right after another event. Masters batch
-/// arrivals for 20 ms after a round in which nothing fitted, and tick every 50 ms.
+/// True if no two arrivals or ends share a millisecond, and no job arrives right after another event.
 fn has_unambiguous_order(outcome: &SimOutcome) -> bool {
-    let arrivals = outcome.jobs.iter().map(|job| (job.submit_ms, true));
-    let ends = outcome
-        .jobs
-        .iter()
-        .filter_map(|job| Some((job.end_ms?, false)));
-    let events: BTreeMap<u64, bool> = arrivals.chain(ends).collect();
-    let times: Vec<(u64, bool)> = events.into_iter().collect();
-    let are_apart = |pair: &[(u64, bool)]| !pair[1].1 || pair[1].0 > pair[0].0 + 20 + 50;
-    times.len() == 2 * outcome.jobs.len() && times.windows(2).all(are_apart)
+    let mut arrivals = outcome.jobs.iter().map(|job| job.submit_ms);
+    let ends = outcome.jobs.iter().filter_map(|job| job.end_ms);
+    let events: BTreeSet<u64> = arrivals.clone().chain(ends).collect();
+    let follows_closely = |arrival_ms: u64| {
+        let previous_ms = events.range(..arrival_ms).next_back();
+        previous_ms.is_some_and(|previous_ms| arrival_ms <= previous_ms + MAX_ARRIVAL_DELAY_MS)
+    };
+    events.len() == 2 * outcome.jobs.len() && !arrivals.any(follows_closely)
 }
 
 type PolicyFactory = fn(u64) -> Box<dyn Policy>;
@@ -75,17 +75,18 @@ fn fast_and_full_mode_agree_without_latency() {
         let evicts = name == "urgent";
         let (config, fast) = runs
             .find(|(_, fast)| has_unambiguous_order(fast) && (fast.evictions > 0) == evicts)
-            .expect("one of them has no two things at once");
+            .expect("some salt should give an unambiguous event order");
         let waited = fast
             .jobs
             .iter()
-            .filter(|job| job.first_start_ms > Some(job.submit_ms));
-        assert!(waited.count() > 10, "{name}: nobody waits");
+            .filter(|job| job.first_start_ms.is_some_and(|ms| ms > job.submit_ms));
+        assert!(waited.count() > 10, "{name}: too few jobs waited");
+
         let full = run_full_mode(&config, 1, &MaxLatencies::default(), &policy).unwrap();
         for (job, (submit_ms, start_ms, end_ms)) in fast.jobs.iter().zip(&full.jobs) {
-            let fast = (job.submit_ms, job.first_start_ms, job.end_ms);
-            let full = (*submit_ms, Some(*start_ms), Some(*end_ms));
-            assert_eq!(fast, full, "{name}: {}", job.key);
+            let fast_times = (job.submit_ms, job.first_start_ms, job.end_ms);
+            let full_times = (*submit_ms, Some(*start_ms), Some(*end_ms));
+            assert_eq!(fast_times, full_times, "{name}: {}", job.key);
         }
         assert_eq!(fast.hash, full.hash, "{name}");
     }
@@ -93,13 +94,13 @@ fn fast_and_full_mode_agree_without_latency() {
 
 #[test]
 fn different_decisions_give_different_hashes() {
-    let hash = |config: &SimSettings| run_sim(config, &mut StrictFifo).unwrap().hash;
+    let hash = |config: &SimSettings| run_fifo(config).hash;
     let first = hash(&workload(12, 1_009, 1, 0));
     assert_eq!(first, hash(&workload(12, 1_009, 1, 0)));
-    assert_ne!(first, hash(&workload(12, 1_009, 1, 1)), "other ends");
+    assert_ne!(first, hash(&workload(12, 1_009, 1, 1)), "end times differ");
     let mut other = workload(12, 1_009, 1, 0);
     Arc::make_mut(&mut other.cluster).nodes.swap(0, 2);
-    assert_ne!(first, hash(&other), "other places");
+    assert_ne!(first, hash(&other), "placements differ");
 }
 
 #[test]
@@ -142,15 +143,12 @@ mod full_size {
             // Jobs last minutes, like the shortest real ones.
             let mut config = workload(60, 40_009, 20, salt);
             config.seed = salt;
-            let fast = run_sim(&config, &mut StrictFifo).unwrap();
+            let fast = run_fifo(&config);
             let full = run_full_mode(&config, 3, &latency, &|_| Box::new(StrictFifo)).unwrap();
             fast_s += fast.metrics("", "").avg_jct_s;
             full_s += full.avg_jct_s();
         }
-        assert!(
-            full_s > fast_s,
-            "latency costs something: {full_s} s, {fast_s} s"
-        );
-        assert!(full_s < 1.01 * fast_s, "{full_s} s against {fast_s} s");
+        assert!(full_s > fast_s, "full {full_s} s, fast {fast_s} s");
+        assert!(full_s < 1.01 * fast_s, "full {full_s} s, fast {fast_s} s");
     }
 }

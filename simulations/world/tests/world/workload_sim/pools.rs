@@ -1,9 +1,9 @@
 //! Pools follow the planned size after their boot delay and within their bounds, and never release a busy node.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use berth_planner::policy::{ClusterSnapshot, POOL_LABEL, Policy, Proposal, RemainingJobs};
-use berth_world::workload_sim::{NodeFaultRates, SimCluster, SimPoolConfig, SimSettings, TraceJob};
+use berth_world::workload_sim::{NodeFaultRates, SimOutcome, SimPoolConfig, SimSettings, TraceJob};
 use rand_chacha::ChaCha8Rng;
 
 use super::fixtures::{cluster, job, run_sim, sim_config, times};
@@ -19,8 +19,9 @@ impl Policy for ScriptedPool {
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let pool = &view.pools[0];
         assert!(pool.nodes + pool.provisioning <= pool.max_nodes);
-        let current = self.0.iter().rev().find(|(at_ms, _)| *at_ms <= view.now_ms);
-        let next = self.0.iter().find(|(at_ms, _)| *at_ms > view.now_ms);
+        let Self(sizes) = self;
+        let current = sizes.iter().rfind(|(at_ms, _)| *at_ms <= view.now_ms);
+        let next = sizes.iter().find(|(at_ms, _)| *at_ms > view.now_ms);
         Proposal {
             remaining: RemainingJobs::InQueueOrder,
             pools: current
@@ -33,8 +34,13 @@ impl Policy for ScriptedPool {
     }
 }
 
+/// Runs a [`ScriptedPool`] with this list of (time, size).
+fn run_with_sizes(config: &SimSettings, sizes: &[(u64, u32)]) -> SimOutcome {
+    run_sim(config, &mut ScriptedPool(sizes.to_vec())).expect("the simulation should succeed")
+}
+
 /// A pool of one-GPU nodes that can grow from one to three.
-fn pool(rules: SimPoolConfig) -> SimCluster {
+fn pool_config(limits: SimPoolConfig, jobs: Vec<TraceJob>) -> SimSettings {
     let mut cluster = cluster(&[1, 1, 1]);
     for node in &mut cluster.nodes {
         node.labels.insert(POOL_LABEL.to_owned(), "p".to_owned());
@@ -45,13 +51,14 @@ fn pool(rules: SimPoolConfig) -> SimCluster {
         boot_ms: 100,
         retry_ms: 40,
         price_per_hour: 3_600.0,
-        ..rules
+        ..limits
     }];
-    cluster
+    sim_config(cluster, jobs)
 }
 
-fn pool_config(rules: SimPoolConfig, jobs: Vec<TraceJob>) -> SimSettings {
-    sim_config(pool(rules), jobs)
+/// The expected [`times`] of a one-second job that starts at `at_ms`.
+fn start(at_ms: u64) -> (Option<u64>, Option<u64>) {
+    (Some(at_ms), Some(at_ms + 1_000))
 }
 
 fn three_jobs() -> Vec<TraceJob> {
@@ -61,19 +68,18 @@ fn three_jobs() -> Vec<TraceJob> {
 #[test]
 fn nodes_join_after_boot_delay_and_are_billed_from_grant() {
     let config = pool_config(SimPoolConfig::default(), three_jobs());
-    let fixed = run_sim(&config, &mut ScriptedPool(Vec::new())).unwrap();
-    assert_eq!(fixed.jobs[2].end_ms, Some(3_000), "nobody asked for more");
+    let fixed = run_with_sizes(&config, &[]);
+    assert_eq!(fixed.jobs[2].end_ms, Some(3_000), "the pool must not grow");
     assert_eq!((fixed.nodes[0].node_ms, fixed.nodes[0].granted), (3_000, 0));
-    let grown = run_sim(&config, &mut ScriptedPool(vec![(0, 2)])).unwrap();
-    let start = |at_ms| (Some(at_ms), Some(at_ms + 1_000));
+
+    let grown = run_with_sizes(&config, &[(0, 2)]);
     assert_eq!(times(&grown), [start(0), start(100), start(1_000)]);
     let usage = &grown.nodes[0];
-    assert_eq!(
-        (usage.node_ms, usage.peak_nodes, usage.granted),
-        (4_000, 2, 1)
-    );
+    assert_eq!(usage.node_ms, 4_000);
+    assert_eq!((usage.peak_nodes, usage.granted), (2, 1));
     assert_eq!(usage.cost, 4.0, "at 3600 per hour");
-    let capped = run_sim(&config, &mut ScriptedPool(vec![(0, 99)])).unwrap();
+
+    let capped = run_with_sizes(&config, &[(0, 99)]);
     assert_eq!(times(&capped), [start(0), start(100), start(100)]);
 }
 
@@ -81,13 +87,12 @@ fn nodes_join_after_boot_delay_and_are_billed_from_grant() {
 fn pool_releases_only_idle_nodes() {
     let config = pool_config(SimPoolConfig::default(), three_jobs());
     // The target drops while all three jobs run. Each node is released when its job ends.
-    let mut policy = ScriptedPool(vec![(0, 3), (500, 0)]);
-    let shrunk = run_sim(&config, &mut policy).unwrap();
-    let start = |at_ms| (Some(at_ms), Some(at_ms + 1_000));
+    let shrunk = run_with_sizes(&config, &[(0, 3), (500, 0)]);
     assert_eq!(times(&shrunk), [start(0), start(100), start(100)]);
     assert_eq!(shrunk.evictions, 0);
     let usage = &shrunk.nodes[0];
     assert_eq!((usage.node_ms, usage.granted), (1_000 + 2 * 1_100, 2));
+
     // The pool keeps its minimum size, and released nodes can be requested again.
     let min_one = SimPoolConfig {
         min_nodes: 1,
@@ -96,13 +101,9 @@ fn pool_releases_only_idle_nodes() {
     let mut jobs = three_jobs();
     jobs.push(job("d", 5_000, 1_000, 1_000));
     jobs.push(job("e", 5_000, 1_000, 1_000));
-    let again = run_sim(
-        &pool_config(min_one, jobs),
-        &mut ScriptedPool(vec![(0, 3), (500, 0), (5_000, 2)]),
-    );
-    let again = again.unwrap();
-    assert_eq!(times(&again)[3..], [start(5_000), start(5_100)]);
-    let usage = &again.nodes[0];
+    let regrown = run_with_sizes(&pool_config(min_one, jobs), &[(0, 3), (500, 0), (5_000, 2)]);
+    assert_eq!(times(&regrown)[3..], [start(5_000), start(5_100)]);
+    let usage = &regrown.nodes[0];
     assert_eq!((usage.peak_nodes, usage.granted), (3, 3));
     // The first node became idle first, so it was released first.
     assert_eq!(usage.node_ms, 1_000 + 6_100 + 1_100 + 1_100);
@@ -111,7 +112,7 @@ fn pool_releases_only_idle_nodes() {
 #[test]
 fn booting_node_can_be_released() {
     let config = pool_config(SimPoolConfig::default(), three_jobs());
-    let outcome = run_sim(&config, &mut ScriptedPool(vec![(0, 3), (50, 1)])).unwrap();
+    let outcome = run_with_sizes(&config, &[(0, 3), (50, 1)]);
     assert_eq!(outcome.jobs[2].end_ms, Some(3_000));
     assert_eq!(outcome.nodes[0].node_ms, 3_000 + 2 * 50);
 }
@@ -122,36 +123,30 @@ fn denied_node_requests_are_retried() {
         quota_nodes: Some(2),
         ..SimPoolConfig::default()
     };
-    let limited = run_sim(
-        &pool_config(quota, three_jobs()),
-        &mut ScriptedPool(vec![(0, 3)]),
-    )
-    .unwrap();
+    let limited = run_with_sizes(&pool_config(quota, three_jobs()), &[(0, 3)]);
     let usage = &limited.nodes[0];
     assert_eq!((usage.peak_nodes, usage.granted), (2, 1));
-    assert!(
-        usage.denied > 10,
-        "asked again every 40 ms: {}",
-        usage.denied
-    );
+    // The request is repeated every 40 ms.
+    assert!(usage.denied > 10, "only {} denials", usage.denied);
+
     let often_denied = SimPoolConfig {
         denied_per_mille: 700,
         ..SimPoolConfig::default()
     };
-    let mut granted_at = BTreeMap::new();
+    let mut start_times = BTreeSet::new();
     for seed in 0..40 {
         let mut config = pool_config(often_denied.clone(), three_jobs());
         config.seed = seed;
-        let first = run_sim(&config, &mut ScriptedPool(vec![(0, 2)])).unwrap();
-        let again = run_sim(&config, &mut ScriptedPool(vec![(0, 2)])).unwrap();
-        assert_eq!(first, again);
+        let first = run_with_sizes(&config, &[(0, 2)]);
+        assert_eq!(first, run_with_sizes(&config, &[(0, 2)]));
         let start_ms = first.jobs[1].first_start_ms.unwrap();
         if start_ms < 1_000 {
+            // The job is on a new node, which booted after a whole number of retries.
             assert_eq!((start_ms - 100) % 40, 0, "{start_ms}");
         }
-        *granted_at.entry(start_ms).or_insert(0) += 1;
+        start_times.insert(start_ms);
     }
-    assert!(granted_at.len() > 3, "{granted_at:?}");
+    assert!(start_times.len() > 3, "{start_times:?}");
 }
 
 #[test]
@@ -164,8 +159,7 @@ fn failed_node_still_counts_towards_pool_size() {
     };
     for seed in 0..20 {
         config.seed = seed;
-        let mut policy = ScriptedPool(vec![(0, 3), (700, 1), (1_500, 3), (2_000, 0)]);
-        let outcome = run_sim(&config, &mut policy).unwrap();
+        let outcome = run_with_sizes(&config, &[(0, 3), (700, 1), (1_500, 3), (2_000, 0)]);
         assert!(outcome.nodes[0].peak_nodes <= 3);
     }
 }

@@ -1,10 +1,11 @@
 //! Jobs wait, run, end and are refused at the times that follow from their durations.
 
-use berth_types::{FinalOutcome, TimeClass};
+use berth_types::{FinalOutcome, JobSpec, TimeClass};
 use berth_world::workload_sim::{RecordedEnd, WorkloadSimError};
 
 use super::fixtures::{
-    NewestFirst, StrictFifo, cluster, job, run_sim, sim_config, times, with_end, with_spec,
+    NewestFirst, StrictFifo, cluster, job, run_fifo, run_sim, sim_config, times, with_end,
+    with_spec,
 };
 
 #[test]
@@ -15,7 +16,7 @@ fn jobs_that_do_not_fit_together_run_in_sequence() {
         job("c", 20, 1_000, 30),
         job("d", 500, 2_000, 5),
     ];
-    let outcome = run_sim(&sim_config(cluster(&[2]), jobs), &mut StrictFifo).unwrap();
+    let outcome = run_fifo(&sim_config(cluster(&[2]), jobs));
     assert_eq!(
         times(&outcome),
         [
@@ -40,19 +41,16 @@ fn jobs_that_do_not_fit_together_run_in_sequence() {
 
 #[test]
 fn job_outcomes_match_the_trace() {
-    let no_restarts = |spec: &mut berth_types::JobSpec| spec.restart.max_restarts = 0;
+    let failing = with_end(job("fails", 0, 1_000, 10), RecordedEnd::Failed);
     let jobs = vec![
-        with_spec(
-            with_end(job("fails", 0, 1_000, 10), RecordedEnd::Failed),
-            no_restarts,
-        ),
+        with_spec(failing, |spec| spec.restart.max_restarts = 0),
         with_end(job("is-cancelled", 0, 1_000, 20), RecordedEnd::Cancelled),
         job("takes-no-time", 0, 1_000, 0),
         with_spec(job("is-too-slow", 0, 1_000, 90), |spec| {
             spec.time_limit_ms = 30
         }),
     ];
-    let outcome = run_sim(&sim_config(cluster(&[4]), jobs), &mut StrictFifo).unwrap();
+    let outcome = run_fifo(&sim_config(cluster(&[4]), jobs));
     let ends: Vec<_> = outcome
         .jobs
         .iter()
@@ -71,20 +69,15 @@ fn job_outcomes_match_the_trace() {
 
 #[test]
 fn failed_job_restarts_at_once_and_then_with_backoff() {
-    let jobs = vec![with_spec(
-        with_end(job("fails", 0, 1_000, 10), RecordedEnd::Failed),
-        |spec| {
-            spec.restart.max_restarts = 2;
-            spec.restart.backoff_ms = 100;
-        },
-    )];
-    let outcome = run_sim(&sim_config(cluster(&[1]), jobs), &mut StrictFifo).unwrap();
+    let failing = with_end(job("fails", 0, 1_000, 10), RecordedEnd::Failed);
+    let jobs = vec![with_spec(failing, |spec| {
+        spec.restart.max_restarts = 2;
+        spec.restart.backoff_ms = 100;
+    })];
+    let outcome = run_fifo(&sim_config(cluster(&[1]), jobs));
     assert_eq!(outcome.jobs[0].restarts, 2);
-    assert_eq!(
-        outcome.jobs[0].end_ms,
-        Some(110),
-        "nothing is left to do, so it fails at once"
-    );
+    // 10 ms of work and one back-off. A restarted attempt has no work left, so it fails at once.
+    assert_eq!(outcome.jobs[0].end_ms, Some(110));
 }
 
 #[test]
@@ -102,9 +95,9 @@ fn run_ends_with_unschedulable_jobs_unfinished() {
 
 #[test]
 fn start_now_job_is_rejected_when_full_and_every_arrival_is_sampled() {
-    let start_now = |spec: &mut berth_types::JobSpec| spec.start_now = true;
+    let start_now = |spec: &mut JobSpec| spec.start_now = true;
     let jobs = (0..4).map(|n| with_spec(job(&n.to_string(), n, 800, u64::MAX), start_now));
-    let outcome = run_sim(&sim_config(cluster(&[2]), jobs.collect()), &mut StrictFifo).unwrap();
+    let outcome = run_fifo(&sim_config(cluster(&[2]), jobs.collect()));
     let samples: Vec<_> = outcome
         .packing
         .iter()
@@ -134,25 +127,22 @@ fn evicted_job_frees_gpus_at_once_and_keeps_its_progress() {
 #[test]
 fn input_errors_name_the_job_or_node() {
     let run = |cluster, jobs| run_sim(&sim_config(cluster, jobs), &mut StrictFifo).unwrap_err();
-    let unsorted = run(
-        cluster(&[1]),
-        vec![job("b", 5, 1_000, 1), job("a", 4, 1_000, 1)],
-    );
-    assert_eq!(
-        unsorted,
-        WorkloadSimError::UnsortedTrace { key: "a".into() }
-    );
+    let unsorted = vec![job("b", 5, 1_000, 1), job("a", 4, 1_000, 1)];
+    let error = run(cluster(&[1]), unsorted);
+    assert_eq!(error, WorkloadSimError::UnsortedTrace { key: "a".into() });
+
     let bad = with_spec(job("bad", 0, 1_000, 1), |spec| spec.groups.clear());
-    let bad = run(cluster(&[1]), vec![job("good", 0, 1_000, 1), bad]);
+    let error = run(cluster(&[1]), vec![job("good", 0, 1_000, 1), bad]);
     assert!(
-        matches!(&bad, WorkloadSimError::InvalidJob { key, .. } if key == "bad"),
-        "{bad}"
+        matches!(&error, WorkloadSimError::InvalidJob { key, .. } if key == "bad"),
+        "{error}"
     );
+
     let mut duplicate = cluster(&[1, 1]);
     duplicate.nodes[1].name = "n0".into();
-    let duplicate = run(duplicate, Vec::new());
+    let error = run(duplicate, Vec::new());
     assert!(
-        matches!(&duplicate, WorkloadSimError::InvalidNode { node, .. } if node == "n0"),
-        "{duplicate}"
+        matches!(&error, WorkloadSimError::InvalidNode { node, .. } if node == "n0"),
+        "{error}"
     );
 }

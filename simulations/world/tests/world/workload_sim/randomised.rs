@@ -8,7 +8,7 @@ use berth_planner::policy::{
 use berth_types::{JobId, TimeClass};
 use berth_world::workload_sim::{
     ColocationSpeeds, FaultConfig, GpuInterference, JobOverhead, NodeFaultRates, RecordedEnd,
-    RoundSchedule, RuntimeVisibility, SimSettings, StragglerConfig,
+    RoundSchedule, RuntimeVisibility, SimGpuModel, SimSettings, StragglerConfig, TraceJob,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -40,21 +40,21 @@ impl Policy for RandomPolicy {
         if self.rounds_left > 0 {
             self.rounds_left -= 1;
             for _ in 0..below(rng, 4) {
-                bundles.extend(random_bundle(&pending, &active, rng));
+                if let Some(bundle) = random_bundle(&pending, &active, rng) {
+                    bundles.push(bundle);
+                }
             }
         } else {
             bundles.extend(pending.iter().map(|&job| ProposedBundle::start(job)));
         }
+        let modes = [
+            BackfillMode::Greedy,
+            BackfillMode::Strict,
+            BackfillMode::BehindReservation,
+        ];
         Proposal {
             bundles,
-            backfill: pick(
-                rng,
-                &[
-                    BackfillMode::Greedy,
-                    BackfillMode::Strict,
-                    BackfillMode::BehindReservation,
-                ],
-            ),
+            backfill: pick(rng, &modes),
             ..Proposal::default()
         }
     }
@@ -66,7 +66,10 @@ fn random_bundle(
     rng: &mut ChaCha8Rng,
 ) -> Option<ProposedBundle> {
     let start = |rng: &mut ChaCha8Rng| {
-        (!pending.is_empty()).then(|| ProposedBundle::start(pick(rng, pending)).actions.remove(0))
+        if pending.is_empty() {
+            return Vec::new();
+        }
+        ProposedBundle::start(pick(rng, pending)).actions
     };
     let mut actions = Vec::new();
     match below(rng, 4) {
@@ -92,39 +95,36 @@ fn random_bundle(
     })
 }
 
+fn draw_job(number: u64, submit_ms: u64, rng: &mut ChaCha8Rng) -> TraceJob {
+    use RecordedEnd::{Cancelled, Completed, Failed};
+
+    let milligpu = pick(rng, &[250, 500, 1_000, 1_000, 2_000, 4_000]);
+    let trace_job = job(&number.to_string(), submit_ms, milligpu, below(rng, 300));
+    let end = pick(rng, &[Completed, Completed, Failed, Cancelled]);
+    with_spec(with_end(trace_job, end), |spec| {
+        spec.groups[0].min_workers = pick(rng, &[1, 1, 2]);
+        spec.groups[0].max_workers = spec.groups[0].min_workers + pick(rng, &[0, 0, 2]);
+        spec.restart.max_restarts = pick(rng, &[0, 0, 1]);
+        spec.restart.backoff_ms = 40;
+        spec.time_limit_ms = pick(rng, &[0, 0, 150]);
+        spec.priority = pick(rng, &[0, 0, 3]);
+        spec.start_now = below(rng, 10) == 0;
+    })
+}
+
 pub(crate) fn draw_config(seed: u64) -> SimSettings {
     let rng = &mut ChaCha8Rng::seed_from_u64(seed);
     let nodes: Vec<usize> = (0..=below(rng, 5))
         .map(|_| pick(rng, &[1, 2, 4, 8]))
         .collect();
     let mut at_ms = 0;
-    let jobs = (0..5 + below(rng, 40)).map(|number| {
+    let mut jobs = Vec::new();
+    for number in 0..5 + below(rng, 40) {
         at_ms += below(rng, 80);
-        let milligpu = pick(rng, &[250, 500, 1_000, 1_000, 2_000, 4_000]);
-        let trace_job = job(&number.to_string(), at_ms, milligpu, below(rng, 300));
-        let trace_job = with_end(
-            trace_job,
-            pick(
-                rng,
-                &[
-                    RecordedEnd::Completed,
-                    RecordedEnd::Completed,
-                    RecordedEnd::Failed,
-                    RecordedEnd::Cancelled,
-                ],
-            ),
-        );
-        with_spec(trace_job, |spec| {
-            spec.groups[0].min_workers = pick(rng, &[1, 1, 2]);
-            spec.groups[0].max_workers = spec.groups[0].min_workers + pick(rng, &[0, 0, 2]);
-            spec.restart.max_restarts = pick(rng, &[0, 0, 1]);
-            spec.restart.backoff_ms = 40;
-            spec.time_limit_ms = pick(rng, &[0, 0, 150]);
-            spec.priority = pick(rng, &[0, 0, 3]);
-            spec.start_now = below(rng, 10) == 0;
-        })
-    });
-    let mut config = sim_config(cluster(&nodes), jobs.collect());
+        jobs.push(draw_job(number, at_ms, rng));
+    }
+
+    let mut config = sim_config(cluster(&nodes), jobs);
     config.seed = seed;
     config.rounds = match below(rng, 3) {
         0 => RoundSchedule::Every { ms: 50 },
@@ -142,13 +142,12 @@ pub(crate) fn draw_config(seed: u64) -> SimSettings {
         save_ms: below(rng, 5),
         eviction_loses_work: below(rng, 2) == 0,
     };
+
     let cluster = Arc::make_mut(&mut config.cluster);
-    if let Some(node) = cluster.nodes.first_mut() {
-        for gpu in &mut node.gpus {
-            gpu.model = "slow".into();
-        }
+    for gpu in &mut cluster.nodes[0].gpus {
+        gpu.model = "slow".into();
     }
-    let slow = berth_world::workload_sim::SimGpuModel { speed: 0.37 };
+    let slow = SimGpuModel { speed: 0.37 };
     cluster.gpu_models.insert("slow".into(), slow);
     config.timeline = true;
     if below(rng, 2) == 0 {
@@ -222,17 +221,15 @@ mod full_size {
                 let order: Vec<u64> = order.into_iter().flatten().collect();
                 assert!(order.is_sorted(), "seed {seed}, job {}: {order:?}", job.key);
             }
+
             evictions += outcome.evictions;
             lost += outcome.ledger()[TimeClass::Rework];
             idle += outcome.ledger()[TimeClass::Idle];
-            if seed + 1 >= berth_testkit::seed_count(40, 150)
-                && evictions > 500
-                && lost > 0
-                && idle > 0
-            {
+            let has_coverage = evictions > 500 && lost > 0 && idle > 0;
+            if seed + 1 >= berth_testkit::seed_count(40, 150) && has_coverage {
                 return;
             }
         }
-        panic!("the test tests little: {evictions} evictions, {lost} lost, {idle} idle");
+        panic!("too little coverage: {evictions} evictions, {lost} lost, {idle} idle");
     }
 }

@@ -11,28 +11,25 @@ use berth_world::workload_sim::{
 };
 use rand_chacha::ChaCha8Rng;
 
-use super::fixtures::{NewestFirst, StrictFifo, cluster, job, run_sim, sim_config, times};
+use super::fixtures::{
+    NewestFirst, StrictFifo, cluster, job, run_fifo, run_sim, sim_config, times,
+};
 
 #[test]
 fn fixed_rounds_start_jobs_and_free_gpus_only_at_boundaries() {
     let jobs = vec![job("a", 0, 1_000, 90), job("b", 60, 1_000, 10)];
     let mut config = sim_config(cluster(&[1]), jobs);
     config.rounds = RoundSchedule::Every { ms: 60 };
-    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
+    let outcome = run_fifo(&config);
     assert_eq!(
         times(&outcome),
         [(Some(60), Some(150)), (Some(180), Some(190))],
         "a starts at the boundary after its submission and ends inside a round"
     );
     let ledger = outcome.ledger();
-    assert_eq!(
-        (ledger[TimeClass::Productive], ledger[TimeClass::Idle]),
-        (1_000 * 100, 1_000 * (30 + 50))
-    );
-    assert_eq!(
-        outcome.decisions, 3,
-        "at 60, 120 and 180, and none once all is over"
-    );
+    assert_eq!(ledger[TimeClass::Productive], 1_000 * 100);
+    assert_eq!(ledger[TimeClass::Idle], 1_000 * (30 + 50));
+    assert_eq!(outcome.decisions, 3, "only at 60, 120 and 180 ms");
 }
 
 #[test]
@@ -57,8 +54,9 @@ fn fixed_rounds_end_when_nothing_can_happen_any_more() {
     config.rounds = RoundSchedule::Every { ms: 60 };
     let outcome = run_sim(&config, &mut NewestFirst).unwrap();
     assert_eq!(outcome.unfinished, 2);
+
     config.rounds = RoundSchedule::Every { ms: 0 };
-    let rejected = super::fixtures::run_sim(&config, &mut StrictFifo);
+    let rejected = run_sim(&config, &mut StrictFifo);
     assert_eq!(rejected, Err(WorkloadSimError::ZeroRoundLength));
 }
 
@@ -71,7 +69,7 @@ fn events_within_coalescing_delay_share_a_round() {
     ];
     let mut config = sim_config(cluster(&[3]), jobs);
     config.rounds = RoundSchedule::OnEvent { coalesce_ms: 10 };
-    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
+    let outcome = run_fifo(&config);
     assert_eq!(
         times(&outcome),
         [
@@ -118,7 +116,7 @@ fn policy_is_woken_on_request_without_pending_jobs() {
     assert_eq!(
         policy.called_ms,
         [0, 20_000, 40_000, 200_000],
-        "and not while there are no jobs"
+        "the policy is not woken while the cluster has no jobs"
     );
 }
 
@@ -182,31 +180,22 @@ fn training_job_reports_progress_at_each_round() {
 
 #[test]
 fn truncated_run_counts_allocation_until_its_end() {
-    let mut config = sim_config(
-        cluster(&[1]),
-        vec![job("a", 0, 1_000, 90), job("b", 70, 1_000, 10)],
-    );
+    let jobs = vec![job("a", 0, 1_000, 90), job("b", 70, 1_000, 10)];
+    let mut config = sim_config(cluster(&[1]), jobs);
     config.until_ms = Some(50);
-    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
+    let outcome = run_fifo(&config);
     assert_eq!(outcome.unfinished, 2);
     assert_eq!((outcome.end_ms, outcome.ledger().total()), (50, 1_000 * 50));
 }
 
 #[test]
 fn same_seed_gives_same_run() {
-    let jobs = || {
-        (0..40).map(|n| {
-            job(
-                &n.to_string(),
-                n * 3,
-                1_000 + 1_000 * (n as u32 % 3),
-                50 + n,
-            )
-        })
-    };
-    let config = sim_config(cluster(&[4, 2]), jobs().collect());
+    let jobs = (0..40).map(|n: u64| {
+        let milligpu = 1_000 + 1_000 * (n as u32 % 3);
+        job(&n.to_string(), n * 3, milligpu, 50 + n)
+    });
+    let config = sim_config(cluster(&[4, 2]), jobs.collect());
     let first = run_sim(&config, &mut NewestFirst).unwrap();
     assert_eq!(first, run_sim(&config, &mut NewestFirst).unwrap());
-    let other = run_sim(&config, &mut StrictFifo).unwrap();
-    assert_ne!(first.hash, other.hash);
+    assert_ne!(first.hash, run_fifo(&config).hash);
 }
