@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use berth_types::{
     AttemptEnd, CheckpointLocations, CheckpointRecord, DependencyKind, FinalOutcome, JobId,
-    JobState, JobView, NodeId, TaskPhase, TaskRecord,
+    JobState, JobView, MILLI, NodeId, TaskPhase, TaskRecord,
 };
 
 /// The state's name, as displayed and as `--state` accepts it.
@@ -85,36 +85,33 @@ pub fn node_name(job: &JobView, node: NodeId) -> String {
 
 /// The elapsed time of the latest attempt, or of a whole array or service.
 pub fn run_time_ms(job: &JobView, now_ms: u64) -> u64 {
+    let end_ms = job.ended_ms.unwrap_or(now_ms);
     match (&job.attempt, job.past.last()) {
-        (Some(attempt), _) => {
-            let end = job.ended_ms.unwrap_or(now_ms);
-            end.saturating_sub(attempt.started_ms)
-        }
+        (Some(attempt), _) => end_ms.saturating_sub(attempt.started_ms),
         (None, Some(past)) if job.state.is_final() => past.ended_ms.saturating_sub(past.started_ms),
-        _ if job.array.is_some() || job.service.is_some() => {
-            let end = job.ended_ms.unwrap_or(now_ms);
-            job.started_ms.map_or(0, |start| end.saturating_sub(start))
-        }
+        _ if job.array.is_some() || job.service.is_some() => job
+            .started_ms
+            .map_or(0, |start| end_ms.saturating_sub(start)),
         _ => 0,
     }
 }
 
 /// The GPUs allocated to the current attempt, or else the minimum requested.
 pub fn milligpu(job: &JobView) -> u64 {
-    match &job.attempt {
-        Some(_) => current_workers(job)
+    if job.attempt.is_some() {
+        return current_workers(job)
             .map(|task| task.placement.milligpu())
-            .sum(),
-        None => {
-            let groups = job.spec.groups.iter();
-            let per_group = groups.map(|group| {
-                u64::from(job.spec.total_gpus(group, group.min_workers))
-                    * u64::from(group.resources.milligpu.min(berth_types::MILLI))
-                    + u64::from(group.min_workers) * u64::from(group.resources.slice_milligpu)
-            });
-            let service = job.service.as_ref().filter(|_| !job.state.is_final());
-            per_group.sum::<u64>() * service.map_or(1, |service| service.replicas.len() as u64)
-        }
+            .sum();
+    }
+    let mut requested = 0;
+    for group in &job.spec.groups {
+        let gpus = job.spec.total_gpus(group, group.min_workers);
+        requested += u64::from(gpus) * u64::from(group.resources.milligpu.min(MILLI));
+        requested += u64::from(group.min_workers) * u64::from(group.resources.slice_milligpu);
+    }
+    match &job.service {
+        Some(service) if !job.state.is_final() => requested * service.replicas.len() as u64,
+        _ => requested,
     }
 }
 
@@ -132,6 +129,7 @@ pub fn outcome_text(outcome: &FinalOutcome) -> String {
         FinalOutcome::Completed => "completed".into(),
         FinalOutcome::Failed { code: -1 } => "could not start".into(),
         FinalOutcome::Failed { code: 0 } => "failed without an exit code".into(),
+        // By shell convention, a process that a signal ends has the code 128 plus the signal's number (1 to 64).
         FinalOutcome::Failed { code } if (129..=192).contains(code) => {
             format!("exit code {code}, signal {}", code - 128)
         }
@@ -146,10 +144,9 @@ pub fn outcome_text(outcome: &FinalOutcome) -> String {
 /// True for a job that never ran because the failure that it waited for did not happen, or because it depends on a job
 /// in `skipped`. Such a job does not fail its workflow.
 pub fn was_skipped(job: &JobView, skipped: &BTreeSet<JobId>) -> bool {
-    let mut after = job.spec.starts.after.iter();
     job.outcome == Some(FinalOutcome::Cancelled)
         && job.started_ms.is_none()
-        && after.any(|dependency| {
+        && job.spec.starts.after.iter().any(|dependency| {
             dependency.when == DependencyKind::Failed || skipped.contains(&dependency.job)
         })
 }
@@ -165,14 +162,11 @@ pub fn end_text(job: &JobView, end: &AttemptEnd) -> String {
             } else {
                 "rank"
             };
-            let text = format!(
-                "{noun} {rank}: {}",
-                outcome_text(&FinalOutcome::Failed { code: *code })
-            );
+            let outcome = outcome_text(&FinalOutcome::Failed { code: *code });
             if reason.is_empty() {
-                text
+                format!("{noun} {rank}: {outcome}")
             } else {
-                format!("{text} ({reason})")
+                format!("{noun} {rank}: {outcome} ({reason})")
             }
         }
         AttemptEnd::NodeLost { node } => format!("node {} lost", node_name(job, *node)),
@@ -187,12 +181,9 @@ pub fn end_text(job: &JobView, end: &AttemptEnd) -> String {
 
 /// The nodes that store a checkpoint. Empty if the job writes checkpoints to shared storage.
 pub fn checkpoint_locations(job: &JobView, checkpoint: &CheckpointRecord) -> CheckpointLocations {
-    let is_match = |entry: &&CheckpointLocations| {
-        (entry.epoch, entry.step) == (checkpoint.epoch, checkpoint.step)
-    };
     job.checkpoint_locations
         .iter()
-        .find(is_match)
+        .find(|entry| entry.epoch == checkpoint.epoch && entry.step == checkpoint.step)
         .cloned()
         .unwrap_or_default()
 }

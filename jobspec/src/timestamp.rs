@@ -78,24 +78,26 @@ pub fn parse(
         Some(offset) if name.chars().all(|c| c.is_ascii_alphabetic()) => offset.to_time_zone(),
         _ => find_zone(name, files)?,
     };
+
     let out_of_range = || {
-        invalid(
-            "is not between 1970 and 9999",
-            "give a later or an earlier time",
-        )
+        let hint = "give a later or an earlier time";
+        invalid("is not between 1970 and 9999", hint)
     };
-    let now = SignedDuration::try_from(now).and_then(Timestamp::from_duration);
-    let now = zone.to_datetime(now.map_err(|_| out_of_range())?);
+    let timestamp = SignedDuration::try_from(now).and_then(Timestamp::from_duration);
+    let now = zone.to_datetime(timestamp.map_err(|_| out_of_range())?);
     let clock = time.unwrap_or(Time::midnight());
     let from_today = |days: i64| now.date().saturating_add(Span::new().days(days));
     let date = match (day, occurrence) {
         (Some(DaySpec::Date(date)), _) => date,
         (Some(DaySpec::FromToday(days)), _) => from_today(days),
-        (None, TimeOccurrence::Next) => from_today(i64::from(clock < now.time())),
-        (None, TimeOccurrence::Previous) => from_today(-i64::from(clock > now.time())),
+        (None, TimeOccurrence::Next) if clock < now.time() => from_today(1),
+        (None, TimeOccurrence::Previous) if clock > now.time() => from_today(-1),
+        (None, _) => now.date(),
     };
+
     let local = date.to_datetime(clock);
-    let offset = offset_at(local, &zone, offset, time.is_none())?;
+    let is_whole_day = time.is_none();
+    let offset = offset_at(local, &zone, offset, is_whole_day)?;
     let since_epoch =
         local.duration_since(EPOCH) - SignedDuration::from_secs(offset.seconds().into());
     Duration::try_from(since_epoch)
@@ -161,27 +163,28 @@ fn find_zone(name: &str, files: &dyn SubmitterFiles) -> Result<TimeZone, Timesta
     }
     // Reject abbreviations, although the database has some: its `EST` has no daylight saving time, and `CST` may mean
     // China, Cuba or Chicago.
-    let found = name.contains('/').then(|| files.time_zone(name)).flatten();
-    found.ok_or_else(|| {
-        invalid(
-            format!("ends in `{}`, which is no zone", name.escape_debug()),
-            ZONE_HINT,
-        )
-    })
+    if name.contains('/')
+        && let Some(zone) = files.time_zone(name)
+    {
+        return Ok(zone);
+    }
+    let message = format!("ends in `{}`, which is no zone", name.escape_debug());
+    Err(invalid(message, ZONE_HINT))
 }
 
 /// Consumes `word` from the start of `rest`, ignoring case.
 fn take_word(rest: &mut &str, word: &str) -> bool {
-    let parts = rest.trim_start().split_at_checked(word.len());
-    let is_match = |(start, after): &(&str, &str)| {
-        start.eq_ignore_ascii_case(word) && !after.starts_with(char::is_alphabetic)
-    };
-    parts
-        .filter(is_match)
-        .map(|(_, after)| *rest = after)
-        .is_some()
+    if let Some((start, after)) = rest.trim_start().split_at_checked(word.len())
+        && start.eq_ignore_ascii_case(word)
+        && !after.starts_with(char::is_alphabetic)
+    {
+        *rest = after;
+        return true;
+    }
+    false
 }
 
+/// Consumes one of `names` from the start of `rest`, and returns its number.
 fn take_named(rest: &mut &str, names: &[(&str, i64)]) -> Option<i64> {
     let found = names.iter().find(|(name, _)| take_word(rest, name));
     found.map(|(_, number)| *number)
@@ -202,15 +205,16 @@ fn take_day(rest: &mut &str) -> Result<Option<DaySpec>, TimestampError> {
         return Ok(None);
     }
     let hint = "write year, month and day, such as 2026-12-24";
-    if split_digits(text, "").0.len() != 4 {
+    let (year, _) = split_digits(text, "");
+    if year.len() != 4 {
         return Err(invalid("does not begin with the year", hint));
     }
-    let date = Date::strptime("%Y-%m-%d", text.replace(['/', '.'], "-"));
-    let date = date.map_err(|_| invalid("is no day of the calendar", hint))?;
-    let time = after.strip_prefix(['T', 't']);
-    *rest = time
-        .filter(|time| time.starts_with(|c: char| c.is_ascii_digit()))
-        .unwrap_or(after);
+    let date = Date::strptime("%Y-%m-%d", text.replace(['/', '.'], "-"))
+        .map_err(|_| invalid("is no day of the calendar", hint))?;
+    *rest = match after.strip_prefix(['T', 't']) {
+        Some(time) if time.starts_with(|c: char| c.is_ascii_digit()) => time,
+        _ => after,
+    };
     Ok(Some(DaySpec::Date(date)))
 }
 
@@ -245,7 +249,9 @@ fn take_time(rest: &mut &str) -> Result<Option<Time>, TimestampError> {
 /// Consumes `+02:00`, `+0200`, `+2` or `UTC+2`. A plus sign means ahead of UTC, unlike in the `TZ` variable.
 fn take_offset(rest: &mut &str) -> Result<Option<Offset>, TimestampError> {
     let mut text = *rest;
-    let _ = take_word(&mut text, "UTC") || take_word(&mut text, "GMT");
+    if !take_word(&mut text, "UTC") {
+        take_word(&mut text, "GMT");
+    }
     let (sign, text) = match text.trim_start().split_at_checked(1) {
         Some(("+", text)) => (1, text),
         Some(("-", text)) => (-1, text),
@@ -278,6 +284,7 @@ pub fn rfc3339(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::TimeOccurrence::{Next, Previous};
     use super::*;
     use crate::NoFiles;
 
@@ -328,27 +335,19 @@ mod tests {
             ("tomorrow", "2026-12-25T00:00"),
             ("Tomorrow noon Asia/Tokyo", "2026-12-25T03:00"),
         ] {
-            assert_eq!(utc(text, NOW, TimeOccurrence::Next), expected, "{text}");
+            assert_eq!(utc(text, NOW, Next), expected, "{text}");
         }
-        assert_eq!(
-            utc("13:00", NOW, TimeOccurrence::Previous),
-            "2026-12-23T13:00"
-        );
-        assert_eq!(
-            utc("13:00+02:00", NOW, TimeOccurrence::Previous),
-            "2026-12-24T11:00"
-        );
+        assert_eq!(utc("13:00", NOW, Previous), "2026-12-23T13:00");
+        assert_eq!(utc("13:00+02:00", NOW, Previous), "2026-12-24T11:00");
     }
 
     #[test]
     fn next_occurrence_accounts_for_daylight_saving() {
-        let eve = parse("2027-03-27 12:00", NOW, TimeOccurrence::Next, &NoFiles);
-        let eve = eve.unwrap().unwrap();
-        assert_eq!(
-            utc("09:00 Europe/Berlin", eve, TimeOccurrence::Next),
-            "2027-03-28T07:00"
-        );
-        assert!(parse("02:30 Europe/Berlin", eve, TimeOccurrence::Next, &NoFiles).is_err());
+        let eve = parse("2027-03-27 12:00", NOW, Next, &NoFiles)
+            .unwrap()
+            .unwrap();
+        assert_eq!(utc("09:00 Europe/Berlin", eve, Next), "2027-03-28T07:00");
+        assert!(parse("02:30 Europe/Berlin", eve, Next, &NoFiles).is_err());
     }
 
     #[test]
@@ -382,18 +381,14 @@ mod tests {
             ("13pm", "no time of day", "23:59"),
             ("1969-12-31", "1970", "later"),
         ] {
-            let error = parse(text, NOW, TimeOccurrence::Next, &NoFiles).unwrap_err();
+            let error = parse(text, NOW, Next, &NoFiles).unwrap_err();
             assert!(
                 error.message.contains(message) && error.hint.contains(hint),
                 "{text}: {error:?}"
             );
         }
         for text in ["", "soon", "2h", "1.5 hours", "1-12", "todays"] {
-            assert_eq!(
-                parse(text, NOW, TimeOccurrence::Next, &NoFiles),
-                Ok(None),
-                "{text}"
-            );
+            assert_eq!(parse(text, NOW, Next, &NoFiles), Ok(None), "{text}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Sums a job's resource usage over its attempts, and suggests better resource requests.
 
 use berth_types::slurm_job::SCRIPT_STEP;
+use berth_types::units::approx_duration;
 use berth_types::{
     FinalOutcome, HostUsage, JobView, MILLI, MeasuredUsage, PastAttempt, WorkerResources,
 };
@@ -11,6 +12,11 @@ const MIN_RUNTIME_MS: u64 = 5_000;
 const HEADROOM: f64 = 1.25;
 /// Below this utilisation, GPUs count as mostly idle.
 const IDLE_UTILISATION: f64 = 0.5;
+/// Above this share of a step spent waiting for gradients, compression is suggested.
+const MAX_NETWORK_SHARE: f64 = 0.5;
+const MIN_TIME_LIMIT_MINUTES: u64 = 10;
+const MINUTE_MS: u64 = 60_000;
+const MIB: u64 = 1 << 20;
 const GIB: f64 = (1u64 << 30) as f64;
 /// The metric in which the Python package reports the share of a step that DistributedDataParallel spends waiting for
 /// other ranks.
@@ -38,8 +44,10 @@ pub fn total(job: &JobView) -> Option<MeasuredUsage> {
             sum
         })?;
     // A step may have ended between two samples, and older agents leave steps out.
-    let steps = job.steps.iter().filter(|step| step.number != SCRIPT_STEP);
-    let steps = steps
+    let steps = job
+        .steps
+        .iter()
+        .filter(|step| step.number != SCRIPT_STEP)
         .filter_map(|step| step.exit?.usage)
         .fold(HostUsage::default(), HostUsage::merged);
     total.mem_peak_bytes = total.mem_peak_bytes.max(steps.mem_peak_bytes);
@@ -49,7 +57,8 @@ pub fn total(job: &JobView) -> Option<MeasuredUsage> {
     Some(total)
 }
 
-/// True if the tasks of a step on one worker could together have needed more than `bytes`, or if a step's end was never reported.
+/// True if the tasks of a step on one worker could together have needed more than `bytes`, or if a step's end was
+/// never reported.
 fn steps_may_exceed(job: &JobView, bytes: f64) -> bool {
     job.steps.iter().any(|step| {
         let tasks = step.tasks.div_ceil((step.workers.len() as u32).max(1));
@@ -57,10 +66,6 @@ fn steps_may_exceed(job: &JobView, bytes: f64) -> bool {
             exit.usage.unwrap_or_default().mem_peak_bytes as f64 * f64::from(tasks) > bytes
         })
     })
-}
-
-fn gib_with_headroom(bytes: u64) -> String {
-    format!("\"{}GiB\"", (bytes as f64 * HEADROOM / GIB).ceil().max(1.0))
 }
 
 /// Suggests better requests. Resource advice needs a single-group job that completed or timed out, since a failed job
@@ -74,72 +79,86 @@ pub fn advice(job: &JobView) -> Vec<RequestAdvice> {
 /// Suggests gradient compression. Unlike the other advice, this also applies to running jobs.
 fn network_advice(job: &JobView) -> Option<RequestAdvice> {
     let share = job.metrics.get(NETWORK_SHARE_METRIC)?.value();
-    (share > 0.5 && job.spec.gradient_compression.is_none()).then(|| RequestAdvice {
-        key: "gradient_compression",
-        value: "\"fp16\"".to_owned(),
-        reason: format!(
-            "{:.0} % of a step was waiting for gradients; compression changes numerical results",
-            100.0 * share
-        ),
-    })
+    if share > MAX_NETWORK_SHARE && job.spec.gradient_compression.is_none() {
+        return Some(RequestAdvice {
+            key: "gradient_compression",
+            value: "\"fp16\"".to_owned(),
+            reason: format!(
+                "{:.0} % of a step was waiting for gradients; compression changes numerical results",
+                100.0 * share
+            ),
+        });
+    }
+    None
 }
 
 fn resource_advice(job: &JobView) -> Vec<RequestAdvice> {
-    let has_worked = matches!(
+    let ran_to_end = matches!(
         job.outcome,
         Some(FinalOutcome::Completed | FinalOutcome::TimedOut)
     );
-    let ([group], Some(last), Some(used), true) = (
-        job.spec.groups.as_slice(),
-        job.past.last(),
-        total(job),
-        has_worked,
-    ) else {
+    let ([group], Some(last), Some(used)) =
+        (job.spec.groups.as_slice(), job.past.last(), total(job))
+    else {
         return Vec::new();
     };
     let runtime_ms = last.ended_ms.saturating_sub(last.started_ms);
-    if runtime_ms < MIN_RUNTIME_MS {
+    if !ran_to_end || runtime_ms < MIN_RUNTIME_MS {
         return Vec::new();
     }
     let requested = &group.resources;
-    let mut suggestions = Vec::from_iter(gpu_advice(job, requested, last, &used));
-    let mut suggest =
-        |key, value: String, reason: String| suggestions.push(RequestAdvice { key, value, reason });
-    // Workers may differ, as rank 0 often does, and only the mean is known.
-    if let Some(cpus) = used.cpus()
-        && !requested.cpus_by_gpus
-    {
-        let needed = (2.0 * cpus).ceil().max(1.0);
-        if needed * f64::from(MILLI) < f64::from(requested.millicpu) {
-            suggest(
-                "cpus",
-                needed.to_string(),
-                format!("a worker used {cpus:.1} CPUs on average"),
-            );
-        }
-    }
-    let peak = used.mem_peak_bytes as f64;
-    let needed = (peak * HEADROOM).max(GIB);
-    if peak > 0.0 && 2.0 * needed <= requested.mem_bytes as f64 && !steps_may_exceed(job, needed) {
-        suggest(
-            "memory",
-            gib_with_headroom(used.mem_peak_bytes),
-            format!(
-                "a worker had at most {} MiB",
-                used.mem_peak_bytes.div_ceil(1 << 20)
-            ),
-        );
-    }
+    let suggestions = [
+        gpu_advice(job, requested, last, &used),
+        cpu_advice(requested, &used),
+        memory_advice(job, requested, &used),
+        time_limit_advice(job, runtime_ms),
+    ];
+    suggestions.into_iter().flatten().collect()
+}
+
+/// Suggests twice the mean use. Workers may differ, as rank 0 often does, and only the mean is known.
+fn cpu_advice(requested: &WorkerResources, used: &MeasuredUsage) -> Option<RequestAdvice> {
+    let cpus = used.cpus()?;
+    let needed = (2.0 * cpus).ceil().max(1.0);
+    let is_oversized = needed * f64::from(MILLI) < f64::from(requested.millicpu);
+    (is_oversized && !requested.cpus_by_gpus).then(|| RequestAdvice {
+        key: "cpus",
+        value: needed.to_string(),
+        reason: format!("a worker used {cpus:.1} CPUs on average"),
+    })
+}
+
+/// Suggests the peak plus headroom, if that at least halves the request.
+fn memory_advice(
+    job: &JobView,
+    requested: &WorkerResources,
+    used: &MeasuredUsage,
+) -> Option<RequestAdvice> {
+    let peak = used.mem_peak_bytes;
+    let needed = (peak as f64 * HEADROOM).max(GIB);
+    let is_oversized = peak > 0 && 2.0 * needed <= requested.mem_bytes as f64;
+    (is_oversized && !steps_may_exceed(job, needed)).then(|| RequestAdvice {
+        key: "memory",
+        value: format!("\"{}GiB\"", (needed / GIB).ceil()),
+        reason: format!("a worker had at most {} MiB", peak.div_ceil(MIB)),
+    })
+}
+
+/// Suggests twice the runtime, if that at least halves the limit.
+fn time_limit_advice(job: &JobView, runtime_ms: u64) -> Option<RequestAdvice> {
     let is_single_run = job.outcome == Some(FinalOutcome::Completed) && job.past.len() == 1;
-    let minutes = (2 * runtime_ms).div_ceil(60_000).max(10);
-    if is_single_run && 2 * minutes * 60_000 <= job.spec.time_limit_ms {
-        let reason = format!(
-            "it ran for {}, and a short limit helps backfill",
-            berth_types::units::approx_duration(runtime_ms)
-        );
-        suggest("time_limit", format!("\"{minutes}m\""), reason);
+    let minutes = (2 * runtime_ms)
+        .div_ceil(MINUTE_MS)
+        .max(MIN_TIME_LIMIT_MINUTES);
+    if !is_single_run || 2 * minutes * MINUTE_MS > job.spec.time_limit_ms {
+        return None;
     }
-    suggestions
+    let runtime = approx_duration(runtime_ms);
+    Some(RequestAdvice {
+        key: "time_limit",
+        value: format!("\"{minutes}m\""),
+        reason: format!("it ran for {runtime}, and a short limit helps backfill"),
+    })
 }
 
 fn gpu_advice(
@@ -152,8 +171,11 @@ fn gpu_advice(
     let gpus = requested.devices() * workers;
     let runtime_ms = last.ended_ms.saturating_sub(last.started_ms);
     // GPUs that were sampled for only part of the run may have been busy in the rest.
-    let is_well_sampled = 2 * last.usage.as_ref()?.read_ms >= runtime_ms * u64::from(gpus);
-    let utilisation = used.utilisation().filter(|_| is_well_sampled)?;
+    if 2 * last.usage.as_ref()?.read_ms < runtime_ms * u64::from(gpus) {
+        return None;
+    }
+
+    let utilisation = used.utilisation()?;
     let percent = (100.0 * utilisation).round();
     let needed = used.busy_gpus.div_ceil(workers);
     let has_spare_memory = used.gpu_mem_peak_bytes.saturating_mul(2) < used.gpu_mem_total_bytes;

@@ -25,12 +25,10 @@ pub(crate) fn parse_plain_scalar(text: &str) -> Option<Value> {
         "true" | "True" | "TRUE" => Some(true.into()),
         "false" | "False" | "FALSE" => Some(false.into()),
         _ if has_leading_zero(text) => None,
-        _ => {
-            let integer = parse_integer(text).and_then(Number::from_i128);
-            integer
-                .or_else(|| Number::from_f64(text.parse().ok()?))
-                .map(Value::Number)
-        }
+        _ => parse_integer(text)
+            .and_then(Number::from_i128)
+            .or_else(|| Number::from_f64(text.parse().ok()?))
+            .map(Value::Number),
     }
 }
 
@@ -42,14 +40,11 @@ fn parse_integer(text: &str) -> Option<i128> {
         Some(("0b", digits)) => (2, digits),
         _ => (10, unsigned),
     };
-    let number = i128::from_str_radix(digits, radix)
-        .ok()
-        .filter(|_| !digits.starts_with(['+', '-']))?;
-    Some(if text.starts_with('-') {
-        -number
-    } else {
-        number
-    })
+    if digits.starts_with(['+', '-']) {
+        return None;
+    }
+    let sign = if text.starts_with('-') { -1 } else { 1 };
+    Some(sign * i128::from_str_radix(digits, radix).ok()?)
 }
 
 fn has_leading_zero(text: &str) -> bool {
@@ -62,13 +57,17 @@ fn write_value(out: &mut String, value: &Value, indent: usize) {
     match value {
         Value::Object(table) if !table.is_empty() => {
             for (index, (key, value)) in table.iter().enumerate() {
-                pad(out, if index == 0 { 0 } else { indent });
+                if index > 0 {
+                    pad(out, indent);
+                }
                 write_entry(out, key, value, indent);
             }
         }
         Value::Array(items) if !items.is_empty() => {
             for (index, item) in items.iter().enumerate() {
-                pad(out, if index == 0 { 0 } else { indent });
+                if index > 0 {
+                    pad(out, indent);
+                }
                 out.push_str("- ");
                 write_value(out, item, indent + 2);
             }
@@ -127,16 +126,20 @@ fn fits_block_scalar(text: &str) -> bool {
 
 fn write_block(out: &mut String, text: &str, indent: usize) {
     out.push('|');
+    // A reader cannot infer the indentation from such a first line, so the header states it.
     if text.starts_with([' ', '\n']) {
         out.push('2');
     }
+    // The chomping indicator: `-` strips the final newline, and `+` keeps all trailing ones.
     out.push_str(match text.strip_suffix('\n') {
         None => "-\n",
         Some(body) if body.is_empty() || body.ends_with('\n') => "+\n",
         Some(_) => "\n",
     });
     for line in text.split_terminator('\n') {
-        pad(out, if line.is_empty() { 0 } else { indent });
+        if !line.is_empty() {
+            pad(out, indent);
+        }
         out.push_str(line);
         out.push('\n');
     }

@@ -1,6 +1,7 @@
 //! Measures the cost of reading 8 GPUs once per second, and whether hanging NVML calls delay heartbeats.
 //!
-//! `cargo run --release -p berth-agent --example telemetry_cost`\n
+//! Run with `cargo run --release -p berth-agent --example telemetry_cost`.
+//!
 //! Runs a real agent against the fake NVML library and a stub master, in three phases: no call hangs, all calls on one
 //! GPU hang, and all calls hang. Prints the CPU share and memory of the agent and its probe, and the heartbeat
 //! intervals that the master sees.
@@ -116,6 +117,7 @@ async fn measure(arguments: &Arguments) -> Result<()> {
     let mut nvml = ScenarioPlayer::new(dir.path());
     let mut scenario = NvmlScenario::healthy(arguments.gpus);
     nvml.play(&scenario)?;
+
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
     let heartbeats = Heartbeats::default();
@@ -124,9 +126,11 @@ async fn measure(arguments: &Arguments) -> Result<()> {
         .add_service(service)
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(serving);
+
     let agent = start_agent(arguments, dir.path(), &nvml, &address.to_string())?;
     // The start itself is not measured.
     tokio::time::sleep(Duration::from_secs(5)).await;
+
     println!(
         "{} GPUs, a reading each second, {} s for each row; heartbeats are due every 1000 ms\n",
         arguments.gpus, arguments.seconds
@@ -206,22 +210,18 @@ async fn measure_phase(
     if let Ok(mut heartbeats) = heartbeats.lock() {
         heartbeats.clear();
     }
+
     let mut rss = 0;
     while began.elapsed() < Duration::from_secs(arguments.seconds) {
         tokio::time::sleep(Duration::from_millis(200)).await;
         probes.sample(pid);
-        rss = rss.max(
-            rss_kib(pid)
-                + probes
-                    .alive
-                    .iter()
-                    .map(|(pid, _)| rss_kib(*pid))
-                    .sum::<u64>(),
-        );
+        let probes_kib: u64 = probes.alive.iter().map(|probe| rss_kib(probe.pid)).sum();
+        rss = rss.max(rss_kib(pid) + probes_kib);
     }
-    if probes.alive.is_empty() && probes.ended_s == 0.0 {
+    if probes.is_empty() {
         bail!("no probe has read the GPUs");
     }
+
     let seconds = began.elapsed().as_secs_f64();
     let agent_share = (cpu_s(pid)? - initial_cpu_s) / seconds;
     let probe_share = probes.spent_s() / seconds;
@@ -246,15 +246,30 @@ async fn measure_phase(
     Ok(())
 }
 
+struct ProbeCpuTime {
+    pid: u32,
+    initial_s: f64,
+    current_s: f64,
+}
+
+impl ProbeCpuTime {
+    fn spent_s(&self) -> f64 {
+        self.current_s - self.initial_s
+    }
+}
+
 /// Sums the CPU time of an agent's probe processes, including those that were replaced.
 #[derive(Default)]
 struct ProbeCpuTracker {
-    /// Live probes, as `(pid, (initial CPU seconds, current CPU seconds))`.
-    alive: Vec<(u32, (f64, f64))>,
+    alive: Vec<ProbeCpuTime>,
     ended_s: f64,
 }
 
 impl ProbeCpuTracker {
+    fn is_empty(&self) -> bool {
+        self.alive.is_empty() && self.ended_s == 0.0
+    }
+
     fn sample(&mut self, agent: u32) {
         // Not every kernel lists a process's children.
         let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -262,28 +277,27 @@ impl ProbeCpuTracker {
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
             .filter(|pid| is_probe(*pid) && is_child(*pid, agent))
             .collect();
-        let first = self.alive.is_empty() && self.ended_s == 0.0;
-        for pid in &pids {
-            let Ok(now) = cpu_s(*pid) else { continue };
-            match self.alive.iter_mut().find(|(tracked, _)| tracked == pid) {
-                Some((_, (_, used))) => *used = now,
+        let is_first_sample = self.is_empty();
+        for &pid in &pids {
+            let Ok(current_s) = cpu_s(pid) else { continue };
+            match self.alive.iter_mut().find(|probe| probe.pid == pid) {
+                Some(probe) => probe.current_s = current_s,
                 // Exclude CPU time from before this phase. A new probe counts from zero.
-                None => self
-                    .alive
-                    .push((*pid, (if first { now } else { 0.0 }, now))),
+                None => self.alive.push(ProbeCpuTime {
+                    pid,
+                    initial_s: if is_first_sample { current_s } else { 0.0 },
+                    current_s,
+                }),
             }
         }
-        let ended = self.alive.extract_if(.., |(pid, _)| !pids.contains(pid));
-        self.ended_s += ended.map(|(_, (before, used))| used - before).sum::<f64>();
+        let ended = self
+            .alive
+            .extract_if(.., |probe| !pids.contains(&probe.pid));
+        self.ended_s += ended.map(|probe| probe.spent_s()).sum::<f64>();
     }
 
     fn spent_s(&self) -> f64 {
-        let alive_s: f64 = self
-            .alive
-            .iter()
-            .map(|(_, (before, used))| used - before)
-            .sum();
-        alive_s + self.ended_s
+        self.alive.iter().map(ProbeCpuTime::spent_s).sum::<f64>() + self.ended_s
     }
 }
 
@@ -301,18 +315,16 @@ fn is_probe(pid: u32) -> bool {
 /// CPU seconds of a process, including its exited children, such as driver checks.
 fn cpu_s(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let fields = stat.rsplit_once(") ").context("no fields")?.1.split(' ');
-    let ticks: Vec<f64> = fields
-        .skip(11)
-        .take(4)
-        .filter_map(|n| n.parse().ok())
-        .collect();
-    Ok(ticks.iter().sum::<f64>() / TICKS_PER_S)
+    let (_, after_name) = stat.rsplit_once(") ").context("no fields")?;
+    // The fields `utime`, `stime`, `cutime` and `cstime` of proc(5).
+    let times = after_name.split(' ').skip(11).take(4);
+    let ticks: f64 = times.filter_map(|time| time.parse::<f64>().ok()).sum();
+    Ok(ticks / TICKS_PER_S)
 }
 
 fn rss_kib(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    line.and_then(|l| l.trim().trim_end_matches(" kB").parse().ok())
+    line.and_then(|size| size.trim().trim_end_matches(" kB").parse().ok())
         .unwrap_or(0)
 }

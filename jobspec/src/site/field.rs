@@ -37,6 +37,7 @@ pub enum SettingRef<'a> {
     State(&'a mut QueueState),
     Sharing(&'a mut GpuSharing),
     Amounts(&'a mut ResourceAmounts),
+    /// The weight for GPUs in general, and the weights by GPU model.
     Weights(&'a mut u32, &'a mut ResourceAmounts),
     Budget(&'a mut Option<GpuBudget>),
 }
@@ -51,13 +52,7 @@ impl SettingRef<'_> {
             Self::Names(list) => *list = parse_names(value)?,
             Self::AllowList(list) | Self::Nodes(list) if value == "*" => list.clear(),
             Self::Nodes(list) if let Some(text) = value.as_str() => {
-                let nodes = hostlist::unfold(text, MAX_QUEUE_NODES);
-                *list = require_non_empty(nodes.map_err(|reason| {
-                    invalid(
-                        text,
-                        format!("{reason}; list nodes as in n[1-4],m, or use node_labels"),
-                    )
-                })?)?;
+                *list = require_non_empty(parse_hostlist(text)?)?;
             }
             Self::AllowList(list) | Self::Nodes(list) => {
                 *list = require_non_empty(parse_names(value)?)?
@@ -98,9 +93,9 @@ impl SettingRef<'_> {
             Self::Amounts(amounts) => merge_amounts(amounts, value, units::parse_amount)?,
             Self::Weights(weight, by_model) => {
                 merge_amounts(by_model, value, |_, text| parse_count(text).map(u64::from))?;
-                *weight = by_model
-                    .remove("gpus")
-                    .map_or(*weight, |number| number as u32);
+                if let Some(general) = by_model.remove("gpus") {
+                    *weight = general as u32;
+                }
             }
             Self::Budget(budget) if is_unset => *budget = None,
             Self::Budget(budget) => *budget = Some(read_budget(value, *budget)?),
@@ -126,13 +121,15 @@ impl SettingRef<'_> {
             Self::Sharing(sharing) => sharing.name().into(),
             Self::Amounts(amounts) => units::amounts_value(amounts),
             Self::Weights(weight, by_model) => {
-                let by_model = by_model.iter().map(|(name, weight)| (name.as_str(), *weight));
-                [("gpus", u64::from(*weight))].into_iter().chain(by_model).collect()
+                let by_model = by_model
+                    .iter()
+                    .map(|(name, weight)| (name.as_str(), *weight));
+                [("gpus", u64::from(*weight))]
+                    .into_iter()
+                    .chain(by_model)
+                    .collect()
             }
-            Self::Budget(budget) => budget.map_or(Value::Null, |budget| {
-                let hours = scaled_value(budget.gpu_ms, HOUR_MS);
-                json!({ "gpu_hours": hours, "period": budget.period.name(), "strict": budget.is_strict })
-            }),
+            Self::Budget(budget) => budget.map_or(Value::Null, budget_value),
         }
     }
 }
@@ -159,10 +156,9 @@ fn parse_integer(text: &str) -> Result<i32, SettingError> {
 }
 
 fn parse_choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, SettingError> {
-    let found = choices
+    choices
         .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(text));
-    found
+        .find(|(name, _)| name.eq_ignore_ascii_case(text))
         .map(|(_, value)| *value)
         .ok_or_else(|| unknown(text, choices.iter().map(|(name, _)| *name)))
 }
@@ -182,6 +178,13 @@ fn parse_names(value: &Value) -> Result<Vec<String>, SettingError> {
         }
         other => Err(invalid(&other.to_string(), "a list of names")),
     }
+}
+
+fn parse_hostlist(text: &str) -> Result<Vec<String>, SettingError> {
+    hostlist::unfold(text, MAX_QUEUE_NODES).map_err(|reason| {
+        let hint = format!("{reason}; list nodes as in n[1-4],m, or use node_labels");
+        invalid(text, hint)
+    })
 }
 
 /// Removing the last name from an access list must not grant access to everyone.
@@ -211,16 +214,15 @@ fn parse_pairs<'v>(
         Value::String(text) => text,
         other => return Err(invalid(&other.to_string(), "a table: { NAME = VALUE }")),
     };
+    let malformed = || invalid(text, "commas separate NAME=VALUE, with each name once");
     let mut pairs = BTreeMap::new();
     for item in text.split(',') {
-        let pair = item
-            .split_once('=')
-            .or(default_name.map(|name| (name, item)));
-        if pair.is_none_or(|(name, value)| pairs.insert(name.trim(), value.trim()).is_some()) {
-            return Err(invalid(
-                text,
-                "commas separate NAME=VALUE, with each name once",
-            ));
+        let (name, value) = match item.split_once('=') {
+            Some(pair) => pair,
+            None => (default_name.ok_or_else(malformed)?, item),
+        };
+        if pairs.insert(name.trim(), value.trim()).is_some() {
+            return Err(malformed());
         }
     }
     Ok(pairs)
@@ -239,19 +241,25 @@ fn merge_amounts(
             _ => unknown(name, TrackedResource::NAMES.split(", ")),
         })?;
         if means_unset(text) {
-            amounts.remove(name)
+            amounts.remove(name);
         } else {
-            amounts.insert(name.to_owned(), read(resource, text)?)
-        };
+            amounts.insert(name.to_owned(), read(resource, text)?);
+        }
     }
     Ok(())
 }
 
+fn budget_value(budget: GpuBudget) -> Value {
+    let hours = scaled_value(budget.gpu_ms, HOUR_MS);
+    json!({ "gpu_hours": hours, "period": budget.period.name(), "strict": budget.is_strict })
+}
+
 fn read_budget(value: &Value, previous: Option<GpuBudget>) -> Result<GpuBudget, SettingError> {
-    let short = value
+    // `5000/month` is short for `5000,period=month`.
+    let long_form = value
         .as_str()
         .map(|text| Value::from(text.replacen('/', ",period=", 1)));
-    let parts = parse_pairs(short.as_ref().unwrap_or(value), Some("gpu_hours"))?;
+    let parts = parse_pairs(long_form.as_ref().unwrap_or(value), Some("gpu_hours"))?;
     let mut budget = previous.unwrap_or_default();
     for (key, text) in &parts {
         match *key {
@@ -261,14 +269,11 @@ fn read_budget(value: &Value, previous: Option<GpuBudget>) -> Result<GpuBudget, 
             _ => return Err(unknown(key, ["gpu_hours", "period", "strict"])),
         }
     }
-    match ["gpu_hours", "period"]
-        .iter()
-        .find(|key| previous.is_none() && !parts.contains_key(*key))
-    {
-        Some(key) => Err((
-            format!("`{key}` is missing"),
-            "give GPU-hours and a period, such as \"5000/month\" or \"5000/total\"".into(),
-        )),
-        None => Ok(budget),
+    for key in ["gpu_hours", "period"] {
+        if previous.is_none() && !parts.contains_key(key) {
+            let hint = "give GPU-hours and a period, such as \"5000/month\" or \"5000/total\"";
+            return Err((format!("`{key}` is missing"), hint.into()));
+        }
     }
+    Ok(budget)
 }

@@ -1,6 +1,6 @@
 //! The site file: queues, teams and QOS as TOML. [`parse`] reads exactly what [`write()`] has written.
 //!
-//! Each key is declared once, as a field of an [`SiteEntry`], for files, flags, JSON and [`changes`].
+//! Each key is declared once, as a field of a [`SiteEntry`], for files, flags, JSON and [`changes`].
 
 mod field;
 mod keys;
@@ -29,18 +29,16 @@ pub struct SiteFileErrors(pub Vec<LocatedError>);
 impl SiteFileErrors {
     /// Adds a hint to errors whose lines contain no-break spaces, which are invisible.
     fn new(text: &str, mut errors: Vec<LocatedError>) -> Self {
-        let nbsp_lines = (1..)
+        let nbsp_lines: BTreeSet<u64> = (1..)
             .zip(text.lines())
-            .filter(|(_, line)| line.contains('\u{a0}'));
-        let nbsp_lines: BTreeSet<u64> = nbsp_lines.map(|(number, _)| number).collect();
-        for error in errors
-            .iter_mut()
-            .filter(|error| nbsp_lines.contains(&error.line))
-        {
-            error.error.hint = format!(
-                "replace the no-break spaces (U+00A0) in this line with plain ones; {}",
-                error.error.hint
-            );
+            .filter(|(_, line)| line.contains('\u{a0}'))
+            .map(|(number, _)| number)
+            .collect();
+        for LocatedError { line, error } in &mut errors {
+            if nbsp_lines.contains(line) {
+                let hint = "replace the no-break spaces (U+00A0) in this line with plain ones; ";
+                error.hint.insert_str(0, hint);
+            }
         }
         Self(errors)
     }
@@ -52,13 +50,13 @@ impl fmt::Display for SiteFileErrors {
         if self.0.len() > MAX_SHOWN_ERRORS {
             write!(f, ", of which these are the first")?;
         }
-        self.0
-            .iter()
-            .take(MAX_SHOWN_ERRORS)
-            .try_for_each(|LocatedError { line, error }| match line {
-                0 => write!(f, "\n  {error}"),
-                _ => write!(f, "\n  line {line}: {error}"),
-            })
+        for LocatedError { line, error } in self.0.iter().take(MAX_SHOWN_ERRORS) {
+            match line {
+                0 => write!(f, "\n  {error}")?,
+                _ => write!(f, "\n  line {line}: {error}")?,
+            }
+        }
+        Ok(())
     }
 }
 
@@ -75,15 +73,15 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
     let document = ConfigDocument::parse(text).map_err(|error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|byte| *byte == b'\n').count() as u64;
-        let hint = "put strings in quotes, and keys such as \"gpus:h100\", too";
         let hint = if error.message().contains("duplicate") {
             "keep one"
         } else {
-            hint
+            "put strings in quotes, and keys such as \"gpus:h100\", too"
         };
         let error = ValidationError::new("not valid TOML", error.message(), hint);
         SiteFileErrors::new(text, vec![LocatedError { line, error }])
     })?;
+
     let mut config = SiteConfig::default();
     let mut reader = SiteReader::default();
     let result = document.read(|root| {
@@ -91,6 +89,7 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
         Some(())
     });
     let mut errors = result.err().unwrap_or_default();
+
     let mut kept = keep_unlisted("queues", &mut config.queues, &base.queues);
     kept.extend(keep_unlisted("teams", &mut config.teams, &base.teams));
     kept.extend(keep_unlisted("qos", &mut config.qos, &base.qos));
@@ -101,13 +100,13 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
         &mut config.default_teams,
         &defaults,
     ));
-    errors.extend(config.deduplicate().err().map(|error| reader.locate(error)));
-    errors.extend(
-        config
-            .validate()
-            .into_iter()
-            .map(|error| reader.locate(error)),
-    );
+
+    if let Err(error) = config.deduplicate() {
+        errors.push(reader.locate(error));
+    }
+    for error in config.validate() {
+        errors.push(reader.locate(error));
+    }
     errors.sort_by_key(|error| error.line);
     if errors.is_empty() {
         Ok((config, kept))
@@ -123,17 +122,23 @@ pub fn drop_stale_defaults(
 ) {
     let mut members = BTreeSet::new();
     for (name, team) in teams {
-        let by_group = team.groups.first().map(|_| EVERYBODY);
-        let users = team.members.iter().map(String::as_str).chain(by_group);
-        members.extend(users.map(|user| (name.as_str(), user)));
+        members.extend(
+            team.members
+                .iter()
+                .map(|user| (name.as_str(), user.as_str())),
+        );
+        // Any user may belong to one of the team's groups.
+        if !team.groups.is_empty() {
+            members.insert((name.as_str(), EVERYBODY));
+        }
     }
     defaults.retain(|user, team| {
-        [user.as_str(), EVERYBODY]
-            .iter()
-            .any(|user| members.contains(&(team.as_str(), *user)))
+        members.contains(&(team.as_str(), user.as_str()))
+            || members.contains(&(team.as_str(), EVERYBODY))
     });
 }
 
+/// Copies the entries that only `base` has into `listed`, and returns their paths.
 fn keep_unlisted<T: Clone>(
     kind: &str,
     listed: &mut BTreeMap<String, T>,
@@ -141,17 +146,19 @@ fn keep_unlisted<T: Clone>(
 ) -> Vec<String> {
     let mut paths = Vec::new();
     for (name, entry) in base {
-        listed.entry(name.clone()).or_insert_with(|| {
+        if !listed.contains_key(name) {
+            listed.insert(name.clone(), entry.clone());
             paths.push(format!("{kind}.{name}"));
-            entry.clone()
-        });
+        }
     }
     paths
 }
 
 /// Reads a site file, and records the line of each table and key by path.
 #[derive(Default)]
-struct SiteReader(BTreeMap<String, u64>);
+struct SiteReader {
+    lines: BTreeMap<String, u64>,
+}
 
 impl SiteReader {
     fn read_site(&mut self, root: &mut ConfigSection<'_>) -> SiteConfig {
@@ -182,23 +189,25 @@ impl SiteReader {
 
     fn read_entry<E: SiteEntry>(&mut self, section: &mut ConfigSection<'_>) -> E {
         let mut entry = E::default();
-        self.0.insert(section.path().to_owned(), section.line());
+        self.lines.insert(section.path().to_owned(), section.line());
         for (key, field) in entry.fields() {
             if let Some((line, value)) = section.value(key) {
-                self.0.insert(format!("{}.{key}", section.path()), line);
+                self.lines.insert(format!("{}.{key}", section.path()), line);
                 section.ok_or_report(key, field.assign(&stringify_scalars(&value)));
             }
         }
         entry
     }
 
+    /// Attaches the line of the error's key, or else of the nearest table that contains it.
     fn locate(&self, error: ValidationError) -> LocatedError {
-        let mut paths = std::iter::successors(Some(error.field.as_str()), |path| {
-            Some(path.rsplit_once('.')?.0)
-        });
-        let line = paths
-            .find_map(|path| self.0.get(path).copied())
-            .unwrap_or(0);
+        let mut path = error.field.as_str();
+        while !self.lines.contains_key(path)
+            && let Some((parent, _)) = path.rsplit_once('.')
+        {
+            path = parent;
+        }
+        let line = self.lines.get(path).copied().unwrap_or(0);
         LocatedError { line, error }
     }
 }
@@ -234,12 +243,10 @@ mod tests {
     #[test]
     fn lists_are_deduplicated_and_bounded() {
         let with_members = |distinct: usize| {
-            let names = (0..=berth_types::site::MAX_LIST_NAMES)
-                .map(|number| format!("u{},", number % distinct));
-            parse(&format!(
-                "[teams.a]\nmembers = '{}'",
-                String::from_iter(names)
-            ))
+            let names: String = (0..=berth_types::site::MAX_LIST_NAMES)
+                .map(|number| format!("u{},", number % distinct))
+                .collect();
+            parse(&format!("[teams.a]\nmembers = '{names}'"))
         };
         assert_eq!(with_members(2).unwrap().teams["a"].members, ["u0", "u1"]);
         let error = with_members(usize::MAX).unwrap_err().to_string();

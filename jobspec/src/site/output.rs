@@ -17,26 +17,18 @@ const IMPLICIT_TABLES: [&str; 2] = ["queues.default", "default_teams"];
 fn tables(config: &SiteConfig) -> Vec<(String, Vec<(&str, Value)>)> {
     let path = |parent: &str, name: &str| format!("{parent}.{}", toml_key(name));
     let mut tables = Vec::new();
-    tables.extend(
-        config
-            .queues
-            .iter()
-            .map(|(name, queue)| (path("queues", name), queue.settings())),
-    );
-    tables.extend(
-        config
-            .qos
-            .iter()
-            .map(|(name, qos)| (path("qos", name), qos.settings())),
-    );
+    for (name, queue) in &config.queues {
+        tables.push((path("queues", name), queue.settings()));
+    }
+    for (name, qos) in &config.qos {
+        tables.push((path("qos", name), qos.settings()));
+    }
     for (name, team) in &config.teams {
         let overrides = path("teams", name) + ".overrides";
         tables.push((path("teams", name), team.settings()));
-        tables.extend(
-            team.overrides
-                .iter()
-                .map(|(user, member)| (path(&overrides, user), member.settings())),
-        );
+        for (user, member) in &team.overrides {
+            tables.push((path(&overrides, user), member.settings()));
+        }
     }
     if !config.default_teams.is_empty() {
         let defaults = config
@@ -80,11 +72,10 @@ fn toml_key(name: &str) -> String {
 
 /// A table with only a number of GPUs is written as that number.
 fn shortened(value: &Value) -> &Value {
-    let single = value.as_object().filter(|table| table.len() == 1);
-    single
-        .and_then(|table| table.get("gpus"))
-        .filter(|gpus| gpus.is_number())
-        .unwrap_or(value)
+    match value.as_object() {
+        Some(table) if table.len() == 1 && value["gpus"].is_number() => &value["gpus"],
+        _ => value,
+    }
 }
 
 fn inline_toml(value: &Value) -> String {
@@ -130,33 +121,46 @@ pub struct SiteChange {
     pub after: Value,
 }
 
-/// Lists the differences, sorted by path.
-pub fn changes(before: &SiteConfig, after: &SiteConfig) -> Vec<SiteChange> {
-    let mut values = BTreeMap::<(String, Option<&str>), [Value; 2]>::new();
-    for (side, config) in [before, after].into_iter().enumerate() {
-        for (path, settings) in tables(config) {
-            let table = (!IMPLICIT_TABLES.contains(&path.as_str())).then(|| (None, json!({})));
-            for (name, value) in settings
-                .into_iter()
-                .map(|(name, value)| (Some(name), value))
-                .chain(table)
-            {
-                values.entry((path.clone(), name)).or_default()[side] = value;
-            }
+/// Indexes all values by table path and key. A table that must be listed to exist also has an entry without a key.
+fn flatten(config: &SiteConfig) -> BTreeMap<(String, Option<&str>), Value> {
+    let mut values = BTreeMap::new();
+    for (path, settings) in tables(config) {
+        for (key, value) in settings {
+            values.insert((path.clone(), Some(key)), value);
+        }
+        if !IMPLICIT_TABLES.contains(&path.as_str()) {
+            values.insert((path, None), json!({}));
         }
     }
-    let differing = values
-        .into_iter()
-        .filter(|(_, [before, after])| before != after);
-    Vec::from_iter(differing.map(|((table, name), [before, after])| {
-        SiteChange {
-            path: name
-                .map(|name| format!("{table}.{}", toml_key(name)))
-                .unwrap_or(table),
-            before,
-            after,
+    values
+}
+
+/// Lists the differences, sorted by path.
+pub fn changes(before: &SiteConfig, after: &SiteConfig) -> Vec<SiteChange> {
+    let mut old_values = flatten(before);
+    let mut new_values = flatten(after);
+    let locations: BTreeSet<_> = old_values
+        .keys()
+        .chain(new_values.keys())
+        .cloned()
+        .collect();
+    let mut changes = Vec::new();
+    for location in locations {
+        let before = old_values.remove(&location).unwrap_or_default();
+        let after = new_values.remove(&location).unwrap_or_default();
+        if before != after {
+            let path = match location {
+                (table, Some(key)) => format!("{table}.{}", toml_key(key)),
+                (table, None) => table,
+            };
+            changes.push(SiteChange {
+                path,
+                before,
+                after,
+            });
         }
-    }))
+    }
+    changes
 }
 
 impl fmt::Display for SiteChange {
@@ -175,19 +179,19 @@ impl fmt::Display for SiteChange {
                 write!(f, "{sign} {path} = {}", inline_toml(value))
             }
             (Value::Array(before), Value::Array(after)) => {
-                let [before, after] = [before, after]
-                    .map(|list| list.iter().map(inline_toml).collect::<BTreeSet<_>>());
-                write!(
-                    f,
-                    "~ {path}:{}",
-                    if before == after { " reordered" } else { "" }
-                )?;
-                after
-                    .difference(&before)
-                    .try_for_each(|name| write!(f, " +{name}"))?;
-                before
-                    .difference(&after)
-                    .try_for_each(|name| write!(f, " -{name}"))
+                let before: BTreeSet<_> = before.iter().map(inline_toml).collect();
+                let after: BTreeSet<_> = after.iter().map(inline_toml).collect();
+                write!(f, "~ {path}:")?;
+                if before == after {
+                    write!(f, " reordered")?;
+                }
+                for added in after.difference(&before) {
+                    write!(f, " +{added}")?;
+                }
+                for removed in before.difference(&after) {
+                    write!(f, " -{removed}")?;
+                }
+                Ok(())
             }
             _ => write!(
                 f,

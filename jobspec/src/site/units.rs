@@ -13,6 +13,14 @@ pub(super) const MILLI: u64 = 1_000;
 pub(super) const HOUR_MS: u64 = 3_600_000;
 /// Enough decimals to express a millisecond in hours.
 const MAX_DECIMALS: u32 = 7;
+/// The units in which memory is written, in order of preference.
+const MEMORY_UNITS: [(u64, &str); 5] = [
+    (1 << 40, "TiB"),
+    (1 << 30, "GiB"),
+    (1 << 20, "MiB"),
+    (1_000_000_000, "GB"),
+    (1_000_000, "MB"),
+];
 
 pub(super) fn invalid(text: &str, hint: impl Into<String>) -> SettingError {
     (format!("`{text:.64}` is not valid"), hint.into())
@@ -30,6 +38,7 @@ pub(super) fn unknown<'n>(text: &str, names: impl IntoIterator<Item = &'n str>) 
 /// Parses a decimal number and multiplies it by `scale`. The result must be exact, except for hours, which are rounded.
 pub(super) fn parse_scaled(text: &str, scale: u64) -> Result<u64, SettingError> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    // The number is `digits / unit`, so integer arithmetic suffices.
     let exact = || {
         let unit = 10u128.checked_pow(fraction.len().try_into().ok()?)?;
         let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
@@ -48,25 +57,27 @@ pub(super) fn parse_scaled(text: &str, scale: u64) -> Result<u64, SettingError> 
 
 /// The shortest decimal for `amount / scale`; a string if TOML cannot represent it as a number.
 pub(super) fn scaled_value(amount: u64, scale: u64) -> Value {
-    if let (0, Ok(whole)) = (amount % scale, i64::try_from(amount / scale)) {
+    if amount.is_multiple_of(scale)
+        && let Ok(whole) = i64::try_from(amount / scale)
+    {
         return whole.into();
     }
     let decimal = |decimals: u32| {
         let unit = 10u128.pow(decimals);
         let scale = u128::from(scale);
         let digits = (u128::from(amount) * unit + scale / 2) / scale;
-        format!("{}.{:02$}", digits / unit, digits % unit, decimals as usize)
+        let width = decimals as usize;
+        format!("{}.{:0width$}", digits / unit, digits % unit)
     };
     let is_exact = |text: &String| parse_scaled(text, scale) == Ok(amount);
     let text = (1..MAX_DECIMALS)
         .map(decimal)
         .find(is_exact)
         .unwrap_or_else(|| decimal(MAX_DECIMALS));
-    let number = text
-        .parse::<Value>()
-        .ok()
-        .filter(|number| is_exact(&number.to_string()));
-    number.unwrap_or(text.into())
+    match text.parse::<Value>() {
+        Ok(number) if is_exact(&number.to_string()) => number,
+        _ => text.into(),
+    }
 }
 
 /// Parses an integer followed by `unit`. Unlike the job file forms, this has no upper limit.
@@ -79,8 +90,12 @@ pub(super) fn parse_duration_ms(text: &str) -> Result<u64, SettingError> {
 }
 
 pub(super) fn duration_value(ms: u64) -> Value {
-    let text = Some(exact_duration(ms)).filter(|text| parse_duration_ms(text) == Ok(ms));
-    text.unwrap_or_else(|| format!("{ms}ms")).into()
+    let text = exact_duration(ms);
+    if parse_duration_ms(&text) == Ok(ms) {
+        text.into()
+    } else {
+        format!("{ms}ms").into()
+    }
 }
 
 pub(super) fn parse_memory(text: &str) -> Result<u64, SettingError> {
@@ -88,17 +103,10 @@ pub(super) fn parse_memory(text: &str) -> Result<u64, SettingError> {
 }
 
 pub(super) fn memory_value(bytes: u64) -> Value {
-    let units = [
-        (1 << 40, "TiB"),
-        (1 << 30, "GiB"),
-        (1 << 20, "MiB"),
-        (1_000_000_000, "GB"),
-        (1_000_000, "MB"),
-    ];
-    let whole = units
+    let (unit, name) = MEMORY_UNITS
         .into_iter()
-        .find(|(unit, _)| bytes > 0 && bytes.is_multiple_of(*unit));
-    let (unit, name) = whole.unwrap_or((1, "B"));
+        .find(|(unit, _)| bytes > 0 && bytes.is_multiple_of(*unit))
+        .unwrap_or((1, "B"));
     format!("{}{name}", bytes / unit).into()
 }
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{ArrayElement, CheckpointWatch, JobEnvironment, JobId, JobSpec, JobView};
+use berth_types::{
+    ArrayElement, CheckpointWatch, GroupSpec, JobEnvironment, JobId, JobSpec, JobView,
+};
 
-use crate::placeholder;
 use crate::values::TemplateValues;
-use crate::{launcher, resume};
+use crate::{launcher, placeholder, resume};
 
 /// One concrete job of a spec: a plain job or an array element.
 #[derive(Clone, Copy, Debug)]
@@ -55,10 +56,10 @@ impl ExpandedJob {
     pub fn set_variables(&mut self, variables: BTreeMap<String, String>) {
         let expand = |text: &String| {
             placeholder::replace(text, |found| {
-                variables
-                    .get(found.name)
-                    .filter(|_| found.has_dollar())
-                    .cloned()
+                if !found.has_dollar() {
+                    return None;
+                }
+                variables.get(found.name).cloned()
             })
         };
         for command in &mut self.commands {
@@ -104,12 +105,12 @@ pub(crate) fn expand_with(
         }
         Arc::new(setup)
     });
+
     let command = |(index, group)| match spec.launcher_of(group) {
-        Some(template) => launcher::worker_command(template, (index, group), values).into(),
+        Some(template) => launcher::worker_command(template, index, group, values).into(),
         None => resume::expand_command(&group.command, values).into(),
     };
-    let role_env = |group: &berth_types::GroupSpec| group.env().map(variable).collect();
-    let roles = spec.groups.iter().filter(|_| spec.has_roles());
+    let role_env = |group: &GroupSpec| group.env().map(variable).collect();
     env.extend(instance.parameters.clone());
     ExpandedJob {
         commands: spec.groups.iter().enumerate().map(command).collect(),
@@ -118,7 +119,11 @@ pub(crate) fn expand_with(
             .watch
             .as_deref()
             .map(|watch| Arc::new(expand_watch(watch, values))),
-        role_envs: roles.map(role_env).collect(),
+        role_envs: if spec.has_roles() {
+            spec.groups.iter().map(role_env).collect()
+        } else {
+            Vec::new()
+        },
         name: values.name.clone(),
         env,
         work_dir,
@@ -131,19 +136,21 @@ pub(crate) fn expand_with(
 /// of each `{NAME}` in turn.
 pub fn expand_legacy(spec: &JobSpec, parameters: &[(&str, &str)]) -> ExpandedJob {
     let substitute = |text: &String| {
-        let named = parameters.iter().filter(|_| text.contains('{'));
-        named.fold(text.clone(), |text, (name, value)| {
+        if !text.contains('{') {
+            return text.clone();
+        }
+        parameters.iter().fold(text.clone(), |text, (name, value)| {
             text.replace(&format!("{{{name}}}"), value)
         })
     };
-    let commands = spec.groups.iter();
-    let commands = commands.map(|group| group.command.iter().map(substitute).collect());
+    let command = |group: &GroupSpec| group.command.iter().map(substitute).collect();
     let mut env = spec.env.clone();
-    let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-    env.extend(parameters.iter().map(owned));
+    for &(name, value) in parameters {
+        env.insert(name.to_owned(), value.to_owned());
+    }
     ExpandedJob {
         name: spec.name.clone(),
-        commands: commands.collect(),
+        commands: spec.groups.iter().map(command).collect(),
         role_envs: Vec::new(),
         env,
         work_dir: spec.work_dir.clone(),
@@ -180,7 +187,9 @@ pub fn expand_view(view: &mut JobView) {
 fn expand_watch(watch: &CheckpointWatch, values: &TemplateValues<'_>) -> CheckpointWatch {
     let complete = placeholder::replace(&watch.complete, |found| {
         // `{name}` is reserved for the checkpoint's name.
-        let found = Some(found).filter(|found| found.raw != "{name}")?;
+        if found.raw == "{name}" {
+            return None;
+        }
         values.parameter(found.name).map(escape_glob)
     });
     CheckpointWatch {

@@ -36,22 +36,21 @@ struct WorkerScript<'a> {
 /// Program and arguments for the workers of the group with this index.
 pub(crate) fn worker_command(
     launcher: &LauncherSpec,
-    (index, group): (usize, &GroupSpec),
+    index: usize,
+    group: &GroupSpec,
     values: &TemplateValues<'_>,
 ) -> Vec<String> {
     let mut script = ScriptExpander::new(values);
     // Launchers that take a whole command, rather than a Python script, can leave its prefix in place.
     let takes_script = launcher.drops.iter().any(|word| word == "python");
-    let (prefix, rest) = takes_script
-        .then(|| prefix::split(&group.command, values))
-        .flatten()
-        .unzip();
-    let command = user_command(
-        launcher,
-        rest.as_ref().unwrap_or(&group.command),
-        values,
-        &mut script,
-    );
+    let (prefix, rest) = if takes_script {
+        prefix::split(&group.command, values).unzip()
+    } else {
+        (None, None)
+    };
+    let words = rest.as_ref().unwrap_or(&group.command);
+    let command = user_command(launcher, words, values, &mut script);
+
     let mut worker = WorkerScript {
         launcher,
         group,
@@ -61,12 +60,11 @@ pub(crate) fn worker_command(
     };
     let lines = worker.lines(index == 0);
     let lines: Vec<&str> = lines.iter().map(|line| line.trim()).collect();
-    let script = worker.script.finish(lines.join("\n").trim_start());
-    let script = match prefix {
-        Some(prefix) => format!("{prefix} bash -c '{}'", script.replace('\'', r"'\''")),
-        None => script,
-    };
-    vec!["bash".to_owned(), "-c".to_owned(), script]
+    let mut source = worker.script.finish(lines.join("\n").trim_start());
+    if let Some(prefix) = prefix {
+        source = format!("{prefix} bash -c '{}'", source.replace('\'', r"'\''"));
+    }
+    vec!["bash".to_owned(), "-c".to_owned(), source]
 }
 
 fn non_empty_or<'a>(text: &'a str, default: &'a str) -> &'a str {
@@ -74,16 +72,21 @@ fn non_empty_or<'a>(text: &'a str, default: &'a str) -> &'a str {
 }
 
 impl WorkerScript<'_> {
-    fn lines(&mut self, is_first: bool) -> Vec<String> {
+    fn lines(&mut self, is_first_group: bool) -> Vec<String> {
         let launcher = self.launcher;
         let mut lines = Vec::new();
-        lines.extend(launcher.has_head().then(|| LISTENS_FUNCTION.to_owned()));
-        lines.extend(launcher.ssh.then(|| SSH_SHIM.to_owned()));
+        if launcher.has_head() {
+            lines.push(LISTENS_FUNCTION.to_owned());
+        }
+        if launcher.ssh {
+            lines.push(SSH_SHIM.to_owned());
+        }
         lines.push(self.expand(&launcher.prepare));
+
         if launcher.has_head() {
             let ready = self.expand(non_empty_or(&launcher.ready, DEFAULT_READY_CHECK));
             lines.push(format!("ready() {{ {}\n}}", ready.trim()));
-            if !is_first || self.group.has_head() {
+            if !is_first_group || self.group.has_head() {
                 let each = self.expand(non_empty_or(&launcher.each, "sleep infinity"));
                 let serve = format!("until ready; do sleep 0.2; done\n{}", each.trim());
                 if !self.group.has_head() {
@@ -101,11 +104,13 @@ impl WorkerScript<'_> {
                 lines.push(self.in_background(&launcher.each));
             }
         }
-        lines.push(match self.group.command.is_empty() {
+
+        if self.group.command.is_empty() {
             // Without a command the job only serves.
-            true => "wait".to_owned(),
-            false => self.expand(non_empty_or(&launcher.command, COMMAND_PLACEHOLDER)),
-        });
+            lines.push("wait".to_owned());
+        } else {
+            lines.push(self.expand(non_empty_or(&launcher.command, COMMAND_PLACEHOLDER)));
+        }
         lines
     }
 
@@ -118,10 +123,10 @@ impl WorkerScript<'_> {
     fn expand(&mut self, text: &str) -> String {
         let mut expanded = String::new();
         let mut start = 0;
-        let offsets = text
-            .match_indices(COMMAND_PLACEHOLDER)
-            .map(|(offset, _)| offset);
-        for offset in offsets.filter(|offset| !text[..*offset].ends_with('$')) {
+        for (offset, _) in text.match_indices(COMMAND_PLACEHOLDER) {
+            if text[..offset].ends_with('$') {
+                continue;
+            }
             expanded += &self.expand_sizes(&text[start..offset]);
             expanded += self.values.charge(&self.command);
             start = offset + COMMAND_PLACEHOLDER.len();
@@ -129,30 +134,29 @@ impl WorkerScript<'_> {
         expanded + &self.expand_sizes(&text[start..])
     }
 
+    fn job_sets_threads(&self) -> bool {
+        self.values.spec.env.contains_key(THREADS_VAR)
+            || self.group.env().any(|(name, _)| name == THREADS_VAR)
+            || self.values.parameter(THREADS_VAR).is_some()
+    }
+
     fn expand_sizes(&mut self, text: &str) -> String {
-        let group = self.group;
         let resources = &self.group.resources;
         let gpus = resources.milligpu.div_ceil(MILLI);
         let cpus = resources.millicpu.div_ceil(MILLI).max(1);
-        let spec = self.values.spec;
+        let memory_mib = resources.mem_bytes >> 20;
         let sized = placeholder::replace(text, |found| {
             let number: u64 = match found.raw {
                 "{gpus}" => gpus.into(),
                 "{processes}" => gpus.max(1).into(),
                 "{cpus}" => cpus.into(),
-                "{threads}"
-                    if spec.env.contains_key(THREADS_VAR)
-                        || group.env().any(|(name, _)| name == THREADS_VAR)
-                        || self.values.parameter(THREADS_VAR).is_some() =>
-                {
-                    return Some(format!("${THREADS_VAR}"));
-                }
+                "{threads}" if self.job_sets_threads() => return Some(format!("${THREADS_VAR}")),
                 "{threads}" => (cpus / gpus.max(1)).max(1).into(),
-                "{grace}" => spec.grace_ms.div_ceil(1_000),
-                "{memory_mib}" if resources.mem_bytes >> 20 == 0 => DEFAULT_MEMORY_MIB,
-                "{memory_mib}" | "{memory_limit_mib}" => resources.mem_bytes >> 20,
-                "{min_workers}" => group.min_workers.into(),
-                "{max_workers}" => group.max_workers.into(),
+                "{grace}" => self.values.spec.grace_ms.div_ceil(1_000),
+                "{memory_mib}" if memory_mib == 0 => DEFAULT_MEMORY_MIB,
+                "{memory_mib}" | "{memory_limit_mib}" => memory_mib,
+                "{min_workers}" => self.group.min_workers.into(),
+                "{max_workers}" => self.group.max_workers.into(),
                 _ => return None,
             };
             Some(number.to_string())
@@ -171,9 +175,11 @@ fn user_command(
     if let Some(text) = shell_script(command) {
         let mut text = text.trim();
         for word in &launcher.drops {
-            let rest = text.strip_prefix(word.as_str());
-            let rest = rest.filter(|rest| rest.starts_with(char::is_whitespace));
-            text = rest.map_or(text, str::trim_start);
+            if let Some(rest) = text.strip_prefix(word.as_str())
+                && rest.starts_with(char::is_whitespace)
+            {
+                text = rest.trim_start();
+            }
         }
         return script.expand(&resume::expand_in_script(text, values));
     }

@@ -14,15 +14,18 @@ pub struct Placeholder<'a> {
 impl<'a> Placeholder<'a> {
     /// Parses the placeholder at the start of `text`, if there is one.
     pub fn parse_prefix(text: &'a str) -> Option<Self> {
-        let rest = text.strip_prefix('$');
-        let (name, after) = match rest.unwrap_or(text).strip_prefix('{') {
+        let after_dollar = text.strip_prefix('$');
+        let (name, after) = match after_dollar.unwrap_or(text).strip_prefix('{') {
             Some(inside) => {
                 let mut bytes = inside.bytes().take(MAX_NAME_BYTES + 1);
                 let end = bytes.position(|byte| matches!(byte, b'{' | b'}'))?;
                 (&inside[..end], inside[end..].strip_prefix('}')?)
             }
             None => {
-                let rest = rest.filter(|rest| !rest.starts_with(|c: char| c.is_ascii_digit()))?;
+                let rest = after_dollar?;
+                if rest.starts_with(|c: char| c.is_ascii_digit()) {
+                    return None;
+                }
                 rest.split_at(rest.find(|c| !is_name_char(c)).unwrap_or(rest.len()))
             }
         };
@@ -56,20 +59,18 @@ pub fn replace<'a>(
     while let Some(offset) = rest.find(['{', '$']) {
         expanded.push_str(&rest[..offset]);
         rest = &rest[offset..];
-        let found = Placeholder::parse_prefix(rest);
-        let length = match found.and_then(|found| Some((found, lookup(found)?))) {
-            Some((found, value)) => {
-                expanded.push_str(&value);
-                found.raw.len()
-            }
-            None => {
-                let is_pair = rest.starts_with("$$") || rest.starts_with("${");
-                let length = 1 + usize::from(is_pair);
-                expanded.push_str(&rest[..length]);
-                length
-            }
-        };
-        rest = &rest[length..];
+        if let Some(found) = Placeholder::parse_prefix(rest)
+            && let Some(value) = lookup(found)
+        {
+            expanded.push_str(&value);
+            rest = &rest[found.raw.len()..];
+        } else {
+            // The second character of `$$` or `${` must not begin a placeholder of its own.
+            let is_pair = rest.starts_with("$$") || rest.starts_with("${");
+            let length = if is_pair { 2 } else { 1 };
+            expanded.push_str(&rest[..length]);
+            rest = &rest[length..];
+        }
     }
     expanded + rest
 }

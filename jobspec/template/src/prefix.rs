@@ -4,7 +4,7 @@
 use berth_types::shell_words;
 
 use crate::resume;
-use crate::shell::{ScriptExpander, shell_script};
+use crate::shell::{ScriptExpander, shell_command, shell_script};
 use crate::values::TemplateValues;
 
 /// Options of `uv run` whose value is the next word.
@@ -27,25 +27,23 @@ pub(crate) fn split(
     values: &TemplateValues<'_>,
 ) -> Option<(String, Vec<String>)> {
     let Some(text) = shell_script(command) else {
-        let (prefix, rest) = command.split_at(wrapper_word_count(
-            &command.iter().map(String::as_str).collect::<Vec<_>>(),
-        )?);
-        return Some((
-            format!("exec env {}", resume::to_shell_line(prefix, values)),
-            rest.to_vec(),
-        ));
+        let words: Vec<&str> = command.iter().map(String::as_str).collect();
+        let (prefix, rest) = command.split_at(wrapper_word_count(&words)?);
+        let source = format!("exec env {}", resume::to_shell_line(prefix, values));
+        return Some((source, rest.to_vec()));
     };
+
     let text = text.trim();
     let (offsets, words): (Vec<usize>, Vec<&str>) = shell_words::split(text).into_iter().unzip();
     let setup_words = setup_word_count(&words);
     let count = setup_words + wrapper_word_count(&words[setup_words..]).unwrap_or(0);
-    let (prefix, rest) = text.split_at(*offsets.get(count).filter(|_| count > 0)?);
+    if count == 0 {
+        return None;
+    }
+    let (prefix, rest) = text.split_at(*offsets.get(count)?);
     let mut script = ScriptExpander::new(values);
     let expanded = script.expand(prefix);
-    Some((
-        script.finish(&expanded),
-        [&command[..2], &[rest.to_owned()]].concat(),
-    ))
+    Some((script.finish(&expanded), shell_command(rest.to_owned())))
 }
 
 /// Counts the words of the leading setup commands, including their operators.
@@ -61,12 +59,13 @@ fn setup_word_count(words: &[&str]) -> usize {
 
 /// Returns the index of the first word after the uv options that start at `index`.
 fn skip_uv_options(words: &[&str], mut index: usize) -> usize {
-    while let Some(option) = words
-        .get(index)
-        .filter(|word| word.starts_with('-') && !matches!(**word, "-m" | "--module"))
+    while let Some(&option) = words.get(index)
+        && option.starts_with('-')
+        && !matches!(option, "-m" | "--module")
     {
-        index += 1 + usize::from(UV_OPTIONS_WITH_VALUE.split(' ').any(|name| name == *option));
-        if *option == "--" {
+        let takes_value = UV_OPTIONS_WITH_VALUE.split(' ').any(|name| name == option);
+        index += if takes_value { 2 } else { 1 };
+        if option == "--" {
             break;
         }
     }

@@ -6,7 +6,8 @@
 use berth_types::job::{PATH_PLACEHOLDER, RESUME_PLACEHOLDER, STEP_PLACEHOLDER};
 use berth_types::{JobSpec, ValidationError};
 
-use crate::shell::{self, shell_script};
+use crate::placeholder::is_identifier;
+use crate::shell::{self, shell_command, shell_script};
 use crate::values::TemplateValues;
 
 /// Shell expansion of `{step}`. It fails under an older agent, which does not set the variable.
@@ -15,40 +16,45 @@ const STEP_REFERENCE: &str = "\"${BERTH_RESUME_STEP:?needs a newer agent}\"";
 /// Validates `checkpoint.resume` against the use of `{resume}` in the commands.
 pub(crate) fn validate(spec: &JobSpec) -> Option<ValidationError> {
     let resume = &spec.checkpoint.resume;
-    let commands = || spec.groups.iter().map(|group| group.command.as_slice());
-    let is_used = |command: &[String]| match shell_script(command) {
-        Some(text) => resume_offsets(text).next().is_some(),
-        None => command.iter().any(|word| word == RESUME_PLACEHOLDER),
-    };
-    let is_parameter = || has_parameter(spec, "resume");
-    if let Some(written) = resume
-        .iter()
-        .find_map(|word| unknown_placeholder(spec, word))
-    {
-        let problem = format!("`{written}` stands for nothing");
-        return Some(ValidationError::new(
-            "checkpoint.resume",
-            problem,
-            "write {path}, {step} or a parameter",
-        ));
+    for word in resume {
+        if let Some(written) = unknown_placeholder(spec, word) {
+            let problem = format!("`{written}` stands for nothing");
+            let hint = "write {path}, {step} or a parameter";
+            return Some(ValidationError::new("checkpoint.resume", problem, hint));
+        }
     }
-    let (problem, hint) = match (resume.is_empty(), commands().any(is_used)) {
-        (true, true) if !is_parameter() => (
+
+    let is_defined = !resume.is_empty();
+    let is_used = spec.groups.iter().any(|group| uses_resume(&group.command));
+    let is_parameter = has_parameter(spec, "resume");
+    let (problem, hint) = if is_used && !is_defined && !is_parameter {
+        (
             "missing, and the command has {resume}",
             "say what that stands for, such as \"--resume {path}\"",
-        ),
-        (false, false) => (
+        )
+    } else if is_defined && !is_used {
+        (
             "no command has {resume}",
             "write it where these arguments belong, as a word of its own and without quotes",
-        ),
-        (false, true) if is_parameter() => (
+        )
+    } else if is_defined && is_parameter {
+        (
             "a parameter is called `resume`, too",
             "rename the parameter",
-        ),
-        _ if resume.iter().any(|word| word.contains('\0')) => ("contains a NUL byte", "remove it"),
-        _ => return None,
+        )
+    } else if resume.iter().any(|word| word.contains('\0')) {
+        ("contains a NUL byte", "remove it")
+    } else {
+        return None;
     };
     Some(ValidationError::new("checkpoint.resume", problem, hint))
+}
+
+fn uses_resume(command: &[String]) -> bool {
+    match shell_script(command) {
+        Some(text) => resume_offsets(text).next().is_some(),
+        None => command.iter().any(|word| word == RESUME_PLACEHOLDER),
+    }
 }
 
 fn has_parameter(spec: &JobSpec, name: &str) -> bool {
@@ -63,8 +69,8 @@ fn unknown_placeholder<'w>(spec: &JobSpec, word: &'w str) -> Option<&'w str> {
     let name = value.strip_prefix('{')?.strip_suffix('}')?;
     let is_known =
         [PATH_PLACEHOLDER, STEP_PLACEHOLDER].contains(&value) || has_parameter(spec, name);
-    let is_formatted = name.starts_with("step:");
-    ((crate::placeholder::is_identifier(name) || is_formatted) && !is_known).then_some(value)
+    let is_placeholder = is_identifier(name) || name.starts_with("step:");
+    (is_placeholder && !is_known).then_some(value)
 }
 
 /// Byte offsets at which `{resume}` is a whole shell word.
@@ -106,6 +112,7 @@ fn resume_arguments(values: &TemplateValues<'_>) -> String {
     let words = checkpoint.resume.iter().map(|word| {
         let parts = word.split(PATH_PLACEHOLDER).map(with_step);
         let word = Vec::from_iter(parts).join(&format!("\"${variable}\""));
+        // `${VARIABLE:+WORD}` is WORD if the variable has a value, and nothing otherwise.
         format!("${{{variable}:+{word}}}")
     });
     Vec::from_iter(words).join(" ")
@@ -142,12 +149,15 @@ pub(crate) fn to_shell_line(command: &[String], values: &TemplateValues<'_>) -> 
 
 /// Expands a command, and wraps it in a shell if `{resume}` requires one.
 pub(crate) fn expand_command(command: &[String], values: &TemplateValues<'_>) -> Vec<String> {
-    let via_shell = |text| vec!["/bin/sh".to_owned(), "-c".to_owned(), text];
+    if values.spec.checkpoint.resume.is_empty() {
+        return shell::expand_arguments(command, values);
+    }
     match shell_script(command) {
-        _ if values.spec.checkpoint.resume.is_empty() => shell::expand_arguments(command, values),
-        Some(text) => shell::expand_arguments(&via_shell(expand_in_script(text, values)), values),
-        None if command.iter().any(|word| word == RESUME_PLACEHOLDER) => {
-            via_shell(format!("exec {}", to_shell_line(command, values)))
+        Some(text) => {
+            shell::expand_arguments(&shell_command(expand_in_script(text, values)), values)
+        }
+        None if uses_resume(command) => {
+            shell_command(format!("exec {}", to_shell_line(command, values)))
         }
         None => shell::expand_arguments(command, values),
     }

@@ -33,17 +33,20 @@ pub fn variables(spec: &JobSpec, workers: &[Vec<WorkerEndpoint<'_>>]) -> BTreeMa
             ("PORT", port.map(|port| port.to_string())),
             ("ADDR", address(first)),
         ];
-        variables.extend(
-            values
-                .into_iter()
-                .filter_map(|(suffix, value)| Some((group.variable_name(suffix), value?))),
-        );
+        for (suffix, value) in values {
+            if let Some(value) = value {
+                variables.insert(group.variable_name(suffix), value);
+            }
+        }
     }
     variables
 }
 
 /// Returns the value of `BERTH_PEERS`; `None` if no group listens, or if the value is too long for a variable.
 pub fn peers_json(spec: &JobSpec, workers: &[Vec<WorkerEndpoint<'_>>]) -> Option<String> {
+    if !spec.groups.iter().any(GroupSpec::listens) {
+        return None;
+    }
     let quoted = |text: &str| format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""));
     let entry = |(group, workers): (&GroupSpec, &Vec<WorkerEndpoint<'_>>)| {
         let addresses: Vec<String> = workers
@@ -56,7 +59,7 @@ pub fn peers_json(spec: &JobSpec, workers: &[Vec<WorkerEndpoint<'_>>]) -> Option
     let mut entries: Vec<String> = spec.groups.iter().zip(workers).map(entry).collect();
     entries.sort();
     let json = format!("{{{}}}", entries.join(","));
-    (spec.groups.iter().any(GroupSpec::listens) && json.len() < MAX_EXPANDED_BYTES).then_some(json)
+    (json.len() < MAX_EXPANDED_BYTES).then_some(json)
 }
 
 /// Refuses a role's variable that will not be set: a shell would silently make it empty.
@@ -64,10 +67,13 @@ pub(crate) fn check_variables(spec: &JobSpec, field: &str, text: &str) -> Option
     if !text.contains(VARIABLE_PREFIX) {
         return None;
     }
-    let roles = spec.groups.iter().filter(|_| spec.has_roles());
-    let workers: Vec<_> = roles
-        .map(|group| vec![("", group.listens().then_some(0))])
-        .collect();
+    // Only the names of the variables matter, so each role gets one dummy worker.
+    let mut workers = Vec::new();
+    if spec.has_roles() {
+        for group in &spec.groups {
+            workers.push(vec![("", group.listens().then_some(0))]);
+        }
+    }
     let defined = variables(spec, &workers);
     let unknown = placeholder::find_all(text).into_iter().find(|found| {
         found.has_dollar()
@@ -76,15 +82,13 @@ pub(crate) fn check_variables(spec: &JobSpec, field: &str, text: &str) -> Option
             && !defined.contains_key(found.name)
             && !spec.env.contains_key(found.name)
     })?;
-    let hint = match defined.into_keys().collect::<Vec<_>>().join(", ") {
-        names if names.is_empty() => {
-            "give the server's group `ready`, or `world = \"group\"`".to_owned()
-        }
-        names => format!("a role has a port with `ready` or `ports`; the job has {names}"),
+
+    let problem = format!("`{}` will not be set", unknown.raw);
+    let hint = if defined.is_empty() {
+        "give the server's group `ready`, or `world = \"group\"`".to_owned()
+    } else {
+        let names = defined.into_keys().collect::<Vec<_>>().join(", ");
+        format!("a role has a port with `ready` or `ports`; the job has {names}")
     };
-    Some(ValidationError::new(
-        field,
-        format!("`{}` will not be set", unknown.raw),
-        hint,
-    ))
+    Some(ValidationError::new(field, problem, hint))
 }

@@ -15,6 +15,7 @@ const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
 /// Maximum number of options between a shell's name and its script.
 const MAX_OPTIONS: usize = 12;
 const MAX_INLINE_BYTES: usize = 256;
+const MAX_LOOKBEHIND_BYTES: usize = 200;
 /// Maximum nesting of here-documents and shells. Deeper ones are treated as quoted text.
 const MAX_DEPTH: usize = 8;
 /// Sentinel terminator that marks the context between `case` and `esac`.
@@ -23,22 +24,34 @@ const IN_CASE: char = '\u{1}';
 /// environment, as under `sudo`.
 const INNER_SHELL_VAR: &str = "berth_values";
 
-/// Returns whether a shell is invoked with `-c`, or `None` if the words do not end with a shell and its options.
-/// `before` is in reverse order.
-fn shell_options<'a>(before: impl Iterator<Item = &'a str>) -> Option<bool> {
-    let is_short = |word: &str, test: fn(&str) -> bool| {
-        let flags = word.strip_prefix(['-', '+']);
-        flags.is_some_and(|flags| flags.chars().all(|c| c.is_ascii_alphabetic()) && test(flags))
-    };
+/// Where a shell reads its script from.
+#[derive(PartialEq, Eq)]
+enum ScriptSource {
+    /// The next argument, because of `-c`.
+    Argument,
+    Stdin,
+}
+
+/// Returns the letters of a group of short options, such as `-euo`.
+fn short_flags(word: &str) -> Option<&str> {
+    word.strip_prefix(['-', '+'])
+        .filter(|flags| flags.chars().all(|c| c.is_ascii_alphabetic()))
+}
+
+/// Returns `None` unless the words end with a shell and its options. `before` is in reverse order.
+fn script_source<'a>(before: impl Iterator<Item = &'a str>) -> Option<ScriptSource> {
+    let takes_value =
+        |option: &&str| short_flags(option).is_some_and(|flags| flags.ends_with(['o', 'O']));
     let mut before = before.take(MAX_OPTIONS + 1).peekable();
-    let mut has_c_flag = false;
+    let mut source = ScriptSource::Stdin;
     while let Some(word) = before.next() {
-        let takes_value = |option: &&str| is_short(option, |flags| flags.ends_with(['o', 'O']));
         let name = word.rsplit(['/', '(', '`', ';', '|', '&']).next();
         if word.starts_with(['-', '+']) {
-            has_c_flag |= is_short(word, |flags| flags.contains('c'));
+            if short_flags(word).is_some_and(|flags| flags.contains('c')) {
+                source = ScriptSource::Argument;
+            }
         } else if name.is_some_and(|name| SHELLS.contains(&name)) {
-            return Some(has_c_flag);
+            return Some(source);
         } else if !before.peek().is_some_and(takes_value) {
             break;
         }
@@ -49,7 +62,7 @@ fn shell_options<'a>(before: impl Iterator<Item = &'a str>) -> Option<bool> {
 /// True if the next word is a shell's script, as after `bash -lc`. `before` yields the preceding words in reverse
 /// order.
 pub fn is_script_argument<'a>(before: impl Iterator<Item = &'a str>) -> bool {
-    shell_options(before) == Some(true)
+    script_source(before) == Some(ScriptSource::Argument)
 }
 
 /// Returns the script of a command that the job file gave as a single string.
@@ -58,6 +71,11 @@ pub fn shell_script(command: &[String]) -> Option<&str> {
         [shell, flag, text] if shell == "/bin/sh" && flag == "-c" => Some(text),
         _ => None,
     }
+}
+
+/// The inverse of [`shell_script`].
+pub(crate) fn shell_command(script: String) -> Vec<String> {
+    vec!["/bin/sh".to_owned(), "-c".to_owned(), script]
 }
 
 /// The quoting in effect at a position in a script.
@@ -86,6 +104,15 @@ struct Heredoc {
     is_script: bool,
     /// Offset in the output just past the opening delimiter.
     delimiter_end: usize,
+}
+
+impl Heredoc {
+    fn is_terminator(&self, mut line: &str) -> bool {
+        if self.strips_tabs {
+            line = line.trim_start_matches('\t');
+        }
+        line.trim_end_matches('\n') == self.delimiter
+    }
 }
 
 /// Names of parameters, by how a script uses them.
@@ -153,7 +180,7 @@ impl<'t> ScriptScanner<'t> {
     /// Returns enough preceding text to see how the command begins, bounded to keep the scan linear.
     fn lookbehind(&self) -> &'t str {
         let before = &self.text[..self.offset];
-        &before[before.floor_char_boundary(before.len().saturating_sub(200))..]
+        &before[before.floor_char_boundary(before.len().saturating_sub(MAX_LOOKBEHIND_BYTES))..]
     }
 
     fn is_at_script_argument(&self) -> bool {
@@ -182,10 +209,12 @@ impl<'t> ScriptScanner<'t> {
     /// Reads `<<WORD`.
     fn begin_heredoc(&mut self) {
         let line = self.lookbehind().rsplit('\n').next().unwrap_or_default();
-        let is_script = shell_options(line.split_whitespace().rev()) == Some(false);
+        let is_script = script_source(line.split_whitespace().rev()) == Some(ScriptSource::Stdin);
         let strips_tabs = self.rest().starts_with("<<-");
-        self.copy(2 + usize::from(strips_tabs));
+        self.copy(if strips_tabs { "<<-".len() } else { "<<".len() });
         self.copy(self.rest().len() - self.rest().trim_start_matches([' ', '\t']).len());
+
+        // The word ends at the first blank or operator outside quotes.
         let mut quote = None;
         let ends = |c: char| {
             match quote {
@@ -222,11 +251,8 @@ impl<'t> ScriptScanner<'t> {
             '$' if rest.starts_with("$(") => self.enter(QuoteContext::Words(')'), 2),
             '$' if rest.starts_with("$$") || rest.starts_with("${") => self.copy(2),
             '$' => {
-                self.copy(
-                    rest[1..]
-                        .find(|c| !is_name_char(c))
-                        .map_or(rest.len(), |n| n + 1),
-                );
+                let after_name = rest[1..].trim_start_matches(is_name_char);
+                self.copy(rest.len() - after_name.len());
                 self.after_variable = true;
             }
             _ => self.copy_char(),
@@ -260,9 +286,10 @@ impl<'a> ScriptExpander<'a> {
     pub(crate) fn finish(&self, pieces: &str) -> String {
         let assignment =
             |name: &str, value: &str| format!("{name}='{}'; ", value.replace('\'', r"'\''"));
-        let assigned = self.assigned.values();
-        let assigned = assigned.map(|(n, value)| assignment(&format!("berth_value_{n}"), value));
-        let mut script: String = assigned.collect();
+        let mut script = String::new();
+        for (number, value) in self.assigned.values() {
+            script += &assignment(&format!("berth_value_{number}"), value);
+        }
         if self.has_inner_shell {
             script += &assignment(INNER_SHELL_VAR, &script);
         }
@@ -280,6 +307,8 @@ impl<'a> ScriptExpander<'a> {
     }
 
     fn scan(&mut self, text: &str, start: QuoteContext) -> String {
+        use QuoteContext::{AnsiC, Arithmetic, Double, InnerShell, Single, Words};
+
         let mut scan = ScriptScanner {
             text,
             offset: 0,
@@ -295,30 +324,17 @@ impl<'a> ScriptExpander<'a> {
                 continue;
             }
             match (context, c) {
-                (QuoteContext::Single | QuoteContext::AnsiC, '\'')
-                | (QuoteContext::Double | QuoteContext::InnerShell(_), '"') => {
-                    scan.leave();
-                }
-                (QuoteContext::AnsiC, '\\') => scan.copy_expansion(c),
-                (QuoteContext::Single | QuoteContext::AnsiC, '$')
-                    if scan.rest().starts_with("${") =>
-                {
-                    scan.copy(2);
-                }
-                (QuoteContext::Single | QuoteContext::AnsiC, _) => scan.copy_char(),
-                (QuoteContext::InnerShell(quote), _) => scan_inner_shell(&mut scan, quote, c),
-                (QuoteContext::Arithmetic(open), '(') => {
-                    scan.switch_to(QuoteContext::Arithmetic(open + 1), 1)
-                }
-                (QuoteContext::Arithmetic(1), ')') => scan.leave(),
-                (QuoteContext::Arithmetic(open), ')') => {
-                    scan.switch_to(QuoteContext::Arithmetic(open - 1), 1)
-                }
-                (QuoteContext::Words(end), _) if c == end => scan.leave(),
-                (QuoteContext::Words(_), _) => self.scan_unquoted(&mut scan, c),
-                (QuoteContext::Double | QuoteContext::Heredoc | QuoteContext::Arithmetic(_), _) => {
-                    scan.copy_expansion(c)
-                }
+                (Single | AnsiC, '\'') | (Double | InnerShell(_), '"') => scan.leave(),
+                (AnsiC, '\\') => scan.copy_expansion(c),
+                (Single | AnsiC, '$') if scan.rest().starts_with("${") => scan.copy(2),
+                (Single | AnsiC, _) => scan.copy_char(),
+                (InnerShell(quote), _) => scan_inner_shell(&mut scan, quote, c),
+                (Arithmetic(open), '(') => scan.switch_to(Arithmetic(open + 1), 1),
+                (Arithmetic(1), ')') => scan.leave(),
+                (Arithmetic(open), ')') => scan.switch_to(Arithmetic(open - 1), 1),
+                (Words(end), _) if c == end => scan.leave(),
+                (Words(_), _) => self.scan_unquoted(&mut scan, c),
+                (Double | QuoteContext::Heredoc | Arithmetic(_), _) => scan.copy_expansion(c),
             }
         }
         self.depth -= 1;
@@ -384,35 +400,29 @@ impl<'a> ScriptExpander<'a> {
         heredoc: &Heredoc,
         added: usize,
     ) -> usize {
-        let is_terminator = |line: &str, delimiter: &str| {
-            let line = line.trim_end_matches('\n');
-            delimiter
-                == if heredoc.strips_tabs {
-                    line.trim_start_matches('\t')
-                } else {
-                    line
-                }
-        };
         let rest = scan.rest();
-        let lines = rest.split_inclusive('\n');
-        let length = lines.take_while(|line| !is_terminator(line, &heredoc.delimiter));
-        let (body, after) = rest.split_at(length.map(str::len).sum());
-        let expanded = match heredoc.is_quoted {
-            true if heredoc.is_script => self.expand_nested(body),
-            true => placeholder::replace(body, |found| {
-                let found = Some(found).filter(|found| !found.has_dollar())?;
+        let body_lines = rest
+            .split_inclusive('\n')
+            .take_while(|line| !heredoc.is_terminator(line));
+        let (body, after) = rest.split_at(body_lines.map(str::len).sum());
+        let expanded = if !heredoc.is_quoted {
+            let outer = std::mem::replace(&mut self.in_script_heredoc, heredoc.is_script);
+            let expanded = self.scan(body, QuoteContext::Heredoc);
+            self.in_script_heredoc = outer;
+            expanded
+        } else if heredoc.is_script {
+            self.expand_nested(body)
+        } else {
+            placeholder::replace(body, |found| {
+                if found.has_dollar() {
+                    return None;
+                }
                 self.values.parameter(found.name).map(str::to_owned)
-            }),
-            false => {
-                let outer = std::mem::replace(&mut self.in_script_heredoc, heredoc.is_script);
-                let expanded = self.scan(body, QuoteContext::Heredoc);
-                self.in_script_heredoc = outer;
-                expanded
-            }
+            })
         };
-        let collides = expanded
-            .split('\n')
-            .any(|line| is_terminator(line, &heredoc.delimiter));
+
+        // A delimiter that is longer than every line cannot collide.
+        let collides = expanded.split('\n').any(|line| heredoc.is_terminator(line));
         let longest = expanded.split('\n').map(str::len).max().unwrap_or(0);
         let suffix = "_".repeat(if collides { longest + 1 } else { 0 });
         scan.out.insert_str(heredoc.delimiter_end + added, &suffix);
@@ -437,6 +447,8 @@ impl<'a> ScriptExpander<'a> {
         let Some(value) = self.values.parameter(found.name) else {
             return false;
         };
+
+        // A list must be split into words, so its reference gets no quotes, as in a here-document.
         let is_list = matches!(context, QuoteContext::Words(_)) && scan.is_in_loop_head();
         let context = if is_list {
             QuoteContext::Heredoc
@@ -449,6 +461,7 @@ impl<'a> ScriptExpander<'a> {
         } else if self.in_script_heredoc && context == QuoteContext::Heredoc {
             self.uses.expanded_for_shell.push(found.name.to_owned());
         }
+
         // Digits before `>` would name a file descriptor.
         let merges = after_variable || scan.rest().starts_with(['<', '>']);
         let is_passed_on = matches!(context, QuoteContext::InnerShell(_))
@@ -462,7 +475,8 @@ impl<'a> ScriptExpander<'a> {
         } else {
             let next = self.assigned.len();
             let entry = self.assigned.entry(found.name.to_owned());
-            format!("berth_value_{}", entry.or_insert((next, value)).0)
+            let (number, _) = entry.or_insert((next, value));
+            format!("berth_value_{number}")
         };
         scan.out
             .push_str(&variable_reference(&variable, context, can_inline(value)));
@@ -479,7 +493,8 @@ fn scan_inner_shell(scan: &mut ScriptScanner<'_>, quote: Option<char>, c: char) 
     };
     let quote = match quote {
         None => Some(mark),
-        Some(open) => Some(open).filter(|open| *open != mark),
+        Some(open) if open == mark => None,
+        Some(_) => quote,
     };
     scan.switch_to(QuoteContext::InnerShell(quote), bytes);
 }

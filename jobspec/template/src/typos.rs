@@ -6,6 +6,8 @@ use crate::placeholder::{Placeholder, is_name_char};
 /// Shortest name in which one substituted letter counts as a typo. Shorter names, such as `wd` and `ws`, differ on
 /// purpose.
 const MIN_SUBSTITUTION_LEN: usize = 5;
+/// How many words before a name are searched for `for` or `read`.
+const MAX_LOOKBEHIND_WORDS: usize = 8;
 /// Standard environment variables that differ from common parameter names only in case.
 const TASK_VARIABLES: [&str; 18] = [
     "RANK",
@@ -49,16 +51,17 @@ pub(crate) fn is_likely_typo(found: Placeholder<'_>, written: &str, parameter: &
         letters
     };
     let digits = |name: &str| name.replace(|c: char| !c.is_ascii_digit(), "");
-    let is_plausible_edit = || match written.len() == parameter.len() {
-        true if sorted(written) == sorted(parameter) => true,
-        // A `$NAME` may be set by the node or a sourced script, so only swapped letters count.
-        _ if found.has_dollar() => false,
-        true => shortest >= MIN_SUBSTITUTION_LEN,
-        false => true,
-    };
-    strsim::damerau_levenshtein(written, parameter) == 1
-        && digits(written) == digits(parameter)
-        && is_plausible_edit()
+    if strsim::damerau_levenshtein(written, parameter) != 1 || digits(written) != digits(parameter)
+    {
+        return false;
+    }
+
+    let is_swap = sorted(written) == sorted(parameter);
+    // A `$NAME` may be set by the node or a sourced script, so only swapped letters count.
+    if found.has_dollar() {
+        return is_swap;
+    }
+    is_swap || written.len() != parameter.len() || shortest >= MIN_SUBSTITUTION_LEN
 }
 
 /// True if a suffix turns the parameter into another name, as in `$LR_run` or the format `{LR:.2f}`.
@@ -73,11 +76,12 @@ pub(crate) fn is_suffixed_parameter(found: Placeholder<'_>, parameter: &str, tex
         return kind.len() < format.len() && ["d", "e", "f", "g"].contains(&kind);
     }
     // `$MODEL_DIR` may well be a variable of the node, and so may any that a script reads from a file.
-    let sources_file = || text.split_whitespace().any(|w| w == "source" || w == ".");
-    found.raw.strip_prefix('$') == Some(found.name)
-        && rest.starts_with('_')
-        && rest.contains(char::is_lowercase)
-        && !sources_file()
+    let sources_file = || {
+        text.split_whitespace()
+            .any(|word| matches!(word, "source" | "."))
+    };
+    let is_unbraced = found.raw.strip_prefix('$') == Some(found.name);
+    is_unbraced && rest.starts_with('_') && rest.contains(char::is_lowercase) && !sources_file()
 }
 
 /// True if the script itself assigns the variable: `lr=0.1`, `for lr in`, `read lr`. A Hydra-style argument, `lr={lr}`,
@@ -86,19 +90,16 @@ pub(crate) fn is_assigned(text: &str, name: &str) -> bool {
     text.match_indices(name).any(|(offset, _)| {
         let before = &text[..offset];
         let after = &text[offset + name.len()..];
-        let is_word = !after.starts_with(is_name_char)
-            && before
-                .chars()
-                .next_back()
-                .is_none_or(|c| c.is_whitespace() || ";(,'\"".contains(c));
-        if !is_word {
+        let is_separator = |c: char| c.is_whitespace() || ";(,'\"".contains(c);
+        let begins_word = before.is_empty() || before.ends_with(is_separator);
+        if !begins_word || after.starts_with(is_name_char) {
             return false;
         }
         if let Some(value) = after.trim_start_matches(' ').strip_prefix('=') {
             let leading = Placeholder::parse_prefix(value.trim_start_matches(['"', '\'', ' ']));
             return leading.is_none_or(|leading| leading.name != name);
         }
-        let mut words = before.rsplit(' ').take(8);
+        let mut words = before.rsplit(' ').take(MAX_LOOKBEHIND_WORDS);
         words.any(|word| matches!(word.rsplit(['\n', ';']).next(), Some("for" | "read")))
     })
 }

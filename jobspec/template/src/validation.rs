@@ -1,17 +1,28 @@
 //! Validates a job's placeholders, and the commands and paths that they expand to.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use berth_types::{ArrayElement, JobId, JobSpec, ValidationError};
+use berth_types::{ArrayElement, GroupSpec, JobId, JobSpec, ParameterAxis, ValidationError};
 
 use crate::job::expand_with;
 use crate::placeholder::{self, Placeholder, is_word};
 use crate::shell::{ParameterUses, ScriptExpander, is_script_argument};
 use crate::typos::{is_assigned, is_likely_typo, is_suffixed_parameter, normalise_name};
 use crate::values::{JOB_VARIABLES, MAX_EXPANDED_BYTES, TemplateValues};
-use crate::{ExpandedJob, JobInstance};
+use crate::{ExpandedJob, JobInstance, resume, roles};
 
 const MAX_PARAMETERS: usize = 256;
+/// Variables whose values differ between the elements of an array.
+const PER_ELEMENT_VARIABLES: [&str; 7] = [
+    "BERTH_ARRAY_INDEX",
+    "SLURM_ARRAY_TASK_ID",
+    "BERTH_JOB_ID",
+    "SLURM_JOB_ID",
+    "SLURM_JOBID",
+    "BERTH_TASK_DIR",
+    "BERTH_CHECKPOINT_DIR",
+];
 
 /// The values of each parameter.
 type ParameterValues<'a> = BTreeMap<&'a str, Vec<&'a str>>;
@@ -34,36 +45,21 @@ pub fn validate_job(spec: &JobSpec) -> Vec<ValidationError> {
         errors.retain(|other| other.field != error.field);
         errors.push(error);
     }
-    errors.extend(crate::resume::validate(spec));
+    errors.extend(resume::validate(spec));
     if errors.is_empty() && spec.groups.len() > 1 && spec.batch.is_none() {
-        errors.extend(
-            template_fields(spec)
-                .iter()
-                .filter_map(|(field, _, text)| crate::roles::check_variables(spec, field, text)),
-        );
+        for (field, _, text) in template_fields(spec) {
+            errors.extend(roles::check_variables(spec, &field, text));
+        }
     }
     if !errors.is_empty() || spec.batch.is_some() || is_literal(spec) {
         return errors;
     }
+
     let parameters = collect_parameters(spec, &mut errors);
     if !errors.is_empty() {
         return errors;
     }
-    let names: Vec<_> = parameters
-        .keys()
-        .map(|name| (*name, normalise_name(name)))
-        .collect();
-    for (field, kind, text) in template_fields(spec) {
-        let mut seen = BTreeSet::new();
-        let found = placeholder::find_all(text).into_iter();
-        let mut found = found.filter(|found| seen.insert(found.raw));
-        let issue = found.find_map(|found| match parameters.get(found.name) {
-            Some(values) => check_parameter_use(found, (kind, text), values),
-            None if kind == FieldKind::Shared || field == "checkpoint.complete" => None,
-            None => check_spelling(found, text, &names, spec),
-        });
-        errors.extend(issue.map(|(problem, hint)| ValidationError::new(field, problem, hint)));
-    }
+    check_placeholders(spec, &parameters, &mut errors);
     errors.extend(check_shared_checkpoints(spec));
     errors.extend(check_shared_input(spec));
     errors.extend(check_heredoc_injection(spec, &parameters));
@@ -73,9 +69,39 @@ pub fn validate_job(spec: &JobSpec) -> Vec<ValidationError> {
     errors
 }
 
+/// Reports the first misused or misspelt parameter of each field.
+fn check_placeholders(
+    spec: &JobSpec,
+    parameters: &ParameterValues<'_>,
+    errors: &mut Vec<ValidationError>,
+) {
+    let names: Vec<_> = parameters
+        .keys()
+        .map(|name| (*name, normalise_name(name)))
+        .collect();
+    for (field, kind, text) in template_fields(spec) {
+        let mut seen = BTreeSet::new();
+        let mut distinct = placeholder::find_all(text);
+        distinct.retain(|found| seen.insert(found.raw));
+        let issue = distinct
+            .into_iter()
+            .find_map(|found| match parameters.get(found.name) {
+                Some(values) => check_parameter_use(found, kind, text, values),
+                None if kind == FieldKind::Shared || field == "checkpoint.complete" => None,
+                None => check_spelling(found, text, &names, spec),
+            });
+        if let Some((problem, hint)) = issue {
+            errors.push(ValidationError::new(field, problem, hint));
+        }
+    }
+}
+
 /// Refuses a URL where a directory belongs: it would become a local folder such as `s3:`.
 pub fn reject_url(field: &str, path: &str) -> Option<ValidationError> {
     let (scheme, _) = path.split_once("://")?;
+    if scheme.contains('/') {
+        return None;
+    }
     let hint = if field.ends_with("checkpoint.dir") {
         "mount the bucket on all nodes, as with JuiceFS or rclone, and give that path; or drop the key, so that \
          Berth copies checkpoints between nodes, and upload the result at the end of the command"
@@ -83,13 +109,8 @@ pub fn reject_url(field: &str, path: &str) -> Option<ValidationError> {
         "give a path on the nodes"
     };
     // Report only the scheme: the rest of the URL may hold credentials.
-    (!scheme.contains('/')).then(|| {
-        ValidationError::new(
-            field,
-            format!("`{}://…` is a URL", scheme.escape_debug()),
-            hint,
-        )
-    })
+    let problem = format!("`{}://…` is a URL", scheme.escape_debug());
+    Some(ValidationError::new(field, problem, hint))
 }
 
 /// True if the job runs exactly as written, as most jobs do.
@@ -139,17 +160,11 @@ fn collect_parameters<'a>(
             let values: Vec<&str> = values.map(String::as_str).collect();
             let field = format!("parameters.{}", name.escape_debug());
             if values.iter().any(|value| value.contains('\0')) {
-                errors.push(ValidationError::new(
-                    field,
-                    "a value contains a NUL byte",
-                    "remove it",
-                ));
+                let problem = "a value contains a NUL byte";
+                errors.push(ValidationError::new(field, problem, "remove it"));
             } else if parameters.insert(name, values).is_some() {
-                errors.push(ValidationError::new(
-                    field,
-                    "is given twice",
-                    "name it once",
-                ));
+                let problem = "is given twice";
+                errors.push(ValidationError::new(field, problem, "name it once"));
             }
         }
     }
@@ -174,33 +189,18 @@ fn template_fields(spec: &JobSpec) -> Vec<(String, FieldKind, &str)> {
         add("checkpoint.complete", FieldKind::Path, &watch.complete);
     }
     for (index, group) in spec.groups.iter().enumerate() {
+        let field = |key: &str| format!("groups[{index}].{key}");
         for argument in &group.command {
-            add(
-                &format!("groups[{index}].command"),
-                FieldKind::Text,
-                argument,
-            );
+            add(&field("command"), FieldKind::Text, argument);
         }
         for (name, value) in group.env() {
-            add(
-                &format!("groups[{index}].env.{name}"),
-                FieldKind::Text,
-                value,
-            );
+            add(&field(&format!("env.{name}")), FieldKind::Text, value);
         }
         for model in &group.resources.gpu_types {
-            add(
-                &format!("groups[{index}].resources.gpu_types"),
-                FieldKind::Shared,
-                model,
-            );
+            add(&field("resources.gpu_types"), FieldKind::Shared, model);
         }
         for label in group.node_labels.values() {
-            add(
-                &format!("groups[{index}].node_labels"),
-                FieldKind::Shared,
-                label,
-            );
+            add(&field("node_labels"), FieldKind::Shared, label);
         }
     }
     for (name, value) in &spec.env {
@@ -223,8 +223,9 @@ fn template_fields(spec: &JobSpec) -> Vec<(String, FieldKind, &str)> {
         }
         if let Some(image) = &setup.image {
             add("image", FieldKind::Shared, &image.source);
-            for path in image.mounts.iter().flat_map(|m| [&m.source, &m.target]) {
-                add("mounts", FieldKind::Shared, path);
+            for mount in &image.mounts {
+                add("mounts", FieldKind::Shared, &mount.source);
+                add("mounts", FieldKind::Shared, &mount.target);
             }
         }
     }
@@ -234,7 +235,8 @@ fn template_fields(spec: &JobSpec) -> Vec<(String, FieldKind, &str)> {
 /// Returns a problem and a hint if the parameter cannot be used as written in this field.
 fn check_parameter_use(
     found: Placeholder<'_>,
-    (kind, text): (FieldKind, &str),
+    kind: FieldKind,
+    text: &str,
     values: &[&str],
 ) -> Option<(String, String)> {
     let Placeholder { name, raw: written } = found;
@@ -246,12 +248,18 @@ fn check_parameter_use(
         let problem = format!("has `{{{{{name}}}}}`, which would leave braces around the value");
         return Some((problem, format!("write `{{{name}}}`")));
     }
-    let is_invalid = |value: &&&str| kind == FieldKind::Path && value.contains(char::is_control);
-    let invalid = values.iter().find(is_invalid)?.escape_debug();
+    if kind != FieldKind::Path {
+        return None;
+    }
+    let invalid = values
+        .iter()
+        .find(|value| value.contains(char::is_control))?
+        .escape_debug();
     let problem = format!("`{written}` is `{invalid}` for an element, which belongs in no path");
     Some((problem, "use $BERTH_ARRAY_INDEX here".to_owned()))
 }
 
+/// Returns a problem and a hint if `found` resembles a parameter. `names` pairs each parameter with its normal form.
 fn check_spelling(
     found: Placeholder<'_>,
     text: &str,
@@ -265,7 +273,7 @@ fn check_spelling(
     let is_prefix = |(name, _): &&(&str, String)| is_suffixed_parameter(found, name, text);
     let (suggestion, _) = suggestion.or_else(|| names.iter().find(is_prefix))?;
     let mut secrets = spec.setup.iter().flat_map(|setup| setup.secret_names());
-    let mut role_env = spec.groups.iter().flat_map(berth_types::GroupSpec::env);
+    let mut role_env = spec.groups.iter().flat_map(GroupSpec::env);
     let is_set = spec.env.contains_key(found.name)
         || role_env.any(|(name, _)| name == found.name)
         || secrets.any(|name| name == found.name);
@@ -280,8 +288,9 @@ fn check_spelling(
 
 /// Rejects standard input or a terminal for an array: each connects one caller to one task.
 fn check_shared_input(spec: &JobSpec) -> Option<ValidationError> {
-    let origin = spec.origin.as_ref().filter(|_| spec.array.is_some())?;
-    (origin.input.is_some() || origin.terminal.is_some()).then(|| {
+    let origin = spec.origin.as_ref()?;
+    let is_interactive = origin.input.is_some() || origin.terminal.is_some();
+    (spec.array.is_some() && is_interactive).then(|| {
         let problem = "the elements of an array cannot share standard input or a terminal";
         ValidationError::new("array", problem, "let them read a file")
     })
@@ -293,6 +302,8 @@ fn check_shared_checkpoints(spec: &JobSpec) -> Option<ValidationError> {
     let watch = spec.checkpoint.watch.as_ref()?;
     let is_relative = !watch.pattern.starts_with(['/', '~']);
     let has_upload = spec.setup.iter().any(|setup| setup.upload.is_some());
+
+    // Collect the placeholders that shape the watched path, directly or through `env`.
     let mut found = placeholder::find_all(&watch.pattern);
     if is_relative {
         found.extend(placeholder::find_all(&spec.work_dir));
@@ -306,17 +317,9 @@ fn check_shared_checkpoints(spec: &JobSpec) -> Option<ValidationError> {
         };
         found.extend(placeholder::find_all(text).into_iter().filter(is_expanded));
     }
+
     let mentions = |name: &str| found.iter().any(|found| found.name == name);
-    let per_element_vars = [
-        "BERTH_ARRAY_INDEX",
-        "SLURM_ARRAY_TASK_ID",
-        "BERTH_JOB_ID",
-        "SLURM_JOB_ID",
-        "SLURM_JOBID",
-        "BERTH_TASK_DIR",
-        "BERTH_CHECKPOINT_DIR",
-    ];
-    let distinguishes_rows = |axis: &berth_types::ParameterAxis| {
+    let distinguishes_rows = |axis: &ParameterAxis| {
         let columns: Vec<bool> = axis.names.iter().map(|name| mentions(name)).collect();
         let named = |row: &'_ Vec<String>| -> Vec<String> {
             let named = row.iter().zip(&columns).filter(|(_, is_named)| **is_named);
@@ -326,7 +329,7 @@ fn check_shared_checkpoints(spec: &JobSpec) -> Option<ValidationError> {
     };
     let is_unique = array.len() == 1
         || (has_upload && is_relative)
-        || per_element_vars.into_iter().any(mentions)
+        || PER_ELEMENT_VARIABLES.into_iter().any(mentions)
         || (!array.axes.is_empty() && array.axes.iter().all(distinguishes_rows));
     (!is_unique).then(|| {
         let problem = "the elements of the array would take each other's checkpoints";
@@ -344,12 +347,12 @@ fn validate_expansion(
 ) {
     // Quoting adds up to four bytes per non-alphanumeric character.
     let quoted_len =
-        |value: &&&str| value.len() + 4 * value.matches(|c: char| !c.is_alphanumeric()).count();
-    let largest = |(name, values): (&&str, &Vec<&str>)| {
-        let value = values.iter().max_by_key(quoted_len).copied();
-        ((*name).to_owned(), value.unwrap_or_default().to_owned())
-    };
-    let largest = parameters.iter().map(largest).collect();
+        |value: &&str| value.len() + 4 * value.matches(|c: char| !c.is_alphanumeric()).count();
+    let mut largest = BTreeMap::new();
+    for (&name, values) in parameters {
+        let value = values.iter().copied().max_by_key(quoted_len);
+        largest.insert(name.to_owned(), value.unwrap_or_default().to_owned());
+    }
     let instance = widest_instance(spec, &largest);
     let values = TemplateValues::new(spec, instance);
     let expanded = expand_with(spec, instance, &values);
@@ -362,11 +365,20 @@ fn validate_expansion(
         };
         let problem = format!("commands, env and paths take {bytes} bytes once they are filled in");
         let hint = format!("at most {MAX_EXPANDED_BYTES}; put large values into files");
-        return errors.push(ValidationError::new(field, problem, hint));
+        errors.push(ValidationError::new(field, problem, hint));
+        return;
     }
-    let leading =
-        |text: &str| Placeholder::parse_prefix(text).and_then(|found| parameters.get(found.name));
-    let directories = [
+    check_absolute_paths(spec, &expanded, parameters, errors);
+    check_programs(spec, parameters, errors);
+}
+
+fn check_absolute_paths(
+    spec: &JobSpec,
+    expanded: &ExpandedJob,
+    parameters: &ParameterValues<'_>,
+    errors: &mut Vec<ValidationError>,
+) {
+    let mut paths = vec![
         ("work_dir", &spec.work_dir, &expanded.work_dir),
         (
             "checkpoint.dir",
@@ -374,36 +386,49 @@ fn validate_expansion(
             &expanded.checkpoint_dir,
         ),
     ];
-    let sources = spec.setup.iter().zip(&expanded.setup);
-    let sources =
-        sources.flat_map(|(raw, expanded)| raw.datasets.values().zip(expanded.datasets.values()));
-    let sources = sources.map(|(text, expanded)| ("datasets", text, expanded));
-    for (field, text, expanded) in directories.into_iter().chain(sources) {
-        let is_url = |path: &str| {
+    if let (Some(written), Some(expanded)) = (&spec.setup, &expanded.setup) {
+        let sources = written.datasets.values().zip(expanded.datasets.values());
+        paths.extend(sources.map(|(written, expanded)| ("datasets", written, expanded)));
+    }
+    for (field, written, expanded) in paths {
+        if written.is_empty() {
+            continue;
+        }
+        let is_dataset_url = |path: &str| {
             field == "datasets" && path.starts_with(char::is_alphabetic) && path.contains("://")
         };
-        let starts = leading(text).into_iter().flatten().copied();
-        let mut starts = starts.chain([expanded.as_str()]);
-        if let Some(path) =
-            starts.find(|path| !text.is_empty() && !path.starts_with('/') && !is_url(path))
-        {
+        // If the path begins with a parameter, each of its values must be absolute.
+        let values =
+            Placeholder::parse_prefix(written).and_then(|found| parameters.get(found.name));
+        let mut starts = values
+            .into_iter()
+            .flatten()
+            .copied()
+            .chain([expanded.as_str()]);
+        if let Some(path) = starts.find(|path| !path.starts_with('/') && !is_dataset_url(path)) {
             let problem = format!("`{}` is not absolute", path.escape_debug());
-            errors.push(
-                reject_url(field, path)
-                    .unwrap_or_else(|| ValidationError::new(field, problem, "start with `/`")),
-            );
+            let error = ValidationError::new(field, problem, "start with `/`");
+            errors.push(reject_url(field, path).unwrap_or(error));
         }
     }
+}
+
+/// Rejects a program that consists of a parameter with an empty value.
+fn check_programs(
+    spec: &JobSpec,
+    parameters: &ParameterValues<'_>,
+    errors: &mut Vec<ValidationError>,
+) {
     for (index, group) in spec.groups.iter().enumerate() {
-        let program = group.command.first().map_or("", String::as_str);
-        let is_whole = Placeholder::parse_prefix(program).is_some_and(|found| found.raw == program);
-        if is_whole && leading(program).is_some_and(|values| values.contains(&"")) {
+        if let Some(program) = group.command.first()
+            && let Some(found) = Placeholder::parse_prefix(program)
+            && found.raw == program.as_str()
+            && let Some(values) = parameters.get(found.name)
+            && values.contains(&"")
+        {
+            let field = format!("groups[{index}].command");
             let problem = format!("`{program}` is empty for an element");
-            errors.push(ValidationError::new(
-                format!("groups[{index}].command"),
-                problem,
-                "name a program",
-            ));
+            errors.push(ValidationError::new(field, problem, "name a program"));
         }
     }
 }
@@ -427,8 +452,7 @@ fn widest_instance<'a>(
 
 /// Upper bound on the size of one task's command, environment and paths.
 fn max_task_bytes(expanded: &ExpandedJob) -> usize {
-    let command =
-        |command: &std::sync::Arc<[String]>| command.iter().map(String::len).sum::<usize>();
+    let command = |command: &Arc<[String]>| command.iter().map(String::len).sum::<usize>();
     let env = expanded
         .env
         .iter()
@@ -444,8 +468,8 @@ fn max_task_bytes(expanded: &ExpandedJob) -> usize {
 fn shell_uses(spec: &JobSpec, parameters: &ParameterValues<'_>) -> ParameterUses {
     let empty = parameters
         .keys()
-        .map(|name| ((*name).to_owned(), String::new()));
-    let empty = empty.collect();
+        .map(|name| ((*name).to_owned(), String::new()))
+        .collect();
     let values = TemplateValues::new(spec, widest_instance(spec, &empty));
     let mut script = ScriptExpander::new(&values);
     for command in spec.groups.iter().map(|group| &group.command) {
@@ -464,21 +488,17 @@ fn check_heredoc_injection(
     spec: &JobSpec,
     parameters: &ParameterValues<'_>,
 ) -> Option<ValidationError> {
-    let is_code = |value: &&&str| !value.split(' ').all(is_word) || value.contains(['$', '*', '#']);
-    shell_uses(spec, parameters)
-        .expanded_for_shell
-        .iter()
-        .find_map(|name| {
-            let value = parameters.get(name.as_str())?.iter().find(is_code)?;
-            let problem = format!(
-                "{name} stands in a here-document for a shell, which would read {value:?} as code"
-            );
-            Some(ValidationError::new(
-                "command",
-                problem,
-                "quote the document's word, as in <<'END'",
-            ))
-        })
+    let is_code = |value: &str| !value.split(' ').all(is_word) || value.contains(['$', '*', '#']);
+    let uses = shell_uses(spec, parameters);
+    uses.expanded_for_shell.iter().find_map(|name| {
+        let values = parameters.get(name.as_str())?;
+        let value = values.iter().find(|value| is_code(value))?;
+        let problem = format!(
+            "{name} stands in a here-document for a shell, which would read {value:?} as code"
+        );
+        let hint = "quote the document's word, as in <<'END'";
+        Some(ValidationError::new("command", problem, hint))
+    })
 }
 
 /// Finds a parameter and value that seem to rely on word splitting (several options, or an empty one), although a shell
@@ -487,18 +507,15 @@ pub fn find_unsplit_options(spec: &JobSpec) -> Option<(&str, &str)> {
     let parameters = collect_parameters(spec, &mut Vec::new());
     let uses = shell_uses(spec, &parameters);
     let is_option = |value: &&str| value.starts_with('-') || value.contains('=');
-    let mut unquoted = uses
-        .unquoted
-        .iter()
-        .filter_map(|name| parameters.get_key_value(name.as_str()));
-    unquoted.find_map(|(name, values)| {
-        let expects_splitting = |value: &&&str| {
+    uses.unquoted.iter().find_map(|name| {
+        let (name, values) = parameters.get_key_value(name.as_str())?;
+        let expects_splitting = |value: &&str| {
             if value.is_empty() {
                 values.iter().any(is_option)
             } else {
                 value.contains(' ') && (is_option(value) || value.contains(" -"))
             }
         };
-        Some((*name, *values.iter().find(expects_splitting)?))
+        Some((*name, values.iter().copied().find(expects_splitting)?))
     })
 }

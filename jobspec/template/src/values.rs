@@ -66,15 +66,16 @@ impl<'a> TemplateValues<'a> {
 
     /// Counts `value` against the size limit. Returns it, or an empty string once the limit is exceeded.
     pub(crate) fn charge<'v>(&self, value: &'v str) -> &'v str {
-        self.used_bytes
-            .set(self.used_bytes().saturating_add(value.len()));
-        if self.used_bytes() <= MAX_EXPANDED_BYTES {
+        let used = self.used_bytes().saturating_add(value.len());
+        self.used_bytes.set(used);
+        if used <= MAX_EXPANDED_BYTES {
             value
         } else {
             ""
         }
     }
 
+    /// Looks up a parameter, and charges its value against the size limit.
     pub(crate) fn parameter(&self, name: &str) -> Option<&'a str> {
         let value = self.instance.parameters.get(name)?;
         Some(self.charge(value))
@@ -110,8 +111,8 @@ impl<'a> TemplateValues<'a> {
         }
     }
 
-    /// Expands a command argument. Outside arrays, job variables are expanded only in paths, so that `grep
-    /// '$SLURM_JOB_ID'` keeps its pattern.
+    /// Expands a command argument. Outside arrays, job variables are expanded only in paths, so that
+    /// `grep '$SLURM_JOB_ID'` keeps its pattern.
     pub(crate) fn expand_argument(&self, text: &str) -> String {
         let value = text.split_once('=').map_or(text, |(_, value)| value);
         if self.instance.element.is_some() || is_path(text) || is_path(value) {
@@ -137,9 +138,7 @@ impl<'a> TemplateValues<'a> {
     ) -> String {
         let variable = |found: Placeholder<'_>| {
             let builtin = self.job_variable(found.name);
-            let value = builtin
-                .as_deref()
-                .or(env.get(found.name).map(String::as_str))?;
+            let value = builtin.as_ref().or(env.get(found.name))?;
             Some(escape(self.charge(value)))
         };
         placeholder::replace(text, |found| match self.parameter(found.name) {

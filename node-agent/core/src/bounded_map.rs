@@ -26,13 +26,14 @@ impl<K: Ord + Copy, V> BoundedMap<K, V> {
 
     /// Inserts or replaces; a replaced key keeps its age.
     pub(crate) fn insert(&mut self, key: K, value: V) {
-        if self.map.insert(key, value).is_none() {
+        let is_new = self.map.insert(key, value).is_none();
+        if is_new {
             self.order.push_back(key);
-            if self.order.len() > self.capacity
-                && let Some(oldest) = self.order.pop_front()
-            {
-                self.map.remove(&oldest);
-            }
+        }
+        if self.order.len() > self.capacity
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.map.remove(&oldest);
         }
     }
 }
@@ -48,6 +49,7 @@ mod tests {
             map.insert(key, value);
         }
         assert_eq!(map.get(&1), None);
-        assert_eq!((map.get(&2), map.get(&3)), (Some(&'b'), Some(&'d')));
+        assert_eq!(map.get(&2), Some(&'b'));
+        assert_eq!(map.get(&3), Some(&'d'));
     }
 }

@@ -89,9 +89,8 @@ impl AgentCore {
         let checkpoint_dir = task.meta.checkpoint_dir.clone();
         let step = reported.step;
         let attempt = self.checkpoints.entry((key.job, key.epoch)).or_default();
-        if attempt
-            .recorded_step
-            .is_some_and(|recorded| step <= recorded)
+        if let Some(recorded) = attempt.recorded_step
+            && step <= recorded
         {
             // A retry from a task that missed the acknowledgement, or a step older than the recorded one.
             effects.push(ack(key, step, Ok(())));
@@ -108,18 +107,18 @@ impl AgentCore {
                 effects.push(ack(key, step, Err(reason)));
                 return;
             }
-            match attempt.add_shared_shard(key, reported) {
+            match attempt.add_shared_shard(key, &reported) {
                 Err(reason) => effects.push(ack(key, step, Err(reason))),
-                Ok(part) => effects.push(AgentEffect::JoinCheckpoint {
+                Ok(()) => effects.push(AgentEffect::JoinCheckpoint {
                     job: key.job,
                     epoch: key.epoch,
                     step,
                     checkpoint_dir,
-                    path: part.path,
-                    files: part.files,
-                    save_ms: part.save_ms,
-                    shard: part.shard,
-                    shards: part.shards,
+                    path: reported.path,
+                    files: reported.files,
+                    save_ms: reported.save_ms,
+                    shard: reported.shard,
+                    shards: reported.shards,
                 }),
             }
             return;
@@ -195,29 +194,23 @@ impl AgentCore {
         for key in &pending.reporters {
             effects.push(ack(*key, step, Ok(())));
         }
-        let meta = pending
-            .reporters
-            .first()
-            .and_then(|key| self.tasks.get(key))
-            .map(|task| &task.meta);
-        if let Some(meta) = meta {
+        if let Some(key) = pending.reporters.first()
+            && let Some(task) = self.tasks.get(key)
+        {
             effects.push(AgentEffect::PruneCheckpoints {
                 job,
                 epoch,
                 step,
-                checkpoint_dir: meta.checkpoint_dir.clone(),
-                keep: meta.checkpoint_keep.max(1),
+                checkpoint_dir: task.meta.checkpoint_dir.clone(),
+                keep: task.meta.checkpoint_keep.max(1),
             });
         }
     }
 
     /// Drops an attempt's pending checkpoints once its last task on this node has been removed.
     pub(crate) fn drop_idle_checkpoints(&mut self, removed: TaskKey) {
-        let idle = !self
-            .tasks
-            .range(job_range(removed.job))
-            .any(|(key, _)| key.epoch == removed.epoch);
-        if idle {
+        let mut tasks = self.tasks.range(job_range(removed.job));
+        if !tasks.any(|(key, _)| key.epoch == removed.epoch) {
             self.checkpoints.remove(&(removed.job, removed.epoch));
         }
     }
@@ -236,46 +229,21 @@ impl AttemptCheckpoints {
         key: TaskKey,
         reported: ReportedCheckpoint,
     ) -> Result<Option<CompleteCheckpoint>, String> {
-        let ReportedCheckpoint {
-            step,
-            path,
-            files,
-            save_ms,
-            shard,
-            shards,
-            trains_on,
-        } = reported;
-        if shards == 0 || shards > MAX_SHARDS || shard >= shards {
+        let pending = self.pending_for(&reported, CheckpointPhase::Collecting)?;
+        if pending.path != reported.path || pending.shards != reported.shards {
             return Err(format!(
-                "shard {shard} of {shards} is not possible (at most {MAX_SHARDS} shards)"
-            ));
-        }
-        self.reserve_slot(step)?;
-        let pending = self
-            .pending
-            .entry(step)
-            .or_insert_with(|| PendingCheckpoint {
-                path: path.clone(),
-                shards,
-                files: BTreeMap::new(),
-                save_ms: 0,
-                trains_on: true,
-                reporters: BTreeSet::new(),
-                phase: CheckpointPhase::Collecting,
-            });
-        if pending.path != path || pending.shards != shards {
-            return Err(format!(
-                "step {step} was reported before with directory {} and {} shards",
-                pending.path, pending.shards
+                "step {} was reported before with directory {} and {} shards",
+                reported.step, pending.path, pending.shards
             ));
         }
         pending.reporters.insert(key);
-        pending.trains_on &= trains_on;
+        pending.trains_on &= reported.trains_on;
         if pending.phase != CheckpointPhase::Collecting {
             return Ok(None);
         }
-        pending.save_ms = pending.save_ms.max(save_ms);
-        pending.files.insert(shard, files);
+
+        pending.save_ms = pending.save_ms.max(reported.save_ms);
+        pending.files.insert(reported.shard, reported.files);
         if pending.files.len() < pending.shards as usize {
             return Ok(None);
         }
@@ -294,10 +262,21 @@ impl AttemptCheckpoints {
     fn add_shared_shard(
         &mut self,
         key: TaskKey,
-        reported: ReportedCheckpoint,
-    ) -> Result<ReportedCheckpoint, String> {
-        let shard = reported.shard;
-        let shards = reported.shards;
+        reported: &ReportedCheckpoint,
+    ) -> Result<(), String> {
+        let pending = self.pending_for(reported, CheckpointPhase::Joining)?;
+        pending.reporters.insert(key);
+        pending.trains_on &= reported.trains_on;
+        Ok(())
+    }
+
+    /// Validates a shard's number, and returns its checkpoint, which is created in `initial_phase` if it is new.
+    fn pending_for(
+        &mut self,
+        reported: &ReportedCheckpoint,
+        initial_phase: CheckpointPhase,
+    ) -> Result<&mut PendingCheckpoint, String> {
+        let ReportedCheckpoint { shard, shards, .. } = *reported;
         if shards > MAX_SHARDS || shard >= shards {
             return Err(format!(
                 "shard {shard} of {shards} is not possible (at most {MAX_SHARDS} shards)"
@@ -314,11 +293,9 @@ impl AttemptCheckpoints {
                 save_ms: 0,
                 trains_on: true,
                 reporters: BTreeSet::new(),
-                phase: CheckpointPhase::Joining,
+                phase: initial_phase,
             });
-        pending.reporters.insert(key);
-        pending.trains_on &= reported.trains_on;
-        Ok(reported)
+        Ok(pending)
     }
 
     /// Enforces `MAX_PENDING` by evicting the oldest checkpoint that still waits for shards.
@@ -326,37 +303,27 @@ impl AttemptCheckpoints {
         if self.pending.contains_key(&step) || self.pending.len() < MAX_PENDING {
             return Ok(());
         }
-        let oldest = self
-            .pending
-            .iter()
-            .find(|(_, pending)| {
-                matches!(
-                    pending.phase,
-                    CheckpointPhase::Collecting | CheckpointPhase::Joining
-                )
-            })
-            .map(|(step, _)| *step);
-        match oldest {
-            Some(oldest) => {
-                self.pending.remove(&oldest);
-                Ok(())
-            }
-            None => Err(format!(
+        let oldest = self.pending.iter().find(|(_, pending)| {
+            matches!(
+                pending.phase,
+                CheckpointPhase::Collecting | CheckpointPhase::Joining
+            )
+        });
+        let Some((&oldest_step, _)) = oldest else {
+            return Err(format!(
                 "{MAX_PENDING} checkpoints of this attempt are still being verified or recorded"
-            )),
-        }
+            ));
+        };
+        self.pending.remove(&oldest_step);
+        Ok(())
     }
 }
 
 fn ack(key: TaskKey, step: u64, result: Result<(), String>) -> AgentEffect {
-    let (accepted, reason) = match result {
-        Ok(()) => (true, String::new()),
-        Err(reason) => (false, reason),
-    };
     let message = TaskMessage::Ack {
         step,
-        accepted,
-        reason,
+        accepted: result.is_ok(),
+        reason: result.err().unwrap_or_default(),
     };
     AgentEffect::SendToTask { key, message }
 }

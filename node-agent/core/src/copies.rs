@@ -2,7 +2,7 @@
 //! fetch and drop.
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::host::MAX_HOST_TEXT_BYTES;
+use berth_types::host::{MAX_HOST_TEXT_BYTES, truncate_utf8};
 use berth_types::{CheckpointCopyStore, CheckpointKey};
 
 use crate::core::AgentCore;
@@ -14,7 +14,7 @@ impl AgentCore {
     }
 
     pub(crate) fn on_copy_failed(&mut self, checkpoint: CheckpointKey, mut reason: String) {
-        berth_types::host::truncate_utf8(&mut reason, MAX_HOST_TEXT_BYTES);
+        truncate_utf8(&mut reason, MAX_HOST_TEXT_BYTES);
         self.events
             .push(TaskEvent::CopyFailed { checkpoint, reason });
     }

@@ -1,6 +1,7 @@
 //! The agent's state machine: its state, the `step` function and its timers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use berth_agent_protocol::{AgentReport, MAX_TASKS, TaskEvent};
 use berth_types::{
@@ -19,6 +20,7 @@ use crate::lease::LeaderLease;
 use crate::masters::KnownMasters;
 use crate::node_health::HealthSource::{self, DiskSpace, Fabric, HealthCheck};
 use crate::notice::SignalState;
+use crate::standby::StandbyPool;
 use crate::task::{LocalPhase, LocalTask, StopRequest};
 
 /// Older tombstones can be dropped: they guard only against directives that the fence rejects anyway.
@@ -86,7 +88,7 @@ pub struct AgentCore {
     pub(crate) usage_session: Option<u64>,
     /// The latest session whose leader supports generations and standbys.
     pub(crate) resizing_session: Option<u64>,
-    pub(crate) standbys: crate::standby::StandbyPool,
+    pub(crate) standbys: StandbyPool,
     pub(crate) lease: LeaderLease,
     pub(crate) tasks: BTreeMap<TaskKey, LocalTask>,
     /// Jobs that may have tasks which wait to be started.
@@ -130,7 +132,7 @@ impl AgentCore {
             registered: false,
             usage_session: None,
             resizing_session: None,
-            standbys: Default::default(),
+            standbys: StandbyPool::default(),
             lease: LeaderLease::new(now_ms, config.lease_ms),
             tasks: BTreeMap::new(),
             waiting_jobs: BTreeSet::new(),
@@ -264,8 +266,15 @@ impl AgentCore {
     pub fn live_tasks(&self) -> impl Iterator<Item = TaskKey> {
         self.tasks
             .iter()
-            .filter(|(_, t)| t.may_be_alive())
-            .map(|(k, _)| *k)
+            .filter(|(_, task)| task.may_be_alive())
+            .map(|(key, _)| *key)
+    }
+
+    /// True if a task that may have a process must stop when the lease expires.
+    pub(crate) fn has_leased_tasks(&self) -> bool {
+        self.tasks
+            .values()
+            .any(|task| task.meta.fence && task.may_be_alive())
     }
 
     /// The root process of a running task that has not been asked to stop.
@@ -312,17 +321,37 @@ impl AgentCore {
 
     /// The other tasks of a task's attempt, each with whether it still waits to be prepared.
     pub fn siblings(&self, key: TaskKey) -> impl Iterator<Item = (TaskKey, bool)> {
-        let rank = move |rank| TaskKey {
-            rank: Rank(rank),
-            ..key
-        };
-        let others = self.tasks.range(rank(0)..=rank(u32::MAX));
-        let others = others.filter(move |(other, _)| **other != key);
-        others.map(|(other, task)| (*other, matches!(task.phase, LocalPhase::Waiting(_))))
+        self.attempt_tasks((key.job, key.epoch))
+            .filter(move |(other, _)| **other != key)
+            .map(|(other, task)| (*other, task.is_waiting()))
+    }
+
+    pub(crate) fn attempt_tasks(
+        &self,
+        (job, epoch): (JobId, Epoch),
+    ) -> impl DoubleEndedIterator<Item = (&TaskKey, &LocalTask)> {
+        let key = |rank| TaskKey { job, epoch, rank };
+        self.tasks.range(key(Rank(0))..=key(Rank(u32::MAX)))
     }
 
     fn on_tick(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         self.run_overdue_epilogs(now_ms, effects);
+        self.send_due_signals(now_ms, effects);
+        self.retry_gpu_waiters(effects);
+        self.tick_health(now_ms, effects);
+        self.tick_shutdown(now_ms, effects);
+        self.tick_readiness(now_ms, effects);
+        if now_ms >= self.progress_at_ms + self.config.progress_ms {
+            self.progress_at_ms = now_ms;
+            self.report_progress();
+        }
+        if now_ms >= self.inventory_at_ms + self.config.inventory_ms {
+            self.inventory_due = true;
+        }
+    }
+
+    /// Sends time-limit warnings, and kills the tasks whose grace period is over.
+    fn send_due_signals(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         let wall_ms = now_ms.saturating_add_signed(self.wall_ahead_ms);
         for (key, task) in &mut self.tasks {
             let LocalPhase::Running { since_ms, .. } = task.phase else {
@@ -353,17 +382,6 @@ impl AgentCore {
                 });
             }
         }
-        self.retry_gpu_waiters(effects);
-        self.tick_health(now_ms, effects);
-        self.tick_shutdown(now_ms, effects);
-        self.tick_readiness(now_ms, effects);
-        if now_ms >= self.progress_at_ms + self.config.progress_ms {
-            self.progress_at_ms = now_ms;
-            self.report_progress();
-        }
-        if now_ms >= self.inventory_at_ms + self.config.inventory_ms {
-            self.inventory_due = true;
-        }
     }
 
     /// Drops the session if the agent was frozen. Buffered directives may be stale, and the leader may have moved the
@@ -371,34 +389,30 @@ impl AgentCore {
     fn reconnect_after_stall(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         let stalled_ms = now_ms.saturating_sub(self.last_step_ms);
         self.last_step_ms = now_ms;
-        let has_lease = || {
-            self.tasks
-                .values()
-                .any(|t| t.meta.fence && t.may_be_alive())
-        };
-        if stalled_ms >= STALL_THRESHOLD_MS && self.registered && has_lease() {
+        if stalled_ms >= STALL_THRESHOLD_MS && self.registered && self.has_leased_tasks() {
             self.disconnect(effects);
         }
     }
 
     fn enforce_lease(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         let lease = self.lease;
+        // No task is due before one with an unlimited grace period would be.
         if now_ms < lease.term_at_ms(u64::MAX) {
             return;
         }
-        let due: Vec<(TaskKey, u64)> = self
+        let due: Vec<TaskKey> = self
             .tasks
             .iter()
             .filter(|(_, task)| task.meta.fence && now_ms >= lease.term_at_ms(task.meta.grace_ms))
-            .map(|(key, _)| (*key, lease.kill_at_ms()))
+            .map(|(key, _)| *key)
             .collect();
         let reason = format!(
             "stopped by its node: no leader was heard for most of the lease of {} ms, and the job's rule for lost nodes is `fence`",
             lease.length_ms()
         );
-        for (key, kill_at_ms) in due {
+        for key in due {
             let stop = StopRequest {
-                kill_at_ms,
+                kill_at_ms: lease.kill_at_ms(),
                 reason: reason.clone(),
                 by_node: true,
                 requested_ms: now_ms,
@@ -451,14 +465,17 @@ impl AgentCore {
 
     /// Sends the queued events, or a heartbeat if one is due.
     fn flush_events(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
-        let Some(session) = self.session.filter(|_| self.registered) else {
-            // The next registration carries a full inventory.
-            self.events.clear();
-            return;
+        let session = match self.session {
+            Some(session) if self.registered => session,
+            _ => {
+                // The next registration carries a full inventory.
+                self.events.clear();
+                return;
+            }
         };
         let full_inventory = std::mem::take(&mut self.inventory_due);
-        let events = if full_inventory {
-            let mut events = std::mem::take(&mut self.events);
+        let mut events = std::mem::take(&mut self.events);
+        if full_inventory {
             // Keep only the events that the inventory does not cover.
             events.retain(|event| {
                 matches!(
@@ -473,12 +490,10 @@ impl AgentCore {
             });
             self.inventory_at_ms = now_ms;
             events.extend(self.inventory());
-            events
-        } else {
-            std::mem::take(&mut self.events)
-        };
-        let heartbeat = now_ms >= self.reported_ms + self.config.heartbeat_ms;
-        if full_inventory || heartbeat || !events.is_empty() {
+        }
+
+        let is_heartbeat_due = now_ms >= self.reported_ms + self.config.heartbeat_ms;
+        if full_inventory || is_heartbeat_due || !events.is_empty() {
             self.reported_ms = now_ms;
             let report = AgentReport {
                 full_inventory,
@@ -511,7 +526,7 @@ impl AgentCore {
 }
 
 /// Builds the exit record of a task that never had a process.
-pub(crate) fn never_started(at_ms: u64, reason: &str, node_fault: bool) -> TaskExit {
+fn never_started(at_ms: u64, reason: &str, node_fault: bool) -> TaskExit {
     TaskExit {
         code: -1,
         at_ms,
@@ -519,6 +534,11 @@ pub(crate) fn never_started(at_ms: u64, reason: &str, node_fault: bool) -> TaskE
         node_fault,
         usage: None,
     }
+}
+
+/// Builds the exit record of a task that this node was unable to start.
+pub(crate) fn node_failed_to_start(at_ms: u64, reason: &str) -> TaskExit {
+    never_started(at_ms, reason, true)
 }
 
 /// Sends the task a stop message, and its process group SIGTERM.
@@ -538,16 +558,12 @@ pub(crate) fn request_stop(key: TaskKey, stop: &StopRequest, effects: &mut Vec<A
 }
 
 /// The range of all task keys of a job.
-pub(crate) fn job_range(job: JobId) -> std::ops::RangeInclusive<TaskKey> {
+pub(crate) fn job_range(job: JobId) -> RangeInclusive<TaskKey> {
     epoch_range(job, Epoch(u32::MAX))
 }
 
 /// The range of a job's task keys up to and including epoch `through`.
-pub(crate) fn epoch_range(job: JobId, through: Epoch) -> std::ops::RangeInclusive<TaskKey> {
-    let key = |epoch, rank| TaskKey {
-        job,
-        epoch: Epoch(epoch),
-        rank: Rank(rank),
-    };
-    key(0, 0)..=key(through.0, u32::MAX)
+pub(crate) fn epoch_range(job: JobId, through: Epoch) -> RangeInclusive<TaskKey> {
+    let key = |epoch, rank| TaskKey { job, epoch, rank };
+    key(Epoch(0), Rank(0))..=key(through, Rank(u32::MAX))
 }

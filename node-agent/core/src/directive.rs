@@ -1,34 +1,22 @@
 //! Applies a leader's directives: the fence check, master addresses, tombstones, launches and acknowledgements.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_agent_protocol::{Directive, LaunchTask, TaskEvent, Tombstone};
 use berth_types::{AccessRole, CertIdentity, Epoch, JobId, TaskExit, TaskInventory, TaskKey};
 
-use crate::core::{AgentCore, epoch_range, job_range};
+use crate::core::{AgentCore, epoch_range, job_range, node_failed_to_start};
 use crate::effect::AgentEffect;
 use crate::fence::DirectiveRejection;
 use crate::task::{LocalPhase, LocalTask, StopRequest, TaskMetadata};
-
-/// Merges the certificate revocations of nodes and users; `None` if there are none.
-fn revocation_effect(
-    nodes: BTreeMap<String, u64>,
-    users: BTreeMap<CertIdentity, u64>,
-) -> Option<AgentEffect> {
-    let role = AccessRole::Node;
-    let nodes = nodes.into_iter();
-    let mut revoked = users;
-    revoked.extend(nodes.map(|(name, serial)| (CertIdentity { role, name }, serial)));
-    (!revoked.is_empty()).then_some(AgentEffect::Revoke(revoked))
-}
 
 impl AgentCore {
     pub(crate) fn on_directive(
         &mut self,
         now_ms: u64,
         session: u64,
-        directive: Directive,
+        mut directive: Directive,
         effects: &mut Vec<AgentEffect>,
     ) {
         if self.session != Some(session) || !self.registered {
@@ -38,64 +26,97 @@ impl AgentCore {
             return;
         }
         self.lease.renew(now_ms, directive.lease_ms);
+        self.apply_cluster_state(session, &mut directive, effects);
+        self.apply_orders(now_ms, session, directive, effects);
+        // Last, so that it covers tasks that this directive starts.
+        if self.has_leased_tasks() {
+            let lease_ms = self.lease.remaining_ms(now_ms);
+            effects.push(AgentEffect::RenewLease { lease_ms });
+        }
+    }
+
+    /// Takes the leader's capabilities, the masters' addresses and the revoked certificates from a directive.
+    fn apply_cluster_state(
+        &mut self,
+        session: u64,
+        directive: &mut Directive,
+        effects: &mut Vec<AgentEffect>,
+    ) {
         self.usage_session = directive.wants_usage.then_some(session);
-        self.on_completions(directive.knows_epilogs, &directive.completions, effects);
-        if directive.knows_resizing && self.resizing_session.replace(session) != Some(session) {
+        if directive.knows_epilogs {
+            self.announce_epilogs();
+        }
+        self.on_completions(&directive.completions, effects);
+        if directive.knows_resizing && self.resizing_session != Some(session) {
+            self.resizing_session = Some(session);
             self.events.extend(self.resizing_events());
         }
-        if let Some(learned) = self
-            .masters
-            .updated(directive.cluster_id, directive.masters)
-        {
+
+        let announced = std::mem::take(&mut directive.masters);
+        if let Some(learned) = self.masters.updated(directive.cluster_id, announced) {
             self.masters = learned.clone();
             effects.push(AgentEffect::SaveMasters(learned));
         }
-        effects.extend(revocation_effect(
-            directive.revoked,
-            directive.revoked_people,
-        ));
-        effects.extend(
-            directive
-                .stop_notes
-                .iter()
-                .filter_map(|note| self.on_stop_note(*note)),
-        );
-        self.on_stops(now_ms, &directive.stop, &directive.stop_tasks, effects);
+
+        let mut revoked = std::mem::take(&mut directive.revoked_people);
+        for (name, serial) in std::mem::take(&mut directive.revoked) {
+            let role = AccessRole::Node;
+            revoked.insert(CertIdentity { role, name }, serial);
+        }
+        if !revoked.is_empty() {
+            effects.push(AgentEffect::Revoke(revoked));
+        }
+    }
+
+    fn apply_orders(
+        &mut self,
+        now_ms: u64,
+        session: u64,
+        directive: Directive,
+        effects: &mut Vec<AgentEffect>,
+    ) {
+        for note in directive.stop_notes {
+            self.on_stop_note(note, effects);
+        }
+        for tombstone in directive.stop {
+            self.on_tombstone(now_ms, tombstone, effects);
+        }
+        for key in directive.stop_tasks {
+            self.on_stop_task(now_ms, key, effects);
+        }
         for notice in directive.notices {
             self.on_notice(now_ms, notice, effects);
         }
         for key in directive.forget {
             self.on_forget(key, effects);
         }
+
         self.on_standby_orders(directive.standbys, &directive.drop_standbys, effects);
         self.on_launches(now_ms, session, directive.launch, effects);
-        directive
-            .generations
-            .into_iter()
-            .for_each(|order| self.on_generation(order, effects));
+        for order in directive.generations {
+            self.on_generation(order, effects);
+        }
         for interval in directive.intervals {
             self.on_interval(interval, effects);
         }
-        directive
-            .signals
-            .into_iter()
-            .for_each(|time| self.on_signal_time(time));
-        directive
-            .deliveries
-            .into_iter()
-            .for_each(|delivery| self.on_delivery(delivery, effects));
-        directive
-            .check_orders
-            .into_iter()
-            .for_each(|order| self.on_check_order(order));
+        for time in directive.signals {
+            self.on_signal_time(time);
+        }
+        for delivery in directive.deliveries {
+            self.on_delivery(delivery, effects);
+        }
+        for order in directive.check_orders {
+            self.on_check_order(order);
+        }
+
         for (job, epoch, step) in directive.checkpoints_recorded {
             self.on_checkpoint_recorded(job, epoch, step, effects);
         }
-        let copy = directive.copy.into_iter();
-        effects.extend(copy.map(AgentEffect::CopyCheckpoint));
+        effects.extend(directive.copy.into_iter().map(AgentEffect::CopyCheckpoint));
         if !directive.drop_copies.is_empty() {
             effects.push(AgentEffect::DropCopies(directive.drop_copies));
         }
+
         for check in directive.checks {
             self.on_check(check, effects);
         }
@@ -107,28 +128,15 @@ impl AgentCore {
         }
         self.describe_tasks(&directive.describe);
         self.on_reboot_order(directive.reboot, effects);
-        // Last, so that it covers tasks that this directive starts.
-        self.renew_keeper_lease(now_ms, effects);
-    }
-
-    fn renew_keeper_lease(&self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
-        if self
-            .tasks
-            .values()
-            .any(|t| t.meta.fence && t.may_be_alive())
-        {
-            effects.push(AgentEffect::RenewLease {
-                lease_ms: self.lease.remaining_ms(now_ms),
-            });
-        }
     }
 
     fn describe_tasks(&mut self, keys: &[TaskKey]) {
-        let descriptions = keys
-            .iter()
-            .filter_map(|key| Some(self.tasks.get(key)?.description(*key)));
-        self.events
-            .extend(descriptions.map(|task| TaskEvent::Described(Box::new(task))));
+        for key in keys {
+            if let Some(task) = self.tasks.get(key) {
+                let description = Box::new(task.description(*key));
+                self.events.push(TaskEvent::Described(description));
+            }
+        }
     }
 
     /// Advances the fence. Ends the session and returns false if the directive is stale or from another cluster.
@@ -147,11 +155,8 @@ impl AgentCore {
                 effects.push(AgentEffect::SaveFence(fence));
             }
             Ok(_) => {}
-            Err(refusal) => {
-                effects.push(AgentEffect::Rejected {
-                    session,
-                    rejection: refusal,
-                });
+            Err(rejection) => {
+                effects.push(AgentEffect::Rejected { session, rejection });
                 self.disconnect(effects);
                 return false;
             }
@@ -159,24 +164,10 @@ impl AgentCore {
         true
     }
 
-    fn on_stops(
-        &mut self,
-        now_ms: u64,
-        attempts: &[Tombstone],
-        tasks: &[TaskKey],
-        effects: &mut Vec<AgentEffect>,
-    ) {
-        for tombstone in attempts {
-            self.on_tombstone(now_ms, *tombstone, effects);
-        }
-        for key in tasks {
-            self.on_stop_task(now_ms, *key, effects);
-        }
-    }
-
     fn on_tombstone(&mut self, now_ms: u64, tombstone: Tombstone, effects: &mut Vec<AgentEffect>) {
         self.raise_tombstone(tombstone.job, tombstone.through);
-        if !self.stop_epochs(now_ms, tombstone, TaskExit::STOPPED, effects) {
+        let had_tasks = self.stop_epochs(now_ms, tombstone, TaskExit::STOPPED, effects);
+        if !had_tasks {
             // Only a full inventory can show the leader that the attempt has no task here.
             self.inventory_due = true;
         }
@@ -227,11 +218,9 @@ impl AgentCore {
     }
 
     fn on_forget(&mut self, key: TaskKey, effects: &mut Vec<AgentEffect>) {
-        let ended = self
-            .tasks
-            .get(&key)
-            .is_some_and(|task| matches!(task.phase, LocalPhase::Ended(_)));
-        if ended {
+        if let Some(task) = self.tasks.get(&key)
+            && matches!(task.phase, LocalPhase::Ended(_))
+        {
             self.tasks.remove(&key);
             self.hooks.forget(key);
             self.forgotten.insert(key, ());
@@ -270,37 +259,25 @@ impl AgentCore {
     ) -> bool {
         let key = launch.key;
         let is_duplicate = self.tasks.contains_key(&key) || self.forgotten.get(&key).is_some();
-        let is_tombstoned = self
-            .tombstones
-            .get(&key.job)
-            .is_some_and(|t| key.epoch <= *t);
-        if is_duplicate || is_tombstoned {
-            return false;
-        }
+        let tombstone = self.tombstones.get(&key.job);
+        let is_tombstoned = tombstone.is_some_and(|through| key.epoch <= *through);
         let newest = self.tasks.range(job_range(key.job)).next_back();
-        if newest.is_some_and(|(newest, _)| newest.epoch > key.epoch) {
+        let is_superseded = newest.is_some_and(|(newest, _)| newest.epoch > key.epoch);
+        if is_duplicate || is_tombstoned || is_superseded {
             return false;
         }
+
         if self.tasks.len() >= self.config.max_tasks as usize {
-            let refusal = DirectiveRejection::TooManyTasks {
+            let rejection = DirectiveRejection::TooManyTasks {
                 held: self.tasks.len(),
             };
             // No record is kept. If this report is lost, the next leader or session repeats the launch.
-            let exit = TaskExit {
-                code: -1,
-                at_ms: now_ms,
-                reason: format!("never started: {refusal}"),
-                node_fault: true,
-                usage: None,
-            };
-            let ended = TaskInventory::Ended(exit);
+            let ended = TaskInventory::Ended(node_failed_to_start(now_ms, &rejection.to_string()));
             self.events.push(TaskEvent::State(key, ended));
-            effects.push(AgentEffect::Rejected {
-                session,
-                rejection: refusal,
-            });
+            effects.push(AgentEffect::Rejected { session, rejection });
             return false;
         }
+
         self.retire_older_epochs(now_ms, key, effects);
         let mut meta = TaskMetadata::from_launch(&launch, launch.checkpoint_dir.clone());
         if self.config.hooks.prolog || self.config.hooks.epilog {
@@ -332,8 +309,9 @@ impl AgentCore {
         if !self.waiting_jobs.contains(&job) {
             return;
         }
-        let alive = self.tasks.range(job_range(job));
-        let alive = alive
+        let alive = self
+            .tasks
+            .range(job_range(job))
             .filter(|(_, task)| task.may_be_alive())
             .map(|(key, _)| key.epoch);
         let oldest_alive = alive.chain(self.hooks.busy_epochs(job)).min();
@@ -346,6 +324,7 @@ impl AgentCore {
                 _ => None,
             })
             .collect();
+
         for (key, launch) in ready {
             if !self.try_acquire_gpus(key, &launch.gpus, effects)
                 || !self.ensure_prolog(&launch, effects)
@@ -358,7 +337,7 @@ impl AgentCore {
             }
         }
         let mut tasks = self.tasks.range(job_range(job));
-        if !tasks.any(|(_, task)| matches!(task.phase, LocalPhase::Waiting(_))) {
+        if !tasks.any(|(_, task)| task.is_waiting()) {
             self.waiting_jobs.remove(&job);
         }
     }

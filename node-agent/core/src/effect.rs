@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_agent_protocol::{AgentReport, LaunchTask};
+use berth_agent_protocol::{AgentReport, LaunchTask, StandbyOrder};
 use berth_types::{
-    CertIdentity, CheckpointCopyOrder, CheckpointFile, CheckpointKey, Epoch, HealthCheck, JobId,
-    TaskExit, TaskKey,
+    CertIdentity, CheckpointCopyOrder, CheckpointFile, CheckpointKey, Epoch, GenerationOrder,
+    HealthCheck, JobId, SignalDelivery, StopCause, TaskExit, TaskKey,
 };
 
 use crate::fence::{DirectiveRejection, Fence};
 use crate::hooks::HookRun;
 use crate::masters::KnownMasters;
 use crate::prepare::PreparedTask;
+use crate::readiness::ReplicaProbe;
 use crate::task::TaskMetadata;
 
 /// An action for the I/O shell.
@@ -47,10 +48,12 @@ pub enum AgentEffect {
     /// Reject the certificates of these identities, up to and including these serial numbers.
     Revoke(BTreeMap<CertIdentity, u64>),
     /// Make directories, test-bind `master_port` if the task is rank 0, and find the first checkpoint of
-    /// `resume_from` that verifies, fetched from one of `holders` if it is not here. Answered by [`AgentInput::Prepared`](crate::AgentInput::Prepared).
+    /// `resume_from` that verifies, fetched from one of `holders` if it is not here. Answered by
+    /// [`AgentInput::Prepared`](crate::AgentInput::Prepared).
     Prepare { launch: Arc<LaunchTask> },
     /// Have the keeper start the task. Idempotent by key: a task that the keeper has is not started again. Answered by
-    /// [`AgentInput::Spawned`](crate::AgentInput::Spawned) or [`AgentInput::TaskExited`](crate::AgentInput::TaskExited).
+    /// [`AgentInput::Spawned`](crate::AgentInput::Spawned) or
+    /// [`AgentInput::TaskExited`](crate::AgentInput::TaskExited).
     Spawn {
         launch: Arc<LaunchTask>,
         prepared: PreparedTask,
@@ -75,13 +78,10 @@ pub enum AgentEffect {
     /// Forward a signal that a user sent to the task's job.
     DeliverSignal {
         key: TaskKey,
-        delivery: berth_types::SignalDelivery,
+        delivery: SignalDelivery,
     },
     /// Write the reason for a stop to a batch script's output.
-    LogStopCause {
-        key: TaskKey,
-        cause: berth_types::StopCause,
-    },
+    LogStopCause { key: TaskKey, cause: StopCause },
     /// Have the keeper record the end of a task that has no process. Idempotent: the first record counts. Answered
     /// by [`AgentInput::TaskExited`](crate::AgentInput::TaskExited).
     PersistExit { key: TaskKey, exit: TaskExit },
@@ -145,12 +145,13 @@ pub enum AgentEffect {
         /// The task's root process.
         pid: u32,
     },
-    /// Run a hook of the operator. Answered by [`AgentInput::HookEnded`](crate::AgentInput::HookEnded), with a failure if it takes too
-    /// long or cannot be run.
+    /// Run a prolog or epilog. Answered by [`AgentInput::HookEnded`](crate::AgentInput::HookEnded), with a failure if
+    /// it times out or cannot be run.
     RunHook(HookRun),
     /// Poll the GPUs now. The resulting observations carry this sequence number or a higher one.
     PollGpus { poll: u64 },
-    /// Have a new process open the GPUs' driver; answer with [`AgentInput::DriverChecked`](crate::AgentInput::DriverChecked).
+    /// Have a new process open the GPUs' driver. Answered by
+    /// [`AgentInput::DriverChecked`](crate::AgentInput::DriverChecked).
     CheckDriver {
         /// Increasing sequence number.
         check: u64,
@@ -165,16 +166,16 @@ pub enum AgentEffect {
         start_ticks: u64,
         gpu: u16,
     },
-    /// Run the operator's test of a GPU or of the node, if there is one; the GPU's readings have already passed. Answered by
-    /// [`AgentInput::Checked`](crate::AgentInput::Checked).
+    /// Run the operator's test of a GPU or of the node, if there is one; the GPU's readings have already passed.
+    /// Answered by [`AgentInput::Checked`](crate::AgentInput::Checked).
     RunCheck { check: HealthCheck },
     /// Check a replica. Answered by [`AgentInput::Probed`](crate::AgentInput::Probed), also if that takes too long.
-    Probe(crate::ReplicaProbe),
-    /// Fetch a job's files, and have its libraries imported. Answered by [`AgentInput::Standby`](crate::AgentInput::Standby).
+    Probe(ReplicaProbe),
+    /// Fetch a job's files and import its libraries. Answered by [`AgentInput::Standby`](crate::AgentInput::Standby).
     StartStandby {
         /// The key under which the keeper holds the standby.
         key: TaskKey,
-        order: Arc<berth_agent_protocol::StandbyOrder>,
+        order: Arc<StandbyOrder>,
         /// False if only the files are to be fetched.
         has_process: bool,
     },
@@ -232,6 +233,6 @@ pub enum TaskMessage {
     Generation {
         /// The task's rank in the generation; `None` if it is not a member.
         rank: Option<usize>,
-        order: Arc<berth_types::GenerationOrder>,
+        order: Arc<GenerationOrder>,
     },
 }

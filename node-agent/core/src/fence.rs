@@ -80,16 +80,11 @@ mod tests {
         };
         let fence = Fence::default().advance(7, 3, 10).unwrap();
         assert_eq!(fence, fence_at(3, 10));
-        assert_eq!(
-            fence.advance(7, 3, 10),
-            Ok(fence_at(3, 10)),
-            "a repeat is welcome"
-        );
-        assert_eq!(
-            fence.advance(7, 4, 2),
-            Ok(fence_at(4, 2)),
-            "a newer term counts first"
-        );
+
+        // A repeat is accepted, and so is a lower index in a newer term.
+        assert_eq!(fence.advance(7, 3, 10), Ok(fence_at(3, 10)));
+        assert_eq!(fence.advance(7, 4, 2), Ok(fence_at(4, 2)));
+
         assert!(matches!(
             fence.advance(7, 3, 9),
             Err(DirectiveRejection::Stale { .. })

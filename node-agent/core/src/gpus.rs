@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{GpuCondition, GpuDigest, GpuShare, JobId, TaskKey};
 
-use crate::core::{AgentCore, never_started};
+use crate::core::{AgentCore, node_failed_to_start};
 use crate::effect::AgentEffect;
-use crate::task::{LocalPhase, LocalTask, TaskMetadata};
+use crate::task::{LocalTask, TaskMetadata};
 
 /// Used memory at which a GPU still counts as free: it covers monitoring daemons, a display, and driver memory not
 /// reported as reserved. A CUDA context alone takes 300 to 500 MiB.
@@ -111,17 +111,22 @@ fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailabil
     if is_unlisted && tenants.pids.values().any(|key| tenants.holds(*key)) {
         return GpuAvailability::Free;
     }
+
+    // The memory of tenants and the desktop; `None` once a part of it is unknown.
     let mut accounted = Some(0u64);
     let mut foreign = 0u64;
     let mut graphics_total = 0u64;
     // A foreign process whose memory use is unknown.
     let mut unmeasured = None;
     for process in observed.processes.iter().flatten() {
-        let graphics_bytes = process
-            .mem_bytes
-            .filter(|_| process.graphics_only && process.claimed_task.is_none());
-        graphics_total = graphics_total.saturating_add(graphics_bytes.unwrap_or(0));
-        let is_desktop = graphics_bytes.is_some() && graphics_total <= DESKTOP_BYTES;
+        let mut is_desktop = false;
+        if process.graphics_only
+            && process.claimed_task.is_none()
+            && let Some(bytes) = process.mem_bytes
+        {
+            graphics_total = graphics_total.saturating_add(bytes);
+            is_desktop = graphics_total <= DESKTOP_BYTES;
+        }
         if is_desktop || tenants.owner(process).is_some_and(|key| tenants.holds(key)) {
             accounted = accounted
                 .zip(process.mem_bytes)
@@ -136,6 +141,7 @@ fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailabil
             unmeasured = Some(process);
         }
     }
+
     let Some(used) = observed.used_bytes else {
         return match (&observed.processes, unmeasured) {
             (Some(_), None) => GpuAvailability::Free,
@@ -146,18 +152,16 @@ fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailabil
         };
     };
     // Check the remaining memory, which can be computed only if the tenants' use is known.
-    match (
-        accounted.map(|accounted| used.saturating_sub(accounted)),
-        unmeasured,
-    ) {
-        (Some(rest), Some(process)) if rest > FREE_TOLERANCE_BYTES => held_by(process),
-        (Some(rest), None) if rest > FREE_TOLERANCE_BYTES => {
-            let mib = rest >> 20;
-            GpuAvailability::NotYet(format!(
-                "has {mib} MiB of its memory in use by an unknown process"
-            ))
-        }
-        (Some(_) | None, _) => GpuAvailability::Free,
+    let rest = accounted.map_or(0, |accounted| used.saturating_sub(accounted));
+    if rest <= FREE_TOLERANCE_BYTES {
+        return GpuAvailability::Free;
+    }
+    match unmeasured {
+        Some(process) => held_by(process),
+        None => GpuAvailability::NotYet(format!(
+            "has {} MiB of its memory in use by an unknown process",
+            rest >> 20
+        )),
     }
 }
 
@@ -186,13 +190,10 @@ pub struct GpuTenants {
 impl GpuTenants {
     /// The task that a process claims, or else the task of its nearest ancestor.
     pub fn owner(&self, process: &ObservedProcess) -> Option<TaskKey> {
-        let lineage = std::iter::once(&process.pid).chain(&process.ancestors);
-        process.claimed_task.or_else(|| {
-            lineage
-                .into_iter()
-                .find_map(|pid| self.pids.get(pid))
-                .copied()
-        })
+        let mut lineage = std::iter::once(&process.pid).chain(&process.ancestors);
+        process
+            .claimed_task
+            .or_else(|| lineage.find_map(|pid| self.pids.get(pid).copied()))
     }
 
     fn holds(&self, key: TaskKey) -> bool {
@@ -210,7 +211,8 @@ pub(crate) struct GpuTracker {
     /// Time of the current `AgentCore::step`.
     pub(crate) now_ms: u64,
     /// Sequence numbers of the latest requested and the latest completed driver check.
-    pub(crate) driver_checks: (u64, u64),
+    pub(crate) requested_driver_check: u64,
+    pub(crate) completed_driver_check: u64,
     /// The error with which the driver rejects new processes, if it does.
     pub(crate) driver_fault: Option<String>,
 }
@@ -285,7 +287,7 @@ impl AgentCore {
         fault: Option<String>,
         effects: &mut Vec<AgentEffect>,
     ) {
-        self.gpus.driver_checks.1 = self.gpus.driver_checks.1.max(check);
+        self.gpus.completed_driver_check = self.gpus.completed_driver_check.max(check);
         let fault = fault.map(|error| format!("cannot be opened by new processes: {error}"));
         if self.gpus.driver_fault != fault {
             self.gpus.driver_fault = fault;
@@ -302,18 +304,14 @@ impl AgentCore {
         let Some(device) = self.gpus.devices.get_mut(usize::from(gpu)) else {
             return;
         };
-        device.observed.unusable_reason = self
-            .gpus
-            .driver_fault
-            .clone()
-            .or(device.device_error.clone());
+        let driver_fault = self.gpus.driver_fault.clone();
+        device.observed.unusable_reason = driver_fault.or(device.device_error.clone());
         let digest = device.observed.digest.as_deref().cloned();
         let occupied = self.occupied_reason(gpu);
-        let digest = digest.map(|mut digest| GpuDigest {
-            occupied: occupied.or(digest.occupied.take()),
-            ..digest
-        });
-        self.record_digest(gpu, digest);
+        if let Some(mut digest) = digest {
+            digest.occupied = occupied.or(digest.occupied);
+            self.record_digest(gpu, digest);
+        }
     }
 
     pub(crate) fn on_gpu_observed(
@@ -370,10 +368,9 @@ impl AgentCore {
             return;
         }
         for process in device.observed.processes.iter().flatten() {
-            let has_ended =
-                |key: &TaskKey| !self.tasks.get(key).is_some_and(LocalTask::may_be_alive);
-            if let (Some(key), Some(start_ticks)) =
-                (process.claimed_task.filter(has_ended), process.start_ticks)
+            if let Some(key) = process.claimed_task
+                && let Some(start_ticks) = process.start_ticks
+                && !self.tasks.get(&key).is_some_and(LocalTask::may_be_alive)
             {
                 effects.push(AgentEffect::KillProcess {
                     key,
@@ -387,11 +384,10 @@ impl AgentCore {
 
     /// Requires a fresh poll of an ended task's GPUs before they are reused.
     pub(crate) fn mark_task_gpus_dirty(&mut self, key: TaskKey, effects: &mut Vec<AgentEffect>) {
-        let Some(task) = self.tasks.get(&key) else {
-            return;
-        };
-        let gpus = task.meta.gpus.clone();
-        self.mark_dirty(gpus, effects);
+        if let Some(task) = self.tasks.get(&key) {
+            let gpus = task.meta.gpus.clone();
+            self.mark_dirty(gpus, effects);
+        }
     }
 
     /// Requires a fresh poll of every GPU.
@@ -421,11 +417,7 @@ impl AgentCore {
             return worst;
         }
         let mut tenants = GpuTenants {
-            pids: self
-                .tasks
-                .iter()
-                .filter_map(|(key, task)| Some((task.pid()?, *key)))
-                .collect(),
+            pids: self.running_tasks().map(|(key, pid)| (pid, key)).collect(),
             holders: BTreeSet::new(),
         };
         for share in shares {
@@ -470,23 +462,21 @@ impl AgentCore {
             }
             GpuAvailability::Broken(reason) => reason,
         };
-        self.record_exit(key, never_started(now_ms, &reason, true), effects);
+        self.record_exit(key, node_failed_to_start(now_ms, &reason), effects);
         false
+    }
+
+    fn jobs_waiting_for_gpus(&self) -> BTreeSet<JobId> {
+        self.tasks
+            .iter()
+            .filter(|(_, task)| task.gpu_wait_since_ms.is_some() && task.is_waiting())
+            .map(|(key, _)| key.job)
+            .collect()
     }
 
     /// Retries the tasks that wait for GPUs, and requests another poll if any remain.
     pub(crate) fn retry_gpu_waiters(&mut self, effects: &mut Vec<AgentEffect>) {
-        let jobs = |core: &Self| -> BTreeSet<JobId> {
-            let waits = |task: &LocalTask| {
-                task.gpu_wait_since_ms.is_some() && matches!(task.phase, LocalPhase::Waiting(_))
-            };
-            core.tasks
-                .iter()
-                .filter(|(_, task)| waits(task))
-                .map(|(key, _)| key.job)
-                .collect()
-        };
-        let waiting = jobs(self);
+        let waiting = self.jobs_waiting_for_gpus();
         if waiting.is_empty() {
             return;
         }
@@ -494,7 +484,7 @@ impl AgentCore {
             self.start_waiting(job, effects);
         }
         let due = self.gpus.retried_at_ms.saturating_add(POLL_RETRY_MS);
-        if self.gpus.now_ms >= due && !jobs(self).is_empty() {
+        if self.gpus.now_ms >= due && !self.jobs_waiting_for_gpus().is_empty() {
             self.gpus.retried_at_ms = self.gpus.now_ms;
             self.gpus.poll += 1;
             effects.push(AgentEffect::PollGpus {

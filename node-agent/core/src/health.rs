@@ -14,9 +14,7 @@ use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthCheck, TaskKey};
 
 use crate::core::AgentCore;
 use crate::effect::AgentEffect;
-use crate::gpus::{
-    GPU_WAIT_TIMEOUT_MS, GpuAvailability, GpuObservation, GpuTenants, gpu_availability,
-};
+use crate::gpus::{GPU_WAIT_TIMEOUT_MS, GpuAvailability, GpuTenants, gpu_availability};
 use crate::task::LocalPhase;
 
 /// Number of recent XID errors that each inventory repeats.
@@ -38,8 +36,7 @@ pub(crate) struct HealthTracker {
     xids: VecDeque<(u16, u32, u64)>,
     xid_counts: BTreeMap<u16, u64>,
     checks: BTreeMap<HealthCheck, PendingCheck>,
-    /// Exits not yet reported, as `(since_ms, awaited driver check or 0)`.
-    withheld: BTreeMap<TaskKey, (u64, u64)>,
+    withheld: BTreeMap<TaskKey, WithheldExit>,
 }
 
 impl HealthTracker {
@@ -59,6 +56,14 @@ struct PendingCheck {
     is_running: bool,
 }
 
+/// An exit that is not reported yet.
+#[derive(Clone, Copy, Debug)]
+struct WithheldExit {
+    since_ms: u64,
+    /// Sequence number of the driver check that the exit waits for.
+    driver_check: Option<u64>,
+}
+
 impl AgentCore {
     pub(crate) fn on_xid(&mut self, gpu: u16, xid: u32, at_ms: u64) {
         let health = &mut self.health;
@@ -72,15 +77,14 @@ impl AgentCore {
     }
 
     /// Stores a GPU's readings. A change in usability is reported at once, and the rest with the next periodic report.
-    pub(crate) fn record_digest(&mut self, gpu: u16, digest: Option<GpuDigest>) {
-        let Some(mut digest) = digest else {
-            return;
-        };
+    pub(crate) fn record_digest(&mut self, gpu: u16, mut digest: GpuDigest) {
         digest.gpu = gpu;
         digest.xids = Some(self.health.xid_counts.get(&gpu).copied().unwrap_or(0));
         let before = self.health.digests.insert(gpu, digest.clone());
-        let status = |digest: &GpuDigest| (digest.condition, digest.occupied.clone());
-        if before.as_ref().map(status) != Some(status(&digest)) {
+        let has_changed = before.is_none_or(|before| {
+            before.condition != digest.condition || before.occupied != digest.occupied
+        });
+        if has_changed {
             let event = GpuEvent::Digests(vec![digest]);
             self.events.push(TaskEvent::Gpu(event));
         }
@@ -88,11 +92,9 @@ impl AgentCore {
 
     /// The GPU events of a full inventory.
     pub(crate) fn gpu_events(&self) -> Vec<TaskEvent> {
-        let health = &self.health;
         let xid = |&(gpu, xid, at_ms): &(u16, u32, u64)| GpuEvent::Xid { gpu, xid, at_ms };
-        let mut events: Vec<GpuEvent> = health.xids.iter().map(xid).collect();
-        events.extend(self.all_digests());
-        events.into_iter().map(TaskEvent::Gpu).collect()
+        let xids = self.health.xids.iter().map(xid);
+        xids.chain(self.all_digests()).map(TaskEvent::Gpu).collect()
     }
 
     fn all_digests(&self) -> Option<GpuEvent> {
@@ -103,8 +105,9 @@ impl AgentCore {
     pub(crate) fn tick_health(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         if now_ms >= self.health.reported_at_ms + self.config.digest_ms {
             self.health.reported_at_ms = now_ms;
-            let digests = self.all_digests();
-            self.events.extend(digests.map(TaskEvent::Gpu));
+            if let Some(digests) = self.all_digests() {
+                self.events.push(TaskEvent::Gpu(digests));
+            }
             self.report_usage(..);
         }
         self.advance_checks(effects);
@@ -117,8 +120,7 @@ impl AgentCore {
             return;
         }
         // The new check supersedes older ones of the same GPU or node.
-        let older = |other: &HealthCheck| other.gpu == check.gpu;
-        self.health.checks.retain(|other, _| !older(other));
+        self.health.checks.retain(|other, _| other.gpu != check.gpu);
         let poll = match check.gpu {
             Some(_) => self.request_gpu_poll(effects),
             None => 0,
@@ -175,7 +177,7 @@ impl AgentCore {
 
     /// True if the GPU responds, but is held by something other than a task.
     fn is_occupied(&self, check: HealthCheck, pending: PendingCheck) -> bool {
-        let observed = check.gpu.and_then(|gpu| self.gpu_observation(gpu));
+        let observed = check.gpu.and_then(|gpu| self.gpus.observation(gpu));
         observed.is_some_and(|observed| {
             observed.condition == GpuCondition::Answering
                 && observed.poll >= pending.poll
@@ -186,10 +188,11 @@ impl AgentCore {
 
     /// Evaluates the built-in part of a health check.
     fn evaluate_check(&self, check: HealthCheck, pending: PendingCheck) -> GpuAvailability {
-        let Some(gpu) = check.gpu.filter(|_| self.has_gpu_driver()) else {
-            return GpuAvailability::Free;
+        let gpu = match check.gpu {
+            Some(gpu) if self.has_gpu_driver() => gpu,
+            _ => return GpuAvailability::Free,
         };
-        let Some(observed) = self.gpu_observation(gpu) else {
+        let Some(observed) = self.gpus.observation(gpu) else {
             return GpuAvailability::Broken(format!("GPU {gpu} is not there"));
         };
         let verdict = gpu_availability(observed, pending.poll, &GpuTenants::default());
@@ -210,42 +213,49 @@ impl AgentCore {
     pub(crate) fn withhold_exit(
         &mut self,
         key: TaskKey,
-        since_ms: u64,
+        started_ms: u64,
         effects: &mut Vec<AgentEffect>,
     ) -> bool {
-        let task = self.tasks.get(&key).filter(|t| !t.meta.gpus.is_empty());
-        let Some(task) = task.filter(|_| self.has_gpu_driver()) else {
+        let Some(task) = self.tasks.get(&key) else {
             return false;
         };
-        let mut check = 0;
-        if matches!(&task.phase, LocalPhase::Ended(exit) if exit.code > 0 && exit.at_ms < since_ms + EARLY_FAILURE_MS)
+        if task.meta.gpus.is_empty() || !self.has_gpu_driver() {
+            return false;
+        }
+        let mut withheld = WithheldExit {
+            since_ms: self.gpus.now_ms,
+            driver_check: None,
+        };
+        if let LocalPhase::Ended(exit) = &task.phase
+            && exit.code > 0
+            && exit.at_ms < started_ms + EARLY_FAILURE_MS
         {
-            self.gpus.driver_checks.0 += 1;
-            check = self.gpus.driver_checks.0;
+            self.gpus.requested_driver_check += 1;
+            let check = self.gpus.requested_driver_check;
+            withheld.driver_check = Some(check);
             effects.push(AgentEffect::CheckDriver { check });
         }
-        self.health.withheld.insert(key, (self.gpus.now_ms, check));
+        self.health.withheld.insert(key, withheld);
         true
     }
 
     /// Reports the exits whose poll and driver check have completed or timed out.
     pub(crate) fn report_withheld_exits(&mut self) {
-        let now_ms = self.gpus.now_ms;
-        let is_due = |key: &TaskKey, since_ms: u64, check: u64| {
-            let gpus = self.tasks.get(key).map_or(&[][..], |task| &task.meta.gpus);
-            let was_polled = gpus.iter().all(|gpu| self.is_poll_current(*gpu));
-            (was_polled || now_ms >= since_ms + POLL_WAIT_MS)
-                && (check <= self.gpus.driver_checks.1 || now_ms >= since_ms + DRIVER_WAIT_MS)
-        };
-        let due = self.health.withheld.iter();
-        let due = due.filter(|(key, (since_ms, check))| is_due(key, *since_ms, *check));
-        for (key, check) in Vec::from_iter(due.map(|(key, (_, check))| (*key, *check))) {
+        let due: Vec<(TaskKey, WithheldExit)> = self
+            .health
+            .withheld
+            .iter()
+            .map(|(key, withheld)| (*key, *withheld))
+            .filter(|&(key, withheld)| self.is_exit_due(key, withheld))
+            .collect();
+        for (key, withheld) in due {
             self.health.withheld.remove(&key);
             let Some(task) = self.tasks.get_mut(&key) else {
                 continue;
             };
-            if let (LocalPhase::Ended(exit), Some(reason), 1..) =
-                (&mut task.phase, &self.gpus.driver_fault, check)
+            if withheld.driver_check.is_some()
+                && let Some(reason) = &self.gpus.driver_fault
+                && let LocalPhase::Ended(exit) = &mut task.phase
             {
                 exit.node_fault = true;
                 exit.reason = format!("its GPU {reason}");
@@ -254,7 +264,15 @@ impl AgentCore {
         }
     }
 
-    fn gpu_observation(&self, gpu: u16) -> Option<&GpuObservation> {
-        self.gpus.observation(gpu)
+    fn is_exit_due(&self, key: TaskKey, withheld: WithheldExit) -> bool {
+        let waited_ms = self.gpus.now_ms.saturating_sub(withheld.since_ms);
+        let was_polled = self
+            .tasks
+            .get(&key)
+            .is_none_or(|task| task.meta.gpus.iter().all(|gpu| self.is_poll_current(*gpu)));
+        let was_checked = withheld
+            .driver_check
+            .is_none_or(|check| check <= self.gpus.completed_driver_check);
+        (was_polled || waited_ms >= POLL_WAIT_MS) && (was_checked || waited_ms >= DRIVER_WAIT_MS)
     }
 }

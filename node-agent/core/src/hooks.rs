@@ -4,23 +4,23 @@
 //! first task could start --> Prolog --ok--> Entered --last task is over--> Epilog --> (left)
 //!                               `--failed--> its waiting tasks end as node faults --> (left)
 //! ```
-//! - A task starts after the prolog of its attempt has succeeded; a newer epoch of the job waits for the older one's epilog.
+//! - A task starts after its attempt's prolog has succeeded; a newer epoch of the job waits for the older one's epilog.
 //! - An attempt's last exit is reported after its epilog, so that its resources are not reassigned earlier.
 //! - An epilog starts once the leader has marked the job as completing, so that it sees that state, or after a timeout.
 //! - A hook failure is repeated in each inventory until its task is forgotten.
-//! - An agent that is restarted runs the prolog of attempts that have not begun, and the epilog of those that are over and not
-//!   forgotten, once more.
+//! - A restarted agent repeats the prolog of attempts that have not begun, and the epilog of those that have ended but
+//!   are not forgotten.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::{EpilogAck, LaunchTask, TaskEvent};
-use berth_types::host::MAX_HOST_TEXT_BYTES;
-use berth_types::hostlist;
-use berth_types::{Epoch, JobId, NodeHook, StepExit, TaskKey};
+use berth_types::host::{MAX_HOST_TEXT_BYTES, truncate_utf8};
+use berth_types::{Epoch, JobId, NodeHook, StepExit, TaskExit, TaskKey, hostlist};
 
-use crate::core::AgentCore;
+use crate::core::{AgentCore, node_failed_to_start};
 use crate::effect::AgentEffect;
-use crate::task::{LocalPhase, LocalTask, TaskMetadata};
+use crate::env::hooks::exit_variables;
+use crate::task::{LocalPhase, TaskMetadata};
 
 /// How long an epilog waits for the leader to mark its job as completing.
 const COMPLETING_TIMEOUT_MS: u64 = 2_000;
@@ -84,6 +84,14 @@ impl HookTracker {
     }
 }
 
+/// Separates signals from exit codes. A task that a signal ends has the code 128 plus the signal's number.
+fn step_exit(exit: &TaskExit) -> StepExit {
+    match exit.code.unsigned_abs() {
+        code @ 129..=192 if exit.reason.contains("signal") => StepExit::from_signal(code - 128),
+        code => StepExit::from_code(code),
+    }
+}
+
 impl AgentCore {
     /// Starts the attempt's prolog if necessary. Returns true if no hook blocks the task from starting.
     pub(crate) fn ensure_prolog(
@@ -97,9 +105,8 @@ impl AgentCore {
             Some(HookStage::Prolog | HookStage::Epilog) => false,
             None if self.config.hooks.prolog => {
                 self.hooks.stages.insert(attempt, HookStage::Prolog);
-                effects.push(AgentEffect::RunHook(
-                    self.hook_run(NodeHook::Prolog, attempt),
-                ));
+                let run = self.hook_run(NodeHook::Prolog, attempt);
+                effects.push(AgentEffect::RunHook(run));
                 false
             }
             None => {
@@ -145,25 +152,27 @@ impl AgentCore {
         true
     }
 
+    /// Notes that the leader supports [`TaskEvent::Completing`], and reports the pending epilogs once per session.
+    pub(crate) fn announce_epilogs(&mut self) {
+        if self.hooks.session == self.session {
+            return;
+        }
+        self.hooks.session = self.session;
+        for (attempt, stage) in &self.hooks.stages {
+            let first_task = self.attempt_tasks(*attempt).next().map(|(key, _)| *key);
+            if *stage == HookStage::Epilog
+                && let Some(key) = first_task
+            {
+                self.events.push(TaskEvent::Completing(key));
+            }
+        }
+    }
+
     pub(crate) fn on_completions(
         &mut self,
-        is_supported: bool,
         completions: &[EpilogAck],
         effects: &mut Vec<AgentEffect>,
     ) {
-        if is_supported && std::mem::replace(&mut self.hooks.session, self.session) != self.session
-        {
-            let epilogs = self
-                .hooks
-                .stages
-                .iter()
-                .filter(|(_, stage)| **stage == HookStage::Epilog);
-            let keys: Vec<_> = epilogs
-                .filter_map(|(attempt, _)| Some(*self.attempt_tasks(*attempt).next()?.0))
-                .collect();
-            self.events
-                .extend(keys.into_iter().map(TaskEvent::Completing));
-        }
         for completion in completions {
             let attempt = (completion.job, completion.epoch);
             if self.hooks.announced.remove(&attempt).is_some() {
@@ -187,29 +196,18 @@ impl AgentCore {
         completion: Option<&EpilogAck>,
         effects: &mut Vec<AgentEffect>,
     ) {
-        let mut exits = self
+        let local_exit = self
             .attempt_tasks(attempt)
-            .filter_map(|(_, task)| match &task.phase {
-                LocalPhase::Leaving { exit, .. } | LocalPhase::Ended(exit) => Some(exit),
-                _ => None,
-            });
-        let local_exit =
-            exits
-                .find(|exit| exit.code != 0)
-                .map(|exit| match exit.code.unsigned_abs() {
-                    code @ 129..=192 if exit.reason.contains("signal") => {
-                        StepExit::from_signal(code - 128)
-                    }
-                    code => StepExit::from_code(code),
-                });
+            .filter_map(|(_, task)| task.durable_exit())
+            .find(|exit| exit.code != 0)
+            .map(step_exit);
         let exit = completion
             .and_then(|completion| completion.exit)
             .or(local_exit)
             .unwrap_or_default();
         let worst_step = completion.map(|completion| completion.worst_step.unwrap_or_default());
         let mut run = self.hook_run(NodeHook::Epilog, attempt);
-        run.variables
-            .extend(crate::env::hooks::exit_variables(exit, worst_step));
+        run.variables.extend(exit_variables(exit, worst_step));
         effects.push(AgentEffect::RunHook(run));
     }
 
@@ -217,14 +215,13 @@ impl AgentCore {
         &mut self,
         now_ms: u64,
         run: HookRun,
-        result: Result<(), String>,
+        mut result: Result<(), String>,
         effects: &mut Vec<AgentEffect>,
     ) {
         let attempt = (run.job, run.epoch);
-        let result = result.map_err(|mut reason| {
-            berth_types::host::truncate_utf8(&mut reason, MAX_HOST_TEXT_BYTES);
-            reason
-        });
+        if let Err(reason) = &mut result {
+            truncate_utf8(reason, MAX_HOST_TEXT_BYTES);
+        }
         match (self.hooks.stages.get(&attempt), run.hook) {
             (Some(HookStage::Prolog), NodeHook::Prolog) => {
                 self.on_prolog_ended(now_ms, attempt, result, effects);
@@ -243,20 +240,18 @@ impl AgentCore {
         result: Result<(), String>,
         effects: &mut Vec<AgentEffect>,
     ) {
-        let waiting = self.waiting_tasks(attempt);
-        match result {
-            Ok(()) if waiting.is_empty() && self.config.hooks.epilog => {
-                // The attempt was stopped during the prolog, so the epilog must undo its work.
-                self.hooks.stages.insert(attempt, HookStage::Epilog);
-                self.run_epilog(attempt, None, effects);
-            }
-            Ok(()) if waiting.is_empty() => drop(self.hooks.stages.remove(&attempt)),
-            Ok(()) => drop(self.hooks.stages.insert(attempt, HookStage::Entered)),
-            Err(reason) => {
-                self.record_hook_failure(attempt, NodeHook::Prolog, &reason);
-                let message = format!("the node's prolog failed: {reason}");
-                self.fail_waiting_tasks(now_ms, attempt, &message, effects);
-            }
+        if let Err(reason) = result {
+            self.record_hook_failure(attempt, NodeHook::Prolog, &reason);
+            let message = format!("the node's prolog failed: {reason}");
+            self.fail_waiting_tasks(now_ms, attempt, &message, effects);
+        } else if !self.waiting_tasks(attempt).is_empty() {
+            self.hooks.stages.insert(attempt, HookStage::Entered);
+        } else if self.config.hooks.epilog {
+            // The attempt was stopped during the prolog, so the epilog must undo its work.
+            self.hooks.stages.insert(attempt, HookStage::Epilog);
+            self.run_epilog(attempt, None, effects);
+        } else {
+            self.hooks.stages.remove(&attempt);
         }
     }
 
@@ -271,7 +266,7 @@ impl AgentCore {
     ) {
         let attempt = (run.job, run.epoch);
         if self.hooks.stages.get(&attempt) == Some(&HookStage::Prolog) {
-            berth_types::host::truncate_utf8(&mut message, MAX_HOST_TEXT_BYTES);
+            truncate_utf8(&mut message, MAX_HOST_TEXT_BYTES);
             self.fail_waiting_tasks(now_ms, attempt, &message, effects);
         }
         self.start_waiting(run.job, effects);
@@ -287,18 +282,15 @@ impl AgentCore {
     ) {
         self.hooks.stages.remove(&attempt);
         for key in self.waiting_tasks(attempt) {
-            self.record_exit(
-                key,
-                crate::core::never_started(now_ms, message, true),
-                effects,
-            );
+            self.record_exit(key, node_failed_to_start(now_ms, message), effects);
         }
     }
 
     fn waiting_tasks(&self, attempt: (JobId, Epoch)) -> Vec<TaskKey> {
-        let tasks = self.attempt_tasks(attempt);
-        let waiting = tasks.filter(|(_, task)| matches!(task.phase, LocalPhase::Waiting(_)));
-        waiting.map(|(key, _)| *key).collect()
+        self.attempt_tasks(attempt)
+            .filter(|(_, task)| task.is_waiting())
+            .map(|(key, _)| *key)
+            .collect()
     }
 
     fn on_epilog_ended(&mut self, attempt: (JobId, Epoch), result: Result<(), String>) {
@@ -365,36 +357,18 @@ impl AgentCore {
             .collect();
         for attempt in attempts {
             self.hooks.stages.insert(attempt, HookStage::Entered);
-            let last = self.attempt_tasks(attempt).map(|(key, _)| *key).next_back();
-            let ended = last.and_then(|key| match &self.tasks.get(&key)?.phase {
-                LocalPhase::Ended(exit) => Some((key, exit.at_ms)),
-                _ => None,
-            });
-            if let Some((key, at_ms)) = ended {
+            let last = self.attempt_tasks(attempt).next_back();
+            if let Some((&key, task)) = last
+                && let LocalPhase::Ended(TaskExit { at_ms, .. }) = task.phase
+            {
                 self.begin_epilog_if_last(key, at_ms, effects);
             }
         }
     }
 
-    fn attempt_tasks(
-        &self,
-        (job, epoch): (JobId, Epoch),
-    ) -> impl DoubleEndedIterator<Item = (&TaskKey, &LocalTask)> {
-        let rank = |rank| TaskKey {
-            job,
-            epoch,
-            rank: berth_types::Rank(rank),
-        };
-        self.tasks.range(rank(0)..=rank(u32::MAX))
-    }
-
     fn all_tasks_ended(&self, attempt: (JobId, Epoch)) -> bool {
-        self.attempt_tasks(attempt).all(|(_, task)| {
-            matches!(
-                task.phase,
-                LocalPhase::Leaving { .. } | LocalPhase::Ended(_)
-            )
-        })
+        self.attempt_tasks(attempt)
+            .all(|(_, task)| task.durable_exit().is_some())
     }
 
     fn hook_run(&self, hook: NodeHook, attempt: (JobId, Epoch)) -> HookRun {
@@ -415,12 +389,13 @@ impl AgentCore {
         let variables = metadata()
             .map(|meta| &meta.hook_variables)
             .find(|vars| !vars.is_empty());
+        let (job, epoch) = attempt;
         HookRun {
             variables: variables.cloned().unwrap_or_default(),
             nodes,
             hook,
-            job: attempt.0,
-            epoch: attempt.1,
+            job,
+            epoch,
             job_name: first_non_empty(|meta| &meta.job_name),
             user: first_non_empty(|meta| &meta.user),
             gpus: gpus.into_iter().collect(),

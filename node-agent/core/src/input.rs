@@ -1,14 +1,18 @@
 //! Events that the I/O shell (the daemon or the simulator) feeds into the core.
 
-use berth_agent_protocol::Directive;
+use std::sync::Arc;
+
+use berth_agent_protocol::{Directive, PythonImports};
+use berth_types::metric_series::MetricReport;
 use berth_types::{
     CheckpointCopyStore, CheckpointFile, CheckpointKey, CheckpointRecord, Epoch, HealthCheck,
-    HostLoad, JobId, TaskExit, TaskIsolation, TaskKey, TaskProgress,
+    HostLoad, HostUsage, JobId, MembershipReport, TaskExit, TaskIsolation, TaskKey, TaskProgress,
 };
 
 use crate::gpus::GpuObservation;
 use crate::hooks::HookRun;
 use crate::prepare::{PrepareError, PreparedTask};
+use crate::readiness::ProbeResult;
 use crate::task::TaskMetadata;
 
 /// An event for [`AgentCore::step`](crate::AgentCore::step).
@@ -49,7 +53,7 @@ pub enum AgentInput {
     /// A task reported that its program has not read the checkpoint that it was given.
     NotResumed { key: TaskKey },
     /// A task's process reported metrics.
-    Metrics(TaskKey, berth_types::metric_series::MetricReport),
+    Metrics(TaskKey, MetricReport),
     /// A task reported progress.
     Progress {
         key: TaskKey,
@@ -129,7 +133,8 @@ pub enum AgentInput {
     },
     /// All checkpoint copies on this node, sent at startup and on every change.
     CopyStore(CheckpointCopyStore),
-    /// Answer to [`AgentEffect::CopyCheckpoint`](crate::AgentEffect::CopyCheckpoint) on failure. Success arrives as `CheckpointCopyStore`.
+    /// Answer to [`AgentEffect::CopyCheckpoint`](crate::AgentEffect::CopyCheckpoint) on failure. Success arrives as
+    /// [`AgentInput::CopyStore`].
     CopyFailed {
         checkpoint: CheckpointKey,
         reason: String,
@@ -141,23 +146,23 @@ pub enum AgentInput {
         ahead_ms: i64,
     },
     /// The cumulative CPU time and current memory of each task.
-    HostUsage(Vec<(TaskKey, berth_types::HostUsage)>),
+    HostUsage(Vec<(TaskKey, HostUsage)>),
     /// Answer to [`AgentEffect::SendLimitSignal`](crate::AgentEffect::SendLimitSignal) if no process has a handler yet.
     SignalUnhandled(TaskKey),
     /// Answer to [`AgentEffect::Probe`](crate::AgentEffect::Probe).
     Probed {
         key: TaskKey,
         /// Result of the readiness check.
-        ready: crate::ProbeResult,
+        ready: ProbeResult,
         /// Result of the liveness check, if that is a separate check.
-        live: Option<crate::ProbeResult>,
+        live: Option<ProbeResult>,
     },
     /// Time passed; due at least every 100 ms for timely kills.
     Tick,
     /// An elastic task reported which generation it has reached.
-    Membership(TaskKey, berth_types::MembershipReport),
+    Membership(TaskKey, MembershipReport),
     /// A task reported the libraries that it has imported.
-    Imports(TaskKey, std::sync::Arc<berth_agent_protocol::PythonImports>),
+    Imports(TaskKey, Arc<PythonImports>),
     /// A standby became ready or ended.
     Standby {
         /// As in [`AgentEffect::StartStandby`](crate::AgentEffect::StartStandby).

@@ -1,11 +1,12 @@
 //! Builds the full inventories and progress reports that the agent sends to the leader.
 
 use berth_agent_protocol::TaskEvent;
+use berth_types::host::truncate_utf8;
 use berth_types::{TaskExit, TaskInventory, TaskKey};
 
 use crate::core::AgentCore;
 use crate::lifecycle::damaged_events;
-use crate::task::{LatestProgress, LocalTask};
+use crate::task::LatestProgress;
 
 /// Longest reason in an inventory.
 const INVENTORY_REASON_BYTES: usize = 180;
@@ -19,32 +20,38 @@ impl AgentCore {
         for ((job, _), attempt) in &self.checkpoints {
             events.extend(attempt.unrecorded(*job));
         }
-        events.extend(self.host.clone().map(TaskEvent::Host));
-        events.extend(self.host_load.map(TaskEvent::HostLoad));
+        if let Some(host) = &self.host {
+            events.push(TaskEvent::Host(host.clone()));
+        }
+        if let Some(load) = self.host_load {
+            events.push(TaskEvent::HostLoad(load));
+        }
         events.extend(self.failed_hooks());
         for (key, task) in &mut self.tasks {
             events.extend(damaged_events(*key, task));
-            events.extend(task.progress.as_mut().map(|p| progress_event(*key, p)));
-            let metrics = task.metrics.take_reports(INVENTORY_POINTS).into_iter();
-            events.extend(metrics.map(|report| TaskEvent::Metrics(*key, report)));
+            if let Some(progress) = &mut task.progress {
+                events.push(progress_event(*key, progress));
+            }
+            for report in task.metrics.take_reports(INVENTORY_POINTS) {
+                events.push(TaskEvent::Metrics(*key, report));
+            }
             events.push(TaskEvent::State(*key, truncate_reason(task.inventory())));
         }
         events.extend(self.resizing_events());
         events.extend(self.gpu_events());
-        events.extend(self.copy_store.clone().map(TaskEvent::CopyStore));
+        if let Some(store) = &self.copy_store {
+            events.push(TaskEvent::CopyStore(store.clone()));
+        }
         events
     }
 
     /// Queues the progress that is not reported yet.
     pub(crate) fn report_progress(&mut self) {
         for (key, task) in &mut self.tasks {
-            let metrics = task.metrics.take_reports(0).into_iter();
-            self.events
-                .extend(metrics.map(|report| TaskEvent::Metrics(*key, report)));
-            if let LocalTask {
-                progress: Some(progress),
-                ..
-            } = task
+            for report in task.metrics.take_reports(0) {
+                self.events.push(TaskEvent::Metrics(*key, report));
+            }
+            if let Some(progress) = &mut task.progress
                 && progress.is_unreported
             {
                 self.events.push(progress_event(*key, progress));
@@ -54,19 +61,14 @@ impl AgentCore {
 }
 
 /// Keeps an inventory with many records within the message limit. The full reason was sent with the original exit.
-fn truncate_reason(state: TaskInventory) -> TaskInventory {
-    let TaskInventory::Ended(mut exit) = state else {
-        return state;
-    };
-    if exit.reason.len() > INVENTORY_REASON_BYTES {
-        let end = (0..=INVENTORY_REASON_BYTES)
-            .rev()
-            .find(|index| exit.reason.is_char_boundary(*index));
-        exit.reason.truncate(end.unwrap_or(0));
+fn truncate_reason(mut state: TaskInventory) -> TaskInventory {
+    if let TaskInventory::Ended(exit) = &mut state {
+        truncate_utf8(&mut exit.reason, INVENTORY_REASON_BYTES);
     }
-    TaskInventory::Ended(exit)
+    state
 }
 
+/// Builds the event for a task's progress, and marks it as reported.
 fn progress_event(key: TaskKey, progress: &mut LatestProgress) -> TaskEvent {
     progress.is_unreported = false;
     TaskEvent::Progress {

@@ -55,16 +55,13 @@ mod tests {
 
     #[test]
     fn stops_fit_into_the_lease() {
-        let lease = LeaderLease::new(1_000, 8_000);
+        let mut lease = LeaderLease::new(1_000, 8_000);
         assert_eq!(lease.kill_at_ms(), 8_500);
         assert_eq!(lease.term_at_ms(500), 8_000);
-        assert_eq!(
-            lease.term_at_ms(60_000),
-            5_000,
-            "a long grace may not eat the first half"
-        );
-        let mut renewed = lease;
-        renewed.renew(9_000, 0);
-        assert_eq!(renewed.kill_at_ms(), 16_500);
+        // Even a long grace period does not reach into the first half of the lease.
+        assert_eq!(lease.term_at_ms(60_000), 5_000);
+
+        lease.renew(9_000, 0);
+        assert_eq!(lease.kill_at_ms(), 16_500);
     }
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::{HostUsage, JobId, TaskExit, TaskKey, TaskProgress};
+use berth_types::metric_series::MetricReport;
+use berth_types::{JobId, TaskExit, TaskKey, TaskProgress};
 
 use crate::core::{AgentCore, request_stop};
 use crate::effect::AgentEffect;
@@ -11,7 +12,7 @@ use crate::input::{AdoptedPhase, AdoptedTask};
 use crate::inventory::lost_with_keeper;
 use crate::notice::ExitContext;
 use crate::prepare::{PrepareError, PreparedTask};
-use crate::task::{LatestProgress, LocalPhase, LocalTask, StopRequest, TaskMetadata};
+use crate::task::{LatestProgress, LocalPhase, LocalTask, TaskMetadata};
 
 impl AgentCore {
     pub(crate) fn on_connected(
@@ -50,12 +51,14 @@ impl AgentCore {
         for key in missing {
             self.on_missing(now_ms, key, is_new_keeper, effects);
         }
+
         self.restore_hook_stages(effects);
         self.mark_all_gpus_dirty(effects);
         let jobs: BTreeSet<JobId> = self.tasks.keys().map(|key| key.job).collect();
         for job in jobs {
             self.start_waiting(job, effects);
         }
+
         if is_new_keeper && self.registered {
             // Leaders learn of a new incarnation from a registration only.
             self.disconnect(effects);
@@ -230,14 +233,13 @@ impl AgentCore {
         let task = self.tasks.entry(key).or_insert_with(|| {
             LocalTask::new(TaskMetadata::default(), LocalPhase::Recording(exit.clone()))
         });
-        if matches!(
-            task.phase,
-            LocalPhase::Leaving { .. } | LocalPhase::Ended(_)
-        ) {
+        if task.durable_exit().is_some() {
             return;
         }
-        let is_late = |stop: &StopRequest| stop.came_after_exit(&exit, self.wall_ahead_ms);
-        if task.stop.as_ref().is_some_and(is_late) {
+
+        if let Some(stop) = &task.stop
+            && stop.came_after_exit(&exit, self.wall_ahead_ms)
+        {
             task.stop = None;
         }
         let failed = task.stop.is_none() && exit.code != 0;
@@ -254,23 +256,24 @@ impl AgentCore {
             _ => exit.at_ms,
         };
         // Usage of children that the root process did not wait for appears only in the samples.
-        exit.usage = exit
-            .usage
-            .into_iter()
-            .chain(task.meter.host)
-            .reduce(HostUsage::fieldwise_max);
+        exit.usage = match (exit.usage, task.meter.host) {
+            (Some(reported), Some(sampled)) => Some(reported.fieldwise_max(sampled)),
+            (reported, sampled) => reported.or(sampled),
+        };
         task.phase = LocalPhase::Ended(exit);
-        let has_new_progress = task.progress.is_some_and(|p| p.is_unreported);
-        let metrics = task.metrics.take_reports(0).into_iter();
-        self.events
-            .extend(metrics.map(|report| TaskEvent::Metrics(key, report)));
-        if has_new_progress {
+
+        for report in task.metrics.take_reports(0) {
+            self.events.push(TaskEvent::Metrics(key, report));
+        }
+        if task.progress.is_some_and(|progress| progress.is_unreported) {
             self.report_progress();
         }
         self.report_usage(key..=key);
+
         self.mark_task_gpus_dirty(key, effects);
         let context = ExitContext { since_ms, failed };
-        if succeeded || !self.defer_exit_for_checkpoint(key, context) {
+        let is_deferred = !succeeded && self.defer_exit_for_checkpoint(key, context);
+        if !is_deferred {
             self.finish_exit(key, context, effects);
         }
         self.start_waiting(key.job, effects);
@@ -284,8 +287,11 @@ impl AgentCore {
         effects: &mut Vec<AgentEffect>,
     ) {
         let awaits_epilog = self.begin_epilog_if_last(key, context.since_ms, effects);
-        if !(awaits_epilog || context.failed && self.withhold_exit(key, context.since_ms, effects))
-        {
+        if awaits_epilog {
+            return;
+        }
+        let is_withheld = context.failed && self.withhold_exit(key, context.since_ms, effects);
+        if !is_withheld {
             self.report_exit(key);
         }
     }
@@ -296,16 +302,9 @@ impl AgentCore {
         }
     }
 
-    pub(crate) fn on_metrics(
-        &mut self,
-        key: TaskKey,
-        report: &berth_types::metric_series::MetricReport,
-    ) {
+    pub(crate) fn on_metrics(&mut self, key: TaskKey, report: &MetricReport) {
         if let Some(task) = self.tasks.get_mut(&key)
-            && matches!(
-                task.phase,
-                LocalPhase::Spawning(..) | LocalPhase::Running { .. }
-            )
+            && task.may_be_alive()
         {
             for (name, points) in &report.points {
                 task.metrics.record(report.rank, name, points);
@@ -315,10 +314,7 @@ impl AgentCore {
 
     pub(crate) fn on_progress(&mut self, key: TaskKey, latest: TaskProgress) {
         if let Some(task) = self.tasks.get_mut(&key)
-            && matches!(
-                task.phase,
-                LocalPhase::Spawning(..) | LocalPhase::Running { .. }
-            )
+            && task.may_be_alive()
         {
             task.progress = Some(LatestProgress {
                 latest,

@@ -99,9 +99,9 @@ impl MasterSelector {
     /// Replaces the learned addresses. Must also be called after [`MasterSelector::configure`].
     pub fn learn(&mut self, learned: &KnownMasters) {
         self.learned.clone_from(&learned.addresses);
-        let fallbacks = self.configured.iter();
-        let fallbacks = fallbacks.filter(|address| !self.learned.contains(address));
-        self.fallbacks = fallbacks.cloned().collect();
+        self.fallbacks.clone_from(&self.configured);
+        self.fallbacks
+            .retain(|address| !learned.addresses.contains(address));
     }
 
     /// Returns the next address to try; `None` if none is known.
@@ -155,22 +155,23 @@ impl MasterSelector {
 mod tests {
     use super::*;
 
+    fn strings(addresses: &[&str]) -> Vec<String> {
+        addresses.iter().copied().map(str::to_owned).collect()
+    }
+
     fn learned(addresses: &[&str]) -> KnownMasters {
         KnownMasters {
             cluster_id: 7,
-            addresses: addresses.iter().map(|a| (*a).to_owned()).collect(),
+            addresses: strings(addresses),
         }
     }
 
     fn selector(configured: &[&str], addresses: &[&str], seed: u64) -> MasterSelector {
-        let configured = configured.iter().map(|a| (*a).to_owned()).collect();
-        MasterSelector::new(configured, &learned(addresses), seed)
+        MasterSelector::new(strings(configured), &learned(addresses), seed)
     }
 
     fn choose_n(selector: &mut MasterSelector, n: usize) -> Vec<String> {
-        (0..n)
-            .map(|_| selector.choose().expect("somebody"))
-            .collect()
+        (0..n).map(|_| selector.choose().unwrap()).collect()
     }
 
     #[test]
@@ -180,11 +181,8 @@ mod tests {
         assert!(selector.on_redirect("b:2", "c:3"));
         assert_eq!(choose_n(&mut selector, 3), ["c:3", "a:1", "b:2"]);
         selector.on_failure("a:1");
-        assert_eq!(
-            choose_n(&mut selector, 2),
-            ["b:2", "a:1"],
-            "the silent one comes last, but it comes"
-        );
+        // The failed master is skipped once, but stays in rotation.
+        assert_eq!(choose_n(&mut selector, 2), ["b:2", "a:1"]);
     }
 
     #[test]
@@ -202,10 +200,8 @@ mod tests {
             .take_while(|_| selector.on_redirect("a:1", "b:2"))
             .count();
         assert_eq!(followed, 3);
-        assert!(
-            !selector.on_redirect("a:1", ""),
-            "a leader that is not known"
-        );
+        // A redirect to an unknown leader is not followed either.
+        assert!(!selector.on_redirect("a:1", ""));
     }
 
     #[test]
@@ -222,8 +218,8 @@ mod tests {
         let chosen = choose_n(&mut selector, 8);
         for address in ["new:3", "old:1", "old:2", "new:2"] {
             assert!(
-                chosen.iter().any(|a| a == address),
-                "{address} of {chosen:?}"
+                chosen.contains(&address.to_owned()),
+                "{address} is missing from {chosen:?}"
             );
         }
     }
@@ -234,7 +230,7 @@ mod tests {
         selector.configure(&["new:1".to_owned()]);
         selector.learn(&learned(&["old:1", "old:2"]));
         let chosen = choose_n(&mut selector, 3);
-        assert!(chosen.iter().any(|a| a == "new:1"), "{chosen:?}");
+        assert!(chosen.contains(&"new:1".to_owned()), "{chosen:?}");
     }
 
     #[test]
@@ -243,7 +239,7 @@ mod tests {
         let mut selector = selector(&["x:1", "x:2"], &["n:1", "n:2", "n:3"], 11);
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..16 {
-            let address = selector.choose().expect("somebody");
+            let address = selector.choose().unwrap();
             selector.on_failure(&address);
             seen.insert(address);
         }
@@ -253,19 +249,16 @@ mod tests {
     #[test]
     fn only_valid_changed_addresses_are_learned() {
         let before = learned(&["a:1"]);
-        let announced = |addresses: &[&str]| addresses.iter().map(|a| (*a).to_owned()).collect();
-        assert_eq!(before.updated(7, announced(&[])), None);
-        assert_eq!(before.updated(7, announced(&["a:1", "a:1"])), None);
-        let invalid = ["", "nowhere", "a b:1", "a\n:1"];
-        assert_eq!(before.updated(7, announced(&invalid)), None);
-        assert_eq!(
-            before.updated(7, vec![format!("{}:1", "h".repeat(300))]),
-            None
-        );
-        let updated = before.updated(7, announced(&["", "b:1"])).expect("news");
-        assert_eq!(updated, learned(&["b:1"]));
+        let announce = |addresses: &[&str]| before.updated(7, strings(addresses));
+        assert_eq!(announce(&[]), None);
+        assert_eq!(announce(&["a:1", "a:1"]), None);
+        assert_eq!(announce(&["", "nowhere", "a b:1", "a\n:1"]), None);
+        let too_long = format!("{}:1", "h".repeat(300));
+        assert_eq!(announce(&[too_long.as_str()]), None);
+        assert_eq!(announce(&["", "b:1"]), Some(learned(&["b:1"])));
+
         let many = (0..100).map(|n| format!("h{n}:1")).collect();
-        let updated = before.updated(7, many).expect("news");
+        let updated = before.updated(7, many).unwrap();
         assert_eq!(updated.addresses.len(), MAX_MASTERS);
     }
 
@@ -275,17 +268,9 @@ mod tests {
             cluster_id,
             ..Fence::default()
         };
-        assert_eq!(
-            learned(&["a:1"]).if_same_cluster(fence(7)),
-            learned(&["a:1"])
-        );
-        assert_eq!(
-            learned(&["a:1"]).if_same_cluster(fence(8)),
-            KnownMasters::default()
-        );
-        assert_eq!(
-            learned(&["a:1"]).if_same_cluster(fence(0)),
-            KnownMasters::default()
-        );
+        let restored = |cluster_id| learned(&["a:1"]).if_same_cluster(fence(cluster_id));
+        assert_eq!(restored(7), learned(&["a:1"]));
+        assert_eq!(restored(8), KnownMasters::default());
+        assert_eq!(restored(0), KnownMasters::default());
     }
 }

@@ -1,7 +1,7 @@
 //! Combines the node's health verdicts into its host report, and sends that report when it changes.
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::host::MAX_HOST_TEXT_BYTES;
+use berth_types::host::{MAX_HOST_TEXT_BYTES, truncate_utf8};
 use berth_types::{HostReport, TaskIsolation};
 
 use crate::core::AgentCore;
@@ -28,9 +28,10 @@ impl AgentCore {
 
     pub(crate) fn on_node_health(&mut self, source: HealthSource, result: Result<(), String>) {
         match result {
-            Ok(()) => drop(self.unhealthy.remove(&source)),
-            Err(reason) => drop(self.unhealthy.insert(source, reason)),
-        }
+            Ok(()) => self.unhealthy.remove(&source),
+            Err(reason) => self.unhealthy.insert(source, reason),
+        };
+
         // Masters recognise a shutdown by its exact text, so do not combine it with other reasons.
         let reasons: Vec<&str> = match self.unhealthy.get(&HealthSource::Shutdown) {
             Some(reason) => vec![reason],
@@ -38,14 +39,16 @@ impl AgentCore {
         };
         let unhealthy = (!reasons.is_empty()).then(|| {
             let mut reason = reasons.join("; ");
-            berth_types::host::truncate_utf8(&mut reason, MAX_HOST_TEXT_BYTES);
+            truncate_utf8(&mut reason, MAX_HOST_TEXT_BYTES);
             reason
         });
         let is_shutting_down = self.unhealthy.contains_key(&HealthSource::Shutdown);
         self.update_host_report(|host| {
             host.unhealthy_reason = unhealthy;
             host.is_shutting_down = is_shutting_down;
-            host.is_checking &= source != HealthSource::HealthCheck;
+            if source == HealthSource::HealthCheck {
+                host.is_checking = false;
+            }
         });
     }
 

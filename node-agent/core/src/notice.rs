@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use berth_agent_protocol::{CheckpointInterval, PreemptionNotice, SignalTime};
-use berth_types::{Epoch, JobId, Rank, StopNotice, TaskKey};
+use berth_types::{Epoch, JobId, Rank, SignalDelivery, StopNotice, TaskKey};
 
 use crate::core::{AgentCore, job_range};
 use crate::effect::{AgentEffect, TaskMessage};
+use crate::regroup::generation_message;
 use crate::task::LocalPhase;
 
 /// How often an unhandled signal is retried.
@@ -92,11 +93,7 @@ impl AgentCore {
     }
 
     /// Forwards a user's signal once, even if a new leader repeats it. A task without a process misses it.
-    pub(crate) fn on_delivery(
-        &mut self,
-        delivery: berth_types::SignalDelivery,
-        effects: &mut Vec<AgentEffect>,
-    ) {
+    pub(crate) fn on_delivery(&mut self, delivery: SignalDelivery, effects: &mut Vec<AgentEffect>) {
         for (key, task) in self.tasks.range_mut(job_range(delivery.job)) {
             if key.epoch == delivery.epoch
                 && task.signal_serial < delivery.serial
@@ -113,16 +110,16 @@ impl AgentCore {
 
     /// Logs why a script is stopped. The note precedes its tombstone, so the line is written once even if a new leader
     /// repeats both.
-    pub(crate) fn on_stop_note(&self, note: StopNotice) -> Option<AgentEffect> {
+    pub(crate) fn on_stop_note(&self, note: StopNotice, effects: &mut Vec<AgentEffect>) {
         let StopNotice { job, epoch, cause } = note;
         let key = TaskKey {
             job,
             epoch,
             rank: Rank(0),
         };
-        let task = self.tasks.get(&key)?;
-        (task.pid().is_some() && task.stop.is_none())
-            .then_some(AgentEffect::LogStopCause { key, cause })
+        if self.active_pid(key).is_some() {
+            effects.push(AgentEffect::LogStopCause { key, cause });
+        }
     }
 
     /// Resends the messages that a task may have missed while it was not connected.
@@ -130,39 +127,36 @@ impl AgentCore {
         let Some(task) = self.tasks.get(&key) else {
             return;
         };
-        effects.extend(
-            task.checkpoint_interval_ms
-                .map(|ms| interval_message(key, ms)),
-        );
-        let generation = task
-            .resize
-            .as_ref()
-            .and_then(|state| state.generation.as_ref());
-        effects.extend(generation.map(|order| crate::regroup::generation_message(key, order)));
-        let save_by_ms = task.checkpoint_deadline_ms.filter(|_| task.stop.is_none());
-        effects.extend(save_by_ms.map(|ms| checkpoint_request(key, ms)));
+        if let Some(interval_ms) = task.checkpoint_interval_ms {
+            effects.push(interval_message(key, interval_ms));
+        }
+        if let Some(resize) = &task.resize
+            && let Some(order) = &resize.generation
+        {
+            effects.push(generation_message(key, order));
+        }
+        if let Some(deadline_ms) = task.checkpoint_deadline_ms
+            && task.stop.is_none()
+        {
+            effects.push(checkpoint_request(key, deadline_ms));
+        }
     }
 
     /// Defers a task's exit while a checkpoint of its attempt is being verified. Returns true if it did.
     pub(crate) fn defer_exit_for_checkpoint(&mut self, key: TaskKey, context: ExitContext) -> bool {
-        let Some(attempt) = self.checkpoints.get_mut(&(key.job, key.epoch)) else {
-            return false;
-        };
-        let Some(task) = self.tasks.get_mut(&key) else {
-            return false;
-        };
-        let LocalPhase::Ended(exit) = &task.phase else {
-            return false;
-        };
-        if !attempt.is_verifying() {
-            return false;
+        if let Some(attempt) = self.checkpoints.get_mut(&(key.job, key.epoch))
+            && attempt.is_verifying()
+            && let Some(task) = self.tasks.get_mut(&key)
+            && let LocalPhase::Ended(exit) = &task.phase
+        {
+            task.phase = LocalPhase::Leaving {
+                exit: exit.clone(),
+                since_ms: context.since_ms,
+            };
+            attempt.deferred_exits.insert(key, context);
+            return true;
         }
-        task.phase = LocalPhase::Leaving {
-            exit: exit.clone(),
-            since_ms: context.since_ms,
-        };
-        attempt.deferred_exits.insert(key, context);
-        true
+        false
     }
 
     /// Resumes the attempt's deferred exits once no checkpoint is being verified.
@@ -198,7 +192,7 @@ fn interval_message(key: TaskKey, interval_ms: u64) -> AgentEffect {
     AgentEffect::SendToTask { key, message }
 }
 
-fn checkpoint_request(key: TaskKey, deadline_ms: u64) -> AgentEffect {
+pub(crate) fn checkpoint_request(key: TaskKey, deadline_ms: u64) -> AgentEffect {
     let message = TaskMessage::SaveCheckpoint { deadline_ms };
     AgentEffect::SendToTask { key, message }
 }

@@ -85,12 +85,12 @@ impl PrepareError {
     /// True if the node and not the job is to blame, so that the job is not charged for it.
     pub fn is_node_fault(&self) -> bool {
         match self {
-            PrepareError::PortInUse { .. }
-            | PrepareError::NodeDirectory { .. }
-            | PrepareError::StoreFull { .. }
-            | PrepareError::Fetch { .. } => true,
-            PrepareError::WorkDir { .. } | PrepareError::CheckpointDir { .. } => false,
-            PrepareError::Setup { node_fault, .. } => *node_fault,
+            Self::PortInUse { .. }
+            | Self::NodeDirectory { .. }
+            | Self::StoreFull { .. }
+            | Self::Fetch { .. } => true,
+            Self::WorkDir { .. } | Self::CheckpointDir { .. } => false,
+            Self::Setup { node_fault, .. } => *node_fault,
         }
     }
 }

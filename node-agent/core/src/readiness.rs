@@ -60,9 +60,62 @@ pub(crate) struct ReadinessTracker {
     listed_ms: u64,
 }
 
+/// Tracks the start of a run of failed probes in `since_ms`, and returns how long the run has lasted.
+fn track_failures(since_ms: &mut Option<u64>, result: &ProbeResult, now_ms: u64) -> u64 {
+    if matches!(result, ProbeResult::Passed(_)) {
+        *since_ms = None;
+        return 0;
+    }
+    now_ms - *since_ms.get_or_insert(now_ms)
+}
+
 impl ReadinessTracker {
+    fn new(order: ProbeOrder) -> Self {
+        Self {
+            order,
+            next_ms: Some(0),
+            unready_since_ms: None,
+            dead_since_ms: None,
+            status: None,
+            reported_ms: 0,
+            listed_ms: 0,
+        }
+    }
+
     fn is_ready(&self) -> bool {
         matches!(self.status, Some(ProbeStatus::Ready(_)))
+    }
+
+    fn begin_probe(&mut self, now_ms: u64) -> ReplicaProbe {
+        self.next_ms = None;
+        let lists_models = match &self.status {
+            Some(ProbeStatus::Ready(models)) => {
+                !models.is_empty() && now_ms >= self.listed_ms + MODEL_LIST_INTERVAL_MS
+            }
+            _ => true,
+        };
+        if lists_models {
+            self.listed_ms = now_ms;
+        }
+        let order = self.order.clone();
+        ReplicaProbe {
+            key: order.key,
+            port: order.port,
+            ready: order.ready,
+            live: if order.was_ready { order.live } else { None },
+            lists_models,
+        }
+    }
+
+    fn interval_ms(&self) -> u64 {
+        let runs_command = matches!(self.order.ready, ServiceProbe::Command(_))
+            || matches!(self.order.live, Some(ServiceProbe::Command(_)));
+        match self.unready_since_ms {
+            Some(_) if runs_command => UNREADY_COMMAND_INTERVAL_MS,
+            Some(_) => UNREADY_INTERVAL_MS,
+            None if runs_command => READY_COMMAND_INTERVAL_MS,
+            None => READY_INTERVAL_MS,
+        }
     }
 
     /// Applies probe results, and returns the new status if it should be reported.
@@ -72,23 +125,19 @@ impl ReadinessTracker {
         ready: ProbeResult,
         live: Option<ProbeResult>,
     ) -> Option<ProbeStatus> {
-        let failing_ms = |since: &mut Option<u64>, result: &ProbeResult| match result {
-            ProbeResult::Passed(_) => since.take().and(None),
-            ProbeResult::Failed(_) | ProbeResult::TimedOut(_) => {
-                Some(now_ms - *since.get_or_insert(now_ms))
-            }
+        // Liveness counts only once the replica has been ready.
+        let live = match live {
+            Some(live) if self.order.was_ready => live,
+            _ => ready.clone(),
         };
-        let live = live
-            .filter(|_| self.order.was_ready)
-            .unwrap_or_else(|| ready.clone());
-        let dead_ms = failing_ms(&mut self.dead_since_ms, &live).filter(|_| self.order.was_ready);
-        let unready_ms = failing_ms(&mut self.unready_since_ms, &ready).unwrap_or(0);
+        let dead_ms = track_failures(&mut self.dead_since_ms, &live, now_ms);
+        let unready_ms = track_failures(&mut self.unready_since_ms, &ready, now_ms);
+        let is_dead = self.order.was_ready && dead_ms >= DEAD_AFTER_MS;
         // After an agent restart, the log may still record the replica as ready.
-        let may_serve = self.is_ready() || self.status.is_none() && self.order.was_ready;
+        let may_serve = self.is_ready() || (self.status.is_none() && self.order.was_ready);
+
         let status = match (ready, live) {
-            (_, ProbeResult::Failed(reason) | ProbeResult::TimedOut(reason))
-                if dead_ms >= Some(DEAD_AFTER_MS) =>
-            {
+            (_, ProbeResult::Failed(reason) | ProbeResult::TimedOut(reason)) if is_dead => {
                 ProbeStatus::Dead(format!(
                     "its liveness probe has failed for two minutes: {reason}"
                 ))
@@ -107,13 +156,13 @@ impl ReadinessTracker {
                 ProbeStatus::NotReady(reason)
             }
         };
-        let is_same_state = matches!(
+
+        let stays_unready = matches!(
             (&self.status, &status),
             (Some(ProbeStatus::NotReady(_)), ProbeStatus::NotReady(_))
         );
-        if self.status.as_ref() == Some(&status)
-            || is_same_state && now_ms < self.reported_ms + REASON_INTERVAL_MS
-        {
+        let is_throttled = stays_unready && now_ms < self.reported_ms + REASON_INTERVAL_MS;
+        if is_throttled || self.status.as_ref() == Some(&status) {
             return None;
         }
         self.status = Some(status.clone());
@@ -130,59 +179,22 @@ impl AgentCore {
         let Some(task) = self.tasks.get_mut(&key) else {
             return;
         };
-        let tracker = task.readiness.get_or_insert_with(|| {
-            Box::new(ReadinessTracker {
-                order,
-                next_ms: Some(0),
-                unready_since_ms: None,
-                dead_since_ms: None,
-                status: None,
-                reported_ms: 0,
-                listed_ms: 0,
-            })
-        });
-        self.events.extend(
-            tracker
-                .status
-                .clone()
-                .map(|status| TaskEvent::Readiness(key, status)),
-        );
+        let tracker = task
+            .readiness
+            .get_or_insert_with(|| Box::new(ReadinessTracker::new(order)));
+        if let Some(status) = &tracker.status {
+            self.events.push(TaskEvent::Readiness(key, status.clone()));
+        }
     }
 
     pub(crate) fn tick_readiness(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
-        for task in self
-            .tasks
-            .values_mut()
-            .filter(|task| task.readiness.is_some())
-        {
+        for task in self.tasks.values_mut() {
             let is_running = task.pid().is_some() && task.stop.is_none();
             if let Some(tracker) = task.readiness.as_mut()
                 && is_running
-                && tracker
-                    .next_ms
-                    .take_if(|next_ms| *next_ms <= now_ms)
-                    .is_some()
+                && tracker.next_ms.is_some_and(|next_ms| next_ms <= now_ms)
             {
-                let ProbeOrder {
-                    key,
-                    port,
-                    ready,
-                    live,
-                    was_ready,
-                } = tracker.order.clone();
-                let has_models = matches!(&tracker.status, Some(ProbeStatus::Ready(models)) if !models.is_empty());
-                let lists_models = !tracker.is_ready()
-                    || has_models && now_ms >= tracker.listed_ms + MODEL_LIST_INTERVAL_MS;
-                if lists_models {
-                    tracker.listed_ms = now_ms;
-                }
-                effects.push(AgentEffect::Probe(ReplicaProbe {
-                    key,
-                    port,
-                    ready,
-                    live: live.filter(|_| was_ready),
-                    lists_models,
-                }));
+                effects.push(AgentEffect::Probe(tracker.begin_probe(now_ms)));
             }
         }
     }
@@ -194,27 +206,14 @@ impl AgentCore {
         ready: ProbeResult,
         live: Option<ProbeResult>,
     ) {
-        let Some(tracker) = self
-            .tasks
-            .get_mut(&key)
-            .and_then(|task| task.readiness.as_mut())
-        else {
-            return;
-        };
-        let change = tracker.update(now_ms, ready, live);
-        let mut checks = [&tracker.order.ready]
-            .into_iter()
-            .chain(&tracker.order.live);
-        let runs_command = checks.any(|check| matches!(check, ServiceProbe::Command(_)));
-        let interval_ms = match (tracker.unready_since_ms, runs_command) {
-            (Some(_), false) => UNREADY_INTERVAL_MS,
-            (None, false) => READY_INTERVAL_MS,
-            (Some(_), true) => UNREADY_COMMAND_INTERVAL_MS,
-            (None, true) => READY_COMMAND_INTERVAL_MS,
-        };
-        tracker.next_ms = Some(now_ms + interval_ms);
-        self.events
-            .extend(change.map(|change| TaskEvent::Readiness(key, change)));
+        if let Some(task) = self.tasks.get_mut(&key)
+            && let Some(tracker) = &mut task.readiness
+        {
+            if let Some(status) = tracker.update(now_ms, ready, live) {
+                self.events.push(TaskEvent::Readiness(key, status));
+            }
+            tracker.next_ms = Some(now_ms + tracker.interval_ms());
+        }
     }
 }
 
@@ -235,28 +234,20 @@ mod tests {
             live: None,
             was_ready: false,
         };
-        let mut tracker = ReadinessTracker {
-            order,
-            next_ms: None,
-            unready_since_ms: None,
-            dead_since_ms: None,
-            status: None,
-            reported_ms: 0,
-            listed_ms: 0,
-        };
+        let mut tracker = ReadinessTracker::new(order);
         let per_second = results
             .iter()
             .flat_map(|(seconds, result)| (0..*seconds).map(move |_| result));
-        let changes = (0..).zip(per_second).filter_map(|(second, result)| {
-            Some(
-                match tracker.update(second * 1_000, result.clone(), live.clone())? {
-                    ProbeStatus::Ready(_) => (second, "ready"),
-                    ProbeStatus::NotReady(_) => (second, "not ready"),
-                    ProbeStatus::Dead(_) => (second, "dead"),
-                },
-            )
-        });
-        changes.collect()
+        let mut changes = Vec::new();
+        for (second, result) in (0u64..).zip(per_second) {
+            match tracker.update(second * 1_000, result.clone(), live.clone()) {
+                Some(ProbeStatus::Ready(_)) => changes.push((second, "ready")),
+                Some(ProbeStatus::NotReady(_)) => changes.push((second, "not ready")),
+                Some(ProbeStatus::Dead(_)) => changes.push((second, "dead")),
+                None => {}
+            }
+        }
+        changes
     }
 
     #[test]
@@ -282,19 +273,13 @@ mod tests {
                 (1_060, "dead")
             ]
         );
+
+        // Only a changed, non-empty model list is reported.
         let with_models = |count: usize| (3, ProbeResult::Passed(vec!["m".to_owned(); count]));
-        assert_eq!(
-            transitions(
-                None,
-                &[
-                    with_models(1),
-                    with_models(0),
-                    with_models(1),
-                    with_models(2)
-                ]
-            ),
-            [(0, "ready"), (9, "ready")]
-        );
+        let listings = [1, 0, 1, 2].map(with_models);
+        assert_eq!(transitions(None, &listings), [(0, "ready"), (9, "ready")]);
+
+        // While its liveness probe passes, an unready replica is not dead.
         let reloads = [(1, pass.clone()), (500, fail), (1, pass.clone())];
         assert_eq!(
             transitions(Some(pass), &reloads),

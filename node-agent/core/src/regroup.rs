@@ -19,17 +19,13 @@ pub(crate) struct ResizeState {
 
 impl AgentCore {
     pub(crate) fn on_membership(&mut self, key: TaskKey, membership: MembershipReport) {
-        self.store_and_report(key, TaskEvent::Membership(key, membership), |state| {
-            state.membership = Some(membership)
-        });
+        let event = TaskEvent::Membership(key, membership);
+        self.store_and_report(key, event, |state| state.membership = Some(membership));
     }
 
     pub(crate) fn on_imports(&mut self, key: TaskKey, imports: Arc<PythonImports>) {
-        self.store_and_report(
-            key,
-            TaskEvent::Imports(key, Arc::clone(&imports)),
-            |state| state.imports = Some(imports),
-        );
+        let event = TaskEvent::Imports(key, Arc::clone(&imports));
+        self.store_and_report(key, event, |state| state.imports = Some(imports));
     }
 
     fn store_and_report(
@@ -59,17 +55,12 @@ impl AgentCore {
         }
         for (key, task) in &self.tasks {
             if let Some(state) = &task.resize {
-                events.extend(
-                    state
-                        .membership
-                        .map(|membership| TaskEvent::Membership(*key, membership)),
-                );
-                events.extend(
-                    state
-                        .imports
-                        .clone()
-                        .map(|imports| TaskEvent::Imports(*key, imports)),
-                );
+                if let Some(membership) = state.membership {
+                    events.push(TaskEvent::Membership(*key, membership));
+                }
+                if let Some(imports) = &state.imports {
+                    events.push(TaskEvent::Imports(*key, Arc::clone(imports)));
+                }
             }
         }
         events.push(self.standbys.ready_event());

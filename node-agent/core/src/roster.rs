@@ -3,8 +3,9 @@
 //! Placements refer to GPUs by roster index, so indices are stable: a GPU that disappears keeps its slot and counts as
 //! lost, and a new one is appended. Only MIG repartitioning removes slots.
 
-use crate::telemetry::{GpuIdentity, GpuPath};
 use berth_types::{GpuInfo, gpu_model};
+
+use crate::telemetry::{GpuIdentity, GpuPath};
 
 const UNKNOWN_MODEL: &str = "unknown";
 
@@ -21,41 +22,41 @@ pub fn build_roster(
     paths: Option<&[GpuPath]>,
 ) -> Vec<GpuInfo> {
     let mut roster = before.to_vec();
-    let slots = || before.iter().enumerate();
-    let nameless = slots().filter(|(_, entry)| entry.uuid.is_empty());
-    let mut nameless = nameless.map(|(index, _)| index);
+    let mut nameless_slots = (0..before.len()).filter(|slot| before[*slot].uuid.is_empty());
     // An unidentified GPU is probably a previously known one that is now missing.
-    let is_found = |entry: &GpuInfo| found.iter().any(|gpu| gpu.uuid == entry.uuid);
-    let missing = slots().filter(|(_, entry)| !entry.uuid.is_empty() && !is_found(entry));
-    let mut missing = missing.count();
+    let is_missing = |entry: &&GpuInfo| !entry.uuid.is_empty() && !is_found(entry, found);
+    let mut missing = before.iter().filter(is_missing).count();
+
     let mut listed: Vec<(u16, Option<&GpuIdentity>)> =
-        unidentified.iter().map(|i| (*i, None)).collect();
+        unidentified.iter().map(|index| (*index, None)).collect();
     listed.extend(found.iter().map(|gpu| (gpu.index, Some(gpu))));
     listed.sort_by_key(|(index, _)| *index);
     for (_, gpu) in listed {
         let Some(gpu) = gpu else {
             if missing > 0 {
                 missing -= 1;
-            } else if nameless.next().is_none() {
+            } else if nameless_slots.next().is_none() {
                 roster.push(placeholder_gpu(roster.len()));
             }
             continue;
         };
-        let entry = before.iter().position(|entry| entry.uuid == gpu.uuid);
-        let slot = entry.or_else(|| nameless.next()).unwrap_or_else(|| {
-            roster.push(placeholder_gpu(roster.len()));
-            roster.len() - 1
-        });
-        let slot = &mut roster[slot];
-        *slot = GpuInfo {
+        let known_slot = before.iter().position(|entry| entry.uuid == gpu.uuid);
+        let slot = known_slot
+            .or_else(|| nameless_slots.next())
+            .unwrap_or(roster.len());
+        if slot == roster.len() {
+            roster.push(placeholder_gpu(slot));
+        }
+        let entry = &mut roster[slot];
+        *entry = GpuInfo {
             uuid: gpu.uuid.clone(),
             model: match &gpu.profile {
                 Some(profile) => gpu_model::mig_model(&gpu.name, profile),
                 None if gpu.rocm_index.is_some() => gpu.name.clone(),
                 None => gpu_model::short_name(&gpu.name),
             },
-            mem_bytes: gpu.mem_bytes.unwrap_or(slot.mem_bytes),
-            nvlink_group: slot.nvlink_group,
+            mem_bytes: gpu.mem_bytes.unwrap_or(entry.mem_bytes),
+            nvlink_group: entry.nvlink_group,
             numa: gpu.numa.unwrap_or(0),
         };
     }
@@ -71,14 +72,15 @@ pub fn is_repartitioned<'a>(
     mut found: impl Iterator<Item = &'a GpuIdentity>,
 ) -> bool {
     if entry.uuid.starts_with("MIG-") {
-        !found.any(|gpu| {
-            gpu.instances
-                .iter()
-                .any(|instance| instance.uuid == entry.uuid)
-        })
+        let mut instances = found.flat_map(|gpu| &gpu.instances);
+        !instances.any(|instance| instance.uuid == entry.uuid)
     } else {
         found.any(|gpu| gpu.uuid == entry.uuid && !gpu.instances.is_empty())
     }
+}
+
+fn is_found(entry: &GpuInfo, found: &[GpuIdentity]) -> bool {
+    found.iter().any(|gpu| gpu.uuid == entry.uuid)
 }
 
 fn placeholder_gpu(slot: usize) -> GpuInfo {
@@ -99,35 +101,34 @@ fn assign_nvlink_groups(roster: &mut [GpuInfo], found: &[GpuIdentity], paths: &[
         let uuid = &whole.find(|gpu| gpu.index == index)?.uuid;
         roster.iter().position(|entry| entry.uuid == *uuid)
     };
-    let pairs: Vec<(usize, usize)> = paths
+    let mut links: Vec<(usize, usize)> = paths
         .iter()
         .filter(|path| path.nvlink)
         .filter_map(|path| Some((slot(path.a)?, slot(path.b)?)))
         .collect();
-    let listed: Vec<bool> = roster
-        .iter()
-        .map(|entry| found.iter().any(|g| g.uuid == entry.uuid))
-        .collect();
     // A missing GPU reports no links, so keep its previous group together.
-    let kept = (0..roster.len()).flat_map(|a| (0..roster.len()).map(move |b| (a, b)));
-    let kept: Vec<(usize, usize)> = kept
-        .filter(|(a, b)| !listed[*a] && roster[*a].nvlink_group == roster[*b].nvlink_group)
-        .collect();
+    for (a, entry) in roster.iter().enumerate() {
+        if !is_found(entry, found) {
+            let peers = (0..roster.len()).filter(|b| roster[*b].nvlink_group == entry.nvlink_group);
+            links.extend(peers.map(|b| (a, b)));
+        }
+    }
+
+    // Spread the lowest index along the links until nothing changes. A node has at most a few hundred GPUs.
     let mut groups: Vec<usize> = (0..roster.len()).collect();
-    // A node has at most a few hundred GPUs.
     loop {
         let before = groups.clone();
-        for (a, b) in pairs.iter().chain(&kept) {
-            let lowest = groups[*a].min(groups[*b]);
-            groups[*a] = lowest;
-            groups[*b] = lowest;
+        for &(a, b) in &links {
+            let lowest = groups[a].min(groups[b]);
+            groups[a] = lowest;
+            groups[b] = lowest;
         }
         if groups == before {
             break;
         }
     }
-    for ((gpu, group), listed) in roster.iter_mut().zip(groups).zip(listed) {
-        if listed {
+    for (gpu, group) in roster.iter_mut().zip(groups) {
+        if is_found(gpu, found) {
             gpu.nvlink_group = u16::try_from(group).unwrap_or(u16::MAX);
         }
     }
@@ -161,20 +162,12 @@ mod tests {
 
     #[test]
     fn roster_indices_are_stable() {
-        let first = build_roster(
-            &[],
-            &[found(0, "a"), found(1, "b"), found(2, "c")],
-            &[],
-            None,
-        );
+        let gpus = [found(0, "a"), found(1, "b"), found(2, "c")];
+        let first = build_roster(&[], &gpus, &[], None);
         assert_eq!(uuids(&first), ["a", "b", "c"]);
         // b is gone, so the driver renumbers its GPUs; d is new.
-        let second = build_roster(
-            &first,
-            &[found(0, "a"), found(1, "c"), found(2, "d")],
-            &[],
-            None,
-        );
+        let gpus = [found(0, "a"), found(1, "c"), found(2, "d")];
+        let second = build_roster(&first, &gpus, &[], None);
         assert_eq!(uuids(&second), ["a", "b", "c", "d"]);
         assert_eq!(build_roster(&second, &[], &[], None), second);
     }
@@ -185,12 +178,8 @@ mod tests {
         assert_eq!(uuids(&first), ["a", "", "c", ""]);
         assert_eq!(first[1].model, "unknown");
         // After a restart, one of the unidentified GPUs responds. Later, a new GPU takes the remaining slot.
-        let second = build_roster(
-            &first,
-            &[found(0, "a"), found(1, "b"), found(2, "c")],
-            &[3],
-            None,
-        );
+        let gpus = [found(0, "a"), found(1, "b"), found(2, "c")];
+        let second = build_roster(&first, &gpus, &[3], None);
         assert_eq!(uuids(&second), ["a", "b", "c", ""]);
         assert_eq!(
             build_roster(&second, &[found(0, "a"), found(2, "c")], &[1, 3], None),

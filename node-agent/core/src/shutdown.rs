@@ -7,8 +7,9 @@ use berth_types::TaskKey;
 use berth_types::host::SHUTTING_DOWN;
 
 use crate::core::AgentCore;
-use crate::effect::{AgentEffect, TaskMessage};
+use crate::effect::AgentEffect;
 use crate::node_health::HealthSource;
+use crate::notice::checkpoint_request;
 use crate::task::{LocalPhase, StopRequest};
 
 /// How long to wait for a leader while disconnected.
@@ -36,40 +37,43 @@ impl AgentCore {
 
     /// True if the machine shuts down, no task is left, and the leader, if there is one, has recorded their ends.
     pub fn is_vacated(&self) -> bool {
-        let mut phases = self.tasks.values().map(|task| &task.phase);
-        self.shutdown_ms.is_some()
-            && self.incarnation.is_some()
-            && phases.all(|phase| !self.registered && matches!(phase, LocalPhase::Ended(_)))
+        if self.shutdown_ms.is_none() || self.incarnation.is_none() {
+            return false;
+        }
+        if self.registered {
+            self.tasks.is_empty()
+        } else {
+            self.tasks
+                .values()
+                .all(|task| matches!(task.phase, LocalPhase::Ended(_)))
+        }
     }
 
     pub(crate) fn tick_shutdown(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
+        let Some(since_ms) = self.shutdown_ms else {
+            return;
+        };
         let wait_ms = if self.registered {
             EVICTION_WAIT_MS
         } else {
             RECONNECT_WAIT_MS
         };
-        if self
-            .shutdown_ms
-            .is_none_or(|since_ms| now_ms < since_ms + wait_ms)
-        {
+        if now_ms < since_ms + wait_ms {
             return;
         }
+
         let mut due: Vec<(TaskKey, u64)> = Vec::new();
-        for (key, task) in self
-            .tasks
-            .iter_mut()
-            .filter(|(_, task)| task.stop.is_none())
-        {
+        for (key, task) in &mut self.tasks {
+            if task.stop.is_some() {
+                continue;
+            }
             match task.checkpoint_deadline_ms {
                 None if task.progress.is_some() && task.may_be_alive() => {
-                    let deadline_ms = *task
-                        .checkpoint_deadline_ms
-                        .insert(now_ms + CHECKPOINT_TIMEOUT_MS);
-                    let key = *key;
-                    let message = TaskMessage::SaveCheckpoint { deadline_ms };
-                    effects.push(AgentEffect::SendToTask { key, message });
+                    let deadline_ms = now_ms + CHECKPOINT_TIMEOUT_MS;
+                    task.checkpoint_deadline_ms = Some(deadline_ms);
+                    effects.push(checkpoint_request(*key, deadline_ms));
                 }
-                Some(by_ms) if now_ms < by_ms + STOP_SLACK_MS => {}
+                Some(deadline_ms) if now_ms < deadline_ms + STOP_SLACK_MS => {}
                 Some(_) | None => due.push((*key, task.meta.grace_ms)),
             }
         }
@@ -87,23 +91,22 @@ impl AgentCore {
     /// Every directive repeats the order. It names the keeper's incarnation, so the machine reboots only once.
     pub(crate) fn on_reboot_order(&mut self, incarnation: u64, effects: &mut Vec<AgentEffect>) {
         let is_ordered = self.incarnation == Some(incarnation) && incarnation != 0;
-        if std::mem::replace(&mut self.is_rebooting, is_ordered) == is_ordered {
+        if self.is_rebooting == is_ordered {
             return;
         }
+        self.is_rebooting = is_ordered;
         if is_ordered {
-            effects.push(AgentEffect::Reboot)
+            effects.push(AgentEffect::Reboot);
         } else {
-            self.on_node_health(HealthSource::Reboot, Ok(()))
+            self.on_node_health(HealthSource::Reboot, Ok(()));
         }
     }
 
     pub(crate) fn on_reboot_failed(&mut self, reason: &str) {
         // The shutdown itself may have killed the reboot command.
         if self.is_rebooting && self.shutdown_ms.is_none() {
-            self.on_node_health(
-                HealthSource::Reboot,
-                Err(format!("cannot reboot: {reason}")),
-            );
+            let verdict = Err(format!("cannot reboot: {reason}"));
+            self.on_node_health(HealthSource::Reboot, verdict);
         }
     }
 }

@@ -49,31 +49,28 @@ impl StandbyPool {
     /// none if they cannot fit.
     fn evict_to_fit(
         &mut self,
-        job: JobId,
-        is_planned: bool,
-        (bytes, limit): (u64, u64),
+        order: &StandbyOrder,
+        bytes: u64,
+        limit: u64,
         effects: &mut Vec<AgentEffect>,
     ) -> bool {
-        let memory = |other: &Standby| other.process.clone().unwrap_or(0);
-        let is_evictable = |other: &Standby| is_planned && !other.order.is_planned;
-        let others = || self.by_job.values().filter(|other| other.key.job != job);
-        let mut used = bytes + others().map(memory).sum::<u64>();
-        if used
-            - others()
-                .filter(|other| is_evictable(other))
-                .map(memory)
-                .sum::<u64>()
-            > limit
-        {
+        let is_other = |standby: &Standby| standby.key.job != order.launch.key.job;
+        let is_evictable = |standby: &Standby| order.is_planned && !standby.order.is_planned;
+        let mut used = bytes;
+        let mut evictable = 0;
+        for other in self.by_job.values().filter(|standby| is_other(standby)) {
+            used += other.bytes();
+            if is_evictable(other) {
+                evictable += other.bytes();
+            }
+        }
+        if used - evictable > limit {
             return false;
         }
-        for other in self
-            .by_job
-            .values_mut()
-            .filter(|other| other.key.job != job)
-        {
+
+        for other in self.by_job.values_mut().filter(|standby| is_other(standby)) {
             if used > limit && is_evictable(other) && other.process.is_ok() {
-                used -= memory(other);
+                used -= other.bytes();
                 other.end(NO_MEMORY, effects);
             }
         }
@@ -82,6 +79,10 @@ impl StandbyPool {
 }
 
 impl Standby {
+    fn bytes(&self) -> u64 {
+        self.process.as_ref().copied().unwrap_or(0)
+    }
+
     fn end(&mut self, reason: &str, effects: &mut Vec<AgentEffect>) {
         if self.process.is_ok() {
             effects.push(AgentEffect::EndStandby { key: self.key });
@@ -94,21 +95,14 @@ impl Standby {
 impl AgentCore {
     /// Whether the job has a standby process here, or why not. `None` if no standby with imports was ordered.
     pub fn standby_status(&self, job: JobId) -> Option<Result<(), String>> {
-        let standby = self
-            .standbys
-            .by_job
-            .get(&job)
-            .filter(|standby| standby.order.imports.is_some())?;
-        Some(standby.process.clone().map(drop))
+        let standby = self.standbys.by_job.get(&job)?;
+        let has_imports = standby.order.imports.is_some();
+        has_imports.then(|| standby.process.clone().map(drop))
     }
 
     /// Total measured or estimated memory of standby processes.
     pub fn standby_bytes(&self) -> u64 {
-        self.standbys
-            .by_job
-            .values()
-            .filter_map(|standby| standby.process.as_ref().ok())
-            .sum()
+        self.standbys.by_job.values().map(Standby::bytes).sum()
     }
 
     pub(crate) fn on_standby_orders(
@@ -120,114 +114,113 @@ impl AgentCore {
         if orders.is_empty() && drops.is_empty() {
             return;
         }
-        drops
-            .iter()
-            .for_each(|job| self.drop_standby(*job, effects));
-        orders
-            .into_iter()
-            .for_each(|order| self.on_standby_order(Arc::new(order), effects));
+        for job in drops {
+            self.drop_standby(*job, effects);
+        }
+        for order in orders {
+            self.on_standby_order(Arc::new(order), effects);
+        }
         self.report_standbys();
     }
 
     fn drop_standby(&mut self, job: JobId, effects: &mut Vec<AgentEffect>) {
-        let standby = self.standbys.by_job.remove(&job);
-        effects.extend(standby.map(|standby| AgentEffect::EndStandby { key: standby.key }));
+        if let Some(standby) = self.standbys.by_job.remove(&job) {
+            effects.push(AgentEffect::EndStandby { key: standby.key });
+        }
+    }
+
+    /// Reserves memory for a standby's process. Returns the bytes reserved, or why there will be no process.
+    fn admit_standby(
+        &mut self,
+        order: &StandbyOrder,
+        effects: &mut Vec<AgentEffect>,
+    ) -> Result<u64, &'static str> {
+        if order.imports.is_none() {
+            return Err("it has reported no imports");
+        }
+        if let Some(setup) = &order.launch.setup
+            && setup.image.is_some()
+        {
+            return Err("it runs in an image");
+        }
+        let mut tasks = self.tasks.range(job_range(order.launch.key.job));
+        if self.config.hooks.prolog && !tasks.any(|(_, task)| task.may_be_alive()) {
+            return Err("nothing of a job runs on this node before its prolog");
+        }
+        let limit = self.config.standby_bytes;
+        let fits = self
+            .standbys
+            .evict_to_fit(order, ESTIMATED_BYTES, limit, effects);
+        if fits {
+            Ok(ESTIMATED_BYTES)
+        } else {
+            Err(NO_MEMORY)
+        }
     }
 
     fn on_standby_order(&mut self, order: Arc<StandbyOrder>, effects: &mut Vec<AgentEffect>) {
         let job = order.launch.key.job;
-        let existing = self.standbys.by_job.get_mut(&job);
-        if let Some(standby) = existing
-            .filter(|standby| standby.process.is_ok() && standby.order.imports == order.imports)
+        if let Some(standby) = self.standbys.by_job.get_mut(&job)
+            && standby.process.is_ok()
+            && standby.order.imports == order.imports
         {
             standby.order = order;
             return;
         }
         self.drop_standby(job, effects);
-        let has_live_task = self
-            .tasks
-            .range(job_range(job))
-            .any(|(_, task)| task.may_be_alive());
-        let has_image = order
-            .launch
-            .setup
-            .as_ref()
-            .is_some_and(|setup| setup.image.is_some());
-        let budget = (ESTIMATED_BYTES, self.config.standby_bytes);
-        let process = match () {
-            () if order.imports.is_none() => Err("it has reported no imports"),
-            () if has_image => Err("it runs in an image"),
-            () if self.config.hooks.prolog && !has_live_task => {
-                Err("nothing of a job runs on this node before its prolog")
-            }
-            () if !self
-                .standbys
-                .evict_to_fit(job, order.is_planned, budget, effects) =>
-            {
-                Err(NO_MEMORY)
-            }
-            () => Ok(ESTIMATED_BYTES),
-        };
+
+        let process = self.admit_standby(&order, effects).map_err(str::to_owned);
         self.standbys.serial = self.standbys.serial.wrapping_add(1);
         let rank = Rank(FIRST_STANDBY_RANK + u32::from(self.standbys.serial));
         let key = TaskKey {
             rank,
             ..order.launch.key
         };
-        let has_process = process.is_ok();
+        // Without a process, only a planned start has something to prepare: its files.
         let is_ready = process.is_err() && !order.is_planned;
         if !is_ready {
             effects.push(AgentEffect::StartStandby {
                 key,
                 order: Arc::clone(&order),
-                has_process,
+                has_process: process.is_ok(),
             });
         }
-        let process = process.map_err(str::to_owned);
-        self.standbys.by_job.insert(
-            job,
-            Standby {
-                key,
-                order,
-                process,
-                is_ready,
-            },
-        );
+        let standby = Standby {
+            key,
+            order,
+            process,
+            is_ready,
+        };
+        self.standbys.by_job.insert(job, standby);
     }
 
     pub(crate) fn on_standby(
         &mut self,
         key: TaskKey,
-        result: Result<u64, String>,
+        mut result: Result<u64, String>,
         effects: &mut Vec<AgentEffect>,
     ) {
-        let Some(standby) = self
-            .standbys
-            .by_job
-            .get(&key.job)
-            .filter(|standby| standby.key == key)
-        else {
-            return;
+        let standby = match self.standbys.by_job.get(&key.job) {
+            Some(standby) if standby.key == key => standby,
+            _ => return,
         };
-        let is_planned = standby.order.is_planned;
-        let limit = self.config.standby_bytes;
         let has_process = standby.process.is_ok();
-        let result = result.and_then(|bytes| {
-            if !has_process
-                || self
-                    .standbys
-                    .evict_to_fit(key.job, is_planned, (bytes, limit), effects)
-            {
-                Ok(bytes)
-            } else {
-                Err(format!("{NO_MEMORY}: it needs {} MiB", bytes >> 20))
+        if has_process && let Ok(bytes) = result {
+            let order = Arc::clone(&standby.order);
+            let limit = self.config.standby_bytes;
+            let fits = self.standbys.evict_to_fit(&order, bytes, limit, effects);
+            if !fits {
+                result = Err(format!("{NO_MEMORY}: it needs {} MiB", bytes >> 20));
             }
-        });
+        }
+
         if let Some(standby) = self.standbys.by_job.get_mut(&key.job) {
             match result {
                 Ok(bytes) => {
-                    (standby.process, standby.is_ready) =
-                        (standby.process.clone().map(|_| bytes), true)
+                    if has_process {
+                        standby.process = Ok(bytes);
+                    }
+                    standby.is_ready = true;
                 }
                 Err(reason) => standby.end(&reason, effects),
             }

@@ -5,7 +5,6 @@ use berth_types::{BatchShares, HostLoad, TaskKey};
 
 use crate::core::{AgentCore, job_range};
 use crate::effect::{AgentEffect, TaskMessage};
-use crate::task::LocalPhase;
 
 /// Smallest change in host load that is reported, in thousandths.
 const MIN_LOAD_CHANGE: u16 = 50;
@@ -13,16 +12,13 @@ const MIN_LOAD_CHANGE: u16 = 50;
 impl AgentCore {
     pub(crate) fn on_host_load(&mut self, load: HostLoad) {
         let reported = self.host_load.unwrap_or_default();
-        let pairs = [
-            (load.steal, reported.steal),
-            (load.cpu, reported.cpu),
-            (load.memory, reported.memory),
-            (load.io, reported.io),
-        ];
-        if pairs
-            .iter()
-            .any(|(current, reported)| current.abs_diff(*reported) >= MIN_LOAD_CHANGE)
-        {
+        let change = load
+            .steal
+            .abs_diff(reported.steal)
+            .max(load.cpu.abs_diff(reported.cpu))
+            .max(load.memory.abs_diff(reported.memory))
+            .max(load.io.abs_diff(reported.io));
+        if change >= MIN_LOAD_CHANGE {
             self.host_load = Some(load);
             self.events.push(TaskEvent::HostLoad(load));
         }
@@ -30,21 +26,20 @@ impl AgentCore {
 
     /// Sends the ranks of an attempt their new shares of each batch.
     pub(crate) fn on_shares(&self, shares: &BatchShares, effects: &mut Vec<AgentEffect>) {
-        let tasks = self.tasks.range(job_range(shares.job));
-        let ranks = tasks.filter(|(key, task)| key.epoch == shares.epoch && task.may_be_alive());
-        effects.extend(ranks.map(|(key, _)| AgentEffect::SendToTask {
-            key: *key,
-            message: TaskMessage::Shares {
-                from_step: shares.from_step,
-                parts: shares.parts.clone(),
-            },
-        }));
+        for (&key, task) in self.tasks.range(job_range(shares.job)) {
+            if key.epoch == shares.epoch && task.may_be_alive() {
+                let message = TaskMessage::Shares {
+                    from_step: shares.from_step,
+                    parts: shares.parts.clone(),
+                };
+                effects.push(AgentEffect::SendToTask { key, message });
+            }
+        }
     }
 
-    pub(crate) fn on_show_stacks(&mut self, key: TaskKey, effects: &mut Vec<AgentEffect>) {
-        if let Some(LocalPhase::Running { pid, .. }) = self.tasks.get(&key).map(|task| &task.phase)
-        {
-            effects.push(AgentEffect::ShowStacks { key, pid: *pid });
+    pub(crate) fn on_show_stacks(&self, key: TaskKey, effects: &mut Vec<AgentEffect>) {
+        if let Some(pid) = self.pid_of(key) {
+            effects.push(AgentEffect::ShowStacks { key, pid });
         }
     }
 }

@@ -8,15 +8,18 @@
 //! With an epilog, the last task of an attempt is `Leaving` between its end and that of the epilog.
 //! Only `forget` removes an `Ended` task. Stopping a task sends SIGTERM, then SIGKILL until its process is gone.
 
-use berth_types::orphan::TaskDescription;
 use std::sync::Arc;
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::{LostNodePolicy, TaskExit, TaskInventory, TaskProgress};
+use berth_types::metric_series::MetricBuffer;
+use berth_types::orphan::TaskDescription;
+use berth_types::{LostNodePolicy, Rank, TaskExit, TaskInventory, TaskKey, TaskProgress};
 use serde::{Deserialize, Serialize};
 
 use crate::notice::SignalState;
 use crate::prepare::{DamagedCheckpoint, PreparedTask};
+use crate::readiness::ReadinessTracker;
+use crate::regroup::ResizeState;
 use crate::usage::UsageMeter;
 
 /// The task details that the agent needs after its own restart. The keeper stores them.
@@ -57,8 +60,11 @@ pub struct TaskMetadata {
 
 impl TaskMetadata {
     pub(crate) fn from_launch(launch: &LaunchTask, checkpoint_dir: String) -> Self {
-        let rendezvous =
-            Some(launch.master_port).filter(|port| *port != 0 && launch.key.rank.0 == 0);
+        let mut ports = launch.ports.clone();
+        // Rank 0 also holds the rendezvous port.
+        if launch.key.rank == Rank(0) && launch.master_port != 0 {
+            ports.push(launch.master_port);
+        }
         Self {
             grace_ms: launch.grace_ms,
             fence: launch.lost_node == LostNodePolicy::Fence,
@@ -78,7 +84,7 @@ impl TaskMetadata {
             independent: launch.group.independent,
             allocation: launch.rules.allocation,
             hook_variables: Vec::new(),
-            ports: launch.ports.iter().copied().chain(rendezvous).collect(),
+            ports,
         }
     }
 }
@@ -151,7 +157,7 @@ pub(crate) struct LocalTask {
     /// `None` until a leader sets an interval.
     pub(crate) checkpoint_interval_ms: Option<u64>,
     pub(crate) progress: Option<LatestProgress>,
-    pub(crate) metrics: berth_types::metric_series::MetricBuffer,
+    pub(crate) metrics: MetricBuffer,
     pub(crate) damaged: Vec<DamagedCheckpoint>,
     /// The delivery of the signal before its time limit.
     pub(crate) limit_signal: SignalState,
@@ -161,8 +167,8 @@ pub(crate) struct LocalTask {
     pub(crate) gpu_wait_since_ms: Option<u64>,
     pub(crate) meter: UsageMeter,
     /// Set only for the first task of a replica.
-    pub(crate) readiness: Option<Box<crate::readiness::ReadinessTracker>>,
-    pub(crate) resize: Option<Box<crate::regroup::ResizeState>>,
+    pub(crate) readiness: Option<Box<ReadinessTracker>>,
+    pub(crate) resize: Option<Box<ResizeState>>,
 }
 
 impl LocalTask {
@@ -174,7 +180,7 @@ impl LocalTask {
             checkpoint_deadline_ms: None,
             checkpoint_interval_ms: None,
             progress: None,
-            metrics: Default::default(),
+            metrics: MetricBuffer::default(),
             damaged: Vec::new(),
             limit_signal: SignalState::Scheduled,
             signal_serial: 0,
@@ -198,6 +204,18 @@ impl LocalTask {
         }
     }
 
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(self.phase, LocalPhase::Waiting(_))
+    }
+
+    /// The task's exit, once the keeper has recorded it.
+    pub(crate) fn durable_exit(&self) -> Option<&TaskExit> {
+        match &self.phase {
+            LocalPhase::Leaving { exit, .. } | LocalPhase::Ended(exit) => Some(exit),
+            _ => None,
+        }
+    }
+
     /// True if the task may have a process, so that a newer epoch must wait.
     pub(crate) fn may_be_alive(&self) -> bool {
         match self.phase {
@@ -211,7 +229,7 @@ impl LocalTask {
     }
 
     /// Describes the task to a leader that has no record of it.
-    pub(crate) fn description(&self, key: berth_types::TaskKey) -> TaskDescription {
+    pub(crate) fn description(&self, key: TaskKey) -> TaskDescription {
         let meta = &self.meta;
         TaskDescription {
             key,

@@ -85,9 +85,13 @@ impl GpuIdentity {
 
     /// All device files that a task needs; `None` if the driver has not reported them.
     pub fn device_files(&self) -> Option<Vec<String>> {
-        let main_file = self.minor.map(|minor| format!("/dev/nvidia{minor}"));
-        let is_known = main_file.is_some() || self.rocm_index.is_some();
-        is_known.then(|| main_file.into_iter().chain(self.files.clone()).collect())
+        let mut files = match self.minor {
+            Some(minor) => vec![format!("/dev/nvidia{minor}")],
+            None if self.rocm_index.is_some() => Vec::new(),
+            None => return None,
+        };
+        files.extend_from_slice(&self.files);
+        Some(files)
     }
 }
 

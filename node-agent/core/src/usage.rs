@@ -2,6 +2,7 @@
 //! it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeBounds;
 
 use berth_agent_protocol::TaskEvent;
 use berth_types::{GpuDigest, HostUsage, JobId, MeasuredUsage, TaskKey, UsageReport};
@@ -27,6 +28,7 @@ pub(crate) struct UsageMeter {
 struct JobGpuSample<'d> {
     digest: &'d GpuDigest,
     span_ms: u64,
+    /// No other job has a task on the GPU.
     is_alone: bool,
     is_coding_video: bool,
     mem_bytes: Option<u64>,
@@ -48,13 +50,16 @@ impl UsageMeter {
         };
         if let Some(percent) = percent {
             let busy_ms = sample.span_ms * percent / 100;
-            self.busy_gpus
-                .extend((percent > 0 || sample.is_coding_video).then_some(gpu));
+            if percent > 0 || sample.is_coding_video {
+                self.busy_gpus.insert(gpu);
+            }
             if sample.is_alone {
-                (usage.read_ms, usage.busy_ms, usage.peak_pct) =
-                    (sample.span_ms, busy_ms, percent as u32)
+                usage.read_ms = sample.span_ms;
+                usage.busy_ms = busy_ms;
+                usage.peak_pct = percent as u32;
             } else {
-                (usage.shared_read_ms, usage.shared_busy_ms) = (sample.span_ms, busy_ms)
+                usage.shared_read_ms = sample.span_ms;
+                usage.shared_busy_ms = busy_ms;
             }
         }
         if let Some(bytes) = sample.mem_bytes {
@@ -67,8 +72,10 @@ impl UsageMeter {
     }
 
     fn take_report(&mut self, key: TaskKey) -> Option<TaskEvent> {
-        let unreported = Some(std::mem::take(&mut self.unreported))
-            .filter(|unreported| *unreported != MeasuredUsage::default())?;
+        let unreported = std::mem::take(&mut self.unreported);
+        if unreported == MeasuredUsage::default() {
+            return None;
+        }
         let report = UsageReport {
             usage: MeasuredUsage {
                 busy_gpus: self.busy_gpus.len() as u32,
@@ -83,15 +90,13 @@ impl UsageMeter {
 /// GPU memory used by a job's processes. `None` if it cannot be attributed, as when the agent runs in its own
 /// container.
 fn job_gpu_memory(job: JobId, observed: &GpuObservation, tenants: &GpuTenants) -> Option<u64> {
+    let processes = observed.processes.as_ref()?;
+    if processes.is_empty() {
+        return None;
+    }
     let mut sum = 0;
-    for process in observed
-        .processes
-        .as_ref()
-        .filter(|processes| !processes.is_empty())?
-        .iter()
-        .filter(|process| !process.graphics_only)
-    {
-        if tenants.owner(process)?.job == job {
+    for process in processes {
+        if !process.graphics_only && tenants.owner(process)?.job == job {
             sum = process.mem_bytes?.saturating_add(sum);
         }
     }
@@ -101,7 +106,7 @@ fn job_gpu_memory(job: JobId, observed: &GpuObservation, tenants: &GpuTenants) -
 impl AgentCore {
     /// Counts a reading of a GPU for the tasks that run on it.
     pub(crate) fn meter_gpu(&mut self, gpu: u16, observed: &GpuObservation) {
-        let Some((before, digest)) = self.gpus.observation(gpu).zip(observed.digest.as_deref())
+        let (Some(before), Some(digest)) = (self.gpus.observation(gpu), observed.digest.as_deref())
         else {
             return;
         };
@@ -110,12 +115,12 @@ impl AgentCore {
         if span_ms == 0 || span_ms > MAX_SAMPLE_GAP_MS {
             return;
         }
-        let measured_mj = before
-            .energy_mj
-            .zip(observed.energy_mj)
-            .and_then(|(before, now)| now.checked_sub(before));
-        let energy_mj =
-            measured_mj.or(digest.power_mw.map(|mw| mw.saturating_mul(span_ms) / 1_000));
+        let energy_mj = match (before.energy_mj, observed.energy_mj) {
+            (Some(before), Some(now)) if now >= before => now - before,
+            // The counter is missing or went backwards, so estimate from the power draw.
+            _ => digest.power_mw.unwrap_or(0).saturating_mul(span_ms) / 1_000,
+        };
+
         let mut tenants = GpuTenants::default();
         let mut holders = BTreeMap::new();
         for (key, task) in &self.tasks {
@@ -127,6 +132,7 @@ impl AgentCore {
                 holders.entry(key.job).or_insert(*key);
             }
         }
+
         let is_alone = holders.len() == 1;
         for key in holders.values() {
             let job_bytes = job_gpu_memory(key.job, observed, &tenants);
@@ -140,7 +146,7 @@ impl AgentCore {
                 } else {
                     job_bytes
                 },
-                energy_mj: energy_mj.unwrap_or(0) / holders.len() as u64,
+                energy_mj: energy_mj / holders.len() as u64,
             };
             if let Some(task) = self.tasks.get_mut(key) {
                 task.meter.record(gpu, &sample);
@@ -168,7 +174,7 @@ impl AgentCore {
     }
 
     /// Queues the unreported usage of these tasks, if the leader has asked for usage.
-    pub(crate) fn report_usage(&mut self, keys: impl std::ops::RangeBounds<TaskKey>) {
+    pub(crate) fn report_usage(&mut self, keys: impl RangeBounds<TaskKey>) {
         if self.registered && self.usage_session == self.session {
             let tasks = self.tasks.range_mut(keys);
             self.events

@@ -1,7 +1,7 @@
 //! Standard input from a `berth` client that predates [`SubmitContext::input`](berth_types::SubmitContext::input).
 //!
-//! The client reads `host:port SECRET` from the task's `LOG_STREAM_INPUT` and calls `berth.v1.Input/Write` there. The address is the agent's
-//! listener for copies, and the call is passed on to the task's input step.
+//! The client reads `host:port SECRET` from the task's `LOG_STREAM_INPUT` and calls `berth.v1.Input/Write` there. The
+//! address is the agent's listener for copies, and the call is passed on to the task's input step.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
@@ -77,18 +77,20 @@ impl LegacyInputEndpoint {
 
     /// Opens a listener on demand, for a node with `copies.listen = "off"`.
     fn listen(&self) -> io::Result<String> {
-        let ip = match (self.host.parse::<IpAddr>(), self.copies.tls.is_tls()) {
-            (Ok(ip), is_tls) if is_tls || ip.is_loopback() => ip,
-            (_, true) => Ipv4Addr::UNSPECIFIED.into(),
-            (_, false) => Ipv4Addr::LOCALHOST.into(),
+        // Without TLS, listen only on a loopback address.
+        let is_tls = self.copies.tls.is_tls();
+        let ip = match self.host.parse::<IpAddr>() {
+            Ok(ip) if is_tls || ip.is_loopback() => ip,
+            _ if is_tls => Ipv4Addr::UNSPECIFIED.into(),
+            _ => Ipv4Addr::LOCALHOST.into(),
         };
-        // Behind NAT, the node cannot bind its advertised address.
-        let bind_any = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0));
         let listener = match TcpListener::bind((ip, 0)) {
-            Err(_) if self.copies.tls.is_tls() => bind_any()?,
+            // Behind NAT, the node cannot bind its advertised address.
+            Err(_) if is_tls => TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?,
             bound => bound?,
         };
         let address = join_host_port(&self.host, listener.local_addr()?.port());
+
         listener.set_nonblocking(true)?;
         let _entered = self.copies.runtime.enter();
         let listener = tokio::net::TcpListener::from_std(listener)?;
@@ -100,10 +102,12 @@ impl LegacyInputEndpoint {
 }
 
 pub(crate) fn service(layout: DataLayout) -> InputServer<LegacyInputService> {
-    InputServer::new(LegacyInputService(layout))
+    InputServer::new(LegacyInputService { layout })
 }
 
-pub(crate) struct LegacyInputService(DataLayout);
+pub(crate) struct LegacyInputService {
+    layout: DataLayout,
+}
 
 #[tonic::async_trait]
 impl Input for LegacyInputService {
@@ -114,17 +118,22 @@ impl Input for LegacyInputService {
         let mut pieces = request.into_inner();
         let denied = || Status::permission_denied("this is no call for this task");
         let first = pieces.message().await?.ok_or_else(denied)?;
-        let layout = self.0.clone();
+        let layout = self.layout.clone();
         let key = task_from_secret(&first.secret).ok_or_else(denied)?;
         let manifest = crate::blocking::spawn(move || TaskManifest::load(&layout, key)).await;
         let manifest = manifest.ok().and_then(Result::ok).ok_or_else(denied)?;
-        let secret = manifest.input.as_ref().and_then(|i| i.secret.as_ref());
+        let input = manifest.input.as_ref().ok_or_else(denied)?;
+        let secret = input.secret.as_ref().ok_or_else(denied)?;
         // Compare hashes, so that timing reveals nothing about the secret.
-        if secret.map(Sha256::digest) != Some(Sha256::digest(&first.secret)) {
+        if Sha256::digest(secret) != Sha256::digest(&first.secret) {
             return Err(denied());
         }
-        let socket = sockets::connect_stdin(self.0.task_dir(key), manifest.uid()).await?;
-        let mut step = StdinConnection(socket.ok_or_else(closed)?, FrameDecoder::default());
+
+        let socket = sockets::connect_stdin(self.layout.task_dir(key), manifest.uid()).await?;
+        let mut step = StdinConnection {
+            socket: socket.ok_or_else(closed)?,
+            decoder: FrameDecoder::default(),
+        };
         // Spawned so that the step learns that its caller has left even if the call is dropped.
         let forwarding = tokio::spawn(async move {
             let acked = step.forward(first, pieces).await;
@@ -141,7 +150,10 @@ fn closed() -> Status {
     Status::aborted("the program has closed its standard input")
 }
 
-struct StdinConnection(UnixStream, FrameDecoder);
+struct StdinConnection {
+    socket: UnixStream,
+    decoder: FrameDecoder,
+}
 
 impl StdinConnection {
     /// Forwards all input, and returns the total bytes that the step has consumed since it started.
@@ -154,10 +166,11 @@ impl StdinConnection {
         let mut acked = self.send_and_await_ack(resume).await?;
         let mut next = Some(first);
         while let Some(piece) = next {
-            let offset = piece.offset;
-            let data = piece.data;
-            let last = piece.last;
-            let input = v1::Typed { offset, data, last };
+            let input = v1::Typed {
+                offset: piece.offset,
+                data: piece.data,
+                last: piece.last,
+            };
             acked = self.send_and_await_ack(to_step::Kind::Typed(input)).await?;
             next = pieces.message().await?;
         }
@@ -166,7 +179,7 @@ impl StdinConnection {
 
     async fn send(&mut self, kind: to_step::Kind) -> io::Result<()> {
         let message = encode(&ToStep { kind: Some(kind) });
-        self.0.write_all(&message).await
+        self.socket.write_all(&message).await
     }
 
     async fn send_and_await_ack(&mut self, kind: to_step::Kind) -> Result<u64, Status> {
@@ -175,13 +188,16 @@ impl StdinConnection {
         self.send(kind).await.map_err(|_| broken())?;
         let mut chunk = [0; 256];
         loop {
-            let message = self.1.next_message::<FromStep>().map_err(|_| broken())?;
+            let message = self
+                .decoder
+                .next_message::<FromStep>()
+                .map_err(|_| broken())?;
             match message.and_then(|message| message.kind) {
                 Some(from_step::Kind::Ready(ready)) => return Ok(ready.typed),
                 Some(from_step::Kind::Typed(acked)) => return Ok(acked),
                 Some(_) => return Err(closed()),
-                None => match self.0.read(&mut chunk).await {
-                    Ok(read @ 1..) => self.1.push(&chunk[..read]),
+                None => match self.socket.read(&mut chunk).await {
+                    Ok(read @ 1..) => self.decoder.push(&chunk[..read]),
                     Ok(_) | Err(_) => return Err(broken()),
                 },
             }

@@ -52,6 +52,8 @@ pub(crate) struct PipeTable {
 }
 
 type Outbox = mpsc::Sender<v1::AgentMessage>;
+/// Yields the data for the task; `None` marks the end.
+type Inbox = mpsc::UnboundedReceiver<Option<Bytes>>;
 
 impl PipeTable {
     /// Opens a pipe. If the task is still starting, `started` yields its root PID.
@@ -75,29 +77,33 @@ impl PipeTable {
                 lookup.pid = started.await.ok().flatten();
             }
             let guard = lock.lock_owned().await;
-            let resolved = crate::blocking::spawn(move || (lookup.resolve(), guard).0).await;
-            resolved.unwrap_or_else(|error| Err(node_error(&error.to_string())))
+            let resolving = crate::blocking::spawn(move || {
+                // The lock is held until the lookup ends, even if the pipe is aborted meanwhile.
+                let _guard = guard;
+                lookup.resolve()
+            });
+            resolving
+                .await
+                .unwrap_or_else(|error| Err(node_error(&error.to_string())))
         };
+
         let (data, receiver) = mpsc::unbounded_channel();
         let window = usize::try_from(WINDOW_BYTES).unwrap_or(Semaphore::MAX_PERMITS);
         let credit = Arc::new(Semaphore::new(window));
         let task = tokio::spawn(serve(id, target, receiver, Arc::clone(&credit), outbox));
-        let task = task.abort_handle();
-        self.open.insert(
-            id,
-            PipeHandle {
-                data,
-                credit,
-                task,
-                is_step,
-            },
-        );
+        let pipe = PipeHandle {
+            data,
+            credit,
+            task: task.abort_handle(),
+            is_step,
+        };
+        self.open.insert(id, pipe);
     }
 
     fn lookup_lock(&mut self, key: Option<TaskKey>) -> Arc<Mutex<()>> {
         self.lookup_locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = self.lookup_locks.get(&key).and_then(Weak::upgrade);
-        let lock = lock.unwrap_or_default();
+        let existing = self.lookup_locks.get(&key).and_then(Weak::upgrade);
+        let lock = existing.unwrap_or_default();
         self.lookup_locks.insert(key, Arc::downgrade(&lock));
         lock
     }
@@ -127,11 +133,12 @@ impl PipeTable {
         let Some(pipe) = self.open.remove(&id) else {
             return;
         };
-        if !pipe.is_step {
-            return pipe.task.abort();
+        if pipe.is_step {
+            pipe.close_input();
+            pipe.credit.close();
+        } else {
+            pipe.task.abort();
         }
-        pipe.close_input();
-        pipe.credit.close();
     }
 
     /// Aborts all pipes, after the stream to the master has closed.
@@ -145,12 +152,16 @@ impl PipeTable {
 async fn serve(
     id: u64,
     target: impl Future<Output = Result<PipeTarget, AttachError>>,
-    data: mpsc::UnboundedReceiver<Option<Bytes>>,
+    data: Inbox,
     credit: Arc<Semaphore>,
     outbox: Outbox,
 ) {
     let forwarder = PipeForwarder { id, credit, outbox };
-    if let Err(error) = async { forwarder.connect(target.await?, data).await }.await {
+    let result = match target.await {
+        Ok(target) => forwarder.connect(target, data).await,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = result {
         let end = v1::PipeData {
             pipe_id: id,
             end: true,
@@ -175,11 +186,7 @@ struct PipeForwarder {
 }
 
 impl PipeForwarder {
-    async fn connect(
-        &self,
-        target: PipeTarget,
-        data: mpsc::UnboundedReceiver<Option<Bytes>>,
-    ) -> Result<(), AttachError> {
+    async fn connect(&self, target: PipeTarget, data: Inbox) -> Result<(), AttachError> {
         let step = match target {
             PipeTarget::Step(socket, uid) => sockets::connect_step(socket, uid).await.map(Some),
             PipeTarget::Input(task_dir, uid) => sockets::connect_stdin(task_dir, uid).await,
@@ -216,7 +223,7 @@ impl PipeForwarder {
         &self,
         reader: impl AsyncRead + Unpin,
         writer: impl AsyncWrite + Unpin,
-        data: mpsc::UnboundedReceiver<Option<Bytes>>,
+        data: Inbox,
     ) {
         let opened = v1::PipeData {
             pipe_id: self.id,
@@ -234,8 +241,8 @@ impl PipeForwarder {
             let read = match reader.read(&mut chunk).await {
                 Ok(0) => break,
                 Ok(read) => read,
-                Err(e) => {
-                    error = e.to_string();
+                Err(failure) => {
+                    error = failure.to_string();
                     break;
                 }
             };
@@ -262,12 +269,8 @@ impl PipeForwarder {
         let _ = self.outbox.send(end).await;
     }
 
-    async fn copy_to_task(
-        &self,
-        mut writer: impl AsyncWrite + Unpin,
-        mut data: mpsc::UnboundedReceiver<Option<Bytes>>,
-    ) {
-        while let Some(Some(data)) = data.recv().await {
+    async fn copy_to_task(&self, mut writer: impl AsyncWrite + Unpin, mut inbox: Inbox) {
+        while let Some(Some(data)) = inbox.recv().await {
             if writer.write_all(&data).await.is_err() {
                 return;
             }
@@ -275,8 +278,8 @@ impl PipeForwarder {
                 pipe_id: self.id,
                 bytes: data.len() as u64,
             });
-            let credit = v1::AgentMessage { kind: Some(credit) };
-            if self.outbox.send(credit).await.is_err() {
+            let message = v1::AgentMessage { kind: Some(credit) };
+            if self.outbox.send(message).await.is_err() {
                 return;
             }
         }

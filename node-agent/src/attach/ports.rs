@@ -1,6 +1,7 @@
 //! Ports that a job's processes listen on.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirEntry};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
@@ -31,16 +32,17 @@ pub(crate) fn find_listener(
         };
         return Ok(SocketAddr::new(ip, port));
     }
+
     let ports: BTreeSet<u16> = listening.iter().map(SocketAddr::port).collect();
-    let ports: Vec<String> = ports
+    let shown: Vec<String> = ports
         .iter()
         .take(MAX_PORTS_IN_ERROR)
         .map(u16::to_string)
         .collect();
-    let others = if ports.is_empty() {
+    let others = if shown.is_empty() {
         "it listens on none yet".to_owned()
     } else {
-        format!("it listens on {}", ports.join(", "))
+        format!("it listens on {}", shown.join(", "))
     };
     let text = format!("job {job} does not listen on port {port} on this node; {others}");
     Err(AttachError::new(PipeError::NotFound, text))
@@ -50,18 +52,17 @@ pub(super) fn job_listeners(job: JobId, uid: Option<u32>, tasks_dir: &Path) -> V
     let inodes: BTreeSet<u64> = job_processes(job, uid, tasks_dir)
         .flat_map(socket_inodes)
         .collect();
-    let listening = listening_sockets()
-        .into_iter()
-        .filter(|(inode, _)| inodes.contains(inode));
-    listening.map(|(_, address)| address).collect()
+    let mut listening = listening_sockets();
+    listening.retain(|inode, _| inodes.contains(inode));
+    listening.into_values().collect()
 }
 
 fn socket_inodes(pid: u32) -> Vec<u64> {
-    let files = std::fs::read_dir(format!("/proc/{pid}/fd"))
-        .into_iter()
-        .flatten();
-    let inode = |file: std::fs::DirEntry| {
-        let link = std::fs::read_link(file.path()).ok()?;
+    let Ok(files) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+        return Vec::new();
+    };
+    let inode = |file: DirEntry| {
+        let link = fs::read_link(file.path()).ok()?;
         let inode = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
         inode.parse().ok()
     };
@@ -70,28 +71,31 @@ fn socket_inodes(pid: u32) -> Vec<u64> {
 
 /// All listening TCP sockets of this machine, by inode.
 fn listening_sockets() -> BTreeMap<u64, SocketAddr> {
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
-    let texts = tables.map(|table| std::fs::read_to_string(table).unwrap_or_default());
-    texts
-        .iter()
-        .flat_map(|text| text.lines().skip(1))
-        .filter_map(parse_row)
-        .collect()
+    let mut sockets = BTreeMap::new();
+    for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
+        let text = fs::read_to_string(table).unwrap_or_default();
+        sockets.extend(text.lines().skip(1).filter_map(parse_row));
+    }
+    sockets
 }
 
+/// Returns the inode and address in a row of `/proc/net/tcp` or `tcp6`, if the socket is listening.
 fn parse_row(line: &str) -> Option<(u64, SocketAddr)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let local = fields.get(1)?;
     let state = fields.get(3)?;
     let inode = fields.get(9)?;
-    let (ip, port) = local.split_once(':').filter(|_| *state == TCP_LISTEN)?;
-    let port = u16::from_str_radix(port, 16).ok()?;
+    if *state != TCP_LISTEN {
+        return None;
+    }
+    let (hex_ip, hex_port) = local.split_once(':')?;
+    let port = u16::from_str_radix(hex_port, 16).ok()?;
     // The address is printed as 32-bit words in native byte order.
-    let words = ip.as_bytes().chunks(8).map(|word| {
-        let word = u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok()?;
-        Some(word.to_ne_bytes())
-    });
-    let bytes = words.collect::<Option<Vec<[u8; 4]>>>()?.concat();
+    let mut bytes: Vec<u8> = Vec::new();
+    for digits in hex_ip.as_bytes().chunks(8) {
+        let word = u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
     let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
         Ok(v4) => IpAddr::from(v4),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes.as_slice()).ok()?),
@@ -107,15 +111,14 @@ mod tests {
     fn proc_net_tcp_rows_are_parsed() {
         let line = "   0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000 0 4711 1 0 100 0 0 10 0";
         let (inode, address) = parse_row(line).unwrap();
-        assert_eq!(
-            (inode, address.to_string().as_str()),
-            (4711, "127.0.0.1:8080")
-        );
+        assert_eq!(inode, 4711);
+        assert_eq!(address.to_string(), "127.0.0.1:8080");
+
         let line = "   1: 00000000000000000000000001000000:0016 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12 1 0 100 0 0 10 0";
-        assert_eq!(parse_row(line).unwrap().1.to_string(), "[::1]:22");
-        assert!(
-            parse_row(&line.replace(" 0A ", " 01 ")).is_none(),
-            "connected"
-        );
+        let (_, address) = parse_row(line).unwrap();
+        assert_eq!(address.to_string(), "[::1]:22");
+
+        let established = line.replace(" 0A ", " 01 ");
+        assert_eq!(parse_row(&established), None);
     }
 }

@@ -1,6 +1,7 @@
 //! Runs a replica's readiness and liveness checks. Network checks dial the node's address, as gateways do. A command
 //! runs as a step, with the task's account, environment and image.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use hyper::http::response::Parts;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
@@ -24,8 +25,15 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use super::target::{PipeTarget, TargetLookup};
 use super::{ports, sockets};
 use crate::daemon::event::AgentEvent;
+use crate::task::manifest::TaskManifest;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Shorter than [`TIMEOUT`], which leaves time to kill the command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(9);
+const MODEL_LIST_TIMEOUT: Duration = Duration::from_millis(2_500);
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of command checks that get distinct step IDs within one millisecond.
+const STEP_IDS_PER_MS: u64 = 4_096;
 const MAX_REDIRECTS: usize = 10;
 const MAX_BODY_BYTES: usize = 1 << 20;
 /// Length of the excerpt of a response that an error quotes.
@@ -45,8 +53,10 @@ pub(crate) async fn run(probe: ReplicaProbe, host: String, lookup: TargetLookup)
         lookup,
     };
     let mut ready = prober.run_check(&probe.ready).await;
-    if let (ProbeResult::Passed(models), true) = (&mut ready, probe.lists_models) {
-        let listed = timeout(TIMEOUT / 4, prober.list_models()).await;
+    if probe.lists_models
+        && let ProbeResult::Passed(models) = &mut ready
+    {
+        let listed = timeout(MODEL_LIST_TIMEOUT, prober.list_models()).await;
         *models = listed.ok().and_then(Result::ok).unwrap_or_default();
     }
     let live = match &probe.live {
@@ -54,26 +64,27 @@ pub(crate) async fn run(probe: ReplicaProbe, host: String, lookup: TargetLookup)
         None => None,
     };
     let key = probe.key;
-    prober
-        .lookup
-        .events
-        .send(AgentEvent::CoreInput(AgentInput::Probed {
-            key,
-            ready,
-            live,
-        }));
+    let input = AgentInput::Probed { key, ready, live };
+    prober.lookup.events.send(AgentEvent::CoreInput(input));
 }
 
+/// The start of `bytes` as one line, with a space before each word, for appending to a message.
 fn excerpt(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    let words = text
+    String::from_utf8_lossy(bytes)
         .split_whitespace()
         .flat_map(|word| [" ", word])
-        .flat_map(str::chars);
-    words
+        .flat_map(str::chars)
         .filter(|c| !c.is_control())
         .take(EXCERPT_CHARS)
         .collect()
+}
+
+/// The path to which a response redirects, if it stays within `origin`.
+fn local_redirect<'a>(head: &'a Parts, origin: &str) -> Option<&'a str> {
+    let location = head.headers.get(header::LOCATION)?.to_str().ok()?;
+    let path = location.strip_prefix(origin).unwrap_or(location);
+    let is_local = path.starts_with('/') && !path.starts_with("//");
+    (head.status.is_redirection() && is_local).then_some(path)
 }
 
 impl ReplicaProber {
@@ -104,6 +115,7 @@ impl ReplicaProber {
         }
     }
 
+    /// Connects to the replica. An error says where the job listens instead.
     async fn connect(&self) -> anyhow::Result<TcpStream> {
         let error = match TcpStream::connect(&self.address).await {
             Ok(stream) => return Ok(stream),
@@ -114,13 +126,11 @@ impl ReplicaProber {
         let listeners = crate::blocking::spawn(move || {
             let key = lookup.key()?;
             let layout = &lookup.preparer.layout;
-            let uid = crate::task::manifest::TaskManifest::load(layout, key)
-                .ok()?
-                .uid();
+            let uid = TaskManifest::load(layout, key).ok()?.uid();
             Some(ports::job_listeners(key.job, uid, &layout.tasks_dir()))
         });
         let listeners = listeners.await.ok().flatten().unwrap_or_default();
-        let ports = std::collections::BTreeSet::from_iter(listeners.iter().map(|addr| addr.port()));
+        let ports: BTreeSet<u16> = listeners.iter().map(|addr| addr.port()).collect();
         Err(match listeners.iter().find(|addr| addr.port() == port) {
             Some(addr) if !addr.ip().is_unspecified() => {
                 anyhow!(
@@ -131,28 +141,19 @@ impl ReplicaProber {
             Some(_) => anyhow!("{}: {error}", self.address),
             None if ports.is_empty() => anyhow!("it listens on no port yet"),
             None => {
-                let ports = ports
-                    .iter()
-                    .map(u16::to_string)
-                    .collect::<Vec<_>>()
-                    .join(", ");
-                anyhow!("it listens on {ports}, and not yet on {port}, which is $BERTH_PORT")
+                let others = Vec::from_iter(ports.iter().map(u16::to_string)).join(", ");
+                anyhow!("it listens on {others}, and not yet on {port}, which is $BERTH_PORT")
             }
         })
     }
 
     /// Follows redirects within the replica, as Kubernetes' checks do.
     async fn http_get(&self, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
-        let (mut path, origin) = (path.to_owned(), format!("http://{}", self.address));
+        let origin = format!("http://{}", self.address);
+        let mut path = path.to_owned();
         for _ in 0..MAX_REDIRECTS {
             let (head, body) = self.http_get_once(&path).await?;
-            let next = head
-                .headers
-                .get(header::LOCATION)
-                .filter(|_| head.status.is_redirection())
-                .and_then(|location| location.to_str().ok())
-                .map(|location| location.strip_prefix(&origin).unwrap_or(location));
-            match next.filter(|next| next.starts_with('/') && !next.starts_with("//")) {
+            match local_redirect(&head, &origin) {
                 Some(next) => next.clone_into(&mut path),
                 None => return Ok((head.status, body)),
             }
@@ -163,17 +164,18 @@ impl ReplicaProber {
     async fn http_get_once(&self, path: &str) -> anyhow::Result<(Parts, Bytes)> {
         let stream = TokioIo::new(self.connect().await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        let request = Request::get(path).header(header::HOST, &self.address);
-        let request = request
+        let request = Request::get(path)
+            .header(header::HOST, &self.address)
             .header(header::CONNECTION, "close")
             .body(Empty::<Bytes>::new())?;
         let response = async {
             let (head, body) = sender.send_request(request).await?.into_parts();
             // The body may be an endless stream.
-            let body = timeout(TIMEOUT / 10, Limited::new(body, MAX_BODY_BYTES).collect()).await;
+            let body = timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;
             let body = body.ok().and_then(Result::ok).map(|body| body.to_bytes());
             anyhow::Ok((head, body.unwrap_or_default()))
         };
+        // The connection must be polled for the response to arrive, but only the response decides the result.
         let connection = async {
             let _ = connection.await;
             std::future::pending().await
@@ -186,8 +188,8 @@ impl ReplicaProber {
 
     /// Lists the replica's models through the OpenAI-compatible API.
     async fn list_models(&self) -> anyhow::Result<Vec<String>> {
-        let list: serde_json::Value =
-            serde_json::from_slice(&self.http_get("/v1/models").await?.1)?;
+        let (_, body) = self.http_get("/v1/models").await?;
+        let list: serde_json::Value = serde_json::from_slice(&body)?;
         let models = list["data"].as_array().into_iter().flatten();
         Ok(models
             .filter_map(|model| Some(model["id"].as_str()?.to_owned()))
@@ -217,10 +219,11 @@ impl ReplicaProber {
         Ok(())
     }
 
-    async fn check_command(&self, words: &[String]) -> anyhow::Result<()> {
+    /// Starts a step host in the replica's task, and connects to it.
+    async fn open_step(&self) -> anyhow::Result<UnixStream> {
         static CHECKS: AtomicU64 = AtomicU64::new(0);
-        let number = crate::clock::wall_ms().wrapping_mul(4_096)
-            + CHECKS.fetch_add(1, Ordering::Relaxed) % 4_096;
+        let number = crate::clock::wall_ms().wrapping_mul(STEP_IDS_PER_MS)
+            + CHECKS.fetch_add(1, Ordering::Relaxed) % STEP_IDS_PER_MS;
         let mut lookup = self.lookup.clone();
         lookup.request.target = Some(v1::open_pipe::Target::Step(v1::StepOf {
             id: id_from_random(number.into()),
@@ -231,8 +234,11 @@ impl ReplicaProber {
         let PipeTarget::Step(socket, uid) = target.map_err(|error| anyhow!(error.text))? else {
             bail!("the step is not there");
         };
-        let mut stream = sockets::connect_step(socket, uid).await?;
-        let frame = |kind| encode(&ToStep { kind: Some(kind) });
+        Ok(sockets::connect_step(socket, uid).await?)
+    }
+
+    async fn check_command(&self, words: &[String]) -> anyhow::Result<()> {
+        let mut stream = self.open_step().await?;
         let begin = v1::Begin {
             command: words.to_vec(),
             ..v1::Begin::default()
@@ -247,24 +253,19 @@ impl ReplicaProber {
             to_step::Kind::Typed(no_input),
         ];
         stream.write_all(&first.map(frame).concat()).await?;
-        let ended = timeout(TIMEOUT - TIMEOUT / 10, wait_for_exit(&mut stream)).await;
-        if ended.is_err() {
-            stream
-                .write_all(
-                    &[
-                        to_step::Kind::Signal(libc::SIGKILL as u32),
-                        to_step::Kind::Left(to_step::Done {}),
-                    ]
-                    .map(frame)
-                    .concat(),
-                )
-                .await?;
+
+        let Ok(exit) = timeout(COMMAND_TIMEOUT, wait_for_exit(&mut stream)).await else {
+            let kill = [
+                to_step::Kind::Signal(libc::SIGKILL as u32),
+                to_step::Kind::Left(to_step::Done {}),
+            ];
+            stream.write_all(&kill.map(frame).concat()).await?;
+            // Wait for the caller's timeout, so that the check counts as timed out rather than failed.
             return std::future::pending().await;
-        }
-        stream
-            .write_all(&frame(to_step::Kind::Over(to_step::Done {})))
-            .await?;
-        let (ended, printed) = ended??;
+        };
+        let over = to_step::Kind::Over(to_step::Done {});
+        stream.write_all(&frame(over)).await?;
+        let (ended, printed) = exit?;
         ensure!(
             ended.code == 0,
             "the check exited with {}{}{}",
@@ -276,30 +277,30 @@ impl ReplicaProber {
     }
 }
 
+fn frame(kind: to_step::Kind) -> Bytes {
+    encode(&ToStep { kind: Some(kind) })
+}
+
 /// Returns the step's exit status and its last chunk of output.
-async fn wait_for_exit(stream: &mut tokio::net::UnixStream) -> anyhow::Result<(v1::Ended, Bytes)> {
+async fn wait_for_exit(stream: &mut UnixStream) -> anyhow::Result<(v1::Ended, Bytes)> {
     let mut decoder = FrameDecoder::default();
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut last = Bytes::new();
     loop {
-        match decoder
-            .next_message::<FromStep>()?
-            .map(|message| message.kind)
-        {
-            Some(Some(from_step::Kind::Ended(ended))) => return Ok((ended, last)),
-            Some(Some(from_step::Kind::Printed(printed))) => {
+        let Some(message) = decoder.next_message::<FromStep>()? else {
+            let read = stream.read(&mut chunk).await?;
+            ensure!(read > 0, "the check was broken off");
+            decoder.push(&chunk[..read]);
+            continue;
+        };
+        match message.kind {
+            Some(from_step::Kind::Ended(ended)) => return Ok((ended, last)),
+            Some(from_step::Kind::Printed(printed)) => {
                 let ack = to_step::Kind::Taken(printed.offset + printed.data.len() as u64);
-                stream
-                    .write_all(&encode(&ToStep { kind: Some(ack) }))
-                    .await?;
+                stream.write_all(&frame(ack)).await?;
                 last = printed.data;
             }
-            Some(_) => {}
-            None => {
-                let read = stream.read(&mut chunk).await?;
-                ensure!(read > 0, "the check was broken off");
-                decoder.push(&chunk[..read]);
-            }
+            _ => {}
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream as StdUnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Connects to a step host that runs as `uid`.
 pub(super) async fn connect_step(socket: PathBuf, uid: Option<u32>) -> io::Result<UnixStream> {
-    let connect = move || std::os::unix::net::UnixStream::connect(&socket);
+    let connect = move || StdUnixStream::connect(&socket);
     connect_with_retry(connect, uid, None).await
 }
 
@@ -35,7 +36,7 @@ pub(super) async fn connect_stdin(
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir = File::from(rustix::fs::open(&task_dir, flags, Mode::empty())?);
         let short = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string());
-        std::os::unix::net::UnixStream::connect(short.join(INPUT_SOCKET))
+        StdUnixStream::connect(short.join(INPUT_SOCKET))
     };
     match connect_with_retry(connect, uid, Some(ErrorKind::ConnectionRefused)).await {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(None),
@@ -44,9 +45,9 @@ pub(super) async fn connect_stdin(
 }
 
 /// Connects on a blocking thread and verifies the peer's uid, because a symlink in the account's directory may lead to
-/// a hung disk or to another user's socket.
+/// a hung disk or to another user's socket. Errors other than `fatal_kind` are retried until [`START_TIMEOUT`].
 async fn connect_with_retry(
-    connect: impl Fn() -> io::Result<std::os::unix::net::UnixStream> + Clone + Send + 'static,
+    connect: impl Fn() -> io::Result<StdUnixStream> + Clone + Send + 'static,
     uid: Option<u32>,
     fatal_kind: Option<ErrorKind>,
 ) -> io::Result<UnixStream> {
@@ -54,17 +55,21 @@ async fn connect_with_retry(
     let mut pause = MIN_RETRY_DELAY;
     let stream = loop {
         match crate::blocking::spawn(connect.clone()).await? {
-            Err(error) if Some(error.kind()) != fatal_kind && Instant::now() < deadline => {}
-            connected => break connected?,
+            Ok(stream) => break stream,
+            Err(error) if Some(error.kind()) == fatal_kind || Instant::now() >= deadline => {
+                return Err(error);
+            }
+            Err(_) => sleep(pause).await,
         }
-        sleep(pause).await;
         pause = (pause * 5 / 4).min(MAX_RETRY_DELAY);
     };
+
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;
-    if uid.is_none() || Some(stream.peer_cred()?.uid()) == uid {
-        Ok(stream)
-    } else {
-        Err(ErrorKind::PermissionDenied.into())
+    if let Some(uid) = uid
+        && stream.peer_cred()?.uid() != uid
+    {
+        return Err(ErrorKind::PermissionDenied.into());
     }
+    Ok(stream)
 }

@@ -29,6 +29,7 @@ fn placeholders_expand_in_every_field() {
         datasets: [("d".into(), "/data/$LR".into())].into(),
         ..JobEnvironment::default()
     }));
+
     let expanded = expand_first(&spec);
     assert_eq!(expanded.name, "run-0.1-org_b[1]%");
     assert_eq!(expanded.work_dir, "/runs/0.1/0");

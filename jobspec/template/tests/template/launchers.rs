@@ -18,20 +18,15 @@ fn with_launcher(command: &str, mut spec: JobSpec) -> JobSpec {
 
 #[test]
 fn launcher_passes_values_unchanged() {
-    for value in TRICKY_VALUES
-        .into_iter()
-        .chain(["{gpus}", "{command}", "python"])
-    {
+    let launcher_syntax = ["{gpus}", "{command}", "python"];
+    for value in TRICKY_VALUES.into_iter().chain(launcher_syntax) {
         for command in [
             shell("go on python {V} '{V}' $V"),
             list(&["go", "on", "python", "{V}", "${V}", "$V"]),
         ] {
             let spec = sweep(command, &[("V", &[value]), ("W", &["other"])]);
             let spec = with_launcher("printf '[%s]' {V} {command}", spec);
-            assert_eq!(
-                run(&expand_first(&spec), &[]),
-                format!("[{value}]").repeat(4)
-            );
+            assert_eq!(run(&spec), format!("[{value}]").repeat(4));
         }
     }
 }
@@ -40,19 +35,14 @@ fn launcher_passes_values_unchanged() {
 fn size_placeholders_follow_current_spec() {
     let template = "echo {min_workers}:{max_workers} {gpus} {processes} {cpus} {memory_mib} ${gpus:-none} {x} {command}";
     let mut spec = with_launcher(template, sweep(shell("{gpus}"), &[]));
-    assert_eq!(
-        run(&expand_first(&spec), &[]),
-        "1:1 0 1 1 1024 none {x} {gpus}\n"
-    );
+    assert_eq!(run(&spec), "1:1 0 1 1 1024 none {x} {gpus}\n");
+
     let group = &mut spec.groups[0];
     group.min_workers = 2;
     group.max_workers = 4;
     group.resources.milligpu = 2_000;
     group.resources.mem_bytes = 5 << 20;
-    assert_eq!(
-        run(&expand_first(&spec), &[]),
-        "2:4 2 2 1 5 none {x} {gpus}\n"
-    );
+    assert_eq!(run(&spec), "2:4 2 2 1 5 none {x} {gpus}\n");
 }
 
 #[test]
@@ -70,14 +60,13 @@ fn head_runs_command_once_service_is_ready() {
     spec.split_off_head();
     let before = spec.clone();
     spec.split_off_head();
-    assert_eq!(spec, before);
-    assert_eq!(
-        (spec.groups[0].max_workers, spec.groups[1].max_workers),
-        (1, 2)
-    );
-    let expanded = expand_first(&spec);
-    assert_eq!(run(&expanded, &[]), "prepare\nready\ncommand\n");
-    assert!(expanded.commands[1][2].ends_with("\nsleep infinity"));
+    assert_eq!(spec, before, "a second split should change nothing");
+    assert_eq!(spec.groups[0].max_workers, 1);
+    assert_eq!(spec.groups[1].max_workers, 2);
+
+    assert_eq!(run(&spec), "prepare\nready\ncommand\n");
+    let worker_script = &expand_first(&spec).commands[1][2];
+    assert!(worker_script.ends_with("\nsleep infinity"));
 }
 
 #[test]
@@ -87,14 +76,9 @@ fn variable_prefix_applies_to_launcher() {
             shell("A={V} python train.py {V}"),
             list(&["env", "A={V}", "python", "train.py", "{V}"]),
         ] {
-            let spec = with_launcher(
-                "printf '[%s]' \"$A\" {command}",
-                sweep(command, &[("V", &[value])]),
-            );
-            assert_eq!(
-                run(&expand_first(&spec), &[]),
-                format!("[{value}][train.py][{value}]")
-            );
+            let spec = sweep(command, &[("V", &[value])]);
+            let spec = with_launcher("printf '[%s]' \"$A\" {command}", spec);
+            assert_eq!(run(&spec), format!("[{value}][train.py][{value}]"));
         }
     }
 }
@@ -117,10 +101,8 @@ fn uv_prefix_wraps_launcher() {
         ("uv run -p 3.12", "-m train", "-m train"),
         ("uv run --", "--tee 3 train.py", "--tee 3 train.py"),
     ] {
-        let spec = with_launcher(
-            "start {command}",
-            sweep(shell(&format!("{prefix} {rest}")), &[]),
-        );
+        let command = shell(&format!("{prefix} {rest}"));
+        let spec = with_launcher("start {command}", sweep(command, &[]));
         assert_eq!(
             expand_first(&spec).commands[0][2],
             format!("{prefix}  bash -c 'start {script}'")

@@ -89,17 +89,17 @@ fn expand_first(spec: &JobSpec) -> ExpandedJob {
     expand_job(spec, instance)
 }
 
-/// Runs the first group's command and returns its standard output.
-fn run(expanded: &ExpandedJob, env: &[(&str, &str)]) -> String {
+/// Runs the first group's command for the first element, and returns its standard output.
+fn run(spec: &JobSpec) -> String {
+    let expanded = expand_first(spec);
     let command = &expanded.commands[0];
     let output = Command::new(&command[0])
         .args(&command[1..])
         .env_clear()
         .env("PATH", "/usr/bin:/bin")
         .envs(&expanded.env)
-        .envs(env.iter().copied())
         .output()
-        .expect("the shell starts");
+        .expect("the command should start");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{command:?}");
-    String::from_utf8(output.stdout).expect("text")
+    String::from_utf8(output.stdout).expect("the output should be UTF-8")
 }

@@ -1,5 +1,7 @@
 //! Tests that parameter values arrive unchanged in every shell quoting context.
 
+use berth_template::validate_job;
+
 use super::{TRICKY_VALUES, expand_first, list, run, shell, sweep};
 
 /// Scripts that each print the value of `V` between brackets.
@@ -48,8 +50,7 @@ fn values_survive_every_quoting_context() {
             for value in TRICKY_VALUES {
                 let command = list(&[program, "-c", &format!("set -f; {text}")]);
                 let spec = sweep(command, &[("V", &[value]), ("W", &["other"])]);
-                let printed = run(&expand_first(&spec), &[]);
-                assert_eq!(printed, format!("[{value}]"), "{program}: {text}");
+                assert_eq!(run(&spec), format!("[{value}]"), "{program}: {text}");
             }
         }
     }
@@ -58,7 +59,7 @@ fn values_survive_every_quoting_context() {
 #[test]
 fn wildcard_in_value_is_not_globbed() {
     let spec = sweep(shell("printf '[%s]' {V} $V"), &[("V", &["/*"])]);
-    assert_eq!(run(&expand_first(&spec), &[]), "[/*][/*]");
+    assert_eq!(run(&spec), "[/*][/*]");
 }
 
 #[test]
@@ -69,7 +70,7 @@ fn value_in_argument_list_stays_one_argument() {
         ]);
         let spec = sweep(command, &[("V", &[value]), ("W", &["other"])]);
         let expected = format!("[{value}][{value}][{value}][x={value}.][$HOME][{{}}]");
-        assert_eq!(run(&expand_first(&spec), &[]), expected);
+        assert_eq!(run(&spec), expected);
     }
 }
 
@@ -77,7 +78,7 @@ fn value_in_argument_list_stays_one_argument() {
 fn non_identifier_parameter_names_expand() {
     let command = shell("printf '[%s]' {model.name} ${model.name} {drop-out}");
     let spec = sweep(command, &[("model.name", &["a b"]), ("drop-out", &["0.5"])]);
-    assert_eq!(run(&expand_first(&spec), &[]), "[a b][a b][0.5]");
+    assert_eq!(run(&spec), "[a b][a b][0.5]");
 }
 
 #[test]
@@ -95,11 +96,9 @@ fn shell_syntax_is_preserved() {
         ),
         ("echo $'{ARGS}\\x21'", "-a 1!"),
     ] {
-        let spec = sweep(
-            list(&["bash", "-c", text]),
-            &[("N", &["3"]), ("ARGS", &["-a 1"])],
-        );
-        assert_eq!(run(&expand_first(&spec), &[]).trim_end(), printed, "{text}");
+        let command = list(&["bash", "-c", text]);
+        let spec = sweep(command, &[("N", &["3"]), ("ARGS", &["-a 1"])]);
+        assert_eq!(run(&spec).trim_end(), printed, "{text}");
     }
 }
 
@@ -116,16 +115,18 @@ fn scanner_never_panics() {
         "'", "\"", "\\", "`", "$", "(", ")", "{", "}", "V", "<<", "-", "\n", "é", " sh -c ", "#",
         "{V}",
     ];
-    let mut seed = 1u64;
+    // A linear congruential generator with a fixed seed, so that failures are reproducible.
+    let mut state = 1u64;
+    let mut random_piece = || {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
+        pieces[(state >> 33) as usize % pieces.len()]
+    };
     for _ in 0..20_000 {
-        let text: String = (0..14)
-            .map(|_| {
-                seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                pieces[(seed >> 33) as usize % pieces.len()]
-            })
-            .collect();
+        let text: String = (0..14).map(|_| random_piece()).collect();
         let spec = sweep(shell(&text), &[("V", &["it's"])]);
-        if berth_template::validate_job(&spec).is_empty() {
+        if validate_job(&spec).is_empty() {
             let expanded = expand_first(&spec).commands[0].last().unwrap().clone();
             assert!(expanded.matches('é').eq(text.matches('é')), "{text:?}");
         }
@@ -135,9 +136,9 @@ fn scanner_never_panics() {
 #[test]
 fn value_executed_by_nested_shell_is_rejected() {
     let job = |value| sweep(shell("bash <<END\necho {V}\nEND"), &[("V", &["1", value])]);
-    let errors = berth_template::validate_job(&job("a; echo ran"));
+    let errors = validate_job(&job("a; echo ran"));
     assert!(errors[0].to_string().contains("<<'END'"), "{errors:?}");
-    assert_eq!(run(&expand_first(&job("--a 1")), &[]), "1\n");
+    assert_eq!(run(&job("--a 1")), "1\n");
 }
 
 #[test]

@@ -74,19 +74,13 @@ fn size_limit_applies_after_expansion() {
         assert!(spec.validate().is_empty());
         assert!(error_text(&spec).contains("39600000 bytes once they are filled in"));
     }
-    assert_eq!(
-        error_text(&sweep(shell("echo {V} {V}"), &[("V", &[&large])])),
-        ""
-    );
+    let spec = sweep(shell("echo {V} {V}"), &[("V", &[&large])]);
+    assert_eq!(error_text(&spec), "");
+
     // Values are not rescanned, so values that refer to each other do not grow.
     let chain = "{B}".repeat(3_000);
-    assert_eq!(
-        error_text(&sweep(
-            shell("echo {A}"),
-            &[("A", &[&chain]), ("B", &[&large])]
-        )),
-        ""
-    );
+    let spec = sweep(shell("echo {A}"), &[("A", &[&chain]), ("B", &[&large])]);
+    assert_eq!(error_text(&spec), "");
 }
 
 #[test]
@@ -101,9 +95,10 @@ fn unusable_parameter_values_are_reported() {
     assert!(errors_with(&["/long", "b"], work_dir).contains("work_dir: `b` is not absolute"));
     assert!(errors_with(&["/a\nb"], work_dir).contains("belongs in no path"));
     assert!(errors_with(&["a\0"], |_| {}).contains("NUL"));
-    assert!(
-        errors_with(&["a", ""], |spec| spec.groups[0].command = list(&["{V}"])).contains("empty")
-    );
+
+    let program: fn(&mut JobSpec) = |spec| spec.groups[0].command = list(&["{V}"]);
+    assert!(errors_with(&["a", ""], program).contains("empty"));
+
     let image: fn(&mut JobSpec) = |spec| {
         spec.setup = Some(Arc::new(JobEnvironment {
             image: Some(ContainerImage {

@@ -17,9 +17,11 @@ use berth_types::output_pattern::{NO_INDEX, OutputPlaceholders};
 use crate::hooks::HookRun;
 use rank_layout::RankLayout;
 
-/// Linux starts no program with a longer variable, its name included (`MAX_ARG_STRLEN` is 128 KiB). Thousands of nodes with
-/// names that cannot be folded make one.
+/// Linux starts no program with a longer variable, its name included (`MAX_ARG_STRLEN` is 128 KiB). Thousands of nodes
+/// whose names cannot be folded reach this limit.
 const MAX_VARIABLE_BYTES: usize = 127 << 10;
+/// The duration that Slurm reports for a job without a time limit: a year.
+const UNLIMITED_TIME_S: u64 = 365 * 86_400;
 
 /// The node-local inputs to a task's environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +65,7 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     if !launch.env.contains_key("PATH") {
         activate_virtualenv(&mut env, &launch.env);
     }
+
     let mut set = |name: &str, value: String| {
         env.insert(name.into(), value);
     };
@@ -72,22 +75,8 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     slurm::set_job_variables(launch, local, &mut set);
     batch::set_variables(launch, local, &mut set);
     set_peer_variables(launch, local, &mut set);
-    if !local.cuda_ordinals.is_empty() {
-        set("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned());
-    }
-    let names = if local.cuda_ordinals.is_empty() {
-        &local.gpu_uuids
-    } else {
-        &local.cuda_ordinals
-    };
-    set(
-        "CUDA_VISIBLE_DEVICES",
-        format_gpu_list(visible_gpus(launch).into_iter(), names),
-    );
-    set(
-        "BERTH_GPUS",
-        format_gpu_list(launch.gpus.iter().map(|share| share.gpu), names),
-    );
+    set_gpu_variables(launch, local, &mut set);
+
     set("BERTH_CPUS", cpus(launch).to_string());
     if launch.rules.allocation {
         set("BERTH_ALLOCATION", launch.world_size.to_string());
@@ -115,6 +104,19 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     env
 }
 
+fn set_gpu_variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut(&str, String)) {
+    let names = if local.cuda_ordinals.is_empty() {
+        &local.gpu_uuids
+    } else {
+        set("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned());
+        &local.cuda_ordinals
+    };
+    let visible = visible_gpus(launch).into_iter();
+    set("CUDA_VISIBLE_DEVICES", format_gpu_list(visible, names));
+    let assigned = launch.gpus.iter().map(|share| share.gpu);
+    set("BERTH_GPUS", format_gpu_list(assigned, names));
+}
+
 /// Prepends the job's virtual environment to `PATH`. Harmless if the directory is missing on this node.
 fn activate_virtualenv(env: &mut BTreeMap<String, String>, job_env: &BTreeMap<String, String>) {
     // A virtualenv may be nested in a Conda environment, and then takes precedence.
@@ -128,15 +130,16 @@ fn activate_virtualenv(env: &mut BTreeMap<String, String>, job_env: &BTreeMap<St
 
 /// The values of the placeholders in a task's output file names.
 pub fn placeholders(launch: &LaunchTask) -> OutputPlaceholders<'_> {
+    let (array, index) = match launch.element {
+        Some(info) => (info.element.array, info.element.index),
+        None => (launch.key.job, NO_INDEX),
+    };
     OutputPlaceholders {
         job: launch.key.job.0,
         name: &launch.job_name,
         user: &launch.user,
-        array: launch
-            .element
-            .map_or(launch.key.job, |array| array.element.array)
-            .0,
-        index: launch.element.map_or(NO_INDEX, |array| array.element.index),
+        array: array.0,
+        index,
         rank: launch.key.rank.0,
         node_rank: launch.node_rank,
         node: launch
@@ -151,7 +154,7 @@ pub fn placeholders(launch: &LaunchTask) -> OutputPlaceholders<'_> {
 /// Builds the environment of a prolog or epilog. GPU numbers index the node's roster, and so `gpu_uuids`.
 pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<String, String> {
     let gpus = run.gpus.iter().copied();
-    let env = [
+    let mut env = vec![
         ("BERTH_HOOK", run.hook.name().to_owned()),
         ("BERTH_JOB_ID", run.job.to_string()),
         ("BERTH_JOB_NAME", run.job_name.clone()),
@@ -168,18 +171,16 @@ pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<Str
         ("SLURM_JOB_USER", run.user.clone()),
         ("SLURMD_NODENAME", node.to_owned()),
     ];
-    let nodes = run.nodes.clone().map(|nodes| ("SLURM_JOB_NODELIST", nodes));
-    let indices = [
-        "SLURM_JOB_GPUS",
-        "GPU_DEVICE_ORDINAL",
-        "ROCR_VISIBLE_DEVICES",
-    ]
-    .into_iter()
-    .filter(|_| !run.gpus.is_empty())
-    .map(|name| (name, slurm::comma_separated(run.gpus.iter())));
+    if let Some(nodes) = &run.nodes {
+        env.push(("SLURM_JOB_NODELIST", nodes.clone()));
+    }
+    if !run.gpus.is_empty() {
+        let indices = slurm::comma_separated(run.gpus.iter());
+        env.push(("SLURM_JOB_GPUS", indices.clone()));
+        env.push(("GPU_DEVICE_ORDINAL", indices.clone()));
+        env.push(("ROCR_VISIBLE_DEVICES", indices));
+    }
     env.into_iter()
-        .chain(nodes)
-        .chain(indices)
         .map(|(name, value)| (name.to_owned(), value))
         .chain(run.variables.iter().cloned())
         .collect()
@@ -191,7 +192,7 @@ fn format_gpu_list(gpus: impl Iterator<Item = u16>, names: &[String]) -> String 
         Some(name) => name.clone(),
         None => gpu.to_string(),
     };
-    gpus.map(name).collect::<Vec<_>>().join(",")
+    slurm::comma_separated(gpus.map(name))
 }
 
 /// Sets the variables that torch.distributed and similar frameworks read. Independent tasks get a rank but no process
@@ -266,8 +267,7 @@ fn set_peer_variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMu
         set("BERTH_HOSTFILE", format!("{}/{HOST_FILE}", local.task_dir));
     }
     if !launch.ports.is_empty() {
-        let ports: Vec<String> = launch.ports.iter().map(u16::to_string).collect();
-        set("BERTH_PORTS", ports.join(","));
+        set("BERTH_PORTS", slurm::comma_separated(launch.ports.iter()));
     }
     let peers = peers_json(launch);
     if !launch.peers.is_empty() && peers.len() < MAX_VARIABLE_BYTES {
@@ -282,22 +282,22 @@ fn set_peer_variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMu
 
 /// The listening addresses of each group, in the format of `cluster` in TensorFlow's `TF_CONFIG`.
 fn peers_json(launch: &LaunchTask) -> String {
-    let hosts = hosts_by_rank(launch);
-    let mut hosts = hosts.into_iter();
-    let groups = launch.peers.iter().map(|peers| {
-        // IPv6 addresses need brackets.
-        let tasks = peers.ports.iter().zip(&mut hosts);
-        let listed = tasks.filter(|(port, _)| **port != 0);
-        let text = listed.map(|(port, host)| {
-            if host.contains(':') {
-                format!("[{host}]:{port}")
-            } else {
-                format!("{host}:{port}")
+    // Each group takes the hosts of the next ranks.
+    let mut hosts = hosts_by_rank(launch).into_iter();
+    let mut groups = BTreeMap::new();
+    for peers in launch.peers.iter() {
+        let mut addresses = Vec::new();
+        for (&port, host) in peers.ports.iter().zip(&mut hosts) {
+            match port {
+                0 => {}
+                // IPv6 addresses need brackets.
+                _ if host.contains(':') => addresses.push(format!("[{host}]:{port}")),
+                _ => addresses.push(format!("{host}:{port}")),
             }
-        });
-        (peers.group.clone(), text.collect::<Vec<_>>())
-    });
-    serde_json::to_string(&groups.collect::<BTreeMap<_, _>>()).unwrap_or_default()
+        }
+        groups.insert(&peers.group, addresses);
+    }
+    serde_json::to_string(&groups).unwrap_or_default()
 }
 
 /// The address of each task, in the order of ranks.
@@ -318,7 +318,7 @@ fn hosts_by_rank(launch: &LaunchTask) -> Vec<&str> {
 /// Name of the host file in the task's directory.
 pub const HOST_FILE: &str = "hosts";
 
-/// The content of the host file, as `mpirun`, `deepspeed` and `horovodrun` read it: a line per node, in the order of ranks.
+/// The host file, as `mpirun`, `deepspeed` and `horovodrun` read it: a line per node, in the order of ranks.
 pub fn host_file(launch: &LaunchTask) -> String {
     let mut slots = Vec::<(&str, u32)>::new();
     let mut indices = BTreeMap::new();
@@ -345,16 +345,14 @@ pub fn visible_gpus(launch: &LaunchTask) -> Vec<u16> {
     }
 }
 
-/// GPUs that the task can open, ascending: those of its whole attempt on the node. NCCL needs its neighbours' GPUs, whatever
-/// `CUDA_VISIBLE_DEVICES` says.
+/// GPUs that the task can open, ascending: those of its whole attempt on the node. NCCL needs its neighbours' GPUs,
+/// whatever `CUDA_VISIBLE_DEVICES` says.
 pub fn accessible_gpus(launch: &LaunchTask) -> Vec<u16> {
-    let assigned = launch.gpus.iter().map(|share| share.gpu);
-    let others = launch.node_gpus.iter().filter(|_| !launch.gpus.is_empty());
-    assigned
-        .chain(others.copied())
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .collect()
+    let mut gpus: BTreeSet<u16> = launch.gpus.iter().map(|share| share.gpu).collect();
+    if !gpus.is_empty() {
+        gpus.extend(launch.node_gpus.iter().copied());
+    }
+    gpus.into_iter().collect()
 }
 
 fn node_name(launch: &LaunchTask) -> String {
@@ -384,9 +382,9 @@ mod tests {
     #[test]
     fn virtualenv_comes_first_in_path() {
         let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
-            let pairs = pairs.iter();
             pairs
-                .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
+                .iter()
+                .map(|&(name, value)| (name.to_owned(), value.to_owned()))
                 .collect()
         };
         for (job_env, path) in [

@@ -4,7 +4,7 @@
 //! `LOCAL_RANK` is 0. Tasks that see all of the attempt's GPUs on the node, or have none, are numbered within the node,
 //! as under torchrun.
 
-use berth_agent_protocol::LaunchTask;
+use berth_agent_protocol::{LaunchTask, RankBlock};
 use berth_types::GpuBinding;
 
 /// The nodes of an attempt, and one task's position among them.
@@ -34,18 +34,17 @@ impl<'a> RankLayout<'a> {
             };
         }
         if is_isolated && has_placement {
-            let blocks = launch.rank_blocks.iter();
-            let node_per_task = |block: &berth_agent_protocol::RankBlock| {
-                std::iter::repeat_n((block.node_rank, 1), block.tasks as usize)
-            };
+            let node_per_task =
+                |block: &RankBlock| std::iter::repeat_n((block.node_rank, 1), block.tasks as usize);
             return Self {
-                nodes: blocks.flat_map(node_per_task).collect(),
+                nodes: launch.rank_blocks.iter().flat_map(node_per_task).collect(),
                 node_rank: launch.rank(),
                 local_rank: 0,
                 local_size: 1,
                 launch,
             };
         }
+
         let count = launch.node_names.len().max(1);
         let initial_tasks = if has_placement {
             0
@@ -75,31 +74,30 @@ impl<'a> RankLayout<'a> {
     }
 
     /// The global ranks on the task's node.
-    pub(super) fn ranks_on_node(&self) -> impl Iterator<Item = u32> + '_ {
+    pub(super) fn ranks_on_node(&self) -> Vec<u32> {
         let launch = self.launch;
-        let rank = if launch.group.independent {
-            0
-        } else {
-            launch.rank()
-        };
-        let mut next = 0;
-        let blocks = launch.rank_blocks.iter().filter(|_| self.local_size > 1);
-        let ranks = blocks.flat_map(move |block| {
-            let first = next;
-            next += block.tasks;
-            (first..next).filter(move |_| block.node_rank == launch.node_rank)
-        });
-        ranks.chain((self.local_size <= 1).then_some(rank))
+        if launch.group.independent {
+            return vec![0];
+        }
+        if self.local_size <= 1 {
+            return vec![launch.rank()];
+        }
+        let mut ranks = Vec::new();
+        let mut first = 0;
+        for block in launch.rank_blocks.iter() {
+            if block.node_rank == launch.node_rank {
+                ranks.extend(first..first + block.tasks);
+            }
+            first += block.tasks;
+        }
+        ranks
     }
 
     /// The host name of each node. A single-host cluster has fictitious node names, so addresses are used instead.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &'a str> + '_ {
         let launch = self.launch;
-        let is_one_host = launch
-            .addresses
-            .iter()
-            .any(|a| a.starts_with("127.") || a == "::1");
-        let names = if is_one_host {
+        let is_loopback = |address: &String| address.starts_with("127.") || address == "::1";
+        let names = if launch.addresses.iter().any(is_loopback) {
             &launch.addresses
         } else {
             &launch.node_names

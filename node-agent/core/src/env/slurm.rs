@@ -2,6 +2,7 @@
 //! misleads some frameworks.
 
 use berth_agent_protocol::LaunchTask;
+use berth_types::hostlist;
 use berth_types::slurm_env::{CLUSTER_NAME, run_length_encode};
 
 use super::rank_layout::RankLayout;
@@ -13,93 +14,75 @@ pub(super) fn set_step_variables(
     layout: &RankLayout<'_>,
     set: &mut impl FnMut(&str, String),
 ) {
-    let hosts: Vec<&str> = layout.hosts().collect();
-    let node_list = berth_types::hostlist::fold_in_order(&hosts);
-    let tasks = run_length_encode(layout.nodes.iter().map(|(_, tasks)| *tasks));
     // In an allocation, these variables would make programs launch their workers with `srun`.
-    if launch.rules.allocation
-        || launch.rules.without_slurm
-        || node_list.len().max(tasks.len()) >= MAX_VARIABLE_BYTES
-    {
+    if launch.rules.allocation || launch.rules.without_slurm {
         return;
     }
+    let hosts: Vec<&str> = layout.hosts().collect();
+    let node_list = hostlist::fold_in_order(&hosts);
+    let task_counts = || layout.nodes.iter().map(|(_, tasks)| *tasks);
+    let tasks_per_node = run_length_encode(task_counts());
+    if node_list.len().max(tasks_per_node.len()) >= MAX_VARIABLE_BYTES {
+        return;
+    }
+
     let (rank, size) = if launch.group.independent {
         (0, 1)
     } else {
         (launch.rank(), launch.world_size)
     };
-    let nodes = layout.node_count().to_string();
-    let cpus = cpus(launch);
-    let mut set_all = |names: &[&str], value: String| {
-        for name in names {
-            set(name, value.clone());
-        }
-    };
-    set_all(&["SLURM_JOB_ID", "SLURM_JOBID"], launch.key.job.to_string());
-    set_all(&["SLURM_JOB_NAME"], launch.job_name.clone());
-    set_all(&["SLURM_JOB_USER"], launch.user.clone());
-    set_all(
-        &[
-            "SLURM_JOB_NODELIST",
-            "SLURM_NODELIST",
-            "SLURM_STEP_NODELIST",
-        ],
-        node_list,
-    );
-    set_all(
-        &[
-            "SLURM_NNODES",
-            "SLURM_JOB_NUM_NODES",
-            "SLURM_STEP_NUM_NODES",
-        ],
-        nodes,
-    );
-    set_all(
-        &["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_STEP_NUM_TASKS"],
-        size.to_string(),
-    );
-    set_all(
-        &["SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE"],
-        tasks,
-    );
-    let is_uniform = layout.nodes.iter().all(|node| node.1 == layout.local_size);
+    set("SLURM_JOB_ID", launch.key.job.to_string());
+    set("SLURM_JOBID", launch.key.job.to_string());
+    set("SLURM_JOB_NAME", launch.job_name.clone());
+    set("SLURM_JOB_USER", launch.user.clone());
+    set("SLURM_JOB_NODELIST", node_list.clone());
+    set("SLURM_NODELIST", node_list.clone());
+    set("SLURM_STEP_NODELIST", node_list);
+    set("SLURM_NNODES", layout.node_count().to_string());
+    set("SLURM_JOB_NUM_NODES", layout.node_count().to_string());
+    set("SLURM_STEP_NUM_NODES", layout.node_count().to_string());
+    set("SLURM_NTASKS", size.to_string());
+    set("SLURM_NPROCS", size.to_string());
+    set("SLURM_STEP_NUM_TASKS", size.to_string());
+    set("SLURM_TASKS_PER_NODE", tasks_per_node.clone());
+    set("SLURM_STEP_TASKS_PER_NODE", tasks_per_node);
     // Without Berth's hooks, this makes Lightning refuse several devices in one task instead of training on one shard.
-    if is_uniform {
-        set_all(&["SLURM_NTASKS_PER_NODE"], layout.local_size.to_string());
+    if task_counts().all(|tasks| tasks == layout.local_size) {
+        set("SLURM_NTASKS_PER_NODE", layout.local_size.to_string());
     }
-    let on_nodes = layout.nodes.iter().map(|(_, tasks)| tasks * cpus);
-    set_all(&["SLURM_JOB_CPUS_PER_NODE"], run_length_encode(on_nodes));
-    let cpus_on_node = layout.local_size * cpus;
-    set_all(&["SLURM_CPUS_ON_NODE"], cpus_on_node.to_string());
-    set_all(&["SLURM_CPUS_PER_TASK"], cpus.to_string());
-    set_all(&["SLURM_PROCID"], rank.to_string());
+
+    let cpus = cpus(launch);
+    let cpus_per_node = task_counts().map(|tasks| tasks * cpus);
+    set("SLURM_JOB_CPUS_PER_NODE", run_length_encode(cpus_per_node));
+    set("SLURM_CPUS_ON_NODE", (layout.local_size * cpus).to_string());
+    set("SLURM_CPUS_PER_TASK", cpus.to_string());
+
+    set("SLURM_PROCID", rank.to_string());
     let host = hosts.get(layout.node_rank as usize).copied();
-    set_all(&["SLURMD_NODENAME"], host.unwrap_or_default().to_owned());
-    set_task_variables(launch, layout, &mut set_all);
+    set("SLURMD_NODENAME", host.unwrap_or_default().to_owned());
+    set_task_variables(launch, layout, set);
 }
 
 /// Sets the task's position in its step and array.
 fn set_task_variables(
     launch: &LaunchTask,
     layout: &RankLayout<'_>,
-    set_all: &mut impl FnMut(&[&str], String),
+    set: &mut impl FnMut(&str, String),
 ) {
-    set_all(&["SLURM_STEP_ID", "SLURM_STEPID"], "0".to_owned());
-    set_all(&["SLURM_GTIDS"], comma_separated(layout.ranks_on_node()));
-    set_all(&["SLURM_LAUNCH_NODE_IPADDR"], launch.master_addr.clone());
-    set_all(&["SLURM_LOCALID"], layout.local_rank.to_string());
-    set_all(&["SLURM_NODEID"], layout.node_rank.to_string());
-    set_all(&["SLURM_RESTART_COUNT"], launch.restart_count.to_string());
-    set_all(
-        &["SLURM_GPUS_ON_NODE"],
-        visible_gpus(launch).len().to_string(),
-    );
+    set("SLURM_STEP_ID", "0".to_owned());
+    set("SLURM_STEPID", "0".to_owned());
+    set("SLURM_GTIDS", comma_separated(layout.ranks_on_node()));
+    set("SLURM_LAUNCH_NODE_IPADDR", launch.master_addr.clone());
+    set("SLURM_LOCALID", layout.local_rank.to_string());
+    set("SLURM_NODEID", layout.node_rank.to_string());
+    set("SLURM_RESTART_COUNT", launch.restart_count.to_string());
+    set("SLURM_GPUS_ON_NODE", visible_gpus(launch).len().to_string());
     if let Some(array) = launch.element {
-        set_all(&["SLURM_ARRAY_JOB_ID"], array.element.array.to_string());
-        set_all(&["SLURM_ARRAY_TASK_ID"], array.element.index.to_string());
-        set_all(&["SLURM_ARRAY_TASK_COUNT"], array.count.to_string());
-        set_all(&["SLURM_ARRAY_TASK_MIN"], array.min_index.to_string());
-        set_all(&["SLURM_ARRAY_TASK_MAX"], array.max_index.to_string());
+        set("SLURM_ARRAY_JOB_ID", array.element.array.to_string());
+        set("SLURM_ARRAY_TASK_ID", array.element.index.to_string());
+        set("SLURM_ARRAY_TASK_COUNT", array.count.to_string());
+        set("SLURM_ARRAY_TASK_MIN", array.min_index.to_string());
+        set("SLURM_ARRAY_TASK_MAX", array.max_index.to_string());
     }
 }
 
@@ -124,19 +107,19 @@ pub(super) fn set_job_variables(
         set("SLURM_JOB_PARTITION", launch.queue.clone());
     }
     if launch.mem_bytes > 0 && launch.batch.is_none() {
-        let on_node = launch
-            .mem_bytes
-            .saturating_mul(launch.local_world_size.into());
-        set("SLURM_MEM_PER_NODE", (on_node >> 20).to_string());
+        let tasks = u64::from(launch.local_world_size);
+        let node_mib = launch.mem_bytes.saturating_mul(tasks) >> 20;
+        set("SLURM_MEM_PER_NODE", node_mib.to_string());
     }
     if !launch.gpus.is_empty() {
         // Roster indices, not CUDA ordinals.
-        let gpus = comma_separated(accessible_gpus(launch).into_iter());
+        let gpus = comma_separated(accessible_gpus(launch));
         set("SLURM_JOB_GPUS", gpus.clone());
         set("SLURM_STEP_GPUS", gpus);
     }
 }
 
-pub(super) fn comma_separated(numbers: impl Iterator<Item = impl ToString>) -> String {
-    Vec::from_iter(numbers.map(|number| number.to_string())).join(",")
+pub(super) fn comma_separated(items: impl IntoIterator<Item = impl ToString>) -> String {
+    let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    texts.join(",")
 }

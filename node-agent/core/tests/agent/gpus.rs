@@ -1,14 +1,21 @@
 //! Tests of GPU availability and of killing leftover processes.
 
-use crate::harness::{TestAgent, events, exit, key, launch};
 use berth_agent_core::gpus::{
     FREE_TOLERANCE_BYTES, GPU_WAIT_TIMEOUT_MS, GpuAvailability, GpuTenants, gpu_availability,
 };
-use berth_agent_core::{AgentEffect, AgentInput, GpuObservation, ObservedProcess};
+use berth_agent_core::{
+    AgentConfig, AgentCore, AgentEffect, AgentInput, Fence, GpuObservation, ObservedProcess,
+};
 use berth_agent_protocol::{LaunchTask, TaskEvent};
 use berth_types::{GpuCondition, GpuDigest, GpuEvent, GpuShare, HealthCheck, TaskKey};
 
+use crate::harness::{TestAgent, events, exit, key, launch, persisted_exits, prepares, tombstone};
+
 const GIB: u64 = 1 << 30;
+/// The oldest poll that [`describe`] accepts.
+const MIN_POLL: u64 = 3;
+/// A poll that is newer than any that the agent has requested.
+const LATE_POLL: u64 = 99;
 
 pub(crate) fn process(
     pid: u32,
@@ -18,11 +25,9 @@ pub(crate) fn process(
     ObservedProcess {
         pid,
         start_ticks: Some(7),
-        name: None,
         mem_bytes,
-        graphics_only: false,
         claimed_task,
-        ancestors: Vec::new(),
+        ..ObservedProcess::default()
     }
 }
 
@@ -34,24 +39,35 @@ pub(crate) fn observed(
     GpuObservation {
         poll,
         condition: GpuCondition::Answering,
-        unusable_reason: None,
         used_bytes,
         processes: Some(processes.to_vec()),
-        digest: None,
-        energy_mj: None,
-        is_coding_video: false,
+        ..GpuObservation::default()
     }
+}
+
+fn fresh(used_bytes: Option<u64>, processes: &[ObservedProcess]) -> GpuObservation {
+    observed(MIN_POLL, used_bytes, processes)
+}
+
+fn idle(poll: u64) -> GpuObservation {
+    observed(poll, Some(0), &[])
+}
+
+/// A GPU whose memory is held by process 5, which belongs to no task.
+fn held() -> GpuObservation {
+    let bytes = Some(40 * GIB);
+    observed(LATE_POLL, bytes, &[process(5, bytes, None)])
 }
 
 fn in_state(condition: GpuCondition) -> GpuObservation {
     GpuObservation {
         condition,
-        ..observed(9, Some(0), &[])
+        ..idle(9)
     }
 }
 
 fn describe(observation: &GpuObservation, tenants: &GpuTenants) -> String {
-    match gpu_availability(observation, 3, tenants) {
+    match gpu_availability(observation, MIN_POLL, tenants) {
         GpuAvailability::Free => "free".into(),
         GpuAvailability::NotYet(reason) => format!("not yet: {reason}"),
         GpuAvailability::Broken(reason) => format!("broken: {reason}"),
@@ -67,55 +83,52 @@ fn gpu_is_free_only_when_its_memory_is() {
         ..process(5, Some(bytes), None)
     };
     for (observation, verdict) in [
-        (observed(3, Some(2 * GIB), &[graphics(2 * GIB)]), "free"),
+        (fresh(Some(2 * GIB), &[graphics(2 * GIB)]), "free"),
         (
-            observed(3, Some(9 * GIB), &[graphics(9 * GIB)]),
+            fresh(Some(9 * GIB), &[graphics(9 * GIB)]),
             "not yet: has its memory held by process 5",
         ),
-        (observed(3, Some(0), &[]), "free"),
-        (observed(3, None, &[]), "free"),
-        (observed(3, Some(small), &[]), "free"),
+        (fresh(Some(0), &[]), "free"),
+        (fresh(None, &[]), "free"),
+        (fresh(Some(small), &[]), "free"),
         (
-            observed(2, Some(0), &[]),
+            idle(MIN_POLL - 1),
             "not yet: was not looked at since its last task ended",
         ),
         (
-            observed(3, Some(2 * GIB), &[]),
+            fresh(Some(2 * GIB), &[]),
             "not yet: has 2048 MiB of its memory in use by an unknown process",
         ),
         // A foreign process is tolerated only if it is as small as a monitoring daemon.
+        (fresh(Some(small), &[process(5, Some(small), None)]), "free"),
         (
-            observed(3, Some(small), &[process(5, Some(small), None)]),
-            "free",
-        ),
-        (
-            observed(3, Some(GIB), &[process(5, Some(GIB), None)]),
+            fresh(Some(GIB), &[process(5, Some(GIB), None)]),
             "not yet: has its memory held by process 5",
         ),
         (
-            observed(3, Some(GIB), &[process(5, None, None)]),
+            fresh(Some(GIB), &[process(5, None, None)]),
             "not yet: has its memory held by process 5",
         ),
         // If total use is unknown, the GPU is free only if every listed process is known to be small.
-        (observed(3, None, &[process(5, Some(small), None)]), "free"),
+        (fresh(None, &[process(5, Some(small), None)]), "free"),
         (
-            observed(3, None, &[process(5, None, None)]),
+            fresh(None, &[process(5, None, None)]),
             "not yet: has its memory held by process 5",
         ),
         (
             GpuObservation {
                 processes: None,
-                ..observed(3, None, &[])
+                ..fresh(None, &[])
             },
             "not yet: does not say whether its memory is free",
         ),
         // A leftover process of a task blocks the GPU, however small it is.
         (
-            observed(3, Some(0), &[process(5, Some(0), Some(ended_task))]),
+            fresh(Some(0), &[process(5, Some(0), Some(ended_task))]),
             "not yet: has its memory held by process 5 of task 2.1.0",
         ),
         (
-            observed(3, Some(0), &[process(5, None, Some(ended_task))]),
+            fresh(Some(0), &[process(5, None, Some(ended_task))]),
             "not yet: has its memory held by process 5 of task 2.1.0",
         ),
     ] {
@@ -139,38 +152,27 @@ fn tenant_memory_does_not_block_shared_gpu() {
     };
     for (observation, verdict) in [
         (
-            observed(
-                3,
-                Some(20 * GIB),
-                &[process(5, Some(20 * GIB), Some(tenant))],
-            ),
+            fresh(Some(20 * GIB), &[process(5, Some(20 * GIB), Some(tenant))]),
+            "free",
+        ),
+        (fresh(Some(20 * GIB), std::slice::from_ref(&child)), "free"),
+        (
+            fresh(Some(20 * GIB), &[process(500, Some(20 * GIB), None)]),
             "free",
         ),
         (
-            observed(3, Some(20 * GIB), std::slice::from_ref(&child)),
-            "free",
-        ),
-        (
-            observed(3, Some(20 * GIB), &[process(500, Some(20 * GIB), None)]),
-            "free",
-        ),
-        (
-            observed(
-                3,
-                Some(23 * GIB),
-                &[process(5, Some(20 * GIB), Some(tenant))],
-            ),
+            fresh(Some(23 * GIB), &[process(5, Some(20 * GIB), Some(tenant))]),
             "not yet: has 3072 MiB of its memory in use by an unknown process",
         ),
         (
-            observed(3, Some(23 * GIB), &[process(5, None, Some(tenant))]),
+            fresh(Some(23 * GIB), &[process(5, None, Some(tenant))]),
             "free",
         ),
     ] {
         assert_eq!(describe(&observation, &tenants), verdict, "{observation:?}");
     }
     // The child counts as foreign if its parent is not a tenant.
-    let foreign = observed(3, Some(20 * GIB), &[child]);
+    let foreign = fresh(Some(20 * GIB), &[child]);
     assert!(describe(&foreign, &GpuTenants::default()).ends_with("held by process 9"));
 }
 
@@ -215,22 +217,13 @@ pub(crate) fn gpu(number: u16, observation: GpuObservation) -> AgentInput {
     }
 }
 
+fn prepares_after(agent: &mut TestAgent, observation: GpuObservation) -> bool {
+    !prepares(&agent.step(gpu(0, observation))).is_empty()
+}
+
 fn requested_poll(effects: &[AgentEffect]) -> Option<u64> {
     effects.iter().find_map(|effect| match effect {
         AgentEffect::PollGpus { poll } => Some(*poll),
-        _ => None,
-    })
-}
-
-fn prepares(effects: &[AgentEffect]) -> bool {
-    effects
-        .iter()
-        .any(|e| matches!(e, AgentEffect::Prepare { .. }))
-}
-
-fn recorded_exit(effects: &[AgentEffect]) -> Option<(String, bool)> {
-    effects.iter().find_map(|effect| match effect {
-        AgentEffect::PersistExit { exit, .. } => Some((exit.reason.clone(), exit.node_fault)),
         _ => None,
     })
 }
@@ -240,7 +233,7 @@ pub(crate) fn agent_with_two_gpus() -> TestAgent {
     let mut agent = TestAgent::connected();
     agent.step(AgentInput::GpuCount { count: 2 });
     for number in 0..2 {
-        agent.step(gpu(number, observed(0, Some(0), &[])));
+        agent.step(gpu(number, idle(0)));
     }
     agent
 }
@@ -248,8 +241,8 @@ pub(crate) fn agent_with_two_gpus() -> TestAgent {
 #[test]
 fn declared_gpus_never_delay_a_task() {
     let mut agent = TestAgent::connected();
-    let effects = agent.send(|d| d.launch.push(on_gpu(key(1, 1, 0), 5)));
-    assert!(prepares(&effects));
+    let effects = agent.send_launch(on_gpu(key(1, 1, 0), 5));
+    assert_eq!(prepares(&effects), [key(1, 1, 0)]);
 }
 
 #[test]
@@ -263,23 +256,13 @@ fn task_waits_for_poll_begun_after_previous_exit() {
         d.launch.push(on_gpu(key(3, 1, 0), 1));
     });
     // The other GPU is unaffected.
-    let prepared: Vec<TaskKey> = effects
-        .iter()
-        .filter_map(|e| match e {
-            AgentEffect::Prepare { launch } => Some(launch.key),
-            _ => None,
-        })
-        .collect();
-    assert_eq!(prepared, [key(3, 1, 0)]);
+    assert_eq!(prepares(&effects), [key(3, 1, 0)]);
+
     // A poll that began before the exit is stale, whatever it found.
-    assert!(!prepares(
-        &agent.step(gpu(0, observed(min_poll - 1, Some(0), &[])))
-    ));
+    assert!(!prepares_after(&mut agent, idle(min_poll - 1)));
     let full = observed(min_poll, Some(40 * GIB), &[]);
-    assert!(!prepares(&agent.step(gpu(0, full))));
-    assert!(prepares(
-        &agent.step(gpu(0, observed(min_poll, Some(0), &[])))
-    ));
+    assert!(!prepares_after(&mut agent, full));
+    assert!(prepares_after(&mut agent, idle(min_poll)));
 }
 
 #[test]
@@ -287,14 +270,13 @@ fn polling_repeats_until_gpu_is_free() {
     let mut agent = agent_with_two_gpus();
     agent.run_task(on_gpu(key(1, 1, 0), 0));
     let first = requested_poll(&agent.step(exit(key(1, 1, 0), 0))).unwrap();
-    agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)));
-    let mut polls = Vec::new();
-    for _ in 0..20 {
-        polls.extend(requested_poll(&agent.tick(100)));
-    }
+    agent.send_launch(on_gpu(key(2, 1, 0), 0));
+    let polls: Vec<u64> = (0..20)
+        .filter_map(|_| requested_poll(&agent.tick(100)))
+        .collect();
     assert!((3..=5).contains(&polls.len()), "{polls:?}");
     assert!(polls.iter().all(|number| *number > first));
-    assert!(prepares(&agent.step(gpu(0, observed(first, Some(0), &[])))));
+    assert!(prepares_after(&mut agent, idle(first)));
     assert_eq!(requested_poll(&agent.tick(1_000)), None);
 }
 
@@ -303,25 +285,31 @@ fn gpu_wait_timeout_is_node_fault() {
     let mut agent = agent_with_two_gpus();
     agent.run_task(on_gpu(key(1, 1, 0), 0));
     agent.step(exit(key(1, 1, 0), 0));
-    agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)));
-    let stuck = observed(99, Some(40 * GIB), &[process(5, Some(40 * GIB), None)]);
-    agent.step(gpu(0, stuck));
-    assert_eq!(recorded_exit(&agent.tick(GPU_WAIT_TIMEOUT_MS - 100)), None);
-    let (reason, node_fault) = recorded_exit(&agent.tick(100)).unwrap();
-    assert!(node_fault);
+    agent.send_launch(on_gpu(key(2, 1, 0), 0));
+    agent.step(gpu(0, held()));
+    assert_eq!(persisted_exits(&agent.tick(GPU_WAIT_TIMEOUT_MS - 100)), []);
+    let exits = persisted_exits(&agent.tick(100));
+    assert!(exits[0].node_fault);
     assert_eq!(
-        reason,
+        exits[0].reason,
         "never started: waited 30 s: GPU 0 has its memory held by process 5"
     );
 }
 
-/// Repeats an observation of GPU 0 once per second. Returns the last reported `occupied` reason, and the reason why a
-/// task gave up.
+#[derive(Debug, Default, PartialEq)]
+struct ReportedReasons {
+    /// Why the GPU is occupied, according to its last digest.
+    occupied: Option<String>,
+    /// Why a task gave up waiting.
+    gave_up: Option<String>,
+}
+
+/// Repeats an observation of GPU 0 once per second.
 fn observe_for(
     agent: &mut TestAgent,
     seconds: u64,
     observation: &GpuObservation,
-) -> (Option<String>, Option<String>) {
+) -> ReportedReasons {
     let digest = GpuDigest {
         condition: observation.condition,
         ..GpuDigest::default()
@@ -340,9 +328,11 @@ fn observe_for(
                 occupied.clone_from(&digests[0].occupied);
             }
         }
-        gave_up = gave_up.or(recorded_exit(&effects).map(|(reason, _)| reason));
+        if let Some(exit) = persisted_exits(&effects).pop() {
+            gave_up = Some(exit.reason);
+        }
     }
-    (occupied, gave_up)
+    ReportedReasons { occupied, gave_up }
 }
 
 #[test]
@@ -353,20 +343,19 @@ fn occupied_gpu_is_reported_before_task_times_out() {
         name: Some("python".into()),
         ..process(5, Some(40 * GIB), None)
     };
-    let occupied = observed(99, Some(40 * GIB), &[python]);
+    let occupied = observed(LATE_POLL, Some(40 * GIB), &[python]);
     agent.step(gpu(0, occupied.clone()));
-    agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)));
-    assert_eq!(
-        observe_for(&mut agent, 9, &occupied),
-        (None, None),
-        "it may pass"
-    );
-    let reason = Some("has its memory held by process 5, python".to_owned());
-    assert_eq!(observe_for(&mut agent, 15, &occupied), (reason, None));
-    assert_eq!(
-        observe_for(&mut agent, 6, &observed(99, Some(0), &[])).0,
-        None
-    );
+    agent.send_launch(on_gpu(key(2, 1, 0), 0));
+
+    // The driver gets a moment to free the memory.
+    let early = observe_for(&mut agent, 9, &occupied);
+    assert_eq!(early, ReportedReasons::default());
+
+    let later = observe_for(&mut agent, 15, &occupied);
+    let reason = "has its memory held by process 5, python";
+    assert_eq!(later.occupied.as_deref(), Some(reason));
+    assert_eq!(later.gave_up, None);
+    assert_eq!(observe_for(&mut agent, 6, &idle(LATE_POLL)).occupied, None);
 }
 
 #[test]
@@ -374,18 +363,17 @@ fn partitioned_gpu_rejects_tasks_and_is_reported_at_once() {
     let mut agent = agent_with_two_gpus();
     let partitioned = GpuObservation {
         unusable_reason: Some("is partitioned by MIG".into()),
-        ..observed(99, Some(0), &[])
+        ..idle(LATE_POLL)
     };
     agent.send(|_| ());
-    let reported = observe_for(&mut agent, 1, &partitioned).0;
+    let reported = observe_for(&mut agent, 1, &partitioned).occupied;
     assert_eq!(reported.as_deref(), Some("is partitioned by MIG"));
-    let (reason, _) =
-        recorded_exit(&agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)))).unwrap();
-    assert_eq!(reason, "never started: GPU 0 is partitioned by MIG");
+    let exits = persisted_exits(&agent.send_launch(on_gpu(key(2, 1, 0), 0)));
     assert_eq!(
-        observe_for(&mut agent, 1, &observed(99, Some(0), &[])).0,
-        None
+        exits[0].reason,
+        "never started: GPU 0 is partitioned by MIG"
     );
+    assert_eq!(observe_for(&mut agent, 1, &idle(LATE_POLL)).occupied, None);
 }
 
 #[test]
@@ -396,20 +384,21 @@ fn health_check_of_occupied_gpu_reports_no_result() {
         number: 1,
     };
     let mut effects = agent.send(|d| d.checks.push(check));
-    let occupied = observed(99, Some(40 * GIB), &[process(5, Some(40 * GIB), None)]);
     for _ in 0..60 {
-        effects.extend(agent.step(gpu(0, occupied.clone())));
+        effects.extend(agent.step(gpu(0, held())));
         effects.extend(agent.tick(1_000));
     }
     let reported: Vec<&TaskEvent> = events(&effects).collect();
     let is_result = |event: &&TaskEvent| matches!(event, TaskEvent::Gpu(GpuEvent::Checked { .. }));
     assert!(!reported.iter().any(is_result), "{reported:?}");
-    agent.step(gpu(0, observed(100, Some(0), &[])));
+
+    // Once the GPU is free, the next check runs.
+    agent.step(gpu(0, idle(LATE_POLL + 1)));
     let again = HealthCheck { number: 2, ..check };
     let mut effects = agent.send(|d| d.checks.push(again));
-    effects.extend(agent.step(gpu(0, observed(101, Some(0), &[]))));
+    effects.extend(agent.step(gpu(0, idle(LATE_POLL + 2))));
     let run_check = AgentEffect::RunCheck { check: again };
-    assert!(effects.contains(&run_check), "it is free now: {effects:?}");
+    assert!(effects.contains(&run_check), "{effects:?}");
 }
 
 #[test]
@@ -417,42 +406,28 @@ fn gpu_with_live_task_is_not_reported_occupied() {
     let mut agent = agent_with_two_gpus();
     agent.run_task(on_gpu(key(1, 1, 0), 0));
     // The process cannot be attributed to the task, as in a separate container.
-    let full = observed(99, Some(40 * GIB), &[process(5, Some(40 * GIB), None)]);
-    assert_eq!(observe_for(&mut agent, 60, &full), (None, None));
+    let reasons = observe_for(&mut agent, 60, &held());
+    assert_eq!(reasons, ReportedReasons::default());
 }
 
 #[test]
 fn task_on_lost_gpu_fails_at_once() {
     let mut agent = agent_with_two_gpus();
     agent.step(gpu(1, in_state(GpuCondition::Lost)));
-    let effects = agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 1)));
-    let (reason, node_fault) = recorded_exit(&effects).unwrap();
-    assert!(
-        node_fault && reason.contains("GPU 1 fell off the bus"),
-        "{reason}"
-    );
+    let effects = agent.send_launch(on_gpu(key(2, 1, 0), 1));
+    let exit = &persisted_exits(&effects)[0];
+    assert!(exit.node_fault);
+    assert!(exit.reason.contains("GPU 1 fell off the bus"), "{exit:?}");
 }
 
 #[test]
 fn task_waiting_for_gpu_can_be_stopped() {
     let mut agent = agent_with_two_gpus();
     agent.step(gpu(0, in_state(GpuCondition::Unresponsive)));
-    assert!(!prepares(
-        &agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)))
-    ));
-    let effects = agent.send(|d| {
-        d.stop.push(berth_agent_protocol::Tombstone {
-            job: key(2, 1, 0).job,
-            through: key(2, 1, 0).epoch,
-        });
-    });
-    assert!(
-        recorded_exit(&effects)
-            .unwrap()
-            .0
-            .starts_with("never started: stopped")
-    );
-    assert!(!prepares(&agent.step(gpu(0, observed(9, Some(0), &[])))));
+    assert_eq!(prepares(&agent.send_launch(on_gpu(key(2, 1, 0), 0))), []);
+    let exits = persisted_exits(&agent.send(|d| d.stop.push(tombstone(2, 1))));
+    assert!(exits[0].reason.starts_with("never started: stopped"));
+    assert!(!prepares_after(&mut agent, idle(9)));
 }
 
 #[test]
@@ -463,11 +438,11 @@ fn leftover_processes_of_ended_tasks_are_killed() {
     let kills = |effects: &[AgentEffect]| {
         effects
             .iter()
-            .any(|e| matches!(e, AgentEffect::KillProcess { .. }))
+            .any(|effect| matches!(effect, AgentEffect::KillProcess { .. }))
     };
     assert!(!kills(&agent.step(gpu(0, busy.clone()))));
     agent.step(exit(key(1, 1, 0), 0));
-    let effects = agent.step(gpu(0, busy.clone()));
+    let effects = agent.step(gpu(0, busy));
     let kill = AgentEffect::KillProcess {
         key: key(1, 1, 0),
         pid: 5,
@@ -475,27 +450,21 @@ fn leftover_processes_of_ended_tasks_are_killed() {
         gpu: 0,
     };
     assert!(effects.contains(&kill), "{effects:?}");
+
     // Processes of forgotten tasks are killed too, but never foreign or unidentifiable ones.
     let forgotten = process(6, Some(GIB), Some(key(77, 1, 0)));
     let unidentified = ObservedProcess {
         start_ticks: None,
         ..forgotten.clone()
     };
-    assert!(kills(
-        &agent.step(gpu(1, observed(2, Some(GIB), &[forgotten])))
-    ));
-    assert!(!kills(
-        &agent.step(gpu(1, observed(2, Some(GIB), &[unidentified])))
-    ));
-    assert!(!kills(&agent.step(gpu(
-        1,
-        observed(2, Some(GIB), &[process(8, Some(GIB), None)])
-    ))));
+    let mut is_killed = |process| kills(&agent.step(gpu(1, observed(2, Some(GIB), &[process]))));
+    assert!(is_killed(forgotten));
+    assert!(!is_killed(unidentified));
+    assert!(!is_killed(process(8, Some(GIB), None)));
 }
 
 #[test]
 fn no_process_is_killed_before_keeper_state_arrives() {
-    use berth_agent_core::{AgentConfig, AgentCore, Fence};
     let mut core = AgentCore::new(AgentConfig::default(), Fence::default(), 0);
     let mut effects = Vec::new();
     core.step(0, AgentInput::GpuCount { count: 1 }, &mut effects);

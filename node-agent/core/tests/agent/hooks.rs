@@ -1,14 +1,18 @@
 //! Tests of prologs, epilogs and node health reports.
 
-use crate::harness::{TestAgent, events, exit, key, launch, spawned, states};
 use berth_agent_core::{
     AdoptedPhase, AdoptedTask, AgentConfig, AgentEffect, AgentInput, EnabledHooks, HookRun,
     TaskMetadata,
 };
-use berth_agent_protocol::{TaskEvent, Tombstone};
+use berth_agent_protocol::{EpilogAck, TaskEvent};
+use berth_types::host::MAX_HOST_TEXT_BYTES;
 use berth_types::{
-    Epoch, GpuShare, HostReport, IsolationKind, JobId, NodeHook, TaskExit, TaskInventory,
-    TaskIsolation,
+    Epoch, GpuShare, HostReport, IsolationKind, JobId, NodeHook, TaskInventory, TaskIsolation,
+};
+
+use crate::harness::{
+    TestAgent, events, exit, exit_record, key, launch, persisted_exits, prepares, reported_exit,
+    spawned, states, tombstone,
 };
 
 fn agent_with_hooks() -> TestAgent {
@@ -34,23 +38,26 @@ fn finish_hook(agent: &mut TestAgent, run: HookRun, result: Result<(), &str>) ->
     agent.step(AgentInput::HookEnded { run, result })
 }
 
-fn prepares(effects: &[AgentEffect]) -> usize {
-    let prepare = |e: &&AgentEffect| matches!(e, AgentEffect::Prepare { .. });
-    effects.iter().filter(prepare).count()
+fn failed_hook(event: &TaskEvent) -> Option<NodeHook> {
+    match event {
+        TaskEvent::HookFailed { hook, .. } => Some(*hook),
+        _ => None,
+    }
 }
 
+/// Launches two ranks of job 1, with their GPUs in descending order, and returns their prolog.
 fn launch_two(agent: &mut TestAgent) -> HookRun {
     let effects = agent.send(|d| {
-        for rank in 0..2 {
+        for (rank, gpu) in [(0, 1), (1, 0)] {
             let mut task = launch(key(1, 1, rank));
             task.gpus = vec![GpuShare {
-                gpu: 1 - u16::try_from(rank).unwrap(),
+                gpu,
                 milligpu: 1_000,
             }];
             d.launch.push(task);
         }
     });
-    assert_eq!(prepares(&effects), 0, "the prolog comes first");
+    assert_eq!(prepares(&effects), [], "the prolog comes first");
     started_hook(&effects).unwrap()
 }
 
@@ -58,40 +65,37 @@ fn launch_two(agent: &mut TestAgent) -> HookRun {
 fn prolog_and_epilog_run_once_per_attempt() {
     let mut agent = agent_with_hooks();
     let prolog = launch_two(&mut agent);
-    assert_eq!(
-        (prolog.hook, prolog.job, prolog.epoch),
-        (NodeHook::Prolog, JobId(1), Epoch(1))
-    );
-    assert_eq!(
-        (prolog.job_name.as_str(), prolog.user.as_str()),
-        ("job", "u")
-    );
+    assert_eq!(prolog.hook, NodeHook::Prolog);
+    assert_eq!((prolog.job, prolog.epoch), (JobId(1), Epoch(1)));
+    assert_eq!(prolog.job_name, "job");
+    assert_eq!(prolog.user, "u");
     assert_eq!(prolog.nodes.as_deref(), Some("n1"));
     let effects = finish_hook(&mut agent, prolog.clone(), Ok(()));
-    assert_eq!(prepares(&effects), 2);
+    assert_eq!(prepares(&effects).len(), 2);
     for rank in 0..2 {
         agent.prepared(key(1, 1, rank));
         agent.step(spawned(key(1, 1, rank)));
     }
+
     let effects = agent.step(exit(key(1, 1, 0), 3));
-    assert!(started_hook(&effects).is_none(), "the other still runs");
-    assert_eq!(states(&effects).len(), 1, "a failed rank is told at once");
+    assert!(started_hook(&effects).is_none(), "rank 1 still runs");
+    assert_eq!(states(&effects).len(), 1, "the failure is reported at once");
     let effects = agent.step(exit(key(1, 1, 1), 137));
     let epilog = started_hook(&effects).unwrap();
-    assert_eq!(
-        (epilog.hook, epilog.gpus.as_slice()),
-        (NodeHook::Epilog, &[0, 1][..])
-    );
-    assert_eq!(states(&effects), [], "the last end waits for the epilog");
+    assert_eq!(epilog.hook, NodeHook::Epilog);
+    assert_eq!(epilog.gpus, [0, 1]);
+    assert_eq!(states(&effects), [], "the last exit waits for the epilog");
+
     // A newer attempt waits, too.
-    let effects = agent.send_same_index(|d| d.launch.push(launch(key(1, 2, 0))));
-    assert!(started_hook(&effects).is_none() && prepares(&effects) == 0);
+    let effects = agent.launch(key(1, 2, 0));
+    assert_eq!(started_hook(&effects), None);
+    assert_eq!(prepares(&effects), []);
+
     // A stale hook result is ignored.
     assert_eq!(finish_hook(&mut agent, prolog, Ok(())), []);
     let effects = finish_hook(&mut agent, epilog, Ok(()));
-    assert!(
-        matches!(&states(&effects)[..], [(k, TaskInventory::Ended(e))] if *k == key(1, 1, 1) && e.code == 137)
-    );
+    let (task, exit) = reported_exit(&effects);
+    assert_eq!((task, exit.code), (key(1, 1, 1), 137));
     assert_eq!(started_hook(&effects).unwrap().epoch, Epoch(2));
 }
 
@@ -100,49 +104,28 @@ fn failed_prolog_is_reported_as_node_fault() {
     let mut agent = agent_with_hooks();
     let prolog = launch_two(&mut agent);
     let effects = finish_hook(&mut agent, prolog, Err("exit code 1: no scratch"));
-    let recorded: Vec<&TaskExit> = effects
-        .iter()
-        .filter_map(|e| match e {
-            AgentEffect::PersistExit { exit, .. } => Some(exit),
-            _ => None,
-        })
-        .collect();
+    let recorded = persisted_exits(&effects);
     assert_eq!(recorded.len(), 2);
-    assert!(
-        recorded
-            .iter()
-            .all(|e| e.node_fault && e.reason.contains("no scratch"))
-    );
-    let failed = |event: &&TaskEvent| {
-        matches!(
-            event,
-            TaskEvent::HookFailed {
-                hook: NodeHook::Prolog,
-                ..
-            }
-        )
-    };
-    assert_eq!(events(&effects).filter(failed).count(), 1);
+    for exit in recorded {
+        assert!(exit.node_fault);
+        assert!(exit.reason.contains("no scratch"), "{exit:?}");
+    }
+    let failures: Vec<_> = events(&effects).filter_map(failed_hook).collect();
+    assert_eq!(failures, [NodeHook::Prolog]);
     for rank in 0..2 {
         let effects = agent.step(exit(key(1, 1, rank), -1));
-        assert!(started_hook(&effects).is_none(), "nothing was set up");
+        assert_eq!(started_hook(&effects), None, "no epilog should run");
         assert_eq!(states(&effects).len(), 1);
     }
+
     // Every inventory repeats the failure until the task is forgotten.
-    let inventory = |agent: &mut TestAgent| {
-        let unknown_job = Tombstone {
-            job: JobId(9),
-            through: Epoch(1),
-        };
-        let effects = agent.send_same_index(|d| d.stop.push(unknown_job));
-        let reported: Vec<TaskEvent> = events(&effects).cloned().collect();
-        reported
+    let inventory = |agent: &mut TestAgent| -> Vec<TaskEvent> {
+        let unknown_job = tombstone(9, 1);
+        events(&agent.stop(unknown_job)).cloned().collect()
     };
     let reported = inventory(&mut agent);
-    assert!(
-        failed(&&reported[0]) && reported.len() == 3,
-        "before the ends: {reported:?}"
-    );
+    assert_eq!(reported.len(), 3, "{reported:?}");
+    assert_eq!(failed_hook(&reported[0]), Some(NodeHook::Prolog));
     agent.send_same_index(|d| d.forget = vec![key(1, 1, 0), key(1, 1, 1)]);
     assert_eq!(inventory(&mut agent), []);
 }
@@ -151,24 +134,14 @@ fn failed_prolog_is_reported_as_node_fault() {
 fn attempt_stopped_during_prolog_gets_epilog() {
     let mut agent = agent_with_hooks();
     let prolog = launch_two(&mut agent);
-    let stop = Tombstone {
-        job: JobId(1),
-        through: Epoch(1),
-    };
-    agent.send_same_index(|d| d.stop.push(stop));
+    agent.stop(tombstone(1, 1));
     for rank in 0..2 {
         assert_eq!(states(&agent.step(exit(key(1, 1, rank), -1))).len(), 1);
     }
     let epilog = started_hook(&finish_hook(&mut agent, prolog, Ok(()))).unwrap();
     assert_eq!(epilog.hook, NodeHook::Epilog);
     let effects = finish_hook(&mut agent, epilog, Err("timed out"));
-    assert!(events(&effects).any(|e| matches!(
-        e,
-        TaskEvent::HookFailed {
-            hook: NodeHook::Epilog,
-            ..
-        }
-    )));
+    assert!(events(&effects).any(|event| failed_hook(event) == Some(NodeHook::Epilog)));
 }
 
 #[test]
@@ -179,12 +152,10 @@ fn restarted_agent_runs_outstanding_epilog() {
         gpus: vec![3],
         ..TaskMetadata::default()
     };
-    let success = TaskExit {
-        code: 0,
-        at_ms: 5,
-        reason: String::new(),
-        node_fault: false,
-        usage: None,
+    let ended = AdoptedPhase::Ended(exit_record(0, 5));
+    let running = AdoptedPhase::Running {
+        pid: 9,
+        since_ms: 1,
     };
     let adopted = |rank, phase| AdoptedTask {
         key: key(4, 1, rank),
@@ -193,39 +164,25 @@ fn restarted_agent_runs_outstanding_epilog() {
     };
     let effects = agent.step(AgentInput::KeeperState {
         incarnation: 1,
-        tasks: vec![
-            adopted(0, AdoptedPhase::Ended(success.clone())),
-            adopted(
-                1,
-                AdoptedPhase::Running {
-                    pid: 9,
-                    since_ms: 1,
-                },
-            ),
-        ],
+        tasks: vec![adopted(0, ended.clone()), adopted(1, running)],
     });
-    assert!(started_hook(&effects).is_none(), "one still runs");
+    assert!(started_hook(&effects).is_none(), "rank 1 still runs");
     let epilog = started_hook(&agent.step(exit(key(4, 1, 1), 0))).unwrap();
-    assert_eq!(
-        (epilog.user.as_str(), epilog.gpus.as_slice()),
-        ("ada", &[3][..])
-    );
-    let mut agent = self::agent_with_hooks();
+    assert_eq!(epilog.user, "ada");
+    assert_eq!(epilog.gpus, [3]);
+
+    // If all tasks have ended, the epilog starts at once, and the exit is reported after it.
+    let mut agent = agent_with_hooks();
     let effects = agent.step(AgentInput::KeeperState {
         incarnation: 1,
-        tasks: vec![adopted(0, AdoptedPhase::Ended(success))],
+        tasks: vec![adopted(0, ended)],
     });
     let epilog = started_hook(&effects).unwrap();
-    let running = |(_, state): &(_, TaskInventory)| matches!(state, TaskInventory::Running { .. });
-    assert!(
-        states(&effects).iter().all(running),
-        "not told as over before its epilog"
-    );
-    let effects = finish_hook(&mut agent, epilog, Ok(()));
-    assert!(matches!(
-        &states(&effects)[..],
-        [(_, TaskInventory::Ended(_))]
-    ));
+    for (_, state) in states(&effects) {
+        assert!(matches!(state, TaskInventory::Running { .. }), "{state:?}");
+    }
+    let (task, _) = reported_exit(&finish_hook(&mut agent, epilog, Ok(())));
+    assert_eq!(task, key(4, 1, 0));
 }
 
 #[test]
@@ -245,11 +202,8 @@ fn host_report_is_sent_on_change_and_on_registration() {
     let effects = agent.step(AgentInput::Isolation(isolation.clone()));
     assert_eq!(host(&effects).len(), 1);
     assert_eq!(agent.step(AgentInput::Isolation(isolation.clone())), []);
-    assert_eq!(
-        agent.step(AgentInput::NodeHealth(Ok(()))),
-        [],
-        "nothing new"
-    );
+    assert_eq!(agent.step(AgentInput::NodeHealth(Ok(()))), []);
+
     let effects = agent.step(AgentInput::NodeHealth(Err("x".repeat(1_000))));
     let [reported] = &host(&effects)[..] else {
         panic!("{effects:?}");
@@ -257,9 +211,10 @@ fn host_report_is_sent_on_change_and_on_registration() {
     assert_eq!(reported.isolation, isolation);
     assert_eq!(
         reported.unhealthy_reason.as_ref().map(String::len),
-        Some(400)
+        Some(MAX_HOST_TEXT_BYTES)
     );
-    let effects = agent.step(AgentInput::Connected { session: 2 });
+
+    let effects = agent.reconnect();
     let [AgentEffect::Register { inventory, .. }] = &effects[..] else {
         panic!("{effects:?}");
     };
@@ -271,6 +226,7 @@ fn host_report_is_sent_on_change_and_on_registration() {
 #[test]
 fn node_is_healthy_only_when_all_sources_agree() {
     let mut agent = TestAgent::connected();
+    // Returns the reason in the new host report, or `None` if no report was sent.
     let mut health_change = |input: AgentInput| -> Option<Option<String>> {
         let effects = agent.step(input);
         events(&effects).find_map(|event| match event {
@@ -283,11 +239,7 @@ fn node_is_healthy_only_when_all_sources_agree() {
         health_change(AgentInput::DiskSpace(Err("full".into()))),
         unhealthy("full")
     );
-    assert_eq!(
-        health_change(AgentInput::NodeHealth(Ok(()))),
-        None,
-        "still full"
-    );
+    assert_eq!(health_change(AgentInput::NodeHealth(Ok(()))), None);
     let both = health_change(AgentInput::NodeHealth(Err("no link".into())));
     assert_eq!(both, unhealthy("full; no link"));
     assert_eq!(
@@ -311,11 +263,10 @@ fn epilog_waits_for_leader_until_timeout() {
         agent.step(exit(key(1, 1, 0), 3));
         let effects = agent.step(exit(key(1, 1, 1), 0));
         assert!(events(&effects).any(|event| matches!(event, TaskEvent::Completing(_))));
-        assert_eq!(
-            started_hook(&effects).or(started_hook(&agent.tick(1))),
-            None
-        );
-        let completion = berth_agent_protocol::EpilogAck {
+        assert_eq!(started_hook(&effects), None);
+        assert_eq!(started_hook(&agent.tick(1)), None);
+
+        let completion = EpilogAck {
             job: JobId(1),
             epoch: Epoch(1),
             ..Default::default()

@@ -4,7 +4,7 @@ use berth_agent_core::{AgentEffect, AgentInput, StopSignal};
 use berth_agent_protocol::LaunchTask;
 use berth_types::LostNodePolicy;
 
-use crate::harness::{TestAgent, key, launch};
+use crate::harness::{TestAgent, key, launch, persisted_exits};
 
 fn fence_task() -> LaunchTask {
     LaunchTask {
@@ -24,16 +24,17 @@ fn expire_lease(agent: &mut TestAgent) -> Vec<AgentEffect> {
 fn lease_expiry_signals_are_marked_as_by_node() {
     let mut agent = TestAgent::connected();
     agent.run_task(fence_task());
-    let signals = expire_lease(&mut agent)
+    let signals: Vec<_> = expire_lease(&mut agent)
         .into_iter()
         .filter_map(|effect| match effect {
             AgentEffect::Signal {
                 signal, by_node, ..
             } => Some((signal, by_node)),
             _ => None,
-        });
+        })
+        .collect();
     assert_eq!(
-        Vec::from_iter(signals.take(2)),
+        signals[..2],
         [(StopSignal::Term, true), (StopSignal::Kill, true)]
     );
 }
@@ -41,9 +42,7 @@ fn lease_expiry_signals_are_marked_as_by_node() {
 #[test]
 fn preparing_task_ends_as_node_fault() {
     let mut agent = TestAgent::connected();
-    agent.send(|d| d.launch.push(fence_task()));
-    let effects = expire_lease(&mut agent);
-    let is_node_fault =
-        |e: &AgentEffect| matches!(e, AgentEffect::PersistExit { exit, .. } if exit.node_fault);
-    assert!(effects.iter().any(is_node_fault), "{effects:?}");
+    agent.send_launch(fence_task());
+    let exits = persisted_exits(&expire_lease(&mut agent));
+    assert!(exits.iter().any(|exit| exit.node_fault), "{exits:?}");
 }

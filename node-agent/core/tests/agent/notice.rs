@@ -1,9 +1,13 @@
 //! Tests of checkpoint requests, signals, and exits that wait for checkpoint verification.
 
-use crate::harness::{TestAgent, exit, key, states};
 use berth_agent_core::{AgentEffect, AgentInput, ReportedCheckpoint, TaskMessage};
-use berth_agent_protocol::{CheckpointInterval, PreemptionNotice, TaskEvent, Tombstone};
-use berth_types::{CheckpointFile, CheckpointRecord, Epoch, JobId, TaskInventory};
+use berth_agent_protocol::{CheckpointInterval, PreemptionNotice, TaskEvent};
+use berth_types::job_rules::TimeLimitSignal;
+use berth_types::{
+    CheckpointFile, CheckpointRecord, Epoch, JobId, StopCause, StopNotice, TaskInventory,
+};
+
+use crate::harness::{TestAgent, exit, key, launch, reported_exit, states, tombstone};
 
 const NOTICE: PreemptionNotice = PreemptionNotice {
     job: JobId(1),
@@ -60,21 +64,19 @@ fn checkpoint_request_reaches_task_that_connects_late() {
     let mut agent = TestAgent::connected();
     agent.run(key(1, 2, 0));
     agent.run(key(2, 2, 0));
-    let deadline_ms = agent.now_ms + 30_000;
+    let deadline_ms = agent.now_ms + NOTICE.save_ms;
     let request = TaskMessage::SaveCheckpoint { deadline_ms };
     assert_eq!(
         task_messages(&agent.send_same_index(|d| d.notices.push(NOTICE))),
         [&request],
-        "the other job is not asked"
+        "only job 1 should get the request"
     );
     let connected = AgentInput::TaskConnected { key: key(1, 2, 0) };
     assert_eq!(task_messages(&agent.step(connected.clone())), [&request]);
-    let stop = Tombstone {
-        job: JobId(1),
-        through: Epoch(2),
-    };
-    agent.send_same_index(|d| d.stop.push(stop));
-    assert_eq!(agent.step(connected), [], "it is too late for that");
+
+    // A task that is being stopped gets no more requests.
+    agent.stop(tombstone(1, 2));
+    assert_eq!(agent.step(connected), []);
     assert_eq!(agent.send_same_index(|d| d.notices.push(NOTICE)), []);
 }
 
@@ -97,20 +99,24 @@ fn checkpoint_interval_is_resent_on_connect() {
 
 #[test]
 fn exit_is_reported_after_last_checkpoint_is_verified() {
-    for (result, is_valid) in [(Ok(()), true), (Err("torn".to_owned()), false)] {
+    for result in [Ok(()), Err("torn".to_owned())] {
+        let is_valid = result.is_ok();
         let mut agent = TestAgent::connected();
         agent.run(key(1, 2, 0));
         report_checkpoint(&mut agent);
         let effects = agent.step(exit(key(1, 2, 0), 75));
-        assert_eq!(states(&effects), [], "the checkpoint is being read");
+        assert_eq!(states(&effects), [], "verification is still pending");
+
         let effects = agent.step(verified(result));
         let Some(AgentEffect::Report { report, .. }) = effects.last() else {
             panic!("{effects:?}");
         };
         let saved = |event: &TaskEvent| matches!(event, TaskEvent::CheckpointVerified { .. });
         assert_eq!(report.events.first().is_some_and(saved), is_valid);
-        let ended = |event: &TaskEvent| matches!(event, TaskEvent::State(_, TaskInventory::Ended(exit)) if exit.code == 75);
-        assert!(report.events.last().is_some_and(ended), "{report:?}");
+        let Some(TaskEvent::State(_, TaskInventory::Ended(exit))) = report.events.last() else {
+            panic!("the exit should come last: {report:?}");
+        };
+        assert_eq!(exit.code, 75);
     }
 }
 
@@ -120,10 +126,8 @@ fn successful_exit_does_not_wait_for_verification() {
     agent.run(key(1, 2, 0));
     report_checkpoint(&mut agent);
     let effects = agent.step(exit(key(1, 2, 0), 0));
-    assert!(matches!(
-        &states(&effects)[..],
-        [(_, TaskInventory::Ended(_))]
-    ));
+    let (task, _) = reported_exit(&effects);
+    assert_eq!(task, key(1, 2, 0));
 }
 
 #[test]
@@ -131,28 +135,22 @@ fn stop_cause_is_logged_once() {
     let mut agent = TestAgent::connected();
     agent.run(key(1, 2, 0));
     agent.run(key(1, 2, 1));
-    let job = JobId(1);
-    let epoch = Epoch(2);
-    let cause = berth_types::StopCause::TimeLimit;
+    let cause = StopCause::TimeLimit;
+    let note = StopNotice {
+        job: JobId(1),
+        epoch: Epoch(2),
+        cause,
+    };
     let mut stop = || {
         let mut effects = agent.send_same_index(|d| {
-            d.stop.push(Tombstone {
-                job,
-                through: epoch,
-            });
-            d.stop_notes
-                .push(berth_types::StopNotice { job, epoch, cause });
+            d.stop.push(tombstone(1, 2));
+            d.stop_notes.push(note);
         });
         effects.retain(|effect| matches!(effect, AgentEffect::LogStopCause { .. }));
         effects
     };
-    assert_eq!(
-        stop(),
-        [AgentEffect::LogStopCause {
-            key: key(1, 2, 0),
-            cause
-        }]
-    );
+    let key = key(1, 2, 0);
+    assert_eq!(stop(), [AgentEffect::LogStopCause { key, cause }]);
     assert_eq!(stop(), []);
 }
 
@@ -160,13 +158,15 @@ fn stop_cause_is_logged_once() {
 fn time_limit_signal_is_retried_until_handled() {
     let mut agent = TestAgent::connected();
     let key = key(1, 2, 0);
-    let mut launch = crate::harness::launch(key);
+    let mut launch = launch(key);
     launch.time_limit_ms = 60_000;
-    launch.rules.signal = Some(berth_types::job_rules::TimeLimitSignal {
+    launch.rules.signal = Some(TimeLimitSignal {
         signal: 10,
         before_ms: 48_500,
     });
     agent.run_task(launch);
+
+    // Advances by a second. If a signal is sent, returns whether it is a retry.
     let next_second = |agent: &mut TestAgent| {
         agent
             .tick(1_000)
@@ -182,5 +182,5 @@ fn time_limit_signal_is_retried_until_handled() {
         agent.step(AgentInput::SignalUnhandled(key));
         assert_eq!(next_second(&mut agent), Some(true));
     }
-    assert_eq!(next_second(&mut agent), None, "it arrives once");
+    assert_eq!(next_second(&mut agent), None, "the signal was handled");
 }

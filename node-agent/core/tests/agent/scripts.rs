@@ -1,21 +1,26 @@
 //! Scripted scenarios that check the core's effects after each input.
 
-use crate::harness::{TestAgent, exit, key, launch, spawned};
 use berth_agent_core::{
     AgentConfig, AgentCore, AgentEffect, AgentInput, DirectiveRejection, Fence, KnownMasters,
-    PrepareError, ReportedCheckpoint, StopSignal, TaskMessage,
+    PrepareError, ProbeResult, ReportedCheckpoint, StopSignal, TaskMessage,
 };
-use berth_agent_protocol::{Directive, TaskEvent, Tombstone};
+use berth_agent_protocol::{Directive, TaskEvent};
 use berth_types::{
-    CheckpointFile, CheckpointRecord, Epoch, JobId, LostNodePolicy, TaskExit, TaskInventory,
-    TaskProgress,
+    CheckpointFile, CheckpointRecord, Epoch, JobId, LostNodePolicy, ProbeOrder, ServiceProbe,
+    TaskInventory, TaskKey, TaskProgress,
 };
 
-fn tombstone(job: u64, through: u32) -> Tombstone {
-    Tombstone {
-        job: JobId(job),
-        through: Epoch(through),
-    }
+use crate::harness::{
+    TestAgent, events, exit, exit_record, key, launch, prepares, reported_exit, spawned, states,
+    tombstone,
+};
+
+fn signals(effects: &[AgentEffect]) -> Vec<(TaskKey, StopSignal)> {
+    let signals = effects.iter().filter_map(|effect| match effect {
+        AgentEffect::Signal { key, signal, .. } => Some((*key, *signal)),
+        _ => None,
+    });
+    signals.collect()
 }
 
 #[test]
@@ -23,20 +28,20 @@ fn late_spawn_event_does_not_revive_forgotten_task() {
     let mut agent = TestAgent::connected();
     let first = key(1, 1, 0);
     let second = key(1, 2, 0);
-    agent.send(|d| d.launch.push(launch(first)));
+    agent.send_launch(launch(first));
     agent.prepared(first);
     agent.step(exit(first, 75));
     agent.send(|d| d.forget.push(first));
     assert_eq!(agent.step(spawned(first)), []);
-    let effects = agent.send(|d| d.launch.push(launch(second)));
-    let prepares = |e: &AgentEffect| matches!(e, AgentEffect::Prepare { .. });
-    assert!(effects.iter().any(prepares), "{effects:?}");
+    let effects = agent.send_launch(launch(second));
+    assert_eq!(prepares(&effects), [second]);
 }
 
 #[test]
 fn task_goes_from_launch_to_forgotten() {
     let mut agent = TestAgent::connected();
-    let effects = agent.send(|d| d.launch.push(launch(key(1, 1, 0))));
+    let task = key(1, 1, 0);
+    let effects = agent.send_launch(launch(task));
     assert!(
         matches!(
             &effects[..],
@@ -44,41 +49,25 @@ fn task_goes_from_launch_to_forgotten() {
         ),
         "{effects:?}"
     );
-    let effects = agent.prepared(key(1, 1, 0));
+    let effects = agent.prepared(task);
     assert!(
         matches!(&effects[..], [AgentEffect::Spawn { .. }]),
         "{effects:?}"
     );
-    let effects = agent.step(spawned(key(1, 1, 0)));
-    assert!(matches!(
-        crate::harness::states(&effects)[..],
-        [(_, TaskInventory::Running { since_ms: 7 })]
-    ));
-    // Repeats change nothing.
-    assert_eq!(
-        agent.send_same_index(|d| d.launch.push(launch(key(1, 1, 0)))),
-        []
-    );
-    assert_eq!(
-        agent.send_same_index(|d| d.forget.push(key(1, 1, 0))),
-        [],
-        "it has not ended"
-    );
-    let effects = agent.step(exit(key(1, 1, 0), 3));
-    assert!(
-        matches!(&crate::harness::states(&effects)[..], [(_, TaskInventory::Ended(e))] if e.code == 3)
-    );
-    assert_eq!(
-        agent.send_same_index(|d| d.launch.push(launch(key(1, 1, 0)))),
-        []
-    );
-    let effects = agent.send_same_index(|d| d.forget.push(key(1, 1, 0)));
-    assert_eq!(effects, [AgentEffect::Forget { key: key(1, 1, 0) }]);
-    assert_eq!(
-        agent.send_same_index(|d| d.launch.push(launch(key(1, 1, 0)))),
-        [],
-        "late repeats start nothing"
-    );
+    let running = TaskInventory::Running { since_ms: 7 };
+    assert_eq!(states(&agent.step(spawned(task))), [(task, running)]);
+
+    // A running task is neither launched again nor forgotten.
+    assert_eq!(agent.launch(task), []);
+    assert_eq!(agent.send_same_index(|d| d.forget.push(task)), []);
+
+    let (_, reported) = reported_exit(&agent.step(exit(task, 3)));
+    assert_eq!(reported.code, 3);
+    assert_eq!(agent.launch(task), []);
+
+    let effects = agent.send_same_index(|d| d.forget.push(task));
+    assert_eq!(effects, [AgentEffect::Forget { key: task }]);
+    assert_eq!(agent.launch(task), [], "a late repeat starts nothing");
     assert_eq!(agent.core.task_count(), 0);
 }
 
@@ -87,33 +76,19 @@ fn task_goes_from_launch_to_forgotten() {
 fn single_task_can_be_stopped() {
     let mut agent = TestAgent::connected();
     agent.run(key(1, 2, 0));
-    agent.run(key(1, 2, 1));
-    let effects = agent.send_same_index(|d| d.stop_tasks.push(key(1, 2, 1)));
-    let signalled = effects.iter().filter_map(|effect| match effect {
-        AgentEffect::Signal { key, signal, .. } => Some((*key, *signal)),
-        _ => None,
-    });
-    let signalled: Vec<_> = signalled.collect();
-    assert_eq!(signalled, [(key(1, 2, 1), StopSignal::Term)]);
-    assert_eq!(
-        agent.send_same_index(|d| d.stop_tasks.push(key(1, 2, 1))),
-        []
-    );
-    let effects = agent.tick(500);
-    let killed = |e: &AgentEffect| matches!(e, AgentEffect::Signal { key, signal: StopSignal::Kill, .. } if key.rank.0 == 1);
-    assert_eq!(
-        effects.iter().filter(|e| killed(e)).count(),
-        1,
-        "{effects:?}"
-    );
-    agent.step(exit(key(1, 2, 1), 137));
-    agent.send_same_index(|d| d.forget.push(key(1, 2, 1)));
-    assert_eq!(
-        agent.send_same_index(|d| d.stop_tasks.push(key(1, 2, 1))),
-        []
-    );
+    let task = key(1, 2, 1);
+    agent.run(task);
+    let stop = |agent: &mut TestAgent| agent.send_same_index(|d| d.stop_tasks.push(task));
+    assert_eq!(signals(&stop(&mut agent)), [(task, StopSignal::Term)]);
+    assert_eq!(stop(&mut agent), []);
+    assert_eq!(signals(&agent.tick(500)), [(task, StopSignal::Kill)]);
+
+    agent.step(exit(task, 137));
+    agent.send_same_index(|d| d.forget.push(task));
+    assert_eq!(stop(&mut agent), []);
+
     // The attempt may start others here.
-    let effects = agent.send_same_index(|d| d.launch.push(launch(key(1, 2, 2))));
+    let effects = agent.launch(key(1, 2, 2));
     assert!(
         matches!(&effects[..], [AgentEffect::Prepare { .. }]),
         "{effects:?}"
@@ -123,8 +98,9 @@ fn single_task_can_be_stopped() {
 #[test]
 fn tombstone_stops_tasks_and_blocks_launches() {
     let mut agent = TestAgent::connected();
-    agent.run(key(1, 2, 0));
-    let effects = agent.send_same_index(|d| d.stop.push(tombstone(1, 2)));
+    let task = key(1, 2, 0);
+    agent.run(task);
+    let effects = agent.stop(tombstone(1, 2));
     let [
         AgentEffect::SendToTask {
             message: TaskMessage::Stop { deadline_ms, .. },
@@ -135,40 +111,22 @@ fn tombstone_stops_tasks_and_blocks_launches() {
     else {
         panic!("{effects:?}");
     };
-    assert_eq!(
-        (*deadline_ms, *signal),
-        (agent.now_ms + 500, StopSignal::Term)
-    );
-    assert_eq!(
-        agent.send_same_index(|d| d.stop.push(tombstone(1, 2))),
-        [],
-        "it is being stopped"
-    );
+    assert_eq!(*deadline_ms, agent.now_ms + 500);
+    assert_eq!(*signal, StopSignal::Term);
+    assert_eq!(agent.stop(tombstone(1, 2)), [], "a repeat has no effect");
+
+    // SIGKILL follows the grace period, and is repeated every second.
     assert_eq!(agent.tick(499), []);
-    let kill = |e: &AgentEffect| {
-        matches!(
-            e,
-            AgentEffect::Signal {
-                signal: StopSignal::Kill,
-                ..
-            }
-        )
-    };
-    assert_eq!(agent.tick(1).iter().filter(|e| kill(e)).count(), 1);
-    assert_eq!(agent.tick(500).iter().filter(|e| kill(e)).count(), 0);
-    assert_eq!(
-        agent.tick(500).iter().filter(|e| kill(e)).count(),
-        1,
-        "again, until it is gone"
-    );
-    let effects = agent.step(exit(key(1, 2, 0), 137));
-    assert!(
-        matches!(&crate::harness::states(&effects)[..], [(_, TaskInventory::Ended(e))] if e.reason == "stopped by the scheduler")
-    );
+    assert_eq!(signals(&agent.tick(1)), [(task, StopSignal::Kill)]);
+    assert_eq!(signals(&agent.tick(500)), []);
+    assert_eq!(signals(&agent.tick(500)), [(task, StopSignal::Kill)]);
+    let (_, reported) = reported_exit(&agent.step(exit(task, 137)));
+    assert_eq!(reported.reason, "stopped by the scheduler");
+
     for dead in [key(1, 2, 1), key(1, 1, 0)] {
-        assert_eq!(agent.send_same_index(|d| d.launch.push(launch(dead))), []);
+        assert_eq!(agent.launch(dead), []);
     }
-    let effects = agent.send_same_index(|d| d.launch.push(launch(key(1, 3, 0))));
+    let effects = agent.launch(key(1, 3, 0));
     assert!(matches!(&effects[..], [AgentEffect::Prepare { .. }]));
 }
 
@@ -176,7 +134,7 @@ fn tombstone_stops_tasks_and_blocks_launches() {
 fn tombstone_for_unknown_attempt_triggers_full_inventory() {
     let mut agent = TestAgent::connected();
     agent.run(key(2, 1, 0));
-    let effects = agent.send_same_index(|d| d.stop.push(tombstone(1, 4)));
+    let effects = agent.stop(tombstone(1, 4));
     let [AgentEffect::Report { report, .. }] = &effects[..] else {
         panic!("{effects:?}");
     };
@@ -186,42 +144,34 @@ fn tombstone_for_unknown_attempt_triggers_full_inventory() {
 #[test]
 fn stop_before_spawn_leaves_exit_record() {
     let mut agent = TestAgent::connected();
-    agent.send(|d| d.launch.push(launch(key(1, 1, 0))));
-    let effects = agent.send_same_index(|d| d.stop.push(tombstone(1, 1)));
+    agent.send_launch(launch(key(1, 1, 0)));
+    let effects = agent.stop(tombstone(1, 1));
     assert!(
         matches!(&effects[..], [AgentEffect::PersistExit { exit, .. }] if exit.code == -1),
         "{effects:?}"
     );
-    assert_eq!(agent.prepared(key(1, 1, 0)), [], "too late");
-    // Between spawn and its answer: TERM follows the answer.
-    agent.send(|d| d.launch.push(launch(key(2, 1, 0))));
+    assert_eq!(agent.prepared(key(1, 1, 0)), [], "the task must not spawn");
+
+    // A task that is stopped while spawning gets SIGTERM once it has a process.
+    agent.send_launch(launch(key(2, 1, 0)));
     agent.prepared(key(2, 1, 0));
-    assert_eq!(agent.send_same_index(|d| d.stop.push(tombstone(2, 1))), []);
+    assert_eq!(agent.stop(tombstone(2, 1)), []);
     let effects = agent.step(spawned(key(2, 1, 0)));
-    assert!(effects.iter().any(|e| matches!(
-        e,
-        AgentEffect::Signal {
-            signal: StopSignal::Term,
-            ..
-        }
-    )));
+    assert_eq!(signals(&effects), [(key(2, 1, 0), StopSignal::Term)]);
 }
 
 #[test]
 fn prepare_error_is_attributed_to_node_or_job() {
     let mut agent = TestAgent::connected();
+    let no_work_dir = PrepareError::WorkDir {
+        path: "/w".into(),
+        error: "gone".into(),
+    };
     for (job, error, node_fault) in [
         (1, PrepareError::PortInUse { port: 9 }, true),
-        (
-            2,
-            PrepareError::WorkDir {
-                path: "/w".into(),
-                error: "gone".into(),
-            },
-            false,
-        ),
+        (2, no_work_dir, false),
     ] {
-        agent.send(|d| d.launch.push(launch(key(job, 1, 0))));
+        agent.send_launch(launch(key(job, 1, 0)));
         let effects = agent.step(AgentInput::Prepared {
             key: key(job, 1, 0),
             result: Err(error),
@@ -238,25 +188,15 @@ fn newer_epoch_stops_older_one_and_waits() {
     let mut agent = TestAgent::connected();
     agent.run(key(1, 1, 0));
     agent.run(key(1, 1, 1));
-    let effects = agent.send_same_index(|d| d.launch.push(launch(key(1, 2, 0))));
-    let terms = effects
-        .iter()
-        .filter(|e| matches!(e, AgentEffect::Signal { .. }))
-        .count();
-    assert_eq!((terms, effects.len()), (2, 4), "{effects:?}");
-    let prepares = |effects: &[AgentEffect]| {
-        effects
-            .iter()
-            .filter(|e| matches!(e, AgentEffect::Prepare { .. }))
-            .count()
-    };
-    assert_eq!(prepares(&agent.step(exit(key(1, 1, 0), 143))), 0);
-    assert_eq!(prepares(&agent.step(exit(key(1, 1, 1), 143))), 1);
-    assert_eq!(
-        agent.send_same_index(|d| d.launch.push(launch(key(1, 1, 2)))),
-        [],
-        "the older epoch is over"
-    );
+    let effects = agent.launch(key(1, 2, 0));
+    // Each older task gets a stop message and a signal, and nothing else happens.
+    assert_eq!(signals(&effects).len(), 2);
+    assert_eq!(effects.len(), 4, "{effects:?}");
+
+    assert_eq!(prepares(&agent.step(exit(key(1, 1, 0), 143))), []);
+    let effects = agent.step(exit(key(1, 1, 1), 143));
+    assert_eq!(prepares(&effects), [key(1, 2, 0)]);
+    assert_eq!(agent.launch(key(1, 1, 2)), [], "the older epoch is over");
 }
 
 #[test]
@@ -290,34 +230,28 @@ fn stale_and_foreign_directives_end_session() {
 #[test]
 fn lease_expiry_stops_only_fence_tasks() {
     let mut agent = TestAgent::connected();
-    let mut fenced = launch(key(1, 1, 0));
+    let task = key(1, 1, 0);
+    let mut fenced = launch(task);
     fenced.lost_node = LostNodePolicy::Fence;
     fenced.grace_ms = 1_000;
     agent.run_task(fenced);
     agent.run(key(2, 1, 0));
     let effects = agent.send_same_index(|_| {});
     assert_eq!(effects, [AgentEffect::RenewLease { lease_ms: 7_500 }]);
+
     agent.step(AgentInput::Disconnected { session: 1 });
     assert_eq!(agent.tick(6_499), []);
     let effects = agent.tick(1);
-    assert!(
-        matches!(&effects[..], [AgentEffect::SendToTask { .. }, AgentEffect::Signal { key: k, signal: StopSignal::Term, .. }] if *k == key(1, 1, 0))
-    );
+    assert!(matches!(effects[..], [AgentEffect::SendToTask { .. }, _]));
+    assert_eq!(signals(&effects), [(task, StopSignal::Term)]);
     let effects = agent.tick(1_000);
-    assert!(
-        matches!(&effects[..], [AgentEffect::Signal { key: k, signal: StopSignal::Kill, .. }] if *k == key(1, 1, 0))
-    );
+    assert_eq!(effects.len(), 1, "{effects:?}");
+    assert_eq!(signals(&effects), [(task, StopSignal::Kill)]);
+
     // A directive after expiry does not rescue the task.
-    agent.step(AgentInput::Connected { session: 2 });
-    agent.session = 2;
+    agent.reconnect();
     agent.send_same_index(|_| {});
-    assert!(agent.tick(1_000).iter().any(|e| matches!(
-        e,
-        AgentEffect::Signal {
-            signal: StopSignal::Kill,
-            ..
-        }
-    )));
+    assert_eq!(signals(&agent.tick(1_000)), [(task, StopSignal::Kill)]);
     assert_eq!(agent.core.live_tasks().count(), 2);
 }
 
@@ -333,56 +267,42 @@ fn exit_before_lease_expiry_is_not_node_fault() {
     let frozen_ms = agent.now_ms;
     let effects = agent.tick(9_000);
     // Buffered directives must not renew the lease.
-    let disconnects = |e: &AgentEffect| matches!(e, AgentEffect::Disconnect { session: 1 });
-    assert!(effects.iter().any(disconnects), "{effects:?}");
-    agent.step(AgentInput::Connected { session: 2 });
-    agent.session = 2;
+    assert!(effects.contains(&AgentEffect::Disconnect { session: 1 }));
+    agent.reconnect();
+
     let mut is_node_fault = |rank, at_ms: u64, ahead_ms: i64| {
         agent.step(AgentInput::WallClock { ahead_ms });
-        let at_ms = at_ms.saturating_add_signed(ahead_ms);
-        let exit = TaskExit {
-            code: 0,
-            at_ms,
-            reason: String::new(),
-            node_fault: false,
-            usage: None,
-        };
+        let exit = exit_record(0, at_ms.saturating_add_signed(ahead_ms));
         let key = key(1, 1, rank);
         let effects = agent.step(AgentInput::TaskExited { key, exit });
-        match &crate::harness::states(&effects)[..] {
-            [(_, TaskInventory::Ended(exit))] => exit.node_fault,
-            other => panic!("{other:?}"),
-        }
+        let (_, reported) = reported_exit(&effects);
+        reported.node_fault
     };
-    assert!(!is_node_fault(0, frozen_ms + 2_000, 0), "it was done");
-    assert!(is_node_fault(1, frozen_ms + 9_001, 0), "it was stopped");
+    let before_stop_ms = frozen_ms + 2_000;
+    let after_stop_ms = frozen_ms + 9_001;
+    assert!(!is_node_fault(0, before_stop_ms, 0));
+    assert!(is_node_fault(1, after_stop_ms, 0));
     // The node's clock was set since the agent started.
-    assert!(
-        !is_node_fault(2, frozen_ms + 2_000, 3_600_000),
-        "it was done"
-    );
-    assert!(
-        is_node_fault(3, frozen_ms + 9_001, -5_000),
-        "it was stopped"
-    );
+    assert!(!is_node_fault(2, before_stop_ms, 3_600_000));
+    assert!(is_node_fault(3, after_stop_ms, -5_000));
 }
 
 #[test]
 fn progress_is_coalesced_and_never_lost_at_the_end() {
     let mut agent = TestAgent::connected();
     agent.run(key(1, 1, 0));
+    let progress = |step| AgentInput::Progress {
+        key: key(1, 1, 0),
+        progress: TaskProgress {
+            step,
+            ..TaskProgress::default()
+        },
+    };
     for step in 1..=10 {
-        let progress = AgentInput::Progress {
-            key: key(1, 1, 0),
-            progress: TaskProgress {
-                step,
-                ..TaskProgress::default()
-            },
-        };
-        assert_eq!(agent.step(progress), []);
+        assert_eq!(agent.step(progress(step)), []);
     }
     let steps = |effects: &[AgentEffect]| -> Vec<u64> {
-        crate::harness::events(effects)
+        events(effects)
             .filter_map(|event| match event {
                 TaskEvent::Progress { progress, .. } => Some(progress.step),
                 _ => None,
@@ -390,18 +310,13 @@ fn progress_is_coalesced_and_never_lost_at_the_end() {
             .collect()
     };
     assert_eq!(steps(&agent.tick(600)), [10]);
-    assert_eq!(steps(&agent.tick(600)), [0u64; 0]);
-    agent.step(AgentInput::Progress {
-        key: key(1, 1, 0),
-        progress: TaskProgress {
-            step: 11,
-            ..TaskProgress::default()
-        },
-    });
+    assert!(steps(&agent.tick(600)).is_empty());
+
+    agent.step(progress(11));
     let effects = agent.step(exit(key(1, 1, 0), 0));
     assert_eq!(steps(&effects), [11]);
     assert!(matches!(
-        crate::harness::events(&effects).last(),
+        events(&effects).last(),
         Some(TaskEvent::State(..))
     ));
 }
@@ -421,17 +336,17 @@ fn master_addresses_are_learned_only_from_own_cluster() {
     let mut agent = TestAgent::connected();
     let strings =
         |addresses: &[&str]| -> Vec<String> { addresses.iter().map(|a| (*a).to_owned()).collect() };
-    assert!(
-        saved_masters(&agent.send(|_| ())).is_empty(),
-        "nothing is said"
-    );
+    assert!(saved_masters(&agent.send(|_| ())).is_empty());
     let effects = agent.send(|d| d.masters = strings(&["a:1", "b:1"]));
     let first = saved_masters(&effects)[0].clone();
     assert_eq!((first.cluster_id, first.addresses.len()), (5, 2));
+
+    // The same list, or none, changes nothing.
     let again = agent.send(|d| d.masters = strings(&["a:1", "b:1"]));
-    assert!(saved_masters(&again).is_empty(), "nothing new");
+    assert!(saved_masters(&again).is_empty());
     assert!(saved_masters(&agent.send(|_| ())).is_empty());
-    assert_eq!(agent.core.masters(), &first, "silence takes nothing back");
+    assert_eq!(agent.core.masters(), &first);
+
     let foreign = agent.send(|d| {
         d.cluster_id = 6;
         d.masters = strings(&["x:1"]);
@@ -457,8 +372,14 @@ fn master_addresses_are_learned_only_from_own_cluster() {
 #[test]
 fn stale_leader_cannot_change_master_addresses() {
     let mut agent = TestAgent::connected();
-    agent.send(|d| (d.term, d.masters) = (3, vec!["new:1".to_owned()]));
-    let effects = agent.send(|d| (d.term, d.masters) = (2, vec!["old:1".to_owned()]));
+    let mut announce = |term, address: &str| {
+        agent.send(|d| {
+            d.term = term;
+            d.masters = vec![address.to_owned()];
+        })
+    };
+    announce(3, "new:1");
+    let effects = announce(2, "old:1");
     assert!(saved_masters(&effects).is_empty());
     assert_eq!(agent.core.masters().addresses, ["new:1"]);
 }
@@ -468,13 +389,14 @@ fn new_keeper_forces_new_registration() {
     let mut agent = TestAgent::connected();
     agent.run(key(1, 1, 0));
     // Job 2 is being spawned.
-    agent.send(|d| d.launch.push(launch(key(2, 1, 0))));
+    agent.send_launch(launch(key(2, 1, 0)));
     agent.prepared(key(2, 1, 0));
     // Job 3 is being prepared.
-    agent.send(|d| d.launch.push(launch(key(3, 1, 0))));
+    agent.send_launch(launch(key(3, 1, 0)));
     // Job 4 waits for its older attempt to end.
     agent.run(key(4, 1, 0));
-    agent.send(|d| d.launch.push(launch(key(4, 2, 0))));
+    agent.send_launch(launch(key(4, 2, 0)));
+
     let effects = agent.step(AgentInput::KeeperState {
         incarnation: 2,
         tasks: Vec::new(),
@@ -485,17 +407,15 @@ fn new_keeper_forces_new_registration() {
     };
     let lost_keys: Vec<_> = effects.iter().map_while(lost).collect();
     let expected = [(1, 1), (2, 1), (3, 1), (4, 1), (4, 2)].map(|(job, epoch)| key(job, epoch, 0));
-    assert_eq!(
-        lost_keys, expected,
-        "masters free what was launched before: {effects:?}"
-    );
+    // Masters free the resources of all earlier launches, so each of them must be recorded as lost.
+    assert_eq!(lost_keys, expected, "{effects:?}");
     assert!(
         matches!(effects[expected.len()..], [AgentEffect::Disconnect { .. }]),
-        "and nothing else happens: {effects:?}"
+        "only a disconnect should follow: {effects:?}"
     );
-    let late = agent.prepared(key(3, 1, 0));
-    assert!(late.is_empty(), "it does not start any more: {late:?}");
-    let effects = agent.step(AgentInput::Connected { session: 2 });
+    assert_eq!(agent.prepared(key(3, 1, 0)), [], "the task must not spawn");
+
+    let effects = agent.reconnect();
     let [
         AgentEffect::Register {
             incarnation: 2,
@@ -514,7 +434,7 @@ fn new_keeper_forces_new_registration() {
     let inventory: Vec<_> = inventory.events.iter().filter_map(task_key).collect();
     assert_eq!(
         inventory, expected,
-        "none is forgotten before the log has its end"
+        "tasks stay in the inventory until the log records their exits"
     );
 }
 
@@ -534,8 +454,7 @@ fn shard_report(shard: u32, shards: u32) -> ReportedCheckpoint {
     }
 }
 
-fn report_shard(agent: &mut TestAgent, rank: u32) -> Vec<AgentEffect> {
-    let checkpoint = shard_report(rank, 2);
+fn report(agent: &mut TestAgent, rank: u32, checkpoint: ReportedCheckpoint) -> Vec<AgentEffect> {
     agent.step(AgentInput::CheckpointReported {
         key: key(1, 1, rank),
         checkpoint,
@@ -555,6 +474,15 @@ fn acks(effects: &[AgentEffect]) -> usize {
     effects.iter().filter(accepted).count()
 }
 
+fn verified(result: Result<CheckpointRecord, String>) -> AgentInput {
+    AgentInput::CheckpointVerified {
+        job: JobId(1),
+        epoch: Epoch(1),
+        step: 10,
+        result,
+    }
+}
+
 fn record() -> CheckpointRecord {
     CheckpointRecord {
         epoch: Epoch(1),
@@ -571,8 +499,8 @@ fn checkpoint_is_acked_once_verified_and_recorded() {
     let mut agent = TestAgent::connected();
     agent.run(key(1, 1, 0));
     agent.run(key(1, 1, 1));
-    assert_eq!(report_shard(&mut agent, 1), []);
-    let effects = report_shard(&mut agent, 0);
+    assert_eq!(report(&mut agent, 1, shard_report(1, 2)), []);
+    let effects = report(&mut agent, 0, shard_report(0, 2));
     let [
         AgentEffect::VerifyCheckpoint {
             files, save_ms: 6, ..
@@ -581,33 +509,21 @@ fn checkpoint_is_acked_once_verified_and_recorded() {
     else {
         panic!("{effects:?}");
     };
-    assert_eq!(
-        files.iter().map(|f| f.path.as_str()).collect::<Vec<_>>(),
-        ["f0", "f1"]
-    );
-    let effects = agent.step(AgentInput::CheckpointVerified {
-        job: JobId(1),
-        epoch: Epoch(1),
-        step: 10,
-        result: Ok(record()),
-    });
-    assert!(matches!(
-        crate::harness::events(&effects).next(),
-        Some(TaskEvent::CheckpointVerified { .. })
-    ));
+    let paths: Vec<_> = files.iter().map(|file| file.path.as_str()).collect();
+    assert_eq!(paths, ["f0", "f1"]);
+
+    let is_verified = |event: &TaskEvent| matches!(event, TaskEvent::CheckpointVerified { .. });
+    let effects = agent.step(verified(Ok(record())));
+    assert!(events(&effects).next().is_some_and(is_verified));
+
     // Until the log records the checkpoint, each new leader is sent it.
     agent.step(AgentInput::Disconnected { session: 1 });
-    let effects = agent.step(AgentInput::Connected { session: 2 });
-    agent.session = 2;
+    let effects = agent.reconnect();
     let [AgentEffect::Register { inventory, .. }] = &effects[..] else {
         panic!("{effects:?}");
     };
-    assert!(
-        inventory
-            .events
-            .iter()
-            .any(|e| matches!(e, TaskEvent::CheckpointVerified { .. }))
-    );
+    assert!(inventory.events.iter().any(is_verified));
+
     let effects = agent.send_same_index(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), 10)));
     assert_eq!(acks(&effects), 2);
     assert!(matches!(
@@ -618,7 +534,8 @@ fn checkpoint_is_acked_once_verified_and_recorded() {
             ..
         })
     ));
-    assert_eq!(acks(&report_shard(&mut agent, 0)), 1, "said again");
+    let effects = report(&mut agent, 0, shard_report(0, 2));
+    assert_eq!(acks(&effects), 1, "a repeated report is acknowledged");
 }
 
 #[test]
@@ -640,24 +557,12 @@ fn impossible_shards_and_bad_checkpoints_are_refused() {
         other => panic!("{other:?}"),
     };
     for (shard, shards) in [(0, 0), (2, 2), (0, u32::MAX)] {
-        let checkpoint = shard_report(shard, shards);
-        let effects = agent.step(AgentInput::CheckpointReported {
-            key: key(1, 1, 0),
-            checkpoint,
-        });
+        let effects = report(&mut agent, 0, shard_report(shard, shards));
         assert!(rejection(&effects).contains("is not possible"));
     }
-    let checkpoint = shard_report(0, 1);
-    agent.step(AgentInput::CheckpointReported {
-        key: key(1, 1, 0),
-        checkpoint,
-    });
-    let effects = agent.step(AgentInput::CheckpointVerified {
-        job: JobId(1),
-        epoch: Epoch(1),
-        step: 10,
-        result: Err("file `f0` is short".into()),
-    });
+
+    report(&mut agent, 0, shard_report(0, 1));
+    let effects = agent.step(verified(Err("file `f0` is short".into())));
     assert_eq!(rejection(&effects), "file `f0` is short");
 }
 
@@ -677,24 +582,22 @@ fn full_inventory_keeps_readiness_event() {
     let mut agent = TestAgent::connected();
     let key = key(2, 1, 0);
     agent.run(key);
-    let order = berth_types::ProbeOrder {
+    let order = ProbeOrder {
         key,
         port: 1,
-        ready: berth_types::ServiceProbe::Port,
+        ready: ServiceProbe::Port,
         live: None,
         was_ready: false,
     };
     agent.send_same_index(|d| d.check_orders.push(order.clone()));
     agent.step(AgentInput::Probed {
         key,
-        ready: berth_agent_core::ProbeResult::Passed(Vec::new()),
+        ready: ProbeResult::Passed(Vec::new()),
         live: None,
     });
     let effects = agent.send_same_index(|d| {
         d.check_orders.push(order);
         d.stop.push(tombstone(1, 4));
     });
-    assert!(
-        crate::harness::events(&effects).any(|event| matches!(event, TaskEvent::Readiness(..)))
-    );
+    assert!(events(&effects).any(|event| matches!(event, TaskEvent::Readiness(..))));
 }

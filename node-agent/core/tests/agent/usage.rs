@@ -11,6 +11,14 @@ use crate::harness::{TestAgent, events, key};
 
 const GIB: u64 = 1 << 30;
 
+fn digest(second: u64, util_pct: Option<u64>) -> Box<GpuDigest> {
+    Box::new(GpuDigest {
+        at_ms: 1_000_000 + 1_000 * second,
+        util_pct,
+        ..GpuDigest::default()
+    })
+}
+
 /// Feeds a reading of GPU 0, which draws 100 W.
 fn feed_reading(
     agent: &mut TestAgent,
@@ -18,14 +26,9 @@ fn feed_reading(
     util_pct: Option<u64>,
     processes: &[ObservedProcess],
 ) {
-    let digest = GpuDigest {
-        at_ms: 1_000_000 + 1_000 * second,
-        util_pct,
-        ..GpuDigest::default()
-    };
     let used_bytes = processes.iter().map(|process| process.mem_bytes).sum();
     let observation = GpuObservation {
-        digest: Some(Box::new(digest)),
+        digest: Some(digest(second, util_pct)),
         energy_mj: Some(100_000 * second),
         ..observed(0, used_bytes, processes)
     };
@@ -33,8 +36,7 @@ fn feed_reading(
 }
 
 /// Advances to the next periodic report, and returns its usage by job id.
-fn usage_reports(agent: &mut TestAgent, wants_usage: bool) -> BTreeMap<u64, UsageReport> {
-    agent.send(|directive| directive.wants_usage = wants_usage);
+fn next_usage(agent: &mut TestAgent) -> BTreeMap<u64, UsageReport> {
     let effects = agent.tick(5_000);
     let reports = events(&effects).filter_map(|event| match event {
         TaskEvent::Usage(key, report) => Some((key.job.0, **report)),
@@ -43,10 +45,16 @@ fn usage_reports(agent: &mut TestAgent, wants_usage: bool) -> BTreeMap<u64, Usag
     reports.collect()
 }
 
+fn request_usage(agent: &mut TestAgent) -> BTreeMap<u64, UsageReport> {
+    agent.send(|directive| directive.wants_usage = true);
+    next_usage(agent)
+}
+
 #[test]
 fn usage_accumulates_until_requested_and_skips_gaps() {
     let mut agent = agent_with_two_gpus();
     agent.run_task(on_gpu(key(1, 1, 0), 0));
+    let processes = [process(5, Some(GIB), Some(key(1, 1, 0)))];
     for (second, percent) in [
         (0, Some(0)),
         (1, Some(90)),
@@ -55,27 +63,21 @@ fn usage_accumulates_until_requested_and_skips_gaps() {
         (501, Some(0)),
         (502, Some(0)),
     ] {
-        feed_reading(
-            &mut agent,
-            second,
-            percent,
-            &[process(5, Some(GIB), Some(key(1, 1, 0)))],
-        );
+        feed_reading(&mut agent, second, percent, &processes);
     }
-    assert!(usage_reports(&mut agent, false).is_empty());
-    let UsageReport { usage, idle_ms } = usage_reports(&mut agent, true)[&1];
-    assert_eq!(
-        (usage.utilisation(), usage.peak_pct, idle_ms),
-        (Some(0.3), 90, 2_000)
-    );
-    assert_eq!(
-        (usage.energy_mj, usage.gpu_mem_mean_bytes()),
-        (400_000, Some(GIB))
-    );
-    assert!(
-        usage_reports(&mut agent, true).is_empty(),
-        "nothing is told twice"
-    );
+    agent.send(|directive| directive.wants_usage = false);
+    assert!(next_usage(&mut agent).is_empty());
+
+    // Seconds 1, 2, 501 and 502 count, of which second 2 has no utilisation.
+    let UsageReport { usage, idle_ms } = request_usage(&mut agent)[&1];
+    assert_eq!(usage.utilisation(), Some(0.3));
+    assert_eq!(usage.peak_pct, 90);
+    assert_eq!(idle_ms, 2_000);
+    assert_eq!(usage.energy_mj, 400_000);
+    assert_eq!(usage.gpu_mem_mean_bytes(), Some(GIB));
+
+    // Usage is reported only once.
+    assert!(request_usage(&mut agent).is_empty());
 }
 
 #[test]
@@ -88,46 +90,30 @@ fn shared_gpu_attributes_memory_but_not_utilisation() {
     for second in [0, 1] {
         feed_reading(&mut agent, second, Some(60), &processes);
     }
-    let reports = usage_reports(&mut agent, true);
+    let reports = request_usage(&mut agent);
     for job in [1, 2] {
         let usage = reports[&job].usage;
-        assert_eq!(
-            (usage.utilisation(), usage.shared_utilisation()),
-            (None, Some(0.6))
-        );
-        assert_eq!(
-            (usage.gpu_mem_peak_bytes, usage.energy_mj),
-            (job * GIB, 50_000)
-        );
+        assert_eq!(usage.utilisation(), None);
+        assert_eq!(usage.shared_utilisation(), Some(0.6));
+        assert_eq!(usage.gpu_mem_peak_bytes, job * GIB);
+        assert_eq!(usage.energy_mj, 50_000);
     }
 }
 
 #[test]
 fn missing_process_list_allows_sharing_but_attributes_no_memory() {
     let mut agent = agent_with_two_gpus();
-    let unlisted = |second: u64| {
-        let digest = GpuDigest {
-            at_ms: 1_000_000 + 1_000 * second,
-            util_pct: Some(0),
-            ..GpuDigest::default()
-        };
-        gpu(
-            0,
-            GpuObservation {
-                digest: Some(Box::new(digest)),
-                is_coding_video: true,
-                ..observed(0, Some(10 * GIB), &[])
-            },
-        )
+    let unlisted = |second: u64| GpuObservation {
+        digest: Some(digest(second, Some(0))),
+        is_coding_video: true,
+        ..observed(0, Some(10 * GIB), &[])
     };
     for job in [1, 2] {
         agent.run_task(on_gpu(key(job, 1, 0), 0));
-        agent.step(unlisted(job));
+        agent.step(gpu(0, unlisted(job)));
     }
-    let UsageReport { usage, idle_ms } = usage_reports(&mut agent, true)[&2];
-    assert_eq!(
-        (usage.shared_read_ms, usage.gpu_mem_mean_bytes()),
-        (1_000, None)
-    );
-    assert_eq!(idle_ms, 0, "it works on video");
+    let UsageReport { usage, idle_ms } = request_usage(&mut agent)[&2];
+    assert_eq!(usage.shared_read_ms, 1_000);
+    assert_eq!(usage.gpu_mem_mean_bytes(), None);
+    assert_eq!(idle_ms, 0, "a GPU that codes video is not idle");
 }

@@ -1,7 +1,7 @@
 //! A test harness: an agent core connected to a scripted leader.
 
 use berth_agent_core::{AgentConfig, AgentCore, AgentEffect, AgentInput, Fence, PreparedTask};
-use berth_agent_protocol::{Directive, LaunchTask, TaskEvent};
+use berth_agent_protocol::{Directive, LaunchTask, TaskEvent, Tombstone};
 use berth_types::{Epoch, JobId, LostNodePolicy, Rank, TaskExit, TaskInventory, TaskKey};
 
 pub(crate) struct TestAgent {
@@ -19,29 +19,25 @@ pub(crate) fn key(job: u64, epoch: u32, rank: u32) -> TaskKey {
     }
 }
 
+pub(crate) fn tombstone(job: u64, through: u32) -> Tombstone {
+    Tombstone {
+        job: JobId(job),
+        through: Epoch(through),
+    }
+}
+
 pub(crate) fn launch(key: TaskKey) -> LaunchTask {
     LaunchTask {
         key,
         job_name: "job".into(),
         user: "u".into(),
         command: ["true".into()].into(),
-        env: Default::default(),
-        work_dir: String::new(),
-        gpus: Vec::new(),
         millicpu: 1_000,
-        mem_bytes: 0,
         world_size: 2,
-        local_rank: 0,
         local_world_size: 1,
-        node_rank: 0,
         node_names: ["n1".into()].into(),
         master_addr: "127.0.0.1".into(),
-        master_port: 0,
-        checkpoint_dir: String::new(),
         checkpoint_keep: 2,
-        resume_from: Default::default(),
-        holders: Default::default(),
-        restart_count: 0,
         lost_node: LostNodePolicy::Restart,
         grace_ms: 500,
         ..LaunchTask::default()
@@ -56,14 +52,18 @@ pub(crate) fn spawned(key: TaskKey) -> AgentInput {
     }
 }
 
-pub(crate) fn exit(key: TaskKey, code: i32) -> AgentInput {
-    let exit = TaskExit {
+pub(crate) fn exit_record(code: i32, at_ms: u64) -> TaskExit {
+    TaskExit {
         code,
-        at_ms: 8,
+        at_ms,
         reason: String::new(),
         node_fault: false,
         usage: None,
-    };
+    }
+}
+
+pub(crate) fn exit(key: TaskKey, code: i32) -> AgentInput {
+    let exit = exit_record(code, 8);
     AgentInput::TaskExited { key, exit }
 }
 
@@ -81,6 +81,33 @@ pub(crate) fn states(effects: &[AgentEffect]) -> Vec<(TaskKey, TaskInventory)> {
         _ => None,
     };
     events(effects).filter_map(state).collect()
+}
+
+/// Asserts that `effects` report exactly one task state, an exit, and returns it.
+#[track_caller]
+pub(crate) fn reported_exit(effects: &[AgentEffect]) -> (TaskKey, TaskExit) {
+    match &states(effects)[..] {
+        [(key, TaskInventory::Ended(exit))] => (*key, exit.clone()),
+        other => panic!("expected one exit, got {other:?}"),
+    }
+}
+
+/// The exits that `effects` ask the keeper to record.
+pub(crate) fn persisted_exits(effects: &[AgentEffect]) -> Vec<TaskExit> {
+    let exits = effects.iter().filter_map(|effect| match effect {
+        AgentEffect::PersistExit { exit, .. } => Some(exit.clone()),
+        _ => None,
+    });
+    exits.collect()
+}
+
+/// The tasks that `effects` ask the shell to prepare.
+pub(crate) fn prepares(effects: &[AgentEffect]) -> Vec<TaskKey> {
+    let keys = effects.iter().filter_map(|effect| match effect {
+        AgentEffect::Prepare { launch } => Some(launch.key),
+        _ => None,
+    });
+    keys.collect()
 }
 
 impl TestAgent {
@@ -102,6 +129,14 @@ impl TestAgent {
         let effects = agent.step(AgentInput::Connected { session: 1 });
         assert!(matches!(&effects[..], [AgentEffect::Register { .. }]));
         agent
+    }
+
+    /// Opens the next session.
+    pub(crate) fn reconnect(&mut self) -> Vec<AgentEffect> {
+        self.session += 1;
+        self.step(AgentInput::Connected {
+            session: self.session,
+        })
     }
 
     pub(crate) fn step(&mut self, input: AgentInput) -> Vec<AgentEffect> {
@@ -134,11 +169,24 @@ impl TestAgent {
             ..Directive::default()
         };
         fill(&mut directive);
-        let session = self.session;
         self.step(AgentInput::Directive {
-            session,
+            session: self.session,
             directive: directive.into(),
         })
+    }
+
+    pub(crate) fn send_launch(&mut self, launch: LaunchTask) -> Vec<AgentEffect> {
+        self.send(|directive| directive.launch.push(launch))
+    }
+
+    /// Launches a default task without advancing the fence, so that all effects are the launch's own.
+    pub(crate) fn launch(&mut self, key: TaskKey) -> Vec<AgentEffect> {
+        self.send_same_index(|directive| directive.launch.push(launch(key)))
+    }
+
+    /// Delivers a tombstone without advancing the fence.
+    pub(crate) fn stop(&mut self, tombstone: Tombstone) -> Vec<AgentEffect> {
+        self.send_same_index(|directive| directive.stop.push(tombstone))
     }
 
     pub(crate) fn prepared(&mut self, key: TaskKey) -> Vec<AgentEffect> {
@@ -150,9 +198,10 @@ impl TestAgent {
         self.run_task(launch(key));
     }
 
+    /// Takes a task through its launch, preparation and spawn.
     pub(crate) fn run_task(&mut self, launch: LaunchTask) {
         let key = launch.key;
-        self.send(|d| d.launch.push(launch));
+        self.send_launch(launch);
         self.prepared(key);
         self.step(spawned(key));
         assert!(self.core.live_tasks().any(|live| live == key));

@@ -12,6 +12,10 @@ use berth_agent_protocol::{Directive, LaunchTask, TaskEvent, Tombstone};
 use berth_types::{Epoch, JobId, LostNodePolicy, NodeHook, Rank, TaskExit, TaskKey};
 use proptest::sample::Index;
 
+use crate::harness::{exit_record, launch};
+
+const SIGTERM_EXIT_CODE: i32 = 143;
+
 /// One randomly chosen event.
 #[derive(Clone, Debug)]
 pub(crate) enum ModelAction {
@@ -23,11 +27,11 @@ pub(crate) enum ModelAction {
     Disconnect,
     DeliverToKeeper,
     DeliverToAgent,
-    Prepared(bool),
-    HookEnds(bool),
+    Prepared { succeeds: bool },
+    HookEnds { succeeds: bool },
     ProcessEnds(Index),
     AdvanceTime(u64),
-    AgentRestarts(bool),
+    AgentRestarts { requests_arrive: bool },
     KeeperRestarts,
 }
 
@@ -112,11 +116,7 @@ impl NodeModel {
             ModelAction::Replay(index) => {
                 if !self.sent.is_empty() {
                     let directive = index.get(&self.sent).clone();
-                    let session = self.session;
-                    self.step(AgentInput::Directive {
-                        session,
-                        directive: directive.into(),
-                    });
+                    self.deliver_directive(directive);
                 }
             }
             ModelAction::Reconnect => {
@@ -134,8 +134,8 @@ impl NodeModel {
                     self.step(reply);
                 }
             }
-            ModelAction::Prepared(succeeds) => self.prepared(succeeds),
-            ModelAction::HookEnds(succeeds) => self.end_hook(succeeds),
+            ModelAction::Prepared { succeeds } => self.prepared(succeeds),
+            ModelAction::HookEnds { succeeds } => self.end_hook(succeeds),
             ModelAction::ProcessEnds(index) => {
                 let running = self.running();
                 if !running.is_empty() {
@@ -147,7 +147,7 @@ impl NodeModel {
                 self.now_ms += elapsed_ms;
                 self.step(AgentInput::Tick);
             }
-            ModelAction::AgentRestarts(requests_arrive) => self.restart_agent(requests_arrive),
+            ModelAction::AgentRestarts { requests_arrive } => self.restart_agent(requests_arrive),
             ModelAction::KeeperRestarts => self.restart_keeper(),
         }
     }
@@ -172,12 +172,11 @@ impl NodeModel {
     }
 
     pub(crate) fn running(&self) -> Vec<TaskKey> {
-        let running_key =
-            |(key, (_, process)): (&TaskKey, &(TaskMetadata, ModelProcess))| match process {
-                ModelProcess::Running { .. } => Some(*key),
-                ModelProcess::Ended(_) => None,
-            };
-        self.processes.iter().filter_map(running_key).collect()
+        self.processes
+            .iter()
+            .filter(|(_, (_, process))| matches!(process, ModelProcess::Running { .. }))
+            .map(|(key, _)| *key)
+            .collect()
     }
 
     pub(crate) fn recorded(&self) -> Vec<TaskKey> {
@@ -205,8 +204,8 @@ impl NodeModel {
         {
             self.apply(ModelAction::DeliverToKeeper);
             self.apply(ModelAction::DeliverToAgent);
-            self.apply(ModelAction::Prepared(true));
-            self.apply(ModelAction::HookEnds(true));
+            self.apply(ModelAction::Prepared { succeeds: true });
+            self.apply(ModelAction::HookEnds { succeeds: true });
         }
     }
 
@@ -217,9 +216,11 @@ impl NodeModel {
         if succeeds && run.hook == NodeHook::Prolog {
             self.entered.insert((run.job, run.epoch));
         }
-        let result = succeeds
-            .then_some(())
-            .ok_or_else(|| "exit code 1".to_owned());
+        let result = if succeeds {
+            Ok(())
+        } else {
+            Err("exit code 1".to_owned())
+        };
         self.step(AgentInput::HookEnded { run, result });
     }
 
@@ -227,14 +228,14 @@ impl NodeModel {
         let same = |other: &HookRun| (other.job, other.epoch) == (run.job, run.epoch);
         assert!(
             !self.running_hooks.iter().any(same),
-            "{run:?} runs beside another"
+            "{run:?} overlaps another hook of its attempt"
         );
         if run.hook == NodeHook::Epilog {
             self.entered.remove(&(run.job, run.epoch));
             let in_attempt = |key: &TaskKey| (key.job, key.epoch) == (run.job, run.epoch);
             assert!(
                 !self.running().iter().any(in_attempt),
-                "{run:?} before the end"
+                "{run:?} starts while its attempt still runs"
             );
         }
         self.running_hooks.push_back(run);
@@ -251,17 +252,33 @@ impl NodeModel {
         };
         fill(&mut directive);
         self.sent.push(directive.clone());
-        let session = self.session;
-        self.step(AgentInput::Directive {
-            session,
-            directive: directive.into(),
-        });
+        self.deliver_directive(directive);
+    }
+
+    fn deliver_directive(&mut self, directive: Directive) {
+        let input = AgentInput::Directive {
+            session: self.session,
+            directive: directive.clone().into(),
+        };
+        let mut effects = Vec::new();
+        self.core.step(self.now_ms, input, &mut effects);
+        let is_rejection = |effect: &AgentEffect| matches!(effect, AgentEffect::Rejected { .. });
+        // A directive counts as accepted if the fence now matches it.
+        if self.core.fence().applied == directive.applied && !effects.iter().any(is_rejection) {
+            self.accepted.push(directive);
+        }
+        for effect in effects {
+            self.perform(effect);
+        }
     }
 
     fn launch(&mut self, job: JobId, rank: Rank, newer: bool) {
         let epoch = self.epochs.entry(job).or_insert(0);
-        let dead = self.tombstones.get(&job).is_some_and(|t| t.0 >= *epoch);
-        *epoch += u32::from(newer || dead || *epoch == 0);
+        let tombstone = self.tombstones.get(&job);
+        let is_stopped = tombstone.is_some_and(|through| *through >= Epoch(*epoch));
+        if newer || is_stopped || *epoch == 0 {
+            *epoch += 1;
+        }
         let key = TaskKey {
             job,
             epoch: Epoch(*epoch),
@@ -289,17 +306,7 @@ impl NodeModel {
 
     fn step(&mut self, input: AgentInput) {
         let mut effects = Vec::new();
-        let directive = match &input {
-            AgentInput::Directive { directive, .. } => Some((**directive).clone()),
-            _ => None,
-        };
         self.core.step(self.now_ms, input, &mut effects);
-        let refused = |e: &AgentEffect| matches!(e, AgentEffect::Rejected { .. });
-        // A directive counts as accepted if the fence now matches it.
-        self.accepted
-            .extend(directive.filter(|d| {
-                self.core.fence().applied == d.applied && !effects.iter().any(refused)
-            }));
         for effect in effects {
             self.perform(effect);
         }
@@ -310,7 +317,7 @@ impl NodeModel {
             AgentEffect::Register { inventory, .. } => self.last_inventory = inventory.events,
             AgentEffect::SaveFence(fence) => {
                 let newer = (fence.term, fence.applied) >= (self.fence.term, self.fence.applied);
-                assert!(newer, "the fence never goes back");
+                assert!(newer, "the fence went backwards");
                 self.fence = fence;
             }
             AgentEffect::Prepare { launch } => self.preparing.push_back(launch.key),
@@ -318,11 +325,11 @@ impl NodeModel {
                 let key = launch.key;
                 assert!(
                     !self.is_tombstoned(key),
-                    "{key:?} starts though a tombstone has named it"
+                    "{key:?} starts despite a tombstone"
                 );
                 assert!(
                     !self.hooks.prolog || self.entered.contains(&(key.job, key.epoch)),
-                    "{key:?} starts before its prolog has ended well"
+                    "{key:?} starts before its prolog has succeeded"
                 );
                 self.requests.push_back(effect);
             }
@@ -361,12 +368,10 @@ impl NodeModel {
 
     /// True if a tombstone of this task is among the directives that the agent has accepted.
     fn is_tombstoned(&self, key: TaskKey) -> bool {
-        let covers = |d: &Directive| {
-            d.stop
-                .iter()
-                .any(|t| t.job == key.job && key.epoch <= t.through)
-        };
-        self.accepted.iter().any(covers)
+        self.accepted
+            .iter()
+            .flat_map(|directive| &directive.stop)
+            .any(|tombstone| tombstone.job == key.job && key.epoch <= tombstone.through)
     }
 
     fn deliver_to_keeper(&mut self) {
@@ -380,7 +385,7 @@ impl NodeModel {
             AgentEffect::Forget { key } => {
                 assert!(
                     self.may_forget.contains(&key),
-                    "{key:?} is forgotten unasked"
+                    "{key:?} is forgotten without the leader's order"
                 );
                 if self.recorded().contains(&key) {
                     self.processes.remove(&key);
@@ -404,11 +409,8 @@ impl NodeModel {
                 exit: exit.clone(),
             },
             None => {
-                let others: Vec<_> = self
-                    .running()
-                    .into_iter()
-                    .filter(|k| k.job == key.job && k.epoch != key.epoch)
-                    .collect();
+                let mut others = self.running();
+                others.retain(|other| other.job == key.job && other.epoch != key.epoch);
                 assert!(others.is_empty(), "{key:?} starts beside {others:?}");
                 assert!(self.started.insert(key), "{key:?} starts twice");
                 self.next_pid += 1;
@@ -426,31 +428,21 @@ impl NodeModel {
         if let Some((_, ModelProcess::Running { ignores_term, .. })) = self.processes.get(&key)
             && (signal == StopSignal::Kill || !ignores_term)
         {
-            self.end(key, 143);
+            self.end(key, SIGTERM_EXIT_CODE);
         }
     }
 
+    /// Records an exit, unless the keeper already has a process or record for the task.
     fn record(&mut self, key: TaskKey, exit: TaskExit) {
-        match self.processes.get(&key) {
-            None => {
-                self.processes.insert(
-                    key,
-                    (TaskMetadata::default(), ModelProcess::Ended(exit.clone())),
-                );
-                self.replies.push_back(AgentInput::TaskExited { key, exit });
-            }
-            Some((_, ModelProcess::Ended(exit))) => {
-                self.replies.push_back(AgentInput::TaskExited {
-                    key,
-                    exit: exit.clone(),
-                });
-            }
-            Some((_, ModelProcess::Running { .. })) => {}
+        let record = (TaskMetadata::default(), ModelProcess::Ended(exit));
+        if let (_, ModelProcess::Ended(exit)) = self.processes.entry(key).or_insert(record) {
+            let exit = exit.clone();
+            self.replies.push_back(AgentInput::TaskExited { key, exit });
         }
     }
 
     fn end(&mut self, key: TaskKey, code: i32) {
-        let exit = exit(code, self.now_ms);
+        let exit = exit_record(code, self.now_ms);
         if let Some((_, process)) = self.processes.get_mut(&key) {
             *process = ModelProcess::Ended(exit.clone());
         }
@@ -490,7 +482,7 @@ impl NodeModel {
         self.requests.clear();
         self.replies.clear();
         for key in self.running() {
-            let lost = exit(-1, self.now_ms);
+            let lost = exit_record(-1, self.now_ms);
             self.processes
                 .insert(key, (TaskMetadata::default(), ModelProcess::Ended(lost)));
         }
@@ -519,44 +511,16 @@ impl NodeModel {
     }
 }
 
-fn exit(code: i32, at_ms: u64) -> TaskExit {
-    TaskExit {
-        code,
-        at_ms,
-        reason: String::new(),
-        node_fault: false,
-        usage: None,
-    }
-}
-
+/// Only job 1 depends on the lease.
 fn launch_task(key: TaskKey) -> LaunchTask {
     LaunchTask {
-        key,
-        job_name: "job".into(),
-        user: "u".into(),
-        command: ["true".into()].into(),
-        env: Default::default(),
-        work_dir: String::new(),
-        gpus: Vec::new(),
-        millicpu: 1_000,
-        mem_bytes: 0,
-        world_size: 2,
-        local_rank: 0,
-        local_world_size: 1,
-        node_rank: 0,
         node_names: Default::default(),
         master_addr: String::new(),
-        master_port: 0,
-        checkpoint_dir: String::new(),
         checkpoint_keep: 1,
-        resume_from: Default::default(),
-        holders: Default::default(),
-        restart_count: 0,
-        lost_node: match key.job.0 {
-            1 => LostNodePolicy::Fence,
+        lost_node: match key.job {
+            JobId(1) => LostNodePolicy::Fence,
             _ => LostNodePolicy::Restart,
         },
-        grace_ms: 500,
-        ..LaunchTask::default()
+        ..launch(key)
     }
 }
