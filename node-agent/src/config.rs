@@ -18,12 +18,10 @@ use std::time::Duration;
 use berth_accounts::AccountRules;
 use berth_config::{ConfigDocument, ConfigSection};
 use berth_proto::channel;
-use berth_types::ResourceCounts;
 use berth_types::custom_resources::{BANDWIDTH, SCRATCH};
-use berth_types::{GpuInfo, MILLI, NodeAdmission, NodeSpec, ValidationError};
+use berth_types::{GpuInfo, MILLI, NodeAdmission, NodeSpec, ResourceCounts, ValidationError};
 
-use crate::layout::DataLayout;
-use crate::layout::MAX_SOCKET_PATH;
+use crate::layout::{DataLayout, MAX_SOCKET_PATH};
 pub use copies::CopyConfig;
 pub use disk::DiskConfig;
 pub use health::HealthTestConfig;
@@ -38,6 +36,16 @@ const MAX_GPUS: usize = 1_024;
 const MAX_CPUS: f64 = 65_536.0;
 /// Upper bound for the `keep_tasks` key.
 const MAX_KEPT_TASKS: u64 = 1_000_000;
+const MAX_NAME_BYTES: usize = 128;
+const MIN_HEARTBEAT: Duration = Duration::from_millis(10);
+const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(1);
+const DEFAULT_LEASE: Duration = Duration::from_secs(8);
+const DEFAULT_SILENCE: Duration = Duration::from_millis(2_500);
+const DEFAULT_KEPT_TASKS: u64 = 2_000;
+const DEFAULT_KEEP_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+const DEFAULT_IDLE: Duration = Duration::from_secs(12 * 3600);
+/// Assumed if `/proc/meminfo` cannot be read.
+const FALLBACK_MEM_KIB: u64 = 1 << 20;
 
 /// A validated agent configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,14 +107,11 @@ impl HostDefaults {
         let read_file = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let kib = read_file("/proc/meminfo")
             .lines()
-            .find_map(|l| {
-                l.strip_prefix("MemTotal:")?
-                    .trim()
-                    .strip_suffix(" kB")?
-                    .parse()
-                    .ok()
+            .find_map(|line| {
+                let total = line.strip_prefix("MemTotal:")?;
+                total.trim().strip_suffix(" kB")?.parse().ok()
             })
-            .unwrap_or(1u64 << 20);
+            .unwrap_or(FALLBACK_MEM_KIB);
         Self {
             name: read_file("/proc/sys/kernel/hostname").trim().to_owned(),
             cpus: std::thread::available_parallelism()
@@ -145,15 +150,17 @@ impl DaemonConfig {
 fn read_config(root: &mut ConfigSection<'_>, host: &HostDefaults) -> DaemonConfig {
     let from_driver = root.take_if_equals("gpus", "auto");
     let tls_dir = root.text("tls_dir").map(PathBuf::from);
-    let mut node = read_node(root, host, tls_dir.is_some());
-    let metrics = telemetry::read_metrics(root, &node.address, tls_dir.is_some());
+    let tls = tls_dir.is_some();
+    let mut node = read_node(root, host, tls);
+    let metrics = telemetry::read_metrics(root, &node.address, tls);
     node.metrics = telemetry::advertised_address(metrics, &node.address);
-    let masters = read_masters(root, tls_dir.is_some());
+    let masters = read_masters(root, tls);
     let data_dir = read_data_dir(root);
     let isolation = host::read_isolation(root, &data_dir, host.mem_bytes);
     if node.mem_bytes == host.mem_bytes {
         node.mem_bytes = isolation.offered_mem_bytes(host.mem_bytes);
     }
+
     let config = DaemonConfig {
         file: None,
         masters,
@@ -162,25 +169,19 @@ fn read_config(root: &mut ConfigSection<'_>, host: &HostDefaults) -> DaemonConfi
         account_rules: AccountRules::read(root),
         store: store::read(root, &data_dir),
         isolation,
-        copies: copies::read(root, &data_dir, tls_dir.is_some()),
+        copies: copies::read(root, &data_dir, tls),
         data_dir,
         tls_dir,
         standby_bytes: host::read_standby(root, node.mem_bytes),
         node,
-        heartbeat: root.duration("heartbeat").unwrap_or(Duration::from_secs(1)),
-        lease: root.duration("lease").unwrap_or(Duration::from_secs(8)),
-        silence: root
-            .duration("silence")
-            .unwrap_or(Duration::from_millis(2_500)),
+        heartbeat: root.duration("heartbeat").unwrap_or(DEFAULT_HEARTBEAT),
+        lease: root.duration("lease").unwrap_or(DEFAULT_LEASE),
+        silence: root.duration("silence").unwrap_or(DEFAULT_SILENCE),
         keep_tasks: root
             .count("keep_tasks", 0..=MAX_KEPT_TASKS)
-            .unwrap_or(2_000) as usize,
-        keep_for: root
-            .duration("keep_for")
-            .unwrap_or(Duration::from_secs(7 * 24 * 3600)),
-        idle: root
-            .duration("idle_terminals")
-            .unwrap_or(Duration::from_secs(12 * 3600)),
+            .unwrap_or(DEFAULT_KEPT_TASKS) as usize,
+        keep_for: root.duration("keep_for").unwrap_or(DEFAULT_KEEP_FOR),
+        idle: root.duration("idle_terminals").unwrap_or(DEFAULT_IDLE),
         metrics,
         telemetry: telemetry::read(root, from_driver),
         sysfs: root
@@ -191,15 +192,13 @@ fn read_config(root: &mut ConfigSection<'_>, host: &HostDefaults) -> DaemonConfi
         health: health::read(root),
         disk: disk::read(root),
     };
-    if config.heartbeat < Duration::from_millis(10) {
+
+    if config.heartbeat < MIN_HEARTBEAT {
         root.add_error("heartbeat", "shorter than 10 ms", "1s is usual");
     }
     if config.silence < config.heartbeat * 2 {
-        root.add_error(
-            "silence",
-            "shorter than two heartbeats",
-            "2.5 heartbeats are usual",
-        );
+        let hint = "2.5 heartbeats are usual";
+        root.add_error("silence", "shorter than two heartbeats", hint);
     }
     config
 }
@@ -213,11 +212,8 @@ fn read_data_dir(root: &mut ConfigSection<'_>) -> PathBuf {
     let socket = DataLayout::new(&path).keeper_socket();
     let length = socket.as_os_str().len();
     if !path.is_absolute() {
-        root.add_error(
-            "data_dir",
-            format!("`{dir}` is not absolute"),
-            "start with `/`",
-        );
+        let message = format!("`{dir}` is not absolute");
+        root.add_error("data_dir", message, "start with `/`");
     } else if length > MAX_SOCKET_PATH {
         let message = format!("{} would be {length} bytes long", socket.display());
         let hint =
@@ -251,15 +247,10 @@ fn read_masters(root: &mut ConfigSection<'_>, tls: bool) -> Vec<String> {
 
 fn read_node(root: &mut ConfigSection<'_>, host: &HostDefaults, tls: bool) -> NodeSpec {
     let name = root.text("name").unwrap_or_else(|| host.name.clone());
-    if name.is_empty()
-        || name.len() > 128
-        || name.contains(|c: char| c.is_control() || c == '/' || c == ',')
-    {
-        root.add_error(
-            "name",
-            format!("`{name}` is no name"),
-            "up to 128 letters, digits, `-`, `_` and `.`",
-        );
+    let is_forbidden = |c: char| c.is_control() || c == '/' || c == ',';
+    if name.is_empty() || name.len() > MAX_NAME_BYTES || name.contains(is_forbidden) {
+        let hint = format!("up to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`");
+        root.add_error("name", format!("`{name}` is no name"), hint);
     }
     let address = root.text("address").unwrap_or_else(|| "127.0.0.1".into());
     if !tls && !channel::is_loopback(&address) {
@@ -300,15 +291,13 @@ fn read_counted_resources(root: &mut ConfigSection<'_>) -> ResourceCounts {
     for name in [SCRATCH, BANDWIDTH] {
         if amounts.contains_key(name) {
             let key = format!("custom_resources.{name}");
-            root.add_error(
-                &key,
-                "is no custom resource",
-                format!("use the key `{name}`"),
-            );
+            let hint = format!("use the key `{name}`");
+            root.add_error(&key, "is no custom resource", hint);
         }
     }
     let gigabits = root.number(BANDWIDTH, 0.0..=1e6).unwrap_or(0.0);
-    amounts.insert(BANDWIDTH.into(), (gigabits * 1e3).round() as u64);
+    let megabits = (gigabits * 1e3).round() as u64;
+    amounts.insert(BANDWIDTH.into(), megabits);
     amounts.insert(SCRATCH.into(), root.bytes(SCRATCH).unwrap_or(0));
     ResourceCounts::from_iter(amounts)
 }

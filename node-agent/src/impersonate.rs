@@ -2,7 +2,7 @@
 //! could not go.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 
 use berth_types::UnixAccount;
@@ -18,9 +18,10 @@ struct RestoreIdsGuard(AccountIds);
 
 impl Drop for RestoreIdsGuard {
     fn drop(&mut self) {
-        let restored = set_thread_res_uid(None, self.0.uid, None)
-            .and_then(|()| set_thread_res_gid(None, self.0.gid, None))
-            .and_then(|()| set_thread_groups(&self.0.groups));
+        let AccountIds { uid, gid, groups } = &self.0;
+        let restored = set_thread_res_uid(None, *uid, None)
+            .and_then(|()| set_thread_res_gid(None, *gid, None))
+            .and_then(|()| set_thread_groups(groups));
         if restored.is_err() {
             // Otherwise the thread would go on to do unrelated work as this user. Tasks survive the abort.
             std::process::abort();
@@ -52,55 +53,39 @@ pub(crate) fn as_account<T>(
 /// Opens a regular file for reading. Rejects pipes, which would block, and links through `/proc/self/fd`, which lead to
 /// the agent's own files.
 pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
-    require_regular(open_restricted(
-        path,
-        OFlags::RDONLY,
-        0,
-        ResolveFlags::NO_MAGICLINKS,
-    )?)
+    open_for_reading(path, ResolveFlags::NO_MAGICLINKS)
 }
 
 /// Opens a regular file by its canonical path, and fails if a symlink has since appeared in it.
 pub(crate) fn open_canonical(path: &Path) -> io::Result<File> {
-    require_regular(open_restricted(
-        path,
-        OFlags::RDONLY,
-        0,
-        ResolveFlags::NO_SYMLINKS,
-    )?)
+    open_for_reading(path, ResolveFlags::NO_SYMLINKS)
 }
 
 /// Opens a file for appending, creating it if needed.
 pub(crate) fn append_to(path: &Path, mode: u32) -> io::Result<File> {
-    open_restricted(
-        path,
-        OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND,
-        mode,
-        ResolveFlags::NO_MAGICLINKS,
-    )
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
+    open_restricted(path, flags, mode, ResolveFlags::NO_MAGICLINKS)
 }
 
 fn open_restricted(path: &Path, flags: OFlags, mode: u32, links: ResolveFlags) -> io::Result<File> {
     let flags = flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mode = Mode::from_raw_mode(mode);
-    Ok(File::from(match openat2(CWD, path, flags, mode, links) {
+    let fd = match openat2(CWD, path, flags, mode, links) {
         // `openat2` is unavailable before Linux 5.6, and under system call filters of that age.
         Err(Errno::NOSYS | Errno::PERM) => {
-            let real = path
-                .canonicalize()
-                .ok()
-                .filter(|_| links != ResolveFlags::NO_SYMLINKS);
-            open(
-                real.as_deref().unwrap_or(path),
-                flags | OFlags::NOFOLLOW,
-                mode,
-            )?
+            let flags = flags | OFlags::NOFOLLOW;
+            match path.canonicalize() {
+                Ok(real) if links != ResolveFlags::NO_SYMLINKS => open(&real, flags, mode)?,
+                _ => open(path, flags, mode)?,
+            }
         }
         opened => opened?,
-    }))
+    };
+    Ok(File::from(fd))
 }
 
-fn require_regular(file: File) -> io::Result<File> {
+fn open_for_reading(path: &Path, links: ResolveFlags) -> io::Result<File> {
+    let file = open_restricted(path, OFlags::RDONLY, 0, links)?;
     if file.metadata()?.is_file() {
         Ok(file)
     } else {
@@ -110,5 +95,5 @@ fn require_regular(file: File) -> io::Result<File> {
 
 /// Reads up to `max_bytes` of a regular file as text.
 pub(crate) fn read_regular(path: &Path, max_bytes: u64) -> io::Result<String> {
-    io::read_to_string(io::Read::take(open_regular(path)?, max_bytes))
+    io::read_to_string(open_regular(path)?.take(max_bytes))
 }

@@ -14,7 +14,7 @@ pub fn close_on_exec() {
     };
     let open_fds: Vec<i32> = entries
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .filter(|fd| *fd > 2)
+        .filter(|fd| *fd > libc::STDERR_FILENO)
         .collect();
     for fd in open_fds {
         // SAFETY: the descriptor was just open, and no other thread exists to close it. (The directory's own descriptor

@@ -10,7 +10,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use berth_proto::{step, v1};
+use berth_proto::step;
+use berth_proto::v1::{self, PipeError};
 use berth_types::TaskKey;
 use berth_types::units::pluralise;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
@@ -20,10 +21,13 @@ use crate::exec_setup::ExecSetup;
 use crate::impersonate::read_regular;
 use crate::keeper::protocol::SpawnRequest;
 use crate::layout::DataLayout;
+use crate::task::directories::entries;
 use crate::task::manifest::TaskManifest;
 
 /// How long a new step counts as alive before its host has started.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
+const CLAIM_EXTENSION: &str = "gpus";
+const MAX_CLAIM_BYTES: u64 = 64 << 10;
 pub(super) const VISIBLE_GPUS_VAR: &str = "CUDA_VISIBLE_DEVICES";
 /// Lists the visible GPUs that are allocated to the task itself.
 const ASSIGNED_GPUS_VAR: &str = "BERTH_GPUS";
@@ -31,12 +35,12 @@ const ASSIGNED_GPUS_VAR: &str = "BERTH_GPUS";
 /// Why a caller cannot be connected to a task.
 #[derive(Debug)]
 pub(crate) struct AttachError {
-    pub(crate) kind: v1::PipeError,
+    pub(crate) kind: PipeError,
     pub(crate) text: String,
 }
 
 impl AttachError {
-    pub(crate) fn new(kind: v1::PipeError, text: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: PipeError, text: impl Into<String>) -> Self {
         let text = text.into();
         Self { kind, text }
     }
@@ -59,12 +63,9 @@ pub(crate) fn spawn_request(
     task: ParentTask<'_>,
     request: &v1::StepOf,
 ) -> Result<Option<SpawnRequest>, AttachError> {
-    use v1::PipeError::{Node, NotFound};
     if !step::is_valid_id(&request.id) {
-        return Err(AttachError::new(
-            NotFound,
-            "a step's id has nine letters or digits",
-        ));
+        let text = "a step's id has nine letters or digits";
+        return Err(AttachError::new(PipeError::NotFound, text));
     }
     let ParentTask { key, manifest, .. } = task;
     let dir = layout.steps_dir(manifest.uid());
@@ -73,11 +74,11 @@ pub(crate) fn spawn_request(
         return Ok(None);
     }
     if !request.start {
-        return Err(AttachError::new(NotFound, "it is over"));
+        return Err(AttachError::new(PipeError::NotFound, "it is over"));
     }
+
     let (mut env, work_dir) = task.inherited?;
     let claimed = read_claims(&dir, key);
-    let millicpu = request.millicpu.unwrap_or(0);
     claimed.check_fits(request)?;
     let visible = env.iter_mut().find(|(name, _)| name == VISIBLE_GPUS_VAR);
     let mut assigned = String::new();
@@ -87,29 +88,26 @@ pub(crate) fn spawn_request(
         env.retain(|(name, _)| name != ASSIGNED_GPUS_VAR);
         env.push((ASSIGNED_GPUS_VAR.to_owned(), assigned.clone()));
     }
-    let failed = |error: std::io::Error| {
-        let text = format!("cannot write to {}: {error}", dir.display());
-        AttachError::new(Node, text)
-    };
-    let mut file = create_claim_file(&socket.with_extension("gpus")).map_err(failed)?;
-    write!(
-        file,
-        "{}{millicpu} {assigned} {}",
-        claim_header(key),
-        request.mem_bytes
-    )
-    .map_err(failed)?;
+
+    let header = claim_header(key);
+    let millicpu = request.millicpu.unwrap_or(0);
+    create_claim_file(&socket.with_extension(CLAIM_EXTENSION))
+        .and_then(|mut file| write!(file, "{header}{millicpu} {assigned} {}", request.mem_bytes))
+        .map_err(|error| {
+            let text = format!("cannot write to {}: {error}", dir.display());
+            AttachError::new(PipeError::Node, text)
+        })?;
+
+    let needs_setup = manifest.account().is_some() || !manifest.entry.cpus.is_empty();
     Ok(Some(SpawnRequest {
         key,
         program: program.display().to_string(),
         args: host_args(&socket, idle),
         env,
-        entry: (manifest.account().is_some() || !manifest.entry.cpus.is_empty()).then(|| {
-            ExecSetup {
-                work_dir: work_dir.clone(),
-                output: Some(["/dev/null"; 2].map(String::from)),
-                ..manifest.entry.clone()
-            }
+        entry: needs_setup.then(|| ExecSetup {
+            work_dir: work_dir.clone(),
+            output: Some(["/dev/null"; 2].map(String::from)),
+            ..manifest.entry.clone()
         }),
         work_dir,
         task_dir: String::new(),
@@ -149,13 +147,13 @@ fn pick_free_gpus(
             "the task has {}, and {count} are asked for",
             pluralise(names.len(), "GPU")
         );
-        return Err(AttachError::new(v1::PipeError::NotFound, text));
+        return Err(AttachError::new(PipeError::NotFound, text));
     }
     let free = names.iter().filter(|name| !claimed.gpus.contains(**name));
     let free: Vec<&str> = free.take(count).copied().collect();
     if free.len() < count {
         let text = "other steps have its GPUs";
-        return Err(AttachError::new(v1::PipeError::Busy, text));
+        return Err(AttachError::new(PipeError::Busy, text));
     }
     Ok(free.join(","))
 }
@@ -175,6 +173,7 @@ struct ClaimedResources {
 
 impl ClaimedResources {
     fn check_fits(&self, request: &v1::StepOf) -> Result<(), AttachError> {
+        let busy = |text| Err(AttachError::new(PipeError::Busy, text));
         let exceeds = |claimed: u64, requested: u64, total: u64| {
             requested > 0 && claimed.saturating_add(requested) > total
         };
@@ -183,40 +182,37 @@ impl ClaimedResources {
             request.millicpu.unwrap_or(0).into(),
             request.task_millicpu.into(),
         ) {
-            return Err(AttachError::new(
-                v1::PipeError::Busy,
-                "other steps have its CPUs",
-            ));
+            return busy("other steps have its CPUs");
         }
         if exceeds(self.mem_bytes, request.mem_bytes, request.task_mem_bytes) {
-            return Err(AttachError::new(
-                v1::PipeError::Busy,
-                "other steps have its memory",
-            ));
+            return busy("other steps have its memory");
         }
         Ok(())
     }
 }
 
+/// Sums the claims of a task's live steps. After its header, a claim file holds `MILLICPU GPU,GPU MEM_BYTES`.
 fn read_claims(dir: &Path, key: TaskKey) -> ClaimedResources {
     let files = std::fs::read_dir(dir).into_iter().flatten();
     let mut claimed = ClaimedResources::default();
     for file in files.flatten().map(|file| file.path()) {
-        if file.extension().is_none_or(|kind| kind != "gpus") {
+        if file.extension().is_none_or(|kind| kind != CLAIM_EXTENSION) {
             continue;
         }
-        let text = read_regular(&file, 64 << 10).unwrap_or_default();
+        let text = read_regular(&file, MAX_CLAIM_BYTES).unwrap_or_default();
         let parts = text
             .strip_prefix(&claim_header(key))
             .and_then(|text| text.split_once(' '));
-        let Some((millicpu, gpus)) = parts.filter(|_| retain_if_alive(&file)) else {
+        let Some((millicpu, rest)) = parts else {
             continue;
         };
+        if !retain_if_alive(&file) {
+            continue;
+        }
         // Older agents wrote no memory.
-        let (gpus, mem_bytes) = gpus.split_once(' ').unwrap_or((gpus, "0"));
-        claimed.mem_bytes = claimed
-            .mem_bytes
-            .saturating_add(mem_bytes.parse().unwrap_or(0));
+        let (gpus, mem_bytes) = rest.split_once(' ').unwrap_or((rest, "0"));
+        let mem_bytes = mem_bytes.parse().unwrap_or(0);
+        claimed.mem_bytes = claimed.mem_bytes.saturating_add(mem_bytes);
         let gpus = gpus.split(',').filter(|name| !name.is_empty());
         claimed.gpus.extend(gpus.map(str::to_owned));
         let millicpu = millicpu.parse().unwrap_or(0);
@@ -243,18 +239,15 @@ fn retain_if_alive(file: &Path) -> bool {
 }
 
 fn is_recent(file: &Path) -> bool {
-    let age = file
-        .symlink_metadata()
-        .and_then(|m| m.modified())
-        .map(|modified| modified.elapsed());
-    matches!(age, Ok(Ok(age)) if age < STARTUP_GRACE)
+    file.symlink_metadata()
+        .and_then(|metadata| metadata.modified())
+        .is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age < STARTUP_GRACE))
 }
 
 /// Removes the files left by killed steps.
 pub(crate) fn remove_stale_claims(layout: &DataLayout) {
-    use crate::task::directories::entries;
     for file in entries(&layout.steps_dir(None)).flat_map(|dir| entries(&dir).chain([dir])) {
-        if file.extension().is_some_and(|kind| kind == "gpus") {
+        if file.extension().is_some_and(|kind| kind == CLAIM_EXTENSION) {
             retain_if_alive(&file);
         }
     }

@@ -20,6 +20,9 @@ use crate::launch::prepare::{TaskPreparer, check_access};
 use crate::task::directories;
 use crate::task::manifest::TaskManifest;
 
+/// The pause before each attempt to read a process's environment, which is empty in the middle of an exec.
+const ENV_READ_PAUSES_MS: [u64; 5] = [0, 2, 10, 50, 200];
+
 /// The destination of a pipe. A user id names the account that must be listening.
 #[derive(Debug)]
 pub(super) enum PipeTarget {
@@ -100,19 +103,18 @@ impl TargetLookup {
             manifest,
             inherited: self.inherited_env(key, manifest),
         };
-        let image = step
-            .image
-            .as_ref()
-            .filter(|_| step.start && task.inherited.is_ok());
-        let container = image
-            .map(|image| self.step_container(key, image, manifest))
-            .transpose()?;
-        let visible = task
-            .inherited
-            .iter()
-            .flat_map(|(env, _)| env)
-            .find(|(name, _)| name == steps::VISIBLE_GPUS_VAR);
-        let visible = visible.map(|(_, names)| names.clone()).unwrap_or_default();
+        let mut container = None;
+        let mut task_gpus = String::new();
+        if let Some(image) = &step.image
+            && step.start
+            && let Ok((env, _)) = &task.inherited
+        {
+            container = Some(self.step_container(key, image, manifest)?);
+            if let Some((_, gpus)) = env.iter().find(|(name, _)| name == steps::VISIBLE_GPUS_VAR) {
+                task_gpus.clone_from(gpus);
+            }
+        }
+
         let build = || steps::spawn_request(layout, &self.program, self.terminal_idle, task, step);
         let Some(mut request) = as_account(account, build).map_err(file_error)?? else {
             return Ok(());
@@ -123,7 +125,7 @@ impl TargetLookup {
         if let Some(container) = container {
             request.env = self
                 .preparer
-                .step_environment(&container, request.env, &visible);
+                .step_environment(&container, request.env, &task_gpus);
         }
         self.events.send(AgentEvent::StartStep(Box::new(request)));
         Ok(())
@@ -135,11 +137,14 @@ impl TargetLookup {
         image: &v1::StepImage,
         manifest: &TaskManifest,
     ) -> Result<container::ContainerSpec, AttachError> {
-        let found = self
-            .preparer
-            .step_container(key, image, manifest)
-            .map_err(|reason| not_found(&reason))?;
-        found.ok_or_else(|| AttachError::new(PipeError::Busy, "its image is being fetched"))
+        match self.preparer.step_container(key, image, manifest) {
+            Ok(Some(container)) => Ok(container),
+            Ok(None) => Err(AttachError::new(
+                PipeError::Busy,
+                "its image is being fetched",
+            )),
+            Err(reason) => Err(not_found(&reason)),
+        }
     }
 
     /// The environment and working directory that a step inherits from a running task.
@@ -157,14 +162,13 @@ impl TargetLookup {
             env.push((container::CONTAINER_VARIABLE.to_owned(), container));
             Some((env, manifest.entry.work_dir.clone()))
         };
-        let root = self.preparer.accounts.is_per_user().then_some(0);
+        let root_uid = self.preparer.accounts.is_per_user().then_some(0);
         let tasks = self.preparer.layout.tasks_dir();
         let found = match &manifest.container {
             Some(container) => from_image(container),
-            // Retry, because a process has no environment in the middle of an exec.
-            None => [0, 2, 10, 50, 200].into_iter().find_map(|pause_ms| {
+            None => ENV_READ_PAUSES_MS.into_iter().find_map(|pause_ms| {
                 std::thread::sleep(Duration::from_millis(pause_ms));
-                task_environment(pid, key, manifest.uid().or(root), &tasks)
+                task_environment(pid, key, manifest.uid().or(root_uid), &tasks)
             }),
         };
         let unreadable = "the environment of its first process cannot be read";
@@ -182,9 +186,11 @@ impl TargetLookup {
         let account = manifest.account()?;
         let may_run =
             as_account(Some(account), || check_access(&program, Access::EXEC_OK)).flatten();
-        let not_executable =
-            |error| format!("accounts cannot run {program}, which holds steps: {error}");
-        let locked = self.preparer.accounts.refusal_reason(account);
-        locked.or_else(|| may_run.err().map(not_executable))
+        if let Some(reason) = self.preparer.accounts.refusal_reason(account) {
+            return Some(reason);
+        }
+        may_run
+            .err()
+            .map(|error| format!("accounts cannot run {program}, which holds steps: {error}"))
     }
 }

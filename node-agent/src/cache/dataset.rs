@@ -18,6 +18,8 @@ pub(super) const PREFIX: &str = "dataset:";
 
 /// Separates the source from the optional version in a dataset's name.
 const VERSION_SEPARATOR: char = '\0';
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
 
 /// Extracts the source from a dataset's name in the cache.
 pub(super) fn source_of(name: &str) -> Option<&str> {
@@ -32,23 +34,22 @@ impl NodeCache {
         source: &str,
         task_mount: &Path,
     ) -> Result<(PathBuf, Option<String>), PrepareError> {
-        let read_version = || {
-            as_account(self.fetch_account.as_ref(), || {
-                DatasetVersion::scan(source.as_ref(), MAX_SCANNED_ENTRIES)
-            })
+        let version = if source.starts_with('/') {
+            let scan = || DatasetVersion::scan(source.as_ref(), MAX_SCANNED_ENTRIES);
+            as_account(self.fetch_account.as_ref(), scan).flatten().ok()
+        } else {
+            None
         };
-        let version = source
-            .starts_with('/')
-            .then(read_version)
-            .and_then(|result| result.flatten().ok());
         let name = match &version {
             Some(version) => format!("{PREFIX}{source}{VERSION_SEPARATOR}{}", version.fingerprint),
+            // Without a version to compare, any cached copy of the source will do.
             None => {
                 let mut names = self.store.list().into_iter().map(|item| item.name);
                 let cached = names.find(|name| source_of(name) == Some(source));
                 cached.unwrap_or_else(|| format!("{PREFIX}{source}"))
             }
         };
+
         let entry = self
             .store
             .lock_item_while(name, || check_task_alive(task_mount))?;
@@ -89,18 +90,16 @@ impl NodeCache {
             let mut bytes = 0;
             // Files may disappear during the walk.
             let _ = directories::walk(&dir, &mut |_, metadata| {
-                bytes += metadata.blocks() * 512;
+                bytes += metadata.blocks() * BLOCK_BYTES;
                 Ok(())
             });
-            check_task_alive(task_mount).and(self.store.check_size(bytes))
+            check_task_alive(task_mount)?;
+            self.store.check_size(bytes)
         };
+
+        let account = self.fetch_account.as_ref();
         let stored = self
-            .run_as(
-                self.fetch_account.as_ref(),
-                command,
-                (scratch.path(), ""),
-                &check,
-            )
+            .run_as(account, command, scratch.path(), "", &check)
             .and_then(|_| {
                 let bytes = seal(scratch.path(), &dir).map_err(disk_error)?;
                 entry.commit(&dir, String::new(), bytes)?;
@@ -121,9 +120,8 @@ fn staleness_warning(copy: &Path, source: Option<&DatasetVersion>) -> Option<Str
         }
         None => "which cannot be compared with the source".to_owned(),
     };
-    let fetched_at =
-        UNIX_EPOCH + Duration::from_secs(copy.metadata().ok()?.ctime().try_into().ok()?);
-    let fetched_at = humantime::format_rfc3339_seconds(fetched_at);
+    let ctime = u64::try_from(copy.metadata().ok()?.ctime()).ok()?;
+    let fetched_at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(ctime));
     Some(format!(
         "is this node's copy of {fetched_at}, {compared}; give a new version a new name"
     ))
@@ -131,10 +129,10 @@ fn staleness_warning(copy: &Path, source: Option<&DatasetVersion>) -> Option<Str
 
 /// Fails once the task has ended, which removes its mount.
 fn check_task_alive(task_mount: &Path) -> Result<(), PrepareError> {
-    task_mount
-        .metadata()
-        .map(drop)
-        .map_err(|_| PrepareError::job_error("its task has ended"))
+    if !task_mount.exists() {
+        return Err(PrepareError::job_error("its task has ended"));
+    }
+    Ok(())
 }
 
 /// Makes a tree agent-owned, read-only and durable. Returns its size in bytes.
@@ -146,14 +144,18 @@ fn seal(scratch: &Path, dir: &Path) -> std::io::Result<u64> {
         return Err(std::io::ErrorKind::NotADirectory.into());
     }
     directories::walk(dir, &mut |path, metadata| {
-        bytes += metadata.blocks() * 512;
+        bytes += metadata.blocks() * BLOCK_BYTES;
         lchown(path, agent_uid, None)?;
-        match metadata {
-            _ if metadata.is_symlink() => Ok(()),
+        let is_executable = metadata.mode() & libc::S_IXUSR != 0;
+        if metadata.is_symlink() {
+            Ok(())
+        } else if path == dir {
             // The root must stay writable until it has been moved.
-            _ if path == dir => set_mode(path, 0o755),
-            _ if metadata.is_dir() || metadata.mode() & 0o100 != 0 => set_mode(path, 0o555),
-            _ => set_mode(path, 0o444),
+            set_mode(path, 0o755)
+        } else if metadata.is_dir() || is_executable {
+            set_mode(path, 0o555)
+        } else {
+            set_mode(path, 0o444)
         }
     })?;
     rustix::fs::syncfs(File::open(dir)?)?;

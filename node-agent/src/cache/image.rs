@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
@@ -17,11 +17,12 @@ use serde_json::json;
 use super::store::{ItemGuard, disk_error};
 use super::{NodeCache, registry};
 use crate::checkpoint::files;
+use crate::checkpoint::hash_cache::FileVersion;
 use crate::impersonate::{as_account, open_regular};
 use crate::launch::container::{ContainerRuntime, RuntimeKind};
 
-/// SHA-256 of image files, keyed by the reader's uid and the file's device, inode, size and change time.
-pub(super) type ImageHashCache = BTreeMap<(Option<u32>, [u64; 3], [i64; 2]), String>;
+/// SHA-256 of image files, keyed by the reader's uid and the file's version.
+pub(super) type ImageHashCache = BTreeMap<(Option<u32>, FileVersion), String>;
 const MAX_HASHES: usize = 1_000;
 
 /// Returns the name, magic offset and magic bytes of a runtime's image format.
@@ -41,8 +42,9 @@ fn declared_size(kind: RuntimeKind, file: &File) -> Option<u64> {
         Some(u64::from_le_bytes(bytes))
     };
     match kind {
-        // Offset and size of the data.
+        // The SIF header's data offset and data size.
         RuntimeKind::Apptainer => read_u64(112)?.checked_add(read_u64(120)?),
+        // The SquashFS superblock's `bytes_used`.
         RuntimeKind::Enroot => read_u64(40),
         RuntimeKind::Podman => None,
     }
@@ -68,16 +70,14 @@ impl NodeCache {
         source: &str,
         account: Option<&UnixAccount>,
     ) -> Result<String, PrepareError> {
+        let is_dir = |path: &str| as_account(account, || Path::new(path).is_dir()).unwrap_or(false);
         let pinned = match ImageSource::parse(source) {
-            Some(ImageSource::Registry(image)) => self
-                .resolve_digest(
-                    &image,
-                    registry::find_credentials(&image.registry, account).as_deref(),
-                )?
-                .to_string(),
-            Some(ImageSource::Path(path))
-                if !as_account(account, || Path::new(path).is_dir()).unwrap_or(false) =>
-            {
+            Some(ImageSource::Registry(image)) => {
+                let credentials = registry::find_credentials(&image.registry, account);
+                self.resolve_digest(&image, credentials.as_deref())?
+                    .to_string()
+            }
+            Some(ImageSource::Path(path)) if !is_dir(path) => {
                 format!("sha256:{}", self.hash_image_file(path, account)?)
             }
             _ => source.to_owned(),
@@ -103,21 +103,18 @@ impl NodeCache {
         Ok(Some(link))
     }
 
+    /// Returns the image's item in the store, or `None` for a directory image.
     fn get_or_fetch(
         &self,
         source: &str,
         pinned: &str,
         account: Option<&UnixAccount>,
     ) -> Result<Option<ItemGuard<'_>>, PrepareError> {
-        match ImageSource::parse(pinned)
-            .ok_or_else(|| PrepareError::job_error("it names no image"))?
-        {
+        let parsed = ImageSource::parse(pinned);
+        match parsed.ok_or_else(|| PrepareError::job_error("it names no image"))? {
             ImageSource::Registry(image) => {
-                let name = format!(
-                    "{}:{}:{image}",
-                    image_format(self.runtime()?.kind).0,
-                    std::env::consts::ARCH
-                );
+                let (format, ..) = image_format(self.runtime()?.kind);
+                let name = format!("{format}:{}:{image}", std::env::consts::ARCH);
                 self.obtain_item(name, None, |dest| self.pull(&image, account, dest))
                     .map(Some)
             }
@@ -140,25 +137,25 @@ impl NodeCache {
                     .map(Some)
             }
             ImageSource::Path(dir) => {
-                let shell =
-                    as_account(account, || Path::new(dir).join("bin/sh").symlink_metadata())
-                        .flatten();
-                shell.map(|_| None).map_err(|error| {
-                    PrepareError::job_error(format!(
-                        "it is no root file system with bin/sh: {error}"
-                    ))
-                })
+                let find_shell = || Path::new(dir).join("bin/sh").symlink_metadata();
+                if let Err(error) = as_account(account, find_shell).flatten() {
+                    let reason = format!("it is no root file system with bin/sh: {error}");
+                    return Err(PrepareError::job_error(reason));
+                }
+                Ok(None)
             }
         }
     }
 
+    /// Checks an image file's format and size, and returns its SHA-256.
     fn hash_image_file(
         &self,
         path: &str,
         account: Option<&UnixAccount>,
     ) -> Result<String, PrepareError> {
         let file = open_as(account, path)?;
-        let (format, offset, magic) = image_format(self.runtime()?.kind);
+        let kind = self.runtime()?.kind;
+        let (format, offset, magic) = image_format(kind);
         let mut header = vec![0; magic.len()];
         if file.read_exact_at(&mut header, offset as u64).is_err() || header != magic {
             return Err(PrepareError::node_error(format!(
@@ -166,8 +163,8 @@ impl NodeCache {
             )));
         }
         let metadata = file.metadata().map_err(PrepareError::job_error)?;
-        if let Some(declared) =
-            declared_size(self.runtime()?.kind, &file).filter(|bytes| *bytes > metadata.len())
+        if let Some(declared) = declared_size(kind, &file)
+            && declared > metadata.len()
         {
             return Err(PrepareError::job_error(format!(
                 "it has {} of its {declared} bytes: copy or build it again",
@@ -175,21 +172,19 @@ impl NodeCache {
             )));
         }
         self.store.check_size(metadata.len())?;
-        let key = (
-            account.map(|account| account.uid),
-            [metadata.dev(), metadata.ino(), metadata.len()],
-            [metadata.ctime(), metadata.ctime_nsec()],
-        );
-        let hashes = || {
+
+        let reader_uid = account.map(|account| account.uid);
+        let key = (reader_uid, FileVersion::from(&metadata));
+        let lock_hashes = || {
             self.image_hashes
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
-        if let Some(cached) = hashes().get(&key) {
+        if let Some(cached) = lock_hashes().get(&key) {
             return Ok(cached.clone());
         }
         let sha256 = files::digest(&file).map_err(PrepareError::job_error)?;
-        let mut hashes = hashes();
+        let mut hashes = lock_hashes();
         if hashes.len() >= MAX_HASHES {
             hashes.clear();
         }
@@ -207,11 +202,10 @@ impl NodeCache {
         let scratch = self.store.temp_dir()?;
         let dir = scratch.path();
         let use_http = is_loopback(&image.registry);
-        let logins = auth_file(
-            &image.registry,
-            registry::find_credentials(&image.registry, account),
-        );
+        let credentials = registry::find_credentials(&image.registry, account);
+        let logins = auth_file(&image.registry, credentials);
         std::fs::write(dir.join("logins"), logins.to_string()).map_err(disk_error)?;
+
         let mut pull = Self::command(&runtime.program, dir);
         match runtime.kind {
             RuntimeKind::Apptainer => {
@@ -237,33 +231,35 @@ impl NodeCache {
                 );
                 pull.args(["import", "--output", "image", &source])
                     .envs(use_http.then_some(("ENROOT_ALLOW_HTTP", "y")));
-                pull.envs(
-                    ["RUNTIME", "CACHE", "DATA", "TEMP"]
-                        .map(|kind| (format!("ENROOT_{kind}_PATH"), dir)),
-                );
+                for kind in ["RUNTIME", "CACHE", "DATA", "TEMP"] {
+                    pull.env(format!("ENROOT_{kind}_PATH"), dir);
+                }
             }
         }
         pull.env("PATH", runtime.search_path());
         self.run_as_puller(pull, dir, "")?;
+
         std::fs::rename(dir.join("image"), dest).map_err(disk_error)?;
         if dest.is_symlink() {
-            Err(PrepareError::job_error(
+            return Err(PrepareError::job_error(
                 "the pull has left a link, and no image",
-            ))
-        } else {
-            Ok(())
+            ));
         }
+        Ok(())
     }
 }
 
 /// Builds a registry credentials file in Docker's format.
 fn auth_file(registry: &str, login: Option<String>) -> serde_json::Value {
-    // Apptainer looks for Docker Hub under its old name.
-    let legacy_name = (registry == "docker.io").then_some("https://index.docker.io/v1/");
-    let names = [registry].into_iter().chain(legacy_name);
-    let auths =
-        names.filter_map(|name| Some((name.to_owned(), json!({ "auth": login.as_ref()? }))));
-    json!({ "auths": serde_json::Map::from_iter(auths) })
+    let mut auths = json!({});
+    if let Some(login) = login {
+        auths[registry] = json!({ "auth": login });
+        // Apptainer looks for Docker Hub under its old name.
+        if registry == "docker.io" {
+            auths["https://index.docker.io/v1/"] = json!({ "auth": login });
+        }
+    }
+    json!({ "auths": auths })
 }
 
 #[cfg(test)]

@@ -16,6 +16,8 @@ mod subprocess;
 mod upload;
 mod version;
 
+use std::collections::BTreeSet;
+use std::io;
 use std::sync::{Arc, Mutex};
 
 use berth_proto::v1;
@@ -44,7 +46,6 @@ pub(crate) struct NodeCache {
     fetch_account: Option<UnixAccount>,
     /// The account that pulls images, with registry credentials that dataset fetches must not read.
     pull_account: Option<UnixAccount>,
-    /// Cached hashes of image files.
     image_hashes: Mutex<image::ImageHashCache>,
 }
 
@@ -54,32 +55,28 @@ impl NodeCache {
         store: Arc<CacheStore>,
         copies: Arc<CheckpointCopier>,
         separate_accounts: bool,
-    ) -> std::io::Result<Self> {
-        let store_config = config.store.clone();
-        let needs_account = separate_accounts
-            && (store_config.runtime.is_some() || store_config.fetch_dataset.is_some());
-        let missing =
-            || std::io::Error::other(format!("there is no account `{}`", store_config.account));
-        let fetch_account = needs_account
-            .then(|| berth_accounts::lookup_by_name(&store_config.account)?.ok_or_else(missing))
-            .transpose()?;
-        let dedicated = needs_account
-            .then(|| berth_accounts::lookup_by_name(PULL_ACCOUNT))
-            .transpose()?
-            .flatten();
-        if needs_account
-            && dedicated.is_none()
-            && store_config.runtime.is_some()
-            && store_config.fetch_dataset.is_some()
-        {
-            return Err(std::io::Error::other(format!(
-                "a node with images and datasets needs a second account: useradd --system {PULL_ACCOUNT}"
-            )));
+    ) -> io::Result<Self> {
+        let has_images = config.store.runtime.is_some();
+        let has_datasets = config.store.fetch_dataset.is_some();
+        let mut fetch_account = None;
+        let mut pull_account = None;
+        if separate_accounts && (has_images || has_datasets) {
+            let name = &config.store.account;
+            fetch_account = berth_accounts::lookup_by_name(name)?;
+            if fetch_account.is_none() {
+                return Err(io::Error::other(format!("there is no account `{name}`")));
+            }
+            pull_account = berth_accounts::lookup_by_name(PULL_ACCOUNT)?;
+            if pull_account.is_none() && has_images && has_datasets {
+                return Err(io::Error::other(format!(
+                    "a node with images and datasets needs a second account: useradd --system {PULL_ACCOUNT}"
+                )));
+            }
         }
         Ok(Self {
-            pull_account: dedicated.or_else(|| fetch_account.clone()),
+            pull_account: pull_account.or_else(|| fetch_account.clone()),
             store,
-            config: store_config,
+            config: config.store.clone(),
             leader: watch::Sender::default(),
             node: config.node.name.clone(),
             copies,
@@ -100,7 +97,7 @@ impl NodeCache {
             .filter_map(|item| Some(dataset::source_of(&item.name)?.to_owned()))
             .collect();
         // Keep only the most recently used version of each dataset.
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         datasets.retain(|source| seen.insert(source.clone()));
         v1::Stored {
             address: self.copies.address.clone(),

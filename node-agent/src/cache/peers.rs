@@ -79,13 +79,9 @@ impl NodeCache {
         loop {
             let (response, _open_stream) = self.call_leader(async |mut leader| {
                 let mut responses = leader.locate(request.clone()).await?.into_inner();
-                Ok((
-                    responses
-                        .message()
-                        .await?
-                        .ok_or_else(|| Status::unavailable("no answer"))?,
-                    responses,
-                ))
+                let first = responses.message().await?;
+                let first = first.ok_or_else(|| Status::unavailable("no answer"))?;
+                Ok((first, responses))
             })?;
             let Some(v1::ItemHolder {
                 node,
@@ -98,15 +94,15 @@ impl NodeCache {
                 tracing::info!(name = guard.name, "an item came from its origin");
                 return Ok(guard);
             };
+
             self.store.evict_to_fit(item.bytes, item.bytes)?;
-            let copied = self
-                .copies
-                .runtime
-                .block_on(self.copy_from_peer(&node, &address, &item, &partial));
-            match copied
-                .map_err(PrepareError::node_error)
-                .and_then(|()| verify_and_commit(&guard, &partial, sha256.or(Some(&item.sha256))))
-            {
+            let copy = self.copy_from_peer(&node, &address, &item, &partial);
+            let expected = sha256.unwrap_or(&item.sha256);
+            let stored = match self.copies.runtime.block_on(copy) {
+                Ok(()) => verify_and_commit(&guard, &partial, Some(expected)),
+                Err(error) => Err(PrepareError::node_error(error)),
+            };
+            match stored {
                 Ok(()) => {
                     tracing::info!(
                         name = guard.name,
@@ -137,12 +133,10 @@ impl NodeCache {
             .connect_node(node, address, DIAL_TIMEOUT)
             .await
             .map_err(io::Error::other)?;
-        let response = timeout(
-            IDLE_TIMEOUT,
-            CopiesClient::new(channel).read_item(item.clone()),
-        )
-        .await?;
+        let mut peer = CopiesClient::new(channel);
+        let response = timeout(IDLE_TIMEOUT, peer.read_item(item.clone())).await?;
         let mut chunks = response.map_err(io::Error::other)?.into_inner();
+
         let mut file = File::create(destination)?;
         let mut remaining = item.bytes;
         while let Some(chunk) = timeout(IDLE_TIMEOUT, chunks.message())
@@ -158,12 +152,13 @@ impl NodeCache {
     }
 }
 
+/// Makes a download agent-owned, read-only and durable, and moves it into the store unless its hash is wrong.
 fn verify_and_commit(
     guard: &ItemGuard<'_>,
     partial: &Path,
     expected: Option<&str>,
 ) -> Result<(), PrepareError> {
-    let finalize = || {
+    let seal = || {
         let file = open_regular(partial)?;
         std::os::unix::fs::fchown(&file, Some(rustix::process::geteuid().as_raw()), None)?;
         directories::set_mode(partial, 0o444)?;
@@ -171,7 +166,7 @@ fn verify_and_commit(
         file.sync_all()?;
         Ok((actual, file.metadata()?.len()))
     };
-    let (actual, bytes) = finalize().map_err(disk_error)?;
+    let (actual, bytes) = seal().map_err(disk_error)?;
     match expected {
         Some(expected) if expected != actual => Err(PrepareError::job_error(format!(
             "it has changed: its SHA-256 is {actual}, not {expected}"

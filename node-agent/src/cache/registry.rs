@@ -40,22 +40,20 @@ pub(super) fn find_credentials(registry: &str, account: Option<&UnixAccount>) ->
         .into_iter()
         .chain(session_file.as_deref())
         .find_map(|file| {
-            let text = as_account(account, || {
-                read_regular(&Path::new(&home).join(file), MAX_BYTES)
-            })
-            .flatten()
-            .ok()?;
-            let logins: Value = serde_json::from_str(&text).ok()?;
-            let (_, login) = logins["auths"].as_object()?.iter().find(|(url, _)| {
-                let host = url
-                    .trim_start_matches("https://")
-                    .split('/')
-                    .next()
-                    .unwrap_or_default();
-                host == registry || registry == DOCKER_HUB && host == "index.docker.io"
-            })?;
+            let path = Path::new(&home).join(file);
+            let text = as_account(account, || read_regular(&path, MAX_BYTES))
+                .flatten()
+                .ok()?;
+            let config: Value = serde_json::from_str(&text).ok()?;
+            let logins = config["auths"].as_object()?;
+            let (_, login) = logins.iter().find(|(url, _)| is_url_of(registry, url))?;
             Some(login["auth"].as_str()?.to_owned())
         })
+}
+
+fn is_url_of(registry: &str, url: &str) -> bool {
+    let host = url.trim_start_matches("https://").split('/').next();
+    host == Some(registry) || (registry == DOCKER_HUB && host == Some("index.docker.io"))
 }
 
 pub(super) fn api_host(image: &ImageReference) -> &str {
@@ -105,22 +103,21 @@ impl NodeCache {
         let mut authorization = None;
         let mut response = self.curl(&url, &["--head"], None)?;
         if response.status() == "401" {
-            authorization = self.authorize(
-                response.header("www-authenticate").unwrap_or_default(),
-                image,
-                credentials,
-            )?;
+            let challenge = response.header("www-authenticate").unwrap_or_default();
+            authorization = self.authorize(challenge, image, credentials)?;
             response = self.curl(&url, &["--head"], authorization.as_deref())?;
         }
+
         let digest = response
             .header("docker-content-digest")
             .and_then(|digest| digest.strip_prefix("sha256:"));
         let sha256 = match (response.status(), digest.filter(|hex| is_sha256(hex))) {
             ("200", _) if image.version.starts_with("sha256:") => return Ok(image.clone()),
             ("200", Some(digest)) => digest.to_owned(),
-            ("200", None) => hex(&Sha256::digest(
-                self.curl(&url, &["--fail"], authorization.as_deref())?.body,
-            )),
+            ("200", None) => {
+                let manifest = self.curl(&url, &["--fail"], authorization.as_deref())?;
+                hex(&Sha256::digest(manifest.body))
+            }
             ("404", _) => {
                 return Err(PrepareError::job_error(
                     "the registry has no such repository or tag",
@@ -152,33 +149,27 @@ impl NodeCache {
     ) -> Result<Option<String>, PrepareError> {
         let basic = credentials.map(|credentials| format!("Basic {credentials}"));
         let parameter = |name: &str| {
-            challenge
-                .split_once(&format!("{name}=\""))?
-                .1
-                .split('"')
-                .next()
+            let (_, rest) = challenge.split_once(&format!("{name}=\""))?;
+            rest.split('"').next()
         };
-        let Some(realm) =
-            parameter("realm").filter(|_| challenge.to_lowercase().starts_with("bearer"))
-        else {
+        if !challenge.to_lowercase().starts_with("bearer") {
+            return Ok(basic);
+        }
+        let Some(realm) = parameter("realm") else {
             return Ok(basic);
         };
+
         let service = parameter("service").map(|service| format!("service={service}"));
         let scope = format!("scope=repository:{}:pull", image.repository);
-        let fields = service
-            .iter()
-            .chain([&scope])
-            .flat_map(|field| ["--data-urlencode", field]);
-        let response = self.curl(
-            realm,
-            &["--get"].into_iter().chain(fields).collect::<Vec<_>>(),
-            basic.as_deref(),
-        )?;
-        if response.status() == "429" || response.status().starts_with('5') {
-            let message = format!(
-                "the registry answers a login with status {}",
-                response.status()
-            );
+        let mut args = vec!["--get"];
+        if let Some(service) = &service {
+            args.extend(["--data-urlencode", service.as_str()]);
+        }
+        args.extend(["--data-urlencode", scope.as_str()]);
+        let response = self.curl(realm, &args, basic.as_deref())?;
+        let status = response.status();
+        if status == "429" || status.starts_with('5') {
+            let message = format!("the registry answers a login with status {status}");
             return Err(PrepareError::node_error(message));
         }
         let token_response: Value = serde_json::from_str(&response.body).unwrap_or_default();
@@ -196,30 +187,23 @@ impl NodeCache {
     ) -> Result<HttpResponse, PrepareError> {
         let scratch = self.store.temp_dir()?;
         let mut curl = Self::command("curl", scratch.path());
-        let base_args = "--silent --show-error --globoff --location --proto =https,http --max-time 20 --retry 2 --max-filesize 4M --dump-header - --output body --header @-";
+        let base_args = "--silent --show-error --globoff --location --proto =https,http --max-time 20 --retry 2 \
+                         --max-filesize 4M --dump-header - --output body --header @-";
         curl.args(base_args.split(' '))
             .args(["--header", ACCEPT])
             .args(extra_args)
             .args(["--url", url]);
         let header = authorization
             .map(|value| format!("Authorization: {}\n", value.replace(char::is_control, "")));
-        // A failure counts against this node, since another may be able to reach the registry.
-        let heads = self
-            .run_as_puller(curl, scratch.path(), &header.unwrap_or_default())
-            .map_err(|error| {
-                if error.is_node_fault() {
-                    error
-                } else {
-                    PrepareError::node_error(error)
-                }
-            })?;
+        let heads = match self.run_as_puller(curl, scratch.path(), &header.unwrap_or_default()) {
+            Ok(heads) => heads,
+            Err(error) if error.is_node_fault() => return Err(error),
+            // Every failure counts against this node, since another may be able to reach the registry.
+            Err(error) => return Err(PrepareError::node_error(error)),
+        };
+        let last_head = heads.trim_end().rsplit("\r\n\r\n").next();
         Ok(HttpResponse {
-            head: heads
-                .trim_end()
-                .rsplit("\r\n\r\n")
-                .next()
-                .unwrap_or_default()
-                .to_owned(),
+            head: last_head.unwrap_or_default().to_owned(),
             body: read_regular(&scratch.path().join("body"), MAX_BYTES).unwrap_or_default(),
         })
     }

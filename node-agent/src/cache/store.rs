@@ -33,6 +33,7 @@ const MAX_ITEMS: usize = 512;
 const RESERVE_BYTES: u64 = 2 << 30;
 /// On a small disk, the reserve is capped at the disk size divided by this.
 const RESERVE_DISK_DIVISOR: u64 = 8;
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STORE_IS_FULL: &str =
     "the node's store is full (`store.size`), and tasks use all that it has";
 const DISK_IS_FULL: &str =
@@ -72,6 +73,18 @@ pub(super) fn disk_error(error: io::Error) -> PrepareError {
     PrepareError::node_error(error).with_subject("the node's store")
 }
 
+/// Reads an item's metadata file, whose modification time is the item's last use.
+fn read_record(path: &Path) -> Option<(SystemTime, StoredItem)> {
+    let (name, sha256, bytes) = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
+    let last_used = path.metadata().ok()?.modified().ok()?;
+    let item = StoredItem {
+        name,
+        sha256,
+        bytes,
+    };
+    Some((last_used, item))
+}
+
 impl CacheStore {
     /// Opens the store, deleting downloads that a previous agent left unfinished.
     pub(crate) fn load(dir: &Path, size_bytes: u64, events: EventSender) -> io::Result<Self> {
@@ -85,39 +98,25 @@ impl CacheStore {
         ] {
             directories::ensure_dir(&dir.join(name), mode)?;
         }
+
         let paths = || entries(&dir.join("files")).chain(entries(&dir.join("data")));
-        let read_record = |path: PathBuf| {
-            let (name, sha256, bytes): (String, _, _) =
-                serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
-            Some((
-                item_id(&name),
-                (
-                    path.metadata().ok()?.modified().ok()?,
-                    StoredItem {
-                        name,
-                        sha256,
-                        bytes,
-                    },
-                ),
-            ))
-        };
-        let items: BTreeMap<_, _> = paths()
-            .filter(|path| path.extension().is_some_and(|e| e == "json"))
-            .filter_map(read_record)
-            .collect();
-        for stray in paths().filter(|path| {
-            !items.contains_key(&*path.file_stem().unwrap_or_default().to_string_lossy())
-        }) {
-            fs::remove_file(&stray).or_else(|_| directories::remove(&stray))?;
+        let mut index = CacheIndex::default();
+        for path in paths().filter(|path| path.extension().is_some_and(|kind| kind == "json")) {
+            if let Some((last_used, item)) = read_record(&path) {
+                index.items.insert(item_id(&item.name), (last_used, item));
+            }
+        }
+        for path in paths() {
+            let id = path.file_stem().unwrap_or_default().to_string_lossy();
+            if !index.items.contains_key(&*id) {
+                fs::remove_file(&path).or_else(|_| directories::remove(&path))?;
+            }
         }
         Ok(Self {
             dir: dir.to_owned(),
             size_bytes,
             task_mounts: TaskMounts::new(dir),
-            index: Mutex::new(CacheIndex {
-                items,
-                locked: BTreeSet::new(),
-            }),
+            index: Mutex::new(index),
             item_unlocked: Condvar::new(),
             insert_lock: Mutex::default(),
             events,
@@ -139,10 +138,9 @@ impl CacheStore {
     /// Opens an item to serve it to another node, which must know its hash.
     pub(crate) fn open(&self, requested: &StoredItem) -> Option<File> {
         let id = item_id(&requested.name);
-        self.lock()
-            .items
-            .get(&id)
-            .filter(|(_, item)| item == requested)?;
+        if self.lock().items.get(&id).map(|(_, item)| item) != Some(requested) {
+            return None;
+        }
         File::open(self.dir.join("files").join(id)).ok()
     }
 
@@ -160,17 +158,13 @@ impl CacheStore {
         let id = item_id(&name);
         loop {
             check_cancelled()?;
-            let waited = self.item_unlocked.wait_timeout_while(
-                self.lock(),
-                Duration::from_secs(1),
-                |index| index.locked.contains(&id),
-            );
-            if waited
-                .unwrap_or_else(PoisonError::into_inner)
-                .0
-                .locked
-                .insert(id.clone())
-            {
+            let is_locked = |index: &mut CacheIndex| index.locked.contains(&id);
+            let (mut index, _) = self
+                .item_unlocked
+                .wait_timeout_while(self.lock(), CANCEL_CHECK_INTERVAL, is_locked)
+                .unwrap_or_else(PoisonError::into_inner);
+            let acquired = index.locked.insert(id.clone());
+            if acquired {
                 return Ok(ItemGuard {
                     store: self,
                     name,
@@ -190,10 +184,10 @@ impl CacheStore {
     /// Rejects an item that is larger than the whole store.
     pub(super) fn check_size(&self, bytes: u64) -> Result<(), PrepareError> {
         if bytes > self.size_bytes {
-            let bytes = bytes.div_ceil(1 << 20);
-            let size = self.size_bytes >> 20;
+            let item_mib = bytes.div_ceil(1 << 20);
+            let store_mib = self.size_bytes >> 20;
             return Err(PrepareError::job_error(format!(
-                "it has at least {bytes} MiB, and the node's store {size} MiB (`store.size`)"
+                "it has at least {item_mib} MiB, and the node's store {store_mib} MiB (`store.size`)"
             )));
         }
         Ok(())
@@ -203,14 +197,9 @@ impl CacheStore {
     /// retried for ever.
     pub(crate) fn attribute_error(&self, job: JobId, error: PrepareError) -> PrepareError {
         let is_only_user = || {
-            let others = self
-                .task_mounts
-                .list()
-                .filter(|task_mount| !TaskMounts::belongs_to(task_mount, job));
-            others
-                .flat_map(|task_mount| entries(&task_mount))
-                .next()
-                .is_none()
+            self.task_mounts.list().all(|mount| {
+                TaskMounts::belongs_to(&mount, job) || entries(&mount).next().is_none()
+            })
         };
         if matches!(error, PrepareError::StoreFull { .. }) && is_only_user() {
             PrepareError::job_error(format!(
@@ -237,12 +226,12 @@ impl CacheStore {
                 disk.f_bavail.saturating_mul(disk.f_frsize) >= reserve + unwritten_bytes;
             let mut index = self.lock();
             let used_bytes: u64 = index.items.values().map(|(_, item)| item.bytes).sum();
-            if disk_has_space
-                && used_bytes + bytes <= self.size_bytes
-                && index.items.len() < MAX_ITEMS
-            {
+            let store_has_space =
+                used_bytes + bytes <= self.size_bytes && index.items.len() < MAX_ITEMS;
+            if disk_has_space && store_has_space {
                 return Ok(());
             }
+
             let task_mounts: Vec<PathBuf> = self.task_mounts.list().collect();
             let is_used = |id: &String| {
                 index.locked.contains(id)
@@ -257,23 +246,20 @@ impl CacheStore {
                 .min_by_key(|(_, (last_used, _))| *last_used);
             let Some((id, name)) = oldest.map(|(id, (_, item))| (id.clone(), item.name.clone()))
             else {
-                return Err(if disk_has_space {
-                    PrepareError::StoreFull {
-                        reason: STORE_IS_FULL.to_owned(),
-                    }
-                } else {
-                    PrepareError::node_error(DISK_IS_FULL)
-                });
+                if !disk_has_space {
+                    return Err(PrepareError::node_error(DISK_IS_FULL));
+                }
+                let reason = STORE_IS_FULL.to_owned();
+                return Err(PrepareError::StoreFull { reason });
             };
             index.locked.insert(id.clone());
             drop(index);
-            ItemGuard {
+            let victim = ItemGuard {
                 store: self,
                 name,
                 id,
-            }
-            .delete()
-            .map_err(disk_error)?;
+            };
+            victim.delete().map_err(disk_error)?;
         }
     }
 }
@@ -296,15 +282,11 @@ impl ItemGuard<'_> {
     /// Returns whether the item is cached, and if so marks it as recently used.
     pub(super) fn touch_if_present(&self) -> bool {
         let now = SystemTime::now();
-        let is_indexed = self
-            .store
-            .lock()
-            .items
-            .get_mut(&self.id)
-            .map(|(last_used, _)| *last_used = now)
-            .is_some();
-        is_indexed
-            && self.path().exists()
+        match self.store.lock().items.get_mut(&self.id) {
+            Some((last_used, _)) => *last_used = now,
+            None => return false,
+        }
+        self.path().exists()
             && File::open(self.record_path())
                 .and_then(|record| record.set_modified(now))
                 .is_ok()
@@ -323,7 +305,8 @@ impl ItemGuard<'_> {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         self.store.evict_to_fit(bytes, 0)?;
-        let record = serde_json::to_vec(&(&self.name, &sha256, bytes)).expect("plain data is JSON");
+        let record = serde_json::to_vec(&(&self.name, &sha256, bytes))
+            .expect("strings and integers always serialise");
         fs::rename(from, self.path())
             .and_then(|()| berth_host::write_atomically(&self.record_path(), &record))
             .map_err(disk_error)?;
@@ -380,13 +363,15 @@ mod tests {
             .unwrap();
         fs::write(task_mount.join(item_id("lent")), "").unwrap();
         assert!(store.lock_item("used".into()).touch_if_present());
+
         let store = load();
         add(&store, "new", 10).unwrap();
-        assert_eq!(
-            ["lent", "used", "idle", "new"]
-                .map(|name| store.lock_item(name.into()).touch_if_present()),
-            [true, true, false, true]
-        );
+        let is_cached = |name: &str| store.lock_item(name.into()).touch_if_present();
+        assert!(is_cached("lent"));
+        assert!(is_cached("used"));
+        assert!(!is_cached("idle"));
+        assert!(is_cached("new"));
+
         assert!(!add(&store, "never", 31).unwrap_err().is_node_fault());
         let full = add(&store, "not now", 30).unwrap_err().with_subject("data");
         assert!(matches!(full, PrepareError::StoreFull { .. }) && full.is_node_fault());

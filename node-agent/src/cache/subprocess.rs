@@ -1,6 +1,7 @@
 //! Runs the external programs that fill the cache, under a cache account and in a temporary directory.
 
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
@@ -27,6 +28,8 @@ const INHERITED_ENV: [&str; 6] = [
     "SSL_CERT_DIR",
 ];
 const OUTPUT_TAIL_BYTES: u64 = 1 << 20;
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 type AbortCheck<'a> = &'a dyn Fn() -> Result<(), PrepareError>;
 
@@ -54,12 +57,8 @@ impl NodeCache {
         scratch: &Path,
         input: &str,
     ) -> Result<String, PrepareError> {
-        self.run_as(
-            self.pull_account.as_ref(),
-            command,
-            (scratch, input),
-            &|| Ok(()),
-        )
+        let account = self.pull_account.as_ref();
+        self.run_as(account, command, scratch, input, &|| Ok(()))
     }
 
     /// Gives `scratch` to `account`, runs `command` under that account, and returns its stdout. Kills the command as
@@ -68,7 +67,8 @@ impl NodeCache {
         &self,
         account: Option<&UnixAccount>,
         mut command: Command,
-        (scratch, input): (&Path, &str),
+        scratch: &Path,
+        input: &str,
         check: AbortCheck<'_>,
     ) -> Result<String, PrepareError> {
         let name = Path::new(command.get_program())
@@ -77,14 +77,11 @@ impl NodeCache {
             .display()
             .to_string();
         let mut start = || {
-            let [mut stdin, stdout, stderr] = [
-                tempfile::tempfile_in(scratch)?,
-                tempfile::tempfile_in(scratch)?,
-                tempfile::tempfile_in(scratch)?,
-            ];
-            stdin
-                .write_all(input.as_bytes())
-                .and_then(|()| stdin.rewind())?;
+            let mut stdin = tempfile::tempfile_in(scratch)?;
+            let stdout = tempfile::tempfile_in(scratch)?;
+            let stderr = tempfile::tempfile_in(scratch)?;
+            stdin.write_all(input.as_bytes())?;
+            stdin.rewind()?;
             directories::create_owned(scratch, account)?;
             command
                 .stdin(stdin)
@@ -97,30 +94,24 @@ impl NodeCache {
                 ..ExecSetup::for_account(account)
             }
             .apply(&mut command)?;
-            std::io::Result::Ok((command.spawn()?, stdout, stderr))
+            io::Result::Ok((command.spawn()?, stdout, stderr))
         };
         let (mut child, stdout, stderr) = start()
             .map_err(|error| PrepareError::node_error(format!("cannot run {name}: {error}")))?;
+
         let status = self.wait(&mut child, check);
         // Kill leftover children, which could still be writing.
         let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         let _ = child.wait();
-        let read_tail = |mut file: std::fs::File| {
-            let mut tail = Vec::new();
-            file.seek(SeekFrom::Start(
-                file.metadata()?.len().saturating_sub(OUTPUT_TAIL_BYTES),
-            ))?;
-            file.read_to_end(&mut tail).map(|_| tail)
-        };
-        match status.map_err(|error| error.with_subject(&name))? {
-            status if status.success() => {
-                Ok(String::from_utf8_lossy(&read_tail(stdout).map_err(disk_error)?).into_owned())
-            }
-            status => Err(PrepareError::job_error(format!(
-                "{name} failed ({status}): {}",
-                output_tail(&read_tail(stderr).map_err(disk_error)?)
-            ))),
+
+        let status = status.map_err(|error| error.with_subject(&name))?;
+        if !status.success() {
+            let errors = output_tail(&read_tail(stderr).map_err(disk_error)?);
+            return Err(PrepareError::job_error(format!(
+                "{name} failed ({status}): {errors}"
+            )));
         }
+        Ok(String::from_utf8_lossy(&read_tail(stdout).map_err(disk_error)?).into_owned())
     }
 
     fn wait(&self, child: &mut Child, check: AbortCheck<'_>) -> Result<ExitStatus, PrepareError> {
@@ -138,14 +129,20 @@ impl NodeCache {
             }
             // The download's size is not known in advance.
             self.store.evict_to_fit(0, 0)?;
-            std::thread::sleep(
-                (started.elapsed() / 10)
-                    .clamp(Duration::from_millis(2), Duration::from_millis(200)),
-            );
+            let pause = (started.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+            std::thread::sleep(pause);
         }
         Err(PrepareError::job_error(format!(
             "took longer than {} (`store.timeout`)",
             humantime::format_duration(self.config.timeout)
         )))
     }
+}
+
+fn read_tail(mut file: File) -> io::Result<Vec<u8>> {
+    let start = file.metadata()?.len().saturating_sub(OUTPUT_TAIL_BYTES);
+    file.seek(SeekFrom::Start(start))?;
+    let mut tail = Vec::new();
+    file.read_to_end(&mut tail)?;
+    Ok(tail)
 }

@@ -63,9 +63,8 @@ impl NodeCache {
             })
         };
         let mut file = File::create(destination).map_err(disk_error)?;
-        for names in chunk::parse_index(&get_chunks(std::slice::from_ref(&upload.index))?.concat())
-            .chunks(MAX_GET_CHUNKS)
-        {
+        let index = get_chunks(std::slice::from_ref(&upload.index))?.concat();
+        for names in chunk::parse_index(&index).chunks(MAX_GET_CHUNKS) {
             for data in get_chunks(names)? {
                 remaining = remaining
                     .checked_sub(data.len() as u64)

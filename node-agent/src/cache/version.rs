@@ -24,6 +24,7 @@ impl DatasetVersion {
     /// Scans breadth-first, since a directory's timestamps also reveal files added to or removed from it. Follows
     /// symlinks, as a fetch does.
     pub(super) fn scan(source: &Path, max_entries: usize) -> io::Result<Self> {
+        // Only an unreadable root is an error.
         fs::metadata(source)?;
         let mut hash = Sha256::new();
         let mut queue = VecDeque::from([source.to_owned()]);
@@ -46,6 +47,7 @@ impl DatasetVersion {
             }
             if metadata.is_dir() {
                 let entries = fs::read_dir(&path).into_iter().flatten().flatten();
+                // One entry more than the limit shows whether the listing was cut short.
                 let mut entries: Vec<PathBuf> = entries
                     .take(remaining + 1)
                     .map(|entry| entry.path())
@@ -77,7 +79,10 @@ mod tests {
         fs::write(&file, "cat").unwrap();
         let version = |max_entries| DatasetVersion::scan(dir.path(), max_entries).unwrap();
         let first = version(2);
-        assert!(first.is_complete && first == version(2) && !version(1).is_complete);
+        assert!(first.is_complete);
+        assert_eq!(first, version(2));
+        assert!(!version(1).is_complete);
+
         fs::write(&file, "horse").unwrap();
         assert_ne!(first.fingerprint, version(2).fingerprint);
         assert!(DatasetVersion::scan(&dir.path().join("gone"), 2).is_err());

@@ -25,6 +25,16 @@ const SET: u8 = 0xb7;
 const SKIP_UNLESS_EQUAL: u8 = 0x55;
 const EXIT: u8 = 0x95;
 
+// The filter's registers. `CONTEXT` points to `struct bpf_cgroup_dev_ctx`: kind and access, major, minor.
+const VERDICT: u8 = 0;
+const CONTEXT: u8 = 1;
+const KIND: u8 = 2;
+const MAJOR: u8 = 3;
+const MINOR: u8 = 4;
+// The values of `VERDICT`.
+const DENY: i32 = 0;
+const ALLOW: i32 = 1;
+
 /// `struct bpf_insn`.
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -47,23 +57,25 @@ fn instruction(code: u8, registers: u8, offset: i16, value: i32) -> BpfInstructi
 
 /// Builds a filter that denies the character devices with these major and minor numbers, and allows all others.
 fn deny_program(devices: &[(u32, u32)]) -> Vec<BpfInstruction> {
-    // Register 1 points to `struct bpf_cgroup_dev_ctx`: kind and access, major, minor.
+    let load = |register: u8, offset| instruction(LOAD_WORD, (CONTEXT << 4) | register, offset, 0);
+    let exit = instruction(EXIT, 0, 0, 0);
     let mut program = vec![
-        instruction(LOAD_WORD, 0x12, 0, 0),
-        instruction(AND, 2, 0, 0xffff),
-        instruction(LOAD_WORD, 0x13, 4, 0),
-        instruction(LOAD_WORD, 0x14, 8, 0),
+        load(KIND, 0),
+        instruction(AND, KIND, 0, 0xffff),
+        load(MAJOR, 4),
+        load(MINOR, 8),
     ];
     for (major, minor) in devices {
+        // Any mismatch skips the rest of this device's instructions.
         program.extend([
-            instruction(SKIP_UNLESS_EQUAL, 2, 4, CHARACTER_DEVICE),
-            instruction(SKIP_UNLESS_EQUAL, 3, 3, major.cast_signed()),
-            instruction(SKIP_UNLESS_EQUAL, 4, 2, minor.cast_signed()),
-            instruction(SET, 0, 0, 0),
-            instruction(EXIT, 0, 0, 0),
+            instruction(SKIP_UNLESS_EQUAL, KIND, 4, CHARACTER_DEVICE),
+            instruction(SKIP_UNLESS_EQUAL, MAJOR, 3, major.cast_signed()),
+            instruction(SKIP_UNLESS_EQUAL, MINOR, 2, minor.cast_signed()),
+            instruction(SET, VERDICT, 0, DENY),
+            exit,
         ]);
     }
-    program.extend([instruction(SET, 0, 0, 1), instruction(EXIT, 0, 0, 0)]);
+    program.extend([instruction(SET, VERDICT, 0, ALLOW), exit]);
     program
 }
 
@@ -97,22 +109,20 @@ fn bpf<T>(command: u32, arguments: &T) -> io::Result<i32> {
             size_of::<T>(),
         )
     };
-    i32::try_from(result)
-        .ok()
-        .filter(|result| *result >= 0)
-        .ok_or_else(io::Error::last_os_error)
+    match i32::try_from(result) {
+        Ok(result) if result >= 0 => Ok(result),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 /// Denies all processes in a cgroup access to these device files, for the cgroup's lifetime.
 #[allow(unsafe_code)]
 pub(super) fn deny_devices(cgroup: &Path, files: &[String]) -> io::Result<()> {
-    let device_numbers = |file: &String| {
-        std::fs::metadata(file).map(|metadata| (major(metadata.rdev()), minor(metadata.rdev())))
-    };
-    let devices: Vec<(u32, u32)> = files
-        .iter()
-        .map(device_numbers)
-        .collect::<io::Result<_>>()?;
+    let mut devices = Vec::new();
+    for file in files {
+        let device = std::fs::metadata(file)?.rdev();
+        devices.push((major(device), minor(device)));
+    }
     let program = deny_program(&devices);
     let cgroup = File::open(cgroup)?;
     let load = ProgLoadAttr {

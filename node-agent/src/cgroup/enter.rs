@@ -23,8 +23,8 @@ pub fn kill_on_parent_exit(command: &mut Command) {
             Err(Errno::SRCH.into())
         }
     };
-    // SAFETY: the closure runs between fork and exec. It makes one prctl(2) and one getppid(2), allocates nothing, takes no lock,
-    // and its error is a bare number.
+    // SAFETY: the closure runs between fork and exec. It makes one prctl(2) and one getppid(2), allocates nothing,
+    // takes no lock, and its error is a bare number.
     unsafe {
         command.pre_exec(set_death_signal);
     }

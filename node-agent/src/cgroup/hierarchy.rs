@@ -30,6 +30,7 @@ pub fn parse_mountinfo(mountinfo: &str) -> Option<CgroupMount> {
         if filesystem.split(' ').next() != Some("cgroup2") {
             return None;
         }
+        // Skip the mount id, the parent's id and the device number.
         let mut fields = mount.split(' ').skip(3);
         let root = fields.next()?;
         let point = fields.next()?;

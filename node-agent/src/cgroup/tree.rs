@@ -6,7 +6,7 @@
 //! ```
 
 use std::fs::{File, OpenOptions};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -31,6 +31,7 @@ const PERIOD_US: u64 = 100_000;
 const MIN_QUOTA_US: u64 = 1_000;
 /// How long processes left by a previous keeper may take to exit.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(10);
+const SWEEP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Passes over a cgroup's processes on kernels without `cgroup.kill`.
 const KILL_ROUNDS: usize = 16;
 
@@ -63,25 +64,25 @@ impl CgroupTree {
     /// Takes over a cgroup: moves its processes into a child and enables the available controllers.
     pub fn open(root: CgroupPath) -> Result<Self, String> {
         let dir = &root.dir;
-        let failed = |action: &str, e: std::io::Error| format!("{action} {}: {e}", dir.display());
-        if let Err(e) = std::fs::create_dir(dir)
-            && e.kind() != ErrorKind::AlreadyExists
-        {
-            return Err(failed("cannot make", e));
-        }
+        let failed = |action: &str, e: io::Error| format!("{action} {}: {e}", dir.display());
+        create_if_missing(dir).map_err(|e| failed("cannot make", e))?;
         let lock = File::open(dir).map_err(|e| failed("cannot open", e))?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Err(format!("{} belongs to another keeper", dir.display()));
         }
+
         let available = std::fs::read_to_string(dir.join("cgroup.controllers"))
             .map_err(|e| failed("cannot read cgroup.controllers of", e))?;
         move_to_supervisor(dir).map_err(|e| failed("cannot move processes within", e))?;
         let control = dir.join("cgroup.subtree_control");
-        let try_enable = |name: &&str| {
-            available.split_whitespace().any(|o| o == *name)
-                && std::fs::write(&control, format!("+{name}")).is_ok()
-        };
-        let enforced: Vec<&'static str> = CONTROLLERS.into_iter().filter(try_enable).collect();
+        let mut enforced = Vec::new();
+        for name in CONTROLLERS {
+            let is_available = available.split_whitespace().any(|offered| offered == name);
+            if is_available && std::fs::write(&control, format!("+{name}")).is_ok() {
+                enforced.push(name);
+            }
+        }
+
         let mut tree = Self {
             enforced,
             filters_devices: false,
@@ -108,15 +109,9 @@ impl CgroupTree {
     /// Creates a trial cgroup, so that no isolation is advertised that would fail for the first task.
     fn probe(&mut self) -> Result<(), String> {
         let dir = self.root.dir.join("probe");
-        let created = std::fs::create_dir(&dir);
         // The directory may be left over from an interrupted start.
-        if created
-            .as_ref()
-            .is_err_and(|e| e.kind() != ErrorKind::AlreadyExists)
-        {
-            return created
-                .map_err(|e| format!("cannot create cgroups in {}: {e}", self.root.dir.display()));
-        }
+        create_if_missing(&dir)
+            .map_err(|e| format!("cannot create cgroups in {}: {e}", self.root.dir.display()))?;
         self.filters_devices = devices::deny_devices(&dir, &["/dev/null".to_owned()]).is_ok();
         std::fs::remove_dir(&dir).map_err(|e| format!("cannot remove {}: {e}", dir.display()))
     }
@@ -136,14 +131,13 @@ impl CgroupTree {
             missing => format!("{} not limited: not offered here; ", missing.join(", ")),
         };
         note.push_str("devices not enforced");
+        let mut enforced: Vec<String> = self.enforced.iter().map(|&name| name.to_owned()).collect();
+        if self.filters_devices {
+            enforced.push(DEVICE_FILTER.to_owned());
+        }
         TaskIsolation {
             kind: IsolationKind::Cgroup,
-            enforced: self
-                .enforced
-                .iter()
-                .chain(self.filters_devices.then_some(&DEVICE_FILTER))
-                .map(|name| (*name).to_owned())
-                .collect(),
+            enforced,
             note,
         }
     }
@@ -155,11 +149,8 @@ impl CgroupTree {
     /// Creates a task's cgroup, sets its limits, and returns its open `cgroup.procs`. Leaves nothing behind on failure.
     pub fn create(&self, key: TaskKey, limits: &CgroupLimits) -> Result<File, String> {
         let dir = self.task_dir(key);
-        if let Err(e) = std::fs::create_dir(&dir)
-            && e.kind() != ErrorKind::AlreadyExists
-        {
-            return Err(format!("cannot make cgroup {}: {e}", dir.display()));
-        }
+        create_if_missing(&dir)
+            .map_err(|e| format!("cannot make cgroup {}: {e}", dir.display()))?;
         let created = self
             .write_limits(&dir, limits)
             .and_then(|()| self.open_procs(key));
@@ -180,8 +171,12 @@ impl CgroupTree {
     pub fn open_procs(&self, key: TaskKey) -> Result<File, String> {
         let procs = self.task_dir(key).join("cgroup.procs");
         // In a real cgroup the file already exists, and must not be truncated.
-        let mut file = OpenOptions::new();
-        let file = file.write(true).create(true).truncate(false).open(&procs);
+        let mut options = OpenOptions::new();
+        let file = options
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&procs);
         file.map_err(|e| format!("cannot open {}: {e}", procs.display()))
     }
 
@@ -193,8 +188,11 @@ impl CgroupTree {
             let quota_us = (millicpu * PERIOD_US / 1_000).max(MIN_QUOTA_US);
             values.push(("cpu.max", format!("{quota_us} {PERIOD_US}")));
             // Quotas may add up to more than the node has.
-            let reserved = Some(limits.reserved_millicpu).filter(|reserved| *reserved > 0);
-            let weight = reserved.unwrap_or(limits.millicpu) / (MILLI / WEIGHT_PER_CPU);
+            let reserved = match limits.reserved_millicpu {
+                0 => limits.millicpu,
+                reserved => reserved,
+            };
+            let weight = reserved / (MILLI / WEIGHT_PER_CPU);
             values.push(("cpu.weight", weight.clamp(1, MAX_CPU_WEIGHT).to_string()));
         }
         if enforced("memory") && limits.mem_bytes > 0 {
@@ -224,21 +222,20 @@ impl CgroupTree {
 
     /// The number of the task's processes that were OOM-killed.
     pub fn oom_kills(&self, key: TaskKey) -> u64 {
-        let events = std::fs::read_to_string(self.task_dir(key).join("memory.events"));
-        let events = events.unwrap_or_default();
-        let counter = |name: &str| {
-            let value = events
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            value.and_then(|n| n.parse().ok()).unwrap_or(0)
-        };
-        counter("oom_kill")
+        self.memory_event_count(key, "oom_kill").unwrap_or(0)
     }
 
     /// Whether the kernel confirms that the task never hit its own memory limit.
     pub fn stayed_within_memory_limit(&self, key: TaskKey) -> bool {
-        let events = std::fs::read_to_string(self.task_dir(key).join("memory.events"));
-        events.is_ok_and(|events| events.lines().any(|line| line == "oom 0"))
+        self.memory_event_count(key, "oom") == Some(0)
+    }
+
+    fn memory_event_count(&self, key: TaskKey, event: &str) -> Option<u64> {
+        let events = std::fs::read_to_string(self.task_dir(key).join("memory.events")).ok()?;
+        let count = events
+            .lines()
+            .find_map(|line| line.strip_prefix(event)?.strip_prefix(' '))?;
+        count.parse().ok()
     }
 
     /// Removes a task's cgroup. Returns false while processes in it are still exiting.
@@ -261,13 +258,9 @@ pub fn sweep(root: &Path) -> Result<usize, String> {
         return Ok(0);
     };
     let cgroups: Vec<PathBuf> = entries
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .filter(|path| {
-            path.file_name()
-                .and_then(|n| n.to_str())
-                .and_then(parse_cgroup_name)
-                .is_some()
-        })
+        .flatten()
+        .filter(|entry| parse_cgroup_name(&entry.file_name().to_string_lossy()).is_some())
+        .map(|entry| entry.path())
         .collect();
     let deadline = Instant::now() + SWEEP_TIMEOUT;
     for cgroup in &cgroups {
@@ -279,24 +272,27 @@ pub fn sweep(root: &Path) -> Result<usize, String> {
                 ));
             }
             kill_all(cgroup);
-            std::thread::sleep(Duration::from_millis(5));
+            std::thread::sleep(SWEEP_POLL_INTERVAL);
         }
     }
     Ok(cgroups.len())
 }
 
+fn create_if_missing(dir: &Path) -> io::Result<()> {
+    match std::fs::create_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        result => result,
+    }
+}
+
 /// Moves a cgroup's processes into its `SUPERVISOR` child.
-fn move_to_supervisor(dir: &Path) -> std::io::Result<()> {
+fn move_to_supervisor(dir: &Path) -> io::Result<()> {
     let procs = std::fs::read_to_string(dir.join("cgroup.procs"))?;
     if procs.trim().is_empty() {
         return Ok(());
     }
     let supervisor = dir.join(SUPERVISOR);
-    if let Err(e) = std::fs::create_dir(&supervisor)
-        && e.kind() != ErrorKind::AlreadyExists
-    {
-        return Err(e);
-    }
+    create_if_missing(&supervisor)?;
     for pid in procs.lines() {
         // The process may have exited meanwhile.
         let _ = std::fs::write(supervisor.join("cgroup.procs"), pid);
@@ -311,7 +307,8 @@ pub fn kill(root: &Path, key: TaskKey) {
 
 fn kill_all(dir: &Path) {
     let kill_file = OpenOptions::new().write(true).open(dir.join("cgroup.kill"));
-    if kill_file.is_ok_and(|mut file| std::io::Write::write_all(&mut file, b"1").is_ok()) {
+    let killed = kill_file.and_then(|mut file| file.write_all(b"1"));
+    if killed.is_ok() {
         return;
     }
     // Linux before 5.14 has no `cgroup.kill`. Kill processes one by one, and repeat in case they forked.

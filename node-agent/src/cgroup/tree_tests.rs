@@ -22,14 +22,18 @@ fn fake_cgroup(controllers: &str) -> (tempfile::TempDir, CgroupPath) {
     (dir, root)
 }
 
+fn fake_tree(controllers: &str) -> (tempfile::TempDir, CgroupTree) {
+    let (dir, root) = fake_cgroup(controllers);
+    (dir, CgroupTree::open(root).unwrap())
+}
+
 fn read(tree: &CgroupTree, file: &str) -> Option<String> {
     std::fs::read_to_string(tree.task_dir(KEY).join(file)).ok()
 }
 
 #[test]
 fn limits_are_written_to_controller_files() {
-    let (_dir, root) = fake_cgroup("cpuset cpu io memory pids\n");
-    let tree = CgroupTree::open(root).unwrap();
+    let (_dir, tree) = fake_tree("cpuset cpu io memory pids\n");
     assert_eq!(tree.isolation().enforced, ["cpu", "memory", "pids"]);
     assert_eq!(tree.isolation().note, "devices not enforced");
     let limits = CgroupLimits {
@@ -51,8 +55,7 @@ fn limits_are_written_to_controller_files() {
 
 #[test]
 fn tiny_cpu_quota_is_raised_and_zero_means_unlimited() {
-    let (_dir, root) = fake_cgroup("cpu memory pids");
-    let tree = CgroupTree::open(root).unwrap();
+    let (_dir, tree) = fake_tree("cpu memory pids");
     let limits = CgroupLimits {
         millicpu: 1,
         ..CgroupLimits::default()
@@ -65,8 +68,7 @@ fn tiny_cpu_quota_is_raised_and_zero_means_unlimited() {
 
 #[test]
 fn unavailable_controllers_are_skipped_and_reported() {
-    let (_dir, root) = fake_cgroup("memory hugetlb");
-    let tree = CgroupTree::open(root).unwrap();
+    let (_dir, tree) = fake_tree("memory hugetlb");
     let isolation = tree.isolation();
     assert_eq!(isolation.enforced, ["memory"]);
     assert!(
@@ -101,17 +103,13 @@ fn open_rejects_second_keeper_and_non_cgroup_directory() {
     assert!(second.contains("another keeper"), "{second}");
     drop(first);
     std::fs::remove_file(root.dir.join("cgroup.controllers")).unwrap();
-    assert!(
-        CgroupTree::open(root)
-            .unwrap_err()
-            .contains("cgroup.controllers")
-    );
+    let error = CgroupTree::open(root).unwrap_err();
+    assert!(error.contains("cgroup.controllers"), "{error}");
 }
 
 #[test]
 fn oom_kills_are_read_from_memory_events() {
-    let (_dir, root) = fake_cgroup("memory");
-    let tree = CgroupTree::open(root).unwrap();
+    let (_dir, tree) = fake_tree("memory");
     tree.create(KEY, &CgroupLimits::default()).unwrap();
     assert_eq!(tree.oom_kills(KEY), 0);
     let events = "low 0\nhigh 0\nmax 31\noom 2\noom_kill 3\noom_group_kill 1\n";
@@ -146,10 +144,10 @@ struct RealCgroup(CgroupTree);
 
 impl RealCgroup {
     fn create(name: &str) -> Self {
-        let mount = CgroupMount::detect().expect("this test needs control groups of version 2");
+        let mount = CgroupMount::detect().expect("this test needs cgroup v2");
         let name = format!("berth-test-{name}-{}", std::process::id());
         let tree = CgroupTree::open_at(&mount.point.join(name));
-        Self(tree.expect("this test needs the right to make a control group"))
+        Self(tree.expect("this test needs permission to create a cgroup"))
     }
 }
 
@@ -172,9 +170,9 @@ fn spawn_with_detached_child(tree: &CgroupTree) -> Child {
 }
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + Duration::from_secs(30);
     while !condition() {
-        assert!(Instant::now() < end, "in vain: {description}");
+        assert!(Instant::now() < deadline, "timed out: {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -184,8 +182,7 @@ mod cgroup_v2 {
 
     #[test]
     fn kill_ends_every_process_in_cgroup() {
-        let real = RealCgroup::create("gang");
-        let tree = &real.0;
+        let RealCgroup(tree) = &RealCgroup::create("gang");
         let mut child = spawn_with_detached_child(tree);
         let procs = || read(tree, "cgroup.procs").unwrap_or_default();
         wait_until("three processes in the group", || {
@@ -194,19 +191,19 @@ mod cgroup_v2 {
         let cgroup = std::fs::read_to_string(format!("/proc/{}/cgroup", child.id())).unwrap();
         let name = crate::cgroup::hierarchy::parse_proc_cgroup(&cgroup).unwrap();
         assert_eq!(task_for_cgroup(&tree.root().name, name), Some(KEY));
-        assert!(!tree.remove(KEY), "it is in use");
+        assert!(!tree.remove(KEY), "a cgroup with processes was removed");
         tree.kill(KEY);
         assert!(!child.wait().unwrap().success());
-        wait_until("nothing is left", || tree.remove(KEY));
+        wait_until("the cgroup is removed", || tree.remove(KEY));
     }
 
     #[test]
     fn sweep_kills_tasks_of_previous_keeper() {
-        let real = RealCgroup::create("sweep");
-        let mut child = spawn_with_detached_child(&real.0);
+        let RealCgroup(tree) = &RealCgroup::create("sweep");
+        let mut child = spawn_with_detached_child(tree);
         let waiter = std::thread::spawn(move || child.wait().unwrap());
-        assert_eq!(real.0.sweep(), Ok(1));
+        assert_eq!(tree.sweep(), Ok(1));
         assert!(!waiter.join().unwrap().success());
-        assert_eq!(real.0.sweep(), Ok(0));
+        assert_eq!(tree.sweep(), Ok(0));
     }
 }

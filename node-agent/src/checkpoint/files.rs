@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
+use super::hash_cache;
 use crate::impersonate::{open_canonical, open_regular};
 pub(crate) use berth_types::job_inputs::hex;
 
@@ -108,8 +109,11 @@ pub(crate) fn verify_reported(
         return Err(CheckpointError::NameConflict(file.path.clone()));
     }
     for file in &files {
-        check_file(&dir, file, true)?;
+        open_verified(&dir, file)?
+            .sync_all()
+            .map_err(io_error(format!("flush `{}`", file.path)))?;
     }
+
     let bytes = files.iter().map(|f| f.bytes).sum();
     let manifest = CheckpointManifest {
         version: MANIFEST_VERSION,
@@ -169,20 +173,13 @@ pub(crate) fn relative_path(file: &CheckpointFile) -> Result<&Path, CheckpointEr
 /// Opens a checkpoint file and checks its size. `dir` must be canonical.
 pub(crate) fn open_file(dir: &Path, file: &CheckpointFile) -> Result<File, CheckpointError> {
     let relative = relative_path(file)?;
-    let real = dir
-        .join(relative)
-        .canonicalize()
-        .map_err(io_error(format!("file `{}`", file.path)))?;
-    if !real.starts_with(dir) {
+    let file_error = || io_error(format!("file `{}`", file.path));
+    let real = dir.join(relative).canonicalize().map_err(file_error())?;
+    if !real.starts_with(dir) || !real.is_file() {
         return Err(CheckpointError::InvalidPath(file.path.clone()));
     }
-    if !real.is_file() {
-        return Err(CheckpointError::InvalidPath(file.path.clone()));
-    }
-    let handle = open_canonical(&real).map_err(io_error(format!("file `{}`", file.path)))?;
-    let metadata = handle
-        .metadata()
-        .map_err(io_error(format!("file `{}`", file.path)))?;
+    let handle = open_canonical(&real).map_err(file_error())?;
+    let metadata = handle.metadata().map_err(file_error())?;
     if metadata.len() != file.bytes {
         return Err(CheckpointError::SizeMismatch {
             path: file.path.clone(),
@@ -193,10 +190,10 @@ pub(crate) fn open_file(dir: &Path, file: &CheckpointFile) -> Result<File, Check
     Ok(handle)
 }
 
-fn check_file(dir: &Path, file: &CheckpointFile, flush: bool) -> Result<(), CheckpointError> {
+/// Opens a checkpoint file and checks both its size and its hash.
+fn open_verified(dir: &Path, file: &CheckpointFile) -> Result<File, CheckpointError> {
     let handle = open_file(dir, file)?;
-    let found =
-        super::hash_cache::sha256(&handle).map_err(io_error(format!("read `{}`", file.path)))?;
+    let found = hash_cache::sha256(&handle).map_err(io_error(format!("read `{}`", file.path)))?;
     if found != file.sha256 {
         return Err(CheckpointError::HashMismatch {
             path: file.path.clone(),
@@ -204,12 +201,7 @@ fn check_file(dir: &Path, file: &CheckpointFile, flush: bool) -> Result<(), Chec
             found,
         });
     }
-    if flush {
-        handle
-            .sync_all()
-            .map_err(io_error(format!("flush `{}`", file.path)))?;
-    }
-    Ok(())
+    Ok(handle)
 }
 
 pub(crate) fn digest(mut file: &File) -> std::io::Result<String> {
@@ -240,8 +232,10 @@ pub(crate) fn read_manifest(dir: &Path) -> Result<(Vec<u8>, CheckpointManifest),
 pub(crate) fn read_manifest_if_owner(dir: &Path) -> Option<(Vec<u8>, CheckpointManifest)> {
     let path = dir.join(MANIFEST_FILE);
     let file = open_canonical(&path).ok()?;
-    let is_owner = rustix::fs::fstat(&file).ok()?.st_uid == rustix::process::geteuid().as_raw();
-    read_manifest_from(file, &path).ok().filter(|_| is_owner)
+    if rustix::fs::fstat(&file).ok()?.st_uid != rustix::process::geteuid().as_raw() {
+        return None;
+    }
+    read_manifest_from(file, &path).ok()
 }
 
 fn read_manifest_from(
@@ -276,10 +270,10 @@ pub(crate) fn verify_recorded(record: &CheckpointRecord) -> Result<(), Checkpoin
     if hex(&Sha256::digest(&text)) != record.manifest_sha256 {
         return Err(CheckpointError::ManifestChanged);
     }
-    manifest
-        .files
-        .iter()
-        .try_for_each(|file| check_file(&dir, file, false))
+    for file in &manifest.files {
+        open_verified(&dir, file)?;
+    }
+    Ok(())
 }
 
 /// Deletes all but the newest `keep` of a job's checkpoints at or before (`epoch`, `step`), and returns the number
@@ -289,19 +283,24 @@ pub(crate) fn prune(base: &Path, job: JobId, epoch: Epoch, step: u64, keep: usiz
     let Some(all_epochs) = base.parent() else {
         return 0;
     };
-    let mut checkpoints: Vec<((u32, u64), PathBuf)> = subdirectories(all_epochs)
-        .filter(|dir| {
-            dir.file_name()
-                .is_some_and(|n| n.to_string_lossy().starts_with("epoch-"))
-        })
-        .flat_map(|dir| subdirectories(&dir).collect::<Vec<_>>())
-        .filter_map(|dir| {
-            let (_, manifest) = read_manifest(&dir).ok()?;
+    let mut checkpoints = Vec::new();
+    for epoch_dir in subdirectories(all_epochs) {
+        let name = epoch_dir.file_name().unwrap_or_default();
+        if !name.to_string_lossy().starts_with("epoch-") {
+            continue;
+        }
+        for dir in subdirectories(&epoch_dir) {
+            let Ok((_, manifest)) = read_manifest(&dir) else {
+                continue;
+            };
             let position = (manifest.epoch, manifest.step);
-            (manifest.job == job.0 && position <= (epoch.0, step)).then_some((position, dir))
-        })
-        .collect();
+            if manifest.job == job.0 && position <= (epoch.0, step) {
+                checkpoints.push((position, dir));
+            }
+        }
+    }
     checkpoints.sort();
+
     let excess = checkpoints.len().saturating_sub(keep);
     let mut deleted = 0;
     for (_, dir) in checkpoints.into_iter().take(excess) {

@@ -38,18 +38,15 @@ fn valid_checkpoint_verifies_again_later() {
     assert_eq!((record.step, record.bytes), (100, 5));
     verify_recorded(&record).unwrap();
     // The same report again gives the same record.
-    assert_eq!(
-        verify_reported(write_checkpoint(dir.path(), 1, 100)).unwrap(),
-        record
-    );
+    let again = verify_reported(write_checkpoint(dir.path(), 1, 100)).unwrap();
+    assert_eq!(again, record);
 }
 
 #[test]
 fn invalid_reports_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let secret = dir.path().join("secret");
-    std::fs::write(&secret, b"s").unwrap();
     type Corruption = fn(&mut ReportedCheckpoint);
+    // Columns: a part of the expected error, and how the report is corrupted.
     let cases: [(&str, Corruption); 9] = [
         ("bytes, not 3", |r| r.files[0].bytes = 3),
         ("has SHA-256", |r| r.files[0].sha256 = "00".into()),
@@ -72,11 +69,12 @@ fn invalid_reports_are_rejected() {
         let mut reported = write_checkpoint(dir.path(), 1, 1);
         corrupt(&mut reported);
         let message = verify_reported(reported).unwrap_err().to_string();
-        assert!(
-            message.contains(expected),
-            "{message} does not say {expected}"
-        );
+        assert!(message.contains(expected), "{expected} not in {message}");
     }
+
+    // A symlink must not lead out of the checkpoint.
+    let secret = dir.path().join("secret");
+    std::fs::write(&secret, b"s").unwrap();
     let mut linked = write_checkpoint(dir.path(), 1, 2);
     std::os::unix::fs::symlink(&secret, linked.path.join("link")).unwrap();
     linked.files = vec![CheckpointFile {
@@ -102,14 +100,10 @@ fn pruning_spans_epochs_and_spares_later_checkpoints() {
             .join(format!("epoch-{epoch}/step-{step}"))
             .exists()
     };
-    assert_eq!(
-        prune(&dir.path().join("epoch-2"), JobId(8), Epoch(2), 25, 2),
-        0
-    );
-    assert_eq!(
-        prune(&dir.path().join("epoch-2"), JobId(7), Epoch(2), 25, 2),
-        2
-    );
+    let base = dir.path().join("epoch-2");
+    let keep_two_up_to_step_25 = |job| prune(&base, job, Epoch(2), 25, 2);
+    assert_eq!(keep_two_up_to_step_25(JobId(8)), 0, "pruned another job");
+    assert_eq!(keep_two_up_to_step_25(JobId(7)), 2);
     assert!(!exists(1, 10) && !exists(1, 20));
     assert!(exists(2, 15) && exists(2, 25) && exists(2, 35));
     assert!(unverified.path.exists());

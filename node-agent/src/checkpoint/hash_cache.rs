@@ -2,7 +2,7 @@
 //! would dominate its downtime.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -16,28 +16,41 @@ const CTIME_GRANULARITY: Duration = Duration::from_millis(20);
 /// Smaller files are cheap to hash again.
 const MIN_CACHED_BYTES: u64 = 1 << 20;
 
-/// Device, inode, size and ctime (seconds, nanoseconds). Unlike mtime, ctime cannot be set.
-type HashCacheKey = (u64, u64, u64, i64, i64);
+/// Identifies one version of a file. Uses ctime, which unlike mtime cannot be set.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileVersion {
+    device: u64,
+    inode: u64,
+    bytes: u64,
+    ctime: i64,
+    ctime_nsec: i64,
+}
 
-static CACHE: Mutex<BTreeMap<HashCacheKey, (Instant, String)>> = Mutex::new(BTreeMap::new());
+impl From<&Metadata> for FileVersion {
+    fn from(meta: &Metadata) -> Self {
+        Self {
+            device: meta.dev(),
+            inode: meta.ino(),
+            bytes: meta.len(),
+            ctime: meta.ctime(),
+            ctime_nsec: meta.ctime_nsec(),
+        }
+    }
+}
+
+static CACHE: Mutex<BTreeMap<FileVersion, (Instant, String)>> = Mutex::new(BTreeMap::new());
 
 /// The SHA-256 of a file that has just been opened.
 pub(super) fn sha256(file: &File) -> std::io::Result<String> {
     let meta = file.metadata()?;
-    let stamp = (
-        meta.dev(),
-        meta.ino(),
-        meta.len(),
-        meta.ctime(),
-        meta.ctime_nsec(),
-    );
+    let version = FileVersion::from(&meta);
     let lock_cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, hash)) = lock_cache()
-        .get(&stamp)
-        .filter(|(hashed_at, _)| hashed_at.elapsed() < CACHE_TTL)
+    if let Some((hashed_at, hash)) = lock_cache().get(&version)
+        && hashed_at.elapsed() < CACHE_TTL
     {
         return Ok(hash.clone());
     }
+
     let ctime = Duration::new(
         meta.ctime().unsigned_abs(),
         u32::try_from(meta.ctime_nsec()).unwrap_or(0),
@@ -49,7 +62,7 @@ pub(super) fn sha256(file: &File) -> std::io::Result<String> {
     if is_settled && meta.len() >= MIN_CACHED_BYTES {
         let mut cache = lock_cache();
         cache.retain(|_, (hashed_at, _)| hashed_at.elapsed() < CACHE_TTL);
-        cache.insert(stamp, (Instant::now(), hash.clone()));
+        cache.insert(version, (Instant::now(), hash.clone()));
     }
     Ok(hash)
 }

@@ -1,6 +1,6 @@
-//! Checkpoints on this node: verifying and pruning them, joining the shards of several nodes, and copies for other nodes.
+//! Checkpoints on this node: verification, pruning, merging of shards, and replication to other nodes.
 
 pub(crate) mod copies;
 pub(crate) mod files;
-mod hash_cache;
+pub(crate) mod hash_cache;
 pub(crate) mod shards;

@@ -57,17 +57,20 @@ pub(crate) fn submit_shard(
         save_ms: reported.save_ms,
         files: reported.files.clone(),
     };
-    let written = serde_json::to_vec(&record)
+    let record_file = record_path(&dir, position.shard);
+    serde_json::to_vec(&record)
         .map_err(std::io::Error::from)
-        .and_then(|text| berth_host::write_atomically(&record_path(&dir, position.shard), &text));
-    written.map_err(|error| format!("cannot write to {}: {error}", dir.display()))?;
+        .and_then(|text| berth_host::write_atomically(&record_file, &text))
+        .map_err(|error| format!("cannot write to {}: {error}", dir.display()))?;
     if position.shard > 0 {
-        return await_verdict(&dir, &record_path(&dir, position.shard)).map(|()| None);
+        await_verdict(&dir, &record_file)?;
+        return Ok(None);
     }
+
     // Clear any refusal left by an earlier try at the same step.
     let _ = std::fs::remove_file(refusal_path(&dir));
     let merged = gather(position, reported)
-        .and_then(|merged| verify_reported(merged).map_err(|f| f.to_string()));
+        .and_then(|merged| verify_reported(merged).map_err(|error| error.to_string()));
     if let Err(reason) = &merged {
         // If this write fails, the other nodes time out instead.
         let _ = berth_host::write_atomically(&refusal_path(&dir), reason.as_bytes());
@@ -100,12 +103,12 @@ fn poll_until<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
 fn await_verdict(dir: &Path, shard_record: &Path) -> Result<(), String> {
     let mtime = |path: &Path| path.metadata().and_then(|data| data.modified()).ok();
     let submitted_at = mtime(shard_record);
-    let verdict = poll_until(|| {
-        let refusal = refusal_path(dir);
-        match read_regular(&refusal, MAX_MANIFEST_BYTES) {
-            Ok(reason) if mtime(&refusal) >= submitted_at => Some(Err(reason)),
-            _ => dir.join(MANIFEST_FILE).exists().then_some(Ok(())),
-        }
+    let refusal = refusal_path(dir);
+    let is_current =
+        || submitted_at.is_none_or(|submitted| mtime(&refusal).is_some_and(|at| at >= submitted));
+    let verdict = poll_until(|| match read_regular(&refusal, MAX_MANIFEST_BYTES) {
+        Ok(reason) if is_current() => Some(Err(reason)),
+        _ => dir.join(MANIFEST_FILE).exists().then_some(Ok(())),
     });
     verdict.unwrap_or_else(|| Err(timeout_message("the node of rank 0 has said nothing of it")))
 }
@@ -127,8 +130,7 @@ fn gather(
         (record.epoch == merged.epoch.0 && record.shards == position.shards).then_some(record)
     };
     for shard in 1..position.shards {
-        let record = poll_until(|| read(shard));
-        let record = record.ok_or_else(|| {
+        let record = poll_until(|| read(shard)).ok_or_else(|| {
             timeout_message(&format!("part {shard} of {} is missing", position.shards))
         })?;
         merged.save_ms = merged.save_ms.max(record.save_ms);

@@ -46,6 +46,7 @@ pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path, tls: bool) -> 
         let message = format!("`{listen}` is not a loopback address");
         table.add_error("listen", message, channel::NEEDS_TLS_HINT);
     }
+
     let dir = table.text("dir").map(PathBuf::from);
     if dir.as_ref().is_some_and(|dir| !dir.is_absolute()) {
         table.add_error("dir", "is not absolute", "start with `/`");

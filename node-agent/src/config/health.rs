@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use berth_config::ConfigSection;
 
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthTestConfig {
     /// Program and arguments; empty if there is no test.
@@ -14,22 +16,16 @@ pub struct HealthTestConfig {
 
 pub(super) fn read(root: &mut ConfigSection<'_>) -> HealthTestConfig {
     let mut table = root.table("health");
-    let health = HealthTestConfig {
-        test: table.texts("test").unwrap_or_default(),
-        test_timeout: table
-            .duration("test_timeout")
-            .unwrap_or(Duration::from_secs(60)),
-    };
-    if health
-        .test
-        .first()
-        .is_some_and(|program| !program.starts_with('/'))
+    let test = table.texts("test").unwrap_or_default();
+    let test_timeout = table.duration("test_timeout").unwrap_or(DEFAULT_TIMEOUT);
+    if let Some(program) = test.first()
+        && !program.starts_with('/')
     {
         let hint = "start with `/`, such as [\"/usr/bin/dcgmi\", \"diag\", \"-r\", \"1\"]";
         table.add_error("test", "the program's path is not absolute", hint);
     }
-    if health.test_timeout.is_zero() {
+    if test_timeout.is_zero() {
         table.add_error("test_timeout", "is zero", "60s is usual");
     }
-    health
+    HealthTestConfig { test, test_timeout }
 }

@@ -15,6 +15,8 @@ const MAX_PIDS: u64 = 4_194_304;
 
 /// The host keeps a twentieth of its memory by default, and no more than this.
 const MAX_DEFAULT_RESERVE_BYTES: u64 = 4 << 30;
+/// Standbys may use a tenth of the node's memory by default, and no more than this.
+const MAX_DEFAULT_STANDBY_BYTES: u64 = 16 << 30;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IsolationConfig {
@@ -121,11 +123,8 @@ pub(super) fn read_isolation(
     let reserve = reserve.unwrap_or(default_reserve(mem_bytes));
     if reserve > mem_bytes / 2 {
         let message = "more than half of the host's memory";
-        table.add_error(
-            "memory_reserve",
-            message,
-            "to offer less to jobs, set `memory`",
-        );
+        let hint = "to offer less to jobs, set `memory`";
+        table.add_error("memory_reserve", message, hint);
     }
     IsolationConfig {
         cgroup,
@@ -146,11 +145,13 @@ fn default_reserve(mem_bytes: u64) -> u64 {
 }
 
 impl IsolationConfig {
-    /// The memory that a node offers unless `memory` says otherwise. The default reserve is not taken off, so that jobs that ask for
-    /// a whole node's memory still run.
+    /// The memory that a node offers unless `memory` says otherwise. The reserve is subtracted only if it exceeds the
+    /// default, so that jobs that ask for a whole node's memory still run.
     pub(super) fn offered_mem_bytes(&self, host_bytes: u64) -> u64 {
-        let is_raised = |for_tasks: &u64| *for_tasks < host_bytes - default_reserve(host_bytes);
-        self.tasks_mem_bytes.filter(is_raised).unwrap_or(host_bytes)
+        match self.tasks_mem_bytes {
+            Some(for_tasks) if for_tasks < host_bytes - default_reserve(host_bytes) => for_tasks,
+            _ => host_bytes,
+        }
     }
 }
 
@@ -161,8 +162,8 @@ pub(super) fn read_hooks(root: &mut ConfigSection<'_>) -> HooksConfig {
     let epilog = program("epilog");
     let health_check = program("health_check");
     let reboot = program("reboot");
-    let mut duration = |key: &'static str, default: u64| {
-        let duration = table.duration(key).unwrap_or(Duration::from_secs(default));
+    let mut duration = |key: &'static str, default: Duration| {
+        let duration = table.duration(key).unwrap_or(default);
         if duration.is_zero() {
             table.add_error(key, "no time at all", "such as \"30s\"");
         }
@@ -171,17 +172,17 @@ pub(super) fn read_hooks(root: &mut ConfigSection<'_>) -> HooksConfig {
     HooksConfig {
         prolog,
         epilog,
-        timeout: duration("timeout", 300),
+        timeout: duration("timeout", Duration::from_secs(300)),
         health_check,
         reboot,
-        health_check_interval: duration("health_check_interval", 60),
-        health_check_timeout: duration("health_check_timeout", 30),
+        health_check_interval: duration("health_check_interval", Duration::from_secs(60)),
+        health_check_timeout: duration("health_check_timeout", Duration::from_secs(30)),
         run_as: RunAs::read(&mut table, "run_as"),
     }
 }
 
-/// Reads the memory limit for all standbys. The default is a tenth of the node's `mem_bytes`, up to 16 GiB.
+/// Reads the memory limit for all standbys together.
 pub(super) fn read_standby(root: &mut ConfigSection<'_>, mem_bytes: u64) -> u64 {
     let memory = root.table("standby").bytes_or_count("memory");
-    memory.unwrap_or((mem_bytes / 10).min(16 << 30))
+    memory.unwrap_or((mem_bytes / 10).min(MAX_DEFAULT_STANDBY_BYTES))
 }

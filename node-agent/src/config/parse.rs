@@ -1,18 +1,18 @@
 //! Parsers for values that TOML has no type for.
 
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+
 /// Parses a range such as `20000-20999` into the first port and the port count.
 pub(super) fn port_range(text: &str) -> Result<(u16, u16), String> {
     let parse = |part: &str| part.trim().parse::<u16>().ok();
-    let range = text
+    let (first, last) = text
         .split_once('-')
-        .and_then(|(a, b)| Some((parse(a)?, parse(b)?)));
-    match range {
-        Some((first, last)) if first >= 1024 && first <= last => {
-            Ok((first, (last - first).saturating_add(1)))
-        }
-        Some((first, last)) => Err(format!("{first}-{last} is no range of free ports")),
-        None => Err(format!("`{text}` is no range")),
+        .and_then(|(first, last)| Some((parse(first)?, parse(last)?)))
+        .ok_or_else(|| format!("`{text}` is no range"))?;
+    if first < FIRST_UNPRIVILEGED_PORT || first > last {
+        return Err(format!("{first}-{last} is no range of free ports"));
     }
+    Ok((first, last - first + 1))
 }
 
 #[cfg(test)]

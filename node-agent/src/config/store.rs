@@ -32,13 +32,13 @@ pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path) -> CacheConfig
         None | Some("auto") => ContainerRuntime::detect(),
         Some("off") => None,
         Some(name) => {
-            let hint =
-                "\"auto\", \"off\", or the name or path of apptainer, podman or enroot".to_owned();
-            table.ok_or_report(
-                "runtime",
-                ContainerRuntime::find(name)
-                    .ok_or((format!("`{name}` is no runtime that is installed"), hint)),
-            )
+            let found = ContainerRuntime::find(name);
+            if found.is_none() {
+                let message = format!("`{name}` is no runtime that is installed");
+                let hint = "\"auto\", \"off\", or the name or path of apptainer, podman or enroot";
+                table.add_error("runtime", message, hint);
+            }
+            found
         }
     };
     CacheConfig {

@@ -9,6 +9,8 @@ use berth_proto::channel;
 
 /// Not 9400, which dcgm-exporter uses.
 const DEFAULT_METRICS_PORT: u16 = 7602;
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
+const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// Faster sampling is not worth its cost.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// A probe signals liveness at least once a second. With a short sampling interval it does so more often, and the
@@ -34,8 +36,8 @@ pub struct TelemetryConfig {
 pub(super) fn read(root: &mut ConfigSection<'_>, from_driver: bool) -> Option<TelemetryConfig> {
     let mut table = root.table("telemetry");
     let telemetry = TelemetryConfig {
-        interval: table.duration("interval").unwrap_or(Duration::from_secs(1)),
-        deadline: table.duration("deadline").unwrap_or(Duration::from_secs(5)),
+        interval: table.duration("interval").unwrap_or(DEFAULT_INTERVAL),
+        deadline: table.duration("deadline").unwrap_or(DEFAULT_DEADLINE),
         library: table.text("library").map(PathBuf::from),
         host_root: table
             .absolute_path("host_root")
@@ -49,10 +51,8 @@ pub(super) fn read(root: &mut ConfigSection<'_>, from_driver: bool) -> Option<Te
         let message = format!("shorter than {}", humantime::format_duration(min_deadline));
         table.add_error("deadline", message, "5s is usual");
     }
-    if telemetry
-        .library
-        .as_ref()
-        .is_some_and(|path| !path.is_absolute())
+    if let Some(library) = &telemetry.library
+        && !library.is_absolute()
     {
         table.add_error("library", "is not absolute", "start with `/`");
     }
@@ -66,20 +66,21 @@ pub(super) fn read_metrics(
     address: &str,
     tls: bool,
 ) -> Option<SocketAddr> {
-    let text = root.text("metrics");
-    if text.as_deref() == Some("off") {
-        return None;
-    }
-    let ip = match tls && !channel::is_loopback(address) {
-        true if address.parse::<Ipv6Addr>().is_ok() => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-        true => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        false => IpAddr::V4(Ipv4Addr::LOCALHOST),
-    };
-    let Some(text) = text else {
+    let Some(text) = root.text("metrics") else {
+        let ip = if !tls || channel::is_loopback(address) {
+            IpAddr::V4(Ipv4Addr::LOCALHOST)
+        } else if address.parse::<Ipv6Addr>().is_ok() {
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED)
+        } else {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+        };
         return Some(SocketAddr::from((ip, DEFAULT_METRICS_PORT)));
     };
+    if text == "off" {
+        return None;
+    }
     let parsed = match text.parse::<SocketAddr>() {
-        Ok(address) if tls || address.ip().is_loopback() => Ok(address),
+        Ok(listen) if tls || listen.ip().is_loopback() => Ok(listen),
         Ok(_) => {
             let message = format!("`{text}` is not a loopback address");
             Err((message, channel::NEEDS_TLS_HINT.to_owned()))

@@ -1,5 +1,7 @@
 use super::*;
 
+const MINIMAL_FILE: &str = "masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n";
+
 fn host() -> HostDefaults {
     HostDefaults {
         name: "h1".into(),
@@ -13,19 +15,26 @@ fn parse_errors(text: &str) -> Vec<String> {
     errors.iter().map(ToString::to_string).collect()
 }
 
+/// Parses the minimal file with `extra` appended.
+fn parse_with(extra: &str) -> DaemonConfig {
+    DaemonConfig::parse(&format!("{MINIMAL_FILE}{extra}"), &host()).unwrap()
+}
+
+#[track_caller]
+fn assert_only_error(extra: &str, expected_start: &str) {
+    let errors = parse_errors(&format!("{MINIMAL_FILE}{extra}"));
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert!(errors[0].starts_with(expected_start), "{errors:?}");
+}
+
 #[test]
 fn minimal_file_takes_defaults_from_host() {
-    let config =
-        DaemonConfig::parse("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"", &host()).unwrap();
+    let config = parse_with("");
     assert_eq!(config.node.name, "h1");
-    assert_eq!(
-        (config.node.millicpu, config.node.mem_bytes),
-        (4_000, 1 << 33)
-    );
-    assert_eq!(
-        (config.node.port_first, config.node.port_count),
-        (20_000, 1_000)
-    );
+    assert_eq!(config.node.millicpu, 4_000);
+    assert_eq!(config.node.mem_bytes, 1 << 33);
+    assert_eq!(config.node.port_first, 20_000);
+    assert_eq!(config.node.port_count, 1_000);
     assert!(!config.node.simulated_gpus && config.node.gpus.is_empty());
     assert_eq!(config.heartbeat, Duration::from_secs(1));
 }
@@ -70,18 +79,18 @@ fn declared_gpus_are_expanded_and_marked_simulated() {
 
 #[test]
 fn telemetry_keys_are_parsed_and_validated() {
-    let file = |extra: &str| format!("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n{extra}");
-    let defaults = DaemonConfig::parse(&file(""), &host()).unwrap();
+    let defaults = parse_with("");
     assert_eq!(defaults.telemetry, None);
     assert_eq!(defaults.metrics, Some("127.0.0.1:7602".parse().unwrap()));
-    let text = file(
+
+    let config = parse_with(
         "gpus = \"auto\"\nmetrics = \"off\"\n[telemetry]\ninterval = \"100ms\"\ndeadline = \"1s\"",
     );
-    let config = DaemonConfig::parse(&text, &host()).unwrap();
     let telemetry = config.telemetry.unwrap();
     assert_eq!(telemetry.interval, Duration::from_millis(100));
     assert_eq!((telemetry.library, config.metrics), (None, None));
     assert!(!config.node.simulated_gpus);
+
     for (extra, expected) in [
         ("gpus = \"some\"", "gpus: `some` is not possible"),
         (
@@ -109,11 +118,7 @@ fn telemetry_keys_are_parsed_and_validated() {
             "telemetry.intervall: unknown key (did you mean `interval`?)",
         ),
     ] {
-        let errors = parse_errors(&file(extra));
-        assert!(
-            errors.len() == 1 && errors[0].starts_with(expected),
-            "{errors:?}"
-        );
+        assert_only_error(extra, expected);
     }
 }
 
@@ -170,9 +175,8 @@ fn other_hosts_need_certificates() {
 fn missing_keys_long_paths_and_bad_syntax_are_reported() {
     let errors = parse_errors("");
     assert_eq!(errors.len(), 2, "{errors:#?}");
-    assert!(
-        errors[0].starts_with("masters: missing") && errors[1].starts_with("data_dir: missing")
-    );
+    assert!(errors[0].starts_with("masters: missing"));
+    assert!(errors[1].starts_with("data_dir: missing"));
     let long = format!(
         "masters = [\"127.0.0.1:1\"]\ndata_dir = \"/{}\"",
         "x".repeat(120)
@@ -183,20 +187,15 @@ fn missing_keys_long_paths_and_bad_syntax_are_reported() {
 
 #[test]
 fn isolation_and_hooks_are_read() {
-    let file = |extra: &str| format!("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n{extra}");
-    let defaults = DaemonConfig::parse(&file(""), &host()).unwrap();
-    assert_eq!(
-        (defaults.isolation.cgroup, defaults.isolation.pids),
-        (CgroupConfig::Auto, 32_768)
-    );
-    assert_eq!(
-        (defaults.hooks.prolog, defaults.hooks.health_check),
-        (None, None)
-    );
-    let text = file(
+    let defaults = parse_with("");
+    assert_eq!(defaults.isolation.cgroup, CgroupConfig::Auto);
+    assert_eq!(defaults.isolation.pids, 32_768);
+    assert_eq!(defaults.hooks.prolog, None);
+    assert_eq!(defaults.hooks.health_check, None);
+
+    let config = parse_with(
         "[isolation]\ncgroup = \"/sys/fs/cgroup/b\"\npids = 0\n[hooks]\nepilog = \"/e\"\nhealth_check_interval = \"5s\"",
     );
-    let config = DaemonConfig::parse(&text, &host()).unwrap();
     assert_eq!(
         config.isolation.cgroup,
         CgroupConfig::At("/sys/fs/cgroup/b".into())
@@ -204,6 +203,7 @@ fn isolation_and_hooks_are_read() {
     assert_eq!(config.isolation.pids, 0);
     assert_eq!(config.hooks.epilog, Some("/e".into()));
     assert_eq!(config.hooks.health_check_interval, Duration::from_secs(5));
+
     for (extra, expected) in [
         (
             "[isolation]\ncgroup = \"on\"",
@@ -223,32 +223,22 @@ fn isolation_and_hooks_are_read() {
             "hooks.prologue: unknown key (did you mean `prolog`?)",
         ),
     ] {
-        let errors = parse_errors(&file(extra));
-        assert!(
-            errors.len() == 1 && errors[0].starts_with(expected),
-            "{errors:?}"
-        );
+        assert_only_error(extra, expected);
     }
 }
 
 #[test]
 fn copies_have_defaults_and_stay_on_loopback_without_tls() {
-    let base = "masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n";
-    let copies = |text: &str| {
-        DaemonConfig::parse(&format!("{base}{text}"), &host())
-            .unwrap()
-            .copies
-    };
+    let copies = |extra: &str| parse_with(extra).copies;
     let defaults = copies("");
     assert_eq!(defaults.listen, Some("127.0.0.1:0".parse().unwrap()));
-    assert_eq!(
-        (defaults.dir, defaults.bandwidth),
-        ("/d/copies".into(), 100 << 20)
-    );
+    assert_eq!(defaults.dir, Path::new("/d/copies"));
+    assert_eq!(defaults.bandwidth, 100 << 20);
     assert_eq!(
         copies("tls_dir = \"/t\"").listen,
         Some("0.0.0.0:0".parse().unwrap())
     );
+
     let custom =
         copies("[copies]\nlisten = \"off\"\ndir = \"/x\"\nbandwidth = \"1GiB\"\nreserve = 0");
     let expected = CopyConfig {
@@ -258,35 +248,31 @@ fn copies_have_defaults_and_stay_on_loopback_without_tls() {
         reserve: 0,
     };
     assert_eq!(custom, expected);
+
     let invalid = "[copies]\nlisten = \"10.0.0.1:7601\"\ndir = \"x\"\nbandwidth = \"1KiB\"";
-    let errors = parse_errors(&format!("{base}{invalid}"));
+    let errors = parse_errors(&format!("{MINIMAL_FILE}{invalid}"));
     assert_eq!(errors.len(), 3, "{errors:?}");
     assert!(errors[0].starts_with("copies.listen: `10.0.0.1:7601` is not a loopback address"));
 }
 
 #[test]
 fn disk_section_is_parsed_and_validated() {
-    let base = "masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n";
-    let disk = |text: &str| {
-        DaemonConfig::parse(&format!("{base}{text}"), &host())
-            .unwrap()
-            .disk
-    };
-    let expected = |reserve, dirs: &[&str], named| DiskConfig {
-        reserve,
-        dirs: dirs.iter().map(PathBuf::from).collect(),
-        named,
-    };
-    assert_eq!(disk(""), expected(None, &["/tmp"], false));
-    let custom = disk("[disk]\nreserve = \"20GiB\"\ndirs = [\"/scratch\", \"/tmp\"]");
-    assert_eq!(
-        custom,
-        expected(Some(20 << 30), &["/scratch", "/tmp"], true)
-    );
-    assert_eq!(disk("[disk]\ndirs = []"), expected(None, &[], true));
-    let errors = parse_errors(&format!("{base}[disk]\ndirs = [\"scratch\"]"));
-    assert_eq!(errors.len(), 1, "{errors:?}");
-    assert!(errors[0].starts_with("disk.dirs[0]: `scratch` is not absolute"));
+    let defaults = parse_with("").disk;
+    assert_eq!(defaults.reserve, None);
+    assert_eq!(defaults.dirs, [Path::new("/tmp")]);
+    assert!(!defaults.named);
+
+    let custom = parse_with("[disk]\nreserve = \"20GiB\"\ndirs = [\"/scratch\", \"/tmp\"]").disk;
+    assert_eq!(custom.reserve, Some(20 << 30));
+    assert_eq!(custom.dirs, [Path::new("/scratch"), Path::new("/tmp")]);
+    assert!(custom.named);
+
+    let empty = parse_with("[disk]\ndirs = []").disk;
+    assert_eq!(empty.reserve, None);
+    assert!(empty.dirs.is_empty() && empty.named);
+
+    let expected = "disk.dirs[0]: `scratch` is not absolute";
+    assert_only_error("[disk]\ndirs = [\"scratch\"]", expected);
 }
 
 #[test]
@@ -308,11 +294,7 @@ fn metrics_are_served_to_other_hosts_with_tls() {
     ] {
         let text = format!("masters = ['10.0.0.1:7600']\ndata_dir = '/d'\ntls_dir = '/t'\n{extra}");
         let config = DaemonConfig::parse(&text, &host()).unwrap();
-        let metrics = config.metrics.unwrap().to_string();
-        assert_eq!(
-            (&*metrics, &*config.node.metrics),
-            (served, advertised),
-            "{extra}"
-        );
+        assert_eq!(config.metrics.unwrap().to_string(), served, "{extra}");
+        assert_eq!(config.node.metrics, advertised, "{extra}");
     }
 }

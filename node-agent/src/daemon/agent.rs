@@ -2,6 +2,7 @@
 //! effects.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,17 +20,20 @@ use berth_types::{
     AgentCapabilities, JobId, NodeAdmission, NodeSpec, TaskExit, TaskIsolation, TaskKey,
     UnixAccount,
 };
+use rustix::process::{getegid, geteuid};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::attach::legacy_input::LegacyInputEndpoint;
 use crate::attach::pipes::PipeTable;
 use crate::attach::steps;
-use crate::config::{DaemonConfig, HealthTestConfig, RunAs};
+use crate::config::{DaemonConfig, DiskConfig, HealthTestConfig, HooksConfig, RunAs};
 use crate::daemon::batch_pool::BatchPool;
 use crate::daemon::event::{AgentEvent, EventSender};
 use crate::daemon::event_loop::SteadyClock;
+use crate::daemon::host::{MachineState, hook_access_env};
 use crate::daemon::session::MasterSession;
+use crate::daemon::standby::StandbyProcesses;
 use crate::exec_setup::ExecSetup;
 use crate::gpu::inventory::{GpuInventory, GpuSlot};
 use crate::health::hooks;
@@ -99,14 +103,14 @@ pub(crate) struct Agent {
     pub(crate) gpus: Option<GpuInventory>,
     pub(crate) counters: AgentCounters,
     pub(super) sampler: UsageSampler,
-    pub(super) standbys: super::standby::StandbyProcesses,
+    pub(super) standbys: StandbyProcesses,
     /// Limit on the processes and threads of one task.
     pub(crate) task_pids: u64,
-    pub(super) hooks: crate::config::HooksConfig,
+    pub(super) hooks: HooksConfig,
     /// Environment variables that let Slurm commands in hooks reach the masters.
     pub(super) hook_access_env: BTreeMap<String, String>,
-    pub(super) disk: crate::config::DiskConfig,
-    pub(super) machine: super::host::MachineState,
+    pub(super) disk: DiskConfig,
+    pub(super) machine: MachineState,
     cores: Arc<NumaCpus>,
     /// Memory limit for all tasks together.
     tasks_mem_bytes: Option<u64>,
@@ -123,6 +127,7 @@ pub(crate) struct Agent {
     /// Idle timeout for terminals.
     pub(crate) terminal_idle: Duration,
     retention: Option<TaskDirRetention>,
+    /// How many finished tasks' directories are kept, and for how long.
     retention_limits: (usize, Duration),
     notified_ready: bool,
 }
@@ -151,8 +156,8 @@ impl Agent {
         Ok(Self {
             masters: watch::Sender::new(core.masters().clone()),
             core,
-            hook_access_env: super::host::hook_access_env(&config),
-            machine: super::host::MachineState::new(&layout),
+            hook_access_env: hook_access_env(&config),
+            machine: MachineState::new(&layout),
             cores: Arc::new(bindable_cores(&config)),
             tasks_mem_bytes: config.isolation.tasks_mem_bytes,
             logs: LogServer::new(layout.clone(), writers.clone(), input_address),
@@ -179,7 +184,7 @@ impl Agent {
             gpus,
             counters: AgentCounters::default(),
             sampler: UsageSampler::default(),
-            standbys: super::standby::StandbyProcesses::with_memory_limit(config.standby_bytes),
+            standbys: StandbyProcesses::with_memory_limit(config.standby_bytes),
             task_pids: config.isolation.pids,
             hooks: config.hooks,
             disk: config.disk,
@@ -226,7 +231,7 @@ impl Agent {
         while let Some(input) = self.inputs.pop_front() {
             self.core.step(self.clock.now_ms(), input, &mut effects);
             for effect in effects.drain(..) {
-                self.execute_effect(effect);
+                super::effects::execute(self, effect);
             }
         }
         let core = &self.core;
@@ -244,50 +249,50 @@ impl Agent {
     }
 
     pub(crate) fn on_keeper_state(&mut self, incarnation: u64, mut tasks: Vec<AdoptedTask>) {
+        let is_running = |task: &AdoptedTask| matches!(task.phase, AdoptedPhase::Running { .. });
         self.sweep_standbys(&mut tasks);
         for task in &mut tasks {
             if let AdoptedPhase::Ended(exit) = &mut task.phase {
                 self.mark_warm_start(task.key, exit);
             }
             self.pending_spawns.remove(&task.key);
-            self.writers
-                .set(task.key, matches!(task.phase, AdoptedPhase::Running { .. }));
+            self.writers.set(task.key, is_running(task));
         }
+
         // No exit is reported for tasks that ended while no keeper was running.
-        let is_running = |key: &TaskKey| {
-            let mut keeper_tasks = tasks.iter();
-            keeper_tasks
-                .any(|task| task.key == *key && matches!(task.phase, AdoptedPhase::Running { .. }))
-        };
-        let was_running = self
+        let ended: Vec<TaskKey> = self
             .core
             .live_tasks()
-            .filter(|key| self.core.pid_of(*key).is_some());
-        for key in Vec::from_iter(was_running.filter(|key| !is_running(key))) {
+            .filter(|&key| self.core.pid_of(key).is_some())
+            .filter(|&key| !tasks.iter().any(|task| task.key == key && is_running(task)))
+            .collect();
+        for key in ended {
             self.release(key);
         }
+
         if self.retention.is_none() {
-            let live: Vec<TaskKey> = tasks
-                .iter()
-                .map(|task| task.key)
-                .filter(|key| self.writers.contains(*key))
-                .collect();
-            self.preparer
-                .task_mounts()
-                .iter()
-                .for_each(|task_mounts| task_mounts.keep_only(&live));
-            if let Some(scratch) = &self.preparer.scratch {
-                scratch.keep_only(&live);
-            }
-            let keeper_has = |key| tasks.iter().any(|task| task.key == key);
-            self.retention = Some(TaskDirRetention::open(
-                &self.layout,
-                self.retention_limits.0,
-                self.retention_limits.1,
-                keeper_has,
-            ));
+            self.recover_task_dirs(&tasks);
         }
         self.push_input(AgentInput::KeeperState { incarnation, tasks });
+    }
+
+    /// Removes the mounts and scratch space of tasks that no longer run, and starts expiring task directories.
+    fn recover_task_dirs(&mut self, tasks: &[AdoptedTask]) {
+        let live: Vec<TaskKey> = tasks
+            .iter()
+            .map(|task| task.key)
+            .filter(|key| self.writers.contains(*key))
+            .collect();
+        for task_mounts in self.preparer.task_mounts() {
+            task_mounts.keep_only(&live);
+        }
+        if let Some(scratch) = &self.preparer.scratch {
+            scratch.keep_only(&live);
+        }
+        let keeper_has = |key| tasks.iter().any(|task| task.key == key);
+        let (keep_tasks, keep_for) = self.retention_limits;
+        let retention = TaskDirRetention::open(&self.layout, keep_tasks, keep_for, keeper_has);
+        self.retention = Some(retention);
     }
 
     /// Records how the keeper isolates tasks. `cgroup` is the parent of the task cgroups.
@@ -298,23 +303,23 @@ impl Agent {
         can_start_steps: bool,
     ) {
         let has_filter = devices::take_filter_support(&mut isolation);
-        let hiding = self.should_hide_gpus.and_then(|()| {
-            if has_filter {
-                Ok(devices::GpuHiding::CgroupFilter)
-            } else {
-                devices::try_private_dev()
-            }
-        });
+        let hiding = match self.should_hide_gpus {
+            Ok(()) if has_filter => Ok(devices::GpuHiding::CgroupFilter),
+            Ok(()) => devices::try_private_dev(),
+            Err(reason) => Err(reason),
+        };
         self.gpu_hiding = hiding.ok();
         if self.preparer.accounts.is_per_user() {
             devices::describe_hiding(&mut isolation, hiding);
         }
+
         self.can_start_steps = can_start_steps;
         let layout = self.layout.clone();
         crate::blocking::spawn(move || steps::remove_stale_claims(&layout));
         let scope = cgroup.clone();
         let mem_bytes = self.tasks_mem_bytes;
         crate::blocking::spawn(move || crate::keeper::confinement::limit_scope(&scope, mem_bytes));
+
         tracing::info!(%isolation, "task isolation");
         self.sampler.set_cgroup(&cgroup);
         self.standbys.cgroup.clone_from(&cgroup);
@@ -334,59 +339,45 @@ impl Agent {
         let user = run.user.clone();
         let sent_account = self.sent_accounts.get(&run.user).cloned();
         let umask = self.umasks.get(&job).copied().unwrap_or(DEFAULT_UMASK);
+
+        // Returns how to run the hook, and the uid and gid of the job's account.
         let resolve_setup = move || {
-            let owner = || match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
+            let mut setup = ExecSetup::default();
+            if !preparer.accounts.is_per_user() {
+                return Ok((setup, Some((geteuid().as_raw(), getegid().as_raw()))));
+            }
+            let owner = match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
                 Ok(manifest) => Ok((manifest.entry.account, manifest.entry.umask)),
                 Err(_) => preparer
                     .accounts
                     .resolve(&user, sent_account.as_ref())
                     .map(|account| (account, umask)),
             };
-            let ids = |account: &Option<UnixAccount>| {
-                account.as_ref().map(|account| (account.uid, account.gid))
+            let owner_ids = match &owner {
+                Ok((Some(account), _)) => Some((account.uid, account.gid)),
+                _ => None,
             };
-            if !preparer.accounts.is_per_user() {
-                let agent = (
-                    rustix::process::geteuid().as_raw(),
-                    rustix::process::getegid().as_raw(),
-                );
-                return Ok((ExecSetup::default(), Some(agent)));
+            if run_as == RunAs::Submitter {
+                (setup.account, setup.umask) = owner?;
             }
-            if run_as != RunAs::Submitter {
-                return Ok((
-                    ExecSetup::default(),
-                    owner().ok().and_then(|(account, _)| ids(&account)),
-                ));
-            }
-            let (account, umask) = owner()?;
-            let ids = ids(&account);
-            Ok((
-                ExecSetup {
-                    account,
-                    umask,
-                    ..ExecSetup::default()
-                },
-                ids,
-            ))
+            Ok((setup, owner_ids))
         };
         hooks::start(&self.hooks, run, env, resolve_setup, self.events.clone());
     }
 
     pub(crate) fn on_directive(&mut self, session: u64, directive: Directive) {
         for launch in &directive.launch {
-            match launch
-                .setup
-                .as_ref()
-                .and_then(|setup| setup.account.clone())
+            if let Some(setup) = &launch.setup
+                && let Some(account) = &setup.account
             {
-                Some(account) => self.sent_accounts.insert(launch.user.clone(), account),
-                None => self.sent_accounts.remove(&launch.user),
-            };
-            self.umasks.extend(
-                legacy::origin(launch)
-                    .umask
-                    .map(|umask| (launch.key.job, umask)),
-            );
+                self.sent_accounts
+                    .insert(launch.user.clone(), account.clone());
+            } else {
+                self.sent_accounts.remove(&launch.user);
+            }
+            if let Some(umask) = legacy::origin(launch).umask {
+                self.umasks.insert(launch.key.job, umask);
+            }
         }
         self.push_input(AgentInput::Directive {
             session,
@@ -411,10 +402,8 @@ impl Agent {
             match pinned {
                 Ok(pinned) => imported.pinned = pinned,
                 Err(error) => {
-                    (imported.node_fault, imported.error) = (
-                        error.is_node_fault(),
-                        error.with_subject(&order.source).to_string(),
-                    )
+                    imported.node_fault = error.is_node_fault();
+                    imported.error = error.with_subject(&order.source).to_string();
                 }
             }
             events.send(AgentEvent::ImageImported(imported));
@@ -430,7 +419,9 @@ impl Agent {
 
     pub(super) fn launch_context(&self, job: JobId) -> LaunchContext {
         let gpus = self.gpus.as_ref();
-        let devices = || gpus.into_iter().flat_map(|gpus| &gpus.slots);
+        let hides_gpus = self.gpu_hiding.is_some() && gpus.is_some();
+        let is_amd = gpus.is_some_and(GpuInventory::is_amd);
+        let slots = || gpus.into_iter().flat_map(|gpus| &gpus.slots);
         let files = |gpu: &GpuSlot| gpu.identity.as_ref()?.device_files();
         let render_node = |gpu| files(gpu).unwrap_or_default().concat();
         LaunchContext {
@@ -442,14 +433,9 @@ impl Agent {
             cuda_ordinals: gpus
                 .and_then(GpuInventory::cuda_ordinals)
                 .unwrap_or_default(),
-            gpu_files: self
-                .gpu_hiding
-                .and(gpus)
-                .map(|_| devices().map(files).collect()),
-            render_nodes: gpus
-                .filter(|gpus| gpus.is_amd())
-                .map(|_| devices().map(render_node).collect()),
-            gpu_numa: devices().map(|gpu| gpu.identity.as_ref()?.numa).collect(),
+            gpu_files: hides_gpus.then(|| slots().map(files).collect()),
+            render_nodes: is_amd.then(|| slots().map(render_node).collect()),
+            gpu_numa: slots().map(|gpu| gpu.identity.as_ref()?.numa).collect(),
             cores: Arc::clone(&self.cores),
             uses_private_dev: self.gpu_hiding == Some(devices::GpuHiding::PrivateDev),
             terminal_idle: self.terminal_idle,
@@ -490,7 +476,10 @@ impl Agent {
 
     pub(crate) fn on_exited(&mut self, key: TaskKey, mut exit: TaskExit) {
         self.mark_warm_start(key, &mut exit);
-        tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason, "task ended");
+        tracing::debug!(
+            job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason,
+            "task ended"
+        );
         self.release(key);
         self.push_input(AgentInput::TaskExited { key, exit });
     }
@@ -508,14 +497,11 @@ impl Agent {
             let layout = self.layout.clone();
             crate::blocking::spawn(move || output::close(&layout, key));
         }
-        for task_mounts in self
-            .preparer
-            .task_mounts()
-            .into_iter()
-            .filter(|task_mounts| task_mounts.path(key).exists())
-        {
-            let task_mounts = task_mounts.clone();
-            crate::blocking::spawn(move || task_mounts.remove(key));
+        for task_mounts in self.preparer.task_mounts() {
+            if task_mounts.path(key).exists() {
+                let task_mounts = task_mounts.clone();
+                crate::blocking::spawn(move || task_mounts.remove(key));
+            }
         }
     }
 
@@ -525,12 +511,8 @@ impl Agent {
         outbox: TaskOutbox,
     ) -> Result<TaskKey, String> {
         let uid_of = |key| {
-            Some(
-                TaskManifest::load(&self.layout, key)
-                    .ok()?
-                    .uid()
-                    .unwrap_or(rustix::process::geteuid().as_raw()),
-            )
+            let manifest = TaskManifest::load(&self.layout, key).ok()?;
+            Some(manifest.uid().unwrap_or(geteuid().as_raw()))
         };
         let key = claim.resolve(self.core.live_tasks(), uid_of)?;
         if let Some(pid) = claim.standby_fork_pid() {
@@ -549,9 +531,9 @@ impl Agent {
         let line = socket::encode_message(&TaskMessage::ShowStacks, self.clock.now_ms());
         let outboxes = self.task_outboxes.get(&key).cloned().unwrap_or_default();
         let request_stacks = move || {
-            outboxes
-                .iter()
-                .for_each(|outbox| _ = outbox.try_send(line.clone()))
+            for outbox in &outboxes {
+                let _ = outbox.try_send(line.clone());
+            }
         };
         let dumper = self.stack_dumpers.get(&key).copied();
         tokio::spawn(stacks::dump_stacks(
@@ -594,11 +576,8 @@ impl Agent {
         let layout = self.layout.clone();
         let node = self.node.name.clone();
         crate::blocking::spawn(move || {
-            let line = cause.slurm_message(
-                &format!("JOB {}", key.job),
-                &node,
-                jiff::ZonedDateTime::now().datetime(),
-            );
+            let now = jiff::ZonedDateTime::now().datetime();
+            let line = cause.slurm_message(&format!("JOB {}", key.job), &node, now);
             crate::task::manifest::append_to_error_log(&layout, key, &line);
         });
     }
@@ -616,11 +595,10 @@ impl Agent {
     }
 
     pub(crate) fn delete_expired_task_dirs(&mut self) {
-        let due = self
-            .retention
-            .as_mut()
-            .map(TaskDirRetention::take_expired)
-            .unwrap_or_default();
+        let Some(task_dirs) = &mut self.retention else {
+            return;
+        };
+        let due = task_dirs.take_expired();
         if !due.is_empty() {
             crate::blocking::spawn(move || retention::delete(due));
         }
@@ -639,10 +617,6 @@ impl Agent {
         let kill = signal == StopSignal::Kill;
         self.keeper_requests
             .push(Request::Signal { key, kill, by_node });
-    }
-
-    fn execute_effect(&mut self, effect: AgentEffect) {
-        super::effects::execute(self, effect);
     }
 }
 
@@ -708,14 +682,14 @@ fn base_env(address: &str) -> BTreeMap<String, String> {
     base.entry("PATH".into())
         .or_insert_with(|| DEFAULT_PATH.into());
     // By default Gloo listens on the address of the host name, which is 127.0.1.1 on Debian and Ubuntu.
-    base.extend(interface_of(address).map(|name| ("GLOO_SOCKET_IFNAME".to_owned(), name)));
+    if let Some(interface) = interface_of(address) {
+        base.insert("GLOO_SOCKET_IFNAME".to_owned(), interface);
+    }
     base
 }
 
 fn interface_of(address: &str) -> Option<String> {
-    let addrs: Vec<_> = std::net::ToSocketAddrs::to_socket_addrs(&(address, 0))
-        .ok()?
-        .collect();
+    let addrs: Vec<_> = (address, 0).to_socket_addrs().ok()?.collect();
     let mut interfaces = if_addrs::get_if_addrs().ok()?.into_iter();
     let found = interfaces
         .find(|iface| !iface.is_loopback() && addrs.iter().any(|addr| addr.ip() == iface.ip()));

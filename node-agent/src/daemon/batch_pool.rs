@@ -50,7 +50,8 @@ impl BatchPool {
         if state.threads == 0 {
             self.add_thread(&mut state);
         }
-        if !std::mem::replace(&mut state.is_supervised, true) {
+        if !state.is_supervised {
+            state.is_supervised = true;
             tokio::spawn(self.clone().supervise());
         }
     }
@@ -113,6 +114,7 @@ mod tests {
         let (sender, mut events) = EventSender::new();
         let pool = BatchPool::new(sender);
         let mut releases = Vec::new();
+        // Each item blocks until its sender is dropped, so the odd ones hang.
         for session in 0..40 {
             let (release, released) = std::sync::mpsc::channel::<()>();
             if session % 2 == 1 {
@@ -127,7 +129,7 @@ mod tests {
             let mut sessions = Vec::new();
             while sessions.len() < 20 {
                 let Some(AgentEvent::Batch(batch)) = events.recv().await else {
-                    panic!("no batch");
+                    panic!("expected a batch of results");
                 };
                 sessions.extend(batch.iter().filter_map(|event| match event {
                     AgentEvent::Disconnected { session } => Some(*session),

@@ -9,8 +9,7 @@ use berth_types::{Epoch, JobId, TaskExit, TaskKey};
 
 use crate::cgroup::CgroupLimits;
 use crate::checkpoint::files::{self, ReportedCheckpoint};
-use crate::checkpoint::shards;
-use crate::checkpoint::shards::ShardPosition;
+use crate::checkpoint::shards::{self, ShardPosition};
 use crate::clock::boot_ms;
 use crate::daemon::agent::Agent;
 use crate::daemon::event::AgentEvent;
@@ -34,9 +33,7 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
         AgentEffect::SaveMasters(learned) => agent.save_masters(learned),
         AgentEffect::Revoke(identities) => agent.preparer.copies.acceptor().revoke(identities),
         AgentEffect::Prepare { launch } => prepare_task(agent, launch),
-        AgentEffect::Spawn {
-            launch, meta: memo, ..
-        } => spawn_task(agent, &launch, &memo),
+        AgentEffect::Spawn { launch, meta, .. } => spawn_task(agent, &launch, &meta),
         AgentEffect::Signal {
             key,
             signal,
@@ -59,7 +56,7 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
         AgentEffect::DropCopies(keys) => agent.preparer.copies.delete_copies(keys),
         AgentEffect::ShowStacks { key, pid } => agent.show_stacks(key, pid),
         AgentEffect::RunHook(run) => agent.run_hook(run),
-        AgentEffect::PollGpus { poll: look } => agent.poll_gpus(look),
+        AgentEffect::PollGpus { poll } => agent.poll_gpus(poll),
         AgentEffect::CheckDriver { check } => agent.check_driver(check),
         AgentEffect::Reboot => agent.reboot(),
         AgentEffect::KillProcess {
@@ -71,16 +68,16 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
         AgentEffect::StartStandby {
             key,
             order,
-            has_process: runs,
-        } => agent.start_standby(key, order, runs),
+            has_process,
+        } => agent.start_standby(key, order, has_process),
         AgentEffect::EndStandby { key } => agent.end_standby(key),
         AgentEffect::Probe(probe) => agent.probe(probe),
         AgentEffect::RunCheck { check } => agent.run_check(check),
         AgentEffect::SendToTask { key, message } => agent.send_to_task(key, &message),
         AgentEffect::Disconnect { session: _ } => agent.drop_session(),
-        AgentEffect::Rejected {
-            rejection: refusal, ..
-        } => tracing::warn!(%refusal, "a directive is refused"),
+        AgentEffect::Rejected { rejection, .. } => {
+            tracing::warn!(refusal = %rejection, "a directive is refused")
+        }
     }
 }
 
@@ -163,7 +160,10 @@ fn record_exit(agent: &mut Agent, key: TaskKey, exit: TaskExit) {
 }
 
 fn kill_leftover_process(agent: &mut Agent, key: TaskKey, pid: u32, start_ticks: u64, gpu: u16) {
-    tracing::warn!(job = %key.job, attempt = %key.epoch, rank = %key.rank, pid, gpu, "a process outlived its task and holds a GPU: killing it");
+    tracing::warn!(
+        job = %key.job, attempt = %key.epoch, rank = %key.rank, pid, gpu,
+        "a process outlived its task and holds a GPU: killing it"
+    );
     let events = agent.events.clone();
     crate::blocking::spawn(move || {
         if inventory::kill_if_same_process(pid, start_ticks) {
@@ -185,31 +185,31 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     let node = agent.launch_context(key.job);
     let preparer = Arc::clone(&agent.preparer);
     let writers = agent.writers.clone();
-    let is_short = launch.setup.is_none() && launch.resume_from.is_empty();
+    let fetches_nothing = launch.setup.is_none() && launch.resume_from.is_empty();
     let prepare = move || {
         let result = preparer.prepare(&launch, &node);
         // The task was cancelled during preparation.
         if !writers.contains(key) {
-            preparer
-                .task_mounts()
-                .iter()
-                .for_each(|task_mounts| task_mounts.remove(key));
+            for task_mounts in preparer.task_mounts() {
+                task_mounts.remove(key);
+            }
         }
         AgentEvent::Prepared { key, result }
     };
-    if is_short {
-        return agent.prepare_pool.push(prepare);
+    if fetches_nothing {
+        agent.prepare_pool.push(prepare);
+    } else {
+        let events = agent.events.clone();
+        crate::blocking::spawn(move || events.send(prepare()));
     }
-    let events = agent.events.clone();
-    crate::blocking::spawn(move || events.send(prepare()));
 }
 
-fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMetadata) {
+fn spawn_task(agent: &mut Agent, launch: &LaunchTask, meta: &TaskMetadata) {
     // Keep the request until the keeper confirms it: the core retries if it is lost.
     let (code, reason, node_fault) = match agent.pending_spawns.get(&launch.key).cloned() {
         Some(Ok(mut spawn)) => {
-            spawn.fence = memo.fence;
-            spawn.memo = serde_json::to_vec(memo).expect("plain data is JSON");
+            spawn.fence = meta.fence;
+            spawn.memo = serde_json::to_vec(meta).expect("task metadata always serialises");
             let limits = CgroupLimits {
                 millicpu: launch.millicpu.max(launch.usable_millicpu),
                 reserved_millicpu: launch.millicpu,
@@ -217,7 +217,8 @@ fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMetadata) {
                 pids: agent.task_pids,
             };
             let request = Request::SpawnWithin { spawn, limits };
-            return agent.keeper_requests.push(request);
+            agent.keeper_requests.push(request);
+            return;
         }
         Some(Err(error)) => (error.code, error.reason, false),
         None => (-1, "the node has lost the task's launch plan".into(), true),
@@ -255,11 +256,8 @@ fn submit_checkpoint_shard(agent: &Agent, position: ShardPosition, reported: Rep
     let epoch = reported.epoch;
     let step = reported.step;
     crate::blocking::spawn(move || {
-        let result = match as_job_account(&preparer, job, epoch, || {
-            shards::submit_shard(position, reported)
-        })
-        .flatten()
-        {
+        let submit = || shards::submit_shard(position, reported);
+        let result = match as_job_account(&preparer, job, epoch, submit).flatten() {
             // The node with shard 0 reports the result.
             Ok(None) => return,
             Ok(Some(record)) => Ok(record),

@@ -152,12 +152,13 @@ impl EventLoop {
             self.agent.notify_ready("looking for a master");
         }
         // Reap the keeper if this process started it and it has exited.
-        if let Some(KeeperClient { child, .. }) = &mut self.keeper
-            && child
-                .as_mut()
-                .is_some_and(|c| !matches!(c.try_wait(), Ok(None)))
+        if let Some(keeper) = &mut self.keeper
+            && let Some(child) = &mut keeper.child
         {
-            *child = None;
+            let is_running = matches!(child.try_wait(), Ok(None));
+            if !is_running {
+                keeper.child = None;
+            }
         }
     }
 
@@ -303,11 +304,9 @@ impl EventLoop {
         if requests.is_empty() {
             return;
         }
-        if !self
-            .keeper
-            .as_ref()
-            .is_some_and(KeeperClient::supports_exec_setup)
-        {
+        let keeper = self.keeper.as_ref();
+        // For an older keeper, the trampoline sets the process up.
+        if !keeper.is_some_and(KeeperClient::supports_exec_setup) {
             for request in &mut requests {
                 if let Request::SpawnWithin { spawn, .. } | Request::SpawnBeside(spawn) = request {
                     **spawn = trampoline::wrap_request(
@@ -320,7 +319,7 @@ impl EventLoop {
             }
         }
         // Without a keeper the requests are dropped; the core reconciles once one connects.
-        if let Some(keeper) = &self.keeper
+        if let Some(keeper) = keeper
             && let Err(error) = keeper.send(&requests)
         {
             tracing::error!(%error, "a request is too large for the keeper");
@@ -336,10 +335,10 @@ async fn next_replies(keeper: &mut Option<KeeperClient>) -> Option<Vec<Reply>> {
 }
 
 fn to_core_task(record: KeeperTaskStatus) -> AdoptedTask {
-    let phase = match (record.exit, record.running) {
-        (Some(exit), _) => AdoptedPhase::Ended(exit.into()),
-        (None, running) => {
-            let (pid, since_ms) = running.unwrap_or_default();
+    let phase = match record.exit {
+        Some(exit) => AdoptedPhase::Ended(exit.into()),
+        None => {
+            let (pid, since_ms) = record.running.unwrap_or_default();
             AdoptedPhase::Running { pid, since_ms }
         }
     };

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use crate::checkpoint::copies::serve::is_serving;
-use crate::config::TelemetryConfig;
+use crate::config::{DaemonConfig, TelemetryConfig};
 use crate::daemon::agent::Agent;
 use crate::daemon::event::AgentEvent;
 use crate::gpu::driver_check::DriverChecker;
@@ -23,6 +23,8 @@ use crate::shutdown;
 
 /// How often a fresh process tests the driver, even if no task fails.
 const DRIVER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The id of a periodic driver check, which the core did not request.
+const PERIODIC_CHECK: u64 = 0;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SLURM_CONF: &str = "SLURM_CONF";
 const DEFAULT_SLURM_CONF: &str = "/etc/slurm/slurm.conf";
@@ -58,20 +60,18 @@ impl MachineState {
 
 /// The environment that lets hooks reach the cluster: the configured masters, the node's certificate, and the site's
 /// `slurm.conf` if there is one.
-pub(super) fn hook_access_env(config: &crate::config::DaemonConfig) -> BTreeMap<String, String> {
+pub(super) fn hook_access_env(config: &DaemonConfig) -> BTreeMap<String, String> {
     let mut env = BTreeMap::from([(NODE_MASTERS.to_owned(), config.masters.join(","))]);
-    let dir = config
-        .tls_dir
-        .as_ref()
-        .and_then(|dir| std::path::absolute(dir).ok());
-    env.extend(dir.map(|dir| (NODE_TLS_DIR.to_owned(), dir.display().to_string())));
-    let default_conf = || {
-        Path::new(DEFAULT_SLURM_CONF)
-            .is_file()
-            .then(|| DEFAULT_SLURM_CONF.to_owned())
-    };
-    let file = std::env::var(SLURM_CONF).ok().or_else(default_conf);
-    env.extend(file.map(|file| (SLURM_CONF.to_owned(), file)));
+    if let Some(dir) = &config.tls_dir
+        && let Ok(dir) = std::path::absolute(dir)
+    {
+        env.insert(NODE_TLS_DIR.to_owned(), dir.display().to_string());
+    }
+    if let Ok(file) = std::env::var(SLURM_CONF) {
+        env.insert(SLURM_CONF.to_owned(), file);
+    } else if Path::new(DEFAULT_SLURM_CONF).is_file() {
+        env.insert(SLURM_CONF.to_owned(), DEFAULT_SLURM_CONF.to_owned());
+    }
     env
 }
 
@@ -92,11 +92,8 @@ impl Agent {
 
     /// Starts the disk space monitor and, if configured, the periodic health check.
     pub(crate) fn start_health_checks(&self) {
-        hooks::start_health_checks(
-            &self.hooks,
-            self.hook_env("health_check"),
-            self.events.clone(),
-        );
+        let env = self.hook_env("health_check");
+        hooks::start_health_checks(&self.hooks, env, self.events.clone());
         disk_space::watch(&self.disk, self.layout.root(), self.events.clone());
     }
 
@@ -118,7 +115,7 @@ impl Agent {
             .as_ref()
             .is_some_and(|gpus| !gpus.advertised.is_empty());
         if has_gpus && self.machine.driver_checked_at.elapsed() >= DRIVER_CHECK_INTERVAL {
-            self.check_driver(0);
+            self.check_driver(PERIODIC_CHECK);
         }
     }
 
@@ -142,16 +139,14 @@ impl Agent {
             interval: telemetry.interval,
             deadline: telemetry.deadline,
         };
+
         let events = self.events.clone();
-        self.machine.driver_checker = Some(DriverChecker::start(
-            settings.clone(),
-            move |check, fault| {
-                events.send(AgentEvent::CoreInput(AgentInput::DriverChecked {
-                    check,
-                    fault,
-                }));
-            },
-        ));
+        let checker = DriverChecker::start(settings.clone(), move |check, fault| {
+            let checked = AgentInput::DriverChecked { check, fault };
+            events.send(AgentEvent::CoreInput(checked));
+        });
+        self.machine.driver_checker = Some(checker);
+
         let events = self.events.clone();
         gpus.set_monitor(probes::start(settings, move |update| {
             events.send(AgentEvent::GpuUpdate(update))
@@ -172,23 +167,23 @@ impl Agent {
         let Some(gpus) = &mut self.gpus else {
             return;
         };
-        for outcome in [
-            gpus.set_pinned(self.core.pinned_gpu_count()),
-            gpus.on_update(update),
-        ] {
-            self.on_gpu_outcome(outcome);
-        }
+        let after_pinning = gpus.set_pinned(self.core.pinned_gpu_count());
+        let after_update = gpus.on_update(update);
+        self.on_gpu_outcome(after_pinning);
+        self.on_gpu_outcome(after_update);
     }
 
-    /// Labels the node with the driver's NVLink domain, unless the operator has named one. Returns whether the label changed.
+    /// Labels the node with the driver's NVLink domain, unless the operator named one. Returns whether it changed.
     fn label_nvlink_domain(&mut self) -> bool {
         let key = TopologyLayer::Nvlink.name();
         let labels = &mut self.node.labels;
         let may_set = self.machine.has_labelled_domain || !labels.contains_key(key);
-        let domain = self.gpus.as_ref().and_then(|gpus| gpus.nvlink_domain());
-        let Some(domain) = domain.filter(|_| may_set && domain != labels.get(key)) else {
+        let Some(domain) = self.gpus.as_ref().and_then(|gpus| gpus.nvlink_domain()) else {
             return false;
         };
+        if !may_set || labels.get(key) == Some(domain) {
+            return false;
+        }
         labels.insert(key.to_owned(), domain.clone());
         self.machine.has_labelled_domain = true;
         true
@@ -196,17 +191,15 @@ impl Agent {
 
     fn on_gpu_outcome(&mut self, outcome: InventoryOutcome) {
         self.inputs.extend(outcome.inputs);
-        let has_changed = self.label_nvlink_domain() || outcome.advertised_changed;
-        if let Some(gpus) = self.gpus.as_ref()
-            && has_changed
+        let label_changed = self.label_nvlink_domain();
+        if let Some(gpus) = &self.gpus
+            && (label_changed || outcome.advertised_changed)
         {
             self.node.gpus.clone_from(&gpus.advertised);
             tracing::info!(gpus = self.node.gpus.len(), "GPU inventory");
             // Reconnect, because the leader learns the node's spec only from a registration.
             if let Some(session) = &self.session {
-                let session = session.id;
-                self.drop_session();
-                self.push_input(AgentInput::Disconnected { session });
+                self.on_disconnected(session.id);
             }
         }
     }

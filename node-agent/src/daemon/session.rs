@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_agent_core::AgentInput;
+use berth_agent_core::{AgentInput, Fence, ReplicaProbe};
 use berth_agent_protocol::AgentReport;
 use berth_proto::v1;
 use berth_proto::v1::agent_message::Kind;
@@ -67,10 +67,12 @@ impl Agent {
     /// Publishes the leader's address to step processes, when due.
     pub(crate) fn publish_leader(&mut self) {
         let now = Instant::now();
-        let is_due = |session: &&mut MasterSession| session.publish_at.is_some_and(|at| at <= now);
-        let Some(session) = self.session.as_mut().filter(is_due) else {
+        let Some(session) = &mut self.session else {
             return;
         };
+        if session.publish_at.is_none_or(|at| at > now) {
+            return;
+        }
         session.publish_at = Some(now + leader::REFRESH_INTERVAL);
         let address = session.address.clone();
         let socket = self.layout().task_socket();
@@ -106,20 +108,12 @@ impl Agent {
         };
         let message = v1::AgentMessage { kind: Some(kind) };
         if session.outbox.try_send(message).is_err() {
-            let id = session.id;
-            let address = session.address.clone();
-            tracing::warn!(address, "the master takes no messages");
-            self.drop_session();
-            self.push_input(AgentInput::Disconnected { session: id });
+            tracing::warn!(address = session.address, "the master takes no messages");
+            self.on_disconnected(session.id);
         }
     }
 
-    pub(crate) fn register(
-        &mut self,
-        incarnation: u64,
-        fence: berth_agent_core::Fence,
-        inventory: &AgentReport,
-    ) {
+    pub(crate) fn register(&mut self, incarnation: u64, fence: Fence, inventory: &AgentReport) {
         self.pending_report = AgentReport::default();
         self.report_at = None;
         let address = self
@@ -148,6 +142,7 @@ impl Agent {
         if let Some(session) = &mut self.session {
             session.is_registered = true;
         }
+
         self.preparer.cache.leader.send_replace(address.clone());
         // Masters of version 0.1.0 complain about unknown messages, so send this only if needed.
         if self.node.admission.abilities.datasets
@@ -219,11 +214,15 @@ impl Agent {
         };
         let key = request.key.and_then(|key| TaskKey::try_from(key).ok());
         let lookup = self.pipe_lookup(request);
-        let started = key.filter(|key| self.core.is_starting(*key)).map(|key| {
-            let (sender, started) = tokio::sync::oneshot::channel();
+        // A pipe to a task that is still starting waits for the task's first process.
+        let mut started = None;
+        if let Some(key) = key
+            && self.core.is_starting(key)
+        {
+            let (sender, receiver) = oneshot::channel();
             self.start_waiters.push((key, sender));
-            started
-        });
+            started = Some(receiver);
+        }
         self.pipes.open(lookup, started, session.outbox.clone());
     }
 
@@ -241,16 +240,13 @@ impl Agent {
     }
 
     /// Probes a service replica in the background.
-    pub(crate) fn probe(&self, probe: berth_agent_core::ReplicaProbe) {
+    pub(crate) fn probe(&self, probe: ReplicaProbe) {
         let lookup = self.pipe_lookup(v1::OpenPipe {
             key: Some((&probe.key).into()),
             ..v1::OpenPipe::default()
         });
-        tokio::spawn(crate::attach::probe::run(
-            probe,
-            self.node.address.clone(),
-            lookup,
-        ));
+        let address = self.node.address.clone();
+        tokio::spawn(crate::attach::probe::run(probe, address, lookup));
     }
 
     pub(crate) fn pipes(&mut self) -> &mut PipeTable {

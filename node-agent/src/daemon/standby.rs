@@ -15,7 +15,7 @@ use rustix::process::Pid;
 
 use super::agent::Agent;
 use super::event::AgentEvent;
-use crate::cgroup::hierarchy::CgroupMount;
+use crate::cgroup::hierarchy::{CgroupMount, parse_proc_cgroup};
 use crate::cgroup::{CgroupLimits, tree};
 use crate::impersonate::as_account;
 use crate::keeper::protocol::{Request, SpawnRequest};
@@ -78,10 +78,9 @@ impl Agent {
         crate::blocking::spawn(move || {
             let result = prepare(&preparer, node, key, &order, runs_process);
             // The standby process uses none of these mounts.
-            preparer
-                .task_mounts()
-                .iter()
-                .for_each(|task_mounts| task_mounts.remove(key));
+            for task_mounts in preparer.task_mounts() {
+                task_mounts.remove(key);
+            }
             events.send(AgentEvent::StandbyPrepared { key, result });
         });
     }
@@ -105,10 +104,9 @@ impl Agent {
             }
             result => {
                 self.forget(key);
-                self.push_input(AgentInput::Standby {
-                    key,
-                    result: result.map(|_| 0),
-                });
+                // Without a process, the standby uses no memory.
+                let result = result.map(|_| 0);
+                self.push_input(AgentInput::Standby { key, result });
             }
         }
     }
@@ -117,12 +115,16 @@ impl Agent {
         if let Some(StandbyPhase::Importing { .. } | StandbyPhase::Ready) =
             self.standbys.phases.remove(&key)
         {
-            self.keeper_requests.push(Request::Signal {
-                key,
-                kill: true,
-                by_node: false,
-            });
+            self.kill_standby(key);
         }
+    }
+
+    fn kill_standby(&mut self, key: TaskKey) {
+        self.keeper_requests.push(Request::Signal {
+            key,
+            kill: true,
+            by_node: false,
+        });
     }
 
     pub(super) fn on_standby_spawned(&mut self, key: TaskKey, spawned_pid: u32) {
@@ -149,14 +151,11 @@ impl Agent {
 
     /// Adds to a failed task's exit reason that it was warm-started, if it was.
     pub(super) fn mark_warm_start(&self, key: TaskKey, exit: &mut TaskExit) {
-        if exit.code != 0
-            && self
-                .layout
-                .task_dir(key)
-                .join(WARM_START_MARKER)
-                .symlink_metadata()
-                .is_ok()
-        {
+        if exit.code == 0 {
+            return;
+        }
+        let marker = self.layout.task_dir(key).join(WARM_START_MARKER);
+        if marker.symlink_metadata().is_ok() {
             exit.reason = match exit.reason.as_str() {
                 "" => TaskExit::WARM_START.to_owned(),
                 reason => format!("{}; {reason}", TaskExit::WARM_START),
@@ -166,17 +165,9 @@ impl Agent {
 
     /// Removes standbys from the keeper's task list and kills them. The leader will request them again.
     pub(super) fn sweep_standbys(&mut self, tasks: &mut Vec<AdoptedTask>) {
-        for task in tasks
-            .extract_if(.., |task| is_standby(task.key))
-            .collect::<Vec<_>>()
-        {
-            let key = task.key;
-            self.keeper_requests.push(Request::Signal {
-                key,
-                kill: true,
-                by_node: false,
-            });
-            self.forget(key);
+        for task in tasks.extract_if(.., |task| is_standby(task.key)) {
+            self.kill_standby(task.key);
+            self.forget(task.key);
         }
         for key in std::mem::take(&mut self.standbys.phases).into_keys() {
             let result = Err("its standby has ended with the node's keeper".to_owned());
@@ -210,15 +201,12 @@ impl Agent {
         }
         let pid = pid.as_raw_nonzero();
         let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        let owner = cgroups
-            .lines()
-            .find_map(|line| tree::task_for_cgroup(root, line.strip_prefix("0::")?));
-        let parent = CgroupMount::detect().and_then(|mount| mount.by_name(root));
-        let (Some(parent), true) = (
-            parent,
-            owner.is_some_and(|owner| owner.job == key.job && is_standby(owner)),
-        ) else {
-            return Err("it is no process of this job's standby".to_owned());
+        let is_from_standby = parse_proc_cgroup(&cgroups)
+            .and_then(|cgroup| tree::task_for_cgroup(root, cgroup))
+            .is_some_and(|owner| owner.job == key.job && is_standby(owner));
+        let parent = match CgroupMount::detect().and_then(|mount| mount.by_name(root)) {
+            Some(parent) if is_from_standby => parent,
+            _ => return Err("it is no process of this job's standby".to_owned()),
         };
         let procs = parent.dir.join(tree::cgroup_name(key)).join("cgroup.procs");
         std::fs::write(procs, pid.to_string())
@@ -231,7 +219,8 @@ fn resident_bytes(pid: u32) -> Option<u64> {
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
+    let kib: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
+    Some(kib << 10)
 }
 
 /// Fetches a standby's files and, if it is to run, builds its spawn request. Blocks.
@@ -242,12 +231,19 @@ fn prepare(
     order: &StandbyOrder,
     runs_process: bool,
 ) -> StandbyPrepareResult {
-    let imports = order.imports.as_ref().filter(|_| runs_process);
+    let imports = if runs_process {
+        order.imports.as_ref()
+    } else {
+        None
+    };
     let recipe = node.layout.task_dir(key).join(RECIPE_FILE);
-    let command = imports.map_or_else(
-        || vec!["true".to_owned()],
-        |imports| python::standby_command(&node.layout.python_dir(), &imports.python, &recipe),
-    );
+    let command = match imports {
+        Some(imports) => {
+            python::standby_command(&node.layout.python_dir(), &imports.python, &recipe)
+        }
+        // A placeholder, which never runs: only the files are fetched.
+        None => vec!["true".to_owned()],
+    };
     node.standby = None;
     let (_, start) = preparer
         .prepare(&standby_launch(&order.launch, key, command), &node)
@@ -255,6 +251,7 @@ fn prepare(
     let Some(imports) = imports else {
         return Ok(None);
     };
+
     if node.uses_private_dev {
         return Err(
             "this node hides GPUs by a /dev for each task, which a standby cannot enter".to_owned(),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_host::service::ServiceWatchdog;
-use berth_tls::TlsError;
+use berth_tls::{Dialler, TlsError};
 use berth_types::{AccessRole, CertIdentity};
 use rustix::fs::{FlockOperation, flock};
 use thiserror::Error;
@@ -23,6 +23,7 @@ use crate::keeper::client::{KeeperClient, KeeperClientError};
 use crate::keeper::confinement::is_service;
 use crate::launch::accounts::AccountResolver;
 use crate::launch::prepare::TaskPreparer;
+use crate::launch::{python, slurm};
 use crate::layout::DataLayout;
 use crate::link::config_reload;
 use crate::link::dialler::LeaderDialler;
@@ -67,6 +68,7 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
     let cgroup_mode = config.isolation.cgroup.keeper_mode();
     let keeper = KeeperClient::connect_or_start(&layout, &program, &cgroup_mode).await?;
     tracing::info!(pid = keeper.pid, tasks = keeper.tasks.len(), "keeper found");
+
     let (sender, events) = EventSender::new();
     let listener = bind_task_socket(&layout, &accounts)?;
     tokio::spawn(socket::serve(listener, layout.tasks_dir(), sender.clone()));
@@ -79,29 +81,23 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
     infiniband::watch(sysfs.clone(), sender.clone()).map_err(io_error("start a thread"))?;
     let preparer = build_preparer(&config, layout, accounts, tls.clone(), &program, &sender)?;
     let acceptor = preparer.copies.acceptor().clone();
-    let mut agent = Agent::new(
-        config,
-        preparer,
-        SteadyClock::start(),
-        program.clone(),
-        sender.clone(),
-    )
-    .map_err(io_error("open the agent's files"))?;
+    let clock = SteadyClock::start();
+    let mut agent = Agent::new(config, preparer, clock, program.clone(), sender.clone())
+        .map_err(io_error("open the agent's files"))?;
+
     let learned = agent.masters();
     let from_config = configured.clone();
     tokio::spawn(berth_tls::renew_forever(tls.clone(), move || {
-        let learned = learned.borrow();
-        [
-            learned.addresses.as_slice(),
-            from_config.borrow().as_slice(),
-        ]
-        .concat()
+        let mut masters = learned.borrow().addresses.clone();
+        masters.extend_from_slice(&from_config.borrow());
+        masters
     }));
     let learned = agent.masters();
     let dialler = LeaderDialler::new(configured, learned, tls, silence, keeper.incarnation);
     if let Some(telemetry) = telemetry {
         agent.start_gpu_monitor(telemetry, sysfs);
     }
+
     let mut event_loop = EventLoop {
         agent,
         keeper: None,
@@ -132,7 +128,7 @@ fn build_preparer(
     config: &DaemonConfig,
     layout: DataLayout,
     accounts: AccountResolver,
-    tls: berth_tls::Dialler,
+    tls: Dialler,
     program: &Path,
     sender: &EventSender,
 ) -> Result<TaskPreparer, DaemonError> {
@@ -142,29 +138,27 @@ fn build_preparer(
         CacheStore::load(&config.store.dir, config.store.size_bytes, sender.clone())
             .map_err(store_error())?,
     );
-    let served = (layout.clone(), Arc::clone(&store));
     let copies = CheckpointCopier::start(
         &config.copies,
         tls,
         &config.node.address,
-        served,
+        layout.clone(),
+        Arc::clone(&store),
         sender.clone(),
     )
     .map_err(io_error(
         "keep copies of checkpoints (see `[copies]` of the configuration)",
     ))?;
     copies.report_inventory();
-    if let Err(error) = crate::launch::python::unpack(&layout.python_dir()) {
+
+    if let Err(error) = python::unpack(&layout.python_dir()) {
         tracing::warn!(%error, "tasks get no Python package, and report less");
     }
-    let berth = Some(program.with_file_name("berth")).filter(|berth| berth.exists());
-    let link_commands = |berth: &PathBuf| {
-        crate::launch::slurm::link_commands(&layout, berth)
-            .inspect_err(|error| tracing::warn!(%error, "tasks get none of Slurm's commands"))
-            .is_ok()
+    let cli_path = link_cli(&layout, program);
+    let runtime_dir = match std::env::var_os("RUNTIME_DIRECTORY") {
+        Some(dir) if is_service() => PathBuf::from(dir),
+        _ => layout.root().join("run"),
     };
-    let berth = berth.filter(link_commands);
-    let runtime_dir = std::env::var_os("RUNTIME_DIRECTORY").filter(|_| is_service());
     Ok(TaskPreparer {
         step_images: store.task_mounts.for_steps(),
         image_fetches: Default::default(),
@@ -175,42 +169,47 @@ fn build_preparer(
             .map_err(io_error("make the directory `isolation.scratch`"))?,
         cache: NodeCache::new(config, store, Arc::clone(&copies), accounts.is_per_user())
             .map_err(store_error())?,
-        secrets: TaskMounts::new(
-            &runtime_dir.map_or_else(|| layout.root().join("run"), PathBuf::from),
-        ),
+        secrets: TaskMounts::new(&runtime_dir),
         has_driver: config.telemetry.is_some(),
-        cli_path: berth,
+        cli_path,
         layout,
         accounts,
         copies,
     })
 }
 
+/// Links Slurm's commands to the `berth` binary next to the agent's, and returns its path on success.
+fn link_cli(layout: &DataLayout, program: &Path) -> Option<PathBuf> {
+    let cli = program.with_file_name("berth");
+    if !cli.exists() {
+        return None;
+    }
+    if let Err(error) = slurm::link_commands(layout, &cli) {
+        tracing::warn!(%error, "tasks get none of Slurm's commands");
+        return None;
+    }
+    Some(cli)
+}
+
 /// Builds the dialler. With `tls_dir`, checks that the certificate matches the node's name, as masters will.
-fn load_dialler(
-    config: &DaemonConfig,
-    accounts: &AccountResolver,
-) -> Result<berth_tls::Dialler, DaemonError> {
+fn load_dialler(config: &DaemonConfig, accounts: &AccountResolver) -> Result<Dialler, DaemonError> {
     let Some(dir) = &config.tls_dir else {
-        return Ok(match accounts.is_per_user() {
-            _ if config.private => {
-                berth_tls::Dialler::plain_to_owner(rustix::process::geteuid().as_raw())
-            }
-            true => berth_tls::Dialler::plain_to_system(config.account_rules.min_uid),
-            false => berth_tls::Dialler::plain(),
+        return Ok(if config.private {
+            Dialler::plain_to_owner(rustix::process::geteuid().as_raw())
+        } else if accounts.is_per_user() {
+            Dialler::plain_to_system(config.account_rules.min_uid)
+        } else {
+            Dialler::plain()
         });
     };
-    let dialler = berth_tls::Dialler::from_dir(dir)?;
-    match dialler.leaf() {
-        Some(leaf)
-            if leaf.identity.role != AccessRole::Node || leaf.identity.name != config.node.name =>
-        {
-            let node = config.node.name.clone();
-            let found = leaf.identity;
-            Err(DaemonError::IdentityMismatch { found, node })
-        }
-        _ => Ok(dialler),
+    let dialler = Dialler::from_dir(dir)?;
+    if let Some(found) = dialler.leaf().map(|leaf| leaf.identity)
+        && (found.role != AccessRole::Node || found.name != config.node.name)
+    {
+        let node = config.node.name.clone();
+        return Err(DaemonError::IdentityMismatch { found, node });
     }
+    Ok(dialler)
 }
 
 /// Creates the data directory and locks it against other agents.
@@ -227,6 +226,7 @@ fn lock_data_dir(
         .canonicalize()
         .map_err(io_error(format!("find {}", dir.display())))?;
     let layout = DataLayout::new(root);
+
     let path = layout.agent_lock();
     let lock = OpenOptions::new()
         .create(true)
@@ -234,22 +234,18 @@ fn lock_data_dir(
         .write(true)
         .open(&path)
         .map_err(io_error(format!("open {}", path.display())))?;
-    match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => {
-            let result = if accounts.is_per_user() {
-                directories::open_to_accounts(&layout)
-            } else {
-                directories::close_to_accounts(&layout)
-            };
-            result.map_err(io_error(format!(
-                "set the permissions in {}",
-                dir.display()
-            )))?;
-            Ok((layout, lock))
-        }
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(DaemonError::AlreadyRunning(dir.to_path_buf())),
-        Err(e) => Err(io_error(format!("lock {}", path.display()))(e.into())),
+    flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|errno| match errno {
+        rustix::io::Errno::WOULDBLOCK => DaemonError::AlreadyRunning(dir.to_path_buf()),
+        _ => io_error(format!("lock {}", path.display()))(errno.into()),
+    })?;
+
+    let failed = io_error(format!("set the permissions in {}", dir.display()));
+    if accounts.is_per_user() {
+        directories::open_to_accounts(&layout).map_err(failed)?;
+    } else {
+        directories::close_to_accounts(&layout).map_err(failed)?;
     }
+    Ok((layout, lock))
 }
 
 fn bind_task_socket(
@@ -262,7 +258,7 @@ fn bind_task_socket(
     let listen_error = || io_error(format!("listen on {}", path.display()));
     let listener = UnixListener::bind(&path).map_err(listen_error())?;
     // The socket may be world-writable, because peer credentials identify each caller.
-    directories::set_mode(&path, if accounts.is_per_user() { 0o666 } else { 0o600 })
-        .map_err(listen_error())?;
+    let mode = if accounts.is_per_user() { 0o666 } else { 0o600 };
+    directories::set_mode(&path, mode).map_err(listen_error())?;
     Ok(listener)
 }

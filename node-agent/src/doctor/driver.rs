@@ -8,7 +8,8 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use berth_agent_core::telemetry::{GpuIdentity, GpuReading};
-use berth_api::diagnosis::{Diagnosis, DiagnosisStatus, GpuProbeCounts};
+use berth_api::diagnosis::DiagnosisStatus::{Failed, Warning};
+use berth_api::diagnosis::{Diagnosis, GpuProbeCounts};
 use berth_types::GpuCondition;
 use berth_types::units::pluralise;
 
@@ -32,23 +33,26 @@ pub(super) struct DriverSurvey {
 
 /// Runs a probe until it has read each GPU once, fails or times out.
 pub(super) fn survey() -> io::Result<DriverSurvey> {
-    let mut probe = Command::new(std::env::current_exe()?);
-    let probe = probe
+    let mut probe = Command::new(std::env::current_exe()?)
         .arg("nvml-probe")
         .stdin(Stdio::piped())
-        .stdout(Stdio::piped());
-    let mut probe = probe.stderr(Stdio::null()).spawn()?;
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()?;
     let (sender, lines) = mpsc::channel();
     if let Some(output) = probe.stdout.take() {
         let mut output_lines = BufReader::new(output).lines().map_while(Result::ok);
         std::thread::spawn(move || output_lines.try_for_each(|line| sender.send(line)));
     }
+
     let mut survey = DriverSurvey::default();
     let deadline = Instant::now() + SURVEY_TIMEOUT;
     while !survey.is_complete()
         && let Ok(line) = lines.recv_timeout(deadline.saturating_duration_since(Instant::now()))
     {
-        survey.record(ProbeMessage::decode(&line).ok());
+        if let Ok(message) = ProbeMessage::decode(&line) {
+            survey.record(message);
+        }
     }
     // Do not wait: a process that hangs in the driver does not exit.
     let _ = probe.kill();
@@ -59,16 +63,32 @@ pub(super) fn survey() -> io::Result<DriverSurvey> {
 pub(super) fn diagnose_missing_gpus(offered: usize, on_bus: usize) -> Option<Diagnosis> {
     let finding = format!("the node offers {offered} of the {on_bus} GPUs on its bus");
     let fix = "`berth doctor --local` there looks at the driver; the agent needs gpus = \"auto\"";
-    (offered < on_bus).then(|| Diagnosis::new("driver", DiagnosisStatus::Failed, finding, fix))
+    (offered < on_bus).then(|| Diagnosis::new("driver", Failed, finding, fix))
+}
+
+fn anonymise(reading: &mut GpuReading) {
+    reading.at_ms = 0;
+    if let Some(domain) = &mut reading.nvlink_domain {
+        domain.clear();
+    }
+    if let Some(processes) = &mut reading.processes {
+        processes.clear();
+    }
+    for instance in reading.mig.iter_mut().flat_map(|mig| &mut mig.devices) {
+        instance.uuid.clear();
+        if let Some(processes) = &mut instance.processes {
+            processes.clear();
+        }
+    }
 }
 
 impl DriverSurvey {
-    fn record(&mut self, line: Option<ProbeMessage>) {
-        match line {
-            Some(ProbeMessage::Driver(driver)) => self.driver = Some(driver),
-            Some(ProbeMessage::Gpu(identity)) => self.identities.push(identity),
-            Some(ProbeMessage::Failed { reason }) => self.failure = Some(reason),
-            Some(ProbeMessage::Reading { reading, .. })
+    fn record(&mut self, message: ProbeMessage) {
+        match message {
+            ProbeMessage::Driver(driver) => self.driver = Some(driver),
+            ProbeMessage::Gpu(identity) => self.identities.push(identity),
+            ProbeMessage::Failed { reason } => self.failure = Some(reason),
+            ProbeMessage::Reading { reading, .. }
                 if self.readings.iter().all(|r| r.index != reading.index) =>
             {
                 self.readings.push(*reading);
@@ -90,14 +110,7 @@ impl DriverSurvey {
                 instances: Vec::new(),
                 ..identity
             });
-            reading.at_ms = 0;
-            reading.nvlink_domain.iter_mut().for_each(String::clear);
-            let instances = reading.mig.iter_mut().flat_map(|mig| &mut mig.devices);
-            for instance in instances {
-                instance.uuid.clear();
-                instance.processes.iter_mut().for_each(Vec::clear);
-            }
-            reading.processes.iter_mut().for_each(Vec::clear);
+            anonymise(&mut reading);
             serde_json::json!({ "identity": identity, "reading": reading })
         });
         serde_json::json!({
@@ -114,7 +127,8 @@ impl DriverSurvey {
     }
 
     fn is_complete(&self) -> bool {
-        self.failure.is_some() || self.driver.is_some() && self.readings.len() >= self.listed_gpus()
+        let has_read_all = self.driver.is_some() && self.readings.len() >= self.listed_gpus();
+        has_read_all || self.failure.is_some()
     }
 
     fn unresponsive_gpus(&self) -> usize {
@@ -128,21 +142,16 @@ impl DriverSurvey {
     pub(super) fn into_gpu_counts(self, on_bus: usize) -> GpuProbeCounts {
         let can_open = |minor: &u32| File::open(format!("/dev/nvidia{minor}")).is_ok();
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        let openable = devices::nvidia_minors().into_iter().filter(can_open);
         GpuProbeCounts {
             on_bus: count(on_bus),
             listed: count(self.listed_gpus()),
             without_handle: count(self.unresponsive_gpus()),
-            open: count(
-                devices::nvidia_minors()
-                    .into_iter()
-                    .filter(can_open)
-                    .count(),
-            ),
-            failure: self.failure.or_else(|| {
-                self.driver
-                    .is_none()
-                    .then(|| "it does not answer".to_owned())
-            }),
+            open: count(openable.count()),
+            failure: match self.failure {
+                None if self.driver.is_none() => Some("it does not answer".to_owned()),
+                failure => failure,
+            },
         }
     }
 
@@ -152,99 +161,88 @@ impl DriverSurvey {
             .readings
             .iter()
             .find_map(|reading| reading.nvlink_domain.as_ref())?;
-        Some(match entries(channels).next() {
-            Some(_) => Diagnosis::ok("imex", format!("NVLink domain {domain}, with a channel")),
-            None => Diagnosis::new(
-                "imex",
-                DiagnosisStatus::Warning,
-                format!(
-                    "no IMEX channel, so jobs cannot use NVLink between the nodes of domain {domain}"
-                ),
-                "create /dev/nvidia-caps-imex-channels/channel0 as NVIDIA's IMEX guide describes, and start nvidia-imex",
-            ),
-        })
+        if entries(channels).next().is_some() {
+            let finding = format!("NVLink domain {domain}, with a channel");
+            return Some(Diagnosis::ok("imex", finding));
+        }
+        let finding = format!(
+            "no IMEX channel, so jobs cannot use NVLink between the nodes of domain {domain}"
+        );
+        let fix = "create /dev/nvidia-caps-imex-channels/channel0 as NVIDIA's IMEX guide describes, and start nvidia-imex";
+        Some(Diagnosis::new("imex", Warning, finding, fix))
+    }
+
+    /// Returns `None` if no GPU reports a fabric.
+    fn diagnose_fabric(&self) -> Option<Diagnosis> {
+        let states: Vec<bool> = self.readings.iter().filter_map(|r| r.fabric_up).collect();
+        if states.is_empty() {
+            return None;
+        }
+        if states.iter().all(|&is_up| is_up) {
+            return Some(Diagnosis::ok("fabric", "set up"));
+        }
+        let fix = "install the Fabric Manager in the driver's version, and `systemctl enable --now nvidia-fabricmanager`";
+        Some(Diagnosis::new("fabric", Failed, FABRIC_DOWN, fix))
     }
 
     /// Runs all driver checks. `on_bus` is the number of NVIDIA GPUs on the PCI bus.
     pub(super) fn diagnose(&self, on_bus: usize) -> Vec<Diagnosis> {
         let mut diagnoses = vec![self.diagnose_driver(on_bus)];
-        let fabric = self
-            .readings
-            .iter()
-            .filter_map(|reading| reading.fabric_up)
-            .min();
-        diagnoses.extend(fabric.map(|is_up| if is_up { Diagnosis::ok("fabric", "set up") } else { Diagnosis::new(
-                "fabric",
-                DiagnosisStatus::Failed,
-                FABRIC_DOWN,
-                "install the Fabric Manager in the driver's version, and `systemctl enable --now nvidia-fabricmanager`",
-            ) }));
-        diagnoses.extend(self.diagnose_imex(Path::new("/dev/nvidia-caps-imex-channels")));
-        let is_mig_without_instances = |reading: &&GpuReading| {
-            reading
-                .mig
-                .as_ref()
-                .is_some_and(|mig| mig.enabled && mig.devices.is_empty())
-        };
-        diagnoses.extend(
-            self.readings
-                .iter()
-                .filter(is_mig_without_instances)
-                .map(|reading| {
-                    let finding = format!(
-                        "GPU {} is in MIG mode without instances, so it takes no tasks",
-                        reading.index
-                    );
-                    Diagnosis::new(
-                        "driver",
-                        DiagnosisStatus::Warning,
-                        finding,
-                        format!("`nvidia-smi -i {} -mig 0`", reading.index),
-                    )
-                }),
-        );
+        if let Some(fabric) = self.diagnose_fabric() {
+            diagnoses.push(fabric);
+        }
+        if let Some(imex) = self.diagnose_imex(Path::new("/dev/nvidia-caps-imex-channels")) {
+            diagnoses.push(imex);
+        }
+        for GpuReading { index, mig, .. } in &self.readings {
+            if let Some(mig) = mig
+                && mig.enabled
+                && mig.devices.is_empty()
+            {
+                let finding =
+                    format!("GPU {index} is in MIG mode without instances, so it takes no tasks");
+                let fix = format!("`nvidia-smi -i {index} -mig 0`");
+                diagnoses.push(Diagnosis::new("driver", Warning, finding, fix));
+            }
+        }
         diagnoses
     }
 
     fn diagnose_driver(&self, on_bus: usize) -> Diagnosis {
-        let fault =
-            |finding: String, fix| Diagnosis::new("driver", DiagnosisStatus::Failed, finding, fix);
-        let listed = self.listed_gpus();
-        let reset = "look for Xid in `dmesg`; reset the GPU, or restart the machine";
-        match (&self.failure, &self.driver) {
-            (Some(reason), _) if on_bus == 0 && !reason.to_lowercase().contains("mismatch") => {
-                Diagnosis::ok("driver", "this machine has no GPU of NVIDIA")
+        if let Some(reason) = &self.failure {
+            if on_bus == 0 && !reason.to_lowercase().contains("mismatch") {
+                return Diagnosis::ok("driver", "this machine has no GPU of NVIDIA");
             }
-            (Some(reason), _) => fault(
-                format!("the driver cannot be used: {reason}"),
-                "install NVIDIA's driver, or restart the machine after an update of it; `nvidia-smi` must work",
-            ),
-            (None, None) => fault("the driver does not answer".to_owned(), reset),
-            _ if listed < on_bus => fault(
-                format!("the driver lists {listed} of the {on_bus} GPUs on the bus"),
-                reset,
-            ),
-            _ if self.unresponsive_gpus() > 0 => fault(
-                format!(
-                    "{} of {listed} GPUs do not answer",
-                    self.unresponsive_gpus()
-                ),
-                reset,
-            ),
-            (None, Some(driver)) => {
-                let version = driver.version.as_deref().unwrap_or("of unknown version");
-                Diagnosis::ok(
-                    "driver",
-                    format!("{version}, with {}", pluralise(listed, "GPU")),
-                )
-            }
+            let finding = format!("the driver cannot be used: {reason}");
+            let fix = "install NVIDIA's driver, or restart the machine after an update of it; `nvidia-smi` must work";
+            return Diagnosis::new("driver", Failed, finding, fix);
         }
+
+        let fix = "look for Xid in `dmesg`; reset the GPU, or restart the machine";
+        let fault = |finding: String| Diagnosis::new("driver", Failed, finding, fix);
+        let Some(driver) = &self.driver else {
+            return fault("the driver does not answer".to_owned());
+        };
+        let listed = self.listed_gpus();
+        if listed < on_bus {
+            return fault(format!(
+                "the driver lists {listed} of the {on_bus} GPUs on the bus"
+            ));
+        }
+        let unresponsive = self.unresponsive_gpus();
+        if unresponsive > 0 {
+            return fault(format!("{unresponsive} of {listed} GPUs do not answer"));
+        }
+        let version = driver.version.as_deref().unwrap_or("of unknown version");
+        let finding = format!("{version}, with {}", pluralise(listed, "GPU"));
+        Diagnosis::ok("driver", finding)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use berth_agent_core::telemetry::GpuMig;
+    use berth_api::diagnosis::DiagnosisStatus;
 
     use super::*;
 
@@ -254,7 +252,7 @@ mod tests {
             gpus: listed,
             ..DriverInfo::default()
         };
-        survey.record(Some(ProbeMessage::Driver(driver)));
+        survey.record(ProbeMessage::Driver(driver));
         for index in 0..listed {
             let mut reading = Box::new(GpuReading {
                 index,
@@ -262,7 +260,7 @@ mod tests {
                 ..GpuReading::default()
             });
             change(&mut reading);
-            survey.record(Some(ProbeMessage::Reading { poll: 0, reading }));
+            survey.record(ProbeMessage::Reading { poll: 0, reading });
         }
         assert!(survey.is_complete());
         survey
@@ -311,16 +309,13 @@ mod tests {
         ] {
             let mut problems = survey.diagnose(on_bus);
             problems.retain(|problem| problem.verdict != DiagnosisStatus::Ok);
-            assert_eq!(
-                problems.len(),
-                usize::from(expected.is_some()),
-                "{problems:?}"
-            );
-            for (problem, expected) in problems.iter().zip(expected) {
-                assert!(
-                    problem.finding.contains(expected) && !problem.fix.is_empty(),
-                    "{problem:?}"
-                );
+            match (problems.as_slice(), expected) {
+                ([], None) => {}
+                ([problem], Some(expected)) => {
+                    assert!(problem.finding.contains(expected), "{problem:?}");
+                    assert!(!problem.fix.is_empty(), "{problem:?}");
+                }
+                _ => panic!("expected {expected:?}, found {problems:?}"),
             }
         }
     }

@@ -10,6 +10,8 @@ use crate::cgroup::hierarchy;
 use crate::launch::container::RuntimeKind;
 use crate::task::directories::entries;
 
+const NVIDIA_PCI_VENDOR: &str = "0x10de";
+const DISPLAY_PCI_CLASS: &str = "0x03";
 /// In ascending order of precedence.
 const SYSTEMD_CONFIG_DIRS: [&str; 4] = [
     "usr/lib/systemd",
@@ -47,8 +49,8 @@ impl HostRoot<'_> {
                 .join("driver")
                 .read_link()
                 .is_ok_and(|driver| driver.ends_with("vfio-pci"));
-            read(device, "vendor").trim() == "0x10de"
-                && read(device, "class").starts_with("0x03")
+            read(device, "vendor").trim() == NVIDIA_PCI_VENDOR
+                && read(device, "class").starts_with(DISPLAY_PCI_CLASS)
                 && !is_passthrough
         };
         entries(&self.0.join("sys/bus/pci/devices"))
@@ -67,12 +69,8 @@ impl HostRoot<'_> {
         if has_driver && !self.exists("dev/nvidia-uvm") && !self.exists("usr/bin/nvidia-modprobe") {
             let finding =
                 "/dev/nvidia-uvm is missing, and a task cannot make it, so CUDA does not start";
-            diagnoses.push(Diagnosis::new(
-                "driver",
-                Failed,
-                finding,
-                "install nvidia-modprobe",
-            ));
+            let fix = "install nvidia-modprobe";
+            diagnoses.push(Diagnosis::new("driver", Failed, finding, fix));
         }
         diagnoses
     }
@@ -86,27 +84,14 @@ impl HostRoot<'_> {
             return Diagnosis::new(check, Failed, finding, fix);
         };
         let available = self.read(mount.point.join("cgroup.controllers"));
-        let lacks = |name: &&str| {
-            !available
-                .split_whitespace()
-                .any(|controller| controller == *name)
-        };
-        match ["cpu", "memory", "pids"]
-            .into_iter()
-            .filter(lacks)
-            .collect::<Vec<_>>()
-            .join(", ")
-        {
-            missing if missing.is_empty() => {
-                Diagnosis::ok(check, "version 2, with cpu, memory and pids")
-            }
-            missing => Diagnosis::new(
-                check,
-                Warning,
-                format!("version 2 lacks {missing}, which is not limited"),
-                fix,
-            ),
+        let mut missing = vec!["cpu", "memory", "pids"];
+        missing.retain(|&name| !available.split_whitespace().any(|offered| offered == name));
+        if missing.is_empty() {
+            return Diagnosis::ok(check, "version 2, with cpu, memory and pids");
         }
+        let missing = missing.join(", ");
+        let finding = format!("version 2 lacks {missing}, which is not limited");
+        Diagnosis::new(check, Warning, finding, fix)
     }
 
     fn check_accounts(self) -> Diagnosis {
@@ -118,16 +103,9 @@ impl HostRoot<'_> {
             Some("sss") if !self.exists("var/lib/sss/pipes/nss") => {
                 let finding = "they are looked up in SSSD, which does not run";
                 let fix = "`systemctl enable --now sssd`, or take `sss` out of /etc/nsswitch.conf";
-                Diagnosis::new(
-                    check,
-                    if self.exists("etc/sssd/sssd.conf") {
-                        Failed
-                    } else {
-                        Warning
-                    },
-                    finding,
-                    fix,
-                )
+                let is_configured = self.exists("etc/sssd/sssd.conf");
+                let status = if is_configured { Failed } else { Warning };
+                Diagnosis::new(check, status, finding, fix)
             }
             Some(source) => Diagnosis::ok(
                 check,
@@ -141,50 +119,47 @@ impl HostRoot<'_> {
         if !self.exists("run/systemd/system") || !self.exists("run/systemd/seats") {
             return Diagnosis::ok(check, "it does not run");
         }
-        let mut files = SYSTEMD_CONFIG_DIRS
+        let remove_ipc = self.logind_setting("RemoveIPC");
+        if matches!(remove_ipc.as_deref(), Some("no" | "false" | "off" | "0")) {
+            return Diagnosis::ok(check, "it leaves shared memory alone");
+        }
+        let finding = "it deletes the shared memory of running jobs when their user logs out";
+        let fix = "set RemoveIPC=no below [Login] in /etc/systemd/logind.conf.d/berth.conf, and send systemd-logind a SIGHUP";
+        Diagnosis::new(check, Failed, finding, fix)
+    }
+
+    /// Reads the main file and then the drop-ins in order of their names. The last assignment wins.
+    fn logind_setting(self, name: &str) -> Option<String> {
+        let main_file = SYSTEMD_CONFIG_DIRS
             .iter()
-            .rev()
-            .map(|dir| self.0.join(dir).join("logind.conf"));
+            .map(|dir| self.0.join(dir).join("logind.conf"))
+            .rfind(|file| file.exists());
         let mut drop_ins = BTreeMap::new();
         for dir in SYSTEMD_CONFIG_DIRS {
             let files = entries(&self.0.join(dir).join("logind.conf.d"));
             let files = files.filter(|file| file.extension().is_some_and(|kind| kind == "conf"));
             drop_ins.extend(files.map(|file| (file.file_name().map(ToOwned::to_owned), file)));
         }
-        let files = files
-            .find(|file| file.exists())
-            .into_iter()
-            .chain(drop_ins.into_values());
-        let texts: Vec<String> = files
-            .filter_map(|file| std::fs::read_to_string(file).ok())
-            .collect();
-        let keys = texts
-            .iter()
-            .flat_map(|text| text.lines())
-            .filter_map(|line| line.split_once('='));
-        let value = keys.rev().find(|(key, _)| key.trim() == "RemoveIPC");
-        if value.is_some_and(|(_, value)| ["no", "false", "off", "0"].contains(&value.trim())) {
-            Diagnosis::ok(check, "it leaves shared memory alone")
-        } else {
-            Diagnosis::new(
-                check,
-                Failed,
-                "it deletes the shared memory of running jobs when their user logs out",
-                "set RemoveIPC=no below [Login] in /etc/systemd/logind.conf.d/berth.conf, and send systemd-logind a SIGHUP",
-            )
+
+        let mut setting = None;
+        for file in main_file.into_iter().chain(drop_ins.into_values()) {
+            for line in std::fs::read_to_string(file).unwrap_or_default().lines() {
+                if let Some((key, value)) = line.split_once('=')
+                    && key.trim() == name
+                {
+                    setting = Some(value.trim().to_owned());
+                }
+            }
         }
+        setting
     }
 
     fn check_containers(self, runtime: Option<RuntimeKind>) -> Diagnosis {
         let check = "containers";
         let Some(runtime) = runtime else {
             let finding = "no runtime is in PATH, so jobs with `image` do not come here";
-            return Diagnosis::new(
-                check,
-                Warning,
-                finding,
-                "install Apptainer, podman or enroot, or set `store.runtime`",
-            );
+            let fix = "install Apptainer, podman or enroot, or set `store.runtime`";
+            return Diagnosis::new(check, Warning, finding, fix);
         };
         let is_set =
             |(name, value): &(&str, &str)| self.read(format!("proc/sys/{name}")).trim() == *value;
@@ -193,24 +168,22 @@ impl HostRoot<'_> {
             let finding = "user namespaces are forbidden, and containers need them";
             return Diagnosis::new(check, Failed, finding, format!("raise {name} with sysctl"));
         }
+
+        let has_driver = self.exists("dev/nvidiactl");
         let has_cdi = || {
             ["etc/cdi", "run/cdi"]
                 .iter()
                 .any(|dir| entries(&self.0.join(dir)).next().is_some())
         };
         let (finding, fix) = match runtime {
-            RuntimeKind::Podman if self.exists("dev/nvidiactl") && !has_cdi() => (
+            RuntimeKind::Podman if has_driver && !has_cdi() => (
                 "podman has no CDI specification for the GPUs",
                 "`nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml`",
             ),
-            RuntimeKind::Enroot
-                if self.exists("dev/nvidiactl") && !self.exists("usr/bin/nvidia-container-cli") =>
-            {
-                (
-                    "enroot cannot bring the driver into an image",
-                    "install libnvidia-container-tools",
-                )
-            }
+            RuntimeKind::Enroot if has_driver && !self.exists("usr/bin/nvidia-container-cli") => (
+                "enroot cannot bring the driver into an image",
+                "install libnvidia-container-tools",
+            ),
             _ => return Diagnosis::ok(check, format!("{runtime:?}").to_lowercase()),
         };
         Diagnosis::new(check, Failed, finding, fix)
@@ -229,12 +202,8 @@ pub(super) fn check_clock(is_synchronised: bool) -> Diagnosis {
     if is_synchronised {
         Diagnosis::ok("clock", "synchronised")
     } else {
-        Diagnosis::new(
-            "clock",
-            Warning,
-            "not synchronised",
-            "run chrony or systemd-timesyncd",
-        )
+        let fix = "run chrony or systemd-timesyncd";
+        Diagnosis::new("clock", Warning, "not synchronised", fix)
     }
 }
 

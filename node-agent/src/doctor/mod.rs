@@ -19,14 +19,18 @@ pub fn run(only_gpus: bool, offered: Option<usize>) -> io::Result<()> {
         let counts = driver::survey()?.into_gpu_counts(root.gpus_on_bus());
         return writeln!(out, "{}", serde_json::to_string(&counts)?);
     }
-    let mut diagnoses: Vec<Diagnosis> = Vec::new();
+
+    let mut diagnoses = Vec::new();
     // Skip the driver checks inside a task, which sees only its job's GPUs. The masters know the health of all of them.
     if std::env::var_os("BERTH_TASK_DIR").is_none() {
         diagnoses.extend(driver::survey()?.diagnose(root.gpus_on_bus()));
     }
-    diagnoses.extend(
-        offered.and_then(|offered| driver::diagnose_missing_gpus(offered, root.gpus_on_bus())),
-    );
+    if let Some(offered) = offered
+        && let Some(missing) = driver::diagnose_missing_gpus(offered, root.gpus_on_bus())
+    {
+        diagnoses.push(missing);
+    }
+
     let runtime = ContainerRuntime::detect();
     let mut host_checks = root.diagnose(runtime.as_ref().map(|runtime| runtime.kind));
     if let Some(broken) = runtime.as_ref().and_then(diagnose_runtime) {
@@ -35,9 +39,11 @@ pub fn run(only_gpus: bool, offered: Option<usize>) -> io::Result<()> {
     }
     diagnoses.extend(host_checks);
     diagnoses.push(host::check_clock(host::is_synchronised()));
-    diagnoses
-        .iter()
-        .try_for_each(|diagnosis| writeln!(out, "{}", serde_json::to_string(diagnosis)?))
+
+    for diagnosis in &diagnoses {
+        writeln!(out, "{}", serde_json::to_string(diagnosis)?)?;
+    }
+    Ok(())
 }
 
 /// Prints the driver's data for this machine's GPUs as JSON, which the fake NVML can replay in tests.
@@ -52,21 +58,21 @@ fn diagnose_runtime(runtime: &ContainerRuntime) -> Option<Diagnosis> {
     } else {
         "--version"
     };
-    let mut command = Command::new(&runtime.program);
-    let output = command
+    let output = Command::new(&runtime.program)
         .arg(version_arg)
         .env("PATH", runtime.search_path())
         .stdin(Stdio::null())
         .output();
+    if output.is_ok_and(|output| output.status.success()) {
+        return None;
+    }
     let finding = format!("`{} {version_arg}` fails", runtime.program.display());
-    (!output.is_ok_and(|output| output.status.success())).then(|| {
-        Diagnosis::new(
-            "containers",
-            DiagnosisStatus::Failed,
-            finding,
-            "install it again",
-        )
-    })
+    Some(Diagnosis::new(
+        "containers",
+        DiagnosisStatus::Failed,
+        finding,
+        "install it again",
+    ))
 }
 
 #[cfg(test)]
@@ -80,16 +86,11 @@ mod tests {
             program: program.into(),
         };
         assert_eq!(diagnose_runtime(&runtime("/bin/true")), None);
-        assert_eq!(
-            diagnose_runtime(&runtime("/bin/false")).unwrap().verdict,
-            DiagnosisStatus::Failed
-        );
+        let broken = diagnose_runtime(&runtime("/bin/false")).unwrap();
+        assert_eq!(broken.verdict, DiagnosisStatus::Failed);
+
         assert_eq!(driver::diagnose_missing_gpus(4, 4), None);
-        assert!(
-            driver::diagnose_missing_gpus(3, 4)
-                .unwrap()
-                .finding
-                .contains("3 of the 4")
-        );
+        let missing = driver::diagnose_missing_gpus(3, 4).unwrap();
+        assert!(missing.finding.contains("3 of the 4"), "{missing:?}");
     }
 }

@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use berth_proto::env_vars::DEFAULT_UMASK;
 use berth_types::UnixAccount;
 use rustix::fs::{Mode, OFlags, fcntl_setfl, open};
 use rustix::io::{Errno, Result};
@@ -59,7 +60,7 @@ impl ExecSetup {
     pub fn for_account(account: Option<&UnixAccount>) -> Self {
         Self {
             account: account.cloned(),
-            umask: berth_proto::env_vars::DEFAULT_UMASK,
+            umask: DEFAULT_UMASK,
             ..Self::default()
         }
     }
@@ -80,20 +81,14 @@ impl ExecSetup {
     /// Fails if a path contains a NUL byte, or an ID is `u32::MAX`, which the kernel reads as "no change".
     #[allow(unsafe_code)]
     pub fn apply(&self, command: &mut Command) -> io::Result<()> {
-        let c_path = |text: &String| CString::new(text.as_str());
-        let output: Vec<CString> = self
-            .output
-            .iter()
-            .flatten()
-            .map(c_path)
-            .collect::<std::result::Result<_, _>>()?;
+        let output = self.output.as_ref().map(c_paths).transpose()?;
         let work_dir = if self.work_dir.is_empty() {
             c"/".to_owned()
         } else {
-            c_path(&self.work_dir)?
+            CString::new(self.work_dir.as_str())?
         };
         let umask = Mode::from_raw_mode(self.umask & 0o777);
-        let is_stricter_umask = self.umask & !berth_proto::env_vars::DEFAULT_UMASK != 0;
+        let is_stricter_umask = (self.umask & !DEFAULT_UMASK) != 0;
         let ids = self
             .account
             .as_ref()
@@ -103,18 +98,17 @@ impl ExecSetup {
         let private_dev = needs_private_dev
             .then(|| PrivateDev::without(&self.hidden))
             .transpose()?;
-        let binds = self.binds.iter().flatten().map(c_path);
-        let binds: Vec<CString> = binds.collect::<std::result::Result<_, _>>()?;
+        let binds: Vec<_> = self.binds.iter().map(c_paths).collect::<io::Result<_>>()?;
         let cpus = cpu_set(&self.cpus);
+
         let enter = move || {
             if private_dev.is_some() || !binds.is_empty() {
                 private_dev::unshare_mounts().map_err(|_| MOUNT_FAILED)?;
             }
-            private_dev
-                .iter()
-                .try_for_each(PrivateDev::enter)
-                .map_err(|_| HIDE_DEVICES_FAILED)?;
-            for [source, target] in binds.as_chunks().0 {
+            if let Some(private_dev) = &private_dev {
+                private_dev.enter().map_err(|_| HIDE_DEVICES_FAILED)?;
+            }
+            for [source, target] in &binds {
                 rustix::mount::mount_bind(&**source, &**target).map_err(|_| MOUNT_FAILED)?;
             }
             if let Some(cpus) = &cpus {
@@ -128,7 +122,9 @@ impl ExecSetup {
             if ids.is_some() || is_stricter_umask {
                 process::umask(umask);
             }
-            redirect_output(&output).map_err(|_| REDIRECT_FAILED)?;
+            if let Some([stdout, stderr]) = &output {
+                redirect_output(stdout, stderr).map_err(|_| REDIRECT_FAILED)?;
+            }
             Ok(process::chdir(&*work_dir).map_err(|_| CHDIR_FAILED)?)
         };
         // SAFETY: the closure runs between fork and exec. It only makes system calls on memory allocated beforehand,
@@ -141,35 +137,34 @@ impl ExecSetup {
 
     /// If a spawn failed during this setup, returns the reason and whether the node is to blame.
     pub fn describe_failure(&self, error: &io::Error) -> Option<(String, bool)> {
-        Some(match Errno::from_io_error(error)? {
-            HIDE_DEVICES_FAILED => (
-                "the node cannot hide the other GPUs from it".to_owned(),
-                true,
-            ),
-            MOUNT_FAILED => ("the node cannot give it its own mounts".to_owned(), true),
-            DROP_PRIVILEGES_FAILED => (
-                "the node cannot start it under its account".to_owned(),
-                true,
-            ),
-            CHDIR_FAILED => (
-                format!("working directory {} cannot be entered", self.work_dir),
-                false,
-            ),
-            REDIRECT_FAILED => (
-                format!("cannot write {}", self.output.as_ref()?.join(" or ")),
-                false,
-            ),
+        let errno = Errno::from_io_error(error)?;
+        let reason = match errno {
+            HIDE_DEVICES_FAILED => "the node cannot hide the other GPUs from it".to_owned(),
+            MOUNT_FAILED => "the node cannot give it its own mounts".to_owned(),
+            DROP_PRIVILEGES_FAILED => "the node cannot start it under its account".to_owned(),
+            CHDIR_FAILED => format!("working directory {} cannot be entered", self.work_dir),
+            REDIRECT_FAILED => format!("cannot write {}", self.output.as_ref()?.join(" or ")),
             _ => return None,
-        })
+        };
+        let is_node_fault = !matches!(errno, CHDIR_FAILED | REDIRECT_FAILED);
+        Some((reason, is_node_fault))
     }
+}
+
+fn c_paths([first, second]: &[String; 2]) -> io::Result<[CString; 2]> {
+    Ok([
+        CString::new(first.as_str())?,
+        CString::new(second.as_str())?,
+    ])
 }
 
 fn cpu_set(cpus: &[u16]) -> Option<thread::CpuSet> {
     let mut set = thread::CpuSet::new();
-    let indices = cpus.iter().map(|cpu| usize::from(*cpu));
-    indices
-        .filter(|cpu| *cpu < thread::CpuSet::MAX_CPU)
-        .for_each(|cpu| set.set(cpu));
+    for cpu in cpus.iter().copied().map(usize::from) {
+        if cpu < thread::CpuSet::MAX_CPU {
+            set.set(cpu);
+        }
+    }
     (!cpus.is_empty()).then_some(set)
 }
 
@@ -182,12 +177,9 @@ pub(crate) struct AccountIds {
 
 impl AccountIds {
     pub(crate) fn from_account(account: &UnixAccount) -> io::Result<Self> {
-        if account
-            .groups
-            .iter()
-            .chain([&account.uid, &account.gid])
-            .any(|id| *id == u32::MAX)
-        {
+        let mut ids = account.groups.iter().chain([&account.uid, &account.gid]);
+        // The kernel reads `u32::MAX` as "no change".
+        if ids.any(|id| *id == u32::MAX) {
             return Err(Errno::INVAL.into());
         }
         Ok(Self {
@@ -204,18 +196,19 @@ impl AccountIds {
 fn arm_exec_timeout() {
     // SAFETY: all zeroes is valid for both structures, and the system calls access only them and `timer`.
     unsafe {
-        let (mut event, mut time, mut timer): (libc::sigevent, libc::itimerspec, libc::c_int) =
-            std::mem::zeroed();
+        let mut event: libc::sigevent = std::mem::zeroed();
+        let mut time: libc::itimerspec = std::mem::zeroed();
+        let mut timer: libc::c_int = 0;
         event.sigev_notify = libc::SIGEV_SIGNAL;
         event.sigev_signo = libc::SIGKILL;
         time.it_value.tv_sec = EXEC_TIMEOUT_SECS.into();
-        if libc::syscall(
+        let status = libc::syscall(
             libc::SYS_timer_create,
             libc::CLOCK_MONOTONIC,
             &raw const event,
             &raw mut timer,
-        ) == 0
-        {
+        );
+        if status == 0 {
             libc::syscall(
                 libc::SYS_timer_settime,
                 timer,
@@ -249,6 +242,7 @@ fn drop_privileges(AccountIds { uid, gid, groups }: &AccountIds) -> Result<()> {
                 inheritable: none,
             },
         )?;
+        // Make sure that root cannot be regained.
         if thread::set_thread_uid(Uid::ROOT).is_ok() {
             return Err(Errno::PERM);
         }
@@ -262,10 +256,7 @@ fn drop_privileges(AccountIds { uid, gid, groups }: &AccountIds) -> Result<()> {
     }
 }
 
-fn redirect_output(output: &[CString]) -> Result<()> {
-    let [stdout, stderr] = output else {
-        return Ok(());
-    };
+fn redirect_output(stdout: &CStr, stderr: &CStr) -> Result<()> {
     let open_append = |path: &CStr| {
         // Non-blocking, so that a FIFO at this path cannot stall the keeper.
         let flags =

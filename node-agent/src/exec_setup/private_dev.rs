@@ -15,6 +15,8 @@ use rustix::process::chdir;
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 const PTMX: &CStr = c"/dev/ptmx";
+const PTMX_MAJOR: u32 = 5;
+const PTMX_MINOR: u32 = 2;
 
 enum DevEntryKind {
     Directory,
@@ -22,9 +24,18 @@ enum DevEntryKind {
     Link(CString),
 }
 
-/// The contents of a private `/dev`, allocated before the fork: the name, path and kind of each visible entry, and the
-/// hidden files in subdirectories.
-pub(super) struct PrivateDev(Vec<(CString, CString, DevEntryKind)>, Vec<CString>);
+struct DevEntry {
+    name: CString,
+    path: CString,
+    kind: DevEntryKind,
+}
+
+/// The contents of a private `/dev`, allocated before the fork.
+pub(super) struct PrivateDev {
+    visible: Vec<DevEntry>,
+    /// Hidden files in subdirectories, such as `/dev/dri/renderD128`.
+    nested_hidden: Vec<CString>,
+}
 
 /// Gives the process its own mount namespace. Later host mounts, such as home directories, still propagate into it.
 #[allow(unsafe_code)]
@@ -44,23 +55,29 @@ impl PrivateDev {
         for entry in std::fs::read_dir("/dev")? {
             let entry = entry?;
             let path = entry.path();
-            let kind = entry.file_type()?;
+            let is_dir = entry.file_type()?.is_dir();
             if hidden.iter().any(|file| path.as_os_str() == file.as_str()) {
                 continue;
             }
             let kind = match std::fs::read_link(&path) {
                 Ok(target) => DevEntryKind::Link(c_path(target)?),
-                Err(_) if kind.is_dir() => DevEntryKind::Directory,
+                Err(_) if is_dir => DevEntryKind::Directory,
                 Err(_) => DevEntryKind::File,
             };
-            visible.push((c_path(entry.file_name().into())?, c_path(path)?, kind));
+            visible.push(DevEntry {
+                name: c_path(entry.file_name().into())?,
+                path: c_path(path)?,
+                kind,
+            });
         }
-        let nested = hidden.iter().filter(|file| file.matches('/').count() > 2);
-        let nested = nested.map(|file| c_path(file.into()));
-        Ok(Self(
+        let mut nested_hidden = Vec::new();
+        for file in hidden.iter().filter(|file| file.matches('/').count() > 2) {
+            nested_hidden.push(c_path(file.into())?);
+        }
+        Ok(Self {
             visible,
-            nested.collect::<std::result::Result<_, _>>()?,
-        ))
+            nested_hidden,
+        })
     }
 
     /// Mounts the private `/dev`. Call between fork and exec, in a new mount namespace.
@@ -68,21 +85,18 @@ impl PrivateDev {
         // Relative names keep resolving in the host's `/dev` after it is covered.
         chdir(c"/dev")?;
         mount(c"none", c"/dev", c"tmpfs", MountFlags::NOSUID, c"mode=755")?;
-        for (name, path, kind) in &self.0 {
+        for DevEntry { name, path, kind } in &self.visible {
             match mirror_entry(name, path, kind) {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(error) => return Err(error),
             }
         }
-        for file in &self.1 {
+        for file in &self.nested_hidden {
             mount_bind_recursive(c"/dev/null", &**file)?;
         }
         // Read-only, or NVIDIA's libraries would run `nvidia-modprobe` to recreate the missing files.
-        mount_remount(
-            c"/dev",
-            MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID,
-            c"",
-        )
+        let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID;
+        mount_remount(c"/dev", flags, c"")
     }
 }
 
@@ -91,15 +105,10 @@ fn mirror_entry(name: &CStr, path: &CStr, kind: &DevEntryKind) -> Result<()> {
         DevEntryKind::Link(target) => return symlink(&**target, path),
         // The kernel looks for `pts` next to `ptmx`, which fails if `ptmx` is a bind-mounted file.
         DevEntryKind::File if path == PTMX => {
-            return mknodat(
-                CWD,
-                PTMX,
-                FileType::CharacterDevice,
-                Mode::empty(),
-                makedev(5, 2),
-            )
-            .and_then(|()| chmod(PTMX, Mode::from_raw_mode(0o666)))
-            .or_else(|_| symlink(c"pts/ptmx", PTMX));
+            let device = makedev(PTMX_MAJOR, PTMX_MINOR);
+            return mknodat(CWD, PTMX, FileType::CharacterDevice, Mode::empty(), device)
+                .and_then(|()| chmod(PTMX, Mode::from_raw_mode(0o666)))
+                .or_else(|_| symlink(c"pts/ptmx", PTMX));
         }
         DevEntryKind::File => mknodat(CWD, path, FileType::RegularFile, Mode::empty(), 0)?,
         DevEntryKind::Directory => mkdir(path, Mode::empty())?,

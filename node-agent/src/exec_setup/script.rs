@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Error, Read, Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use berth_types::slurm_job::LOGIN_VARIABLE;
@@ -20,6 +20,7 @@ use crate::launch::slurm::{BASH_ENV, JOB_BASH_ENV};
 pub(crate) const TASK_PID: &str = "SLURM_TASK_PID";
 /// Time limit for the login shell, as in Slurm.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
+const LOGIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Separates what profiles print from the variables.
 const ENV_SEPARATOR: &str = "berth-login-environment";
 /// Variables that describe the login shell's own process.
@@ -58,12 +59,11 @@ pub fn run(options: &ScriptOptions) -> io::Result<std::convert::Infallible> {
     for warning in warnings {
         writeln!(io::stderr(), "berth: warning: {warning}")?;
     }
-    if let Some(file) = &options.input {
-        script.stdin(
-            File::open(file).map_err(|error| {
-                Error::other(format!("cannot read {}: {error}", file.display()))
-            })?,
-        );
+
+    if let Some(path) = &options.input {
+        let input = File::open(path)
+            .map_err(|error| Error::other(format!("cannot read {}: {error}", path.display())))?;
+        script.stdin(input);
     }
     env.insert(TASK_PID.to_owned(), std::process::id().to_string());
     let error = script
@@ -79,34 +79,39 @@ pub fn run(options: &ScriptOptions) -> io::Result<std::convert::Infallible> {
 /// Merges the login environment into `env`. Variables set by the submitter or the job take precedence.
 fn merge_login_env(env: &mut Env, login: Env, defaults: &[String]) {
     for (name, value) in login {
-        match env.get_mut(&name) {
-            _ if SHELL_LOCAL_VARS.contains(&name.as_str()) => {}
-            None => _ = env.insert(name, value),
-            Some(_) if name == BASH_ENV => _ = env.entry(JOB_BASH_ENV.to_owned()).or_insert(value),
-            Some(_) if !defaults.contains(&name) => {}
-            // Slurm's commands stay first, and the node's other directories come last.
-            Some(path) if name == "PATH" => {
-                let mut dirs = path.split(':');
-                let first = dirs.next().into_iter().chain(value.split(':'));
-                let others =
-                    dirs.filter(|dir| !value.split(':').any(|login_dir| login_dir == *dir));
-                *path = first.chain(others).collect::<Vec<_>>().join(":");
-            }
-            Some(default) => *default = value,
+        if SHELL_LOCAL_VARS.contains(&name.as_str()) {
+            continue;
+        }
+        let Some(current) = env.get_mut(&name) else {
+            env.insert(name, value);
+            continue;
+        };
+        if name == BASH_ENV {
+            env.entry(JOB_BASH_ENV.to_owned()).or_insert(value);
+        } else if defaults.contains(&name) {
+            *current = match name.as_str() {
+                "PATH" => merge_paths(current, &value),
+                _ => value,
+            };
         }
     }
 }
 
+/// Keeps the node's first directory, which has Slurm's commands, in front, and puts its other directories last.
+fn merge_paths(node_path: &str, login_path: &str) -> String {
+    let mut node_dirs = node_path.split(':');
+    let front = node_dirs.next().into_iter().chain(login_path.split(':'));
+    let back = node_dirs.filter(|dir| !login_path.split(':').any(|login_dir| login_dir == *dir));
+    front.chain(back).collect::<Vec<_>>().join(":")
+}
+
 /// The variables of a login shell, started as `su -` starts it.
 fn login_env(task_env: &Env) -> io::Result<Env> {
-    let account = berth_accounts::lookup_by_uid(rustix::process::geteuid().as_raw())
-        .ok()
-        .flatten();
-    // Sites keep users off their nodes with a shell such as `nologin`.
-    let shell = account
-        .map(|account| account.shell)
-        .filter(|shell| shell.ends_with("sh"));
-    let shell = shell.unwrap_or_else(|| "/bin/bash".to_owned());
+    let shell = match berth_accounts::lookup_by_uid(rustix::process::geteuid().as_raw()) {
+        Ok(Some(account)) if account.shell.ends_with("sh") => account.shell,
+        // Sites keep users off their nodes with a shell such as `nologin`.
+        _ => "/bin/bash".to_owned(),
+    };
     let home = task_env.get("HOME").filter(|home| Path::new(home).is_dir());
     // Not a pipe, which a daemon that a profile starts would hold open.
     let mut output = File::from(memfd_create("login", MemfdFlags::CLOEXEC)?);
@@ -119,25 +124,15 @@ fn login_env(task_env: &Env) -> io::Result<Env> {
                 .into_iter()
                 .filter_map(|name| task_env.get_key_value(name)),
         )
-        .envs([
-            ("SHELL", shell.as_str()),
-            ("PATH", "/usr/local/bin:/usr/bin:/bin"),
-        ])
+        .env("SHELL", &shell)
+        .env("PATH", "/usr/local/bin:/usr/bin:/bin")
         .current_dir(home.map_or("/", String::as_str))
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)
         .stderr(Stdio::null())
         .spawn()?;
-    let started = Instant::now();
-    while child.try_wait()?.is_none() {
-        if started.elapsed() > LOGIN_TIMEOUT {
-            child.kill().and_then(|()| child.wait())?;
-            return Err(Error::other(format!(
-                "{shell} took longer than {LOGIN_TIMEOUT:?}"
-            )));
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_for_login(&mut child, &shell)?;
+
     let mut printed = Vec::new();
     output.rewind()?;
     output.read_to_end(&mut printed)?;
@@ -145,10 +140,23 @@ fn login_env(task_env: &Env) -> io::Result<Env> {
     let (_, variables) = printed
         .split_once(&format!("{ENV_SEPARATOR}\n"))
         .ok_or_else(|| Error::other(format!("a profile ends {shell}")))?;
-    let pairs = variables
+    Ok(variables
         .split('\0')
-        .filter_map(|pair| pair.split_once('='));
-    Ok(pairs
+        .filter_map(|pair| pair.split_once('='))
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect())
+}
+
+fn wait_for_login(child: &mut Child, shell: &str) -> io::Result<()> {
+    let started = Instant::now();
+    while child.try_wait()?.is_none() {
+        if started.elapsed() > LOGIN_TIMEOUT {
+            child.kill()?;
+            child.wait()?;
+            let message = format!("{shell} took longer than {LOGIN_TIMEOUT:?}");
+            return Err(Error::other(message));
+        }
+        std::thread::sleep(LOGIN_POLL_INTERVAL);
+    }
+    Ok(())
 }

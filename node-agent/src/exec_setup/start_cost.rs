@@ -18,17 +18,18 @@ pub fn measure(account: &str) -> io::Result<Value> {
         .ok_or_else(|| Error::other(format!("there is no account `{account}`")))?;
     let unprivileged = ExecSetup::for_account(Some(&resolved));
     let confined = ExecSetup {
-        account: Some(resolved.clone()),
+        account: Some(resolved),
         ..ExecSetup::with_private_dev()
     };
+
     let mut variants = [None, Some(unprivileged), Some(confined)].map(|setup| (setup, Vec::new()));
     for _ in 0..RUNS {
         for (setup, times) in &mut variants {
             let started = Instant::now();
             let mut command = Command::new("/bin/true");
-            setup
-                .iter()
-                .try_for_each(|setup| setup.apply(&mut command))?;
+            if let Some(setup) = setup {
+                setup.apply(&mut command)?;
+            }
             // Even root may not be allowed to create mount namespaces.
             if let Ok(mut child) = command.spawn() {
                 times.push(started.elapsed().as_secs_f64() * 1e6);
@@ -36,9 +37,10 @@ pub fn measure(account: &str) -> io::Result<Value> {
             }
         }
     }
-    let [plain, account, devices] = variants.map(|(_, mut times)| {
+
+    let [plain, switched, hidden] = variants.map(|(_, mut times)| {
         times.sort_by(f64::total_cmp);
         times.get(times.len() / 2).copied()
     });
-    Ok(json!({ "plain_us": plain, "account_us": account, "account_and_devices_us": devices }))
+    Ok(json!({ "plain_us": plain, "account_us": switched, "account_and_devices_us": hidden }))
 }

@@ -50,22 +50,15 @@ pub(crate) fn wrap_request(
         has_input,
         input_port: None,
     };
+    let spec_json = serde_json::to_string(&spec).expect("a trampoline spec always serialises");
+    let task_dir = layout.task_dir(request.key).display().to_string();
     let mut env = vec![
-        (
-            SPEC_VARIABLE.to_owned(),
-            serde_json::to_string(&spec).expect("plain data is JSON"),
-        ),
-        (
-            TASK_DIR_VARIABLE.to_owned(),
-            layout.task_dir(request.key).display().to_string(),
-        ),
+        (SPEC_VARIABLE.to_owned(), spec_json),
+        (TASK_DIR_VARIABLE.to_owned(), task_dir),
     ];
-    env.extend(
-        request
-            .env
-            .into_iter()
-            .map(|(name, value)| (format!("{TASK_ENV_PREFIX}{name}"), value)),
-    );
+    for (name, value) in request.env {
+        env.push((format!("{TASK_ENV_PREFIX}{name}"), value));
+    }
     SpawnRequest {
         program: agent_binary.display().to_string(),
         args: ["berth-agent", "enter", "--"]
@@ -90,22 +83,21 @@ pub fn run(command: &[String]) -> io::Result<std::convert::Infallible> {
     if let Some((name, args)) = command.split_first() {
         task.arg0(name).args(args);
     }
-    let task_env = std::env::vars()
-        .filter_map(|(name, value)| Some((name.strip_prefix(TASK_ENV_PREFIX)?.to_owned(), value)));
-    let task_env: Vec<(String, String)> = task_env.collect();
+    let task_env: Vec<(String, String)> = std::env::vars()
+        .filter_map(|(name, value)| Some((name.strip_prefix(TASK_ENV_PREFIX)?.to_owned(), value)))
+        .collect();
     if spec.has_input || spec.input_port.is_some() {
         task.stdin(start_stdin_host(&spec, &task_env)?);
     }
     task.env_clear().envs(task_env);
     spec.entry.apply(&mut task)?;
+
     let error = task.exec();
-    let failure = spec
-        .entry
-        .describe_failure(&error)
-        .map(|(reason, _)| reason);
-    Err(Error::other(failure.unwrap_or_else(|| {
-        format!("cannot run {}: {error}", spec.program)
-    })))
+    let reason = match spec.entry.describe_failure(&error) {
+        Some((reason, _)) => reason,
+        None => format!("cannot run {}: {error}", spec.program),
+    };
+    Err(Error::other(reason))
 }
 
 /// Starts the process that serves the task's stdin. A failure is written to the task's log, which is not yet this
@@ -118,11 +110,10 @@ fn start_stdin_host(spec: &TrampolineSpec, env: &[(String, String)]) -> io::Resu
             input::start(&spec.entry, task_dir.as_ref(), env)
         }
     };
-    if let (Err(error), Some([_, log])) = (&started, &spec.entry.output) {
-        let log = as_account(spec.entry.account.as_ref(), || {
-            append_to(log.as_ref(), 0o666)
-        });
-        writeln!(log??, "berth: no standard input: {error}")?;
+    if let (Err(error), Some([_, stderr])) = (&started, &spec.entry.output) {
+        let account = spec.entry.account.as_ref();
+        let mut log = as_account(account, || append_to(stderr.as_ref(), 0o666))??;
+        writeln!(log, "berth: no standard input: {error}")?;
     }
     started
 }

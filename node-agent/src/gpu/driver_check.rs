@@ -37,19 +37,13 @@ impl DriverChecker {
                     }
                 };
                 // Detecting a hung driver is left to the long-lived probe.
-                if let Ok(Some(verdict)) =
-                    timeout(settings.deadline, read_verdict(&mut child)).await
-                {
-                    fault = verdict.err().map(|reason| match settings.location() {
-                        DriverLocation::AwaitingOperator => {
-                            "the GPU Operator's driver is not ready".to_owned()
-                        }
-                        DriverLocation::Path(_) | DriverLocation::System => reason,
-                    });
+                let verdict = timeout(settings.deadline, read_verdict(&mut child)).await;
+                if let Ok(Some(verdict)) = verdict {
+                    fault = verdict.err().map(|reason| explain(&settings, reason));
                 }
                 on_result(check_id, fault.clone());
-                if let Some(mut child) = kill_and_reap(child).await {
-                    let _ = child.wait().await;
+                if let Some(mut stuck) = kill_and_reap(child).await {
+                    let _ = stuck.wait().await;
                 }
             }
         });
@@ -62,6 +56,15 @@ impl DriverChecker {
     }
 }
 
+/// Replaces the probe's error if the cause is that the GPU Operator has no driver ready.
+fn explain(settings: &ProbeSettings, reason: String) -> String {
+    match settings.location() {
+        DriverLocation::AwaitingOperator => "the GPU Operator's driver is not ready".to_owned(),
+        DriverLocation::Path(_) | DriverLocation::System => reason,
+    }
+}
+
+/// Reads whether the probe could load the driver; `None` if its output ends or is malformed before that.
 async fn read_verdict(child: &mut Child) -> Option<Result<(), String>> {
     let (sender, mut messages) = mpsc::channel(1);
     tokio::spawn(read_messages(child.stdout.take()?, sender));

@@ -11,6 +11,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::time::Instant;
 
 use crate::cgroup::tree;
+use crate::clock::wall_ms;
 use crate::gpu::procfs::parent_and_start;
 use crate::gpu::protocol::DriverInfo;
 use crate::gpu::supervisor::{ProbeHandle, ProbeUpdate};
@@ -62,6 +63,7 @@ pub(crate) struct GpuInventory {
     pub(crate) probe_pid: Option<u32>,
     /// Processes killed because they outlived their tasks.
     pub(crate) leftovers_killed: u64,
+    /// The start times and PIDs of the processes counted in `leftovers_killed`.
     killed: BTreeSet<(u64, u32)>,
     identified: BTreeMap<u16, GpuIdentity>,
     /// GPUs that are identified, released, or known to be unidentifiable.
@@ -91,6 +93,14 @@ pub(crate) struct InventoryOutcome {
     pub(crate) inputs: Vec<AgentInput>,
     /// Whether the node's advertised GPUs changed.
     pub(crate) advertised_changed: bool,
+}
+
+impl InventoryOutcome {
+    fn observe(&mut self, slot: usize, observation: GpuObservation) {
+        let gpu = u16::try_from(slot).unwrap_or(u16::MAX);
+        self.inputs
+            .push(AgentInput::GpuObserved { gpu, observation });
+    }
 }
 
 impl GpuInventory {
@@ -167,10 +177,10 @@ impl GpuInventory {
                 self.on_probe_started(&without, &mut outcome);
             }
             ProbeUpdate::Driver(driver) => {
-                let (check, fault) = (0, None);
-                outcome
-                    .inputs
-                    .push(AgentInput::DriverChecked { check, fault });
+                outcome.inputs.push(AgentInput::DriverChecked {
+                    check: 0,
+                    fault: None,
+                });
                 self.driver = Some(driver);
                 self.rebuild_advertised(&mut outcome);
             }
@@ -208,25 +218,22 @@ impl GpuInventory {
     fn await_driver(&mut self, outcome: &mut InventoryOutcome) {
         self.probe_pid = None;
         let reason = Some("waits for the GPU Operator's driver".to_owned());
-        for (gpu, slot) in (0..).zip(&mut self.slots) {
-            slot.condition = GpuCondition::Unknown;
-            slot.reading = None;
-            let fact = GpuObservation {
-                // The refusal answers every poll until the next reading.
+        for (slot, gpu) in self.slots.iter_mut().enumerate() {
+            gpu.condition = GpuCondition::Unknown;
+            gpu.reading = None;
+            let observation = GpuObservation {
+                // This observation answers every poll until the next reading.
                 poll: u64::MAX,
                 condition: GpuCondition::Answering,
                 unusable_reason: reason.clone(),
                 digest: Some(Box::new(GpuDigest {
-                    at_ms: crate::clock::wall_ms(),
+                    at_ms: wall_ms(),
                     occupied: reason.clone(),
                     ..GpuDigest::default()
                 })),
                 ..GpuObservation::default()
             };
-            outcome.inputs.push(AgentInput::GpuObserved {
-                gpu,
-                observation: fact,
-            });
+            outcome.observe(slot, observation);
         }
     }
 
@@ -251,9 +258,9 @@ impl GpuInventory {
     /// are removed.
     pub(crate) fn set_pinned(&mut self, pinned: usize) -> InventoryOutcome {
         let mut outcome = InventoryOutcome::default();
-        if std::mem::replace(&mut self.pinned, pinned) > pinned
-            && self.repartitioned().next().is_some()
-        {
+        let has_unpinned = pinned < self.pinned;
+        self.pinned = pinned;
+        if has_unpinned && self.repartitioned().next().is_some() {
             self.rebuild_advertised(&mut outcome);
         }
         outcome
@@ -286,14 +293,11 @@ impl GpuInventory {
 
     /// Stores the topology, adding the last known paths of released GPUs, which the probe does not report.
     fn on_paths(&mut self, mut paths: Vec<GpuPath>) {
-        let ends = |path: &GpuPath| (path.a, path.b);
-        self.last_paths
-            .extend(paths.iter().map(|path| (ends(path), *path)));
-        let touches_released = |path: &&GpuPath| {
-            [path.a, path.b]
-                .iter()
-                .any(|end| self.released.contains(end))
-        };
+        for path in &paths {
+            self.last_paths.insert((path.a, path.b), *path);
+        }
+        let touches_released =
+            |path: &&GpuPath| self.released.contains(&path.a) || self.released.contains(&path.b);
         paths.extend(self.last_paths.values().filter(touches_released));
         self.paths = Some(paths);
     }
@@ -313,12 +317,8 @@ impl GpuInventory {
     pub(crate) fn cuda_ordinals(&self) -> Option<Vec<String>> {
         if self.is_amd() {
             let ordinal = |gpu: &GpuSlot| Some(gpu.identity.as_ref()?.rocm_index?.to_string());
-            return Some(
-                self.slots
-                    .iter()
-                    .map(|gpu| ordinal(gpu).unwrap_or_default())
-                    .collect(),
-            );
+            let ordinals = self.slots.iter().map(ordinal);
+            return Some(ordinals.map(Option::unwrap_or_default).collect());
         }
         let certain = self.is_fully_enumerated()
             && self.unidentified.is_empty()
@@ -326,12 +326,14 @@ impl GpuInventory {
             && self.identified.values().all(|gpu| gpu.mig != Some(true))
             // A newly identified GPU counts as responding, even before its first reading.
             && self.slots.iter().all(|gpu| gpu.condition <= GpuCondition::Answering);
+        if !certain {
+            return None;
+        }
         let ordinal = |info: &GpuInfo| {
             let found = self.identified.values().find(|gpu| gpu.uuid == info.uuid)?;
             Some(found.index.to_string())
         };
-        let ordinals = self.advertised.iter().map(ordinal);
-        certain.then(|| ordinals.collect()).flatten()
+        self.advertised.iter().map(ordinal).collect()
     }
 
     pub(crate) fn is_amd(&self) -> bool {
@@ -374,37 +376,28 @@ impl GpuInventory {
     /// lost. Otherwise they are the unidentified ones, which can be matched up only if the counts are equal.
     fn mark_missing(&mut self, found: &[GpuIdentity], outcome: &mut InventoryOutcome) {
         let is_found = |info: &GpuInfo| found.iter().any(|found| found.uuid == info.uuid);
-        let missing = self.advertised.iter().enumerate();
-        let missing: Vec<usize> = missing
-            .filter(|(_, info)| !is_found(info))
-            .map(|(slot, _)| slot)
+        let missing: Vec<usize> = (0..self.advertised.len())
+            .filter(|&slot| !is_found(&self.advertised[slot]))
             .collect();
         let unidentified: Vec<GpuCondition> = self.unidentified.values().copied().collect();
-        for (position, slot) in missing.iter().enumerate() {
-            if unidentified.is_empty()
-                && roster::is_repartitioned(&self.advertised[*slot], self.identified.values())
-            {
-                self.mark_repartitioned(*slot, outcome);
-                continue;
-            }
-            let (condition, reason) = match unidentified.get(position) {
-                _ if unidentified.is_empty() => (GpuCondition::Lost, "the driver does not list it"),
-                Some(condition) if unidentified.len() == missing.len() => {
-                    (*condition, "the driver lists it and cannot open it")
+        for (position, &slot) in missing.iter().enumerate() {
+            let (condition, reason) = if unidentified.is_empty() {
+                if roster::is_repartitioned(&self.advertised[slot], self.identified.values()) {
+                    self.mark_repartitioned(slot, outcome);
+                    continue;
                 }
-                _ => (
-                    GpuCondition::Unresponsive,
-                    "cannot read the name of a listed GPU",
-                ),
+                (GpuCondition::Lost, "the driver does not list it")
+            } else if unidentified.len() == missing.len() {
+                let reason = "the driver lists it and cannot open it";
+                (unidentified[position], reason)
+            } else {
+                let reason = "cannot read the name of a listed GPU";
+                (GpuCondition::Unresponsive, reason)
             };
             if condition == GpuCondition::Unresponsive {
-                self.mark_unresponsive(*slot, reason, None, outcome);
-            } else if self
-                .slots
-                .get(*slot)
-                .is_some_and(|gpu| gpu.condition != condition)
-            {
-                self.set_condition(*slot, condition, reason, None, outcome);
+                self.mark_unresponsive(slot, reason, None, outcome);
+            } else if self.slots[slot].condition != condition {
+                self.set_condition(slot, condition, reason, None, outcome);
             }
         }
     }
@@ -413,21 +406,17 @@ impl GpuInventory {
     fn mark_repartitioned(&mut self, slot: usize, outcome: &mut InventoryOutcome) {
         let reading = GpuReading {
             condition: GpuCondition::Answering,
-            at_ms: crate::clock::wall_ms(),
+            at_ms: wall_ms(),
             ..GpuReading::default()
         };
         self.slots[slot].reading = None;
-        let fact = GpuObservation {
+        let observation = GpuObservation {
             condition: reading.condition,
             unusable_reason: Some("no longer exists, since its GPU was repartitioned".to_owned()),
             digest: Some(Box::new(digest(&reading, None))),
             ..GpuObservation::default()
         };
-        let gpu = u16::try_from(slot).unwrap_or(u16::MAX);
-        outcome.inputs.push(AgentInput::GpuObserved {
-            gpu,
-            observation: fact,
-        });
+        outcome.observe(slot, observation);
     }
 
     /// Rebuilds the advertised GPUs. Waits until all are accounted for, so that they follow the driver's order.
@@ -441,10 +430,12 @@ impl GpuInventory {
             self.slots.remove(*slot);
         }
         // Shrink the count first, so that the core forgets the slots that have moved.
-        let count = removed.last().and_then(|first| u16::try_from(*first).ok());
-        outcome
-            .inputs
-            .extend(count.map(|count| AgentInput::GpuCount { count }));
+        if let Some(&lowest) = removed.last()
+            && let Ok(count) = u16::try_from(lowest)
+        {
+            outcome.inputs.push(AgentInput::GpuCount { count });
+        }
+
         let found: Vec<_> = self
             .identified
             .values()
@@ -466,6 +457,7 @@ impl GpuInventory {
                 gpu.identity = Some(identity.clone());
             }
         }
+
         if count_changed {
             outcome.inputs.push(self.count_input());
         }
@@ -520,39 +512,12 @@ impl GpuInventory {
         outcome: &mut InventoryOutcome,
     ) {
         for process in reading.processes.iter_mut().flatten() {
-            // Prefer the cgroup: a process can change its environment, but cannot leave its cgroup.
-            let cgroup = process
-                .cgroup
-                .as_deref()
-                .filter(|_| !self.parent_cgroup.is_empty());
-            process.task = cgroup
-                .and_then(|cgroup| tree::task_for_cgroup(&self.parent_cgroup, cgroup))
-                .or_else(|| self.task_for_dir(process.task_dir.as_deref()?));
+            process.task = self.task_for_process(process);
         }
-        let links = self.expected_nvlinks(slot, &reading);
-        let found = self.identified.get(&reading.index);
-        let shares_memory = found.is_some_and(|found| found.shares_memory);
-        let fact = GpuObservation {
-            poll,
-            condition: reading.condition,
-            unusable_reason: unusable_reason(&reading).map(str::to_owned),
-            used_bytes: reading
-                .memory
-                .filter(|_| !shares_memory)
-                .map(|memory| memory.used_bytes),
-            processes: reading
-                .processes
-                .as_ref()
-                .map(|processes| processes.iter().map(process_fact).collect())
-                .or_else(|| shares_memory.then(Vec::new)),
-            digest: Some(Box::new(GpuDigest {
-                nvlinks: links.map(u64::from),
-                nvlinks_up: links.and(reading.nvlink).map(|links| links.up.into()),
-                ..digest(&reading, self.slots.get(slot))
-            })),
-            energy_mj: reading.energy_mj,
-            is_coding_video: reading.encoder_util_pct.max(reading.decoder_util_pct) > Some(0),
-        };
+        let expected_links = self.expected_nvlinks(slot, &reading);
+        let observation = self.to_observation(slot, poll, &reading, expected_links);
+        outcome.observe(slot, observation);
+
         let condition = reading.condition;
         self.log_condition_change(slot, condition, "by its last reading");
         if let Some(gpu) = self.slots.get_mut(slot) {
@@ -562,14 +527,48 @@ impl GpuInventory {
             gpu.recovery_action = reading.recovery_action;
             gpu.reading = Some(reading);
         }
-        let gpu = u16::try_from(slot).unwrap_or(u16::MAX);
-        outcome.inputs.push(AgentInput::GpuObserved {
-            gpu,
-            observation: fact,
-        });
+        self.report_fabric_change(outcome);
+    }
+
+    fn to_observation(
+        &self,
+        slot: usize,
+        poll: u64,
+        reading: &GpuReading,
+        expected_links: Option<u32>,
+    ) -> GpuObservation {
+        let mut digest = digest(reading, self.slots.get(slot));
+        if let Some(expected) = expected_links {
+            digest.nvlinks = Some(expected.into());
+            digest.nvlinks_up = reading.nvlink.map(|links| links.up.into());
+        }
+        let identity = self.identified.get(&reading.index);
+        let shares_memory = identity.is_some_and(|identity| identity.shares_memory);
+        let is_busy = |util_pct: Option<u32>| util_pct.is_some_and(|pct| pct > 0);
+        GpuObservation {
+            poll,
+            condition: reading.condition,
+            unusable_reason: unusable_reason(reading).map(str::to_owned),
+            used_bytes: match reading.memory {
+                Some(memory) if !shares_memory => Some(memory.used_bytes),
+                _ => None,
+            },
+            processes: match &reading.processes {
+                Some(processes) => Some(processes.iter().map(observed_process).collect()),
+                None if shares_memory => Some(Vec::new()),
+                None => None,
+            },
+            digest: Some(Box::new(digest)),
+            energy_mj: reading.energy_mj,
+            is_coding_video: is_busy(reading.encoder_util_pct) || is_busy(reading.decoder_util_pct),
+        }
+    }
+
+    fn report_fabric_change(&mut self, outcome: &mut InventoryOutcome) {
         let mut readings = self.slots.iter().filter_map(|gpu| gpu.reading.as_ref());
         let is_down = readings.any(|reading| reading.fabric_up == Some(false));
-        if std::mem::replace(&mut self.fabric_is_down, is_down) != is_down {
+        if self.fabric_is_down != is_down {
+            self.fabric_is_down = is_down;
             let health = if is_down {
                 Err(FABRIC_DOWN.to_owned())
             } else {
@@ -612,15 +611,11 @@ impl GpuInventory {
         message: Option<String>,
         outcome: &mut InventoryOutcome,
     ) {
-        let is_new = self
-            .slots
-            .get(slot)
-            .is_some_and(|gpu| gpu.condition != GpuCondition::Unresponsive);
-        if is_new {
+        if let Some(gpu) = self.slots.get_mut(slot)
+            && gpu.condition != GpuCondition::Unresponsive
+        {
+            gpu.hangs += 1;
             self.set_condition(slot, GpuCondition::Unresponsive, reason, message, outcome);
-            if let Some(gpu) = self.slots.get_mut(slot) {
-                gpu.hangs += 1;
-            }
         }
     }
 
@@ -640,43 +635,46 @@ impl GpuInventory {
         };
         gpu.condition = condition;
         gpu.reading = None;
-        let awaits_reset = condition == GpuCondition::ResetRequired;
-        let fact = GpuObservation {
+        let recovery_action = match condition {
+            GpuCondition::ResetRequired => gpu.recovery_action,
+            _ => None,
+        };
+        let observation = GpuObservation {
             poll: gpu.poll,
             condition,
             digest: Some(Box::new(GpuDigest {
                 condition,
-                recovery_action: gpu.recovery_action.filter(|_| awaits_reset),
+                recovery_action,
                 occupied: message,
                 ..GpuDigest::default()
             })),
             ..GpuObservation::default()
         };
-        let gpu = u16::try_from(slot).unwrap_or(u16::MAX);
-        outcome.inputs.push(AgentInput::GpuObserved {
-            gpu,
-            observation: fact,
-        });
+        outcome.observe(slot, observation);
     }
 
     fn log_condition_change(&self, slot: usize, condition: GpuCondition, reason: &str) {
-        let Some(gpu) = self
-            .slots
-            .get(slot)
-            .filter(|gpu| gpu.condition != condition)
-        else {
-            return;
+        let was = match self.slots.get(slot) {
+            Some(gpu) if gpu.condition != condition => gpu.condition,
+            _ => return,
         };
         let uuid = self.advertised.get(slot).map(|info| info.uuid.as_str());
-        match condition {
-            GpuCondition::Answering => tracing::info!(gpu = slot, uuid, "the GPU answers"),
-            GpuCondition::Unknown
-            | GpuCondition::Unresponsive
-            | GpuCondition::Lost
-            | GpuCondition::ResetRequired => {
-                tracing::warn!(gpu = slot, uuid, was = ?gpu.condition, now = ?condition, why = reason, "the GPU cannot be used");
-            }
+        if condition == GpuCondition::Answering {
+            tracing::info!(gpu = slot, uuid, "the GPU answers");
+        } else {
+            tracing::warn!(gpu = slot, uuid, ?was, now = ?condition, why = reason, "the GPU cannot be used");
         }
+    }
+
+    fn task_for_process(&self, process: &GpuProcess) -> Option<TaskKey> {
+        // Prefer the cgroup: a process can change its environment, but cannot leave its cgroup.
+        if !self.parent_cgroup.is_empty()
+            && let Some(cgroup) = &process.cgroup
+            && let Some(key) = tree::task_for_cgroup(&self.parent_cgroup, cgroup)
+        {
+            return Some(key);
+        }
+        self.task_for_dir(process.task_dir.as_deref()?)
     }
 
     /// The task whose directory is or contains `dir`.
@@ -693,25 +691,19 @@ impl GpuInventory {
 
 /// Why the GPU's settings prevent any process from using it, if they do.
 fn unusable_reason(reading: &GpuReading) -> Option<&'static str> {
-    match &reading.mig {
-        _ if reading.is_prohibited => Some("has the compute mode PROHIBITED"),
-        Some(mig) if mig.enabled && mig.devices.is_empty() => {
-            Some("is in MIG mode without instances")
-        }
-        Some(_) | None => None,
+    if reading.is_prohibited {
+        return Some("has the compute mode PROHIBITED");
     }
+    let mig = reading.mig.as_ref()?;
+    (mig.enabled && mig.devices.is_empty()).then_some("is in MIG mode without instances")
 }
 
 /// Summarises a reading for the leader.
 fn digest(reading: &GpuReading, gpu: Option<&GpuSlot>) -> GpuDigest {
     let identity = gpu.and_then(|gpu| gpu.identity.as_ref());
     let links = reading.nvlink;
-    let sum = |counts: &[Option<u64>]| -> Option<u64> {
-        let present = counts.iter().flatten();
-        present
-            .copied()
-            .fold(None, |sum: Option<u64>, n| Some(sum.unwrap_or(0) + n))
-    };
+    // A sum is unknown only if all of its counts are.
+    let sum = |counts: &[Option<u64>]| counts.iter().flatten().copied().reduce(|a, b| a + b);
     GpuDigest {
         gpu: 0,
         at_ms: reading.at_ms,
@@ -744,7 +736,7 @@ fn digest(reading: &GpuReading, gpu: Option<&GpuSlot>) -> GpuDigest {
     }
 }
 
-fn process_fact(process: &GpuProcess) -> ObservedProcess {
+fn observed_process(process: &GpuProcess) -> ObservedProcess {
     ObservedProcess {
         pid: process.pid,
         start_ticks: process.start_ticks,

@@ -1,9 +1,34 @@
+use berth_agent_core::telemetry::{GpuMemory, GpuMig, GpuNvlink, MigDevice};
+use tempfile::TempDir;
+
 use super::*;
 use crate::gpu::protocol::PendingCall;
-use berth_agent_core::telemetry::{GpuMemory, GpuMig, GpuNvlink, GpuXid};
 
-fn open_inventory(dir: &tempfile::TempDir) -> GpuInventory {
+fn open_inventory(dir: &TempDir) -> GpuInventory {
     GpuInventory::open(&DataLayout::new(dir.path()))
+}
+
+/// A new inventory that has received `updates`, and its data directory.
+fn inventory_after<const N: usize>(updates: [ProbeUpdate; N]) -> (TempDir, GpuInventory) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut gpus = open_inventory(&dir);
+    for update in updates {
+        gpus.on_update(update);
+    }
+    (dir, gpus)
+}
+
+fn two_gpus() -> (TempDir, GpuInventory) {
+    inventory_after([started(), driver(2), identified(0, "a"), identified(1, "b")])
+}
+
+/// The first observation of `slot` among `inputs`.
+fn observed(inputs: &[AgentInput], slot: u16) -> &GpuObservation {
+    let found = inputs.iter().find_map(|input| match input {
+        AgentInput::GpuObserved { gpu, observation } if *gpu == slot => Some(observation),
+        _ => None,
+    });
+    found.unwrap_or_else(|| panic!("GPU {slot} was not observed: {inputs:?}"))
 }
 
 fn driver(count: u16) -> ProbeUpdate {
@@ -66,8 +91,7 @@ fn conditions(gpus: &GpuInventory) -> Vec<GpuCondition> {
 
 #[test]
 fn gpus_are_advertised_once_all_are_accounted_for() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut gpus = open_inventory(&dir);
+    let (_dir, mut gpus) = inventory_after([]);
     for update in [started(), driver(3), identified(2, "c"), identified(0, "a")] {
         assert!(!gpus.on_update(update).advertised_changed);
     }
@@ -81,23 +105,15 @@ fn gpus_are_advertised_once_all_are_accounted_for() {
 
 #[test]
 fn unopenable_gpu_is_reported_lost() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut gpus = open_inventory(&dir);
-    for update in [started(), driver(3), identified(0, "a"), identified(2, "c")] {
-        gpus.on_update(update);
-    }
+    let (_dir, mut gpus) =
+        inventory_after([started(), driver(3), identified(0, "a"), identified(2, "c")]);
     let outcome = gpus.on_update(reading(1, GpuCondition::Lost));
     assert!(outcome.advertised_changed);
-    let lost = outcome.inputs.iter().any(|input| {
-        matches!(input, AgentInput::GpuObserved { gpu: 1, observation: fact } if fact.condition == GpuCondition::Lost)
-    });
-    assert!(lost, "{outcome:?}");
+    assert_eq!(observed(&outcome.inputs, 1).condition, GpuCondition::Lost);
+
     // The condition is reported again only when it changes.
-    assert!(
-        gpus.on_update(reading(1, GpuCondition::Lost))
-            .inputs
-            .is_empty()
-    );
+    let repeated = gpus.on_update(reading(1, GpuCondition::Lost));
+    assert!(repeated.inputs.is_empty());
     gpus.on_update(reading(1, GpuCondition::ResetRequired));
     assert_eq!(conditions(&gpus)[1], GpuCondition::ResetRequired);
     gpus.on_update(identified(1, "b"));
@@ -108,11 +124,7 @@ fn unopenable_gpu_is_reported_lost() {
 
 #[test]
 fn indices_survive_restart_and_missing_gpu_is_lost() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut before = open_inventory(&dir);
-    for update in [started(), driver(2), identified(0, "a"), identified(1, "b")] {
-        before.on_update(update);
-    }
+    let (dir, _) = two_gpus();
     let mut after = open_inventory(&dir);
     assert_eq!(uuids(&after), ["a", "b"]);
     after.on_update(started());
@@ -123,42 +135,25 @@ fn indices_survive_restart_and_missing_gpu_is_lost() {
         conditions(&after),
         [GpuCondition::Lost, GpuCondition::Unknown]
     );
-    let Some(AgentInput::GpuObserved {
-        gpu: 0,
-        observation: fact,
-    }) = outcome.inputs.first()
-    else {
-        panic!("{outcome:?}");
-    };
-    assert_eq!(fact.condition, GpuCondition::Lost);
+    let first = observed(&outcome.inputs[..1], 0);
+    assert_eq!(first.condition, GpuCondition::Lost);
 }
 
 #[test]
 fn saved_gpu_that_hangs_at_startup_is_unresponsive() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut before = open_inventory(&dir);
-    for update in [started(), driver(2), identified(0, "a"), identified(1, "b")] {
-        before.on_update(update);
-    }
+    let (dir, _) = two_gpus();
     let mut after = open_inventory(&dir);
     for update in [started(), driver(2), identified(0, "a")] {
-        let inputs = after.on_update(update).inputs;
-        assert!(
-            !inputs
-                .iter()
-                .any(|input| matches!(input, AgentInput::GpuObserved { .. }))
-        );
+        for input in after.on_update(update).inputs {
+            assert!(!matches!(input, AgentInput::GpuObserved { .. }));
+        }
     }
     let outcome = after.on_update(hanging(1));
-    let Some(AgentInput::GpuObserved {
-        gpu: 1,
-        observation: fact,
-    }) = outcome.inputs.first()
-    else {
-        panic!("{outcome:?}");
-    };
-    assert_eq!(fact.condition, GpuCondition::Unresponsive);
-    assert!(after.on_update(hanging(1)).inputs.is_empty(), "told once");
+    let first = observed(&outcome.inputs[..1], 1);
+    assert_eq!(first.condition, GpuCondition::Unresponsive);
+
+    // The hang is reported and counted only once.
+    assert!(after.on_update(hanging(1)).inputs.is_empty());
     assert_eq!(after.slots[1].hangs, 1);
     after.on_update(identified(1, "b"));
     after.on_update(reading(1, GpuCondition::Answering));
@@ -167,11 +162,7 @@ fn saved_gpu_that_hangs_at_startup_is_unresponsive() {
 
 #[test]
 fn hang_clears_reading_and_next_reading_ends_hang() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut gpus = open_inventory(&dir);
-    for update in [started(), driver(2), identified(0, "a"), identified(1, "b")] {
-        gpus.on_update(update);
-    }
+    let (_dir, mut gpus) = two_gpus();
     gpus.on_update(reading(0, GpuCondition::Answering));
     gpus.on_update(reading(1, GpuCondition::Answering));
     let outcome = gpus.on_update(hanging(1));
@@ -195,8 +186,7 @@ fn hang_clears_reading_and_next_reading_ends_hang() {
 
 #[test]
 fn processes_are_matched_by_their_directory() {
-    let dir = tempfile::tempdir().unwrap();
-    let gpus = open_inventory(&dir);
+    let (dir, gpus) = inventory_after([]);
     let key = TaskKey {
         job: JobId(7),
         epoch: Epoch(2),
@@ -209,23 +199,15 @@ fn processes_are_matched_by_their_directory() {
         ("7/2", None),
         ("x/2/3", None),
     ] {
-        let path = tasks.join(relative);
-        assert_eq!(
-            gpus.task_for_dir(path.to_str().unwrap()),
-            expected,
-            "{relative}"
-        );
+        let task = gpus.task_for_dir(tasks.join(relative).to_str().unwrap());
+        assert_eq!(task, expected, "{relative}");
     }
     assert_eq!(gpus.task_for_dir("/elsewhere/7/2/3"), None);
 }
 
 #[test]
 fn xids_are_counted_by_number() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut gpus = open_inventory(&dir);
-    for update in [started(), driver(1), identified(0, "a")] {
-        gpus.on_update(update);
-    }
+    let (_dir, mut gpus) = inventory_after([started(), driver(1), identified(0, "a")]);
     for xid in [79, 31, 31] {
         gpus.on_update(ProbeUpdate::Xid(GpuXid {
             index: 0,
@@ -252,15 +234,16 @@ fn kill_requires_matching_start_time() {
 
 /// Feeds rounds of (links up, MIG enabled) readings, and returns each GPU's (expected, up) link counts from the last
 /// round.
-fn reported_links(gpus: &mut GpuInventory, polls: &[&[(u32, bool)]]) -> Vec<Option<(u64, u64)>> {
+fn reported_links(polls: &[[(u32, bool); 2]]) -> Vec<Option<(u64, u64)>> {
+    let (_dir, mut gpus) = two_gpus();
     let mut reported = Vec::new();
     for poll in polls {
         reported.clear();
-        for (index, (up, mig)) in poll.iter().enumerate() {
+        for (index, (up, mig)) in (0..).zip(poll) {
             let update = ProbeUpdate::Reading {
                 poll: 3,
                 reading: Box::new(GpuReading {
-                    index: u16::try_from(index).unwrap(),
+                    index,
                     condition: GpuCondition::Answering,
                     nvlink: Some(GpuNvlink {
                         links: 18,
@@ -274,17 +257,8 @@ fn reported_links(gpus: &mut GpuInventory, polls: &[&[(u32, bool)]]) -> Vec<Opti
                     ..GpuReading::default()
                 }),
             };
-            let digest = gpus
-                .on_update(update)
-                .inputs
-                .into_iter()
-                .find_map(|i| match i {
-                    AgentInput::GpuObserved {
-                        observation: fact, ..
-                    } => fact.digest,
-                    _ => None,
-                });
-            let digest = digest.unwrap();
+            let inputs = gpus.on_update(update).inputs;
+            let digest = observed(&inputs, index).digest.as_ref().unwrap();
             reported.push(digest.nvlinks.zip(digest.nvlinks_up));
         }
     }
@@ -331,13 +305,7 @@ fn unconnected_nvlinks_are_not_reported_down() {
             "partitioned, and its neighbour",
         ),
     ] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut gpus = open_inventory(&dir);
-        for update in [started(), driver(2), identified(0, "a"), identified(1, "b")] {
-            gpus.on_update(update);
-        }
-        let polls: Vec<&[(u32, bool)]> = polls.iter().map(|poll| &poll[..]).collect();
-        assert_eq!(reported_links(&mut gpus, &polls), expected, "{case}");
+        assert_eq!(reported_links(&polls), expected, "{case}");
     }
 }
 
@@ -351,19 +319,19 @@ fn path(a: u16, b: u16) -> GpuPath {
 }
 
 /// Three GPUs, each joined to the others by NVLink.
-fn nvlinked_inventory(dir: &tempfile::TempDir) -> GpuInventory {
-    let mut gpus = open_inventory(dir);
-    for update in [started(), driver(3)] {
-        gpus.on_update(update);
-    }
-    for (index, uuid) in [(0, "a"), (1, "b"), (2, "c")] {
-        gpus.on_update(identified(index, uuid));
-    }
-    gpus.on_update(ProbeUpdate::Paths(vec![path(0, 1), path(0, 2), path(1, 2)]));
+fn nvlinked_inventory() -> (TempDir, GpuInventory) {
+    let (dir, mut gpus) = inventory_after([
+        started(),
+        driver(3),
+        identified(0, "a"),
+        identified(1, "b"),
+        identified(2, "c"),
+        ProbeUpdate::Paths(vec![path(0, 1), path(0, 2), path(1, 2)]),
+    ]);
     for index in 0..3 {
         gpus.on_update(reading(index, GpuCondition::Answering));
     }
-    gpus
+    (dir, gpus)
 }
 
 fn started_without(without: &[u16]) -> ProbeUpdate {
@@ -376,29 +344,27 @@ fn started_without(without: &[u16]) -> ProbeUpdate {
 
 #[test]
 fn released_gpu_stays_advertised() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut gpus = nvlinked_inventory(&dir);
+    use GpuCondition::{Answering, ResetRequired};
+    let (_dir, mut gpus) = nvlinked_inventory();
     let offer = gpus.advertised.clone();
-    let mut changed = gpus.on_update(started_without(&[1])).advertised_changed;
     for update in [
+        started_without(&[1]),
         driver(3),
         identified(0, "a"),
         identified(2, "c"),
         ProbeUpdate::Paths(vec![path(0, 2)]),
-        reading(0, GpuCondition::Answering),
+        reading(0, Answering),
     ] {
-        changed |= gpus.on_update(update).advertised_changed;
+        assert!(!gpus.on_update(update).advertised_changed);
     }
-    assert!(!changed && gpus.is_complete());
+    assert!(gpus.is_complete());
     assert_eq!(gpus.advertised, offer);
-    use GpuCondition::{Answering, ResetRequired};
     assert_eq!(conditions(&gpus), [Answering, ResetRequired, Answering]);
 }
 
 #[test]
 fn gpus_released_in_succession_keep_their_links() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut gpus = nvlinked_inventory(&dir);
+    let (_dir, mut gpus) = nvlinked_inventory();
     let offer = gpus.advertised.clone();
     // The second probe is replaced before it has reported any paths.
     for update in [
@@ -418,45 +384,31 @@ fn gpus_released_in_succession_keep_their_links() {
 
 #[test]
 fn released_gpu_keeps_its_recovery_action() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut gpus = nvlinked_inventory(&dir);
+    let (_dir, mut gpus) = nvlinked_inventory();
     let ProbeUpdate::Reading { poll, mut reading } = reading(1, GpuCondition::ResetRequired) else {
         unreachable!();
     };
     reading.recovery_action = Some(2);
-    let reported = |outcome: InventoryOutcome| {
-        let digest = outcome.inputs.into_iter().find_map(|input| match input {
-            AgentInput::GpuObserved {
-                gpu: 1,
-                observation: fact,
-            } => fact.digest,
-            _ => None,
-        });
-        let digest = digest.unwrap();
+    let mut reported = |update| {
+        let inputs = gpus.on_update(update).inputs;
+        let digest = observed(&inputs, 1).digest.as_ref().unwrap();
         (digest.condition, digest.recovery_action)
     };
     let restart = (GpuCondition::ResetRequired, Some(2));
-    assert_eq!(
-        reported(gpus.on_update(ProbeUpdate::Reading { poll, reading })),
-        restart
-    );
-    assert_eq!(reported(gpus.on_update(started_without(&[1]))), restart);
+    assert_eq!(reported(ProbeUpdate::Reading { poll, reading }), restart);
+    assert_eq!(reported(started_without(&[1])), restart);
+
     // The next probe is silent, and replaced.
     let silent = ProbeUpdate::Silent {
         reason: "gone".into(),
     };
-    let unresponsive = (GpuCondition::Unresponsive, None);
-    assert_eq!(reported(gpus.on_update(silent)), unresponsive);
-    assert_eq!(reported(gpus.on_update(started_without(&[1]))), restart);
+    assert_eq!(reported(silent), (GpuCondition::Unresponsive, None));
+    assert_eq!(reported(started_without(&[1])), restart);
 }
 
 #[test]
 fn new_inventory_is_not_known_until_topology_arrives() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut first = open_inventory(&dir);
-    for update in [started(), driver(2), identified(0, "a"), identified(1, "b")] {
-        first.on_update(update);
-    }
+    let (dir, mut first) = two_gpus();
     assert!(!first.is_known());
     first.on_update(ProbeUpdate::Paths(Vec::new()));
     assert!(first.is_known());
@@ -466,7 +418,7 @@ fn new_inventory_is_not_known_until_topology_arrives() {
 #[test]
 fn instances_that_were_repartitioned_are_not_lost() {
     let partitioned = |uuids: &[&str]| {
-        let instance = |uuid: &&str| berth_agent_core::telemetry::MigDevice {
+        let instance = |uuid: &&str| MigDevice {
             uuid: (*uuid).to_owned(),
             profile: "1g.10gb".to_owned(),
             ..Default::default()
@@ -477,29 +429,19 @@ fn instances_that_were_repartitioned_are_not_lost() {
             ..GpuIdentity::default()
         })
     };
-    let dir = tempfile::tempdir().unwrap();
-    let mut gpus = open_inventory(&dir);
-    for update in [
+    let (_dir, mut gpus) = inventory_after([
         started(),
         driver(2),
         partitioned(&["MIG-1"]),
         identified(1, "b"),
-    ] {
-        gpus.on_update(update);
-    }
-    let uuids = |gpus: &GpuInventory| {
-        gpus.advertised
-            .iter()
-            .map(|gpu| gpu.uuid.clone())
-            .collect::<Vec<_>>()
-    };
+    ]);
     gpus.set_pinned(2);
     let inputs = gpus.on_update(partitioned(&["MIG-2"])).inputs;
     assert_eq!(uuids(&gpus), ["MIG-1", "b", "MIG-2"]);
-    assert!(inputs.iter().any(
-        |input| matches!(input, AgentInput::GpuObserved { gpu: 0, observation: fact }
-        if fact.condition == GpuCondition::Answering && fact.unusable_reason.is_some())
-    ));
+    let emptied = observed(&inputs, 0);
+    assert_eq!(emptied.condition, GpuCondition::Answering);
+    assert!(emptied.unusable_reason.is_some());
+
     gpus.set_pinned(0);
     assert_eq!(uuids(&gpus), ["b", "MIG-2"]);
 }

@@ -1,4 +1,5 @@
-//! Locates the NVML library. The GPU Operator installs its driver after the node has started, and replaces it while the node runs.
+//! Locates the NVML library. The GPU Operator installs its driver after the node has started, and replaces it while the
+//! node runs.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,7 @@ const LIBRARY_DIRS: [&str; 6] = [
 const CONTAINER_ROOT: &str = "run/nvidia/driver";
 /// The Operator's readiness files.
 const VALIDATIONS_DIR: &str = "run/nvidia/validations";
-/// Exists from the driver container's start-up probe to its preStop hook, which precedes the unloading of the kernel modules.
+/// Exists from the driver container's start-up probe to its preStop hook, before the kernel modules are unloaded.
 const CONTAINER_READY: &str = ".driver-ctr-ready";
 /// Names the root of the validated driver. Removed when the validator stops, as it does for an upgrade.
 const DRIVER_READY: &str = "driver-ready";
@@ -40,20 +41,23 @@ impl DriverLocation {
             .lines()
             .find_map(|line| line.strip_prefix("NVIDIA_DRIVER_ROOT="))
             .map(|root| root.trim_matches('/'));
-        let roots = [
-            validations
-                .join(CONTAINER_READY)
-                .exists()
-                .then_some(CONTAINER_ROOT),
-            validated.filter(|root| !["", CONTAINER_ROOT].contains(root)),
-        ];
-        let mut roots = roots.into_iter().flatten();
-        if let Some(library) = roots.find_map(|root| find_library(&host.join(root))) {
+        let is_host_validated = validated == Some("");
+
+        if validations.join(CONTAINER_READY).exists()
+            && let Some(library) = find_library(&host.join(CONTAINER_ROOT))
+        {
+            return Self::Path(library);
+        }
+        if let Some(root) = validated
+            && !is_host_validated
+            && root != CONTAINER_ROOT
+            && let Some(library) = find_library(&host.join(root))
+        {
             return Self::Path(library);
         }
         match find_library(host) {
             Some(library) if host != Path::new("/") => Self::Path(library),
-            None if validations.exists() && validated != Some("") => Self::AwaitingOperator,
+            None if validations.exists() && !is_host_validated => Self::AwaitingOperator,
             Some(_) | None => Self::System,
         }
     }
@@ -115,12 +119,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let host = dir.path();
         let library = write_file(host, "opt/nvidia/lib64", LIBRARY, "");
-        write_file(
-            host,
-            VALIDATIONS_DIR,
-            DRIVER_READY,
-            "NVIDIA_DRIVER_ROOT=/opt/nvidia",
-        );
+        let report = "NVIDIA_DRIVER_ROOT=/opt/nvidia";
+        write_file(host, VALIDATIONS_DIR, DRIVER_READY, report);
         assert_eq!(DriverLocation::find(host), DriverLocation::Path(library));
         write_file(host, VALIDATIONS_DIR, DRIVER_READY, "NVIDIA_DRIVER_ROOT=/");
         assert_eq!(DriverLocation::find(host), DriverLocation::System);

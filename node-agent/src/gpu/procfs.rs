@@ -6,6 +6,7 @@ use rustix::process::Pid;
 /// A process's parent PID, and its start time in clock ticks since boot.
 pub(crate) fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
     let stat = stat_after_name(pid)?;
+    // In the numbering of proc(5), `stat` begins at field 3; `ppid` is field 4 and `starttime` field 22.
     let mut fields = stat.split_whitespace();
     let parent = fields.nth(1)?.parse().ok()?;
     let start = fields.nth(17)?.parse().ok()?;
@@ -15,9 +16,10 @@ pub(crate) fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
 pub(crate) fn has_signal_handler(pid: Pid, signal: u32) -> bool {
     let pid = pid.as_raw_nonzero();
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-    let caught = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    caught.is_some_and(|mask| mask >> (signal.max(1) - 1) & 1 == 1)
+    let hex = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
+    let caught = hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+    // Bit 0 of the mask stands for signal 1.
+    caught.is_some_and(|mask| (mask >> signal.saturating_sub(1)) & 1 == 1)
 }
 
 /// A process's real UID, which identifies who started it even if the program is setuid.
@@ -36,7 +38,7 @@ pub(crate) fn is_container_wrapper(pid: Pid) -> bool {
     };
     let is_podman = |pid| read(pid, "comm") == b"podman\n";
     read(pid, "cmdline").starts_with(b"Apptainer runtime parent")
-        || is_podman(pid) && children(pid).into_iter().any(is_podman)
+        || (is_podman(pid) && children(pid).into_iter().any(is_podman))
 }
 
 /// A test process whose name is not valid UTF-8.
@@ -57,10 +59,11 @@ impl NonUtf8Process {
             .stdout(std::process::Stdio::piped())
             .process_group(0)
             .spawn()
-            .expect("there is a shell");
-        let mut ready = [0];
-        let stdout = child.stdout.as_mut().expect("it is piped");
-        stdout.read_exact(&mut ready).expect("it has its name");
+            .expect("sh should start");
+        let stdout = child.stdout.as_mut().expect("stdout is piped");
+        stdout
+            .read_exact(&mut [0])
+            .expect("sh should print a line after renaming itself");
         Self(child)
     }
 }

@@ -74,7 +74,7 @@ pub struct PendingCall {
 impl ProbeMessage {
     /// Encodes the message as a newline-terminated line of JSON.
     pub fn encode(&self) -> String {
-        let mut text = serde_json::to_string(self).expect("plain data with text keys is JSON");
+        let mut text = serde_json::to_string(self).expect("probe messages always serialise");
         text.push('\n');
         text
     }

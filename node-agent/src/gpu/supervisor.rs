@@ -5,10 +5,10 @@
 //!             |                                            ^
 //!             `--no line within the deadline, end of file--'--> pause --> start
 //! ```
-//! A GPU that needs a reset is released: no process may have it open meanwhile, so the probe is replaced by one that does
-//! not touch it. Every half a minute another child briefly checks that GPU, until it can be used again.
+//! A GPU that needs a reset is released: no process may have it open meanwhile, so the probe is replaced by one that
+//! does not touch it. Every half a minute another child briefly checks that GPU, until it can be used again.
 //!
-//! A probe is also replaced as soon as the driver's [`DriverLocation`] changes, so that the GPU Operator can unload its driver.
+//! A probe is also replaced as soon as the [`DriverLocation`] changes, so that the GPU Operator can unload its driver.
 //!
 //! The pause doubles with each restart and is reset once a probe has run for long enough. No other part
 //! of the agent waits for the probe. A killed child that is stuck in the kernel is abandoned, but once there are
@@ -113,10 +113,10 @@ impl ProbeHandle {
 
 impl ProbeSettings {
     pub(super) fn location(&self) -> DriverLocation {
-        self.library.clone().map_or_else(
-            || DriverLocation::find(&self.host_root),
-            DriverLocation::Path,
-        )
+        match &self.library {
+            Some(library) => DriverLocation::Path(library.clone()),
+            None => DriverLocation::find(&self.host_root),
+        }
     }
 
     /// Returns once the driver is no longer at `location`.
@@ -158,26 +158,26 @@ impl ProbeSettings {
         let Ok(mut child) = command.arg("--only").arg(gpu.to_string()).spawn() else {
             return check;
         };
-        if let Some(stdout) = child.stdout.take() {
-            let (sender, mut messages) = mpsc::channel(MESSAGE_BUFFER);
-            tokio::spawn(read_messages(stdout, sender));
-            let condition = async {
-                loop {
-                    match messages.recv().await? {
-                        Ok(ProbeMessage::Reading { reading, .. }) => {
-                            return Some(reading.condition);
-                        }
-                        Ok(_) => {}
-                        Err(_) => return None,
-                    }
-                }
-            };
-            let condition = timeout(self.deadline, condition).await.ok().flatten();
-            check.is_reset = condition.is_some_and(|now| now != GpuCondition::ResetRequired);
+        if let Some(stdout) = child.stdout.take()
+            && let Ok(Some(condition)) = timeout(self.deadline, first_condition(stdout)).await
+        {
+            check.is_reset = condition != GpuCondition::ResetRequired;
         }
         check.child = kill_and_reap(child).await;
         check
     }
+}
+
+/// The GPU's condition in a probe's first reading.
+async fn first_condition(stdout: ChildStdout) -> Option<GpuCondition> {
+    let (sender, mut messages) = mpsc::channel(MESSAGE_BUFFER);
+    tokio::spawn(read_messages(stdout, sender));
+    while let Some(Ok(message)) = messages.recv().await {
+        if let ProbeMessage::Reading { reading, .. } = message {
+            return Some(reading.condition);
+        }
+    }
+    None
 }
 
 /// The result of checking a released GPU.
@@ -270,11 +270,14 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                         stop = self.follow(&mut child, started + backoff) => stop,
                         () = settings.wait_for_driver_change(&location) => StopReason::Reconfigure,
                     };
-                    self.stuck.extend(kill_and_reap(child).await);
+                    if let Some(stuck) = kill_and_reap(child).await {
+                        self.stuck.push(stuck);
+                    }
                     stop
                 }
                 Err(error) => StopReason::Silent(format!("no probe could be started: {error}")),
             };
+
             if started.elapsed() > MAX_BACKOFF {
                 backoff = INITIAL_BACKOFF;
             }
@@ -286,8 +289,8 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                 }
                 StopReason::Hanging => {}
                 StopReason::Silent(reason) => {
-                    if [&location, &settings.location()]
-                        .contains(&&DriverLocation::AwaitingOperator)
+                    if location == DriverLocation::AwaitingOperator
+                        || settings.location() == DriverLocation::AwaitingOperator
                     {
                         tracing::info!("waits for the GPU Operator's driver");
                         (self.on_update)(ProbeUpdate::AwaitsDriver);
@@ -338,7 +341,9 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                     }
                 }
                 Some(Ok(check)) = checks.join_next() => {
-                    self.stuck.extend(check.child);
+                    if let Some(stuck) = check.child {
+                        self.stuck.push(stuck);
+                    }
                     if check.is_reset {
                         released.remove(&check.gpu);
                     }
@@ -347,19 +352,13 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                     Ok(Some(Ok(ProbeMessage::Failed { reason }))) => failure = Some(reason),
                     Ok(Some(Ok(message))) => {
                         silent_at = Instant::now() + self.settings.deadline;
-                        let is_heartbeat = matches!(message, ProbeMessage::Heartbeat(_));
-                        released.extend(gpu_to_release(&message));
-                        if self.forward(message) && Instant::now() >= restart_after {
-                            return StopReason::Hanging;
-                        }
-                        // Wait for a heartbeat, so that several GPUs are released with one restart.
-                        if is_heartbeat && released != self.released {
-                            tracing::info!(gpus = ?released, "these GPUs are to be reset, and no process of this agent has them open");
-                            self.released = released;
-                            return StopReason::Reconfigure;
+                        if let Some(stop) = self.on_message(message, &mut released, restart_after) {
+                            return stop;
                         }
                     }
-                    Ok(Some(Err(error))) => return StopReason::Silent(format!("unexpected output from the probe: {error}")),
+                    Ok(Some(Err(error))) => {
+                        return StopReason::Silent(format!("unexpected output from the probe: {error}"));
+                    }
                     Ok(None) => {
                         let reason = failure.unwrap_or_else(|| "the probe ended".into());
                         return StopReason::Silent(reason);
@@ -379,6 +378,31 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                 }
             }
         }
+    }
+
+    /// Handles a message, and returns a reason if the probe must stop. `released` collects the GPUs that the next probe
+    /// must leave closed.
+    fn on_message(
+        &mut self,
+        message: ProbeMessage,
+        released: &mut BTreeSet<u16>,
+        restart_after: Instant,
+    ) -> Option<StopReason> {
+        let is_heartbeat = matches!(message, ProbeMessage::Heartbeat(_));
+        if let Some(gpu) = gpu_to_release(&message) {
+            released.insert(gpu);
+        }
+        let is_hanging = self.forward(message);
+        if is_hanging && Instant::now() >= restart_after {
+            return Some(StopReason::Hanging);
+        }
+        // Wait for a heartbeat, so that several GPUs are released with one restart.
+        if is_heartbeat && *released != self.released {
+            tracing::info!(gpus = ?released, "these GPUs are to be reset, and no process of this agent has them open");
+            self.released = std::mem::take(released);
+            return Some(StopReason::Reconfigure);
+        }
+        None
     }
 
     /// Forwards a message. Returns true if it shows a hung call.

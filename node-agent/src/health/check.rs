@@ -18,47 +18,49 @@ use crate::daemon::event::AgentEvent;
 impl Agent {
     /// Runs the test in the background. Without a configured command, the core's own checks suffice.
     pub(crate) fn run_check(&mut self, check: HealthCheck) {
-        if self.health.test.is_empty() {
+        let Some((program, args)) = self.health.test.split_first() else {
             let text = match check.gpu {
                 Some(_) => "it answers, its memory is free and no repair is pending",
                 None => "its agent answers",
             };
-            let input = check_result(check, true, text.to_owned());
-            self.push_input(input);
+            self.push_input(AgentInput::Checked {
+                check,
+                passed: true,
+                text: text.to_owned(),
+            });
             return;
-        }
+        };
+
         let gpu = check.gpu.map(|gpu| gpu.to_string()).unwrap_or_default();
         let info = check
             .gpu
             .and_then(|gpu| self.node.gpus.get(usize::from(gpu)));
-        let device = match info.map(|info| info.uuid.clone()) {
-            Some(uuid) if !uuid.is_empty() => uuid,
-            _ => gpu.clone(),
+        let device = match info {
+            Some(info) if !info.uuid.is_empty() => &info.uuid,
+            _ => &gpu,
         };
-        let mut command = Command::new(&self.health.test[0]);
+        let mut command = Command::new(program);
         command
-            .args(&self.health.test[1..])
+            .args(args)
             .env("CUDA_VISIBLE_DEVICES", device)
-            .env("BERTH_TEST_GPU", gpu)
+            .env("BERTH_TEST_GPU", &gpu)
             .env("BERTH_NODE", &self.node.name);
+
         let timeout = self.health.test_timeout;
         let events = self.events.clone();
         tokio::spawn(async move {
             let (passed, text) = run_test(command, timeout).await;
             tracing::info!(gpu = ?check.gpu, passed, text, "tested");
-            events.send(AgentEvent::CoreInput(check_result(check, passed, text)));
+            events.send(AgentEvent::CoreInput(AgentInput::Checked {
+                check,
+                passed,
+                text,
+            }));
         });
     }
 }
 
-fn check_result(check: HealthCheck, passed: bool, text: String) -> AgentInput {
-    AgentInput::Checked {
-        check,
-        passed,
-        text,
-    }
-}
-
+/// Returns whether the test passed, and a description of its outcome.
 async fn run_test(command: Command, timeout: Duration) -> (bool, String) {
     let program = command.as_std().get_program().display().to_string();
     let subprocess = Subprocess {
@@ -68,10 +70,7 @@ async fn run_test(command: Command, timeout: Duration) -> (bool, String) {
         kill_group: true,
     };
     let finished = subprocess.run(command).await;
-    let passed = finished
-        .status
-        .as_ref()
-        .is_ok_and(|status| status.success());
+    let passed = matches!(&finished.status, Ok(status) if status.success());
     let verdict = match finished.status.map(|status| status.code()) {
         Ok(Some(0)) => "passed".to_owned(),
         Ok(Some(code)) => format!("exited {code}"),
@@ -79,12 +78,15 @@ async fn run_test(command: Command, timeout: Duration) -> (bool, String) {
         Err(SubprocessError::Io(error)) => format!("cannot be run: {error}"),
         Err(_) => format!("took longer than {}", humantime::format_duration(timeout)),
     };
-    let streams = [&finished.stdout, &finished.stderr].into_iter();
-    let lines = streams.flat_map(|stream| stream.rsplit(|byte| *byte == b'\n'));
-    match lines.map(output_tail).find(|line| !line.is_empty()) {
+    match last_line(&finished.stdout).or_else(|| last_line(&finished.stderr)) {
         Some(line) => (passed, format!("{program} {verdict}: {line}")),
         None => (passed, format!("{program} {verdict}")),
     }
+}
+
+fn last_line(output: &[u8]) -> Option<String> {
+    let lines = output.rsplit(|byte| *byte == b'\n');
+    lines.map(output_tail).find(|line| !line.is_empty())
 }
 
 #[cfg(test)]
@@ -109,10 +111,8 @@ mod tests {
         ] {
             let mut command = Command::new("sh");
             command.args(["-ec", script]);
-            assert_eq!(
-                run_test(command, Duration::from_secs(120)).await,
-                (passed, text.to_owned())
-            );
+            let result = run_test(command, Duration::from_secs(120)).await;
+            assert_eq!(result, (passed, text.to_owned()));
         }
     }
 }

@@ -63,23 +63,19 @@ impl<A: Fn(&Path) -> Option<StatVfs> + Clone + Send + 'static> DiskMonitor<A> {
         let mut reported = Ok(());
         loop {
             let (current, hanging) = self.check(reported.is_err()).await;
-            match (&reported, &current) {
-                (Ok(()), Err(reason)) => {
-                    tracing::error!(
-                        why = reason,
-                        "the node takes no new tasks: a disk is full or unusable"
-                    );
-                }
-                (Err(_), Ok(())) => {
-                    tracing::info!("all disks have free space: the node takes tasks again");
-                }
-                (Ok(()), Ok(())) | (Err(_), Err(_)) => {}
-            }
             // Report only transitions, since the numbers in the message change all the time.
             if reported.is_ok() != current.is_ok() {
-                sender.send(AgentEvent::CoreInput(AgentInput::DiskSpace(
-                    current.clone(),
-                )));
+                match &current {
+                    Ok(()) => {
+                        tracing::info!("all disks have free space: the node takes tasks again")
+                    }
+                    Err(reason) => tracing::error!(
+                        why = reason,
+                        "the node takes no new tasks: a disk is full or unusable"
+                    ),
+                }
+                let input = AgentInput::DiskSpace(current.clone());
+                sender.send(AgentEvent::CoreInput(input));
                 reported = current;
             }
             if let Some(hanging) = hanging {
@@ -94,14 +90,12 @@ impl<A: Fn(&Path) -> Option<StatVfs> + Clone + Send + 'static> DiskMonitor<A> {
     async fn check(&self, was_full: bool) -> (Result<(), String>, Option<PendingStat>) {
         for watched in &self.dirs {
             let stat = self.stat.clone();
-            let dir = watched.dir.clone();
-            let mut pending = spawn_blocking(move || stat(&dir));
+            let path = watched.dir.clone();
+            let mut pending = spawn_blocking(move || stat(&path));
             let dir = watched.dir.display();
             let Ok(result) = timeout(self.statvfs_timeout, &mut pending).await else {
-                return (
-                    Err(format!("{dir} does not answer: its disk hangs")),
-                    Some(pending),
-                );
+                let problem = format!("{dir} does not answer: its disk hangs");
+                return (Err(problem), Some(pending));
             };
             // A missing directory is no problem until something needs it.
             if let Ok(Some(disk)) = result
@@ -132,22 +126,23 @@ fn check_space(
             Ok(())
         };
     }
+
     let total = disk.f_blocks.saturating_mul(disk.f_frsize);
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     let reserve = reserve.unwrap_or(DEFAULT_RESERVE_BYTES.min(total / RESERVE_DISK_DIVISOR));
     // Hysteresis: recovery needs a quarter more, so that the state does not flap with every log line.
     let threshold = |min: u64| if was_full { min + min / 4 } else { min };
     if free < threshold(reserve) {
-        let free = free >> 20;
-        let reserve = reserve >> 20;
+        let free_mib = free >> 20;
+        let reserve_mib = reserve >> 20;
         return Err(format!(
-            "has {free} MiB left on its disk, and {reserve} MiB are kept free (`disk.reserve`)"
+            "has {free_mib} MiB left on its disk, and {reserve_mib} MiB are kept free (`disk.reserve`)"
         ));
     }
+
+    let min_inodes = MIN_FREE_INODES.min(disk.f_files / RESERVE_DISK_DIVISOR);
     // File systems that allocate inodes on demand report zero.
-    if disk.f_files > 0
-        && disk.f_favail < threshold(MIN_FREE_INODES.min(disk.f_files / RESERVE_DISK_DIVISOR))
-    {
+    if disk.f_files > 0 && disk.f_favail < threshold(min_inodes) {
         let left = disk.f_favail;
         return Err(format!("has room for only {left} more files on its disk"));
     }
@@ -203,17 +198,16 @@ mod tests {
             f_favail: left,
             ..disk(100, 50 * GIB)
         };
-        assert_eq!(
-            check_space(&files(1 << 20, 1_000), None, false, true),
-            Ok(())
-        );
-        let reason = check_space(&files(1 << 20, 999), None, false, true).unwrap_err();
+        let check = |disk: &StatVfs| check_space(disk, None, false, true);
+        assert_eq!(check(&files(1 << 20, 1_000)), Ok(()));
+        let reason = check(&files(1 << 20, 999)).unwrap_err();
         assert_eq!(reason, "has room for only 999 more files on its disk");
         let read_only = StatVfs {
             f_flag: StatVfsMountFlags::RDONLY,
             ..disk(100, 50 * GIB)
         };
-        assert!(check_space(&read_only, None, false, true).is_err());
+        assert!(check(&read_only).is_err());
+        // A read-only mount is acceptable where tasks need not write.
         assert_eq!(check_space(&read_only, None, false, false), Ok(()));
     }
 
@@ -236,22 +230,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dirs = [Path::new("/does/not/exist"), dir.path()];
         let stat = |dir: &Path| statvfs(dir).ok();
-        assert_eq!(monitor(&dirs, 1, stat).check(false).await.0, Ok(()));
+        let (result, _) = monitor(&dirs, 1, stat).check(false).await;
+        assert_eq!(result, Ok(()));
         let (result, _) = monitor(&dirs, u64::MAX / 2, stat).check(false).await;
         let reason = result.unwrap_err();
-        assert!(
-            reason.starts_with(&dirs[1].display().to_string()),
-            "{reason}"
-        );
+        assert!(reason.starts_with(dir.path().to_str().unwrap()), "{reason}");
     }
 
     #[tokio::test]
     async fn hung_disk_is_reported_and_not_queried_again() {
-        let (unblock, gate) = mpsc::channel();
+        let (unblock, gate) = mpsc::channel::<()>();
+        let gate = Arc::new(Mutex::new(gate));
         let calls = Arc::new(AtomicUsize::new(0));
-        let gate = Mutex::new(gate);
         let count = Arc::clone(&calls);
-        let gate = Arc::new(gate);
         let stat = move |_: &Path| {
             count.fetch_add(1, Ordering::SeqCst);
             // Blocks until the test closes the channel.
@@ -262,13 +253,14 @@ mod tests {
         let watch = tokio::spawn(monitor(&[Path::new("/d")], 1, stat).run(sender));
         let mut next_status = async || match events.recv().await {
             Some(AgentEvent::CoreInput(AgentInput::DiskSpace(status))) => status,
-            other => panic!("{other:?}"),
+            other => panic!("expected a disk status, got {other:?}"),
         };
+
         let reason = next_status().await.unwrap_err();
         assert_eq!(reason, "/d does not answer: its disk hangs");
         sleep(Duration::from_millis(200)).await;
         assert_eq!(calls.load(Ordering::SeqCst), 1);
-        drop::<mpsc::Sender<()>>(unblock);
+        drop(unblock);
         assert_eq!(next_status().await, Ok(()));
         watch.abort();
     }

@@ -54,20 +54,21 @@ pub(crate) fn start(
             }
             (Some(_), Ok(Err(error))) if error.is_node_fault() && run.hook == NodeHook::Prolog => {
                 let reason = error.to_string();
-                return events.send(AgentEvent::CoreInput(AgentInput::PrologLacksAccount {
-                    run,
-                    reason,
-                }));
+                let input = AgentInput::PrologLacksAccount { run, reason };
+                events.send(AgentEvent::CoreInput(input));
+                return;
             }
             // If the account is refused, its tasks do not start either, and the node is not to blame.
             _ => Ok(()),
         };
+
         let hook = run.hook.name();
         match &result {
             Ok(()) => tracing::debug!(job = %run.job, attempt = %run.epoch, hook, "hook ended"),
-            Err(reason) => {
-                tracing::error!(job = %run.job, attempt = %run.epoch, hook, why = reason, "a hook failed: the node takes no new work");
-            }
+            Err(reason) => tracing::error!(
+                job = %run.job, attempt = %run.epoch, hook, why = reason,
+                "a hook failed: the node takes no new work"
+            ),
         }
         events.send(AgentEvent::CoreInput(AgentInput::HookEnded { run, result }));
     });
@@ -110,7 +111,8 @@ pub(crate) fn reboot_command(settings: &HooksConfig) -> Option<(PathBuf, &'stati
     let is_system = confinement::is_service() && rustix::process::geteuid().is_root();
     match &settings.reboot {
         Some(program) => Some((program.clone(), &[])),
-        None => is_system.then(|| (confinement::SYSTEMCTL.into(), &["reboot"][..])),
+        None if is_system => Some((confinement::SYSTEMCTL.into(), &["reboot"])),
+        None => None,
     }
 }
 
@@ -150,6 +152,7 @@ async fn run_program(
     let mut command = Command::new(program);
     command.args(args).env_clear().envs(env);
     setup.apply(command.as_std_mut()).map_err(spawn_error)?;
+
     let subprocess = Subprocess {
         timeout: time_limit,
         input: &[],
@@ -189,10 +192,9 @@ pub(crate) fn output_tail(output: &[u8]) -> String {
         .map(|line| line.trim().to_owned())
         .filter(|line| !line.is_empty())
         .collect();
-    let line = lines.join(" | ");
-    let from = (line.len().saturating_sub(OUTPUT_TAIL_BYTES)..=line.len())
-        .find(|index| line.is_char_boundary(*index));
-    line.get(from.unwrap_or(0)..).unwrap_or_default().to_owned()
+    let joined = lines.join(" | ");
+    let start = joined.ceil_char_boundary(joined.len().saturating_sub(OUTPUT_TAIL_BYTES));
+    joined[start..].to_owned()
 }
 
 #[cfg(test)]
@@ -219,32 +221,21 @@ mod tests {
     #[tokio::test]
     async fn failure_includes_output_tail() {
         assert_eq!(run_script("exit 0", LONG_TIMEOUT).await, Ok(()));
-        let failed = run_script(
-            "echo job $BERTH_JOB_ID; echo no scratch >&2; exit 3",
-            LONG_TIMEOUT,
-        )
-        .await;
+        let script = "echo job $BERTH_JOB_ID; echo no scratch >&2; exit 3";
+        let failed = run_script(script, LONG_TIMEOUT).await;
         assert_eq!(failed, Err("HOOK ended with 3: job 7 | no scratch".into()));
-        assert_eq!(
-            run_script("exit 1", LONG_TIMEOUT).await,
-            Err("HOOK ended with 1".into())
-        );
+        let silent = run_script("exit 1", LONG_TIMEOUT).await;
+        assert_eq!(silent, Err("HOOK ended with 1".into()));
         let killed = run_script("kill -9 $$", LONG_TIMEOUT).await.unwrap_err();
         assert!(killed.contains("signal: 9"), "{killed}");
     }
 
     #[tokio::test]
     async fn large_output_is_truncated_without_blocking() {
-        let long = run_script(
-            "yes long | head -c 1000000; echo last; exit 1",
-            LONG_TIMEOUT,
-        )
-        .await;
-        let reason = long.unwrap_err();
-        assert!(
-            reason.len() < 400 && reason.ends_with("long | last"),
-            "{reason}"
-        );
+        let script = "yes long | head -c 1000000; echo last; exit 1";
+        let reason = run_script(script, LONG_TIMEOUT).await.unwrap_err();
+        assert!(reason.len() < 400, "{reason}");
+        assert!(reason.ends_with("long | last"), "{reason}");
     }
 
     #[tokio::test]
@@ -257,18 +248,13 @@ mod tests {
 
     #[tokio::test]
     async fn unrunnable_hook_is_reported() {
+        let env = BTreeMap::new();
+        let setup = ExecSetup::default();
         for (path, reason) in [
             ("/does/not/exist", "is not there"),
             ("/etc/passwd", "is not executable"),
         ] {
-            let result = run_program(
-                Path::new(path),
-                &[],
-                &BTreeMap::new(),
-                &ExecSetup::default(),
-                LONG_TIMEOUT,
-            )
-            .await;
+            let result = run_program(Path::new(path), &[], &env, &setup, LONG_TIMEOUT).await;
             assert_eq!(result, Err(format!("{path} {reason}")));
         }
     }

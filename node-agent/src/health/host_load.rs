@@ -1,7 +1,7 @@
 //! Measures host contention: CPU steal time, and the kernel's pressure stall information (PSI) for CPU, memory and I/O.
 //! Counters that the kernel does not provide read as 0.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use berth_agent_core::AgentInput;
@@ -11,6 +11,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use crate::daemon::event::{AgentEvent, EventSender};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The position of steal time in a `cpu` line of `/proc/stat`. Only guest time follows it.
+const STEAL_FIELD: usize = 7;
 
 /// Cumulative counters from `/proc`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,15 +28,15 @@ struct KernelCounters {
 
 /// Reports the host's load to the core after every `SAMPLE_INTERVAL`.
 pub(crate) fn watch(events: EventSender) {
-    let proc = PathBuf::from("/proc");
+    let proc = Path::new("/proc");
     tokio::spawn(async move {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut before = KernelCounters::read(&proc);
+        let mut before = KernelCounters::read(proc);
         let mut sampled_at = Instant::now();
         loop {
             ticks.tick().await;
-            let now = KernelCounters::read(&proc);
+            let now = KernelCounters::read(proc);
             let elapsed = sampled_at.elapsed();
             if !elapsed.is_zero() {
                 let load = now.load_since(&before, elapsed);
@@ -81,9 +83,14 @@ fn per_mille(part: u64, whole: u64) -> u16 {
 /// time.
 fn cpu_ticks(stat: &str) -> (u64, u64) {
     let summary = stat.lines().find_map(|line| line.strip_prefix("cpu "));
-    let fields = summary.unwrap_or_default().split_ascii_whitespace().take(8);
-    let fields: Vec<u64> = fields.map(|field| field.parse().unwrap_or(0)).collect();
-    (fields.iter().sum(), fields.get(7).copied().unwrap_or(0))
+    let ticks: Vec<u64> = summary
+        .unwrap_or_default()
+        .split_ascii_whitespace()
+        .take(STEAL_FIELD + 1)
+        .map(|field| field.parse().unwrap_or(0))
+        .collect();
+    let stolen = ticks.get(STEAL_FIELD).copied().unwrap_or(0);
+    (ticks.iter().sum(), stolen)
 }
 
 /// Parses the total from a line such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=12345`.
@@ -101,17 +108,16 @@ mod tests {
 
     #[test]
     fn load_is_reported_in_thousandths() {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir(dir.path().join("pressure")).expect("a directory");
-        let write = |name: &str, text: &str| {
-            std::fs::write(dir.path().join(name), text).expect("a file");
-        };
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("pressure")).unwrap();
+        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
         write("stat", "cpu  10 0 10 70 0 0 0 10 5 0\ncpu0 1 2 3\n");
         write(
             "pressure/cpu",
             "some avg10=1.00 avg60=0 avg300=0 total=1000\n",
         );
         let before = KernelCounters::read(dir.path());
+
         write("stat", "cpu  20 0 20 130 0 0 0 30 9 0\ncpu0 1 2 3\n");
         let pressure = "some avg10=9.00 avg60=0 avg300=0 total=251000\nfull avg10=0 total=7\n";
         write("pressure/cpu", pressure);

@@ -15,38 +15,39 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Consecutive inactive polls after which a port counts as down. Longer than a subnet manager's sweep.
 const POLLS_UNTIL_DOWN: u32 = 3;
 
-/// For each port that has been active, the number of polls since it last was.
 #[derive(Debug, Default)]
-struct PortTracker(BTreeMap<String, u32>);
+struct PortTracker {
+    /// For each port that has been active, the number of polls since it last was.
+    inactive_polls: BTreeMap<String, u32>,
+}
 
 impl PortTracker {
     /// Polls the ports, and returns those that are down as a comma-separated list.
     fn poll(&mut self, sysfs: &Path) -> String {
-        self.0
-            .values_mut()
-            .for_each(|polls| *polls = polls.saturating_add(1));
-        let name = |path: &Path| {
-            path.file_name()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into_owned()
-        };
+        for polls in self.inactive_polls.values_mut() {
+            *polls = polls.saturating_add(1);
+        }
+
+        let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
         // Virtual functions come and go with the pods and machines that use them.
         let devices = entries(&sysfs.join("class/infiniband"));
         for device in devices.filter(|device| !device.join("device/physfn").exists()) {
             for port in entries(&device.join("ports")) {
                 let state = std::fs::read_to_string(port.join("state")).unwrap_or_default();
                 if state.contains("ACTIVE") {
-                    self.0
-                        .insert(format!("{}:{}", name(&device), name(&port)), 0);
+                    let port_name = format!("{}:{}", name(&device), name(&port));
+                    self.inactive_polls.insert(port_name, 0);
                 }
             }
         }
-        let down = self
-            .0
+
+        let down: Vec<&str> = self
+            .inactive_polls
             .iter()
-            .filter(|(_, polls)| **polls >= POLLS_UNTIL_DOWN);
-        let mut text = Vec::from_iter(down.map(|(port, _)| port.as_str())).join(", ");
+            .filter(|(_, polls)| **polls >= POLLS_UNTIL_DOWN)
+            .map(|(port, _)| port.as_str())
+            .collect();
+        let mut text = down.join(", ");
         truncate_utf8(&mut text, MAX_HOST_TEXT_BYTES);
         text
     }
@@ -79,12 +80,9 @@ mod tests {
     #[test]
     fn previously_active_port_is_down_after_several_polls() {
         let sysfs = tempfile::tempdir().unwrap();
+        let devices = sysfs.path().join("class/infiniband");
         let set = |device: &str, state: &str| {
-            let port = sysfs
-                .path()
-                .join("class/infiniband")
-                .join(device)
-                .join("ports/1");
+            let port = devices.join(device).join("ports/1");
             std::fs::create_dir_all(&port).unwrap();
             std::fs::write(port.join("state"), state).unwrap();
         };

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use berth_codec::RecordLayout::Fixed;
 use berth_types::TaskIsolation;
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,8 +14,6 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
-
-use berth_codec::RecordLayout::Fixed;
 
 use crate::clock;
 use crate::keeper::confinement::{self, CgroupMode};
@@ -26,6 +25,7 @@ use crate::layout::DataLayout;
 /// How long a new keeper may take to answer. It may first have to kill the tasks of a dead predecessor.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const RESTART_DELAY: Duration = Duration::from_millis(50);
 const READ_BYTES: usize = 64 << 10;
 /// The first protocol version with `LeaseUntil`.
 const LEASE_UNTIL_SINCE: u32 = 3;
@@ -96,6 +96,7 @@ impl KeeperClient {
         let mut use_scope =
             *cgroup_mode == CgroupMode::Delegated && confinement::can_create_scope();
         let deadline = Instant::now() + START_TIMEOUT;
+        let restart_deadline = deadline - START_TIMEOUT / 2;
         let log = layout.keeper_log().display().to_string();
         let mut child = None;
         loop {
@@ -111,6 +112,7 @@ impl KeeperClient {
                     if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {}
                 Err(e) => return Err(e.into()),
             }
+
             match &mut child {
                 None => {
                     child = Some(start_keeper(layout, program, cgroup_mode, use_scope)?);
@@ -119,9 +121,9 @@ impl KeeperClient {
                 Some(running) => {
                     if let Some(status) = running.try_wait()? {
                         // Another keeper may just be coming up or going down: its lock decides.
-                        sleep(POLL_INTERVAL * 10).await;
+                        sleep(RESTART_DELAY).await;
                         child = None;
-                        if Instant::now() + START_TIMEOUT / 2 >= deadline {
+                        if Instant::now() >= restart_deadline {
                             let status = status.to_string();
                             return Err(KeeperClientError::ExitedEarly { status, log });
                         }
@@ -212,18 +214,11 @@ fn start_keeper(
         .map_err(failed)
 }
 
+/// Exchanges versions with the keeper, and reads its state.
 async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError> {
     let (mut reader, mut writer) = stream.into_split();
-    let mut bytes = Vec::new();
-    protocol::encode(
-        &Request::Hello {
-            version: PROTOCOL_VERSION,
-        },
-        Fixed,
-        &mut bytes,
-    )?;
-    protocol::encode(&Request::List, Fixed, &mut bytes)?;
-    writer.write_all(&bytes).await?;
+    send_hello(&mut writer).await?;
+
     let mut input = Vec::new();
     let mut hello = None;
     let mut isolation = (
@@ -231,32 +226,25 @@ async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError
         String::new(),
     );
     let closed = || KeeperClientError::Io(ErrorKind::UnexpectedEof.into());
-    let (tasks, early_replies) = loop {
-        let replies = read_batch(&mut reader, &mut input)
-            .await?
-            .ok_or_else(closed)?;
-        let mut replies = replies.into_iter();
-        let state = replies.find_map(|reply| match reply {
-            Reply::Hello {
+    let mut replies = Vec::new().into_iter();
+    // The state ends the handshake. Any replies after it are left for the read loop.
+    let tasks = loop {
+        match replies.next() {
+            Some(Reply::Hello {
                 version,
                 incarnation,
                 pid,
-            } => {
-                hello = Some((version, incarnation, pid));
-                None
-            }
-            Reply::State { tasks } => Some(tasks),
-            Reply::Isolation {
+            }) => hello = Some((version, incarnation, pid)),
+            Some(Reply::Isolation {
                 isolation: reported,
                 group,
-            } => {
-                isolation = (reported, group);
-                None
+            }) => isolation = (reported, group),
+            Some(Reply::State { tasks }) => break tasks,
+            Some(Reply::Spawned { .. } | Reply::Exited { .. } | Reply::Stopped) => {}
+            None => {
+                let batch = read_batch(&mut reader, &mut input).await?;
+                replies = batch.ok_or_else(closed)?.into_iter();
             }
-            Reply::Spawned { .. } | Reply::Exited { .. } | Reply::Stopped => None,
-        });
-        if let Some(tasks) = state {
-            break (tasks, replies.collect::<Vec<_>>());
         }
     };
     let (version, incarnation, pid) = hello.ok_or_else(closed)?;
@@ -265,10 +253,11 @@ async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError
             keeper_version: version,
         });
     }
+
     let (requests, outbox) = mpsc::unbounded_channel();
-    let (inbox, replies) = mpsc::channel(REPLY_QUEUE_LEN);
+    let (inbox, batches) = mpsc::channel(REPLY_QUEUE_LEN);
     tokio::spawn(write_loop(writer, outbox));
-    tokio::spawn(read_loop(reader, input, early_replies, inbox));
+    tokio::spawn(read_loop(reader, input, replies.collect(), inbox));
     Ok(KeeperClient {
         incarnation,
         pid,
@@ -276,9 +265,18 @@ async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError
         isolation,
         version,
         requests,
-        replies,
+        replies: batches,
         child: None,
     })
+}
+
+/// Sends this agent's protocol version, and asks for the keeper's tasks.
+async fn send_hello(writer: &mut OwnedWriteHalf) -> Result<(), KeeperClientError> {
+    let version = PROTOCOL_VERSION;
+    let mut bytes = Vec::new();
+    protocol::encode(&Request::Hello { version }, Fixed, &mut bytes)?;
+    protocol::encode(&Request::List, Fixed, &mut bytes)?;
+    Ok(writer.write_all(&bytes).await?)
 }
 
 /// Reads until at least one complete reply has arrived. Returns `None` at EOF.
@@ -303,15 +301,15 @@ async fn read_batch(
     }
 }
 
+/// Forwards `batch`, which was read during the handshake, and then all further replies.
 async fn read_loop(
     mut reader: OwnedReadHalf,
     mut input: Vec<u8>,
-    first: Vec<Reply>,
+    mut batch: Vec<Reply>,
     inbox: mpsc::Sender<Vec<Reply>>,
 ) {
-    let mut batch = first;
     loop {
-        if !batch.is_empty() && inbox.send(std::mem::take(&mut batch)).await.is_err() {
+        if !batch.is_empty() && inbox.send(batch).await.is_err() {
             return;
         }
         match read_batch(&mut reader, &mut input).await {

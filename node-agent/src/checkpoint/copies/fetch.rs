@@ -59,11 +59,9 @@ impl CheckpointCopier {
     pub(super) fn fetch(
         &self,
         order: &CheckpointCopyOrder,
-        urgent: bool,
     ) -> Result<CheckpointRecord, FetchError> {
         let job = order.job;
         let record = &order.record;
-        let _unthrottled = urgent.then(|| self.suspend_rate_limit());
         let _lock = self.lock_checkpoint(order.key());
         if let Some(copy) = self.store.find_valid(job, record) {
             return Ok(copy);
@@ -78,6 +76,7 @@ impl CheckpointCopier {
             let reason = format!("no room for {} bytes more", record.bytes);
             return Err(FetchError::Transient(reason));
         }
+
         let begin = || {
             let dir = self.store.begin(order.key()).map_err(disk_error)?;
             Ok(PartialCheckpoint::new(dir, &record.manifest_sha256))
@@ -110,6 +109,7 @@ impl CheckpointCopier {
             };
             reasons.push(format!("node {}: {reason}", holder.node));
         }
+
         self.store.abandon(order.key());
         let reasons = reasons.join("; ");
         Err(if retryable {
@@ -126,12 +126,13 @@ impl CheckpointCopier {
         holder: &CheckpointHolder,
         partial: &mut PartialCheckpoint,
     ) -> Result<(), TransferError> {
-        let unreachable = |reason: String| TransferError::Unreachable(reason);
         let timed_out = |_| TransferError::Unreachable("it does not respond".to_owned());
         let connecting = self
             .tls
             .connect_node(&holder.node, &holder.address, DIAL_TIMEOUT);
-        let channel = connecting.await.map_err(|e| unreachable(root_cause(&e)))?;
+        let channel = connecting
+            .await
+            .map_err(|error| TransferError::Unreachable(root_cause(&error)))?;
         let request = v1::ReadCheckpointRequest {
             job: order.job.0,
             record: Some((&order.record).into()),
@@ -163,8 +164,7 @@ impl CheckpointCopier {
 }
 
 /// The message of the innermost error, which is the most specific.
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut error = error;
+fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }

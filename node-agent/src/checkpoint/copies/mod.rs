@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! leader --copy this--> fetch --(Read, TLS between nodes)--> serve, on a node that has it
-//!                        `--> partial: STEP.part/ --checked, flushed, renamed--> store: JOB/EPOCH/STEP/ --reported to the leader
+//!                        `--> partial: STEP.part/ --checked, flushed, renamed--> store: JOB/EPOCH/STEP/ --> leader
 //! ```
 //! A checkpoint that a task resumes from is fetched the same way if it is not on this node.
 //!
@@ -17,7 +17,7 @@ mod store;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::net::TcpListener;
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -74,17 +74,27 @@ struct TransferState {
     urgent_fetches: u32,
 }
 
-/// On drop, unlocks the checkpoint (`Some`) or ends an urgent fetch (`None`).
-struct TransferGuard<'a>(&'a CheckpointCopier, Option<CheckpointKey>);
+/// Releases what a fetch holds, when dropped.
+struct TransferGuard<'a> {
+    copier: &'a CheckpointCopier,
+    hold: TransferHold,
+}
+
+enum TransferHold {
+    CheckpointLock(CheckpointKey),
+    RateLimitSuspension,
+}
 
 impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
-        let mut transfers = self.0.transfers();
-        match &self.1 {
-            Some(key) => drop(transfers.in_flight.remove(key)),
-            None => transfers.urgent_fetches -= 1,
+        let mut transfers = self.copier.transfers();
+        match &self.hold {
+            TransferHold::CheckpointLock(key) => {
+                transfers.in_flight.remove(key);
+            }
+            TransferHold::RateLimitSuspension => transfers.urgent_fetches -= 1,
         }
-        self.0.fetch_finished.notify_all();
+        self.copier.fetch_finished.notify_all();
     }
 }
 
@@ -94,25 +104,17 @@ impl CheckpointCopier {
         config: &CopyConfig,
         tls: Dialler,
         host: &str,
-        (layout, cache): (DataLayout, Arc<CacheStore>),
+        layout: DataLayout,
+        cache: Arc<CacheStore>,
         events: EventSender,
     ) -> std::io::Result<Arc<Self>> {
         let store = Arc::new(CopyDirectory::open(config.dir.clone(), config.reserve)?);
-        // Agents that share a host have a loopback address each.
-        let loopback = host.parse().ok().filter(std::net::IpAddr::is_loopback);
-        let listen = config.listen.map(|addr| {
-            (
-                loopback
-                    .filter(|_| addr.ip().is_loopback())
-                    .unwrap_or(addr.ip()),
-                addr.port(),
-            )
-        });
-        let listener = listen.map(TcpListener::bind).transpose()?;
+        let listener = config.listen.map(|listen| bind(listen, host)).transpose()?;
         let address = match &listener {
             Some(listener) => join_host_port(host, listener.local_addr()?.port()),
             None => String::new(),
         };
+
         let acceptor = NodeAcceptor::new(tls.clone()).allow_users();
         let server_acceptor = acceptor.clone();
         let service = CopyService {
@@ -120,14 +122,16 @@ impl CheckpointCopier {
             layout,
             cache,
         };
-        let serve = async move {
-            if let Some(listener) = listener {
-                serve(listener, &server_acceptor, service).await;
+        let runtime = spawn_runtime_thread(async move {
+            if let Some(listener) = listener
+                && let Err(error) = serve(listener, &server_acceptor, service).await
+            {
+                tracing::error!(error, "other nodes cannot fetch checkpoints from this one");
             }
             // Keep the runtime alive: outgoing fetches use it too.
             std::future::pending::<()>().await;
-        };
-        let runtime = spawn_runtime_thread(serve)?;
+        })?;
+
         Ok(Arc::new(Self {
             store,
             tls,
@@ -171,7 +175,7 @@ impl CheckpointCopier {
             crate::blocking::spawn(move || {
                 let job = order.job;
                 let step = order.record.step;
-                match copies.fetch(&order, false) {
+                match copies.fetch(&order) {
                     Ok(_) => {
                         tracing::info!(%job, step, "a checkpoint was copied here");
                         copies.report_inventory();
@@ -192,7 +196,9 @@ impl CheckpointCopier {
     pub(crate) fn delete_copies(self: &Arc<Self>, keys: Vec<CheckpointKey>) {
         let copies = Arc::clone(self);
         crate::blocking::spawn(move || {
-            keys.into_iter().for_each(|key| copies.store.remove(key));
+            for key in keys {
+                copies.store.remove(key);
+            }
             copies.report_inventory();
         });
     }
@@ -210,9 +216,8 @@ impl CheckpointCopier {
     ) -> Result<(Option<CheckpointRecord>, Vec<DamagedCheckpoint>), PrepareError> {
         let mut damaged = Vec::new();
         for record in launch.resume_from.iter() {
-            let Err(local_error) = as_account(account, || files::verify_recorded(record))
-                .map_err(PrepareError::node_error)?
-            else {
+            let verified = as_account(account, || files::verify_recorded(record));
+            let Err(local_error) = verified.map_err(PrepareError::node_error)? else {
                 return Ok((Some(record.clone()), damaged));
             };
             let holders = launch.holders.iter();
@@ -222,7 +227,7 @@ impl CheckpointCopier {
                 record: record.clone(),
                 holders: holders.cloned().collect(),
             };
-            let reason = match self.fetch(&order, true) {
+            let reason = match self.fetch_urgently(&order) {
                 Ok(mut copy) => {
                     self.report_inventory();
                     if account.is_some() {
@@ -275,12 +280,20 @@ impl CheckpointCopier {
         let waited = self.fetch_finished.wait_while(self.transfers(), is_busy);
         let mut transfers = waited.unwrap_or_else(PoisonError::into_inner);
         transfers.in_flight.insert(key);
-        TransferGuard(self, Some(key))
+        TransferGuard {
+            copier: self,
+            hold: TransferHold::CheckpointLock(key),
+        }
     }
 
-    fn suspend_rate_limit(&self) -> TransferGuard<'_> {
+    /// Fetches a checkpoint that a task is waiting for, with the rate limit suspended.
+    fn fetch_urgently(&self, order: &CheckpointCopyOrder) -> Result<CheckpointRecord, FetchError> {
         self.transfers().urgent_fetches += 1;
-        TransferGuard(self, None)
+        let _guard = TransferGuard {
+            copier: self,
+            hold: TransferHold::RateLimitSuspension,
+        };
+        self.fetch(order)
     }
 
     fn throttle_delay(&self, bytes: usize, now: Instant) -> Duration {
@@ -310,28 +323,32 @@ fn spawn_runtime_thread(
     receiver.recv().map_err(std::io::Error::other)?
 }
 
-async fn serve(listener: TcpListener, acceptor: &NodeAcceptor, service: CopyService) {
-    let listener = listener
-        .set_nonblocking(true)
-        .and_then(|()| tokio::net::TcpListener::from_std(listener));
-    let served = match listener {
-        Ok(listener) => {
-            let incoming = acceptor.incoming(listener);
-            // A peer that lost power must not hold a file and a thread for ever.
-            let mut server = tonic::transport::Server::builder()
-                .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-                .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT));
-            let router = server
-                .add_service(legacy_input::service(service.layout.clone()))
-                .add_service(CopiesServer::with_interceptor(service, require_node_peer));
-            let served = router.serve_with_incoming(incoming).await;
-            served.map_err(|e| e.to_string())
-        }
-        Err(error) => Err(error.to_string()),
+fn bind(listen: SocketAddr, host: &str) -> std::io::Result<TcpListener> {
+    let ip = match host.parse::<IpAddr>() {
+        // Agents that share a host have a loopback address each.
+        Ok(host_ip) if host_ip.is_loopback() && listen.ip().is_loopback() => host_ip,
+        _ => listen.ip(),
     };
-    if let Err(error) = served {
-        tracing::error!(error, "other nodes cannot fetch checkpoints from this one");
-    }
+    TcpListener::bind((ip, listen.port()))
+}
+
+async fn serve(
+    listener: TcpListener,
+    acceptor: &NodeAcceptor,
+    service: CopyService,
+) -> Result<(), String> {
+    listener.set_nonblocking(true).map_err(|e| e.to_string())?;
+    let listener = tokio::net::TcpListener::from_std(listener).map_err(|e| e.to_string())?;
+    let incoming = acceptor.incoming(listener);
+    // A peer that lost power must not hold a file and a thread for ever.
+    let mut server = tonic::transport::Server::builder()
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT));
+    let router = server
+        .add_service(legacy_input::service(service.layout.clone()))
+        .add_service(CopiesServer::with_interceptor(service, require_node_peer));
+    let served = router.serve_with_incoming(incoming).await;
+    served.map_err(|e| e.to_string())
 }
 
 /// Rejects peers that are not nodes. Without TLS, only this host can reach the listener.

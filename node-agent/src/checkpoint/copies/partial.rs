@@ -23,6 +23,10 @@ pub(super) struct PartialCheckpoint {
     received_bytes: u64,
 }
 
+fn invalid_manifest(reason: &str) -> CheckpointError {
+    CheckpointError::InvalidManifest(reason.to_owned())
+}
+
 impl PartialCheckpoint {
     /// `dir` must be an empty directory.
     pub(super) fn new(dir: PathBuf, manifest_sha256: &str) -> Self {
@@ -54,9 +58,7 @@ impl PartialCheckpoint {
             return Ok(());
         }
         if self.manifest.len() as u64 + chunk.len() as u64 > MAX_MANIFEST_BYTES {
-            return Err(CheckpointError::InvalidManifest(
-                "it is too long".to_owned(),
-            ));
+            return Err(invalid_manifest("it is too long"));
         }
         self.manifest.extend_from_slice(chunk);
         Ok(())
@@ -78,12 +80,10 @@ impl PartialCheckpoint {
         self.finish_manifest()?;
         while !chunk.is_empty() {
             let files = self.files.as_deref().unwrap_or_default();
-            let Some((file, (writer, written))) =
-                files.get(self.files_done).zip(self.current.as_mut())
+            let (Some(file), Some((writer, written))) =
+                (files.get(self.files_done), &mut self.current)
             else {
-                return Err(CheckpointError::InvalidManifest(
-                    "received more data than it lists".to_owned(),
-                ));
+                return Err(invalid_manifest("received more data than it lists"));
             };
             let missing = usize::try_from(file.bytes - *written).unwrap_or(usize::MAX);
             let (head, rest) = chunk.split_at(missing.min(chunk.len()));
@@ -101,14 +101,9 @@ impl PartialCheckpoint {
     /// Checks that all files have arrived, writes the manifest, and returns the directory.
     pub(super) fn finish(&mut self) -> Result<&PathBuf, CheckpointError> {
         self.finish_manifest()?;
-        if self
-            .files
-            .as_ref()
-            .is_some_and(|f| f.len() > self.files_done)
-        {
-            return Err(CheckpointError::InvalidManifest(
-                "received less data than it lists".to_owned(),
-            ));
+        let listed = self.files.as_deref().unwrap_or_default();
+        if self.files_done < listed.len() {
+            return Err(invalid_manifest("received less data than it lists"));
         }
         files::write_manifest(&self.dir, &self.manifest).map_err(io_error("write the manifest"))?;
         Ok(&self.dir)
@@ -116,11 +111,8 @@ impl PartialCheckpoint {
 
     /// Flushes files that have all their bytes, and opens the next one.
     fn close_complete_files(&mut self) -> Result<(), CheckpointError> {
-        while let Some(file) = self
-            .files
-            .as_deref()
-            .and_then(|files| files.get(self.files_done))
-        {
+        let listed = self.files.as_deref().unwrap_or_default();
+        while let Some(file) = listed.get(self.files_done) {
             let write_error = || io_error(format!("write `{}`", file.path));
             let (writer, written) = match &mut self.current {
                 Some(current) => current,

@@ -38,11 +38,9 @@ mod tests {
         let mut limiter = BandwidthLimiter::new(1_000, start);
         assert_eq!(limiter.delay_after(500, start), ms(500));
         assert_eq!(limiter.delay_after(500, at(500)), ms(500));
-        assert_eq!(limiter.delay_after(500, at(700)), ms(800), "came too soon");
-        assert_eq!(
-            limiter.delay_after(500, at(9_000)),
-            ms(500),
-            "no burst after a rest"
-        );
+        // A chunk that arrives 300 ms early waits that much longer.
+        assert_eq!(limiter.delay_after(500, at(700)), ms(800));
+        // Idling earns no burst.
+        assert_eq!(limiter.delay_after(500, at(9_000)), ms(500));
     }
 }

@@ -3,7 +3,8 @@
 //! A caller must supply the manifest's SHA-256. Only masters hand that out, and only to nodes that are to copy the
 //! checkpoint or resume from it, so a node certificate alone gives no access.
 
-use std::io::Read;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -69,16 +70,16 @@ impl v1::copies_server::Copies for CopyService {
                 locate(path, &record, layout.cover_file().exists())
                     .map(|checkpoint| send_checkpoint(&checkpoint, offset, &sender))
             };
-            // Prefer the copy: the original may be in a shared directory, and so be damaged for all nodes.
-            let original = || {
-                as_account(checkpoint_owner(&layout, job, &record).as_ref(), || {
-                    serve_from(record.path.as_ref())
-                })
-                .ok()?
+            let serve_original = || {
+                let owner = checkpoint_owner(&layout, job, &record);
+                as_account(owner.as_ref(), || serve_from(record.path.as_ref())).ok()?
             };
-            let sent = serve_from(&copy).or_else(original).unwrap_or_else(|| {
-                Err(Status::not_found("this node does not have the checkpoint"))
-            });
+            // Prefer the copy: the original may be in a shared directory, and so be damaged for all nodes.
+            let sent = serve_from(&copy)
+                .or_else(serve_original)
+                .unwrap_or_else(|| {
+                    Err(Status::not_found("this node does not have the checkpoint"))
+                });
             ACTIVE_READS.fetch_sub(1, Ordering::Relaxed);
             if let Err(status) = sent {
                 // The caller may have disconnected.
@@ -98,13 +99,15 @@ impl v1::copies_server::Copies for CopyService {
             .cache
             .open(request.get_ref())
             .ok_or_else(|| Status::not_found("this node does not have it"))?;
-        let mut file = ChunkReader::new(file, 0)?;
+        let mut reader = ChunkReader::new(file, 0)?;
         let (sender, stream) = mpsc::channel(READ_AHEAD_CHUNKS);
         crate::blocking::spawn(move || {
             // The receiver detects a truncated item by its hash.
-            while let Ok(Some(data)) = file.next_chunk()
-                && sender.blocking_send(Ok(v1::ItemPiece { data })).is_ok()
-            {}
+            while let Ok(Some(data)) = reader.next_chunk() {
+                if sender.blocking_send(Ok(v1::ItemPiece { data })).is_err() {
+                    break;
+                }
+            }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }
@@ -123,21 +126,19 @@ fn checkpoint_owner(
     job: JobId,
     record: &CheckpointRecord,
 ) -> Option<UnixAccount> {
-    TaskManifest::load_for_attempt(layout, job, record.epoch)
-        .map(|manifest| manifest.entry.account)
-        .unwrap_or_else(|_| {
-            let mut dirs = Path::new(&record.path)
-                .ancestors()
-                .filter_map(|dir| dir.symlink_metadata().ok());
-            let dir = dirs
-                .find(|dir| dir.uid() != 0)
-                .filter(|_| layout.cover_file().exists())?;
-            Some(UnixAccount {
-                uid: dir.uid(),
-                gid: dir.gid(),
-                ..UnixAccount::default()
-            })
-        })
+    if let Ok(manifest) = TaskManifest::load_for_attempt(layout, job, record.epoch) {
+        return manifest.entry.account;
+    }
+    let dir = Path::new(&record.path)
+        .ancestors()
+        .filter_map(|dir| dir.symlink_metadata().ok())
+        .find(|dir| dir.uid() != 0)?;
+    let has_accounts = layout.cover_file().exists();
+    has_accounts.then(|| UnixAccount {
+        uid: dir.uid(),
+        gid: dir.gid(),
+        ..UnixAccount::default()
+    })
 }
 
 fn locate(path: &Path, record: &CheckpointRecord, has_accounts: bool) -> Option<LocatedCheckpoint> {
@@ -156,6 +157,7 @@ fn locate(path: &Path, record: &CheckpointRecord, has_accounts: bool) -> Option<
     })
 }
 
+/// Sends the whole manifest, and then the files' contents except for their first `skip` bytes.
 fn send_checkpoint(
     checkpoint: &LocatedCheckpoint,
     mut skip: u64,
@@ -176,8 +178,8 @@ fn send_checkpoint(
         }
         let damaged = |reason: &dyn std::fmt::Display| Status::data_loss(reason.to_string());
         let handle = files::open_file(&checkpoint.dir, file).map_err(|e| damaged(&e))?;
-        let mut reader =
-            ChunkReader::new(handle, std::mem::take(&mut skip)).map_err(|e| damaged(&e))?;
+        let mut reader = ChunkReader::new(handle, skip).map_err(|e| damaged(&e))?;
+        skip = 0;
         while let Some(chunk) = reader.next_chunk().map_err(|e| damaged(&e))? {
             send_chunk(Kind::Files(chunk))?;
         }
@@ -186,24 +188,20 @@ fn send_checkpoint(
 }
 
 /// Reads a file in chunks, starting at an offset.
-struct ChunkReader(std::io::Take<std::fs::File>);
+struct ChunkReader(io::Take<File>);
 
 impl ChunkReader {
-    fn new(mut file: std::fs::File, skip: u64) -> std::io::Result<Self> {
-        use std::io::Seek;
+    fn new(mut file: File, skip: u64) -> io::Result<Self> {
         let bytes = file.metadata()?.len();
-        file.seek(std::io::SeekFrom::Start(skip))?;
+        file.seek(SeekFrom::Start(skip))?;
         // Ignore bytes that are appended meanwhile.
         Ok(Self(file.take(bytes.saturating_sub(skip))))
     }
 
-    fn next_chunk(&mut self) -> std::io::Result<Option<Bytes>> {
+    fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        let read = self
-            .0
-            .by_ref()
-            .take(CHUNK_BYTES as u64)
-            .read_to_end(&mut chunk)?;
+        let mut limited = self.0.by_ref().take(CHUNK_BYTES as u64);
+        let read = limited.read_to_end(&mut chunk)?;
         Ok((read > 0).then(|| chunk.into()))
     }
 }

@@ -21,12 +21,12 @@ impl CopyDirectory {
     pub(super) fn open(dir: PathBuf, reserve_bytes: u64) -> std::io::Result<Self> {
         create_private_dir(&dir)?;
         let dir = dir.canonicalize()?;
-        for epoch in
-            numbered_entries(&dir).flat_map(|(_, job)| numbered_entries(&job).collect::<Vec<_>>())
-        {
-            for entry in std::fs::read_dir(&epoch.1)?.flatten() {
-                if entry.path().extension().is_some_and(|e| e == "part") {
-                    std::fs::remove_dir_all(entry.path())?;
+        for (_, job_dir) in numbered_entries(&dir) {
+            for (_, epoch_dir) in numbered_entries(&job_dir) {
+                for entry in std::fs::read_dir(&epoch_dir)?.flatten() {
+                    if entry.path().extension().is_some_and(|e| e == "part") {
+                        std::fs::remove_dir_all(entry.path())?;
+                    }
                 }
             }
         }
@@ -76,7 +76,10 @@ impl CopyDirectory {
         match files::verify_recorded(&copy) {
             Ok(()) => Some(copy),
             Err(error) => {
-                tracing::warn!(%job, attempt = %record.epoch, step = record.step, fault = %error, "a copy of a checkpoint is damaged: deleted");
+                tracing::warn!(
+                    %job, attempt = %record.epoch, step = record.step, fault = %error,
+                    "a copy of a checkpoint is damaged: deleted"
+                );
                 self.remove(key);
                 None
             }
@@ -112,14 +115,13 @@ impl CopyDirectory {
         };
         files::verify_recorded(&record_at(partial))?;
         let path = self.path(record.key(job));
-        let rename = || {
+        let rename = || -> std::io::Result<()> {
             std::fs::rename(partial, &path)?;
-            // Sync every parent that may have a new entry.
+            // The attempt's, the job's and the store's directories may each have a new entry.
             let mut parents = path.ancestors().skip(1).take(3);
             parents.try_for_each(|dir| File::open(dir)?.sync_all())
         };
-        let renamed: std::io::Result<()> = rename();
-        renamed.map_err(files::io_error("give the copy its name"))?;
+        rename().map_err(files::io_error("give the copy its name"))?;
         Ok(record_at(&path))
     }
 

@@ -1,10 +1,7 @@
-use std::net::SocketAddr;
 use std::path::Path;
 
 use berth_tls::CertAuthority;
-use berth_types::{
-    AccessRole, CertIdentity, CheckpointHolder, Epoch, JobId, LostNodePolicy, Rank, TaskKey,
-};
+use berth_types::{CertIdentity, CheckpointHolder, Epoch, JobId, Rank, TaskKey};
 
 use super::*;
 use crate::checkpoint::files::tests::write_checkpoint;
@@ -21,15 +18,14 @@ fn start_node(dir: &Path, name: &str, tls: Dialler) -> Arc<CheckpointCopier> {
         reserve: 0,
     };
     let data_dir = config.dir.with_extension("agent");
-    let cache = Arc::new(CacheStore::load(&data_dir, 0, EventSender::new().0).unwrap());
-    CheckpointCopier::start(
-        &config,
-        tls,
-        "127.0.0.1",
-        (DataLayout::new(data_dir), cache),
-        EventSender::new().0,
-    )
-    .unwrap()
+    let (events, _) = EventSender::new();
+    let cache = Arc::new(CacheStore::load(&data_dir, 0, events.clone()).unwrap());
+    let layout = DataLayout::new(data_dir);
+    CheckpointCopier::start(&config, tls, "127.0.0.1", layout, cache, events).unwrap()
+}
+
+fn start_nodes<const N: usize>(dir: &Path, names: [&str; N]) -> [Arc<CheckpointCopier>; N] {
+    names.map(|name| start_node(dir, name, Dialler::plain()))
 }
 
 fn holder(node: &str, copies: &CheckpointCopier, record: &CheckpointRecord) -> CheckpointHolder {
@@ -41,37 +37,35 @@ fn holder(node: &str, copies: &CheckpointCopier, record: &CheckpointRecord) -> C
     }
 }
 
-fn launch(resume_from: &[CheckpointRecord], holders: Vec<CheckpointHolder>) -> LaunchTask {
-    LaunchTask {
+fn order_from(
+    node: &str,
+    copies: &CheckpointCopier,
+    record: &CheckpointRecord,
+) -> CheckpointCopyOrder {
+    CheckpointCopyOrder {
+        job: JOB,
+        record: record.clone(),
+        holders: vec![holder(node, copies, record)],
+    }
+}
+
+/// Chooses the checkpoint that a new attempt resumes from.
+fn resume(
+    copies: &CheckpointCopier,
+    resume_from: &[CheckpointRecord],
+    holders: &[CheckpointHolder],
+) -> Result<(Option<CheckpointRecord>, Vec<DamagedCheckpoint>), PrepareError> {
+    let launch = LaunchTask {
         key: TaskKey {
             job: JOB,
             epoch: Epoch(9),
             rank: Rank(0),
         },
-        job_name: String::new(),
-        user: String::new(),
-        command: Default::default(),
-        env: Default::default(),
-        work_dir: String::new(),
-        gpus: Vec::new(),
-        millicpu: 0,
-        mem_bytes: 0,
-        world_size: 1,
-        local_rank: 0,
-        local_world_size: 1,
-        node_rank: 0,
-        node_names: Default::default(),
-        master_addr: String::new(),
-        master_port: 0,
-        checkpoint_dir: String::new(),
-        checkpoint_keep: 3,
         resume_from: resume_from.into(),
         holders: holders.into(),
-        restart_count: 0,
-        lost_node: LostNodePolicy::Restart,
-        grace_ms: 0,
         ..LaunchTask::default()
-    }
+    };
+    copies.choose_resume_checkpoint(&launch, None)
 }
 
 /// Writes checkpoints for these steps under `dir`, as a job would.
@@ -92,12 +86,10 @@ fn damaged_checkpoint_falls_back_to_previous_one() {
     let dir = tempfile::tempdir().unwrap();
     let copies = start_node(dir.path(), "n1", Dialler::plain());
     let records = write_checkpoints(dir.path(), [30, 20, 10]);
-    let choose = || {
-        copies
-            .choose_resume_checkpoint(&launch(&records, Vec::new()), None)
-            .unwrap()
-    };
-    assert_eq!(choose().0.map(|r| r.step), Some(30));
+    let choose = || resume(&copies, &records, &[]).unwrap();
+    let (chosen, _) = choose();
+    assert_eq!(chosen.map(|r| r.step), Some(30));
+
     let epoch = dir.path().join("job/epoch-1");
     std::fs::write(epoch.join("step-30/weights"), b"w31").unwrap();
     std::fs::remove_file(epoch.join("step-20").join(MANIFEST_FILE)).unwrap();
@@ -106,6 +98,7 @@ fn damaged_checkpoint_falls_back_to_previous_one() {
     assert_eq!(steps(&damaged), [30, 20]);
     let first = &damaged[0].reason;
     assert!(first.contains("has SHA-256"), "{first}");
+
     let manifest = epoch.join("step-10").join(MANIFEST_FILE);
     let text = std::fs::read_to_string(&manifest).unwrap();
     std::fs::write(&manifest, text.replace("\"save_ms\":5", "\"save_ms\":6")).unwrap();
@@ -118,33 +111,23 @@ fn damaged_checkpoint_falls_back_to_previous_one() {
 #[test]
 fn copy_survives_loss_of_original() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2, n3] =
-        ["n1", "n2", "n3"].map(|name| start_node(dir.path(), name, Dialler::plain()));
-    let [record] = write_checkpoints(dir.path(), [10]);
-    let order = |from: &str, copies: &CheckpointCopier| CheckpointCopyOrder {
-        job: JOB,
-        record: record.clone(),
-        holders: vec![holder(from, copies, &record)],
-    };
-    n2.fetch(&order("n1", &n1), false).unwrap();
+    let [n1, n2, n3] = start_nodes(dir.path(), ["n1", "n2", "n3"]);
+    let records = write_checkpoints(dir.path(), [10]);
+    let record = &records[0];
+    n2.fetch(&order_from("n1", &n1, record)).unwrap();
     assert_eq!(n2.store.list(), [record.key(JOB)]);
+
     std::fs::remove_dir_all(dir.path().join("job")).unwrap();
-    let from_n2 = order("n2", &n2).holders;
-    let (chosen, damaged) = n3
-        .choose_resume_checkpoint(&launch(std::slice::from_ref(&record), from_n2), None)
-        .unwrap();
+    let (chosen, damaged) = resume(&n3, &records, &[holder("n2", &n2, record)]).unwrap();
     let chosen = chosen.unwrap();
     assert_eq!((chosen.step, steps(&damaged)), (10, Vec::new()));
     assert!(Path::new(&chosen.path).starts_with(dir.path().canonicalize().unwrap().join("n3")));
     let optimizer = Path::new(&chosen.path).join("shard-1/optimizer");
     assert_eq!(std::fs::read(optimizer).unwrap(), b"o");
+
     // The local copy now suffices, without any holder.
-    assert!(
-        n3.choose_resume_checkpoint(&launch(std::slice::from_ref(&record), Vec::new()), None)
-            .unwrap()
-            .0
-            .is_some()
-    );
+    let (chosen, _) = resume(&n3, &records, &[]).unwrap();
+    assert!(chosen.is_some());
     n3.store.remove(record.key(JOB));
     assert!(n3.store.list().is_empty() && is_empty(&dir.path().join("n3")));
 }
@@ -152,37 +135,26 @@ fn copy_survives_loss_of_original() {
 #[test]
 fn damaged_copy_is_rejected_and_next_holder_is_tried() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2, n3] =
-        ["n1", "n2", "n3"].map(|name| start_node(dir.path(), name, Dialler::plain()));
+    let [n1, n2, n3] = start_nodes(dir.path(), ["n1", "n2", "n3"]);
     let records = write_checkpoints(dir.path(), [20, 10]);
-    let from = |name: &str, copies: &CheckpointCopier, record| holder(name, copies, record);
     for record in &records {
-        let holders = vec![from("n1", &n1, record)];
-        let record = record.clone();
-        n2.fetch(
-            &CheckpointCopyOrder {
-                job: JOB,
-                record,
-                holders,
-            },
-            false,
-        )
-        .unwrap();
+        n2.fetch(&order_from("n1", &n1, record)).unwrap();
     }
     let corrupt = |path: &Path| std::fs::write(path.join("weights"), b"w21").unwrap();
+
     // The original is damaged, the copy is not.
     corrupt(Path::new(&records[0].path));
-    let both = vec![from("n1", &n1, &records[0]), from("n2", &n2, &records[0])];
-    let chosen = n3
-        .choose_resume_checkpoint(&launch(&records, both.clone()), None)
-        .unwrap();
-    assert_eq!((chosen.0.unwrap().step, steps(&chosen.1)), (20, Vec::new()));
+    let both = [
+        holder("n1", &n1, &records[0]),
+        holder("n2", &n2, &records[0]),
+    ];
+    let (chosen, damaged) = resume(&n3, &records, &both).unwrap();
+    assert_eq!((chosen.unwrap().step, steps(&damaged)), (20, Vec::new()));
+
     // Damage both copies as well.
     corrupt(&n2.store.path(records[0].key(JOB)));
     corrupt(&n3.store.path(records[0].key(JOB)));
-    let (chosen, damaged) = n3
-        .choose_resume_checkpoint(&launch(&records, both), None)
-        .unwrap();
+    let (chosen, damaged) = resume(&n3, &records, &both).unwrap();
     assert_eq!((chosen.unwrap().step, steps(&damaged)), (10, vec![20]));
     let reason = &damaged[0].reason;
     assert!(
@@ -195,7 +167,7 @@ fn damaged_copy_is_rejected_and_next_holder_is_tried() {
 #[test]
 fn unreachable_holder_does_not_cause_fallback() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2] = ["n1", "n2"].map(|name| start_node(dir.path(), name, Dialler::plain()));
+    let [n1, n2] = start_nodes(dir.path(), ["n1", "n2"]);
     let records = write_checkpoints(dir.path(), [20, 10]);
     let mut unreachable = holder("n1", &n1, &records[0]);
     // A port that was free a moment ago.
@@ -205,32 +177,22 @@ fn unreachable_holder_does_not_cause_fallback() {
         .unwrap();
     unreachable.address = free.to_string();
     std::fs::remove_dir_all(&records[0].path).unwrap();
-    let error = n2
-        .choose_resume_checkpoint(&launch(&records, vec![unreachable]), None)
-        .unwrap_err();
+    let error = resume(&n2, &records, &[unreachable]).unwrap_err();
     assert!(matches!(error, PrepareError::Fetch { step: 20, .. }) && error.is_node_fault());
     assert!(is_empty(&dir.path().join("n2")));
+
     // A reachable holder that lacks the checkpoint does cause a fallback.
-    let holders = vec![holder("n1", &n1, &records[0])];
-    let (chosen, damaged) = n2
-        .choose_resume_checkpoint(&launch(&records, holders), None)
-        .unwrap();
+    let (chosen, damaged) = resume(&n2, &records, &[holder("n1", &n1, &records[0])]).unwrap();
     assert_eq!((chosen.unwrap().step, steps(&damaged)), (10, vec![20]));
 }
 
 #[test]
 fn fetch_requires_manifest_hash() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2] = ["n1", "n2"].map(|name| start_node(dir.path(), name, Dialler::plain()));
+    let [n1, n2] = start_nodes(dir.path(), ["n1", "n2"]);
     let [mut record] = write_checkpoints(dir.path(), [10]);
     record.manifest_sha256 = "0".repeat(64);
-    let holders = vec![holder("n1", &n1, &record)];
-    let order = CheckpointCopyOrder {
-        job: JOB,
-        record,
-        holders,
-    };
-    let error = n2.fetch(&order, false).unwrap_err();
+    let error = n2.fetch(&order_from("n1", &n1, &record)).unwrap_err();
     let expected = "node n1: this node does not have the checkpoint";
     assert_eq!(error, FetchError::Lost(expected.to_owned()));
 }
@@ -238,16 +200,10 @@ fn fetch_requires_manifest_hash() {
 #[test]
 fn full_disk_refuses_copy() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2] = ["n1", "n2"].map(|name| start_node(dir.path(), name, Dialler::plain()));
+    let [n1, n2] = start_nodes(dir.path(), ["n1", "n2"]);
     let [mut record] = write_checkpoints(dir.path(), [10]);
     record.bytes = u64::MAX / 2;
-    let holders = vec![holder("n1", &n1, &record)];
-    let order = CheckpointCopyOrder {
-        job: JOB,
-        record,
-        holders,
-    };
-    let error = n2.fetch(&order, false).unwrap_err();
+    let error = n2.fetch(&order_from("n1", &n1, &record)).unwrap_err();
     assert!(
         matches!(&error, FetchError::Transient(reason) if reason.contains("no room")),
         "{error:?}"
@@ -282,16 +238,13 @@ fn nodes_authenticate_each_other() {
     };
     let n1 = start_node(dir.path(), "n1", dialler_for(AccessRole::Node, "n1"));
     let [record] = write_checkpoints(dir.path(), [10]);
-    let order = |holder_name: &str| CheckpointCopyOrder {
-        job: JOB,
-        record: record.clone(),
-        holders: vec![holder(holder_name, &n1, &record)],
-    };
+    let order = |holder_name: &str| order_from(holder_name, &n1, &record);
     let n2 = start_node(dir.path(), "n2", dialler_for(AccessRole::Node, "n2"));
-    n2.fetch(&order("n1"), false).unwrap();
+    n2.fetch(&order("n1")).unwrap();
     n2.store.remove(record.key(JOB));
+
     let assert_refused = |copies: &CheckpointCopier, holder_name: &str, expected: &str| {
-        let error = copies.fetch(&order(holder_name), false).unwrap_err();
+        let error = copies.fetch(&order(holder_name)).unwrap_err();
         assert!(
             matches!(&error, FetchError::Transient(reason) if reason.contains(expected)),
             "{error:?}"
@@ -301,9 +254,11 @@ fn nodes_authenticate_each_other() {
     let ada = start_node(dir.path(), "ada", dialler_for(AccessRole::Submitter, "ada"));
     assert_refused(&ada, "n1", "");
     assert_refused(&start_node(dir.path(), "plain", Dialler::plain()), "n1", "");
+
+    // A revocation affects only the node that it names.
     let node = |name| CertIdentity::new(AccessRole::Node, name).unwrap();
     n1.acceptor().revoke([(node("n3"), 9)].into());
-    n2.fetch(&order("n1"), false).unwrap();
+    n2.fetch(&order("n1")).unwrap();
     n2.store.remove(record.key(JOB));
     n1.acceptor().revoke([(node("n2"), 0)].into());
     assert_refused(&n2, "n1", "");

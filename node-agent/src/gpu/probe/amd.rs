@@ -42,8 +42,10 @@ pub(super) struct AmdGpu {
     node: PathBuf,
     /// The PCI device directory. `None` for a partition, since its readings cover the whole card.
     device: Option<PathBuf>,
-    /// Where KFD lists processes, and the name of their file for this GPU.
-    processes: (PathBuf, Option<String>),
+    /// Where KFD lists processes.
+    processes_dir: PathBuf,
+    /// The name of the file in which each process reports its memory on this GPU.
+    vram_file: Option<String>,
     /// GPUs with the same non-zero hive ID are connected by xGMI.
     hive: u64,
 }
@@ -60,10 +62,8 @@ fn read_number<T: std::str::FromStr>(path: &Path) -> Option<T> {
 fn read_properties(path: &Path) -> KfdProperties {
     let pair = |line: &str| {
         let (name, value) = line.split_once(' ')?;
-        Some((
-            name.trim_end_matches(':').to_owned(),
-            value.trim().parse().ok()?,
-        ))
+        let value = value.trim().parse().ok()?;
+        Some((name.trim_end_matches(':').to_owned(), value))
     };
     read_text(path)
         .unwrap_or_default()
@@ -79,16 +79,20 @@ fn property(properties: &KfdProperties, name: &str) -> u64 {
 /// Finds all GPUs except integrated ones, in ROCm's order.
 pub(super) fn discover(sysfs: &Path) -> Vec<AmdGpu> {
     let numbered = |dir: PathBuf| Some((dir.file_name()?.to_str()?.parse::<u32>().ok()?, dir));
-    let nodes = entries(&sysfs.join("class/kfd/kfd/topology/nodes")).filter_map(numbered);
-    let nodes = BTreeMap::from_iter(nodes).into_values();
-    let nodes = nodes.map(|dir| (read_properties(&dir.join("properties")), dir));
-    let nodes = Vec::from_iter(nodes.filter(|(props, _)| property(props, "simd_count") > 0));
+    let dirs: BTreeMap<u32, PathBuf> = entries(&sysfs.join("class/kfd/kfd/topology/nodes"))
+        .filter_map(numbered)
+        .collect();
+    // Nodes without SIMD units are CPUs.
+    let nodes: Vec<_> = dirs
+        .into_values()
+        .map(|dir| (read_properties(&dir.join("properties")), dir))
+        .filter(|(props, _)| property(props, "simd_count") > 0)
+        .collect();
+
     // A partition's number is the PCI function of its address, in the low three bits.
     let card = |props: &KfdProperties| {
-        (
-            property(props, "domain"),
-            property(props, "location_id") >> 3,
-        )
+        let bus_and_slot = property(props, "location_id") >> 3;
+        (property(props, "domain"), bus_and_slot)
     };
     let mut gpus = Vec::new();
     for (rocm_index, (props, node)) in (0u16..).zip(&nodes) {
@@ -118,29 +122,27 @@ pub(super) fn paths(gpus: &[AmdGpu]) -> Vec<GpuPath> {
 }
 
 fn model_name(props: &KfdProperties) -> String {
-    let listed = MODELS
-        .iter()
-        .find(|(ids, _)| ids.contains(&property(props, "device_id")));
+    let device_id = property(props, "device_id");
+    if let Some((_, name)) = MODELS.iter().find(|(ids, _)| ids.contains(&device_id)) {
+        return (*name).to_owned();
+    }
     let version = property(props, "gfx_target_version");
     let major = version / 10_000;
     let minor = version / 100 % 100;
     let step = version % 100;
-    listed.map_or_else(
-        || format!("gfx{major}{minor:x}{step:x}"),
-        |(_, name)| (*name).to_owned(),
-    )
+    format!("gfx{major}{minor:x}{step:x}")
 }
 
 impl AmdGpu {
     fn from_kfd_node(sysfs: &Path, node: &Path, props: &KfdProperties, partitions: usize) -> Self {
         let domain = property(props, "domain");
         let location = property(props, "location_id");
-        let bus_id = format!(
-            "{domain:04x}:{:02x}:{:02x}.0",
-            location >> 8,
-            location >> 3 & 0x1f
-        );
+        let bus = location >> 8;
+        let slot = (location >> 3) & 0x1f;
+        let function = location & 0x7;
+        let bus_id = format!("{domain:04x}:{bus:02x}:{slot:02x}.0");
         let device = sysfs.join("bus/pci/devices").join(&bus_id);
+
         let mut uuid = match property(props, "unique_id") {
             0 => format!("GPU-{bus_id}"),
             unique => format!("GPU-{unique:016x}"),
@@ -150,12 +152,13 @@ impl AmdGpu {
             let mode = read_text(&device.join("current_compute_partition"));
             let mode = mode.map_or_else(|| format!("1of{partitions}"), |mode| mode.to_lowercase());
             name = format!("{name}-{mode}");
-            uuid = format!("{uuid}-{mode}-{}", location & 7);
+            uuid = format!("{uuid}-{mode}-{function}");
         }
+
         let whole_card = (partitions == 1).then(|| device.clone());
-        let banks = entries(&node.join("mem_banks"));
-        let banks =
-            banks.map(|bank| property(&read_properties(&bank.join("properties")), "size_in_bytes"));
+        let render_minor = property(props, "drm_render_minor");
+        let banks = entries(&node.join("mem_banks"))
+            .map(|bank| property(&read_properties(&bank.join("properties")), "size_in_bytes"));
         let total = || read_number(&whole_card.as_ref()?.join("mem_info_vram_total"));
         Self {
             identity: GpuIdentity {
@@ -168,17 +171,12 @@ impl AmdGpu {
                 max_sm_mhz: props
                     .get("max_engine_clk_fcompute")
                     .and_then(|mhz| u32::try_from(*mhz).ok()),
-                files: vec![format!(
-                    "/dev/dri/renderD{}",
-                    property(props, "drm_render_minor")
-                )],
+                files: vec![format!("/dev/dri/renderD{render_minor}")],
                 shares_memory: whole_card.is_none() || model_name(props) == "mi300a",
                 ..GpuIdentity::default()
             },
-            processes: (
-                sysfs.join("class/kfd/kfd/proc"),
-                read_text(&node.join("gpu_id")).map(|id| format!("vram_{id}")),
-            ),
+            processes_dir: sysfs.join("class/kfd/kfd/proc"),
+            vram_file: read_text(&node.join("gpu_id")).map(|id| format!("vram_{id}")),
             node: node.to_owned(),
             device: whole_card,
             hive: property(props, "hive_id"),
@@ -192,15 +190,15 @@ impl AmdGpu {
         }
         let mut reading = self.device.as_deref().map(read_device).unwrap_or_default();
         reading.condition = GpuCondition::Answering;
-        let (dir, file) = &self.processes;
         let process = |dir: PathBuf| {
-            let bytes: u64 = read_number(&dir.join(file.as_ref()?)).filter(|bytes| *bytes > 0)?;
+            let file = dir.join(self.vram_file.as_ref()?);
+            let bytes = read_number::<u64>(&file).filter(|bytes| *bytes > 0)?;
             Some(GpuProcess {
                 mem_bytes: Some(bytes),
                 ..cache.describe(dir.file_name()?.to_str()?.parse().ok()?)
             })
         };
-        let processes: Vec<_> = entries(dir).filter_map(process).collect();
+        let processes: Vec<_> = entries(&self.processes_dir).filter_map(process).collect();
         cache.retain(processes.iter());
         reading.processes = Some(processes);
         Ok(reading)
@@ -209,14 +207,15 @@ impl AmdGpu {
 
 fn read_device(device: &Path) -> GpuReading {
     let hwmon = entries(&device.join("hwmon")).next();
+    // Reads the first of `files` that has a value, and scales it down from hwmon's unit.
     let sensor = |files: &[&str], per_unit: u64| {
         let mut values = files
             .iter()
             .filter_map(|file| read_number::<u64>(&hwmon.as_ref()?.join(file)));
         u32::try_from(values.next()? / per_unit).ok()
     };
-    let [total, used] = ["mem_info_vram_total", "mem_info_vram_used"]
-        .map(|file| read_number::<u64>(&device.join(file)));
+    let total = read_number::<u64>(&device.join("mem_info_vram_total"));
+    let used = read_number::<u64>(&device.join("mem_info_vram_used"));
     let errors = read_properties(&device.join("ras/umc_err_count"));
     GpuReading {
         gpu_util_pct: read_number(&device.join("gpu_busy_percent")),
@@ -267,29 +266,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let sysfs = dir.path();
         write_node(sysfs, 0, "cpu_cores_count 64, simd_count 0");
-        write_node(
-            sysfs,
-            1,
-            "simd_count 4, gfx_target_version 100306, location_id 256",
-        );
-        write_node(
-            sysfs,
-            2,
-            "simd_count 416, device_id 29711, location_id 768, drm_render_minor 129",
-        );
+        let integrated = "simd_count 4, gfx_target_version 100306, location_id 256";
+        write_node(sysfs, 1, integrated);
+        let mi210 = "simd_count 416, device_id 29711, location_id 768, drm_render_minor 129";
+        write_node(sysfs, 2, mi210);
+        let mi300x = "simd_count 608, device_id 29857, hive_id 5";
         for (number, location) in [(3, 1280), (10, 1281)] {
             let props = format!("location_id {location}, drm_render_minor {}", 130 + number);
-            write_node(
-                sysfs,
-                number,
-                &format!("simd_count 608, device_id 29857, hive_id 5, {props}"),
-            );
+            write_node(sysfs, number, &format!("{mi300x}, {props}"));
         }
-        write(
-            sysfs,
-            "bus/pci/devices/0000:05:00.0/current_compute_partition",
-            "DPX\n",
-        );
+        let mode_file = "bus/pci/devices/0000:05:00.0/current_compute_partition";
+        write(sysfs, mode_file, "DPX\n");
         for (file, text) in [
             ("mem_info_vram_total", "68702699520\n"),
             ("mem_info_vram_used", "10485760\n"),
@@ -298,6 +285,7 @@ mod tests {
         ] {
             write(sysfs, &format!("bus/pci/devices/0000:03:00.0/{file}"), text);
         }
+
         let gpus = discover(sysfs);
         let found = gpus.iter().map(|gpu| {
             let identity = &gpu.identity;
@@ -319,9 +307,8 @@ mod tests {
         assert_eq!(gpus[0].identity.mem_bytes, Some(68_702_699_520));
         assert_eq!(paths(&gpus).iter().filter(|path| path.nvlink).count(), 1);
         let reading = read_device(gpus[0].device.as_ref().unwrap());
-        assert_eq!(
-            (reading.gpu_util_pct, reading.temp_c, reading.power_mw),
-            (Some(93), Some(61), None)
-        );
+        assert_eq!(reading.gpu_util_pct, Some(93));
+        assert_eq!(reading.temp_c, Some(61));
+        assert_eq!(reading.power_mw, None);
     }
 }

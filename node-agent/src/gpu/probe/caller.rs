@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use nvml_wrapper::error::NvmlError;
+use nvml_wrapper::{Device, Nvml};
 
 use super::lock;
 use crate::gpu::protocol::PendingCall;
@@ -30,6 +31,11 @@ impl CallTracker {
         let result = call();
         *lock(&self.call) = None;
         result
+    }
+
+    pub(super) fn open_device(&self, nvml: &'static Nvml, index: u16) -> Option<Device<'static>> {
+        let open = || nvml.device_by_index(index.into());
+        self.track("nvmlDeviceGetHandleByIndex", open).ok()
     }
 
     pub(super) fn pending_call(&self) -> Option<PendingCall> {

@@ -1,6 +1,5 @@
 //! Listens for the driver's XID error events.
 
-use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
@@ -23,47 +22,31 @@ const ERROR_BACKOFF: Duration = Duration::from_secs(1);
 const UNKNOWN_XID: u64 = 999;
 
 /// Listens for ever, unless no GPU supports events. Signals `ready` once no event can be missed.
-pub(super) fn listen(
-    shared: &Arc<ProbeContext>,
-    nvml: &'static Nvml,
-    count: u16,
-    ready: &Sender<()>,
-) {
-    let tracker = shared.new_tracker(None);
+pub(super) fn listen(context: &ProbeContext, nvml: &'static Nvml, count: u16, ready: &Sender<()>) {
+    let tracker = context.new_tracker(None);
     let mut devices: Vec<(u16, Device<'static>)> = (0..count)
-        .filter(|index| shared.options.is_selected(*index))
+        .filter(|index| context.options.is_selected(*index))
         .filter_map(|index| {
-            let device = tracker
-                .track("nvmlDeviceGetHandleByIndex", || {
-                    nvml.device_by_index(index.into())
-                })
-                .ok()?;
-            let types = tracker
-                .track("nvmlDeviceGetSupportedEventTypes", || {
-                    device.supported_event_types()
-                })
-                .ok()?;
-            types
-                .contains(EventTypes::CRITICAL_XID_ERROR)
-                .then_some((index, device))
+            let device = tracker.open_device(nvml, index)?;
+            reports_xids(&tracker, &device).then_some((index, device))
         })
         .collect();
     let Some(set) = register(&tracker, nvml, &mut devices) else {
         return;
     };
     let _ = ready.send(());
+
     loop {
         match tracker.track("nvmlEventSetWait", || set.wait(WAIT_MS)) {
             Ok(event) if event.event_type.contains(EventTypes::CRITICAL_XID_ERROR) => {
-                let index = devices
+                let source = devices
                     .iter()
-                    .find(|(_, device)| is_same_device(device, &event.device))
-                    .map(|(index, _)| *index);
+                    .find(|(_, device)| is_same_device(device, &event.device));
                 let xid = match event.event_data {
                     Some(XidError::Value(xid)) => xid,
                     Some(XidError::Unknown) | None => UNKNOWN_XID,
                 };
-                if let Some(index) = index {
+                if let Some(&(index, _)) = source {
                     emit(&ProbeMessage::Xid(GpuXid {
                         index,
                         at_ms: wall_ms(),
@@ -76,6 +59,13 @@ pub(super) fn listen(
             Err(_) => std::thread::sleep(ERROR_BACKOFF),
         }
     }
+}
+
+fn reports_xids(tracker: &CallTracker, device: &Device) -> bool {
+    let types = tracker.track("nvmlDeviceGetSupportedEventTypes", || {
+        device.supported_event_types()
+    });
+    types.is_ok_and(|types| types.contains(EventTypes::CRITICAL_XID_ERROR))
 }
 
 /// Builds an event set of all GPUs that can be registered. A failed registration destroys the set, so start again
@@ -91,7 +81,9 @@ fn register(
             .ok()?;
         match register_all(tracker, set, devices) {
             Ok(set) => return Some(set),
-            Err(refused) => drop(devices.remove(refused)),
+            Err(refused) => {
+                devices.remove(refused);
+            }
         }
     }
     None
@@ -103,11 +95,11 @@ fn register_all(
     mut set: EventSet<'static>,
     devices: &[(u16, Device<'static>)],
 ) -> Result<EventSet<'static>, usize> {
-    for (index, (_, device)) in devices.iter().enumerate() {
+    for (position, (_, device)) in devices.iter().enumerate() {
         let registered = tracker.track("nvmlDeviceRegisterEvents", || {
             device.register_events(EventTypes::CRITICAL_XID_ERROR, set)
         });
-        set = registered.map_err(|_| index)?;
+        set = registered.map_err(|_| position)?;
     }
     Ok(set)
 }

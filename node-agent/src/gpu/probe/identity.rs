@@ -35,12 +35,17 @@ pub(super) fn identify(
     let uuid = uuid
         .filter(|uuid| !uuid.is_empty())
         .ok_or(GpuUnavailable::Failing)?;
+
     let pci = caller.call("nvmlDeviceGetPciInfo", || device.pci_info())?;
     let pci_bus_id = pci.map(|pci| short_bus_id(&pci.bus_id));
-    let dedicated_bytes = memory::read(caller, &device)?.map(|memory| memory.total_bytes);
-    let is_unified = dedicated_bytes.is_none() && memory::is_unified(caller, &device);
+    let mut mem_bytes = memory::read(caller, &device)?.map(|memory| memory.total_bytes);
+    let is_unified = mem_bytes.is_none() && memory::is_unified(caller, &device);
+    if is_unified {
+        mem_bytes = Some(HostDefaults::detect().mem_bytes);
+    }
     // Where a GPU is a NUMA node, the kernel keeps pages there after their process has ended (nvml.h).
     let memory_node = caller.call("nvmlDeviceGetNumaNodeId", || device.numa_node_id())?;
+
     let identity = GpuIdentity {
         shares_memory: is_unified || memory_node.is_some_and(|node| node.cast_signed() >= 0),
         index,
@@ -49,7 +54,7 @@ pub(super) fn identify(
             .call("nvmlDeviceGetName", || device.name())?
             .unwrap_or_default(),
         minor: caller.call("nvmlDeviceGetMinorNumber", || device.minor_number())?,
-        mem_bytes: dedicated_bytes.or_else(|| is_unified.then(|| HostDefaults::detect().mem_bytes)),
+        mem_bytes,
         numa: host_numa_node(caller, &device, pci_bus_id.as_deref())?,
         pci_bus_id,
         pcie_max_gen: caller.call("nvmlDeviceGetMaxPcieLinkGeneration", || {
@@ -88,9 +93,10 @@ fn host_numa_node(
     let nodes = caller.call("nvmlDeviceGetMemoryAffinity", || {
         device.memory_affinity(AFFINITY_WORDS, NODE_SCOPE)
     })?;
+    // The lowest set bit of the mask is the first node.
     let first = nodes.and_then(|words| {
         let word_index = words.iter().position(|word| *word != 0)?;
-        u16::try_from(word_index as u32 * 64 + words.get(word_index)?.trailing_zeros()).ok()
+        u16::try_from(word_index as u32 * u64::BITS + words[word_index].trailing_zeros()).ok()
     });
     Ok(first.or_else(|| {
         let path = format!("/sys/bus/pci/devices/{}/numa_node", bus_id?);

@@ -25,7 +25,8 @@ pub(super) fn read(
     caller.call("nvmlDeviceGetMemoryInfo", || memory_info_v1(device))
 }
 
-/// True if the GPU has no memory of its own, as on a DGX Spark. Other errors, such as a lack of permission, do not imply that.
+/// Whether the GPU has no memory of its own, as on a DGX Spark. Only `NotSupported` implies that: a lack of permission,
+/// for example, does not.
 pub(super) fn is_unified(caller: &mut NvmlCaller, device: &Device) -> bool {
     let result = caller.call_raw("nvmlDeviceGetMemoryInfo", || memory_info_v1(device));
     matches!(result, Err(NvmlError::NotSupported))

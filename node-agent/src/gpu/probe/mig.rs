@@ -41,13 +41,13 @@ pub(super) fn read(
         let instance = match handle {
             // Instance indices may have gaps.
             Err(NvmlError::NotFound | NvmlError::InvalidArg) => continue,
-            Err(_) => None,
+            Err(_) => return Ok(None),
             Ok(handle) => read_instance(&mut caller, &handle, cache)?,
         };
-        match instance {
-            Some(instance) => mig.devices.push(instance),
-            None => return Ok(None),
-        }
+        let Some(instance) = instance else {
+            return Ok(None);
+        };
+        mig.devices.push(instance);
     }
     Ok(Some(mig))
 }
@@ -65,23 +65,20 @@ fn read_instance(
     };
     let gpu = slices.gpu_instance_slice_count;
     let compute = slices.compute_instance_slice_count;
-    // The name also has suffixes such as `+me`.
+    // Prefer the profile in the name, which also has suffixes such as `+me`.
     let name = caller.call("nvmlDeviceGetName", || handle.name())?;
-    let named_profile =
-        name.and_then(|name| Some(name.split_once(" MIG ")?.1.to_ascii_lowercase()));
-    let gpu_profile = format!("{gpu}g.{}gb", slices.memory_size_mb.div_ceil(1024));
+    let memory_gb = slices.memory_size_mb.div_ceil(1024);
+    let profile = match name.as_deref().and_then(|name| name.split_once(" MIG ")) {
+        Some((_, profile)) => profile.to_ascii_lowercase(),
+        None if compute < gpu => format!("{compute}c.{gpu}g.{memory_gb}gb"),
+        None => format!("{gpu}g.{memory_gb}gb"),
+    };
     Ok(Some(MigDevice {
         uuid,
         mem_bytes: Some(slices.memory_size_mb << 20),
         gpu_slices: Some(gpu),
         compute_slices: Some(compute),
-        profile: named_profile.unwrap_or_else(|| {
-            if compute < gpu {
-                format!("{compute}c.{gpu_profile}")
-            } else {
-                gpu_profile
-            }
-        }),
+        profile,
         files: Vec::new(),
         processes: reader::read_processes(caller, handle, cache)?,
         memory: memory::read(caller, handle)?,
@@ -99,17 +96,15 @@ pub(super) fn identities(
     let minors = std::fs::read_to_string(MINORS_FILE).unwrap_or_default();
     let instance_files = |index| {
         let handle = device.mig_device_by_index(index).ok()?;
-        Some((
-            handle.uuid().ok()?,
-            capability_files(&minors, minor?, instance_ids(&handle).ok()?),
-        ))
+        let uuid = handle.uuid().ok()?;
+        let files = capability_files(&minors, minor?, instance_ids(&handle).ok()?);
+        Some((uuid, files))
     };
-    let files_by_uuid = caller.call_raw("nvmlDeviceGetGpuInstanceId", || {
-        Ok((0..MAX_INSTANCES)
-            .filter_map(instance_files)
-            .collect::<Vec<_>>())
-    });
-    let files_by_uuid = files_by_uuid.unwrap_or_default();
+    let read_all = || Ok((0..MAX_INSTANCES).filter_map(instance_files).collect());
+    let files_by_uuid: Vec<(String, Vec<String>)> = caller
+        .call_raw("nvmlDeviceGetGpuInstanceId", read_all)
+        .unwrap_or_default();
+
     let identity = |instance: &MigDevice| {
         let entry = files_by_uuid
             .iter()
@@ -145,10 +140,10 @@ fn capability_files(minors: &str, minor: u32, (gpu, compute): (u32, u32)) -> Vec
         format!("gpu{minor}/gi{gpu}/access"),
         format!("gpu{minor}/gi{gpu}/ci{compute}/access"),
     ];
-    let lines = minors.lines().filter_map(|line| line.split_once(' '));
-    let matching =
-        lines.filter(|(name, _)| capabilities.iter().any(|capability| capability == name));
-    matching
+    minors
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+        .filter(|(name, _)| capabilities.iter().any(|capability| capability == name))
         .map(|(_, number)| format!("/dev/nvidia-caps/nvidia-cap{}", number.trim()))
         .collect()
 }

@@ -8,8 +8,8 @@
 //! events    waits for XIDs
 //! stdin     `look N` asks for readings now; EOF means that the agent has exited
 //! ```
-//! Without NVIDIA's driver it reads AMD's GPUs from sysfs. A hung call blocks one thread, and the heartbeat names it. The process ends by
-//! killing itself, without joining its threads, because an orderly exit would call into the library.
+//! Without NVIDIA's driver it reads AMD's GPUs from sysfs. A hung call blocks one thread, and the heartbeat names it.
+//! The process ends by killing itself, without joining its threads, as an orderly exit would call into the library.
 
 mod amd;
 mod caller;
@@ -30,7 +30,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, s
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use berth_agent_core::telemetry::{GpuIdentity, GpuReading, MigDevice};
+use berth_agent_core::telemetry::{GpuIdentity, GpuMig, GpuReading};
 use berth_types::GpuCondition;
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
@@ -178,6 +178,7 @@ fn find_gpus(context: &Arc<ProbeContext>) {
     };
     let count = driver.gpus;
     emit(&ProbeMessage::Driver(driver));
+
     if context.options.only.is_none() {
         // Start listening first: earlier XIDs are lost, and a GPU may get tasks as soon as it is announced.
         let (ready, listening) = channel();
@@ -187,6 +188,7 @@ fn find_gpus(context: &Arc<ProbeContext>) {
         });
         let _ = listening.recv_timeout(XID_LISTENER_TIMEOUT);
     }
+
     let (identified, identified_rx) = channel();
     for index in (0..count).filter(|index| context.options.is_selected(*index)) {
         let context = Arc::clone(context);
@@ -234,15 +236,17 @@ fn watch_amd(context: &Arc<ProbeContext>, gpus: Vec<amd::AmdGpu>) {
         gpus: count,
         ..DriverInfo::default()
     }));
-    gpus.iter()
-        .for_each(|gpu| emit(&ProbeMessage::Gpu(gpu.identity.clone())));
+    for gpu in &gpus {
+        emit(&ProbeMessage::Gpu(gpu.identity.clone()));
+    }
     emit(&ProbeMessage::Paths {
         paths: amd::paths(&gpus),
     });
-    for gpu in gpus
-        .into_iter()
-        .filter(|gpu| context.options.is_selected(gpu.identity.index))
-    {
+
+    for gpu in gpus {
+        if !context.options.is_selected(gpu.identity.index) {
+            continue;
+        }
         let context = Arc::clone(context);
         spawn_thread("gpu", move || {
             let tracker = context.new_tracker(Some(gpu.identity.index));
@@ -263,43 +267,44 @@ fn watch_nvidia_gpu(
     let mut caller = NvmlCaller::new(context.new_tracker(Some(index)));
     let mut found = None;
     let mut is_announced = false;
+    let announce = |identity: &GpuIdentity| {
+        emit(&ProbeMessage::Gpu(identity.clone()));
+        let _ = identified.send(index);
+    };
     run_reading_loop(context, index, |processes| {
         let (device, identity) = match &mut found {
             Some(found) => found,
             None => found.insert(identity::identify(&mut caller, nvml, index)?),
         };
-        let mut announce = |identity: &GpuIdentity, is_new: bool| {
-            let is_first = !std::mem::replace(&mut is_announced, true);
-            if is_first || is_new {
-                emit(&ProbeMessage::Gpu(identity.clone()));
-            }
-            if is_first {
-                let _ = identified.send(index);
-            }
-        };
         // A GPU in MIG mode is announced only once a reading has listed its instances.
-        if identity.mig != Some(true) {
-            announce(identity, false);
+        if !is_announced && identity.mig != Some(true) {
+            announce(identity);
+            is_announced = true;
         }
         let reading = reader::read(&mut caller, device, processes)?;
         if let Some(current) = &reading.mig {
-            let uuids = |devices: &[MigDevice]| {
-                devices
-                    .iter()
-                    .map(|mig| mig.uuid.clone())
-                    .collect::<Vec<_>>()
-            };
-            let is_new = uuids(&current.devices) != uuids(&identity.instances)
-                || identity.mig != Some(current.enabled);
-            if is_new {
+            let has_changed = is_repartitioned(identity, current);
+            if has_changed {
                 identity.instances =
                     mig::identities(&mut caller, device, identity.minor, &current.devices);
                 identity.mig = Some(current.enabled);
             }
-            announce(identity, is_new);
+            if !is_announced {
+                announce(identity);
+                is_announced = true;
+            } else if has_changed {
+                emit(&ProbeMessage::Gpu(identity.clone()));
+            }
         }
         Ok(reading)
     });
+}
+
+/// Whether a GPU's MIG mode or instances differ from those in its identity.
+fn is_repartitioned(identity: &GpuIdentity, current: &GpuMig) -> bool {
+    let known = identity.instances.iter().map(|instance| &instance.uuid);
+    let listed = current.devices.iter().map(|instance| &instance.uuid);
+    identity.mig != Some(current.enabled) || known.ne(listed)
 }
 
 /// Reads one GPU on every tick, and emits the result.
@@ -345,13 +350,13 @@ impl ProbeContext {
     fn pending_calls(&self) -> Vec<PendingCall> {
         lock(&self.trackers)
             .iter()
-            .filter_map(|s| s.pending_call())
+            .filter_map(|tracker| tracker.pending_call())
             .collect()
     }
 
-    fn wake(&self, wake: MainMessage) {
+    fn wake(&self, message: MainMessage) {
         // The main thread never ends before the process.
-        let _ = lock(&self.wake).send(wake);
+        let _ = lock(&self.wake).send(message);
     }
 }
 
@@ -361,14 +366,11 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// Writes a message to stdout, under the lock so that lines do not interleave.
-fn emit(line: &ProbeMessage) {
-    let text = line.encode();
+fn emit(message: &ProbeMessage) {
+    let text = message.encode();
     let mut out = std::io::stdout().lock();
-    if out
-        .write_all(text.as_bytes())
-        .and_then(|()| out.flush())
-        .is_err()
-    {
+    let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+    if written.is_err() {
         // The agent has closed the pipe.
         kill_self();
     }

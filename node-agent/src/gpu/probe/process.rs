@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use berth_agent_core::telemetry::GpuProcess;
 
+use crate::cgroup::hierarchy::parse_proc_cgroup;
 use crate::gpu::procfs::parent_and_start;
 use crate::keeper::orphans::TASK_DIR_VARIABLE;
 
@@ -75,10 +76,8 @@ impl ProcessCache {
             let value = entry
                 .strip_prefix(TASK_DIR_VARIABLE.as_bytes())?
                 .strip_prefix(b"=")?;
-            value
-                .strip_prefix(tasks_dir.as_bytes())?
-                .strip_prefix(b"/")?;
-            Some(value)
+            let relative = value.strip_prefix(tasks_dir.as_bytes())?;
+            relative.starts_with(b"/").then_some(value)
         })?;
         String::from_utf8(dir.to_vec()).ok()
     }
@@ -101,6 +100,7 @@ fn read_environ(pid: u32) -> Vec<u8> {
     environ
 }
 
+/// The process's ancestors below init, nearest first.
 fn ancestors(pid: u32) -> Vec<u32> {
     let parent_of = |pid: &u32| parent_and_start(*pid).map(|(parent, _)| parent);
     std::iter::successors(Some(pid), parent_of)
@@ -113,9 +113,7 @@ fn ancestors(pid: u32) -> Vec<u32> {
 /// The process's cgroup v2 path.
 fn read_cgroup(pid: u32) -> Option<String> {
     let bytes = std::fs::read(format!("/proc/{pid}/cgroup")).ok()?;
-    let text = String::from_utf8_lossy(&bytes);
-    let path = text.lines().find_map(|line| line.strip_prefix("0::"))?;
-    Some(path.to_owned())
+    parse_proc_cgroup(&String::from_utf8_lossy(&bytes)).map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -138,12 +136,11 @@ mod tests {
         let foreign = ProcessCache::new(Some("/e/tasks".into())).describe(pid);
         child.kill().unwrap();
         child.wait().unwrap();
+
         assert_eq!(marked.task_dir.as_deref(), Some("/d/tasks/7/2/0"));
         assert!(marked.start_ticks.is_some() && marked.ancestors.is_empty());
-        assert_eq!(
-            (foreign.task_dir, foreign.name.as_deref()),
-            (None, Some("sleep"))
-        );
+        assert_eq!(foreign.task_dir, None);
+        assert_eq!(foreign.name.as_deref(), Some("sleep"));
         assert_eq!(foreign.ancestors.first(), Some(&std::process::id()));
     }
 

@@ -52,6 +52,8 @@ pub(super) fn read(
     read_thermals_and_clocks(caller, device, &mut reading)?;
     reading.ecc = read_ecc(caller, device)?;
     reading.pcie = read_pcie(caller, device)?;
+
+    // In the order of `FIELDS`.
     let [
         recovery_action,
         memory_temp,
@@ -69,10 +71,13 @@ pub(super) fn read(
         failed: failed.map(|n| n != 0),
     };
     reading.nvlink = read_nvlink(caller, device, totals)?;
+
     reading.mig = mig::read(caller, device, cache)?;
+    // Forget the processes that use neither the GPU nor any of its instances.
     let instances = reading.mig.iter().flat_map(|mig| &mig.devices);
     let lists = instances.map(|instance| &instance.processes);
     cache.retain(lists.chain([&reading.processes]).flatten().flatten());
+
     let mode = caller.call("nvmlDeviceGetComputeMode", || device.compute_mode())?;
     reading.is_prohibited = mode == Some(ComputeMode::Prohibited);
     if let Some(fabric) = super::fabric::query(caller, device)? {
@@ -92,10 +97,8 @@ fn needs_reset(reading: &GpuReading) -> bool {
     let leaves_mig = |mig: &GpuMig| mig.enabled && !mig.pending;
     match GpuRecoveryAction::from_nvml(reading.recovery_action.unwrap_or(0)) {
         GpuRecoveryAction::Reset | GpuRecoveryAction::RestartMachine => true,
-        GpuRecoveryAction::Drain if is_idle => true,
-        GpuRecoveryAction::Drain | GpuRecoveryAction::Nothing => {
-            is_idle && reading.mig.as_ref().is_some_and(leaves_mig)
-        }
+        GpuRecoveryAction::Drain => is_idle,
+        GpuRecoveryAction::Nothing => is_idle && reading.mig.as_ref().is_some_and(leaves_mig),
     }
 }
 
@@ -217,7 +220,9 @@ fn read_fields(
     let mut values = [None; FIELDS.len()];
     let samples = caller.call("nvmlDeviceGetFieldValues", || device.field_values_for(&ids))?;
     for (value, sample) in values.iter_mut().zip(samples.into_iter().flatten()) {
-        *value = sample.ok().and_then(|a| a.value.ok()).and_then(to_u64);
+        if let Ok(sample) = sample {
+            *value = sample.value.ok().and_then(to_u64);
+        }
     }
     Ok(values)
 }
@@ -239,16 +244,14 @@ fn read_nvlink(
 ) -> Result<Option<GpuNvlink>, GpuUnavailable> {
     let mut nvlink = GpuNvlink::default();
     let mut active_links = Vec::new();
-    for link in 0..MAX_LINKS {
-        let link = device.link_wrapper_for(link);
-        let Some(active) = caller.call("nvmlDeviceGetNvLinkState", || match link.is_active() {
+    for index in 0..MAX_LINKS {
+        let link = device.link_wrapper_for(index);
+        let state = caller.call("nvmlDeviceGetNvLinkState", || match link.is_active() {
             // Past the last link. Only an error on the first link means that NVLink is unsupported.
             Err(NvmlError::NotSupported) if nvlink.links > 0 => Err(NvmlError::InvalidArg),
             result => result,
-        })?
-        else {
-            break;
-        };
+        })?;
+        let Some(active) = state else { break };
         nvlink.links += 1;
         if active {
             nvlink.up += 1;
@@ -258,6 +261,7 @@ fn read_nvlink(
     if nvlink.links == 0 {
         return Ok(None);
     }
+
     [
         nvlink.crc_flit,
         nvlink.crc_data,
@@ -266,13 +270,13 @@ fn read_nvlink(
     ] = totals;
     if totals.iter().all(Option::is_none) {
         let mut sum = |name, counter: ErrorCounter| {
-            let mut sum = None;
+            let mut total = None;
             for link in &active_links {
                 if let Some(n) = caller.call(name, || link.error_counter(counter))? {
-                    sum = Some(sum.unwrap_or(0u64).saturating_add(n));
+                    total = Some(total.unwrap_or(0u64).saturating_add(n));
                 }
             }
-            Ok(sum)
+            Ok(total)
         };
         nvlink.crc_flit = sum(
             "nvmlDeviceGetNvLinkErrorCounter/flit",
@@ -300,25 +304,25 @@ pub(super) fn read_processes(
     device: &Device,
     cache: &mut process::ProcessCache,
 ) -> Result<Option<Vec<GpuProcess>>, GpuUnavailable> {
-    let lists = [
-        caller.call("nvmlDeviceGetComputeRunningProcesses", || {
-            device.running_compute_processes()
-        })?,
-        caller.call("nvmlDeviceGetMPSComputeRunningProcesses", || {
-            device.mps_running_compute_processes()
-        })?,
-        caller.call("nvmlDeviceGetGraphicsRunningProcesses", || {
-            device.running_graphics_processes()
-        })?,
-    ];
-    if lists[0].is_none() {
+    let compute = caller.call("nvmlDeviceGetComputeRunningProcesses", || {
+        device.running_compute_processes()
+    })?;
+    let mps = caller.call("nvmlDeviceGetMPSComputeRunningProcesses", || {
+        device.mps_running_compute_processes()
+    })?;
+    let graphics = caller.call("nvmlDeviceGetGraphicsRunningProcesses", || {
+        device.running_graphics_processes()
+    })?;
+    let Some(mut listed) = compute else {
         return Ok(None);
-    }
+    };
+    listed.extend(mps.unwrap_or_default());
+    let first_graphics = listed.len();
+    listed.extend(graphics.unwrap_or_default());
+
     let mut merged: Vec<GpuProcess> = Vec::new();
-    let lists = lists.into_iter().zip([false, false, true]);
-    for (info, graphics_only) in lists
-        .flat_map(|(list, graphics)| list.into_iter().flatten().map(move |info| (info, graphics)))
-    {
+    for (position, info) in listed.into_iter().enumerate() {
+        let graphics_only = position >= first_graphics;
         let mem_bytes = match info.used_gpu_memory {
             UsedGpuMemory::Used(bytes) => Some(bytes),
             UsedGpuMemory::Unavailable => None,

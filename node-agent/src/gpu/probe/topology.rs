@@ -32,18 +32,15 @@ pub(super) fn report(
         } else {
             arrivals.recv_timeout(DISCOVERY_TIMEOUT).ok()
         };
-        match next {
-            Some(index) => drop(identified.insert(index)),
-            None => break,
-        }
+        let Some(index) = next else { break };
+        identified.insert(index);
     }
+
     loop {
         let paths = read_paths(&tracker, nvml, &identified);
         emit(&ProbeMessage::Paths { paths });
-        match arrivals.recv() {
-            Ok(late) => drop(identified.insert(late)),
-            Err(_) => return,
-        }
+        let Ok(late) = arrivals.recv() else { return };
+        identified.insert(late);
     }
 }
 
@@ -55,7 +52,7 @@ fn read_paths(
     let devices: Vec<(u16, Device<'static>, BTreeSet<String>)> = identified
         .iter()
         .filter_map(|index| {
-            let device = handle(tracker, nvml, *index)?;
+            let device = tracker.open_device(nvml, *index)?;
             let ends = link_ends(tracker, &device);
             Some((*index, device, ends))
         })
@@ -74,14 +71,6 @@ fn read_paths(
     paths
 }
 
-fn handle(tracker: &CallTracker, nvml: &'static Nvml, index: u16) -> Option<Device<'static>> {
-    tracker
-        .track("nvmlDeviceGetHandleByIndex", || {
-            nvml.device_by_index(index.into())
-        })
-        .ok()
-}
-
 /// Whether the driver reports peer-to-peer access over NVLink.
 fn are_nvlink_peers(tracker: &CallTracker, device: &Device, other: &Device) -> bool {
     let status = tracker.track("nvmlDeviceGetP2PStatus", || {
@@ -93,8 +82,8 @@ fn are_nvlink_peers(tracker: &CallTracker, device: &Device, other: &Device) -> b
 /// Bus ids at both ends of each active link: two GPUs with one in common are neighbours, or meet in a switch.
 fn link_ends(tracker: &CallTracker, device: &Device) -> BTreeSet<String> {
     let mut ends = BTreeSet::new();
-    for link in 0..MAX_LINKS {
-        let link = device.link_wrapper_for(link);
+    for index in 0..MAX_LINKS {
+        let link = device.link_wrapper_for(index);
         match tracker.track("nvmlDeviceGetNvLinkState", || link.is_active()) {
             Ok(true) => {}
             Ok(false) => continue,
@@ -104,12 +93,11 @@ fn link_ends(tracker: &CallTracker, device: &Device) -> BTreeSet<String> {
             link.remote_pci_info()
         });
         // Bus IDs of all zeros or all ones are placeholders.
-        ends.extend(
-            remote
-                .ok()
-                .map(|pci| pci.bus_id)
-                .filter(|id| id.contains(|c: char| !"0:.Ff".contains(c))),
-        );
+        if let Ok(remote) = remote
+            && !remote.bus_id.chars().all(|c| "0:.Ff".contains(c))
+        {
+            ends.insert(remote.bus_id);
+        }
     }
     if !ends.is_empty()
         && let Ok(local) = tracker.track("nvmlDeviceGetPciInfo", || device.pci_info())
@@ -123,9 +111,9 @@ fn pcie_path(
     tracker: &CallTracker,
     nvml: &'static Nvml,
     device: &Device,
-    other: u16,
+    other_index: u16,
 ) -> Option<PciePath> {
-    let other = handle(tracker, nvml, other)?;
+    let other = tracker.open_device(nvml, other_index)?;
     let level = tracker.track("nvmlDeviceGetTopologyCommonAncestor", || {
         device.topology_common_ancestor(other)
     });
