@@ -105,8 +105,10 @@ impl DataLayout {
 
     /// The directory of an account's step sockets; `None` means the agent's account.
     pub fn steps_dir(&self, uid: Option<u32>) -> PathBuf {
-        self.root
-            .join(uid.map_or("s".to_owned(), |uid| format!("s/{uid}")))
+        match uid {
+            Some(uid) => self.root.join(format!("s/{uid}")),
+            None => self.root.join("s"),
+        }
     }
 
     /// A step's socket. Without an account, the path is no longer than `keeper_socket`, whose length is validated.

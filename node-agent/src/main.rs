@@ -6,14 +6,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use berth_agent::config::{DaemonConfig, HostDefaults};
-use berth_agent::exec_setup;
 use berth_agent::gpu::location::DriverLocation;
 use berth_agent::gpu::probe;
 use berth_agent::keeper::confinement::CgroupMode;
-use berth_agent::keeper::{guard, server, stop};
-use berth_agent::{shutdown, step};
+use berth_agent::keeper::stop::{self, KeeperStopOutcome};
+use berth_agent::keeper::{guard, server};
+use berth_agent::{doctor, exec_setup, shutdown, step};
 use clap::{Parser, Subcommand, ValueEnum};
 use tracing_subscriber::EnvFilter;
+
+const DEFAULT_CONFIG: &str = "/etc/berth/agent.toml";
+const DEFAULT_DATA_DIR: &str = "/var/lib/berth-agent";
+const EXIT_INVALID_CONFIG: u8 = 2;
+/// The shell's exit code for a program that cannot be executed.
+const EXIT_NOT_EXECUTABLE: u8 = 126;
 
 /// The node agent of Berth: runs tasks, and keeps them running when masters fail.
 #[derive(Debug, Parser)]
@@ -22,7 +28,7 @@ struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
     /// Configuration file.
-    #[arg(long, default_value = "/etc/berth/agent.toml")]
+    #[arg(long, default_value = DEFAULT_CONFIG)]
     config: PathBuf,
     /// Only check the configuration, and print every error.
     #[arg(long)]
@@ -67,7 +73,7 @@ enum Command {
     /// Have the node's jobs save and leave; run by berth-agent-shutdown.service.
     Shutdown {
         /// The agent's configuration file.
-        #[arg(long, default_value = "/etc/berth/agent.toml")]
+        #[arg(long, default_value = DEFAULT_CONFIG)]
         config: PathBuf,
         /// Longest wait. Tasks that are left then get SIGTERM, and SIGKILL 30 s later.
         #[arg(long, default_value = "12m", value_parser = humantime::parse_duration)]
@@ -133,9 +139,6 @@ enum Command {
     },
 }
 
-/// The shell's exit code for a program that cannot be executed.
-const EXIT_NOT_EXECUTABLE: u8 = 126;
-
 fn main() -> ExitCode {
     berth_agent::inherited::close_on_exec();
     berth_agent::inherited::catch_ignored_signals();
@@ -157,11 +160,9 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
         }
         Some(Command::Guard { dir }) => guard::run(&dir),
         Some(Command::KeeperStop { dir, grace }) => match stop::stop(&dir, grace)? {
-            stop::KeeperStopOutcome::Keeper => print_stderr("keeper and tasks ended"),
-            stop::KeeperStopOutcome::Orphans(0) => {
-                print_stderr("no keeper runs and no task is left")
-            }
-            stop::KeeperStopOutcome::Orphans(n) => {
+            KeeperStopOutcome::Keeper => print_stderr("keeper and tasks ended"),
+            KeeperStopOutcome::Orphans(0) => print_stderr("no keeper runs and no task is left"),
+            KeeperStopOutcome::Orphans(n) => {
                 print_stderr(&format!("no keeper runs; ended {n} processes of its tasks"))
             }
         },
@@ -184,8 +185,8 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             timeout,
             cancel,
         }) => shut_down(&config, timeout, cancel)?,
-        Some(Command::Doctor { report: true, .. }) => berth_agent::doctor::print_hardware_report()?,
-        Some(Command::Doctor { gpus, offered, .. }) => berth_agent::doctor::run(gpus, offered)?,
+        Some(Command::Doctor { report: true, .. }) => doctor::print_hardware_report()?,
+        Some(Command::Doctor { gpus, offered, .. }) => doctor::run(gpus, offered)?,
         Some(Command::Input { listen: true }) => step::input::listen()?,
         Some(Command::Input { listen: false }) => step::input::serve()?,
         Some(Command::Step(options)) => return Ok(step::run(&options)?),
@@ -213,10 +214,9 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
 
 fn shut_down(config: &Path, timeout: Duration, cancel: bool) -> Result<()> {
     // Tasks must get the chance to checkpoint even if the file has become invalid since the agent started.
-    let loaded = DaemonConfig::load(config, &HostDefaults::detect());
-    let dir = match loaded {
-        Ok(config) => config.data_dir,
-        Err(_) if config == Path::new("/etc/berth/agent.toml") => "/var/lib/berth-agent".into(),
+    let dir = match DaemonConfig::load(config, &HostDefaults::detect()) {
+        Ok(loaded) => loaded.data_dir,
+        Err(_) if config == Path::new(DEFAULT_CONFIG) => DEFAULT_DATA_DIR.into(),
         Err(_) => anyhow::bail!(
             "{} is invalid; `berth-agent --check` says why",
             config.display()
@@ -237,32 +237,15 @@ fn run_daemon(arguments: &Arguments) -> Result<ExitCode> {
             for error in errors {
                 print_stderr(&format!("error: {}: {error}", arguments.config.display()));
             }
-            return Ok(ExitCode::from(2));
+            return Ok(ExitCode::from(EXIT_INVALID_CONFIG));
         }
     };
     if arguments.check {
-        let node = &config.node;
-        let gpus = match (&config.telemetry, node.gpus.as_slice()) {
-            (Some(_), _) => "the GPUs that its driver lists".to_owned(),
-            (None, []) => "no GPU".to_owned(),
-            (None, [gpu]) => format!("1 simulated GPU ({})", gpu.model),
-            (None, gpus) => {
-                let mut models: Vec<&str> = gpus.iter().map(|gpu| gpu.model.as_str()).collect();
-                models.dedup();
-                format!("{} simulated GPUs ({})", gpus.len(), models.join(", "))
-            }
-        };
-        let cpus = f64::from(node.millicpu) / 1_000.0;
-        print_stderr(&format!(
-            "{} is valid: node {} at {} offers {cpus} {}, {:.1} GiB of memory and {gpus}",
-            arguments.config.display(),
-            node.name,
-            node.address,
-            if cpus == 1.0 { "CPU" } else { "CPUs" },
-            node.mem_bytes as f64 / f64::from(1 << 30),
-        ));
+        let file = arguments.config.display();
+        print_stderr(&format!("{file} is valid: {}", describe_node(&config)));
         return Ok(ExitCode::SUCCESS);
     }
+
     tracing::info!(?config, "agent starts");
     let program = std::env::current_exe().context("find this program")?;
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -274,6 +257,27 @@ fn run_daemon(arguments: &Arguments) -> Result<ExitCode> {
     runtime.shutdown_background();
     result?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn describe_node(config: &DaemonConfig) -> String {
+    let node = &config.node;
+    let gpus = match (&config.telemetry, node.gpus.as_slice()) {
+        (Some(_), _) => "the GPUs that its driver lists".to_owned(),
+        (None, []) => "no GPU".to_owned(),
+        (None, [gpu]) => format!("1 simulated GPU ({})", gpu.model),
+        (None, gpus) => {
+            let mut models: Vec<&str> = gpus.iter().map(|gpu| gpu.model.as_str()).collect();
+            models.dedup();
+            format!("{} simulated GPUs ({})", gpus.len(), models.join(", "))
+        }
+    };
+    let cpus = f64::from(node.millicpu) / 1_000.0;
+    let cpu_unit = if cpus == 1.0 { "CPU" } else { "CPUs" };
+    let mem_gib = node.mem_bytes as f64 / f64::from(1 << 30);
+    format!(
+        "node {} at {} offers {cpus} {cpu_unit}, {mem_gib:.1} GiB of memory and {gpus}",
+        node.name, node.address
+    )
 }
 
 fn log_to_stderr(format: LogFormat) {

@@ -41,7 +41,8 @@ pub fn run(dir: &Path, timeout: Duration) -> Result<(), KeeperError> {
     let deadline = Instant::now() + timeout;
     cancel(dir);
     // If a full disk prevents the write, the tasks are still signalled below.
-    if std::fs::write(layout.shutdown_marker(), boot_id()).is_ok() {
+    let is_requested = std::fs::write(layout.shutdown_marker(), boot_id()).is_ok();
+    if is_requested {
         while is_agent_running(&layout)
             && !is_marker_set(&layout.vacated_marker())
             && Instant::now() < deadline
@@ -49,11 +50,10 @@ pub fn run(dir: &Path, timeout: Duration) -> Result<(), KeeperError> {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
-    if is_marker_set(&layout.vacated_marker()) {
-        Ok(())
-    } else {
-        stop::stop(dir, GRACE).map(drop)
+    if !is_marker_set(&layout.vacated_marker()) {
+        stop::stop(dir, GRACE)?;
     }
+    Ok(())
 }
 
 /// Withdraws any shutdown request.
@@ -81,7 +81,10 @@ impl ShutdownWatcher {
         }
         if !is_idle {
             self.busy_at = Some(Instant::now());
-        } else if self.busy_at.is_none_or(|at| at.elapsed() >= LINGER)
+            return true;
+        }
+        let has_lingered = self.busy_at.is_none_or(|at| at.elapsed() >= LINGER);
+        if has_lingered
             && !is_marker_set(&layout.vacated_marker())
             && let Err(error) = std::fs::write(layout.vacated_marker(), boot_id())
         {

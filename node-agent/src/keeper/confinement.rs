@@ -1,8 +1,8 @@
 //! Confines tasks in cgroups, or in plain process groups where there are none.
 //!
-//! A service manager puts a service's main process into the service's own cgroup at every start, which the kernel refuses
-//! once that cgroup has children with limits. The keeper outlives the agent, so under systemd it gets a scope of its own
-//! (`systemd-run --scope`), which nobody restarts.
+//! A service manager puts a service's main process into the service's own cgroup at every start, which the kernel
+//! refuses once that cgroup has children with limits. The keeper outlives the agent, so under systemd it gets a scope
+//! of its own (`systemd-run --scope`), which nobody restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,9 +11,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use berth_types::host::{MAX_HOST_TEXT_BYTES, truncate_utf8};
 use berth_types::{IsolationKind, TaskIsolation, TaskKey};
 
 use crate::cgroup::{CgroupLimits, CgroupTree, hierarchy, tree};
+use crate::clock::wall_ms;
 use crate::keeper::orphans;
 use crate::keeper::protocol::{ExitRecord, Reply, SpawnRequest};
 use crate::layout::DataLayout;
@@ -76,9 +78,7 @@ pub(crate) fn can_create_scope() -> bool {
 
 /// A command that runs `program` in a new, delegated systemd scope.
 pub(crate) fn command_in_scope(program: &Path) -> Command {
-    let since_epoch = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .unwrap_or_default();
+    let unit = format!("berth-keeper-{}-{}", std::process::id(), wall_ms());
     let mut command = Command::new(SYSTEMD_RUN);
     command
         .args(["--scope", "--quiet", "--collect", "--property=Delegate=yes"])
@@ -91,12 +91,8 @@ pub(crate) fn command_in_scope(program: &Path) -> Command {
             "--property=After=network.target network-online.target remote-fs.target autofs.service",
         )
         .arg("--description=Tasks of Berth")
-        // The scope of an earlier keeper may still be there.
-        .arg(format!(
-            "--unit=berth-keeper-{}-{}",
-            std::process::id(),
-            since_epoch.as_millis()
-        ))
+        // The name is unique, because the scope of an earlier keeper may still exist.
+        .arg(format!("--unit={unit}"))
         .arg("--")
         .arg(program);
     command
@@ -108,9 +104,7 @@ pub(crate) fn limit_scope(cgroup: &str, mem_bytes: Option<u64>) {
     let Some(scope) = scope.filter(|name| name.starts_with("berth-keeper-")) else {
         return;
     };
-    let path = hierarchy::CgroupMount::detect().and_then(|mount| mount.by_name(cgroup));
-    let used = path.and_then(|path| std::fs::read_to_string(path.dir.join("memory.current")).ok());
-    let Some(used) = used.and_then(|text| text.trim().parse::<u64>().ok()) else {
+    let Some(used) = memory_in_use(cgroup) else {
         return;
     };
     let limit = match mem_bytes {
@@ -125,6 +119,12 @@ pub(crate) fn limit_scope(cgroup: &str, mem_bytes: Option<u64>) {
     if !status.as_ref().is_ok_and(|status| status.success()) {
         tracing::warn!(?status, "cannot keep a reserve of memory for the host");
     }
+}
+
+fn memory_in_use(cgroup: &str) -> Option<u64> {
+    let path = hierarchy::CgroupMount::detect()?.by_name(cgroup)?;
+    let text = std::fs::read_to_string(path.dir.join("memory.current")).ok()?;
+    text.trim().parse().ok()
 }
 
 /// Describes the fallback to process groups. `reason` says why there are no cgroups.
@@ -173,18 +173,17 @@ impl TaskConfinement {
                 tracing::warn!(%error, "cannot save the path of the tasks' cgroups");
             }
         }
-        let confinement = Self {
+        let wants_cgroups = matches!(mode, CgroupMode::Delegated | CgroupMode::At(_));
+        if wants_cgroups && let Err(reason) = &tree {
+            tracing::warn!(why = reason, "tasks get no cgroups and no limits");
+        }
+        Ok(Self {
             tree,
             pending_cleanup: BTreeSet::new(),
             next_cleanup: None,
             pause: MIN_CLEANUP_INTERVAL,
             tasks_dir: layout.tasks_dir(),
-        };
-        let wants_cgroups = matches!(mode, CgroupMode::Delegated | CgroupMode::At(_));
-        if let (Err(reason), true) = (&confinement.tree, wants_cgroups) {
-            tracing::warn!(why = reason, "tasks get no cgroups and no limits");
-        }
-        Ok(confinement)
+        })
     }
 
     pub(crate) fn isolation(&self) -> TaskIsolation {
@@ -192,10 +191,7 @@ impl TaskConfinement {
             Ok(tree) => tree.isolation(),
             Err(reason) => process_group_isolation(reason),
         };
-        berth_types::host::truncate_utf8(
-            &mut isolation.note,
-            berth_types::host::MAX_HOST_TEXT_BYTES,
-        );
+        truncate_utf8(&mut isolation.note, MAX_HOST_TEXT_BYTES);
         isolation
     }
 
@@ -213,19 +209,21 @@ impl TaskConfinement {
         request: &SpawnRequest,
         limits: &CgroupLimits,
     ) -> Result<Option<File>, String> {
-        let hidden = request
-            .entry
-            .as_ref()
-            .filter(|setup| setup.cover.is_empty())
-            .map(|setup| &setup.hidden);
-        match (&self.tree, hidden.filter(|files| !files.is_empty())) {
-            (Ok(tree), None) => tree.create(request.key, limits).map(Some),
-            (Ok(tree), Some(files)) => {
+        // With a `cover`, a private `/dev` hides the devices instead of the cgroup's filter.
+        let denied_devices: &[String] = match &request.entry {
+            Some(setup) if setup.cover.is_empty() => &setup.hidden,
+            _ => &[],
+        };
+        match &self.tree {
+            Ok(tree) => {
                 let procs = tree.create(request.key, limits)?;
-                tree.deny_devices(request.key, files).map(|()| Some(procs))
+                if !denied_devices.is_empty() {
+                    tree.deny_devices(request.key, denied_devices)?;
+                }
+                Ok(Some(procs))
             }
-            (Err(_), None) => Ok(None),
-            (Err(reason), Some(_)) => Err(format!(
+            Err(_) if denied_devices.is_empty() => Ok(None),
+            Err(reason) => Err(format!(
                 "the node cannot hide the other GPUs from it: {reason}"
             )),
         }

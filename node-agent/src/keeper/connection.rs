@@ -30,6 +30,7 @@ pub struct ClientConnection {
     stream: UnixStream,
     input: Vec<u8>,
     output: Vec<u8>,
+    /// How many bytes of `output` the socket has taken.
     written: usize,
     /// The encoding that the client understands.
     pub layout: RecordLayout,
@@ -72,13 +73,14 @@ impl ClientConnection {
                     closed = true;
                     break;
                 }
-                Ok(n) if n < READ_BYTES => break,
+                Ok(length) if length < READ_BYTES => break,
                 Ok(_) => {}
                 Err(e) if e.kind() == ErrorKind::WouldBlock => break,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 Err(e) => return Err(e.into()),
             }
         }
+
         let mut offset = 0;
         let mut requests = Vec::new();
         while let Some(request) = protocol::decode(&self.input, &mut offset)? {
@@ -106,7 +108,7 @@ impl ClientConnection {
         while self.written < self.output.len() {
             match self.stream.write(&self.output[self.written..]) {
                 Ok(0) => return Err(KeeperConnectionError::Closed),
-                Ok(n) => self.written += n,
+                Ok(length) => self.written += length,
                 Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(false),
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 Err(e) => return Err(e.into()),

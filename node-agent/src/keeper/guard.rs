@@ -8,11 +8,11 @@
 //! keeper --tasks, lease--> guard --the keeper is gone, or the lease is over--> kills them
 //! agent  -------lease------^        (it also renews the lease, so that a keeper blocked on its disk does no harm)
 //! ```
-//! The keeper starts it with the first such task and again if it dies. Should both die at once, the kernel ends the tasks' first
-//! processes with the keeper.
+//! The keeper starts it with the first such task and again if it dies. Should both die at once, the kernel ends the
+//! tasks' first processes with the keeper.
 //!
-//! The guard's single thread drains all messages before checking the lease: however long it was stalled, a renewal sent in
-//! time counts. The decision logic is in `state`, and the keeper's side in `handle`.
+//! The guard's single thread drains all messages before checking the lease: however long it was stalled, a renewal sent
+//! in time counts. The decision logic is in `state`, and the keeper's side in `handle`.
 
 mod handle;
 mod message;
@@ -61,9 +61,12 @@ pub fn run(root: &Path) {
             state.on_wake(checked_ms, pause, now_ms);
         }
         checked_ms = now_ms;
-        if !inbox.drain(&mut state) {
-            return killer.kill_until_gone(&state.tasks);
+        let is_keeper_alive = inbox.drain(&mut state);
+        if !is_keeper_alive {
+            killer.kill_until_gone(&state.tasks);
+            return;
         }
+
         if !state.is_lease_expired(now_ms) {
             kill_backoff = None;
             continue;
@@ -96,29 +99,29 @@ struct TaskKiller {
 
 impl TaskKiller {
     fn new(layout: &DataLayout) -> Self {
-        let parent_cgroup =
-            std::fs::read_to_string(layout.keeper_cgroup_file()).unwrap_or_default();
+        let saved = std::fs::read_to_string(layout.keeper_cgroup_file()).unwrap_or_default();
+        let path = saved.trim();
         Self {
             tasks_dir: layout.tasks_dir(),
-            parent_cgroup: (!parent_cgroup.trim().is_empty())
-                .then(|| PathBuf::from(parent_cgroup.trim())),
+            parent_cgroup: (!path.is_empty()).then(|| PathBuf::from(path)),
         }
     }
 
     /// Kills these tasks and all their descendants. Returns whether any process was found.
     fn kill(&self, tasks: &BTreeMap<TaskKey, ProcessStart>) -> bool {
         if let Some(parent_cgroup) = &self.parent_cgroup {
-            tasks.keys().for_each(|key| tree::kill(parent_cgroup, *key));
+            for key in tasks.keys() {
+                tree::kill(parent_cgroup, *key);
+            }
         }
         orphans::kill_tasks(&self.tasks_dir, tasks)
     }
 
     fn kill_until_gone(&self, tasks: &BTreeMap<TaskKey, ProcessStart>) {
-        let mut pause = None;
+        let mut pause = INITIAL_KILL_BACKOFF;
         while self.kill(tasks) {
-            let next = next_backoff(pause);
-            std::thread::sleep(next);
-            pause = Some(next);
+            std::thread::sleep(pause);
+            pause = next_backoff(Some(pause));
         }
     }
 }
@@ -154,7 +157,9 @@ impl GuardInbox {
     fn wait(&self, timeout: Option<Duration>) {
         let keeper = std::io::stdin();
         let mut fds = vec![PollFd::new(&keeper, PollFlags::IN)];
-        fds.extend(self.agent.iter().map(|a| PollFd::new(a, PollFlags::IN)));
+        if let Some(agent) = &self.agent {
+            fds.push(PollFd::new(agent, PollFlags::IN));
+        }
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         // After an interruption the caller finds no message and waits again.
         let _ = poll(&mut fds, timeout.as_ref());
@@ -164,9 +169,10 @@ impl GuardInbox {
     fn drain(&mut self, state: &mut GuardState) -> bool {
         let keeper_alive = self.drain_keeper(state);
         let mut bytes = [0; 32];
-        while let Some(Ok(length)) = self.agent.as_ref().map(|agent| agent.recv(&mut bytes)) {
-            let text = bytes.get(..length).map(String::from_utf8_lossy);
-            if let Some(message) = text.and_then(|text| GuardMessage::parse(&text)) {
+        while let Some(agent) = &self.agent
+            && let Ok(length) = agent.recv(&mut bytes)
+        {
+            if let Some(message) = GuardMessage::parse(&String::from_utf8_lossy(&bytes[..length])) {
                 state.on_agent_message(message);
             }
         }
@@ -183,11 +189,11 @@ impl GuardInbox {
                 Err(error) => break error == Errno::AGAIN,
             }
         };
-        let last_newline = self.partial_line.iter().rposition(|byte| *byte == b'\n');
-        let lines: Vec<u8> = self
-            .partial_line
-            .drain(..last_newline.map_or(0, |index| index + 1))
-            .collect();
+
+        let Some(last_newline) = self.partial_line.iter().rposition(|byte| *byte == b'\n') else {
+            return keeper_alive;
+        };
+        let lines: Vec<u8> = self.partial_line.drain(..=last_newline).collect();
         for line in String::from_utf8_lossy(&lines).lines() {
             match GuardMessage::parse(line) {
                 Some(message) => state.on_keeper_message(message),
@@ -203,12 +209,9 @@ impl GuardInbox {
 
 /// Sends a lease renewal from the agent to the guard. Errors are ignored, since no guard may be running.
 pub fn renew(layout: &DataLayout, until_ms: u64) {
-    let sent = UnixDatagram::unbound().and_then(|socket| {
+    let message = GuardMessage::LeaseUntil(until_ms).to_string();
+    let _ = UnixDatagram::unbound().and_then(|socket| {
         socket.set_nonblocking(true)?;
-        socket.send_to(
-            GuardMessage::LeaseUntil(until_ms).to_string().as_bytes(),
-            layout.guard_socket(),
-        )
+        socket.send_to(message.as_bytes(), layout.guard_socket())
     });
-    drop(sent);
 }

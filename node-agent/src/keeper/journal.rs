@@ -19,6 +19,7 @@ use berth_types::TaskKey;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::keeper::orphans::ProcessStart;
 use crate::keeper::protocol::ExitRecord;
 
 const MAGIC: &[u8; 8] = b"BRTHKPR2";
@@ -26,6 +27,8 @@ const MAGIC: &[u8; 8] = b"BRTHKPR2";
 const FIXED_MAGIC: &[u8; 8] = b"BRTHKPR1";
 /// The journal is compacted when it is larger than this and mostly garbage.
 const COMPACT_BYTES: u64 = 1 << 20;
+/// A journal counts as mostly garbage once it has grown by this factor since its last compaction.
+const COMPACT_GROWTH_FACTOR: u64 = 4;
 const PREALLOCATE_BYTES: u64 = 256 << 10;
 /// A record that claims a greater length is corrupt.
 const MAX_RECORD_BYTES: usize = 1 << 20;
@@ -58,8 +61,8 @@ pub enum JournalRecord {
 /// The replayed state of a task that is not yet forgotten.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JournalledTask {
-    /// The task was starting (`None`) or running (PID, and start time in milliseconds since boot).
-    Alive(Option<(u32, u64)>),
+    /// The task was starting (`None`) or running.
+    Alive(Option<ProcessStart>),
     Ended(ExitRecord),
 }
 
@@ -105,11 +108,10 @@ impl KeeperJournal {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(io("read"))?;
         let mut tasks = BTreeMap::new();
-        if bytes.len() >= MAGIC.len() {
-            let (magic, records) = bytes.split_at(MAGIC.len());
+        if let Some((magic, records)) = bytes.split_first_chunk::<8>() {
             let layout = match magic {
-                _ if magic == MAGIC => RecordLayout::Growing,
-                _ if magic == FIXED_MAGIC => RecordLayout::Fixed,
+                MAGIC => RecordLayout::Growing,
+                FIXED_MAGIC => RecordLayout::Fixed,
                 _ => return Err(KeeperJournalError::BadMagic(path.to_path_buf())),
             };
             replay(records, layout, &mut tasks);
@@ -138,15 +140,11 @@ impl KeeperJournal {
             return Ok(());
         }
         let end = self.length + self.buffer.len() as u64;
-        let io = |action| move |source| (action, source);
-        let written = self
-            .preallocate(end)
-            .map_err(io("reserve room"))
-            .and_then(|()| {
-                let writing = self.file.write_all_at(&self.buffer, self.length);
-                writing.map_err(io("write"))
-            });
-        written.map_err(|(action, source)| io_error(&self.path, action, source))?;
+        self.preallocate(end)
+            .map_err(|source| io_error(&self.path, "reserve room", source))?;
+        self.file
+            .write_all_at(&self.buffer, self.length)
+            .map_err(|source| io_error(&self.path, "write", source))?;
         self.length = end;
         self.buffer.clear();
         Ok(())
@@ -175,7 +173,7 @@ impl KeeperJournal {
 
     /// True if most of a large file is garbage.
     pub fn needs_compaction(&self) -> bool {
-        self.length > COMPACT_BYTES.max(4 * self.compacted_length)
+        self.length > COMPACT_BYTES.max(COMPACT_GROWTH_FACTOR * self.compacted_length)
     }
 
     /// Atomically replaces the file with one that holds only these tasks.
@@ -184,14 +182,11 @@ impl KeeperJournal {
         tasks: &BTreeMap<TaskKey, JournalledTask>,
     ) -> Result<(), KeeperJournalError> {
         let mut bytes = MAGIC.to_vec();
-        for (key, task) in tasks {
-            let key = *key;
+        for (&key, task) in tasks {
             append(&mut bytes, &JournalRecord::Starting { key });
             match task {
                 JournalledTask::Alive(None) => {}
-                JournalledTask::Alive(Some((pid, boot_ms))) => {
-                    let pid = *pid;
-                    let boot_ms = *boot_ms;
+                &JournalledTask::Alive(Some((pid, boot_ms))) => {
                     append(&mut bytes, &JournalRecord::Running { key, pid, boot_ms });
                 }
                 JournalledTask::Ended(exit) => {
@@ -266,17 +261,10 @@ fn next_record(bytes: &[u8], layout: RecordLayout) -> Option<(JournalRecord, &[u
 
 #[cfg(test)]
 mod tests {
-    use berth_types::{Epoch, JobId, Rank};
+    use tempfile::TempDir;
 
     use super::*;
-
-    fn key(job: u64) -> TaskKey {
-        TaskKey {
-            job: JobId(job),
-            epoch: Epoch(1),
-            rank: Rank(0),
-        }
-    }
+    use crate::task::test_key as key;
 
     fn exit(code: i32) -> ExitRecord {
         ExitRecord {
@@ -288,8 +276,11 @@ mod tests {
         }
     }
 
-    fn write_sample(path: &Path) -> KeeperJournal {
-        let (mut journal, before) = KeeperJournal::open(path).unwrap();
+    /// Writes a journal in which task 1 has ended, task 2 is starting and task 3 is forgotten.
+    fn sample_journal() -> (TempDir, PathBuf) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("records");
+        let (mut journal, before) = KeeperJournal::open(&path).unwrap();
         assert!(before.is_empty());
         for record in [
             JournalRecord::Starting { key: key(1) },
@@ -313,7 +304,7 @@ mod tests {
             journal.push(&record);
         }
         journal.sync().unwrap();
-        journal
+        (dir, path)
     }
 
     /// The file's bytes without the preallocated zeros. None of the sample records ends in a zero.
@@ -326,9 +317,7 @@ mod tests {
 
     #[test]
     fn unforgotten_tasks_survive_reopening() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("records");
-        drop(write_sample(&path));
+        let (_dir, path) = sample_journal();
         let expected = BTreeMap::from([
             (key(1), JournalledTask::Ended(exit(3))),
             (key(2), JournalledTask::Alive(None)),
@@ -341,11 +330,9 @@ mod tests {
 
     #[test]
     fn torn_tail_loses_only_incomplete_record() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("records");
-        drop(write_sample(&path));
+        let (_dir, path) = sample_journal();
         let whole = content(&path);
-        let mut shorter = 0;
+        let mut any_cut_lost_a_task = false;
         for cut in MAGIC.len()..whole.len() {
             std::fs::write(&path, &whole[..cut]).unwrap();
             let (mut journal, tasks) = KeeperJournal::open(&path).unwrap();
@@ -353,7 +340,7 @@ mod tests {
                 tasks.get(&key(1)),
                 Some(JournalledTask::Ended(_))
             ));
-            shorter += usize::from(tasks.len() < 2);
+            any_cut_lost_a_task |= tasks.len() < 2;
             let ended = JournalRecord::Ended {
                 key: key(9),
                 exit: exit(0),
@@ -367,17 +354,14 @@ mod tests {
                 "cut at {cut}"
             );
         }
-        assert!(shorter > 0);
+        assert!(any_cut_lost_a_task);
     }
 
     #[test]
     fn replay_stops_at_corrupt_record() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("records");
-        drop(write_sample(&path));
+        let (_dir, path) = sample_journal();
         let mut bytes = content(&path);
-        let last = bytes.len() - 1;
-        bytes[last] ^= 1;
+        *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&path, &bytes).unwrap();
         let (_, tasks) = KeeperJournal::open(&path).unwrap();
         assert_eq!(

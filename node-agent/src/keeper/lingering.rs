@@ -4,7 +4,7 @@
 //! until all its processes have exited or its grace period ends. The first process is not reaped until then, so that
 //! its PID cannot be reused.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use berth_types::TaskKey;
@@ -12,7 +12,7 @@ use rustix::event::epoll;
 use rustix::process::Pid;
 
 use crate::keeper::orphans;
-use crate::keeper::server::{Keeper, KeeperTaskPhase};
+use crate::keeper::server::{Keeper, KeeperTask};
 use crate::keeper::staged_stop::StagedStops;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -37,10 +37,15 @@ impl LingeringTasks {
 
     /// Sends SIGTERM to a task, in stages if necessary.
     pub(crate) fn terminate(&mut self, key: TaskKey, group: Pid) {
-        if self.staged.terminate(key, group) {
-            self.pause = MIN_POLL_INTERVAL;
-            self.next_poll = Some(Instant::now() + MIN_POLL_INTERVAL);
+        let has_second_stage = self.staged.terminate(key, group);
+        if has_second_stage {
+            self.restart_polling();
         }
+    }
+
+    fn restart_polling(&mut self) {
+        self.pause = MIN_POLL_INTERVAL;
+        self.next_poll = Some(Instant::now() + MIN_POLL_INTERVAL);
     }
 
     /// Brings the next poll forward, after a kill.
@@ -55,18 +60,15 @@ impl Keeper {
     /// Lets a task continue after its first process has exited. Returns false on the second call, which is made once a
     /// poll finds no processes left.
     pub(crate) fn linger(&mut self, key: TaskKey) -> bool {
-        let lingering = &mut self.lingering;
-        let Some(KeeperTaskPhase::Running(running)) = self.tasks.get(&key).map(|task| &task.phase)
-        else {
+        let Some(running) = self.tasks.get(&key).and_then(KeeperTask::running) else {
             return false;
         };
-        if !lingering.tasks.insert(key) {
+        if !self.lingering.tasks.insert(key) {
             return false;
         }
         // The pidfd would otherwise be reported ready again and again.
         let _ = epoll::delete(&self.epoll, &running.pidfd);
-        lingering.pause = MIN_POLL_INTERVAL;
-        lingering.next_poll = Some(Instant::now() + MIN_POLL_INTERVAL);
+        self.lingering.restart_polling();
         true
     }
 
@@ -76,17 +78,16 @@ impl Keeper {
         if self.lingering.next_poll.is_none_or(|at| started < at) {
             return;
         }
-        let is_live = |key: &TaskKey| {
-            let phase = self.tasks.get(key).map(|task| &task.phase);
-            matches!(phase, Some(KeeperTaskPhase::Running(_)))
-        };
+        let is_live = |key: &TaskKey| self.tasks.get(key).is_some_and(KeeperTask::is_running);
         let has_staged = self.lingering.staged.terminate_remaining(is_live);
-        let leader = |key: &TaskKey| match self.tasks.get(key).map(|task| &task.phase) {
-            Some(KeeperTaskPhase::Running(running)) => Some((running.pid, *key)),
-            _ => None,
-        };
-        let leaders = self.lingering.tasks.iter().filter_map(leader);
-        let mut finished: std::collections::BTreeMap<u32, TaskKey> = leaders.collect();
+
+        // Index the tasks by process group, then rule out the groups that still have a member.
+        let mut finished = BTreeMap::new();
+        for key in &self.lingering.tasks {
+            if let Some(running) = self.tasks.get(key).and_then(KeeperTask::running) {
+                finished.insert(running.pid, *key);
+            }
+        }
         if !finished.is_empty() {
             for group in orphans::live_process_groups() {
                 finished.remove(&group);
@@ -96,6 +97,7 @@ impl Keeper {
             self.on_process_exited(key);
             self.lingering.tasks.remove(&key);
         }
+
         let lingering = &mut self.lingering;
         let pause = (lingering.pause * 2).min(MAX_POLL_INTERVAL);
         lingering.pause = pause.max(started.elapsed() * POLL_PAUSE_FACTOR);

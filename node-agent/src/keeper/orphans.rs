@@ -37,6 +37,13 @@ struct ProcessStat {
     zombie: bool,
 }
 
+impl ProcessStat {
+    /// False if the PID has been reused since a start was recorded at `boot_ms`.
+    fn started_at(&self, boot_ms: u64) -> bool {
+        self.start_ms.abs_diff(boot_ms) <= START_SLACK_MS
+    }
+}
+
 /// Kills every process of the recorded tasks and every marked process, waits for them to exit, and returns their
 /// number.
 ///
@@ -100,32 +107,30 @@ pub type ProcessStart = (u32, u64);
 pub(crate) fn kill_tasks(tasks_dir: &Path, tasks: &BTreeMap<TaskKey, ProcessStart>) -> bool {
     let mut found = false;
     for (pid, boot_ms) in tasks.values() {
-        let first = read_process(*pid).filter(|p| !p.zombie);
-        if first.is_some_and(|p| p.start_ms.abs_diff(*boot_ms) <= START_SLACK_MS)
+        if read_process(*pid).is_some_and(|first| !first.zombie && first.started_at(*boot_ms))
             && let Some(group) = to_pid(*pid)
         {
             found = true;
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
-    let keys = tasks.keys().copied().collect();
-    found | !kill_leftovers(tasks_dir, &keys).is_empty()
+    let with_leftovers = kill_leftovers(tasks_dir, &tasks.keys().copied().collect());
+    found || !with_leftovers.is_empty()
 }
 
 /// Which task a process belongs to, by the environment that it was started with.
 pub(crate) fn task_from_environ(pid: Pid, tasks_dir: &Path) -> Option<TaskKey> {
-    let environ = read_environ(u32::try_from(pid.as_raw_nonzero().get()).ok()?);
+    let environ = read_environ(raw_pid(pid));
     let prefix = format!("{TASK_DIR_VARIABLE}={}/", tasks_dir.display());
     let value = environ
-        .split(|b| *b == 0)
-        .find_map(|v| v.strip_prefix(prefix.as_bytes()))?;
+        .split(|byte| *byte == 0)
+        .find_map(|variable| variable.strip_prefix(prefix.as_bytes()))?;
     let mut parts = std::str::from_utf8(value).ok()?.split('/');
-    let key = TaskKey {
+    Some(TaskKey {
         job: JobId(parts.next()?.parse().ok()?),
         epoch: Epoch(parts.next()?.parse().ok()?),
         rank: Rank(parts.next()?.parse().ok()?),
-    };
-    Some(key)
+    })
 }
 
 /// A task's initial environment and its working directory. Reads the first process's environment, or another's if the
@@ -169,7 +174,7 @@ pub(crate) fn job_processes(
 }
 
 /// Anyone can set the marker variable, so it is trusted only in processes of the task's account.
-fn runs_as(pid: u32, uid: Option<u32>) -> bool {
+pub(crate) fn runs_as(pid: u32, uid: Option<u32>) -> bool {
     uid.is_none() || real_uid(pid) == uid
 }
 
@@ -180,15 +185,18 @@ pub(crate) fn live_process_groups() -> impl Iterator<Item = u32> {
 }
 
 pub(crate) fn is_alive_in_group(pid: Pid, group: Pid) -> bool {
-    let raw = |pid: Pid| pid.as_raw_nonzero().get().unsigned_abs();
-    read_process(raw(pid)).is_some_and(|p| !p.zombie && p.group == raw(group))
+    read_process(raw_pid(pid)).is_some_and(|stat| !stat.zombie && stat.group == raw_pid(group))
 }
 
-fn to_pid(pid: u32) -> Option<Pid> {
+pub(crate) fn raw_pid(pid: Pid) -> u32 {
+    pid.as_raw_nonzero().get().unsigned_abs()
+}
+
+pub(crate) fn to_pid(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }
 
-fn all_pids() -> impl Iterator<Item = u32> {
+pub(crate) fn all_pids() -> impl Iterator<Item = u32> {
     std::fs::read_dir("/proc")
         .into_iter()
         .flatten()
@@ -202,9 +210,7 @@ fn recorded_groups(tasks: &BTreeMap<TaskKey, JournalledTask>) -> BTreeSet<u32> {
             JournalledTask::Alive(started) => *started,
             JournalledTask::Ended(_) => None,
         })
-        .filter(|(pid, boot_ms)| {
-            read_process(*pid).is_some_and(|p| p.start_ms.abs_diff(*boot_ms) <= START_SLACK_MS)
-        })
+        .filter(|(pid, boot_ms)| read_process(*pid).is_some_and(|stat| stat.started_at(*boot_ms)))
         .map(|(pid, _)| pid)
         .collect()
 }
@@ -221,33 +227,30 @@ fn find_survivors(marker: &[u8], groups: &BTreeSet<u32>) -> BTreeSet<u32> {
 
 fn is_marked(pid: u32, marker: &[u8]) -> bool {
     read_environ(pid)
-        .split(|b| *b == 0)
-        .any(|v| v.starts_with(marker))
+        .split(|byte| *byte == 0)
+        .any(|variable| variable.starts_with(marker))
 }
 
 /// A process's initial environment; empty if it has none or access is denied. During an exec both the environment and
 /// the arguments are briefly empty, so this retries rather than miss the process.
 fn read_environ(pid: u32) -> Vec<u8> {
-    let read = |file| std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    let has_arguments =
+        || std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|args| !args.is_empty());
     for _ in 0..ENVIRON_READ_TRIES {
         // `/proc` files report no size, so a growing buffer would need ten reads.
         let mut environ = Vec::with_capacity(16 << 10);
         match File::open(format!("/proc/{pid}/environ")) {
             Ok(mut file) => _ = file.read_to_end(&mut environ),
-            // The process has exited, or is a kernel thread.
-            Err(error)
-                if matches!(
-                    Errno::from_io_error(&error),
-                    Some(Errno::SRCH | Errno::NOENT)
-                ) =>
-            {
-                break;
+            Err(error) => {
+                // The process has exited, or is a kernel thread.
+                if let Some(Errno::SRCH | Errno::NOENT) = Errno::from_io_error(&error) {
+                    break;
+                }
             }
-            Err(_) => {}
         }
         // Kernel threads have process group 0, and never have an environment.
         let may_be_in_exec = || read_process(pid).is_some_and(|p| !p.zombie && p.group != 0);
-        if !environ.is_empty() || !read("cmdline").is_empty() || !may_be_in_exec() {
+        if !environ.is_empty() || has_arguments() || !may_be_in_exec() {
             return environ;
         }
         std::thread::sleep(Duration::from_millis(1));
@@ -257,6 +260,7 @@ fn read_environ(pid: u32) -> Vec<u8> {
 
 fn read_process(pid: u32) -> Option<ProcessStat> {
     let stat = stat_after_name(pid)?;
+    // Fields 3, 5 and 22 in proc_pid_stat(5).
     let mut fields = stat.split_whitespace();
     let state = fields.next()?;
     let group = fields.nth(1)?.parse().ok()?;
@@ -295,11 +299,11 @@ mod tests {
         assert!(process.0.wait().is_ok_and(|s| !s.success()));
     }
 
-    fn key() -> TaskKey {
+    fn key(rank: u32) -> TaskKey {
         TaskKey {
             job: JobId(1),
             epoch: Epoch(1),
-            rank: Rank(0),
+            rank: Rank(rank),
         }
     }
 
@@ -311,15 +315,10 @@ mod tests {
         let mut marked = spawn_sleeper(Some(dir.path()));
         let mut other = spawn_sleeper(Some(Path::new("/elsewhere")));
         let mut reused = spawn_sleeper(None);
+        let alive = |child: &Child, since_ms| JournalledTask::Alive(Some((child.id(), since_ms)));
         let tasks = BTreeMap::from([
-            (key(), JournalledTask::Alive(Some((recorded.id(), started)))),
-            (
-                TaskKey {
-                    rank: Rank(1),
-                    ..key()
-                },
-                JournalledTask::Alive(Some((reused.id(), started.saturating_sub(5_000)))),
-            ),
+            (key(0), alive(&recorded, started)),
+            (key(1), alive(&reused, started.saturating_sub(5_000))),
         ]);
         assert_eq!(kill_survivors(dir.path(), &tasks), Ok(2));
         assert!(recorded.wait().is_ok_and(|s| !s.success()));
@@ -335,13 +334,10 @@ mod tests {
     fn leftovers_are_killed_only_for_ended_tasks() {
         let dir = tempfile::tempdir().unwrap();
         let mut process = spawn_sleeper(Some(dir.path()));
-        let other = BTreeSet::from([TaskKey {
-            rank: Rank(1),
-            ..key()
-        }]);
+        let other = BTreeSet::from([key(1)]);
         assert!(kill_leftovers(dir.path(), &other).is_empty());
         assert!(process.try_wait().unwrap().is_none(), "its task runs");
-        let ended = BTreeSet::from([key()]);
+        let ended = BTreeSet::from([key(0)]);
         assert_eq!(kill_leftovers(dir.path(), &ended), ended);
         assert!(process.wait().is_ok_and(|s| !s.success()));
         assert!(kill_leftovers(dir.path(), &ended).is_empty());

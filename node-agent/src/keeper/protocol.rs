@@ -4,6 +4,7 @@
 //! task's memo is opaque to the keeper.
 
 use berth_codec::RecordLayout;
+use berth_types::host::truncate_utf8;
 use berth_types::{HostUsage, TaskExit, TaskIsolation, TaskKey};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -17,12 +18,15 @@ pub const PROTOCOL_VERSION: u32 = 5;
 pub const OLDEST_VERSION: u32 = 1;
 /// The first version whose messages may get more fields.
 const GROWING_SINCE: u32 = 3;
+const HEADER_BYTES: usize = size_of::<u32>();
 /// Set in a frame's length word if the body uses [`RecordLayout::Growing`].
 const GROWING_FLAG: u32 = 1 << 31;
 /// Sized for the reply to `List` on a node with many tasks.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 /// Longest reason that is recorded.
 pub const MAX_REASON_BYTES: usize = 400;
+/// Recorded for a task that could not start, or whose exit status is unknown.
+pub(crate) const NO_EXIT_CODE: i32 = -1;
 
 /// A request from the agent to the keeper.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -160,10 +164,23 @@ pub struct ExitRecord {
     pub usage: Option<HostUsage>,
 }
 
+impl ExitRecord {
+    /// The record of a task that the node has lost or failed to start.
+    pub(crate) fn blaming_node(reason: String, at_ms: u64) -> Self {
+        Self {
+            code: NO_EXIT_CODE,
+            at_ms,
+            reason,
+            node_fault: true,
+            usage: None,
+        }
+    }
+}
+
 impl From<TaskExit> for ExitRecord {
     fn from(exit: TaskExit) -> Self {
         let mut reason = exit.reason;
-        truncate(&mut reason, MAX_REASON_BYTES);
+        truncate_utf8(&mut reason, MAX_REASON_BYTES);
         Self {
             code: exit.code,
             at_ms: exit.at_ms,
@@ -211,18 +228,18 @@ pub fn encode(
     out: &mut Vec<u8>,
 ) -> Result<(), FrameError> {
     let start = out.len();
-    out.extend([0; 4]);
+    out.extend([0; HEADER_BYTES]);
     *out = berth_codec::extend(layout, message, std::mem::take(out));
-    let length = out.len() - start - 4;
+    let length = out.len() - start - HEADER_BYTES;
     if length > MAX_FRAME_BYTES {
         out.truncate(start);
         return Err(FrameError::TooLarge(length));
     }
-    let mut header = u32::try_from(length).expect("bounded above");
+    let mut header = u32::try_from(length).expect("MAX_FRAME_BYTES fits in a u32");
     if layout == RecordLayout::Growing {
         header |= GROWING_FLAG;
     }
-    out[start..start + 4].copy_from_slice(&header.to_le_bytes());
+    out[start..start + HEADER_BYTES].copy_from_slice(&header.to_le_bytes());
     Ok(())
 }
 
@@ -232,10 +249,11 @@ pub fn decode<T: for<'a> Deserialize<'a>>(
     buffer: &[u8],
     offset: &mut usize,
 ) -> Result<Option<T>, FrameError> {
-    let Some(length) = buffer.get(*offset..*offset + 4) else {
+    let unread = buffer.get(*offset..).unwrap_or_default();
+    let Some((header, rest)) = unread.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
-    let header = u32::from_le_bytes(length.try_into().expect("four bytes"));
+    let header = u32::from_le_bytes(*header);
     let layout = match header & GROWING_FLAG {
         0 => RecordLayout::Fixed,
         _ => RecordLayout::Growing,
@@ -244,22 +262,12 @@ pub fn decode<T: for<'a> Deserialize<'a>>(
     if length > MAX_FRAME_BYTES {
         return Err(FrameError::TooLarge(length));
     }
-    let Some(body) = buffer.get(*offset + 4..*offset + 4 + length) else {
+    let Some(body) = rest.get(..length) else {
         return Ok(None);
     };
     let message = berth_codec::from_slice(layout, body)?;
-    *offset += 4 + length;
+    *offset += HEADER_BYTES + length;
     Ok(Some(message))
-}
-
-/// Truncates `text` to at most `max_bytes`, at a character boundary.
-pub fn truncate(text: &mut String, max_bytes: usize) {
-    if text.len() > max_bytes {
-        let cut = (0..=max_bytes)
-            .rev()
-            .find(|index| text.is_char_boundary(*index));
-        text.truncate(cut.unwrap_or(0));
-    }
 }
 
 #[cfg(test)]
@@ -284,7 +292,7 @@ mod tests {
                 seen.push(message);
             }
             assert_eq!(seen, messages[..seen.len()]);
-            assert_eq!(seen.len() == 3, cut == bytes.len());
+            assert_eq!(seen.len() == messages.len(), cut == bytes.len());
         }
     }
 
@@ -305,7 +313,7 @@ mod tests {
     #[test]
     fn truncate_respects_character_boundaries() {
         let mut text = "aäö".to_owned();
-        truncate(&mut text, 2);
+        truncate_utf8(&mut text, 2);
         assert_eq!(text, "a");
     }
 }

@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use berth_types::TaskKey;
-use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitOptions, kill_process_group, pidfd_open, waitpid,
-};
+use berth_types::host::truncate_utf8;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, waitpid};
 
 use crate::cgroup::CgroupLimits;
 use crate::clock::{boot_ms, wall_ms};
@@ -13,7 +12,7 @@ use crate::keeper::connection::{ClientConnection, KeeperConnectionError};
 use crate::keeper::journal::JournalRecord;
 use crate::keeper::protocol::{
     self, ExitRecord, KeeperTaskStatus, MAX_REASON_BYTES, OLDEST_VERSION, PROTOCOL_VERSION, Reply,
-    Request, SpawnRequest, truncate,
+    Request, SpawnRequest,
 };
 use crate::keeper::server::{Keeper, KeeperTask, KeeperTaskPhase, PollSource, RunningTask};
 use crate::keeper::spawn;
@@ -60,7 +59,11 @@ impl Keeper {
                 if lease_expired {
                     self.mark_lease_expired(key);
                 }
-                self.signal(key, kill);
+                if kill {
+                    self.kill(key);
+                } else {
+                    self.terminate(key);
+                }
             }
             Request::Record { key, exit } => self.on_record(key, exit),
             Request::Forget { keys } => keys.into_iter().for_each(|key| self.on_forget(key)),
@@ -85,10 +88,9 @@ impl Keeper {
             };
             self.sources.remove(&token);
             // An error is expected at EOF, by which time all requests have been handled.
-            while let Ok(requests) = client.receive() {
-                if requests.is_empty() {
-                    break;
-                }
+            while let Ok(requests) = client.receive()
+                && !requests.is_empty()
+            {
                 for request in requests {
                     let _ = self.on_request(&mut client, request);
                 }
@@ -109,8 +111,10 @@ impl Keeper {
             .iter()
             .map(|(key, task)| {
                 let (running, exit) = match &task.phase {
-                    KeeperTaskPhase::Running(r) => (Some((r.pid, r.since_ms)), None),
-                    // The exit will be announced once it is durable.
+                    KeeperTaskPhase::Running(running) => {
+                        (Some((running.pid, running.since_ms)), None)
+                    }
+                    // Listed as running, without a PID. The exit will be announced once it is durable.
                     KeeperTaskPhase::Ended(exit) if unsynced.contains(key) => {
                         (Some((0, exit.at_ms)), None)
                     }
@@ -126,18 +130,14 @@ impl Keeper {
             .collect()
     }
 
-    fn append_record(&mut self, record: &JournalRecord) {
-        self.journal.push(record);
-    }
-
     fn on_spawn(&mut self, request: SpawnRequest, limits: CgroupLimits) {
         let key = request.key;
         if let Some(task) = self.tasks.get(&key) {
             let reply = match &task.phase {
-                KeeperTaskPhase::Running(r) => Reply::Spawned {
+                KeeperTaskPhase::Running(running) => Reply::Spawned {
                     key,
-                    pid: r.pid,
-                    at_ms: r.since_ms,
+                    pid: running.pid,
+                    at_ms: running.since_ms,
                 },
                 KeeperTaskPhase::Ended(exit) => Reply::Exited {
                     key,
@@ -150,14 +150,16 @@ impl Keeper {
         if self.shutdown_kill_at.is_some() {
             return;
         }
+
         // Write before the process exists, so that a successor knows of the task if this keeper dies.
-        self.append_record(&JournalRecord::Starting { key });
+        self.journal.push(&JournalRecord::Starting { key });
         if let Err(error) = self.journal.write() {
             tracing::error!(%error, "the records cannot be written");
             let exit = node_fault("the keeper cannot write its records");
             self.record_exit(key, request.memo, exit);
             return;
         }
+
         let at_ms = wall_ms();
         let started = match self.confinement.create_cgroup(&request, &limits) {
             Ok(procs) => {
@@ -182,48 +184,47 @@ impl Keeper {
     fn on_started(&mut self, request: SpawnRequest, pid: u32, since_ms: u64, limits: CgroupLimits) {
         let key = request.key;
         let boot_ms = boot_ms();
-        let process = to_pid(pid);
-        let watched = pidfd_open(process, PidfdFlags::empty())
-            .and_then(|pidfd| Ok((self.watch(&pidfd, PollSource::Task(key))?, pidfd)));
-        match watched {
-            Ok((token, pidfd)) => {
-                if request.fence {
-                    self.guard
-                        .on_task_started(self.layout.root(), key, (pid, boot_ms));
-                }
-                self.append_record(&JournalRecord::Running { key, pid, boot_ms });
-                self.announce_soon(Reply::Spawned {
-                    key,
-                    pid,
-                    at_ms: since_ms,
-                });
-                let running = RunningTask {
-                    pid,
-                    since_ms,
-                    boot_ms,
-                    pidfd,
-                    token,
-                    lease_expired: false,
-                    stop_requested: false,
-                    step_usage: Default::default(),
-                    limits,
-                };
-                let task = KeeperTask {
-                    memo: request.memo,
-                    fence: request.fence,
-                    phase: KeeperTaskPhase::Running(running),
-                };
-                self.tasks.insert(key, task);
-            }
+        let (token, pidfd) = match self.watch_process(pid, PollSource::Task(key)) {
+            Ok(watched) => watched,
             Err(error) => {
                 // The exit of an unwatched process would go unnoticed, so kill it.
-                let _ = kill_process_group(process, Signal::KILL);
-                let _ = waitpid(Some(process), WaitOptions::empty());
+                let _ = kill_process_group(to_pid(pid), Signal::KILL);
+                let _ = waitpid(Some(to_pid(pid)), WaitOptions::empty());
                 self.confinement.release(key);
                 let exit = node_fault(&format!("the keeper cannot watch a process: {error}"));
                 self.record_exit(key, request.memo, exit);
+                return;
             }
+        };
+
+        if request.fence {
+            self.guard
+                .on_task_started(self.layout.root(), key, (pid, boot_ms));
         }
+        self.journal
+            .push(&JournalRecord::Running { key, pid, boot_ms });
+        self.announce_soon(Reply::Spawned {
+            key,
+            pid,
+            at_ms: since_ms,
+        });
+        let running = RunningTask {
+            pid,
+            since_ms,
+            boot_ms,
+            pidfd,
+            token,
+            lease_expired: false,
+            stop_requested: false,
+            step_usage: Default::default(),
+            limits,
+        };
+        let task = KeeperTask {
+            memo: request.memo,
+            fence: request.fence,
+            phase: KeeperTaskPhase::Running(running),
+        };
+        self.tasks.insert(key, task);
     }
 
     /// Handles the exit of a task's first process. The rest of its process group is killed at once, unless the task is
@@ -240,13 +241,13 @@ impl Keeper {
         let pid = to_pid(running.pid);
         let token = running.token;
         let memo = memo.clone();
-        let stop_requested = running.stop_requested;
         let lease_expired = running.lease_expired;
         let limits = running.limits;
         let step_usage = running.step_usage.merged(self.live_step_usage(key));
-        if stop_requested && self.linger(key) {
+        if running.stop_requested && self.linger(key) {
             return;
         }
+
         // Kill before reaping, while the process group ID cannot have been reused.
         let _ = kill_process_group(pid, Signal::KILL);
         let mut exit = match usage::reap(pid) {
@@ -269,19 +270,15 @@ impl Keeper {
 
     /// Marks a task as stopped for an expired lease, which counts as neither the job's failure nor its success.
     fn mark_lease_expired(&mut self, key: TaskKey) {
-        if let Some(KeeperTask {
-            phase: KeeperTaskPhase::Running(running),
-            ..
-        }) = self.tasks.get_mut(&key)
-        {
+        if let Some(running) = self.running_mut(key) {
             running.lease_expired = true;
         }
     }
 
     fn record_exit(&mut self, key: TaskKey, memo: Vec<u8>, mut exit: ExitRecord) {
-        truncate(&mut exit.reason, MAX_REASON_BYTES);
+        truncate_utf8(&mut exit.reason, MAX_REASON_BYTES);
         self.guard.on_task_exited(key);
-        self.append_record(&JournalRecord::Ended {
+        self.journal.push(&JournalRecord::Ended {
             key,
             exit: exit.clone(),
         });
@@ -290,12 +287,7 @@ impl Keeper {
             key,
             exit: exit.clone(),
         });
-        let task = KeeperTask {
-            memo,
-            fence: false,
-            phase: KeeperTaskPhase::Ended(exit),
-        };
-        self.tasks.insert(key, task);
+        self.tasks.insert(key, KeeperTask::ended(memo, exit));
     }
 
     fn on_record(&mut self, key: TaskKey, exit: ExitRecord) {
@@ -311,32 +303,27 @@ impl Keeper {
     }
 
     fn on_forget(&mut self, key: TaskKey) {
-        let ended = self
-            .tasks
-            .get(&key)
-            .is_some_and(|task| matches!(task.phase, KeeperTaskPhase::Ended(_)));
-        if ended {
+        if self.tasks.get(&key).is_some_and(|task| !task.is_running()) {
             self.tasks.remove(&key);
-            self.append_record(&JournalRecord::Forgotten { key });
+            self.journal.push(&JournalRecord::Forgotten { key });
         }
     }
 
-    fn signal(&mut self, key: TaskKey, kill: bool) {
-        if let Some(KeeperTask {
-            phase: KeeperTaskPhase::Running(running),
-            ..
-        }) = self.tasks.get_mut(&key)
-        {
-            running.stop_requested = !kill;
+    fn terminate(&mut self, key: TaskKey) {
+        if let Some(running) = self.running_mut(key) {
+            running.stop_requested = true;
             let group = to_pid(running.pid);
-            if kill {
-                // The PID cannot be reused until the task is reaped.
-                let _ = kill_process_group(group, Signal::KILL);
-                self.confinement.kill(key);
-                self.lingering.poll_soon();
-            } else {
-                self.lingering.terminate(key, group);
-            }
+            self.lingering.terminate(key, group);
+        }
+    }
+
+    fn kill(&mut self, key: TaskKey) {
+        if let Some(running) = self.running_mut(key) {
+            running.stop_requested = false;
+            // The PID cannot be reused until the task is reaped.
+            let _ = kill_process_group(to_pid(running.pid), Signal::KILL);
+            self.confinement.kill(key);
+            self.lingering.poll_soon();
         }
     }
 
@@ -349,10 +336,7 @@ impl Keeper {
     /// Kills the `fence` tasks if the lease has expired, including any that started after that. Works even while the
     /// agent is down.
     pub(crate) fn enforce_lease(&mut self) {
-        if self
-            .lease_expiry_ms
-            .is_none_or(|expiry_ms| boot_ms() < expiry_ms)
-        {
+        if self.lease_expiry_ms.is_none_or(|at_ms| boot_ms() < at_ms) {
             return;
         }
         let fenced: Vec<TaskKey> = self.running_fenced().collect();
@@ -365,7 +349,7 @@ impl Keeper {
         }
         for key in fenced {
             self.mark_lease_expired(key);
-            self.signal(key, true);
+            self.kill(key);
         }
     }
 
@@ -373,7 +357,7 @@ impl Keeper {
     pub(crate) fn running_fenced(&self) -> impl Iterator<Item = TaskKey> {
         self.tasks
             .iter()
-            .filter(|(_, task)| task.fence && matches!(task.phase, KeeperTaskPhase::Running(_)))
+            .filter(|(_, task)| task.fence && task.is_running())
             .map(|(key, _)| *key)
     }
 
@@ -381,38 +365,29 @@ impl Keeper {
         tracing::info!(grace_ms, "asked to end all tasks");
         self.shutdown_kill_at =
             Some(Instant::now() + Duration::from_millis(grace_ms.min(MAX_DURATION_MS)));
-        self.signal_all(false);
+        self.for_each_task(Self::terminate);
     }
 
     pub(crate) fn enforce_stop(&mut self) {
-        if self
-            .shutdown_kill_at
-            .is_some_and(|kill_at| Instant::now() >= kill_at)
-        {
-            self.signal_all(true);
+        if self.shutdown_kill_at.is_some_and(|at| Instant::now() >= at) {
+            self.for_each_task(Self::kill);
             self.shutdown_kill_at = Some(Instant::now() + Duration::from_millis(KILL_RETRY_MS));
         }
     }
 
-    fn signal_all(&mut self, kill: bool) {
+    fn for_each_task(&mut self, action: fn(&mut Self, TaskKey)) {
         let keys: Vec<TaskKey> = self.tasks.keys().copied().collect();
         for key in keys {
-            self.signal(key, kill);
+            action(self, key);
         }
     }
 }
 
 pub(crate) fn to_pid(pid: u32) -> Pid {
-    let raw = i32::try_from(pid).expect("the system's process ids fit");
+    let raw = i32::try_from(pid).expect("a process id fits in an i32");
     Pid::from_raw(raw).expect("a child's process id is not 0")
 }
 
 fn node_fault(reason: &str) -> ExitRecord {
-    ExitRecord {
-        code: -1,
-        at_ms: wall_ms(),
-        reason: reason.to_owned(),
-        node_fault: true,
-        usage: None,
-    }
+    ExitRecord::blaming_node(reason.to_owned(), wall_ms())
 }

@@ -13,6 +13,7 @@ use berth_types::TaskKey;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fs::{FlockOperation, flock};
+use rustix::process::{PidfdFlags, Resource, Rlimit, getrlimit, pidfd_open, setrlimit};
 use thiserror::Error;
 
 use crate::cgroup::CgroupLimits;
@@ -24,10 +25,12 @@ use crate::keeper::journal::{JournalledTask, KeeperJournal, KeeperJournalError};
 use crate::keeper::lingering::LingeringTasks;
 use crate::keeper::orphans;
 use crate::keeper::protocol::{ExitRecord, Reply};
+use crate::keeper::requests::to_pid;
 use crate::layout::DataLayout;
 
 /// Events per `epoll_wait`.
 const MAX_EVENTS: usize = 256;
+const LISTENER_TOKEN: u64 = 0;
 const JOURNAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the announcement of a start may be deferred. If the task exits within this time, both events are recorded
 /// and reported together, which saves each party a wake-up.
@@ -54,9 +57,13 @@ pub enum KeeperError {
 }
 
 impl KeeperError {
-    pub(crate) fn io(action: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
+    /// Returns a function for `map_err` that names the failed action.
+    pub(crate) fn io<E: Into<std::io::Error>>(action: impl Into<String>) -> impl FnOnce(E) -> Self {
         let action = action.into();
-        move |source| KeeperError::Io { action, source }
+        move |error: E| KeeperError::Io {
+            action,
+            source: error.into(),
+        }
     }
 }
 
@@ -76,6 +83,27 @@ pub(crate) struct KeeperTask {
     pub(crate) memo: Vec<u8>,
     pub(crate) fence: bool,
     pub(crate) phase: KeeperTaskPhase,
+}
+
+impl KeeperTask {
+    pub(crate) fn ended(memo: Vec<u8>, exit: ExitRecord) -> Self {
+        Self {
+            memo,
+            fence: false,
+            phase: KeeperTaskPhase::Ended(exit),
+        }
+    }
+
+    pub(crate) fn running(&self) -> Option<&RunningTask> {
+        match &self.phase {
+            KeeperTaskPhase::Running(running) => Some(running),
+            KeeperTaskPhase::Ended(_) => None,
+        }
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.running().is_some()
+    }
 }
 
 #[derive(Debug)]
@@ -130,7 +158,7 @@ pub struct Keeper {
     /// Stopping tasks whose first process has exited while others may still be checkpointing.
     pub(crate) lingering: LingeringTasks,
     pub(crate) guard: GuardHandle,
-    /// Unreaped steps, by PID.
+    /// The task and pidfd of each unreaped step, by PID.
     pub(crate) steps: BTreeMap<u32, (TaskKey, OwnedFd)>,
     _lock: File,
 }
@@ -140,12 +168,10 @@ pub fn run(root: &Path, cgroup_mode: &CgroupMode) -> Result<(), KeeperError> {
     // Fails only for a process group leader, as when started from a shell. Detaching is then up to the caller.
     let _ = rustix::process::setsid();
     raise_file_limit();
-    let mut keeper = Keeper::start(root, cgroup_mode)?;
-    keeper.serve()
+    Keeper::start(root, cgroup_mode)?.serve()
 }
 
 fn raise_file_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     let target = limit.maximum.unwrap_or(MAX_OPEN_FILES).min(MAX_OPEN_FILES);
     if limit.current.is_some_and(|current| current < target) {
@@ -174,9 +200,7 @@ pub(crate) fn acquire_lock(layout: &DataLayout) -> Result<File, KeeperError> {
         Err(rustix::io::Errno::WOULDBLOCK) => {
             Err(KeeperError::AlreadyRunning(layout.root().to_path_buf()))
         }
-        Err(e) => Err(KeeperError::io(format!("lock {}", path.display()))(
-            e.into(),
-        )),
+        Err(error) => Err(KeeperError::io(format!("lock {}", path.display()))(error)),
     }
 }
 
@@ -196,18 +220,19 @@ impl Keeper {
         tracing::info!(records = replayed.len(), killed, %isolation, "keeper starts");
         let tasks = recover_tasks(replayed);
         journal.rewrite(&snapshot(&tasks))?;
+
         let listener = listen(&layout)?;
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)
-            .map_err(|e| KeeperError::io("create epoll")(e.into()))?;
+        let epoll =
+            epoll::create(epoll::CreateFlags::CLOEXEC).map_err(KeeperError::io("create epoll"))?;
         let dev_null = File::open("/dev/null").map_err(KeeperError::io("open /dev/null"))?;
-        let mut keeper = Self {
+        let keeper = Self {
             layout,
             epoll,
             listener,
             dev_null,
-            sources: BTreeMap::new(),
+            sources: BTreeMap::from([(LISTENER_TOKEN, PollSource::Listener)]),
             clients: BTreeMap::new(),
-            next_token: 1,
+            next_token: LISTENER_TOKEN + 1,
             tasks,
             journal,
             incarnation: random_incarnation()?,
@@ -223,14 +248,9 @@ impl Keeper {
             steps: BTreeMap::new(),
             _lock: lock,
         };
-        keeper.sources.insert(0, PollSource::Listener);
-        epoll::add(
-            &keeper.epoll,
-            &keeper.listener,
-            EventData::new_u64(0),
-            EventFlags::IN,
-        )
-        .map_err(|e| KeeperError::io("poll the socket")(e.into()))?;
+        let token = EventData::new_u64(LISTENER_TOKEN);
+        epoll::add(&keeper.epoll, &keeper.listener, token, EventFlags::IN)
+            .map_err(KeeperError::io("poll the socket"))?;
         let pid = std::process::id().to_string();
         std::fs::write(keeper.layout.keeper_pid(), pid).map_err(KeeperError::io("write pid"))?;
         Ok(keeper)
@@ -244,7 +264,7 @@ impl Keeper {
             let space = rustix::buffer::spare_capacity(&mut events);
             match epoll::wait(&self.epoll, space, timeout.as_ref()) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
-                Err(e) => return Err(KeeperError::io("wait for events")(e.into())),
+                Err(error) => return Err(KeeperError::io("wait for events")(error)),
             }
             for event in &events {
                 self.on_event(event.data.u64(), event.flags);
@@ -299,7 +319,17 @@ impl Keeper {
         }
     }
 
-    pub(crate) fn watch(&mut self, fd: impl AsFd, source: PollSource) -> rustix::io::Result<u64> {
+    /// Watches a child for its exit. Returns the epoll token and the pidfd.
+    pub(crate) fn watch_process(
+        &mut self,
+        pid: u32,
+        source: PollSource,
+    ) -> rustix::io::Result<(u64, OwnedFd)> {
+        let pidfd = pidfd_open(to_pid(pid), PidfdFlags::empty())?;
+        Ok((self.watch(&pidfd, source)?, pidfd))
+    }
+
+    fn watch(&mut self, fd: impl AsFd, source: PollSource) -> rustix::io::Result<u64> {
         let token = self.next_token;
         epoll::add(&self.epoll, fd, EventData::new_u64(token), EventFlags::IN)?;
         self.next_token += 1;
@@ -339,7 +369,7 @@ impl Keeper {
             result = client.receive().and_then(|requests| {
                 requests
                     .into_iter()
-                    .try_for_each(|r| self.on_request(&mut client, r))
+                    .try_for_each(|request| self.on_request(&mut client, request))
             });
         }
         match result {
@@ -415,14 +445,12 @@ impl Keeper {
             return;
         };
         match client.flush() {
-            Ok(done) => {
-                let flags = if done {
-                    EventFlags::IN
-                } else {
-                    EventFlags::IN | EventFlags::OUT
-                };
-                if client.awaits_writable == done {
-                    client.awaits_writable = !done;
+            Ok(is_flushed) => {
+                let has_backlog = !is_flushed;
+                if client.awaits_writable != has_backlog {
+                    client.awaits_writable = has_backlog;
+                    let mut flags = EventFlags::IN;
+                    flags.set(EventFlags::OUT, has_backlog);
                     let data = EventData::new_u64(token);
                     // A client that cannot be polled is found broken at its next write.
                     let _ = epoll::modify(&self.epoll, client.stream(), data, flags);
@@ -440,25 +468,21 @@ impl Keeper {
         let retry = self
             .journal_failed
             .then(|| Instant::now() + JOURNAL_RETRY_DELAY);
-        let lease = self
-            .lease_expiry_ms
-            .filter(|_| self.running_fenced().next().is_some())
-            .map(|expiry_ms| {
-                Instant::now() + Duration::from_millis(expiry_ms.saturating_sub(boot_ms()))
-            });
-        let cleanup = self.confinement.next_cleanup();
-        let lingering = self.lingering.next_poll();
-        let next = [
+        let lease = match self.lease_expiry_ms {
+            Some(expiry_ms) if self.running_fenced().next().is_some() => {
+                Some(Instant::now() + Duration::from_millis(expiry_ms.saturating_sub(boot_ms())))
+            }
+            _ => None,
+        };
+        let deadlines = [
             lease,
             self.shutdown_kill_at,
             retry,
             self.announce_at,
-            cleanup,
-            lingering,
-        ]
-        .into_iter()
-        .flatten()
-        .min()?;
+            self.confinement.next_cleanup(),
+            self.lingering.next_poll(),
+        ];
+        let next = deadlines.into_iter().flatten().min()?;
         // Wake just after the deadline, so that the loop does not spin before it.
         let remaining = next.saturating_duration_since(Instant::now()) + Duration::from_micros(50);
         Some(Timespec {
@@ -467,23 +491,22 @@ impl Keeper {
         })
     }
 
-    pub(crate) fn any_running(&self) -> bool {
-        self.tasks
-            .values()
-            .any(|t| matches!(t.phase, KeeperTaskPhase::Running(_)))
+    fn any_running(&self) -> bool {
+        self.tasks.values().any(KeeperTask::is_running)
+    }
+
+    pub(crate) fn running_mut(&mut self, key: TaskKey) -> Option<&mut RunningTask> {
+        match &mut self.tasks.get_mut(&key)?.phase {
+            KeeperTaskPhase::Running(running) => Some(running),
+            KeeperTaskPhase::Ended(_) => None,
+        }
     }
 }
 
 /// Converts the replayed journal. No task survives a keeper restart, so those that were alive are recorded as lost.
 fn recover_tasks(replayed: BTreeMap<TaskKey, JournalledTask>) -> BTreeMap<TaskKey, KeeperTask> {
     let at_ms = wall_ms();
-    let lost = || ExitRecord {
-        code: -1,
-        at_ms,
-        reason: "lost with the keeper".into(),
-        node_fault: true,
-        usage: None,
-    };
+    let lost = || ExitRecord::blaming_node("lost with the keeper".into(), at_ms);
     replayed
         .into_iter()
         .map(|(key, task)| {
@@ -491,12 +514,7 @@ fn recover_tasks(replayed: BTreeMap<TaskKey, JournalledTask>) -> BTreeMap<TaskKe
                 JournalledTask::Alive(_) => lost(),
                 JournalledTask::Ended(exit) => exit,
             };
-            let recovered = KeeperTask {
-                memo: Vec::new(),
-                fence: false,
-                phase: KeeperTaskPhase::Ended(exit),
-            };
-            (key, recovered)
+            (key, KeeperTask::ended(Vec::new(), exit))
         })
         .collect()
 }
@@ -517,11 +535,10 @@ fn snapshot(tasks: &BTreeMap<TaskKey, KeeperTask>) -> BTreeMap<TaskKey, Journall
 fn listen(layout: &DataLayout) -> Result<UnixListener, KeeperError> {
     let path = layout.keeper_socket();
     // This process holds the lock, so an existing socket is stale.
-    match std::fs::remove_file(&path) {
-        Err(e) if e.kind() != ErrorKind::NotFound => {
-            return Err(KeeperError::io(format!("remove {}", path.display()))(e));
-        }
-        _ => {}
+    if let Err(error) = std::fs::remove_file(&path)
+        && error.kind() != ErrorKind::NotFound
+    {
+        return Err(KeeperError::io(format!("remove {}", path.display()))(error));
     }
     let listener = UnixListener::bind(&path)
         .map_err(KeeperError::io(format!("listen on {}", path.display())))?;

@@ -5,21 +5,21 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Command, ExitStatus};
 
 use rustix::io::Errno;
 
 use crate::cgroup::enter;
+use crate::exec_setup::script::TASK_PID;
 use crate::impersonate::as_account;
-use crate::keeper::protocol::{ExitRecord, SpawnRequest};
+use crate::keeper::protocol::{ExitRecord, NO_EXIT_CODE, SpawnRequest};
+use crate::launch::program::{NOT_EXECUTABLE, NOT_FOUND};
 use crate::launch::shebang;
 
-/// The shell's exit code for a missing program.
-const NOT_FOUND: i32 = 127;
-/// The shell's exit code for a program that cannot be executed.
-const NOT_EXECUTABLE: i32 = 126;
+/// A shell reports death by signal `n` as this plus `n`.
+const SIGNAL_CODE_BASE: i32 = 128;
 
 /// Starts a task in its own process group. Returns its PID, or an exit record if it could not start. `procs` is its
 /// cgroup's `cgroup.procs`, if it has one.
@@ -29,13 +29,7 @@ pub fn spawn(
     procs: Option<File>,
     now_ms: u64,
 ) -> Result<u32, ExitRecord> {
-    let node_fault = |reason: String| ExitRecord {
-        code: -1,
-        at_ms: now_ms,
-        reason,
-        node_fault: true,
-        usage: None,
-    };
+    let node_fault = |reason: String| ExitRecord::blaming_node(reason, now_ms);
     let stdin = dev_null
         .try_clone()
         .map_err(|e| node_fault(format!("no file for stdin: {e}")))?;
@@ -94,96 +88,78 @@ pub(super) fn build_command(
     }
     match &request.entry {
         Some(setup) => setup.apply(&mut command)?,
-        None => _ = command.current_dir(&request.work_dir),
+        None => {
+            command.current_dir(&request.work_dir);
+        }
     }
     if Path::new(&request.program).ends_with(berth_types::slurm_job::SCRIPT_FILE) {
-        berth_host::exec_with_pid(
-            &mut command,
-            &request.program,
-            crate::exec_setup::script::TASK_PID,
-        )?;
+        berth_host::exec_with_pid(&mut command, &request.program, TASK_PID)?;
     }
     Ok(command)
 }
 
 fn spawn_failure(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord {
-    if let Some((reason, node_fault)) = request
-        .entry
-        .as_ref()
-        .and_then(|setup| setup.describe_failure(error))
-    {
-        return ExitRecord {
-            code: -1,
-            at_ms: now_ms,
-            reason,
-            node_fault,
-            usage: None,
-        };
-    }
-    let program = &request.program;
-    let (code, reason) = match Errno::from_io_error(error) {
-        Some(Errno::NOENT) if !Path::new(&request.work_dir).is_dir() => (
-            -1,
-            format!("working directory {} does not exist", request.work_dir),
-        ),
-        Some(Errno::NOENT) if Path::new(program).exists() => {
-            let name = shebang::missing_interpreter(Path::new(program));
-            let name = name.map(|name| format!(": {name}")).unwrap_or_default();
-            let problem = "the interpreter named in its first line does not exist";
-            let reason = format!("cannot run {program}: {problem}{name}");
-            (NOT_EXECUTABLE, reason)
-        }
-        Some(Errno::NOENT) => (
-            NOT_FOUND,
-            format!("command not found: {program} does not exist"),
-        ),
-        Some(Errno::ACCESS | Errno::PERM) => (
-            NOT_EXECUTABLE,
-            format!("cannot run {program}: permission denied (is it executable?)"),
-        ),
-        Some(Errno::NOEXEC) => (
-            NOT_EXECUTABLE,
-            format!(
-                "cannot run {program}: neither a program for this machine nor a script with a `#!` line"
-            ),
-        ),
-        Some(Errno::TOOBIG) => (
-            NOT_EXECUTABLE,
-            format!("cannot run {program}: arguments and environment are too large together"),
-        ),
-        Some(enter::ENTER_FAILED) => (-1, "the node cannot put it into its cgroup".into()),
-        _ => (-1, format!("cannot start {program}: {error}")),
-    };
-    let node_fault = matches!(
-        Errno::from_io_error(error),
-        Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE | enter::ENTER_FAILED)
-    ) || error.kind() == ErrorKind::OutOfMemory;
-    ExitRecord {
+    let record = |code, reason, node_fault| ExitRecord {
         code,
         at_ms: now_ms,
         reason,
         node_fault,
         usage: None,
+    };
+    if let Some(setup) = &request.entry
+        && let Some((reason, node_fault)) = setup.describe_failure(error)
+    {
+        return record(NO_EXIT_CODE, reason, node_fault);
     }
+
+    let program = &request.program;
+    let cannot_run = |problem: &str| (NOT_EXECUTABLE, format!("cannot run {program}: {problem}"));
+    let errno = Errno::from_io_error(error);
+    let (code, reason) = match errno {
+        Some(Errno::NOENT) if !Path::new(&request.work_dir).is_dir() => (
+            NO_EXIT_CODE,
+            format!("working directory {} does not exist", request.work_dir),
+        ),
+        Some(Errno::NOENT) if Path::new(program).exists() => {
+            let problem = "the interpreter named in its first line does not exist";
+            match shebang::missing_interpreter(Path::new(program)) {
+                Some(name) => cannot_run(&format!("{problem}: {name}")),
+                None => cannot_run(problem),
+            }
+        }
+        Some(Errno::NOENT) => (
+            NOT_FOUND,
+            format!("command not found: {program} does not exist"),
+        ),
+        Some(Errno::ACCESS | Errno::PERM) => cannot_run("permission denied (is it executable?)"),
+        Some(Errno::NOEXEC) => {
+            cannot_run("neither a program for this machine nor a script with a `#!` line")
+        }
+        Some(Errno::TOOBIG) => cannot_run("arguments and environment are too large together"),
+        Some(enter::ENTER_FAILED) => (
+            NO_EXIT_CODE,
+            "the node cannot put it into its cgroup".into(),
+        ),
+        _ => (NO_EXIT_CODE, format!("cannot start {program}: {error}")),
+    };
+    let node_fault = matches!(
+        errno,
+        Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE | enter::ENTER_FAILED)
+    ) || error.kind() == ErrorKind::OutOfMemory;
+    record(code, reason, node_fault)
 }
 
 pub fn exit_record(status: ExitStatus, at_ms: u64) -> ExitRecord {
-    use std::os::unix::process::ExitStatusExt;
     let (code, reason) = match (status.code(), status.signal()) {
         (Some(code), _) => (code, String::new()),
         (None, Some(signal)) => {
-            let core = if status.core_dumped() {
-                ", core dumped"
-            } else {
-                ""
-            };
-            let name = signal_name(signal);
-            (
-                128 + signal,
-                format!("killed by signal {signal}{name}{core}"),
-            )
+            let mut reason = format!("killed by signal {signal}{}", signal_name(signal));
+            if status.core_dumped() {
+                reason.push_str(", core dumped");
+            }
+            (SIGNAL_CODE_BASE + signal, reason)
         }
-        (None, None) => (-1, "ended without a status".into()),
+        (None, None) => (NO_EXIT_CODE, "ended without a status".into()),
     };
     ExitRecord {
         code,

@@ -12,7 +12,7 @@ use berth_types::TaskKey;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::gpu::procfs::{children, has_signal_handler, is_container_wrapper, stat_after_name};
-use crate::keeper::orphans::is_alive_in_group;
+use crate::keeper::orphans::{is_alive_in_group, raw_pid, to_pid};
 
 /// Limit on the processes inspected per task.
 const MAX_PROCESSES: usize = 4_096;
@@ -45,12 +45,12 @@ impl StagedStops {
             return false;
         }
         // In a container, the image disappears when the waiting shell exits, so the shell is left for the second stage.
-        for pid in processes
-            .parents
-            .iter()
-            .filter(|_| !processes.in_container)
-            .chain(&processes.handlers)
-        {
+        let parents: &[Pid] = if processes.in_container {
+            &[]
+        } else {
+            &processes.parents
+        };
+        for pid in parents.iter().chain(&processes.handlers) {
             // The process may have exited meanwhile.
             let _ = kill_process(*pid, Signal::TERM);
         }
@@ -73,13 +73,12 @@ impl StagedStops {
             }
             stop.handlers
                 .retain(|pid| is_alive_in_group(*pid, stop.group));
-            let is_due = stop.handlers.is_empty()
-                && (stop
-                    .handlers_exited_at
-                    .get_or_insert_with(Instant::now)
-                    .elapsed()
-                    >= FLUSH_TIMEOUT
-                    || !stop.others.iter().copied().any(is_busy));
+            if !stop.handlers.is_empty() {
+                return true;
+            }
+            let exited_at = *stop.handlers_exited_at.get_or_insert_with(Instant::now);
+            let is_due =
+                exited_at.elapsed() >= FLUSH_TIMEOUT || !stop.others.iter().copied().any(is_busy);
             if is_due {
                 let _ = kill_process_group(stop.group, Signal::TERM);
             }
@@ -112,17 +111,23 @@ fn classify_processes(first: Pid) -> TaskProcesses {
             return processes;
         }
         let mut children = children(pid);
-        children.extend(standby_fork(pid));
+        if let Some(fork) = standby_fork(pid) {
+            children.push(fork);
+        }
         let has_children = !children.is_empty();
         stack.extend(children);
         if !is_alive_in_group(pid, first) {
             continue;
         }
-        match has_signal_handler(pid, Signal::TERM.as_raw().unsigned_abs()) {
-            true if is_container_wrapper(pid) => processes.in_container = true,
-            true => processes.handlers.push(pid),
-            false if has_children => processes.parents.push(pid),
-            false => processes.others.push(pid),
+        let handles_sigterm = has_signal_handler(pid, Signal::TERM.as_raw().unsigned_abs());
+        if handles_sigterm && is_container_wrapper(pid) {
+            processes.in_container = true;
+        } else if handles_sigterm {
+            processes.handlers.push(pid);
+        } else if has_children {
+            processes.parents.push(pid);
+        } else {
+            processes.others.push(pid);
         }
     }
     processes
@@ -130,31 +135,23 @@ fn classify_processes(first: Pid) -> TaskProcesses {
 
 /// True if a process is runnable or waits for the disk, as the reader of a pipe is while it has input.
 fn is_busy(pid: Pid) -> bool {
-    let stat = stat_after_name(pid.as_raw_nonzero().get().unsigned_abs());
-    stat.is_some_and(|stat| stat.trim_start().starts_with(['R', 'D']))
+    stat_after_name(raw_pid(pid)).is_some_and(|stat| stat.trim_start().starts_with(['R', 'D']))
 }
 
 /// The standby fork that a program has handed its work to. The program puts the fork's PID in its own name.
 fn standby_fork(pid: Pid) -> Option<Pid> {
     let name = std::fs::read_to_string(format!("/proc/{}/comm", pid.as_raw_nonzero())).ok()?;
-    Pid::from_raw(
-        name.trim_end()
-            .strip_prefix("berth:")?
-            .parse::<u32>()
-            .ok()?
-            .try_into()
-            .ok()?,
-    )
+    to_pid(name.trim_end().strip_prefix("berth:")?.parse().ok()?)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader};
     use std::os::unix::process::CommandExt;
     use std::process::{Command, Stdio};
 
-    use berth_types::{Epoch, JobId, Rank};
-
     use super::*;
+    use crate::task::test_key;
 
     #[test]
     fn pipe_reader_outlives_checkpointing_program() {
@@ -167,27 +164,17 @@ mod tests {
             .process_group(0)
             .spawn()
             .unwrap();
-        let mut out = std::io::BufReader::new(child.stdout.take().unwrap());
-        let mut line = String::new();
-        std::io::BufRead::read_line(&mut out, &mut line).unwrap();
-        let key = TaskKey {
-            job: JobId(1),
-            epoch: Epoch(1),
-            rank: Rank(0),
-        };
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        assert_eq!(lines.next().unwrap().unwrap(), "ready");
+
         let mut stops = StagedStops::default();
-        let group = Pid::from_child(&child);
-        assert!(stops.terminate(key, group));
+        assert!(stops.terminate(test_key(1), Pid::from_child(&child)));
         let deadline = Instant::now() + Duration::from_secs(10);
         while stops.terminate_remaining(|_| true) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
-        line.clear();
-        std::io::BufRead::read_line(&mut out, &mut line).unwrap();
-        assert_eq!(line, "saved\n");
+        assert_eq!(lines.next().unwrap().unwrap(), "saved");
         child.wait().unwrap();
-        line.clear();
-        std::io::BufRead::read_line(&mut out, &mut line).unwrap();
-        assert_eq!(line, "", "the shell does not go on");
+        assert!(lines.next().is_none(), "the shell ran its next command");
     }
 }

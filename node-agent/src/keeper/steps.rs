@@ -1,16 +1,16 @@
 //! Steps: extra programs in a running task. They share its process group and cgroup, so whatever kills the task kills
 //! them too, and a stopping task lasts until they finish.
 
+use std::error::Error;
 use std::os::unix::process::CommandExt;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 
 use berth_host::process_tree::ProcessTree;
 use berth_types::{HostUsage, TaskKey};
-use rustix::process::{PidfdFlags, pidfd_open};
 
 use crate::keeper::protocol::SpawnRequest;
 use crate::keeper::requests::to_pid;
-use crate::keeper::server::{Keeper, KeeperTaskPhase, PollSource};
+use crate::keeper::server::{Keeper, PollSource};
 use crate::keeper::spawn;
 use crate::task::usage;
 
@@ -20,55 +20,59 @@ impl Keeper {
         let Some(task) = self.tasks.get(&request.key) else {
             return;
         };
-        let KeeperTaskPhase::Running(running) = &task.phase else {
+        let Some(running) = task.running() else {
             return;
         };
         if running.stop_requested || self.shutdown_kill_at.is_some() {
             return;
         }
-        let group = running.pid;
-        let fence = task.fence;
-        let started = self.confinement.open_procs(request.key).and_then(|procs| {
-            let mut command =
-                spawn::build_command(request, procs, fence).map_err(|e| e.to_string())?;
-            let stdin = self.dev_null.try_clone().map_err(|e| e.to_string())?;
-            command
-                .stdin(stdin)
-                .stdout(Stdio::null())
-                .process_group(to_pid(group).as_raw_nonzero().get());
-            command.spawn().map_err(|e| e.to_string())
-        });
-        match started {
+        match self.spawn_step(request, running.pid, task.fence) {
             Ok(child) => self.track_step(request.key, child.id()),
-            Err(reason) => tracing::warn!(reason, "a step cannot be started"),
+            Err(error) => tracing::warn!(reason = error.to_string(), "a step cannot be started"),
         }
+    }
+
+    fn spawn_step(
+        &self,
+        request: &SpawnRequest,
+        process_group: u32,
+        fence: bool,
+    ) -> Result<Child, Box<dyn Error>> {
+        let procs = self.confinement.open_procs(request.key)?;
+        let mut command = spawn::build_command(request, procs, fence)?;
+        command
+            .stdin(self.dev_null.try_clone()?)
+            .stdout(Stdio::null())
+            .process_group(to_pid(process_group).as_raw_nonzero().get());
+        Ok(command.spawn()?)
     }
 
     /// Watches a step's process, so that it is reaped when it exits.
     fn track_step(&mut self, key: TaskKey, pid: u32) {
-        let watched = pidfd_open(to_pid(pid), PidfdFlags::empty())
-            .and_then(|pidfd| Ok((self.watch(&pidfd, PollSource::Step(pid))?, pidfd)));
-        match watched {
-            Ok((_, pidfd)) => _ = self.steps.insert(pid, (key, pidfd)),
+        match self.watch_process(pid, PollSource::Step(pid)) {
+            Ok((_token, pidfd)) => {
+                self.steps.insert(pid, (key, pidfd));
+            }
             Err(error) => tracing::warn!(%error, pid, "a step cannot be watched"),
         }
     }
 
     pub(crate) fn on_step_exited(&mut self, pid: u32, token: u64) {
         let Some(reaped) = usage::reap(to_pid(pid)).transpose() else {
+            // The process is still running.
             return;
         };
         self.sources.remove(&token);
         if let Some((key, _)) = self.steps.remove(&pid)
             && let Ok((_, used)) = reaped
-            && let Some(task) = self.tasks.get_mut(&key)
-            && let KeeperTaskPhase::Running(running) = &mut task.phase
+            && let Some(running) = self.running_mut(key)
         {
             running.step_usage = running.step_usage.merged(used);
         }
     }
 
-    /// The CPU time of a task's steps that are not reaped yet. Reading their memory could block the keeper, so the agent samples that.
+    /// The CPU time of a task's steps that are not reaped yet. Reading their memory could block the keeper, so the
+    /// agent samples that.
     pub(crate) fn live_step_usage(&self, task: TaskKey) -> HostUsage {
         let steps = self.steps.iter().filter(|(_, (key, _))| *key == task);
         HostUsage {

@@ -1,6 +1,6 @@
 //! `berth-agent keeper-stop`: stops a node's keeper and all its tasks.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -49,54 +49,52 @@ pub fn stop(root: &Path, grace: Duration) -> Result<KeeperStopOutcome, KeeperErr
 }
 
 fn shut_down(layout: &DataLayout, grace: Duration) -> Result<(), KeeperError> {
-    let stop_error = || {
-        KeeperError::io(format!(
-            "stop the keeper at {}",
-            layout.keeper_socket().display()
-        ))
-    };
-    let mut stream = UnixStream::connect(layout.keeper_socket()).map_err(stop_error())?;
+    let socket = layout.keeper_socket();
+    let action = format!("stop the keeper at {}", socket.display());
+    let mut stream = request_shutdown(&socket, grace).map_err(KeeperError::io(&action))?;
+    let deadline = Instant::now() + grace + STOP_TIMEOUT;
+    wait_until_stopped(&mut stream, deadline).map_err(KeeperError::io(&action))?;
+    wait_for_lock(layout, deadline)
+}
+
+fn request_shutdown(socket: &Path, grace: Duration) -> io::Result<UnixStream> {
+    let mut stream = UnixStream::connect(socket)?;
     let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
     let mut bytes = Vec::new();
-    for request in [
-        Request::Hello {
-            version: PROTOCOL_VERSION,
-        },
-        Request::Shutdown { grace_ms },
-    ] {
+    let version = PROTOCOL_VERSION;
+    for request in [Request::Hello { version }, Request::Shutdown { grace_ms }] {
         protocol::encode(&request, berth_codec::RecordLayout::Fixed, &mut bytes)
-            .map_err(|e| stop_error()(std::io::Error::new(ErrorKind::InvalidData, e)))?;
+            .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
     }
-    stream.write_all(&bytes).map_err(stop_error())?;
-    stream
-        .set_read_timeout(Some(grace + STOP_TIMEOUT))
-        .map_err(stop_error())?;
-    let deadline = Instant::now() + grace + STOP_TIMEOUT;
+    stream.write_all(&bytes)?;
+    stream.set_read_timeout(Some(grace + STOP_TIMEOUT))?;
+    Ok(stream)
+}
+
+/// Reads replies until the keeper reports that it has stopped, or closes the connection.
+fn wait_until_stopped(stream: &mut UnixStream, deadline: Instant) -> io::Result<()> {
     let mut input = Vec::new();
     let mut chunk = [0; 16 << 10];
     while Instant::now() < deadline {
-        let read = match stream.read(&mut chunk) {
-            Ok(read) => read,
+        match stream.read(&mut chunk) {
+            Ok(0) => return Ok(()),
+            Ok(length) => input.extend_from_slice(&chunk[..length]),
             // The keeper closes without replying if the reply does not fit the socket. Its lock shows whether it has
             // exited.
-            Err(e) if e.kind() == ErrorKind::ConnectionReset => 0,
-            Err(e) => return Err(stop_error()(e)),
-        };
-        if read == 0 {
-            return wait_for_lock(layout, deadline);
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => return Ok(()),
+            Err(error) => return Err(error),
         }
-        input.extend_from_slice(&chunk[..read]);
         let mut offset = 0;
         while let Some(reply) = protocol::decode::<Reply>(&input, &mut offset)
-            .map_err(|e| stop_error()(std::io::Error::new(ErrorKind::InvalidData, e)))?
+            .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?
         {
             if reply == Reply::Stopped {
-                return wait_for_lock(layout, deadline);
+                return Ok(());
             }
         }
         input.drain(..offset);
     }
-    Err(stop_error()(ErrorKind::TimedOut.into()))
+    Err(ErrorKind::TimedOut.into())
 }
 
 /// The keeper is gone once its lock is free.

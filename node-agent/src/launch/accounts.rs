@@ -8,6 +8,7 @@ use berth_accounts::{AccountError, AccountRules};
 use berth_agent_core::PrepareError;
 use berth_types::UnixAccount;
 use berth_types::admission::{MAX_NODE_USERS, PODS_ONLY_USER};
+use rustix::process::{getegid, geteuid};
 
 use crate::config::{DaemonConfig, RunAs};
 
@@ -15,10 +16,14 @@ use crate::config::{DaemonConfig, RunAs};
 /// refused.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
+/// Accounts by user name, each with the time of its lookup.
+type AccountCache = Mutex<BTreeMap<String, (Instant, UnixAccount)>>;
+
 #[derive(Debug)]
 pub(crate) enum AccountResolver {
-    /// The node takes only pods, so no task runs, whatever a master sends. Holds a name that no certificate can have: a kubelet's
-    /// report overwrites `only_pods`, but masters of every version keep jobs off a node that is reserved for another user.
+    /// The node takes only pods, so no task runs, whatever a master sends. Holds a name that no certificate can have: a
+    /// kubelet's report overwrites `only_pods`, but masters of every version keep jobs off a node that is reserved for
+    /// another user.
     OnlyPods([String; 1]),
     /// Everybody's tasks run as the agent.
     Shared,
@@ -27,16 +32,18 @@ pub(crate) enum AccountResolver {
     /// The agent is root: each task gets its user's account.
     PerUser {
         rules: AccountRules,
-        cache: Mutex<BTreeMap<String, (Instant, UnixAccount)>>,
+        cache: AccountCache,
     },
 }
 
 impl AccountResolver {
     pub(crate) fn new(config: &DaemonConfig) -> Self {
-        let uid = rustix::process::geteuid();
+        if config.node.admission.only_pods {
+            return Self::OnlyPods([PODS_ONLY_USER.into()]);
+        }
+        let uid = geteuid();
         let rules = config.account_rules.clone();
         match config.accounts {
-            _ if config.node.admission.only_pods => Self::OnlyPods([PODS_ONLY_USER.into()]),
             RunAs::Agent => Self::Shared,
             RunAs::Submitter if uid.is_root() => Self::PerUser {
                 rules,
@@ -47,8 +54,11 @@ impl AccountResolver {
                 let fallback_name = format!("uid-{}", uid.as_raw());
                 let mut users =
                     rules.users_of(agent.as_ref().map_or(&fallback_name, |agent| &agent.name));
+                users.truncate(MAX_NODE_USERS);
                 // An empty list would mean everybody.
-                users.resize(users.len().clamp(1, MAX_NODE_USERS), fallback_name);
+                if users.is_empty() {
+                    users.push(fallback_name);
+                }
                 Self::Personal(users)
             }
         }
@@ -87,9 +97,7 @@ impl AccountResolver {
     ) -> Result<Option<UnixAccount>, PrepareError> {
         let result = match (self, sent) {
             (Self::OnlyPods(_), _) => {
-                return Err(PrepareError::node_error(
-                    "this node takes only pods".to_owned(),
-                ));
+                return Err(PrepareError::node_error("this node takes only pods"));
             }
             (Self::Personal(users), _) if !users.iter().any(|allowed| allowed == user) => {
                 return Err(PrepareError::node_error(format!(
@@ -99,16 +107,7 @@ impl AccountResolver {
             }
             (Self::Shared | Self::Personal(_), _) => return Ok(None),
             (Self::PerUser { rules, .. }, Some(sent)) => rules.check(sent).map(|()| sent.clone()),
-            (Self::PerUser { rules, cache }, None) => {
-                let lock = || cache.lock().unwrap_or_else(PoisonError::into_inner);
-                lock().retain(|_, (cached_at, _)| cached_at.elapsed() < CACHE_TTL);
-                if let Some((_, account)) = lock().get(user) {
-                    return Ok(Some(account.clone()));
-                }
-                rules.resolve_account(user).inspect(|account| {
-                    _ = lock().insert(user.to_owned(), (Instant::now(), account.clone()))
-                })
-            }
+            (Self::PerUser { rules, cache }, None) => cached_lookup(rules, cache, user),
         };
         result.map(Some).map_err(|refusal| match refusal {
             AccountError::Denied(reason) => PrepareError::job_error(reason),
@@ -120,14 +119,38 @@ impl AccountResolver {
     }
 }
 
+fn cached_lookup(
+    rules: &AccountRules,
+    cache: &AccountCache,
+    user: &str,
+) -> Result<UnixAccount, AccountError> {
+    // The lock is not held during the lookup, which may block.
+    let lock = || cache.lock().unwrap_or_else(PoisonError::into_inner);
+    lock().retain(|_, (cached_at, _)| cached_at.elapsed() < CACHE_TTL);
+    if let Some((_, account)) = lock().get(user) {
+        return Ok(account.clone());
+    }
+    let account = rules.resolve_account(user)?;
+    lock().insert(user.to_owned(), (Instant::now(), account.clone()));
+    Ok(account)
+}
+
+/// The IDs that a task runs with: its account's, or else the agent's.
+pub(super) fn uid_and_gid(account: Option<&UnixAccount>) -> (u32, u32) {
+    match account {
+        Some(account) => (account.uid, account.gid),
+        None => (geteuid().as_raw(), getegid().as_raw()),
+    }
+}
+
 /// The variables that a login sets.
 pub(crate) fn login_env(account: Option<&UnixAccount>) -> impl Iterator<Item = (String, String)> {
-    let variables = account.into_iter().flat_map(|a| {
+    let variables = account.into_iter().flat_map(|account| {
         [
-            ("HOME", &a.home),
-            ("USER", &a.name),
-            ("LOGNAME", &a.name),
-            ("SHELL", &a.shell),
+            ("HOME", &account.home),
+            ("USER", &account.name),
+            ("LOGNAME", &account.name),
+            ("SHELL", &account.shell),
         ]
     });
     variables.map(|(name, value)| (name.to_owned(), value.clone()))

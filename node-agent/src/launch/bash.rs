@@ -8,6 +8,8 @@ const SHELL_BUILTINS: [&str; 14] = [
     ".", "source", "time", "ulimit", "printf", "test", "read", "let", "declare", "shopt", "pushd",
     "exec", "command", "eval",
 ];
+/// The option letters that are passed on from a script's shebang.
+const SHEBANG_FLAGS: &str = "aefluvxEo";
 
 /// Picks the shell inside the image, the only place where bash can be detected. Its arguments are the script and then
 /// bash's options.
@@ -34,15 +36,15 @@ pub(super) fn script_needing_bash(command: &[String]) -> Option<&str> {
 }
 
 /// Rewrites a command to use bash, if it needs bash and that is available.
-pub(super) fn rewrite_command(rewrite_command: &[String], bash: &BashLocation) -> Vec<String> {
-    let Some(script) = script_needing_bash(rewrite_command) else {
-        return rewrite_command.to_vec();
+pub(super) fn rewrite_command(command: &[String], bash: &BashLocation) -> Vec<String> {
+    let Some(script) = script_needing_bash(command) else {
+        return command.to_vec();
     };
     // Without `--norc`, bash takes a socket on stdin for a remote login.
     let mut options = vec!["--norc"];
     options.extend(shebang_options(script));
     let words = match bash {
-        BashLocation::Unavailable => return rewrite_command.to_vec(),
+        BashLocation::Unavailable => return command.to_vec(),
         BashLocation::At(file) => {
             let file = file.to_str().unwrap_or("bash");
             [&[file], &options[..], &["-c", script, "bash"]].concat()
@@ -73,10 +75,10 @@ fn is_simple_command(script: &str) -> bool {
 /// The options from a shebang such as `#!/bin/bash -euo pipefail`. Unless the shebang names bash, `echo` is made to
 /// interpret backslashes as in dash.
 fn shebang_options(script: &str) -> Vec<&str> {
-    let first = script
+    let shebang = script
         .strip_prefix("#!")
         .and_then(|rest| rest.lines().next());
-    let words = first.unwrap_or_default().split_whitespace();
+    let words = shebang.unwrap_or_default().split_whitespace();
     let mut words = words.skip_while(|word| !word.ends_with("sh"));
     let mut options = match words.next() {
         Some(shell) if shell.ends_with("bash") => Vec::new(),
@@ -84,13 +86,12 @@ fn shebang_options(script: &str) -> Vec<&str> {
     };
     while let Some(word) = words.next() {
         let letters = word.strip_prefix('-').unwrap_or_default();
-        if !letters.is_empty() && letters.chars().all(|c| "aefluvxEo".contains(c)) {
+        if !letters.is_empty() && letters.chars().all(|c| SHEBANG_FLAGS.contains(c)) {
             options.push(word);
-            options.extend(
-                letters
-                    .contains('o')
-                    .then(|| words.next().unwrap_or_default()),
-            );
+            // `-o` takes the next word as its value.
+            if letters.contains('o') {
+                options.push(words.next().unwrap_or_default());
+            }
         }
     }
     options
@@ -132,11 +133,8 @@ mod tests {
                 ),
                 ("#!/bin/bash\necho '\\beta' $(dirname $0)", "\\beta .\n"),
             ] {
-                assert_eq!(
-                    stdout_of(script, &bash, "/usr/bin:/bin"),
-                    expected,
-                    "{script}"
-                );
+                let stdout = stdout_of(script, &bash, "/usr/bin:/bin");
+                assert_eq!(stdout, expected, "{script}");
             }
         }
     }

@@ -8,12 +8,16 @@ use berth_types::BindMount;
 use serde::{Deserialize, Serialize};
 
 use crate::keeper::orphans::TASK_DIR_VARIABLE;
+use crate::launch::program;
 
 /// Stands for the image's own `PATH` within a task's `PATH`.
 pub(crate) const IMAGE_PATH_PLACEHOLDER: &str = "{image}";
 /// Passes the task's [`ContainerSpec`] to a step host.
 pub(crate) const CONTAINER_VARIABLE: &str = "BERTH_CONTAINER";
 /// Runs first in the container, to merge the task's paths with the image's, which are known only there.
+///
+/// Arguments: the working directory; `HOME`; the task's `PATH` before the image's, a flag to keep the image's, and the
+/// part after it; `PYTHONPATH`; the message for a missing program; then the command.
 const ENTRY_SCRIPT: &str = r#"cd "$1" || exit 126; export HOME="$2" PATH="$3${4:+$PATH}$5"; [ -z "$6" ] || export PYTHONPATH="$6${PYTHONPATH:+:$PYTHONPATH}"; [ -z "$7" ] || command -v "$8" > /dev/null || { echo "berth: $7" >&2; exit 127; }; shift 7; exec "$@""#;
 /// Starts bash if the image has it, and sh otherwise.
 pub(crate) const IMAGE_SHELL: [&str; 3] = [
@@ -55,12 +59,8 @@ impl ContainerRuntime {
 
     /// Finds a runtime by name or path.
     pub(crate) fn find(name: &str) -> Option<Self> {
-        let program = crate::launch::program::find(
-            name,
-            &std::env::var("PATH").unwrap_or_default(),
-            Path::new("/"),
-        )
-        .ok()?;
+        let path = std::env::var("PATH").unwrap_or_default();
+        let program = program::find(name, &path, Path::new("/")).ok()?;
         let (_, kind) = Self::KINDS
             .into_iter()
             .find(|(name, _)| program.ends_with(name))?;
@@ -70,7 +70,7 @@ impl ContainerRuntime {
     /// The `PATH` for the runtime, starting with its own directory, where its helpers may be.
     pub(crate) fn search_path(&self) -> String {
         let dir = self.program.parent().unwrap_or(Path::new("/bin")).display();
-        format!("{dir}:{}", crate::launch::program::DEFAULT_PATH)
+        format!("{dir}:{}", program::DEFAULT_PATH)
     }
 }
 
@@ -117,42 +117,31 @@ impl ContainerSpec {
         has_tty: bool,
         if_missing: Option<&str>,
     ) -> (Vec<String>, Env) {
-        let [home, path, python] =
-            ["HOME", "PATH", "PYTHONPATH"].map(|name| env.remove(name).unwrap_or_default());
-        let (before, keep_path, after) = path
-            .split_once(IMAGE_PATH_PLACEHOLDER)
-            .map_or((&*path, "", ""), |(before, after)| (before, "1", after));
+        let home = env.remove("HOME").unwrap_or_default();
+        let path = env.remove("PATH").unwrap_or_default();
+        let python = env.remove("PYTHONPATH").unwrap_or_default();
+        let (before, keep_path, after) = match path.split_once(IMAGE_PATH_PLACEHOLDER) {
+            Some((before, after)) => (before, "1", after),
+            None => (path.as_str(), "", ""),
+        };
         // A program that is in a container already may have passed these on.
         env.retain(|name, _| {
             name != CONTAINER_VARIABLE
                 && !name.starts_with("APPTAINER")
                 && !name.starts_with("SINGULARITY")
         });
+
         let mut args = vec![self.runtime.program.display().to_string()];
         let mut runtime_env = match self.runtime.kind {
             RuntimeKind::Apptainer => self.build_apptainer(&mut args, env),
             RuntimeKind::Podman => self.build_podman(&mut args, env, has_tty),
             RuntimeKind::Enroot => self.build_enroot(&mut args, env),
         };
-        runtime_env.extend([
-            ("PATH".into(), self.runtime.search_path()),
-            ("HOME".into(), self.scratch.clone()),
-        ]);
-        args.extend(
-            [
-                "/bin/sh",
-                "-c",
-                ENTRY_SCRIPT,
-                "berth",
-                work_dir,
-                &home,
-                before,
-                keep_path,
-                after,
-                &python,
-            ]
-            .map(String::from),
-        );
+        runtime_env.insert("PATH".into(), self.runtime.search_path());
+        runtime_env.insert("HOME".into(), self.scratch.clone());
+
+        args.extend(["/bin/sh", "-c", ENTRY_SCRIPT, "berth"].map(String::from));
+        args.extend([work_dir, &home, before, keep_path, after, &python].map(String::from));
         args.push(if_missing.unwrap_or_default().to_owned());
         args.extend_from_slice(command);
         (args, runtime_env)
@@ -160,8 +149,11 @@ impl ContainerSpec {
 
     /// True if the host's `/dev` is inside, and not only the job's GPUs.
     pub(crate) fn has_all_devices(&self) -> bool {
-        self.runtime.kind == RuntimeKind::Apptainer
-            || self.runtime.kind == RuntimeKind::Enroot && self.is_amd()
+        match self.runtime.kind {
+            RuntimeKind::Apptainer => true,
+            RuntimeKind::Podman => false,
+            RuntimeKind::Enroot => self.is_amd(),
+        }
     }
 
     fn is_amd(&self) -> bool {
@@ -172,39 +164,33 @@ impl ContainerSpec {
     fn build_apptainer(&self, args: &mut Vec<String>, env: Env) -> Env {
         // Hold the task's mount namespace open. Apptainer finds its files by its executable's path, which is lost if it
         // is the last to leave that namespace.
-        args.splice(
-            ..0,
-            ["/bin/sh", "-c", r#"exec "$0" "$@" 9< /proc/self/ns/mnt"#].map(String::from),
-        );
-        args.extend(
-            [
-                "--quiet",
-                "exec",
-                "--no-eval",
-                "--no-mount=home,cwd",
-                "--pwd=/",
-            ]
-            .map(String::from),
-        );
-        let vendor = if self.is_amd() { "--rocm" } else { "--nv" };
-        args.extend(self.has_gpus.then(|| vendor.into()));
-        args.extend((!self.has_fuse && !self.is_directory).then(|| "--unsquash".into()));
+        let hold_namespace = ["/bin/sh", "-c", r#"exec "$0" "$@" 9< /proc/self/ns/mnt"#];
+        args.splice(..0, hold_namespace.map(String::from));
+        let base_args = "--quiet exec --no-eval --no-mount=home,cwd --pwd=/";
+        args.extend(base_args.split_whitespace().map(String::from));
+        if self.has_gpus {
+            args.push(if self.is_amd() { "--rocm" } else { "--nv" }.into());
+        }
+        if !self.has_fuse && !self.is_directory {
+            args.push("--unsquash".into());
+        }
         // As root, Apptainer would request all capabilities, some of which the agent's unit drops.
-        args.extend((self.ids.0 == 0).then(|| "--userns".into()));
+        let (uid, _gid) = self.ids;
+        if uid == 0 {
+            args.push("--userns".into());
+        }
         args.extend(self.mounts.iter().map(|mount| format!("--bind={mount}")));
         args.push(self.image.clone());
+
         let mut runtime_env: Env = env
             .iter()
             .map(|(name, value)| (format!("APPTAINERENV_{name}"), value.clone()))
             .collect();
-        runtime_env.extend(
-            env.into_iter()
-                .filter(|(name, _)| name == TASK_DIR_VARIABLE),
-        );
-        runtime_env.extend(
-            ["APPTAINER_TMPDIR", "APPTAINER_CONFIGDIR"]
-                .map(|name| (name.into(), self.scratch.clone())),
-        );
+        if let Some(task_dir) = env.get(TASK_DIR_VARIABLE) {
+            runtime_env.insert(TASK_DIR_VARIABLE.into(), task_dir.clone());
+        }
+        runtime_env.insert("APPTAINER_TMPDIR".into(), self.scratch.clone());
+        runtime_env.insert("APPTAINER_CONFIGDIR".into(), self.scratch.clone());
         runtime_env
     }
 
@@ -212,34 +198,35 @@ impl ContainerSpec {
         let base_args = "--log-level=error --cgroup-manager=cgroupfs --events-backend=none run --rm --quiet --interactive --log-driver=none --entrypoint= \
             --network=host --ipc=host --uts=host --security-opt=label=disable --group-add=keep-groups";
         args.extend(base_args.split_whitespace().map(String::from));
-        args.push(format!("--user={}:{}", self.ids.0, self.ids.1));
+        let (uid, gid) = self.ids;
+        args.push(format!("--user={uid}:{gid}"));
         // The container must stay in the task's cgroup. A user cannot leave it anyway; for root, disabling cgroups
         // makes podman insist on a PID namespace.
-        match self.ids.0 {
-            0 => args.push("--cgroups=disabled".into()),
-            _ => args.extend(
+        if uid == 0 {
+            args.push("--cgroups=disabled".into());
+        } else {
+            args.extend(
                 ["--userns=keep-id", "--cgroups=no-conmon", "--pid=host"].map(String::from),
-            ),
+            );
         }
-        args.extend(has_tty.then(|| "--tty".into()));
-        args.extend(self.umask.map(|umask| format!("--umask={umask:04o}")));
-        args.extend(
-            self.gpu_list(&env)
-                .iter()
-                .flat_map(|gpus| gpus.split(','))
-                .map(|gpu| {
-                    if self.is_amd() {
-                        format!("--device={gpu}")
-                    } else {
-                        format!("--device=nvidia.com/gpu={gpu}")
-                    }
-                }),
-        );
-        args.extend(self.is_amd().then(|| "--device=/dev/kfd".into()));
-        args.extend(
-            self.has_infiniband
-                .then(|| format!("--volume={INFINIBAND}:{INFINIBAND}:dev")),
-        );
+        if has_tty {
+            args.push("--tty".into());
+        }
+        if let Some(umask) = self.umask {
+            args.push(format!("--umask={umask:04o}"));
+        }
+
+        if let Some(gpus) = self.gpu_list(&env) {
+            let prefix = if self.is_amd() { "" } else { "nvidia.com/gpu=" };
+            args.extend(gpus.split(',').map(|gpu| format!("--device={prefix}{gpu}")));
+        }
+        if self.is_amd() {
+            args.push("--device=/dev/kfd".into());
+        }
+        if self.has_infiniband {
+            args.push(format!("--volume={INFINIBAND}:{INFINIBAND}:dev"));
+        }
+
         args.extend(self.mounts.iter().map(|mount| format!("--volume={mount}")));
         args.extend(env.keys().map(|name| format!("--env={name}")));
         if self.is_directory {
@@ -253,26 +240,24 @@ impl ContainerSpec {
     }
 
     fn build_enroot(&self, args: &mut Vec<String>, mut env: Env) -> Env {
-        let gpus = self.gpu_list(&env).filter(|_| !self.is_amd());
-        let gpus = gpus.unwrap_or_else(|| "void".to_owned());
+        let gpus = match self.gpu_list(&env) {
+            Some(gpus) if !self.is_amd() => gpus,
+            _ => "void".to_owned(),
+        };
         env.insert("NVIDIA_VISIBLE_DEVICES".into(), gpus);
         // Without this variable, an image that is not NVIDIA's gets `nvidia-smi` and no CUDA.
         if self.has_gpus {
             env.entry("NVIDIA_DRIVER_CAPABILITIES".into())
                 .or_insert_with(|| DRIVER_CAPABILITIES.into());
         }
+
         args.extend(["start".into(), format!("--rc={}/rc", self.scratch)]);
-        for BindMount {
-            source,
-            target,
-            read_only,
-        } in &self.mounts
-        {
-            let mode = if *read_only { "ro" } else { "rw" };
-            args.push(
-                format!("--mount={source}:{target}:none:x-create=auto,rbind,{mode}")
-                    .replace(' ', "\\040"),
-            );
+        for mount in &self.mounts {
+            let BindMount { source, target, .. } = mount;
+            let mode = if mount.read_only { "ro" } else { "rw" };
+            let arg = format!("--mount={source}:{target}:none:x-create=auto,rbind,{mode}");
+            // Spaces are escaped as in fstab.
+            args.push(arg.replace(' ', "\\040"));
         }
         args.extend(env.keys().map(|name| format!("--env={name}")));
         let image = Path::new(&self.image);
@@ -283,14 +268,12 @@ impl ContainerSpec {
             _ => (self.scratch.clone(), self.image.clone()),
         };
         args.extend(["--".into(), name]);
-        env.extend([
-            ("ENROOT_DATA_PATH".into(), data),
-            ("ENROOT_LOGIN_SHELL".into(), "no".into()),
-        ]);
-        env.extend(
-            ["ENROOT_RUNTIME_PATH", "ENROOT_CACHE_PATH"]
-                .map(|name| (name.into(), format!("{}/enroot", self.scratch))),
-        );
+
+        env.insert("ENROOT_DATA_PATH".into(), data);
+        env.insert("ENROOT_LOGIN_SHELL".into(), "no".into());
+        for variable in ["ENROOT_RUNTIME_PATH", "ENROOT_CACHE_PATH"] {
+            env.insert(variable.into(), format!("{}/enroot", self.scratch));
+        }
         env
     }
 
@@ -300,6 +283,6 @@ impl ContainerSpec {
         } else {
             self.gpus.join(",")
         };
-        Some(gpus).filter(|gpus| self.has_gpus && !gpus.is_empty())
+        (self.has_gpus && !gpus.is_empty()).then_some(gpus)
     }
 }

@@ -22,21 +22,14 @@ fn parse_cpu_list(list: &str) -> Vec<u16> {
 
 impl NumaCpus {
     pub(crate) fn read(sysfs: &Path) -> Self {
-        let node = |dir: PathBuf| {
-            let number = dir
-                .file_name()?
-                .to_str()?
-                .strip_prefix("node")?
-                .parse()
-                .ok()?;
+        let read_node = |dir: PathBuf| {
+            let name = dir.file_name()?.to_str()?;
+            let number = name.strip_prefix("node")?.parse().ok()?;
             let cpus = parse_cpu_list(&std::fs::read_to_string(dir.join("cpulist")).ok()?);
             (!cpus.is_empty()).then_some((number, cpus))
         };
-        Self(
-            entries(&sysfs.join("devices/system/node"))
-                .filter_map(node)
-                .collect(),
-        )
+        let node_dirs = entries(&sysfs.join("devices/system/node"));
+        Self(node_dirs.filter_map(read_node).collect())
     }
 
     /// The CPUs to bind a task with these GPUs to; empty means unbound. `numa` gives the NUMA node of each of the
@@ -51,26 +44,30 @@ impl NumaCpus {
         numa: &[Option<u16>],
     ) -> Vec<u16> {
         let numa_node = |gpu: &u16| *numa.get(usize::from(*gpu))?;
-        let nodes: BTreeSet<u16> = gpus
+        let Some(nodes) = gpus
             .iter()
             .map(numa_node)
-            .collect::<Option<_>>()
-            .unwrap_or_default();
-        let local_cpus: Option<Vec<&Vec<u16>>> =
-            nodes.iter().map(|node| self.0.get(node)).collect();
-        let local_cpus: Vec<_> = local_cpus
-            .into_iter()
-            .flatten()
-            .flatten()
-            .copied()
-            .collect();
+            .collect::<Option<BTreeSet<u16>>>()
+        else {
+            return Vec::new();
+        };
+        let mut local_cpus = Vec::new();
+        for node in &nodes {
+            let Some(cpus) = self.0.get(node) else {
+                return Vec::new();
+            };
+            local_cpus.extend_from_slice(cpus);
+        }
+
         let local_gpus = numa
             .iter()
             .flatten()
             .filter(|node| nodes.contains(node))
             .count();
+        // Requested CPUs per GPU <= local CPUs per local GPU, cross-multiplied.
         let fits = millicpu as usize * local_gpus <= local_cpus.len() * gpus.len() * MILLI as usize;
-        if fits && nodes.len() < self.0.len() {
+        let spans_machine = nodes.len() == self.0.len();
+        if fits && !spans_machine {
             local_cpus
         } else {
             Vec::new()
@@ -84,13 +81,10 @@ mod tests {
 
     #[test]
     fn task_is_bound_only_within_its_share_of_local_cores() {
-        let cores = NumaCpus(
-            [
-                (0, parse_cpu_list("0-3,8-11\n")),
-                (1, parse_cpu_list("4-7,12-15")),
-            ]
-            .into(),
-        );
+        let cores = NumaCpus(BTreeMap::from([
+            (0, parse_cpu_list("0-3,8-11\n")),
+            (1, parse_cpu_list("4-7,12-15")),
+        ]));
         let numa = [Some(0), Some(0), Some(1), Some(1), None];
         for (gpus, requested_cpus, expected) in [
             (&[0][..], 4, "0-3,8-11"),

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use berth_types::TaskIsolation;
+use berth_types::host::{MAX_HOST_TEXT_BYTES, truncate_utf8};
 
 use crate::cgroup::tree::DEVICE_FILTER;
 use crate::config::DaemonConfig;
@@ -56,19 +57,18 @@ pub(crate) fn try_private_dev() -> Result<GpuHiding, &'static str> {
             .status();
     }
     let mut trial = Command::new("/bin/true");
-    let result = ExecSetup::with_private_dev()
+    ExecSetup::with_private_dev()
         .apply(&mut trial)
-        .and_then(|()| trial.status());
-    result
+        .and_then(|()| trial.status())
         .map(|_| GpuHiding::PrivateDev)
         .map_err(|_| "that needs cgroups or mount namespaces")
 }
 
 /// Adds the state of GPU hiding to the node's isolation report.
 pub(crate) fn describe_hiding(isolation: &mut TaskIsolation, hiding: Result<GpuHiding, &str>) {
-    isolation
-        .enforced
-        .extend(hiding.map(|_| "devices".to_owned()));
+    if hiding.is_ok() {
+        isolation.enforced.push("devices".to_owned());
+    }
     let device_note = match hiding {
         Ok(GpuHiding::CgroupFilter) => String::new(),
         Ok(GpuHiding::PrivateDev) => "devices by mount namespace".to_owned(),
@@ -76,10 +76,8 @@ pub(crate) fn describe_hiding(isolation: &mut TaskIsolation, hiding: Result<GpuH
     };
     let other_notes = isolation.note.replace(NOT_ENFORCED, "");
     let combined = format!("{}; {device_note}", other_notes.trim_matches([' ', ';']));
-    combined
-        .trim_matches([' ', ';'])
-        .clone_into(&mut isolation.note);
-    berth_types::host::truncate_utf8(&mut isolation.note, berth_types::host::MAX_HOST_TEXT_BYTES);
+    isolation.note = combined.trim_matches([' ', ';']).to_owned();
+    truncate_utf8(&mut isolation.note, MAX_HOST_TEXT_BYTES);
 }
 
 /// The `N` of each `/dev/nvidiaN`.
@@ -94,9 +92,11 @@ pub(crate) fn existing_device_files(reported: &[Option<Vec<String>>], is_amd: bo
         .iter()
         .map(|minor| format!("/dev/nvidia{minor}"))
         .collect();
-    // Integrated GPUs too, which ROCm would count.
-    let render = entries(Path::new("/dev/dri")).map(|file| file.display().to_string());
-    files.extend(render.filter(|file| is_amd && file.contains("/renderD")));
+    if is_amd {
+        // Integrated GPUs too, which ROCm would count.
+        let dri_files = entries(Path::new("/dev/dri")).map(|file| file.display().to_string());
+        files.extend(dri_files.filter(|file| file.contains("/renderD")));
+    }
     let from_driver = reported.iter().flatten().flatten();
     files.extend(from_driver.filter(|file| Path::new(file).exists()).cloned());
     files.sort_unstable();

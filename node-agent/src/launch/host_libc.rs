@@ -23,22 +23,25 @@ pub(super) fn library_mounts(program: &Path) -> Vec<BindMount> {
     let mut ldd = Command::new(program);
     let listing = ldd.env_clear().env("LD_TRACE_LOADED_OBJECTS", "1").output();
     let listing = listing.map(|output| output.stdout).unwrap_or_default();
-    let mount = |line: &str| {
-        let (source, target) = match line.split_whitespace().collect::<Vec<_>>()[..] {
-            [name, "=>", file, _] => (file, format!("{}/{name}", library_dir())),
-            [file, _] => (file, loader_path()),
-            _ => return None,
-        };
-        Some(BindMount {
-            source: source.starts_with('/').then(|| source.to_owned())?,
-            target,
-            read_only: true,
-        })
-    };
     String::from_utf8_lossy(&listing)
         .lines()
-        .filter_map(mount)
+        .filter_map(mount_for_line)
         .collect()
+}
+
+/// Parses a line in the format of `ldd`: `NAME => FILE (ADDRESS)` for a library, or `FILE (ADDRESS)` for the loader.
+fn mount_for_line(line: &str) -> Option<BindMount> {
+    let (source, target) = match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [name, "=>", file, _] => (file, format!("{}/{name}", library_dir())),
+        [file, _] => (file, loader_path()),
+        _ => return None,
+    };
+    // The vDSO and missing libraries are listed without a path.
+    source.starts_with('/').then(|| BindMount {
+        source: source.to_owned(),
+        target,
+        read_only: true,
+    })
 }
 
 /// Rewrites the step's task launcher to run through the node's loader, if that is mounted. Other commands are returned

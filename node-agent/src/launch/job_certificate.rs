@@ -1,13 +1,14 @@
 //! The certificate with which the command of an allocation starts programs on the job's other workers.
 
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::Path;
 
 use berth_agent_protocol::LaunchTask;
 use berth_proto::env_vars::JOB_TLS_DIR;
 use berth_tls::{CA_FILE, IDENTITY_FILE};
 use berth_types::TaskSecret;
+
+use crate::task::directories::write_file;
 
 /// The certificate's files are delivered among the task's secrets, under names that users cannot choose.
 pub(crate) fn is_certificate_file(secret: &TaskSecret) -> bool {
@@ -17,16 +18,12 @@ pub(crate) fn is_certificate_file(secret: &TaskSecret) -> bool {
 
 /// Writes the certificate into the task's directory, if the masters sent one.
 pub(crate) fn write(launch: &LaunchTask, task_dir: &Path) -> io::Result<()> {
-    for secret in launch
-        .secrets
-        .iter()
-        .filter(|secret| is_certificate_file(secret))
-    {
-        std::fs::create_dir_all(task_dir.join(JOB_TLS_DIR))?;
-        let mut options = std::fs::File::options();
-        options.create(true).write(true).truncate(true).mode(0o600);
-        let mut file = options.open(task_dir.join(&secret.name))?;
-        file.write_all(&secret.value.clone().unwrap_or_default().0)?;
+    for secret in launch.secrets.iter() {
+        if is_certificate_file(secret) {
+            std::fs::create_dir_all(task_dir.join(JOB_TLS_DIR))?;
+            let content = secret.value.clone().unwrap_or_default();
+            write_file(&task_dir.join(&secret.name), &content.0, 0o600)?;
+        }
     }
     Ok(())
 }

@@ -1,11 +1,14 @@
-//! Compatibility with older jobs and masters, which pass the [`SubmitContext`] in environment variables rather than as a
-//! field.
+//! Compatibility with older jobs and masters, which pass the [`SubmitContext`] in environment variables rather than as
+//! a field.
 //!
 //! Their generated scripts need no handling here, and run as ordinary commands.
 
 use berth_agent_protocol::LaunchTask;
 use berth_proto::{env_vars, step};
 use berth_types::{SubmitContext, TerminalSpec};
+
+const DEFAULT_ROWS: u16 = 24;
+const DEFAULT_COLUMNS: u16 = 80;
 
 /// The task's origin, from its fields or else from its variables.
 pub(crate) fn origin(launch: &LaunchTask) -> SubmitContext {
@@ -17,10 +20,8 @@ pub(crate) fn origin(launch: &LaunchTask) -> SubmitContext {
     // A umask set through this variable in a job file overrides the submitter's.
     let umask = variable(env_vars::UMASK).and_then(|text| u32::from_str_radix(text, 8).ok());
     origin.umask = umask.or(origin.umask);
-    if uses_input_port(launch) {
-        origin
-            .input
-            .get_or_insert_with(|| step::STDIN_STEP_ID.into());
+    if origin.input.is_none() && uses_input_port(launch) {
+        origin.input = Some(step::STDIN_STEP_ID.into());
     }
     if origin.terminal.is_none() {
         origin.terminal = variable(env_vars::TERMINAL).map(|text| parse_terminal(text));
@@ -37,14 +38,11 @@ pub(crate) fn uses_input_port(launch: &LaunchTask) -> bool {
 fn parse_terminal(text: &str) -> TerminalSpec {
     let mut words = text.split_whitespace();
     let step = words.next().unwrap_or_default().to_owned();
-    let mut cells = |default| {
-        let cells = words.next().and_then(|cells| cells.parse().ok());
-        cells.unwrap_or(default)
-    };
+    let mut next_number = || words.next()?.parse().ok();
     TerminalSpec {
         step,
-        rows: cells(24),
-        columns: cells(80),
+        rows: next_number().unwrap_or(DEFAULT_ROWS),
+        columns: next_number().unwrap_or(DEFAULT_COLUMNS),
     }
 }
 
@@ -94,9 +92,7 @@ mod tests {
         };
         let variables = [("BERTH_SUBMIT_DIR", "/old"), ("BERTH_UMASK", "027")];
         let resolved = origin_of(Some(fields), &variables);
-        assert_eq!(
-            (&*resolved.directory, resolved.umask),
-            ("/new", Some(0o027))
-        );
+        assert_eq!(resolved.directory, "/new");
+        assert_eq!(resolved.umask, Some(0o027));
     }
 }

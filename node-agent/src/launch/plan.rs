@@ -120,36 +120,31 @@ impl LaunchPlan {
         if let Some(container) = &mut manifest.container {
             container.umask = origin.umask;
         }
-        manifest.warning_recipients = launch
-            .batch
-            .as_ref()
-            .and_then(|job| job.spec.batch.as_ref())
-            .map(|batch| {
-                if batch.signals_script {
-                    SignalTarget::Script
-                } else {
-                    SignalTarget::Steps
-                }
-            });
+        manifest.warning_recipients = warning_recipients(launch);
         let stdin = choose_stdin(launch.key, &origin)?;
         if let StdinSource::Step(id) = &stdin {
-            let id = id.clone();
-            let secret = None;
-            manifest.input = Some(InputStep { id, secret });
+            manifest.input = Some(InputStep {
+                id: id.clone(),
+                secret: None,
+            });
         }
+
         let mut env = environment(launch, &origin, node, &resources, &manifest)?;
         let (mut command, mut not_found_message) =
             supervised_command(launch, &env, &resources.bash, &node.layout);
-        let image_env = manifest.container.as_ref().map(|_| env.clone());
-        let wrapper = slurm::script_wrapper(launch, node, &env, image_env.is_some());
-        command.splice(..0, wrapper.into_iter().flatten());
+        let in_image = manifest.container.is_some();
+        let image_env = in_image.then(|| env.clone());
+        if let Some(wrapper) = slurm::script_wrapper(launch, node, &env, in_image) {
+            command.splice(..0, wrapper);
+        }
         if let Some(container) = &manifest.container {
             let has_tty = matches!(stdin, StdinSource::Terminal(_));
             let dir = &manifest.entry.work_dir;
-            let not_found_message = not_found_message.take();
-            (command, env) =
-                container.wrap(&command, env, dir, has_tty, not_found_message.as_deref());
+            // Only the container can tell whether the program is missing, so it prints the message itself.
+            let if_missing = not_found_message.take();
+            (command, env) = container.wrap(&command, env, dir, has_tty, if_missing.as_deref());
         }
+
         Ok(Self {
             key: launch.key,
             command,
@@ -205,6 +200,16 @@ impl LaunchPlan {
     }
 }
 
+/// Which processes of a batch job are signalled before its time limit.
+fn warning_recipients(launch: &LaunchTask) -> Option<SignalTarget> {
+    let batch = launch.batch.as_ref()?.spec.batch.as_ref()?;
+    if batch.signals_script {
+        Some(SignalTarget::Script)
+    } else {
+        Some(SignalTarget::Steps)
+    }
+}
+
 /// Records in the manifest which GPUs the task gets, and which device files are hidden from it.
 fn assign_gpus(
     launch: &LaunchTask,
@@ -220,18 +225,18 @@ fn assign_gpus(
     }
     // Container runtimes know NVIDIA's GPUs by UUID, and AMD's by device file.
     let names = node.render_nodes.as_ref().unwrap_or(&node.gpu_uuids);
-    let uuid = |gpu: u16| names.get(usize::from(gpu)).cloned();
+    let name_of = |gpu: u16| names.get(usize::from(gpu)).cloned();
     if launch.batch.is_some() {
         manifest.gpus = launch
             .gpus
             .iter()
-            .filter_map(|share| uuid(share.gpu))
+            .filter_map(|share| name_of(share.gpu))
             .collect();
     }
     if let Some(container) = &mut manifest.container {
         container.gpus = accessible_gpus(launch)
             .into_iter()
-            .filter_map(uuid)
+            .filter_map(name_of)
             .collect();
     }
     Ok(())
@@ -239,16 +244,19 @@ fn assign_gpus(
 
 /// Only rank 0 gets input, and a terminal takes precedence over piped input.
 fn choose_stdin(key: TaskKey, origin: &SubmitContext) -> Result<StdinSource, PrepareError> {
+    if key.rank != Rank(0) {
+        return Ok(StdinSource::Null);
+    }
     let (stdin, id) = match (&origin.terminal, &origin.input) {
-        _ if key.rank != Rank(0) => return Ok(StdinSource::Null),
         (None, None) => return Ok(StdinSource::Null),
         (Some(terminal), _) => (StdinSource::Terminal(terminal.clone()), &terminal.step),
         (None, Some(id)) => (StdinSource::Step(id.clone()), id),
     };
-    let message = || format!("origin: `{id}` is no step's id, which has nine letters or digits");
-    step::is_valid_id(id)
-        .then_some(stdin)
-        .ok_or_else(|| PrepareError::job_error(message()))
+    if !step::is_valid_id(id) {
+        let message = format!("origin: `{id}` is no step's id, which has nine letters or digits");
+        return Err(PrepareError::job_error(message));
+    }
+    Ok(stdin)
 }
 
 /// The device files of all GPUs that do not belong to the task's job.
@@ -282,21 +290,15 @@ fn cuda_ordinals(
 
 /// Each GPU's ordinal for a process that can open only its job's GPUs.
 fn ordinals_within_job(launch: &LaunchTask, node: &LaunchContext) -> Vec<String> {
-    let bus_ordinal = |gpu: u16| {
-        node.cuda_ordinals
-            .get(usize::from(gpu))?
-            .parse::<u32>()
-            .ok()
-    };
-    let open: Vec<Option<u32>> = accessible_gpus(launch)
+    let bus_ordinal = |gpu| parse_ordinal(&node.cuda_ordinals, gpu);
+    let accessible: Vec<_> = accessible_gpus(launch)
         .into_iter()
         .map(bus_ordinal)
         .collect();
+    // Counts the accessible GPUs that come earlier on the bus. An unknown position (`None`) sorts first.
     let ordinal = |gpu| {
-        open.iter()
-            .filter(|other| **other < bus_ordinal(gpu))
-            .count()
-            .to_string()
+        let earlier = accessible.iter().filter(|other| **other < bus_ordinal(gpu));
+        earlier.count().to_string()
     };
     (0u16..)
         .take(node.cuda_ordinals.len())
@@ -304,20 +306,19 @@ fn ordinals_within_job(launch: &LaunchTask, node: &LaunchContext) -> Vec<String>
         .collect()
 }
 
+fn parse_ordinal(ordinals: &[String], gpu: u16) -> Option<u32> {
+    ordinals.get(usize::from(gpu))?.parse().ok()
+}
+
 /// The value of `ROCR_VISIBLE_DEVICES`: the job's GPUs on this node, in ascending order. Like CUDA, ROCm numbers only
 /// those that it can open.
 fn rocr_devices(launch: &LaunchTask, node: &LaunchContext, manifest: &TaskManifest) -> String {
     let ordinals = cuda_ordinals(launch, node, manifest);
-    let ordinal = |gpu: u16| ordinals.get(usize::from(gpu))?.parse::<u32>().ok();
     let visible: BTreeSet<_> = accessible_gpus(launch)
         .into_iter()
-        .filter_map(ordinal)
+        .filter_map(|gpu| parse_ordinal(&ordinals, gpu))
         .collect();
-    visible
-        .iter()
-        .map(u32::to_string)
-        .collect::<Vec<_>>()
-        .join(",")
+    Vec::from_iter(visible.iter().map(u32::to_string)).join(",")
 }
 
 /// The task's command. With watched checkpoints it is wrapped in the supervisor, and comes with the error message for a
@@ -330,12 +331,9 @@ fn supervised_command(
 ) -> (Vec<String>, Option<String>) {
     let command = slurm::batch_command(launch, layout)
         .unwrap_or_else(|| bash::rewrite_command(&python::keep_hooks(&launch.command, env), bash));
-    let Some(watch) = launch
-        .watch
-        .as_ref()
-        .filter(|_| !env_vars::is_idle_worker(launch))
-    else {
-        return (command, None);
+    let watch = match &launch.watch {
+        Some(watch) if !env_vars::is_idle_worker(launch) => watch,
+        _ => return (command, None),
     };
     let node = launch.node_names.get(launch.node_rank as usize);
     let node = node.map_or("this node", String::as_str);
@@ -354,10 +352,9 @@ fn environment(
 ) -> Result<Env, PrepareError> {
     let in_image = manifest.container.is_some();
     let prepared = &resources.prepared;
-    let base = base_environment(launch, node, manifest)?;
     let resume_from = prepared.resume.as_ref().map(|record| record.path.clone());
     let local = LocalEnv {
-        base,
+        base: base_environment(launch, node, manifest)?,
         socket: node.layout.task_socket().display().to_string(),
         checkpoint_dir: prepared.checkpoint_dir.clone(),
         resume_from: resume_from.unwrap_or_default(),
@@ -374,14 +371,13 @@ fn environment(
         uid_gid: resources.ids,
         etc_hosts: resources.etc_hosts.clone(),
     };
+
     let mut env = task_env(launch, &local);
     env.retain(|name, _| name != env_vars::INPUT && name != env_vars::TERMINAL);
     env_vars::set_public_vars(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
     if node.render_nodes.is_some() {
-        env.insert(
-            "ROCR_VISIBLE_DEVICES".into(),
-            rocr_devices(launch, node, manifest),
-        );
+        let devices = rocr_devices(launch, node, manifest);
+        env.insert("ROCR_VISIBLE_DEVICES".into(), devices);
     }
     if node.standby == Some(Ok(())) && manifest.entry.binds.is_empty() {
         let socket = node.layout.standby_socket(manifest.uid(), launch.key.job);
@@ -392,6 +388,7 @@ fn environment(
     }
     python::set_task_variables(launch, &mut env);
     python::enable_hooks(&node.layout.python_dir(), &mut env);
+
     // Keep `berth` available whatever `PATH` the job sets.
     let bin_dir = if in_image {
         Some(Path::new(CONTAINER_BIN_DIR))
@@ -419,11 +416,13 @@ fn base_environment(
         base.retain(|name, _| INHERITED_IN_IMAGE.contains(&name.as_str()));
         base.insert("PATH".into(), IMAGE_PATH_PLACEHOLDER.into());
     }
-    // The submitter's `PATH` does not apply inside an image.
-    let submitted = slurm::script_payload(launch)
-        .into_iter()
-        .flat_map(|payload| payload.env);
-    base.extend(submitted.filter(|(name, _)| !(in_image && name == "PATH")));
+    if let Some(mut payload) = slurm::script_payload(launch) {
+        // The submitter's `PATH` does not apply inside an image.
+        if in_image {
+            payload.env.remove("PATH");
+        }
+        base.extend(payload.env);
+    }
     if launch.batch.is_some() {
         base.entry("TMPDIR".into()).or_insert_with(|| "/tmp".into());
         for name in ["USER", "LOGNAME"] {

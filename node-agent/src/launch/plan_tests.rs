@@ -1,10 +1,13 @@
+//! Each case lists its changes to the inputs of a minimal task, and checks the resulting plan.
+
 use std::sync::Arc;
 
-use berth_types::{CheckpointWatch, Epoch, GpuShare, JobId, MILLI, UnixAccount};
+use berth_types::{CheckpointWatch, GpuShare, MILLI, UnixAccount};
 
 use super::*;
 use crate::exec_setup::ExecSetup;
 use crate::launch::container::{ContainerRuntime, ContainerSpec, RuntimeKind};
+use crate::task::test_key;
 
 const SUPERVISOR: &str = "python3 -I -S /d/python/watch/berth_supervisor.py";
 const NO_PYTHON: &str = "checkpoint.watch needs python3 on n1, or in the image if there is one";
@@ -20,11 +23,7 @@ type InputChange = fn(&mut PlanInputs);
 fn case(changes: &[InputChange]) -> PlanInputs {
     let mut case = PlanInputs {
         launch: LaunchTask {
-            key: TaskKey {
-                job: JobId(7),
-                epoch: Epoch(1),
-                rank: Rank(0),
-            },
+            key: test_key(7),
             command: ["train".into(), "it's $HOME".into()].into(),
             node_names: ["n1".into()].into(),
             ..LaunchTask::default()
@@ -49,7 +48,9 @@ fn case(changes: &[InputChange]) -> PlanInputs {
         resources: PreparedResources::default(),
     };
     case.resources.manifest.entry.work_dir = "/work".into();
-    changes.iter().for_each(|change| change(&mut case));
+    for change in changes {
+        change(&mut case);
+    }
     case
 }
 
@@ -95,9 +96,15 @@ fn image(case: &mut PlanInputs) {
     });
 }
 
+fn whole_gpu(gpu: u16) -> GpuShare {
+    GpuShare {
+        gpu,
+        milligpu: MILLI,
+    }
+}
+
 fn second_gpu(case: &mut PlanInputs) {
-    let (gpu, milligpu) = (1, MILLI);
-    case.launch.gpus = vec![GpuShare { gpu, milligpu }];
+    case.launch.gpus = vec![whole_gpu(1)];
 }
 
 fn hiding(case: &mut PlanInputs) {
@@ -159,6 +166,7 @@ fn variables_follow_from_job_account_and_node() {
         |case| case.launch.env = Arc::new([("BERTH_SINGLE_WORKER".into(), "0".into())].into());
     let env_file: InputChange =
         |case| case.launch.command = ["uv run --env-file .env a".into()].into();
+    // Columns: changes, variable, expected value.
     let rows: &[(&[InputChange], &str, Option<&str>)] = &[
         (&[], "PATH", Some("/d/slurm/bin:/bin:/opt")),
         (&[], "BERTH_ADDR", Some("m1:7600")),
@@ -215,6 +223,7 @@ fn spawn_request_names_program_or_its_wrapper() {
     };
     let resolved = "/bin/found";
     let agent = "/opt/berth-agent";
+    // Columns: changes, program, arguments before the task's command, whether there is a pre-exec setup.
     let rows: &[(&[InputChange], &str, &str, bool)] = &[
         (&[], resolved, "", false),
         (&[account], resolved, "", true),
@@ -244,8 +253,8 @@ fn spawn_request_names_program_or_its_wrapper() {
         let (wrapper, command) = request.args.split_at(request.args.len() - 2);
         assert_eq!(command, ["train", "it's $HOME"], "{row}");
         assert_eq!(wrapper.join(" "), *prefix, "{row}");
-        let actual = (request.program.as_str(), request.entry.is_some());
-        assert_eq!(actual, (*program, *has_entry), "{row}");
+        assert_eq!(request.program, *program, "{row}");
+        assert_eq!(request.entry.is_some(), *has_entry, "{row}");
     }
 }
 
@@ -280,11 +289,11 @@ fn missing_python_is_reported_only_when_it_is_the_program() {
         (&[watch, image], "gone"),
     ];
     for (changes, expected) in rows {
-        let code = NOT_FOUND;
-        let reason = "gone".into();
-        let error = plan(changes)
-            .unwrap()
-            .explain_error(NotRunnable { code, reason });
+        let missing = NotRunnable {
+            code: NOT_FOUND,
+            reason: "gone".into(),
+        };
+        let error = plan(changes).unwrap().explain_error(missing);
         assert_eq!(error.reason, *expected);
     }
 }
@@ -294,6 +303,7 @@ fn planning_errors_are_blamed_on_job_or_node() {
     let no_minor: InputChange =
         |case| case.node.gpu_files = Some(vec![Some(device_files(&[4])), None]);
     let path_as_id: InputChange = |case| origin(case).input = Some("../../etc".into());
+    // Columns: changes, part of the message, whether the node is to blame.
     let rows: &[(&[InputChange], &str, bool)] = &[
         (&[second_gpu, no_minor], "device files of its GPUs", true),
         (&[path_as_id], "`../../etc` is no step's id", false),
@@ -313,13 +323,8 @@ fn siblings(case: &mut PlanInputs) {
 
 #[test]
 fn cuda_ordinals_are_relative_to_visible_gpus() {
-    let first_gpu: InputChange = |case| {
-        case.launch.gpus = vec![GpuShare {
-            gpu: 0,
-            milligpu: MILLI,
-        }]
-    };
-    // The first GPU is the second on the bus.
+    let first_gpu: InputChange = |case| case.launch.gpus = vec![whole_gpu(0)];
+    // Columns: changes, hidden device files, `CUDA_VISIBLE_DEVICES`. The first GPU is the second on the bus.
     let rows: &[(&[InputChange], &[&str], &str)] = &[
         (&[first_gpu], &[], "1"),
         (&[hiding, first_gpu], &["/dev/nvidia5", "/dev/nvidia6"], "0"),
@@ -344,42 +349,36 @@ fn container_gets_all_gpus_of_its_job() {
         .command
         .join(" ");
     assert!(podman.contains("--umask=0077"), "{podman}");
-    assert!(
-        podman.contains("GPU-a") && podman.contains("GPU-b"),
-        "{podman}"
-    );
+    assert!(podman.contains("GPU-a"), "{podman}");
+    assert!(podman.contains("GPU-b"), "{podman}");
     let plan = plan(&[image, enroot, siblings]).unwrap();
     let rendered = format!("{:?} {:?}", plan.command, plan.env);
-    assert!(
-        rendered.contains("GPU-a,GPU-b") && rendered.contains("compute,utility"),
-        "{rendered}"
-    );
+    assert!(rendered.contains("GPU-a,GPU-b"), "{rendered}");
+    assert!(rendered.contains("compute,utility"), "{rendered}");
 }
 
 #[test]
 fn slurm_variables_give_directory_gpus_and_end_time() {
-    let limited: InputChange =
-        |case| (case.launch.time_limit_ms, case.resources.now_s) = (60_000, 1_000);
+    let limited: InputChange = |case| {
+        case.launch.time_limit_ms = 60_000;
+        case.resources.now_s = 1_000;
+    };
     let env = plan(&[limited, siblings]).unwrap().env;
-    let actual =
-        ["SLURM_SUBMIT_DIR", "SLURM_JOB_GPUS", "SLURM_JOB_END_TIME"].map(|name| &env[name]);
-    assert_eq!(actual, ["/work", "0,1", "1060"]);
+    assert_eq!(env["SLURM_SUBMIT_DIR"], "/work");
+    assert_eq!(env["SLURM_JOB_GPUS"], "0,1");
+    assert_eq!(env["SLURM_JOB_END_TIME"], "1060");
 }
 
 #[test]
 fn cpus_that_come_with_gpus_are_divided_among_them() {
     let both_gpus: InputChange = |case| {
-        case.launch.gpus = [0, 1]
-            .map(|gpu| GpuShare {
-                gpu,
-                milligpu: MILLI,
-            })
-            .into();
+        case.launch.gpus = vec![whole_gpu(0), whole_gpu(1)];
         case.launch.millicpu = MILLI;
         case.launch.usable_millicpu = 24 * MILLI;
     };
     let env = plan(&[both_gpus]).unwrap().env;
-    assert_eq!([&env["BERTH_CPUS"], &env["OMP_NUM_THREADS"]], ["24", "12"]);
+    assert_eq!(env["BERTH_CPUS"], "24");
+    assert_eq!(env["OMP_NUM_THREADS"], "12");
 }
 
 fn device_files(minors: &[u32]) -> Vec<String> {

@@ -1,14 +1,15 @@
 //! Prepares a task: its port, account, directories, resume checkpoint, [setup](super::setup), and the files that its
 //! [plan](super::plan) needs. All I/O here is blocking, and a user's directories may be on a hung file system.
 
-use std::io::{ErrorKind, Write};
+use std::fs::DirBuilder;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_agent_core::env::{HOST_FILE, host_file};
-use berth_agent_core::{PrepareError, PreparedTask};
+use berth_agent_core::{PrepareError, PreparedTask, is_standby};
 use berth_agent_protocol::LaunchTask;
 use berth_types::{JobId, TaskKey, UnixAccount};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
@@ -20,18 +21,16 @@ use crate::checkpoint::copies::CheckpointCopier;
 use crate::exec_setup::ExecSetup;
 use crate::impersonate::as_account;
 use crate::keeper::protocol::SpawnRequest;
-use crate::launch::accounts::AccountResolver;
+use crate::launch::accounts::{AccountResolver, uid_and_gid};
 use crate::launch::bash::{self, BashLocation};
-use crate::launch::job_certificate;
-use crate::launch::plan::{Env, LaunchContext, LaunchPlan, PreparedResources, StdinSource};
+use crate::launch::plan::{LaunchContext, LaunchPlan, PreparedResources, StdinSource};
 use crate::launch::program::{self, NotRunnable};
-use crate::launch::{devices, legacy, slurm};
+use crate::launch::{devices, job_certificate, legacy, slurm};
 use crate::layout::{DataLayout, INPUT_SOCKET};
-use crate::task::directories;
+use crate::task::directories::{self, MODE_PRIVATE};
 use crate::task::manifest::{self, TaskManifest};
 use crate::task::mounts::TaskMounts;
 use crate::task::scratch::ScratchDirs;
-use berth_agent_core::is_standby;
 
 /// Variables that name a virtual environment of Python.
 const VIRTUALENV_VARS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
@@ -94,17 +93,16 @@ impl TaskPreparer {
                 devices::existing_device_files(gpu_files, node.render_nodes.is_some());
         }
         if let Some(Err(reason)) = &node.standby {
-            manifest::log_notice(
-                &self.layout,
-                launch.key,
-                &format!("this is a cold start: {reason}"),
-            );
+            let notice = format!("this is a cold start: {reason}");
+            manifest::log_notice(&self.layout, launch.key, &notice);
         }
+
         let prepared = resources.prepared.clone();
         let mut plan = LaunchPlan::new(launch, node, resources)?;
         let node_error =
             |error| PrepareError::node_error(format!("the node cannot start it: {error}"));
         self.persist_plan(launch, &mut plan).map_err(node_error)?;
+
         let name = plan.command.first().map_or("", String::as_str);
         let path = plan.env.get("PATH").map_or("", String::as_str);
         let find = || program::find(name, path, prepared.work_dir.as_ref());
@@ -118,26 +116,24 @@ impl TaskPreparer {
     /// Saves the parts of a plan that steps, logs and checkpoints need, so that they survive an agent restart.
     fn persist_plan(&self, launch: &LaunchTask, plan: &mut LaunchPlan) -> std::io::Result<()> {
         let manifest = &mut plan.manifest;
-        if manifest.input.is_some() {
+        if let Some(input) = &mut manifest.input {
             // A cluster restored from a backup reuses job IDs, and a stale socket would signal the end of input.
             let _ = std::fs::remove_file(self.layout.task_dir(launch.key).join(INPUT_SOCKET));
-        }
-        if let Some(input) = &mut manifest.input
-            && legacy::uses_input_port(launch)
-        {
-            input.secret = Some(legacy_input::new_secret(launch.key)?);
+            if legacy::uses_input_port(launch) {
+                input.secret = Some(legacy_input::new_secret(launch.key)?);
+            }
         }
         if let StdinSource::Terminal(_) = plan.stdin {
             directories::create_owned(&self.layout.steps_dir(manifest.uid()), manifest.account())?;
         }
         if let Some(env) = &plan.image_env {
-            save_env(&self.image_env_file(launch.key), env)?;
+            let pairs = serde_json::to_vec(&Vec::from_iter(env))?;
+            directories::write_file(&self.image_env_file(launch.key), &pairs, 0o600)?;
         }
         if plan.needs_manifest {
-            manifest.save(&self.layout, launch.key)
-        } else {
-            Ok(())
+            manifest.save(&self.layout, launch.key)?;
         }
+        Ok(())
     }
 
     fn prepare_resources(
@@ -150,10 +146,10 @@ impl TaskPreparer {
             check_port_free(&launch.master_addr, launch.master_port)?;
         }
         let setup = launch.setup.as_deref();
-        let account = self
-            .accounts
-            .resolve(&launch.user, setup.and_then(|setup| setup.account.as_ref()))?;
+        let sent_account = setup.and_then(|setup| setup.account.as_ref());
+        let account = self.accounts.resolve(&launch.user, sent_account)?;
         let account = account.as_ref();
+
         let key = launch.key;
         let task_dir = self.layout.task_dir(key);
         let mut manifest = self
@@ -168,6 +164,7 @@ impl TaskPreparer {
                 .create(launch, has_standby, &mut manifest)
                 .map_err(failed)?;
         }
+
         let mut warnings = Vec::new();
         let checkpoint_dir = self
             .layout
@@ -176,23 +173,17 @@ impl TaskPreparer {
             self.write_task_files(launch, &task_dir)
                 .map_err(directory_error(&task_dir))?;
             let work_dir = choose_work_dir(launch, &mut warnings)?;
-            let mode = if account.is_some() {
-                0o777 & !manifest.entry.umask
-            } else {
-                0o777
+            let mode = match account {
+                Some(_) => 0o777 & !manifest.entry.umask,
+                None => 0o777,
             };
-            make_checkpoint_dir(
-                &checkpoint_dir,
-                key.job,
-                mode,
-                launch.checkpoint_dir.is_empty(),
-            )?;
+            let in_data_dir = launch.checkpoint_dir.is_empty();
+            make_checkpoint_dir(&checkpoint_dir, key.job, mode, in_data_dir)?;
             Ok(work_dir)
         });
-        manifest.entry.work_dir = work_dir
-            .map_err(PrepareError::node_error)
-            .flatten()?
-            .unwrap_or_else(|| task_dir.display().to_string());
+        let work_dir = work_dir.map_err(PrepareError::node_error).flatten()?;
+        manifest.entry.work_dir = work_dir.unwrap_or_else(|| task_dir.display().to_string());
+
         let (resume, damaged) = self.copies.choose_resume_checkpoint(launch, account)?;
         let mut prepared = PreparedTask {
             checkpoint_dir: checkpoint_dir.display().to_string(),
@@ -201,14 +192,14 @@ impl TaskPreparer {
             work_dir: String::new(),
         };
         if let Some(setup) = setup {
-            self.set_up_environment(launch, setup, &prepared, (&mut manifest, &mut warnings))?;
+            self.set_up_environment(launch, setup, &prepared, &mut manifest, &mut warnings)?;
             manifest
                 .save(&self.layout, key)
                 .map_err(directory_error(&task_dir))?;
         }
-        warnings
-            .iter()
-            .for_each(|warning| manifest::log_notice(&self.layout, key, warning));
+        for warning in &warnings {
+            manifest::log_notice(&self.layout, key, warning);
+        }
         prepared.work_dir.clone_from(&manifest.entry.work_dir);
         Ok(collect_resources(launch, prepared, manifest))
     }
@@ -244,22 +235,16 @@ impl TaskPreparer {
             directories::ensure_dir(attempt, directories::MODE_TRAVERSABLE)?;
             manifest.save(&self.layout, launch.key)?;
             if launch.checkpoint_dir.is_empty() {
-                directories::create_owned(
-                    &self
-                        .layout
-                        .checkpoints_dir()
-                        .join(launch.key.job.to_string()),
-                    account,
-                )?;
+                let job = launch.key.job.to_string();
+                directories::create_owned(&self.layout.checkpoints_dir().join(job), account)?;
             }
-        } else {
-            // Create top-down: most jobs are new here, and a recursive `mkdir` would fail twice first. `give` reports errors.
-            for parent in [2, 1]
-                .into_iter()
-                .filter_map(|up| task_dir.ancestors().nth(up))
-            {
-                let _ = std::fs::create_dir(parent);
-            }
+        } else if let Some(attempt) = task_dir.parent()
+            && let Some(job) = attempt.parent()
+        {
+            // Create top-down: most jobs are new here, and a recursive `mkdir` would fail twice first. `create_owned`
+            // reports errors.
+            let _ = std::fs::create_dir(job);
+            let _ = std::fs::create_dir(attempt);
         }
         directories::create_owned(&task_dir, account)?;
         Ok(manifest)
@@ -271,26 +256,19 @@ fn collect_resources(
     prepared: PreparedTask,
     manifest: TaskManifest,
 ) -> PreparedResources {
-    let agent_ids = || {
-        (
-            rustix::process::geteuid().as_raw(),
-            rustix::process::getegid().as_raw(),
-        )
+    let etc_hosts = if launch.batch.is_some() {
+        std::fs::read_to_string("/etc/hosts").unwrap_or_default()
+    } else {
+        String::new()
     };
-    let etc_hosts = launch
-        .batch
-        .as_ref()
-        .and_then(|_| std::fs::read_to_string("/etc/hosts").ok());
     PreparedResources {
         prepared,
         bash: find_bash(launch, &manifest),
-        ids: manifest
-            .account()
-            .map_or_else(agent_ids, |account| (account.uid, account.gid)),
+        ids: uid_and_gid(manifest.account()),
         manifest,
         device_files: Vec::new(),
         now_s: berth_tls::now_ms() / 1_000,
-        etc_hosts: etc_hosts.unwrap_or_default(),
+        etc_hosts,
     }
 }
 
@@ -299,20 +277,13 @@ fn find_bash(launch: &LaunchTask, manifest: &TaskManifest) -> BashLocation {
     if manifest.container.is_some() {
         return BashLocation::InImage;
     }
-    let find = |_| {
-        let agent_path = std::env::var("PATH").unwrap_or_default();
-        let mut paths = [program::DEFAULT_PATH, &agent_path].into_iter();
-        paths.find_map(|path| program::find("bash", path, Path::new("/")).ok())
-    };
-    let path = bash::script_needing_bash(&launch.command).and_then(find);
-    path.map_or(BashLocation::Unavailable, BashLocation::At)
-}
-
-fn save_env(path: &Path, env: &Env) -> std::io::Result<()> {
-    let mut options = std::fs::File::options();
-    options.create(true).write(true).truncate(true).mode(0o600);
-    let pairs = serde_json::to_vec(&Vec::from_iter(env))?;
-    options.open(path)?.write_all(&pairs)
+    if bash::script_needing_bash(&launch.command).is_none() {
+        return BashLocation::Unavailable;
+    }
+    let agent_path = std::env::var("PATH").unwrap_or_default();
+    program::find("bash", program::DEFAULT_PATH, Path::new("/"))
+        .or_else(|_| program::find("bash", &agent_path, Path::new("/")))
+        .map_or(BashLocation::Unavailable, BashLocation::At)
 }
 
 /// Checks whether this thread's effective IDs allow `access` to a path.
@@ -324,19 +295,18 @@ pub(crate) fn check_access(path: &str, access: Access) -> std::io::Result<()> {
     }
 }
 
-/// Picks the job's `choose_work_dir`, or else the submit directory if it is usable. If it is not, adds a warning for the
+/// Picks the job's `work_dir`, or else the submit directory if it is usable. If it is not, adds a warning for the
 /// task's log, since a program that misses its files would not say why.
 fn choose_work_dir(
     launch: &LaunchTask,
     warnings: &mut Vec<String>,
 ) -> Result<Option<String>, PrepareError> {
     let setup = launch.setup.as_deref();
-    let image = setup.and_then(|setup| setup.image.as_ref());
+    let has_image = setup.is_some_and(|setup| setup.image.is_some());
     for name in VIRTUALENV_VARS {
-        if let Some(dir) = launch
-            .env
-            .get(name)
-            .filter(|dir| !dir.is_empty() && image.is_none())
+        if !has_image
+            && let Some(dir) = launch.env.get(name)
+            && !dir.is_empty()
             && !Path::new(dir).is_dir()
         {
             warnings.push(format!(
@@ -344,6 +314,7 @@ fn choose_work_dir(
             ));
         }
     }
+
     let usable = |dir: &str, access| match std::fs::metadata(dir) {
         Ok(metadata) if !metadata.is_dir() => Err("is not a directory".to_owned()),
         _ => check_access(dir, access).map_err(|error| error.to_string()),
@@ -355,12 +326,13 @@ fn choose_work_dir(
             Err(error) => Err(PrepareError::WorkDir { path, error }),
         };
     }
-    let submit_dir = Some(legacy::origin(launch).directory)
-        .filter(|dir| !dir.is_empty() && setup.is_none_or(|setup| setup.upload.is_none()));
-    if let Some(dir) = &submit_dir
-        && let Err(reason) = usable(dir, Access::WRITE_OK | Access::EXEC_OK)
-    {
-        let (action, hint) = match usable(dir, Access::EXEC_OK) {
+
+    let dir = legacy::origin(launch).directory;
+    if dir.is_empty() || setup.is_some_and(|setup| setup.upload.is_some()) {
+        return Ok(None);
+    }
+    if let Err(reason) = usable(&dir, Access::WRITE_OK | Access::EXEC_OK) {
+        let (action, hint) = match usable(&dir, Access::EXEC_OK) {
             Ok(()) => ("write to", "; `work_dir` starts it there all the same"),
             Err(_) => ("use", ""),
         };
@@ -369,7 +341,7 @@ fn choose_work_dir(
         ));
         return Ok(None);
     }
-    Ok(submit_dir)
+    Ok(Some(dir))
 }
 
 fn make_checkpoint_dir(
@@ -378,59 +350,51 @@ fn make_checkpoint_dir(
     mode: u32,
     in_data_dir: bool,
 ) -> Result<(), PrepareError> {
-    let make = |dir: &Path, mode| {
-        std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(mode)
-            .create(dir)
-    };
     // The job's own directory, and all below it, is private. Those above are the user's, and follow the umask.
     let job_dir = dir
         .ancestors()
         .skip(1)
         .find(|dir| in_data_dir || dir.ends_with(format!("job-{job}")));
+    create_private_dirs(dir, job_dir, mode).map_err(|error| {
+        let is_node_fault = in_data_dir
+            || matches!(
+                Errno::from_io_error(&error),
+                Some(Errno::NOSPC | Errno::IO | Errno::DQUOT | Errno::STALE)
+            );
+        let path = dir.display().to_string();
+        let error = error.to_string();
+        if is_node_fault {
+            PrepareError::NodeDirectory { path, error }
+        } else {
+            PrepareError::CheckpointDir { path, error }
+        }
+    })
+}
+
+/// Creates `dir` and its ancestors. Those above `job_dir` get `outer_mode`, and the rest are private.
+fn create_private_dirs(dir: &Path, job_dir: Option<&Path>, outer_mode: u32) -> std::io::Result<()> {
     // Fast path, which usually suffices for a job's first task. The code below handles other cases, and reports errors.
-    let make_one = |dir: &Path| {
-        std::fs::DirBuilder::new()
-            .mode(directories::MODE_PRIVATE)
-            .create(dir)
-            .is_ok()
-    };
-    if job_dir.is_some_and(make_one) && make_one(dir) {
+    let create_one = |dir: &Path| DirBuilder::new().mode(MODE_PRIVATE).create(dir);
+    if let Some(job_dir) = job_dir
+        && create_one(job_dir).and_then(|()| create_one(dir)).is_ok()
+    {
         return Ok(());
     }
-    job_dir
-        .and_then(Path::parent)
-        .map_or(Ok(()), |parent| {
-            let is_new = |dir: &&Path| !dir.exists();
-            let new: Vec<_> = parent.ancestors().take_while(is_new).collect();
-            make(parent, mode)?;
-            // The agent's umask may have removed the group's write permission.
-            for dir in new
-                .into_iter()
-                .filter(|_| mode & 0o022 != 0 && mode != 0o777)
-            {
-                let mode = dir.metadata()?.permissions().mode() | mode;
+
+    let create_all = |dir: &Path, mode| DirBuilder::new().recursive(true).mode(mode).create(dir);
+    if let Some(parent) = job_dir.and_then(Path::parent) {
+        let missing: Vec<_> = parent.ancestors().take_while(|dir| !dir.exists()).collect();
+        create_all(parent, outer_mode)?;
+        // The agent's umask may have removed the group's write permission.
+        if outer_mode & 0o022 != 0 && outer_mode != 0o777 {
+            for created in missing {
+                let mode = created.metadata()?.permissions().mode() | outer_mode;
                 // Another task may have made it.
-                let _ = std::fs::set_permissions(dir, PermissionsExt::from_mode(mode));
+                let _ = directories::set_mode(created, mode);
             }
-            Ok(())
-        })
-        .and_then(|()| make(dir, directories::MODE_PRIVATE))
-        .map_err(|error| {
-            let is_node_fault = in_data_dir
-                || matches!(
-                    Errno::from_io_error(&error),
-                    Some(Errno::NOSPC | Errno::IO | Errno::DQUOT | Errno::STALE)
-                );
-            let path = dir.display().to_string();
-            let error = error.to_string();
-            if is_node_fault {
-                PrepareError::NodeDirectory { path, error }
-            } else {
-                PrepareError::CheckpointDir { path, error }
-            }
-        })
+        }
+    }
+    create_all(dir, MODE_PRIVATE)
 }
 
 /// The scheduler allocates ports, but a process unknown to it may still hold one.
@@ -451,15 +415,8 @@ mod tests {
     fn team_directory_follows_umask_and_job_directory_is_private() {
         let dir = tempfile::tempdir().unwrap();
         make_checkpoint_dir(&dir.path().join("team/job-7/1"), JobId(7), 0o775, false).unwrap();
-        let mode = |name| {
-            dir.path()
-                .join(name)
-                .metadata()
-                .unwrap()
-                .permissions()
-                .mode()
-                & 0o777
-        };
-        assert_eq!(["team", "team/job-7"].map(mode), [0o775, 0o700]);
+        let permissions = |name| dir.path().join(name).metadata().unwrap().permissions();
+        assert_eq!(permissions("team").mode() & 0o777, 0o775);
+        assert_eq!(permissions("team/job-7").mode() & 0o777, 0o700);
     }
 }

@@ -11,11 +11,13 @@ pub(crate) const DEFAULT_PATH: &str =
 
 /// The shell's exit code for a missing program.
 pub(crate) const NOT_FOUND: i32 = 127;
+/// The shell's exit code for a program that cannot be executed.
+pub(crate) const NOT_EXECUTABLE: i32 = 126;
 
 /// A program that cannot be run, with a shell-style exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NotRunnable {
-    /// 127 if the program is missing, 126 if it cannot be executed.
+    /// [`NOT_FOUND`] or [`NOT_EXECUTABLE`].
     pub(crate) code: i32,
     pub(crate) reason: String,
 }
@@ -30,6 +32,8 @@ pub(crate) fn find(program: &str, path: &str, work_dir: &Path) -> Result<PathBuf
             FileKind::NotExecutable(reason) => Err(not_executable(&file, reason)),
         };
     }
+
+    // A file that cannot be executed is reported only if no later directory has one that can.
     let mut blocked = None;
     for dir in path.split(':') {
         let dir = if dir.is_empty() {
@@ -86,7 +90,7 @@ fn not_found(detail: String) -> NotRunnable {
 
 fn not_executable(file: &Path, reason: &str) -> NotRunnable {
     NotRunnable {
-        code: 126,
+        code: NOT_EXECUTABLE,
         reason: format!("cannot run {}: {reason}", file.display()),
     }
 }
@@ -100,9 +104,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let bin = dir.path().join("bin");
         let work = dir.path().join("work");
-        for d in [&bin, &work] {
-            std::fs::create_dir(d).unwrap();
-        }
+        std::fs::create_dir(&bin).unwrap();
+        std::fs::create_dir(&work).unwrap();
         let write_script = |file: &Path, mode| {
             std::fs::write(file, "#!/bin/sh\n").unwrap();
             std::fs::set_permissions(file, PermissionsExt::from_mode(mode)).unwrap();
@@ -123,12 +126,8 @@ mod tests {
             typo.reason,
             format!("command not found: `trian.py` (looked in PATH {path})")
         );
-        let local = find("train.py").unwrap_err();
-        assert!(
-            local.reason.contains("say `./train.py`"),
-            "{}",
-            local.reason
-        );
+        let reason = find("train.py").unwrap_err().reason;
+        assert!(reason.contains("say `./train.py`"), "{reason}");
         assert_eq!(find("./absent").unwrap_err().code, 127);
         assert_eq!(find("/").unwrap_err().code, 126);
     }

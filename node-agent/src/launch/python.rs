@@ -127,12 +127,9 @@ pub(super) fn set_task_variables(launch: &LaunchTask, env: &mut BTreeMap<String,
         launch.world_size == 1
     };
     // uv takes `PYTHONPATH` from a file only if the variable is unset.
+    let is_env_file_option = |arg: &String| arg.contains("--env-file");
     let reads_env_file = !env.contains_key("PYTHONPATH")
-        && (env.contains_key("UV_ENV_FILE")
-            || launch
-                .command
-                .iter()
-                .any(|text| text.contains("--env-file")));
+        && (env.contains_key("UV_ENV_FILE") || launch.command.iter().any(is_env_file_option));
     // The hooks test the size of each step of an allocation.
     if (is_single || launch.rules.allocation) && !reads_env_file {
         env.entry(SINGLE_WORKER.into()).or_insert("1".into());
@@ -141,11 +138,11 @@ pub(super) fn set_task_variables(launch: &LaunchTask, env: &mut BTreeMap<String,
 
 /// Puts the hooks first on `PYTHONPATH` if the task uses a feature that needs them.
 pub(crate) fn enable_hooks(directory: &Path, env: &mut BTreeMap<String, String>) {
-    let has_hooks = [STANDBY_VARIABLE, "BERTH_GRADIENT_COMPRESSION"]
-        .iter()
-        .any(|name| env.contains_key(*name))
-        || env.get(SINGLE_WORKER).is_some_and(|value| value == "1");
-    if !has_hooks && env.get(PROGRESS).is_none_or(|value| value != "auto") {
+    let needs_hooks = env.contains_key(STANDBY_VARIABLE)
+        || env.contains_key("BERTH_GRADIENT_COMPRESSION")
+        || env.get(SINGLE_WORKER).is_some_and(|value| value == "1")
+        || env.get(PROGRESS).is_some_and(|value| value == "auto");
+    if !needs_hooks {
         return;
     }
     let hooks_dir = directory.join(HOOKS_DIR).display().to_string();
@@ -160,9 +157,10 @@ pub(crate) fn enable_hooks(directory: &Path, env: &mut BTreeMap<String, String>)
 /// The command with the hooks in front of each `PYTHONPATH` that it sets, if the task has hooks.
 pub(super) fn keep_hooks(command: &[String], env: &BTreeMap<String, String>) -> Vec<String> {
     let mut command = command.to_vec();
-    let (Some(hooks), Some((program, arguments))) =
-        (env.get(HOOKS_VARIABLE), command.split_first_mut())
-    else {
+    let Some(hooks) = env.get(HOOKS_VARIABLE) else {
+        return command;
+    };
+    let Some((program, arguments)) = command.split_first_mut() else {
         return command;
     };
     match (program.rsplit('/').next(), arguments) {
@@ -170,6 +168,7 @@ pub(super) fn keep_hooks(command: &[String], env: &BTreeMap<String, String>) -> 
             if flags.starts_with('-') && flags.ends_with('c') =>
         {
             let insertions = find_path_assignments(&shell_words::split(text));
+            // Insert from the back, so that earlier offsets stay valid.
             for (offset, separator) in insertions.into_iter().rev() {
                 text.insert_str(offset, &format!("\"${HOOKS_VARIABLE}\"{separator}"));
             }
@@ -197,14 +196,18 @@ fn find_path_assignments(words: &[(usize, &str)]) -> Vec<(usize, &'static str)> 
         if let Some(value) = word.strip_prefix(PATH_ASSIGNMENT)
             && may_assign
         {
-            let is_empty = matches!(value, "" | "''" | "\"\"");
-            insertions.push((
-                offset + PATH_ASSIGNMENT.len(),
-                if is_empty { "" } else { ":" },
-            ));
+            let separator = match value {
+                "" | "''" | "\"\"" => "",
+                _ => ":",
+            };
+            insertions.push((offset + PATH_ASSIGNMENT.len(), separator));
         }
-        may_assign &= shell_words::is_assignment(word) || BEFORE_ASSIGNMENTS.contains(word);
-        may_assign |= shell_words::is_operator(word);
+        // Assignments are valid from the start of a command up to its program's name.
+        if shell_words::is_operator(word) {
+            may_assign = true;
+        } else if !shell_words::is_assignment(word) && !BEFORE_ASSIGNMENTS.contains(word) {
+            may_assign = false;
+        }
     }
     insertions
 }
@@ -255,10 +258,8 @@ mod tests {
                 .args(&words[1..])
                 .envs(&env)
                 .output();
-            String::from_utf8(output.unwrap().stdout)
-                .unwrap()
-                .trim_end()
-                .to_owned()
+            let stdout = String::from_utf8(output.unwrap().stdout).unwrap();
+            stdout.trim_end().to_owned()
         };
         for (text, expected) in [
             ("PYTHONPATH=. printenv PYTHONPATH", "/our hooks:."),
@@ -316,14 +317,9 @@ mod tests {
         let run = Command::new("python3")
             .args(["-c", script])
             .envs(&env)
-            .output();
-        let run = run.unwrap();
-        let stdout = String::from_utf8_lossy(&run.stdout).into_owned();
-        assert_eq!(
-            stdout,
-            "own\n6\n",
-            "{}",
-            String::from_utf8_lossy(&run.stderr)
-        );
+            .output()
+            .unwrap();
+        let stderr = String::from_utf8_lossy(&run.stderr);
+        assert_eq!(String::from_utf8_lossy(&run.stdout), "own\n6\n", "{stderr}");
     }
 }

@@ -6,17 +6,14 @@ use berth_agent_core::{PrepareError, PreparedTask};
 use berth_agent_protocol::LaunchTask;
 use berth_types::{BindMount, ContainerImage, JobEnvironment};
 use rustix::fs::Access;
-use rustix::process::{getegid, geteuid};
 
 use crate::impersonate::as_account;
+use crate::launch::accounts::uid_and_gid;
 use crate::launch::container::{self, ContainerSpec};
-use crate::launch::job_certificate;
-use crate::launch::legacy;
 use crate::launch::prepare::{TaskPreparer, check_access, directory_error};
-use crate::task::directories;
+use crate::launch::{job_certificate, legacy};
 use crate::task::manifest::TaskManifest;
-use crate::task::mounts;
-use crate::task::output;
+use crate::task::{directories, mounts, output};
 
 /// The directory in which `berth` is mounted inside a container.
 pub(crate) const CONTAINER_BIN_DIR: &str = "/.berth";
@@ -28,36 +25,31 @@ impl TaskPreparer {
         launch: &LaunchTask,
         setup: &JobEnvironment,
         prepared: &PreparedTask,
-        (manifest, warnings): (&mut TaskManifest, &mut Vec<String>),
+        manifest: &mut TaskManifest,
+        warnings: &mut Vec<String>,
     ) -> Result<(), PrepareError> {
         self.write_secrets(launch, setup, manifest)?;
-        let mut base = Some(legacy::origin(launch).directory)
-            .filter(|dir| !dir.is_empty() && launch.work_dir.is_empty());
         if let Some(upload) = &setup.upload {
-            let dir = self.cache.unpack(
-                &launch.user,
-                upload,
-                &self.layout.job_dir(launch.key.job),
-                manifest.account(),
-            );
-            manifest.entry.work_dir = dir
-                .map_err(|error| error.with_subject("the upload"))?
-                .display()
-                .to_string();
-            base = None;
+            let job_dir = self.layout.job_dir(launch.key.job);
+            let unpacked = self
+                .cache
+                .unpack(&launch.user, upload, &job_dir, manifest.account())
+                .map_err(|error| error.with_subject("the upload"))?;
+            manifest.entry.work_dir = unpacked.display().to_string();
         }
-        output::open(
-            launch,
-            setup,
-            base.unwrap_or_else(|| manifest.entry.work_dir.clone())
-                .as_ref(),
-            manifest,
-        )?;
+
+        // Output paths are relative to the submit directory, unless the job has a working directory of its own.
+        let mut output_base = legacy::origin(launch).directory;
+        if output_base.is_empty() || !launch.work_dir.is_empty() || setup.upload.is_some() {
+            output_base.clone_from(&manifest.entry.work_dir);
+        }
+        output::open(launch, setup, Path::new(&output_base), manifest)?;
+
         manifest.download.clone_from(&setup.download);
         if setup.datasets.is_empty() && setup.image.is_none() {
             return Ok(());
         }
-        self.mount_inputs(launch, setup, prepared, (manifest, warnings))
+        self.mount_inputs(launch, setup, prepared, manifest, warnings)
             .map_err(|error| self.cache.store.attribute_error(launch.key.job, error))
     }
 
@@ -66,7 +58,8 @@ impl TaskPreparer {
         launch: &LaunchTask,
         setup: &JobEnvironment,
         prepared: &PreparedTask,
-        (manifest, warnings): (&mut TaskManifest, &mut Vec<String>),
+        manifest: &mut TaskManifest,
+        warnings: &mut Vec<String>,
     ) -> Result<(), PrepareError> {
         let task_mounts = &self.cache.store.task_mounts;
         let task_mount = task_mounts
@@ -77,7 +70,9 @@ impl TaskPreparer {
                 .cache
                 .dataset(source, &task_mount)
                 .map_err(|error| error.with_subject(&format!("dataset {name}")))?;
-            warnings.extend(warning.map(|warning| format!("dataset {name} {warning}")));
+            if let Some(warning) = warning {
+                warnings.push(format!("dataset {name} {warning}"));
+            }
             manifest.env.insert(
                 format!("BERTH_DATASET_{}", name.to_uppercase()),
                 dir.display().to_string(),
@@ -88,13 +83,9 @@ impl TaskPreparer {
                 self.container_mounts(image, prepared, manifest)
             })
             .map_err(PrepareError::node_error)??;
-            manifest.container = Some(self.prepare_container(
-                !launch.gpus.is_empty(),
-                image,
-                mounts,
-                &task_mount,
-                manifest,
-            )?);
+            let has_gpus = !launch.gpus.is_empty();
+            manifest.container =
+                Some(self.prepare_container(has_gpus, image, mounts, &task_mount, manifest)?);
         }
         mounts::chown_to_account(&task_mount, manifest.account())
             .map_err(directory_error(&task_mount))
@@ -106,6 +97,7 @@ impl TaskPreparer {
         setup: &JobEnvironment,
         manifest: &mut TaskManifest,
     ) -> Result<(), PrepareError> {
+        // Called only to fail early if a secret is missing.
         secret_variables(launch)?;
         if setup.secret_files.is_empty() && setup.image.is_none() {
             return Ok(());
@@ -113,10 +105,8 @@ impl TaskPreparer {
         let task_mount = self.secrets.path(launch.key);
         let mut write = || {
             // The agent keeps ownership of the task mount itself, where it stores a container's environment.
-            directories::set_mode(
-                &self.secrets.create(launch.key)?,
-                directories::MODE_TRAVERSABLE,
-            )?;
+            self.secrets.create(launch.key)?;
+            directories::set_mode(&task_mount, directories::MODE_TRAVERSABLE)?;
             let dir = task_mount.join("secrets");
             directories::ensure_dir(&dir, directories::MODE_PRIVATE)?;
             for secret in launch
@@ -151,9 +141,8 @@ impl TaskPreparer {
             .map_err(|error| error.with_subject(&image.source))?;
         let scratch = task_mount.join("tmp");
         // enroot runs this instead of the image's entry point.
-        let created = std::fs::create_dir(&scratch)
-            .and_then(|()| std::fs::write(scratch.join("rc"), "exec \"$@\"\n"));
-        created
+        std::fs::create_dir(&scratch)
+            .and_then(|()| std::fs::write(scratch.join("rc"), "exec \"$@\"\n"))
             .and_then(|()| directories::create_owned(&scratch, account))
             .map_err(directory_error(&scratch))?;
         Ok(ContainerSpec {
@@ -162,9 +151,7 @@ impl TaskPreparer {
             image: file.map_or_else(|| image.pinned.clone(), |file| file.display().to_string()),
             mounts,
             scratch: scratch.display().to_string(),
-            ids: account.map_or((geteuid().as_raw(), getegid().as_raw()), |account| {
-                (account.uid, account.gid)
-            }),
+            ids: uid_and_gid(account),
             has_fuse: as_account(account, || check_access("/dev/fuse", Access::WRITE_OK))
                 .flatten()
                 .is_ok(),
@@ -175,6 +162,29 @@ impl TaskPreparer {
         })
     }
 
+    /// The outermost existing paths that a task's variables refer to, except `/`.
+    fn host_paths(&self, prepared: &PreparedTask, manifest: &TaskManifest) -> Vec<PathBuf> {
+        // Mount the whole data directory, because the task socket in it is recreated when the agent restarts.
+        let mut paths = vec![
+            self.layout.root().to_owned(),
+            (&manifest.entry.work_dir).into(),
+            (&prepared.checkpoint_dir).into(),
+        ];
+        if let Some(checkpoint) = &prepared.resume {
+            paths.push(PathBuf::from(&checkpoint.path));
+        }
+        paths.extend(manifest.env.values().map(PathBuf::from));
+        if let Some(account) = manifest.account() {
+            paths.push(PathBuf::from(&account.home));
+        } else if let Some(home) = std::env::home_dir() {
+            paths.push(home);
+        }
+        paths.retain(|path| path.exists() && path.parent().is_some());
+        paths.sort();
+        paths.dedup_by(|inner, outer| inner.starts_with(outer));
+        paths
+    }
+
     /// The job's explicit mounts, plus every path that its variables refer to, mounted at the same path as on the host.
     pub(super) fn container_mounts(
         &self,
@@ -182,59 +192,34 @@ impl TaskPreparer {
         prepared: &PreparedTask,
         manifest: &TaskManifest,
     ) -> Result<Vec<BindMount>, PrepareError> {
-        // Mount the whole data directory, because the task socket in it is recreated when the agent restarts.
-        let mut paths = vec![
-            self.layout.root().to_owned(),
-            (&manifest.entry.work_dir).into(),
-            (&prepared.checkpoint_dir).into(),
-        ];
-        paths.extend(
-            prepared
-                .resume
-                .iter()
-                .map(|record| &record.path)
-                .chain(manifest.env.values())
-                .map(PathBuf::from),
-        );
-        paths.extend(
-            manifest
-                .account()
-                .map(|account| PathBuf::from(&account.home))
-                .or_else(std::env::home_dir),
-        );
-        paths.retain(|path| path.exists() && path.parent().is_some());
-        paths.sort();
-        paths.dedup_by(|inner, outer| inner.starts_with(outer));
-        let paths = paths.iter().map(|path| path.display().to_string());
-        let mut mounts: Vec<BindMount> = paths
-            .map(|path| BindMount {
-                source: path.clone(),
-                target: path,
+        let mut mounts: Vec<BindMount> = Vec::new();
+        for path in self.host_paths(prepared, manifest) {
+            mounts.push(BindMount {
+                source: path.display().to_string(),
+                target: path.display().to_string(),
                 read_only: false,
-            })
-            .collect();
-        let berth = self.cli_path.iter().filter(|berth| berth.exists());
-        mounts.extend(berth.map(|berth| BindMount {
-            source: berth.display().to_string(),
-            target: format!("{CONTAINER_BIN_DIR}/berth"),
-            read_only: true,
-        }));
-        mounts.retain(|implicit| {
-            image
-                .mounts
-                .iter()
-                .all(|explicit| explicit.target != implicit.target)
-        });
+            });
+        }
+        if let Some(berth) = &self.cli_path
+            && berth.exists()
+        {
+            mounts.push(BindMount {
+                source: berth.display().to_string(),
+                target: format!("{CONTAINER_BIN_DIR}/berth"),
+                read_only: true,
+            });
+        }
+        for explicit in &image.mounts {
+            mounts.retain(|implicit| implicit.target != explicit.target);
+        }
         mounts.extend(image.mounts.iter().cloned());
+
         for BindMount { source, .. } in &mounts {
-            let mount_error = |reason: &dyn std::fmt::Display| {
-                PrepareError::job_error(format!("cannot mount {source}: {reason}"))
-            };
-            std::fs::metadata(source).map_err(|error| mount_error(&error))?;
+            let refuse =
+                |reason: &str| PrepareError::job_error(format!("cannot mount {source}: {reason}"));
+            std::fs::metadata(source).map_err(|error| refuse(&error.to_string()))?;
             if source.contains([':', ',']) {
-                return Err(mount_error(
-                    &"container runtimes take no path with `:` or `,`",
-                ));
+                return Err(refuse("container runtimes take no path with `:` or `,`"));
             }
         }
         Ok(mounts)
@@ -244,11 +229,10 @@ impl TaskPreparer {
 /// The secrets that become variables. An error if any secret of the task is missing.
 pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, String)>, PrepareError> {
     let mut variables = Vec::new();
-    for secret in launch
-        .secrets
-        .iter()
-        .filter(|secret| !job_certificate::is_certificate_file(secret))
-    {
+    for secret in launch.secrets.iter() {
+        if job_certificate::is_certificate_file(secret) {
+            continue;
+        }
         let name = &secret.name;
         let value = secret.value.clone().map_err(PrepareError::job_error)?;
         if name == berth_types::slurm_job::PAYLOAD_SECRET {
@@ -257,20 +241,17 @@ pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, Strin
         if let Some(error) = berth_types::secret::variable_name_error("secrets", name) {
             return Err(PrepareError::job_error(error));
         }
-        if launch
-            .setup
-            .as_ref()
-            .is_some_and(|setup| setup.secrets.contains(name))
+        if let Some(setup) = &launch.setup
+            && setup.secrets.contains(name)
         {
-            let text = String::from_utf8(value.0)
-                .ok()
-                .filter(|text| !text.contains('\0'));
-            let not_text = || {
-                PrepareError::job_error(format!(
-                    "the secret `{name}` is no text: name it in `secret_files`"
-                ))
-            };
-            variables.push((name.clone(), text.ok_or_else(not_text)?));
+            match String::from_utf8(value.0) {
+                Ok(text) if !text.contains('\0') => variables.push((name.clone(), text)),
+                _ => {
+                    let reason =
+                        format!("the secret `{name}` is no text: name it in `secret_files`");
+                    return Err(PrepareError::job_error(reason));
+                }
+            }
         }
     }
     Ok(variables)

@@ -13,10 +13,11 @@ pub(crate) fn encoding_problem(file: &Path) -> Option<&'static str> {
         return Some("a byte order mark hides its `#!` line; save it as UTF-8 without BOM");
     }
     let interpreter = line.strip_prefix(b"#!")?.trim_ascii_start();
-    let bare = interpreter.strip_suffix(b"\r")?;
-    // With other arguments the carriage return is in one of them, and some programs do not mind.
-    let is_env = bare.starts_with(b"/usr/bin/env ") || bare.starts_with(b"/bin/env ");
-    let fails = is_env || (!bare.contains(&b' ') && !exists(interpreter));
+    let without_cr = interpreter.strip_suffix(b"\r")?;
+    let is_env = without_cr.starts_with(b"/usr/bin/env ") || without_cr.starts_with(b"/bin/env ");
+    // With arguments, the carriage return ends up in the last one, and some interpreters do not mind.
+    let has_arguments = without_cr.contains(&b' ');
+    let fails = is_env || (!has_arguments && !exists(interpreter));
     fails.then_some("it has Windows line ends (CRLF); `dos2unix` fixes them")
 }
 
@@ -64,10 +65,8 @@ mod tests {
             "#! /bin/sh\r\n",
             "#!/usr/bin/env python3\r\n",
         ] {
-            assert!(
-                problem(text.as_bytes()).contains("Windows line ends"),
-                "{text}"
-            );
+            let diagnosis = problem(text.as_bytes());
+            assert!(diagnosis.contains("Windows line ends"), "{text}");
         }
         assert!(problem(b"\xef\xbb\xbf#!/bin/sh\n").contains("byte order mark"));
         for text in [

@@ -1,16 +1,16 @@
 //! Slurm compatibility for tasks, apart from variables: the Slurm commands and, for a batch job, the script and the
 //! submitter's environment.
 
-use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::io;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use berth_agent_protocol::LaunchTask;
 use berth_proto::v1::Parcel;
-use berth_types::TaskKey;
 use berth_types::slurm_job::{
     LOGIN_VARIABLE, PAYLOAD_SECRET, SCRIPT_FILE, SLURM_COMMANDS, TASKS_COMMAND,
 };
+use berth_types::{TaskKey, TaskSecret};
 
 use super::plan::{Env, LaunchContext};
 use super::setup::CONTAINER_BIN_DIR;
@@ -30,10 +30,13 @@ const PRELUDE_FILE: &str = ".bash_env";
 /// one.
 pub(crate) fn link_commands(layout: &DataLayout, berth: &Path) -> io::Result<()> {
     let in_container = Path::new(CONTAINER_BIN_DIR).join("berth");
-    for (dir, target) in [
-        (layout.slurm_commands(false), berth),
-        (layout.slurm_commands(true), &in_container),
-    ] {
+    for in_image in [false, true] {
+        let dir = layout.slurm_commands(in_image);
+        let target = if in_image {
+            in_container.as_path()
+        } else {
+            berth
+        };
         std::fs::create_dir_all(&dir)?;
         for readable in dir.ancestors().take(2) {
             directories::set_mode(readable, 0o755)?;
@@ -61,28 +64,36 @@ pub(super) fn expose_commands(launch: &LaunchTask, dir: &Path, env: &mut Env) {
 
 pub(crate) fn put_commands_first(dir: &Path, env: &mut Env) {
     let commands_dir = dir.to_string_lossy();
-    let others = env.get("PATH").into_iter().flat_map(|path| path.split(':'));
-    let path = [&*commands_dir]
-        .into_iter()
-        .chain(others.filter(|other| *other != commands_dir));
-    env.insert("PATH".to_owned(), Vec::from_iter(path).join(":"));
+    let mut dirs = vec![&*commands_dir];
+    if let Some(path) = env.get("PATH") {
+        dirs.extend(path.split(':').filter(|other| *other != commands_dir));
+    }
+    let path = dirs.join(":");
+    env.insert("PATH".to_owned(), path);
+
     let prelude = dir.join(PRELUDE_FILE).display().to_string();
     // Bash expands `BASH_ENV`, so a path with these characters cannot be used.
-    if !prelude.contains(['$', '`', '\\'])
-        && let Some(previous) = env.insert(BASH_ENV.to_owned(), prelude)
+    if prelude.contains(['$', '`', '\\']) {
+        return;
+    }
+    let previous = env.insert(BASH_ENV.to_owned(), prelude);
+    if let Some(previous) = previous
         && !previous.ends_with(PRELUDE_FILE)
     {
         env.insert(JOB_BASH_ENV.to_owned(), previous);
     }
 }
 
-/// The script and environment that `sbatch` sent, if this task runs them.
-pub(super) fn script_payload(launch: &LaunchTask) -> Option<Parcel> {
-    let secret = launch
+fn payload_secret(launch: &LaunchTask) -> Option<&TaskSecret> {
+    launch
         .secrets
         .iter()
-        .find(|secret| secret.name == PAYLOAD_SECRET)?;
-    Parcel::unpack(secret.value.as_ref().ok()?)
+        .find(|secret| secret.name == PAYLOAD_SECRET)
+}
+
+/// The script and environment that `sbatch` sent, if this task runs them.
+pub(super) fn script_payload(launch: &LaunchTask) -> Option<Parcel> {
+    Parcel::unpack(payload_secret(launch)?.value.as_ref().ok()?)
 }
 
 pub(crate) fn script_file(layout: &DataLayout, key: TaskKey) -> PathBuf {
@@ -94,26 +105,15 @@ pub(super) fn write_script(launch: &LaunchTask, layout: &DataLayout) -> io::Resu
     let Some(payload) = script_payload(launch) else {
         return Ok(());
     };
-    let mut options = std::fs::File::options();
-    options.create(true).write(true).truncate(true).mode(0o700);
-    options
-        .open(script_file(layout, launch.key))?
-        .write_all(&payload.script)
+    directories::write_file(&script_file(layout, launch.key), &payload.script, 0o700)
 }
 
 /// A batch task's command, with the script's name replaced by its path on this node.
 pub(super) fn batch_command(launch: &LaunchTask, layout: &DataLayout) -> Option<Vec<String>> {
-    launch
-        .secrets
-        .iter()
-        .find(|secret| secret.name == PAYLOAD_SECRET)?;
-    let file = script_file(layout, launch.key).display().to_string();
-    Some(
-        [file]
-            .into_iter()
-            .chain(launch.command.iter().skip(1).cloned())
-            .collect(),
-    )
+    payload_secret(launch)?;
+    let mut command = vec![script_file(layout, launch.key).display().to_string()];
+    command.extend(launch.command.iter().skip(1).cloned());
+    Some(command)
 }
 
 /// The command prefix for a script that needs a login environment, limits or stdin. An image has its own environment
@@ -137,27 +137,21 @@ pub(super) fn script_wrapper(
     }
     let submitted = script_payload(launch)?.env;
     if in_image {
-        return Some(
-            ["/bin/sh", "-c", r#"exec "$@" < "$0""#, &input?]
-                .map(String::from)
-                .into(),
-        );
+        let redirect = r#"exec "$@" < "$0""#;
+        return Some(vec!["/bin/sh".into(), "-c".into(), redirect.into(), input?]);
     }
-    let is_default =
-        |name: &&str| !submitted.contains_key(*name) && !launch.env.contains_key(*name);
-    let has_default_tmp = env.get("TMPDIR").is_some_and(|dir| dir == "/tmp");
-    let defaults = node
-        .base_env
-        .keys()
-        .map(String::as_str)
-        .chain(has_default_tmp.then_some("TMPDIR"));
+
     let mut words = vec![node.program.display().to_string(), "script".to_owned()];
-    words.extend(input.map(|file| format!("--input={file}")));
-    words.extend(
-        defaults
-            .filter(is_default)
-            .map(|name| format!("--default={name}")),
-    );
+    if let Some(file) = input {
+        words.push(format!("--input={file}"));
+    }
+    // Name the variables whose values come from the node, rather than from the submitter or the job.
+    let mut defaults: Vec<&str> = node.base_env.keys().map(String::as_str).collect();
+    if env.get("TMPDIR").is_some_and(|dir| dir == "/tmp") {
+        defaults.push("TMPDIR");
+    }
+    defaults.retain(|name| !submitted.contains_key(*name) && !launch.env.contains_key(*name));
+    words.extend(defaults.iter().map(|name| format!("--default={name}")));
     words.push("--".to_owned());
     Some(words)
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use berth_agent_core::{PrepareError, PreparedTask};
 use berth_proto::v1::StepImage;
@@ -16,7 +16,7 @@ use super::container::{CONTAINER_VARIABLE, ContainerSpec, IMAGE_PATH_PLACEHOLDER
 use super::plan::Env;
 use super::prepare::{TaskPreparer, directory_error};
 use super::setup::CONTAINER_BIN_DIR;
-use super::slurm;
+use super::{host_libc, slurm};
 use crate::impersonate::as_account;
 use crate::task::manifest::TaskManifest;
 use crate::task::{directories, mounts};
@@ -25,6 +25,7 @@ const GPU_VARIABLES: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "BERTH_GPUS"];
 /// Prefixes of the task's variables that the step inherits. The image's variables take precedence over the caller's, as
 /// under pyxis.
 const INHERITED_PREFIXES: [&str; 5] = ["BERTH_", "CUDA_", "SLURM_", "HOME", "USER"];
+const NAME_HASH_BYTES: usize = 12;
 
 /// The directories of images that are being fetched.
 pub(crate) type ImageFetches = Mutex<BTreeSet<PathBuf>>;
@@ -32,7 +33,7 @@ pub(crate) type ImageFetches = Mutex<BTreeSet<PathBuf>>;
 fn hashed_name(text: &str) -> String {
     Sha256::digest(text)
         .iter()
-        .take(12)
+        .take(NAME_HASH_BYTES)
         .map(|byte| format!("{byte:02x}"))
         .collect()
 }
@@ -53,6 +54,8 @@ impl TaskPreparer {
                 .and_then(|dir| directories::set_mode(&dir, directories::MODE_TRAVERSABLE))
                 .map_err(io_error)?;
         }
+
+        // A named container remembers its image, so that later steps can give the name alone.
         let name_file = dir.join(hashed_name(&request.name)).with_extension("name");
         let source = match (&*request.source, &*request.name) {
             ("", name) => fs::read_to_string(name_file).map_err(|_| {
@@ -63,27 +66,10 @@ impl TaskPreparer {
                 .map(|()| source.to_owned())
                 .map_err(io_error)?,
         };
-        let image_dir = dir.join(hashed_name(&source));
-        let mut fetching = self
-            .image_fetches
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if fetching.contains(&image_dir) {
-            return Ok(None);
-        }
-        let Ok(json) = fs::read(image_dir.with_extension("json")) else {
-            fetching.insert(image_dir.clone());
-            let preparer = Arc::clone(self);
-            let manifest = manifest.clone();
-            std::thread::spawn(move || preparer.fetch_for_step(&source, &image_dir, &manifest));
+        let Some(mut container) = self.poll_image(&source, &dir, manifest)? else {
             return Ok(None);
         };
-        drop(fetching);
-        let result = serde_json::from_slice::<Result<ContainerSpec, String>>(&json)
-            .unwrap_or_else(|error| Err(error.to_string()));
-        // Delete a recorded failure, so that the next step retries.
-        let container =
-            result.inspect_err(|_| _ = fs::remove_file(image_dir.with_extension("json")))?;
+
         let image = ContainerImage {
             source,
             pinned: String::new(),
@@ -93,16 +79,51 @@ impl TaskPreparer {
             self.container_mounts(&image, &PreparedTask::default(), manifest)
         })
         .map_err(io_error)?;
-        let mut mounts = mounts.map_err(|error| error.to_string())?;
-        let berth = self
-            .cli_path
-            .as_deref()
-            .filter(|_| !request.loads_libraries);
-        mounts.extend(berth.into_iter().flat_map(super::host_libc::library_mounts));
-        Ok(Some(ContainerSpec {
-            mounts,
-            ..container
-        }))
+        container.mounts = mounts.map_err(|error| error.to_string())?;
+        if !request.loads_libraries
+            && let Some(berth) = &self.cli_path
+        {
+            container.mounts.extend(host_libc::library_mounts(berth));
+        }
+        Ok(Some(container))
+    }
+
+    /// Returns the result of a finished fetch. Otherwise starts one, unless it is under way, and returns `None`.
+    fn poll_image(
+        self: &Arc<Self>,
+        source: &str,
+        images_dir: &Path,
+        manifest: &TaskManifest,
+    ) -> Result<Option<ContainerSpec>, String> {
+        let image_dir = images_dir.join(hashed_name(source));
+        let result_file = image_dir.with_extension("json");
+        let mut fetching = self.lock_fetches();
+        if fetching.contains(&image_dir) {
+            return Ok(None);
+        }
+        let Ok(json) = fs::read(&result_file) else {
+            fetching.insert(image_dir.clone());
+            let preparer = Arc::clone(self);
+            let source = source.to_owned();
+            let manifest = manifest.clone();
+            std::thread::spawn(move || preparer.fetch_for_step(&source, &image_dir, &manifest));
+            return Ok(None);
+        };
+        drop(fetching);
+
+        let result = serde_json::from_slice::<Result<ContainerSpec, String>>(&json)
+            .unwrap_or_else(|error| Err(error.to_string()));
+        if result.is_err() {
+            // Delete a recorded failure, so that the next step retries.
+            let _ = fs::remove_file(result_file);
+        }
+        result.map(Some)
+    }
+
+    fn lock_fetches(&self) -> MutexGuard<'_, BTreeSet<PathBuf>> {
+        self.image_fetches
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn fetch_for_step(&self, source: &str, dir: &Path, manifest: &TaskManifest) {
@@ -119,13 +140,8 @@ impl TaskPreparer {
                 pinned,
                 mounts: Vec::new(),
             };
-            let container = self.prepare_container(
-                !manifest.gpus.is_empty(),
-                &image,
-                Vec::new(),
-                dir,
-                manifest,
-            )?;
+            let has_gpus = !manifest.gpus.is_empty();
+            let container = self.prepare_container(has_gpus, &image, Vec::new(), dir, manifest)?;
             mounts::chown_to_account(dir, manifest.account()).map_err(directory_error(dir))?;
             Ok(ContainerSpec {
                 gpus: manifest.gpus.clone(),
@@ -136,10 +152,7 @@ impl TaskPreparer {
             serde_json::to_vec(&fetch().map_err(|error| error.to_string())).unwrap_or_default();
         // The task's directory is gone if the task has ended.
         let _ = fs::write(dir.with_extension("json"), json);
-        self.image_fetches
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(dir);
+        self.lock_fetches().remove(dir);
     }
 
     /// Adapts a step's environment for running in `container`. `visible` lists the task's GPUs.
@@ -155,21 +168,17 @@ impl TaskPreparer {
                 .any(|prefix| name.starts_with(prefix))
         }));
         // GPU ordinals differ inside the container, so use UUIDs.
-        let uuid = |name: &str| {
-            container
-                .gpus
-                .get(visible.split(',').position(|gpu| gpu == name)?)
-                .cloned()
+        let uuid = |ordinal: &str| {
+            let index = visible.split(',').position(|gpu| gpu == ordinal)?;
+            container.gpus.get(index).cloned()
         };
-        for (_, names) in env
-            .iter_mut()
-            .filter(|(name, _)| container.has_gpus && GPU_VARIABLES.contains(&name.as_str()))
-        {
-            *names = names
-                .split(',')
-                .filter_map(uuid)
-                .collect::<Vec<_>>()
-                .join(",");
+        for variable in GPU_VARIABLES {
+            if container.has_gpus
+                && let Some(gpus) = env.get_mut(variable)
+            {
+                let uuids: Vec<String> = gpus.split(',').filter_map(uuid).collect();
+                *gpus = uuids.join(",");
+            }
         }
         env.insert(
             "PATH".to_owned(),

@@ -21,32 +21,31 @@ pub(crate) fn watch_masters(
 ) -> watch::Receiver<Vec<String>> {
     let (sender, receiver) = watch::channel(masters);
     if let Some(file) = file {
-        tokio::spawn(async move {
-            // Always reload once: connecting to the keeper can take long, so `masters` may be stale.
-            let mut last_stamp = None;
-            while !sender.is_closed() {
-                let file = file.clone();
-                // The file may be on a slow or remote disk.
-                let reload = crate::blocking::spawn(move || reload_if_changed(&file, last_stamp));
-                let Ok((current, masters)) = reload.await else {
-                    return;
-                };
-                last_stamp = current;
-                if let Some(masters) = masters {
-                    sender.send_if_modified(|before| {
-                        let changed = *before != masters;
-                        if changed {
-                            tracing::info!(?masters, "the configuration names other masters now");
-                            *before = masters;
-                        }
-                        changed
-                    });
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        });
+        tokio::spawn(poll_file(file, sender));
     }
     receiver
+}
+
+async fn poll_file(file: PathBuf, sender: watch::Sender<Vec<String>>) {
+    // Always reload once: connecting to the keeper can take long, so the initial masters may be stale.
+    let mut last_stamp = None;
+    while !sender.is_closed() {
+        let file = file.clone();
+        // The file may be on a slow or remote disk.
+        let reload = crate::blocking::spawn(move || reload_if_changed(&file, last_stamp));
+        let Ok((current, masters)) = reload.await else {
+            return;
+        };
+        last_stamp = current;
+        if let Some(masters) = masters {
+            let has_changed = *sender.borrow() != masters;
+            if has_changed {
+                tracing::info!(?masters, "the configuration names other masters now");
+                sender.send_replace(masters);
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn stamp(file: &Path) -> ConfigStamp {
@@ -87,7 +86,7 @@ mod tests {
         write("\"127.0.0.1:7401\"");
         let (first, masters) = reload_if_changed(&file, None);
         assert_eq!(masters, Some(vec!["127.0.0.1:7401".into()]));
-        assert_eq!(reload_if_changed(&file, first), (first, None), "as it was");
+        assert_eq!(reload_if_changed(&file, first), (first, None), "unchanged");
         write("");
         let (invalid, masters) = reload_if_changed(&file, first);
         assert!(invalid != first && masters.is_none());
@@ -97,6 +96,7 @@ mod tests {
         std::fs::remove_file(&file).unwrap();
         assert_eq!(reload_if_changed(&file, invalid), (None, None));
     }
+
     #[tokio::test]
     async fn change_before_watch_starts_is_detected() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
 //! Finds the leader and keeps one stream to it open, moving on to another master as soon as the stream goes silent.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use berth_agent_core::{KnownMasters, MasterSelector};
@@ -20,8 +21,9 @@ const OUTBOX_CAPACITY: usize = 1_024;
 const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay after the node's name was refused as taken. After a fast reboot that resolves by itself.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Minimum and maximum delay after a failed attempt.
-const RETRY_DELAY_MS: (u64, u64) = (50, 200);
+/// Range of the delay after a failed attempt.
+const RETRY_DELAY_MS: Range<u64> = 50..200;
+
 #[derive(Debug)]
 pub(crate) struct LeaderDialler {
     route: MasterSelector,
@@ -63,6 +65,7 @@ impl LeaderDialler {
             tls,
             idle_timeout,
             session: 0,
+            // Xorshift never leaves a state of zero.
             rng_state: seed | 1,
             outage_log: OutageLog::default(),
         }
@@ -100,8 +103,7 @@ impl LeaderDialler {
                 }
             };
             if !retry_now {
-                let delay = self.retry_delay();
-                sleep(delay).await;
+                sleep(self.retry_delay()).await;
             }
         }
     }
@@ -111,8 +113,8 @@ impl LeaderDialler {
         self.rng_state ^= self.rng_state << 13;
         self.rng_state ^= self.rng_state >> 7;
         self.rng_state ^= self.rng_state << 17;
-        let (min, max) = RETRY_DELAY_MS;
-        Duration::from_millis(min + self.rng_state % (max - min))
+        let Range { start, end } = RETRY_DELAY_MS;
+        Duration::from_millis(start + self.rng_state % (end - start))
     }
 
     async fn run_session(&mut self, address: &str, events: &EventSender) -> SessionEnd {
@@ -146,6 +148,18 @@ impl LeaderDialler {
     }
 }
 
+/// Explains why a stream could not be opened, in the master's words if it sent any.
+fn describe_status(status: &tonic::Status) -> String {
+    if status.details().is_empty() {
+        return berth_tls::describe_failure(status);
+    }
+    let error = berth_proto::from_status(status);
+    match error.hint.as_str() {
+        "" => error.message,
+        hint => format!("{}; {hint}", error.message),
+    }
+}
+
 async fn receive_messages(
     session: u64,
     stream: impl Future<
@@ -160,16 +174,7 @@ async fn receive_messages(
     let first_timeout = idle_timeout / 2;
     let mut stream = match timeout(first_timeout, stream).await {
         Ok(Ok(response)) => response.into_inner(),
-        Ok(Err(status)) => {
-            if status.details().is_empty() {
-                return SessionEnd::Failed(berth_tls::describe_failure(&status));
-            }
-            let error = berth_proto::from_status(&status);
-            return SessionEnd::Failed(match error.hint.as_str() {
-                "" => error.message,
-                hint => format!("{}; {hint}", error.message),
-            });
-        }
+        Ok(Err(status)) => return SessionEnd::Failed(describe_status(&status)),
         Err(_) => return SessionEnd::Failed(format!("no response for {first_timeout:?}")),
     };
     loop {

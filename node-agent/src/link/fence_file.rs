@@ -52,7 +52,7 @@ impl FenceFile {
 
     pub(crate) fn save(&mut self, fence: Fence) -> std::io::Result<()> {
         self.file.write_all_at(&encode(fence), 0)?;
-        if (fence.cluster_id, fence.term) != (self.saved.cluster_id, self.saved.term) {
+        if fence.cluster_id != self.saved.cluster_id || fence.term != self.saved.term {
             self.file.sync_data()?;
         }
         self.saved = fence;
@@ -71,18 +71,16 @@ fn encode(fence: Fence) -> [u8; FILE_BYTES] {
 }
 
 fn decode(bytes: &[u8]) -> Option<Fence> {
-    let bytes: &[u8; FILE_BYTES] = bytes.try_into().ok()?;
-    let u64_at = |offset: usize| {
-        Some(u64::from_le_bytes(
-            bytes.get(offset..offset + 8)?.try_into().ok()?,
-        ))
+    let ([cluster_id, term, applied], _crc) = bytes.as_chunks::<8>() else {
+        return None;
     };
     let fence = Fence {
-        cluster_id: u64_at(0)?,
-        term: u64_at(8)?,
-        applied: u64_at(16)?,
+        cluster_id: u64::from_le_bytes(*cluster_id),
+        term: u64::from_le_bytes(*term),
+        applied: u64::from_le_bytes(*applied),
     };
-    (encode(fence) == *bytes).then_some(fence)
+    // Encoding it again verifies the checksum and the length.
+    (encode(fence).as_slice() == bytes).then_some(fence)
 }
 
 #[cfg(test)]

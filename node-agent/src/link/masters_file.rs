@@ -99,6 +99,6 @@ mod tests {
         }
         let extended = valid.replace("{", "{\"since\":3,");
         std::fs::write(&file.path, extended).unwrap();
-        assert_eq!(file.read(), learned("b:1"), "unknown keys are passed over");
+        assert_eq!(file.read(), learned("b:1"), "unknown keys are ignored");
     }
 }

@@ -1,4 +1,5 @@
-//! The link to the masters: finding the leader, keeping one stream open, and the state about them that persists across restarts.
+//! The link to the masters: finding the leader, keeping one stream open, and the state about them that persists across
+//! restarts.
 
 pub(crate) mod config_reload;
 pub(crate) mod dialler;

@@ -41,13 +41,13 @@ impl OutageLog {
 
     /// Ends the outage, and logs the recovery if the outage was logged.
     pub(crate) fn on_connected(&mut self) {
-        let since = self.since.take();
-        if !std::mem::take(&mut self.logged).is_empty()
-            && let Some(since) = since
+        if let Some(since) = self.since
+            && !self.logged.is_empty()
         {
             let for_s = since.elapsed().as_secs();
             tracing::info!(for_s, "a leader takes this node again");
         }
+        *self = Self::default();
     }
 }
 
@@ -71,9 +71,11 @@ mod tests {
         }
         let expected = [5, 605].map(|second| [(second, "refused"), (second, "expired")]);
         assert_eq!(logged, expected.concat());
+
+        // A new outage gets a new grace period.
         log.on_connected();
         let later = start + Duration::from_secs(1_300);
-        assert!(!log.on_failure(later, "a:1", "refused"), "it may pass");
+        assert!(!log.on_failure(later, "a:1", "refused"));
         assert!(log.on_failure(later + GRACE, "a:1", "refused"));
     }
 }

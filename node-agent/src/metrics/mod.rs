@@ -89,10 +89,8 @@ async fn metrics(State(state): State<HandlerState>) -> Response {
         let snapshot = request_snapshot(&state.events)
             .await
             .ok_or_else(stalled_response)?;
-        encode(snapshot).map_err(|e| {
-            let status = StatusCode::INTERNAL_SERVER_ERROR;
-            (status, e.to_string()).into_response()
-        })
+        encode(snapshot)
+            .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response())
     };
     match state.cache.get_or_render(render).await {
         Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS_TYPE)], text).into_response(),

@@ -88,28 +88,24 @@ pub(crate) struct MetricsSnapshot {
 
 impl MetricsSnapshot {
     pub(crate) fn capture(agent: &Agent) -> Self {
-        let gpus = agent.gpus.as_ref();
-        let snapshots = gpus.map_or_else(Vec::new, |inventory| {
-            let slots = inventory.slots.iter().enumerate();
-            slots
-                .map(|(slot, gpu)| gpu_snapshot(agent, slot, gpu))
-                .collect()
-        });
+        let inventory = agent.gpus.as_ref();
+        let slots = inventory.into_iter().flat_map(|gpus| &gpus.slots);
         Self {
             node: agent.node.name.clone(),
             version: agent.node.agent_version.clone(),
-            driver_version: gpus
-                .and_then(|g| g.driver.as_ref())
-                .and_then(|driver| driver.version.clone()),
+            driver_version: inventory.and_then(|gpus| gpus.driver.as_ref()?.version.clone()),
             connected: agent.is_connected(),
             live_tasks: agent.core.live_tasks().count(),
             held_tasks: agent.core.task_count(),
             offered_gpus: agent.node.gpus.len(),
-            probes_started: gpus.map(|g| g.probes_started),
-            probe_up: gpus.map(|g| g.probe_pid.is_some()),
-            leftovers_killed: gpus.map(|g| g.leftovers_killed),
+            probes_started: inventory.map(|gpus| gpus.probes_started),
+            probe_up: inventory.map(|gpus| gpus.probe_pid.is_some()),
+            leftovers_killed: inventory.map(|gpus| gpus.leftovers_killed),
             counters: agent.counters.clone(),
-            gpus: snapshots,
+            gpus: slots
+                .enumerate()
+                .map(|(slot, gpu)| gpu_snapshot(agent, slot, gpu))
+                .collect(),
         }
     }
 }
@@ -120,9 +116,13 @@ fn gpu_snapshot(agent: &Agent, slot: usize, gpu: &GpuSlot) -> GpuSnapshot {
     let identity = gpu.identity.as_ref();
     // NVIDIA's exporter names a device by its file.
     let device = identity
-        .and_then(|i| i.minor)
+        .and_then(|identity| identity.minor)
         .map_or(slot, |minor| minor as usize);
-    let name = identity.map(|i| i.name.clone());
+    let uuid = info.map(|info| info.uuid.clone()).unwrap_or_default();
+    let model = match identity {
+        Some(identity) => identity.name.clone(),
+        None => info.map(|info| info.model.clone()).unwrap_or_default(),
+    };
     let holders = agent.core.gpu_holders(index);
     let holders = holders.map(|(key, metadata)| GpuHolder {
         key,
@@ -133,13 +133,9 @@ fn gpu_snapshot(agent: &Agent, slot: usize, gpu: &GpuSlot) -> GpuSnapshot {
         state: gpu.clone(),
         labels: vec![
             ("gpu", slot.to_string()),
-            ("UUID", info.map(|i| i.uuid.clone()).unwrap_or_default()),
+            ("UUID", uuid),
             ("device", format!("nvidia{device}")),
-            (
-                "modelName",
-                name.or_else(|| info.map(|i| i.model.clone()))
-                    .unwrap_or_default(),
-            ),
+            ("modelName", model),
             ("Hostname", agent.node.name.clone()),
         ],
         tasks: holders.collect(),

@@ -3,9 +3,11 @@
 //! `DCGM_FI_` metrics have the names, units and labels of NVIDIA's exporter, so that its dashboards work unchanged.
 //! Berth's own metrics use base units and unabbreviated words. A value that a GPU does not support has no series.
 
+use std::collections::BTreeMap;
+
 use berth_agent_core::telemetry::{GpuMemory, GpuReading};
-use berth_types::GpuCondition;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder};
+use berth_types::{GpuCondition, TaskKey};
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
 use super::snapshot::{GpuHolder, GpuSnapshot, MetricsSnapshot};
@@ -80,29 +82,16 @@ impl AgentMetric {
         };
         let mut metric = encoder.encode_descriptor(self.name, self.help, None, kind)?;
         for (labels, value) in series {
-            MetricValue(self.kind, value).encode(metric.encode_family(&labels)?)?;
+            let mut sample = metric.encode_family(&labels)?;
+            match self.kind {
+                MetricKind::Gauge => sample.encode_gauge(&value)?,
+                MetricKind::Counter => sample.encode_counter::<NoLabelSet, _, u64>(&value, None)?,
+            }
         }
         Ok(())
     }
 
     fn collect(&self, snapshot: &MetricsSnapshot, sink: SeriesSink) {
-        for gpu in &snapshot.gpus {
-            let value = match self.source {
-                MetricSource::Gpu(value) => value(gpu),
-                MetricSource::Reading(value) => gpu.state.reading.as_ref().and_then(value),
-                MetricSource::GpuMulti(_, emit) => {
-                    emit(gpu, &mut |mut labels, value| {
-                        labels.splice(0..0, gpu.labels.iter().cloned());
-                        sink(labels, value);
-                    });
-                    None
-                }
-                MetricSource::Node(_) | MetricSource::NodeMulti(..) => break,
-            };
-            if let Some(value) = value {
-                sink(gpu.labels.clone(), value);
-            }
-        }
         let node = || vec![("Hostname", snapshot.node.clone())];
         match self.source {
             MetricSource::Node(value) => {
@@ -114,26 +103,28 @@ impl AgentMetric {
                 labels.splice(0..0, node());
                 sink(labels, value);
             }),
-            MetricSource::Gpu(_) | MetricSource::Reading(_) | MetricSource::GpuMulti(..) => {}
-        }
-    }
-}
-
-struct MetricValue(MetricKind, f64);
-
-impl EncodeMetric for MetricValue {
-    fn encode(&self, mut encoder: MetricEncoder) -> Result<(), std::fmt::Error> {
-        match self.0 {
-            MetricKind::Gauge => encoder.encode_gauge(&self.1),
-            MetricKind::Counter => encoder
-                .encode_counter::<prometheus_client::encoding::NoLabelSet, _, u64>(&self.1, None),
-        }
-    }
-
-    fn metric_type(&self) -> MetricType {
-        match self.0 {
-            MetricKind::Gauge => MetricType::Gauge,
-            MetricKind::Counter => MetricType::Counter,
+            MetricSource::Gpu(value) => {
+                for gpu in &snapshot.gpus {
+                    if let Some(value) = value(gpu) {
+                        sink(gpu.labels.clone(), value);
+                    }
+                }
+            }
+            MetricSource::Reading(value) => {
+                for gpu in &snapshot.gpus {
+                    if let Some(value) = gpu.state.reading.as_ref().and_then(value) {
+                        sink(gpu.labels.clone(), value);
+                    }
+                }
+            }
+            MetricSource::GpuMulti(_, emit) => {
+                for gpu in &snapshot.gpus {
+                    emit(gpu, &mut |mut labels, value| {
+                        labels.splice(0..0, gpu.labels.iter().cloned());
+                        sink(labels, value);
+                    });
+                }
+            }
         }
     }
 }
@@ -175,14 +166,11 @@ fn from_u32(value: Option<u32>) -> Option<f64> {
 }
 
 fn from_bool(value: Option<bool>) -> Option<f64> {
-    value.map(|flag| f64::from(u8::from(flag)))
+    value.map(f64::from)
 }
 
 fn mib(reading: &GpuReading, field: fn(&GpuMemory) -> u64) -> Option<f64> {
-    reading
-        .memory
-        .as_ref()
-        .map(|memory| (field(memory) >> 20) as f64)
+    Some((field(reading.memory.as_ref()?) >> 20) as f64)
 }
 
 fn bytes(reading: &GpuReading, field: fn(&GpuMemory) -> u64) -> Option<f64> {
@@ -382,10 +370,7 @@ pub const METRICS: &[AgentMetric] = &[
         MetricSource::GpuMulti(&["condition"], |gpu, sink| {
             for (condition, name) in CONDITIONS {
                 let is_current = *condition == gpu.state.condition;
-                sink(
-                    vec![("condition", (*name).into())],
-                    f64::from(u8::from(is_current)),
-                );
+                sink(vec![("condition", (*name).into())], f64::from(is_current));
             }
         }),
     ),
@@ -394,13 +379,8 @@ pub const METRICS: &[AgentMetric] = &[
         "1 for each live task that holds a share of the GPU",
         MetricSource::GpuMulti(&["job", "attempt", "rank", "name", "user"], |gpu, sink| {
             for GpuHolder { key, name, user } in &gpu.tasks {
-                let labels = vec![
-                    ("job", key.job.to_string()),
-                    ("attempt", key.epoch.to_string()),
-                    ("rank", key.rank.to_string()),
-                    ("name", name.clone()),
-                    ("user", user.clone()),
-                ];
+                let mut labels = task_labels(*key);
+                labels.extend([("name", name.clone()), ("user", user.clone())]);
                 sink(labels, 1.0);
             }
         }),
@@ -437,32 +417,14 @@ pub const METRICS: &[AgentMetric] = &[
                 return;
             };
             for (bit, name) in THROTTLE_REASONS {
-                sink(
-                    vec![("reason", (*name).into())],
-                    f64::from(u8::from(bits & bit != 0)),
-                );
+                sink(vec![("reason", (*name).into())], f64::from(bits & bit != 0));
             }
         }),
     ),
     gauge(
         "berth_gpu_processes",
         "Processes with a context on the GPU",
-        MetricSource::GpuMulti(&["of"], |gpu, sink| {
-            let Some(processes) = gpu
-                .state
-                .reading
-                .as_ref()
-                .and_then(|r| r.processes.as_ref())
-            else {
-                return;
-            };
-            let in_tasks = processes.iter().filter(|p| p.task.is_some()).count();
-            sink(vec![("of", "tasks".into())], in_tasks as f64);
-            sink(
-                vec![("of", "others".into())],
-                (processes.len() - in_tasks) as f64,
-            );
-        }),
+        MetricSource::GpuMulti(&["of"], process_counts),
     ),
     gauge(
         "berth_gpu_process_memory_bytes",
@@ -508,13 +470,8 @@ pub const METRICS: &[AgentMetric] = &[
         "berth_agent_info",
         "The agent, and the driver that it reads GPUs from",
         MetricSource::NodeMulti(&["version", "driver_version"], |s, sink| {
-            let labels = vec![
-                ("version", s.version.clone()),
-                (
-                    "driver_version",
-                    s.driver_version.clone().unwrap_or_default(),
-                ),
-            ];
+            let driver = s.driver_version.clone().unwrap_or_default();
+            let labels = vec![("version", s.version.clone()), ("driver_version", driver)];
             sink(labels, 1.0);
         }),
     ),
@@ -560,24 +517,36 @@ pub const METRICS: &[AgentMetric] = &[
     ),
 ];
 
+fn task_labels(key: TaskKey) -> Vec<Label> {
+    vec![
+        ("job", key.job.to_string()),
+        ("attempt", key.epoch.to_string()),
+        ("rank", key.rank.to_string()),
+    ]
+}
+
+fn process_counts(gpu: &GpuSnapshot, sink: SeriesSink) {
+    if let Some(reading) = &gpu.state.reading
+        && let Some(processes) = &reading.processes
+    {
+        let in_tasks = processes.iter().filter(|p| p.task.is_some()).count();
+        let others = processes.len() - in_tasks;
+        sink(vec![("of", "tasks".into())], in_tasks as f64);
+        sink(vec![("of", "others".into())], others as f64);
+    }
+}
+
 fn process_memory(gpu: &GpuSnapshot, sink: SeriesSink) {
-    let processes = gpu
-        .state
-        .reading
-        .iter()
-        .flat_map(|r| r.processes.iter().flatten());
-    let mut by_task = std::collections::BTreeMap::new();
-    for process in processes {
+    let Some(reading) = &gpu.state.reading else {
+        return;
+    };
+    let mut by_task = BTreeMap::new();
+    for process in reading.processes.iter().flatten() {
         if let (Some(key), Some(bytes)) = (process.task, process.mem_bytes) {
             *by_task.entry(key).or_insert(0u64) += bytes;
         }
     }
     for (key, bytes) in by_task {
-        let labels = vec![
-            ("job", key.job.to_string()),
-            ("attempt", key.epoch.to_string()),
-            ("rank", key.rank.to_string()),
-        ];
-        sink(labels, bytes as f64);
+        sink(task_labels(key), bytes as f64);
     }
 }

@@ -7,11 +7,13 @@ use berth_proto::v1::{FromStep, ToStep, from_step, to_step};
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 /// Time allowed for flushing queued messages on close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_BYTES: usize = 64 << 10;
 
 /// Messages sent on a broken connection are lost. The step host resends them on the next one.
 #[derive(Debug)]
@@ -23,36 +25,12 @@ pub(super) struct CallerConnection {
 
 impl CallerConnection {
     pub(super) fn new(stream: UnixStream) -> Self {
-        let (mut reader, mut writer) = stream.into_split();
+        let (read_half, write_half) = stream.into_split();
         let (inbox, messages) = mpsc::channel(1);
         // Flow control bounds this queue: it holds only what the caller has not acknowledged.
-        let (outbox, mut outgoing) = mpsc::unbounded_channel::<Bytes>();
-        let writer = tokio::spawn(async move {
-            while let Some(bytes) = outgoing.recv().await {
-                if writer.write_all(&bytes).await.is_err() {
-                    return;
-                }
-            }
-        });
-        tokio::spawn(async move {
-            let mut incoming = FrameDecoder::default();
-            let mut chunk = vec![0; 64 << 10];
-            while let Ok(bytes @ 1..) = reader.read(&mut chunk).await {
-                incoming.push(&chunk[..bytes]);
-                loop {
-                    let message = match incoming.next_message::<ToStep>() {
-                        Ok(Some(message)) => message,
-                        Ok(None) => break,
-                        Err(_) => return,
-                    };
-                    // Skip message kinds that only newer callers know.
-                    let Some(kind) = message.kind else { continue };
-                    if inbox.send(kind).await.is_err() {
-                        return;
-                    }
-                }
-            }
-        });
+        let (outbox, outgoing) = mpsc::unbounded_channel();
+        let writer = tokio::spawn(write_frames(write_half, outgoing));
+        tokio::spawn(read_frames(read_half, inbox));
         Self {
             messages,
             outbox,
@@ -69,6 +47,34 @@ impl CallerConnection {
     pub(super) fn send(&self, kind: from_step::Kind) {
         let message = FromStep { kind: Some(kind) };
         let _ = self.outbox.send(encode(&message));
+    }
+}
+
+async fn write_frames(mut socket: OwnedWriteHalf, mut outgoing: mpsc::UnboundedReceiver<Bytes>) {
+    while let Some(frame) = outgoing.recv().await {
+        if socket.write_all(&frame).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn read_frames(mut socket: OwnedReadHalf, inbox: mpsc::Sender<to_step::Kind>) {
+    let mut decoder = FrameDecoder::default();
+    let mut chunk = vec![0; READ_BYTES];
+    while let Ok(length @ 1..) = socket.read(&mut chunk).await {
+        decoder.push(&chunk[..length]);
+        loop {
+            let message = match decoder.next_message::<ToStep>() {
+                Ok(Some(message)) => message,
+                Ok(None) => break,
+                Err(_) => return,
+            };
+            // Skip message kinds that only newer callers know.
+            let Some(kind) = message.kind else { continue };
+            if inbox.send(kind).await.is_err() {
+                return;
+            }
+        }
     }
 }
 

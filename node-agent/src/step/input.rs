@@ -1,17 +1,20 @@
 //! The host process for a task's stdin: forwards the caller's input to a pipe that the task's program reads.
 //!
 //! ```text
-//! keeper --starts--> berth-agent enter --becomes--> the program <--pipe-- berth-agent input <--socket-- agent <-- masters <-- caller
+//! keeper --starts--> berth-agent enter --becomes--> the program
+//!                                                     ^ pipe
+//! caller --> masters --> agent --socket--> berth-agent input
 //! ```
-//! The host is a process of the task, so agents and masters may restart meanwhile. It is not the program's parent: signals, exit status and
-//! output are those of any other task.
+//! The host is a process of the task, so agents and masters may restart meanwhile. It is not the program's parent:
+//! signals, exit status and output are those of any other task.
 //!
-//! The program sees EOF only if the caller sends it. If the caller is gone, the pipe stays open, so that a program which
-//! does not need the rest runs on; one that waits for it is killed with its task.
+//! The program sees EOF only if the caller sends it. If the caller is gone, the pipe stays open, so that a program
+//! which does not need the rest runs on; one that waits for it is killed with its task.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -60,10 +63,11 @@ pub(crate) fn start(
         ..setup.clone()
     };
     setup.apply(&mut listen)?;
-    match listen.status()? {
-        status if status.success() => Ok(reader.into()),
-        status => Err(io::Error::other(format!("its host ended with {status}"))),
+    let status = listen.status()?;
+    if !status.success() {
+        return Err(io::Error::other(format!("its host ended with {status}")));
     }
+    Ok(reader.into())
 }
 
 /// Binds the socket in the working directory, spawns the actual host and returns. This intermediate process ensures
@@ -80,8 +84,9 @@ pub fn listen() -> io::Result<()> {
     // SAFETY: `SIG_IGN` installs no handler.
     unsafe { libc::signal(libc::SIGTERM, libc::SIG_IGN) };
     let mut host = Command::new(SELF_EXE);
-    std::os::unix::process::CommandExt::arg0(&mut host, "berth-agent");
-    host.arg("input").stdout(OwnedFd::from(listener));
+    host.arg0("berth-agent")
+        .arg("input")
+        .stdout(OwnedFd::from(listener));
     host.spawn().map(drop)
 }
 
@@ -99,9 +104,8 @@ pub fn serve() -> io::Result<()> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build()?.block_on(async {
         let listener = UnixListener::from_std(listener)?;
-        StdinHost::temp(Sender::from_owned_fd(pipe)?)
-            .run(listener)
-            .await;
+        let host = StdinHost::new(Sender::from_owned_fd(pipe)?);
+        host.run(listener).await;
         Ok(())
     })
 }
@@ -123,7 +127,7 @@ struct StdinHost {
 }
 
 impl StdinHost {
-    fn temp(pipe: Sender) -> Self {
+    fn new(pipe: Sender) -> Self {
         Self {
             pipe,
             caller: None,
@@ -143,7 +147,8 @@ impl StdinHost {
                 accepted = listener.accept() => {
                     if let Ok((stream, _)) = accepted && is_trusted(&stream) {
                         self.caller = Some(CallerConnection::new(stream));
-                        (self.timeout, self.backoff) = (RECONNECT_TIMEOUT, None);
+                        self.timeout = RECONNECT_TIMEOUT;
+                        self.backoff = None;
                     }
                 }
                 message = next_message(&mut self.caller), if can_receive => self.on_message(message),
@@ -183,7 +188,10 @@ impl StdinHost {
                 self.next_check = Instant::now() + self.timeout;
                 return;
             }
-            Some(to_step::Kind::Left(_)) => return self.timeout = LEFT_TIMEOUT,
+            Some(to_step::Kind::Left(_)) => {
+                self.timeout = LEFT_TIMEOUT;
+                return;
+            }
             Some(_) => return,
         };
         if let Some(caller) = &self.caller {

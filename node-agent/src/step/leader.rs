@@ -10,6 +10,7 @@ use berth_agent_protocol::step::LEADER_FILE;
 
 /// How often an agent that has a leader rewrites the file. A dead agent cannot remove it, so its age is what counts.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_AGE: Duration = REFRESH_INTERVAL.saturating_mul(3);
 
 /// Atomically replaces the leader file. It is not synced, because it is useless after a reboot.
 pub(crate) fn publish(task_socket: &Path, address: &str) -> io::Result<()> {
@@ -23,9 +24,10 @@ pub(crate) fn publish(task_socket: &Path, address: &str) -> io::Result<()> {
 /// Whether the agent has refreshed the leader file recently. Call this from a process of a task.
 pub(super) fn agent_has_leader() -> bool {
     let socket = std::env::var_os("BERTH_SOCKET").unwrap_or_default();
-    let modified = fs::metadata(Path::new(&socket).with_file_name(LEADER_FILE))
-        .and_then(|file| file.modified());
-    modified.is_ok_and(|time| {
-        time.elapsed().unwrap_or_else(|ahead| ahead.duration()) < 3 * REFRESH_INTERVAL
-    })
+    let file = Path::new(&socket).with_file_name(LEADER_FILE);
+    let Ok(modified) = fs::metadata(file).and_then(|metadata| metadata.modified()) else {
+        return false;
+    };
+    // A time in the future counts by its distance from now.
+    modified.elapsed().unwrap_or_else(|ahead| ahead.duration()) < MAX_AGE
 }

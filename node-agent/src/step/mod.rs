@@ -6,8 +6,8 @@
 //!                         ^ Unix socket
 //!      agent --pipe--> masters --pipe--> whoever called `berth run`, `berth shell`
 //! ```
-//! The step host buffers output until the caller acknowledges it, so agents and masters may die in between. It is a process of its task:
-//! in its process group and its cgroup. The program has a session of its own, as in a terminal.
+//! The step host buffers output until the caller acknowledges it, so agents and masters may die in between. It is a
+//! process of its task: in its process group and its cgroup. The program has a session of its own, as in a terminal.
 //!
 //! A task's standard [`input`] is a step that takes input and prints nothing.
 
@@ -28,7 +28,7 @@ use berth_agent_core::env::step_env;
 use berth_agent_protocol::step::DEADLINE_VARIABLE;
 use berth_agent_protocol::{LaunchTask, RankBlock, TaskGroupInfo};
 use berth_proto::v1;
-use berth_types::{Epoch, GpuShare, JobId, MILLI, Rank, TaskKey, TaskRules};
+use berth_types::{Epoch, GpuShare, JobId, MILLI, Rank, TaskKey};
 
 /// How a step is started.
 #[derive(Clone, Debug, clap::Args)]
@@ -67,44 +67,47 @@ pub fn run(options: &StepHostOptions) -> io::Result<ExitCode> {
 
 /// Builds a rank's environment from its task's variables, its position in the step and the caller's overrides.
 fn rank_env(begin: &v1::Begin) -> BTreeMap<String, String> {
-    let task_vars = std::env::vars_os();
-    let task_vars =
-        task_vars.filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)));
-    let task_env: BTreeMap<String, String> = task_vars.collect();
+    let task_env: BTreeMap<String, String> = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
     let mut env = match &begin.cast {
-        Some(cast) => {
-            let launch = launch_for_rank(cast, &task_env);
-            let mut env = step_env(&task_env, &launch);
-            let cpus = launch.millicpu / MILLI;
-            for name in ["BERTH_CPUS", "OMP_NUM_THREADS"]
-                .into_iter()
-                .filter(|_| cast.cpu_share > 0)
-            {
-                let task_cpus = task_env.get(name).and_then(|text| text.parse::<u32>().ok());
-                env.extend(
-                    task_cpus.map(|task_cpus| (name.to_owned(), task_cpus.min(cpus).to_string())),
-                );
-            }
-            for name in ["SLURM_STEP_ID", "SLURM_STEPID"] {
-                env.entry(name.to_owned())
-                    .and_modify(|step| *step = cast.step.to_string());
-            }
-            env
-        }
+        Some(cast) => env_for_position(cast, &task_env),
         None => task_env,
     };
     // A caller inside the job inherits its whole worker's thread count. Honour the value only if the caller changed it.
     let threads = std::env::var("OMP_NUM_THREADS").ok();
-    let is_inherited =
-        |name: &str, value| name == "OMP_NUM_THREADS" && threads.as_ref() == Some(value);
-    let overrides = begin
-        .env
-        .iter()
-        .filter(|(name, value)| !is_inherited(name, value));
-    env.extend(overrides.map(|(name, value)| (name.clone(), value.clone())));
+    for (name, value) in &begin.env {
+        let is_inherited = name == "OMP_NUM_THREADS" && threads.as_ref() == Some(value);
+        if !is_inherited {
+            env.insert(name.clone(), value.clone());
+        }
+    }
     if begin.time_limit_ms > 0 {
         let deadline_s = crate::clock::wall_ms().saturating_add(begin.time_limit_ms) / 1_000;
         env.insert(DEADLINE_VARIABLE.to_owned(), deadline_s.to_string());
+    }
+    env
+}
+
+/// Adapts a task's variables to a rank's position in the step, and to its share of the CPUs.
+fn env_for_position(
+    cast: &v1::Cast,
+    task_env: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let launch = launch_for_rank(cast, task_env);
+    let mut env = step_env(task_env, &launch);
+    if cast.cpu_share > 0 {
+        let rank_cpus = launch.millicpu / MILLI;
+        for name in ["BERTH_CPUS", "OMP_NUM_THREADS"] {
+            if let Some(task_cpus) = task_env.get(name).and_then(|text| text.parse::<u32>().ok()) {
+                env.insert(name.to_owned(), task_cpus.min(rank_cpus).to_string());
+            }
+        }
+    }
+    for name in ["SLURM_STEP_ID", "SLURM_STEPID"] {
+        if let Some(step) = env.get_mut(name) {
+            *step = cast.step.to_string();
+        }
     }
     env
 }
@@ -120,12 +123,9 @@ fn group_ranks_by_node(places: &[v1::Place]) -> (Vec<&v1::Place>, Vec<RankBlock>
             nodes.len() - 1
         });
         let node_rank = u32::try_from(node).unwrap_or(u32::MAX);
-        match rank_runs
-            .last_mut()
-            .filter(|rank_runs| rank_runs.node_rank == node_rank)
-        {
-            Some(rank_runs) => rank_runs.tasks += 1,
-            None => rank_runs.push(RankBlock {
+        match rank_runs.last_mut() {
+            Some(run) if run.node_rank == node_rank => run.tasks += 1,
+            _ => rank_runs.push(RankBlock {
                 node_rank,
                 tasks: 1,
             }),
@@ -140,23 +140,21 @@ fn launch_for_rank(cast: &v1::Cast, task_env: &BTreeMap<String, String>) -> Laun
     let numeric_var = |name: &str| var(name).parse::<u32>().unwrap_or_default();
     let (nodes, rank_runs) = group_ranks_by_node(&cast.places);
     let rank_place = cast.places.get(cast.rank as usize);
-    let colocated = cast.places.iter().enumerate();
-    let colocated = colocated.filter(|(_, place)| Some(*place) == rank_place);
-    let local_ranks: Vec<usize> = colocated.map(|(rank, _)| rank).collect();
+    let local_ranks: Vec<usize> = (0..cast.places.len())
+        .filter(|rank| cast.places.get(*rank) == rank_place)
+        .collect();
     let local_rank = local_ranks
         .iter()
         .position(|rank| *rank == cast.rank as usize);
     let to_u32 = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let world_size = to_u32(cast.places.len());
-    let cpus = match (
-        numeric_var("BERTH_CPUS").max(numeric_var("OMP_NUM_THREADS")),
-        cast.cpu_share,
-    ) {
-        (task_cpus, 0) => task_cpus,
-        (task_cpus, share) => {
-            (task_cpus.saturating_mul(share).saturating_add(MILLI / 2) / MILLI).max(1)
-        }
-    };
+
+    let mut cpus = numeric_var("BERTH_CPUS").max(numeric_var("OMP_NUM_THREADS"));
+    if cast.cpu_share > 0 {
+        // The share is in thousandths. Round to the nearest whole CPU, but not to none.
+        let millicpu = cpus.saturating_mul(cast.cpu_share);
+        cpus = (millicpu.saturating_add(MILLI / 2) / MILLI).max(1);
+    }
     let visible = var("CUDA_VISIBLE_DEVICES");
     let gpus = visible.split(',').filter(|name| !name.is_empty());
     LaunchTask {
@@ -195,9 +193,6 @@ fn launch_for_rank(cast: &v1::Cast, task_env: &BTreeMap<String, String>) -> Laun
             first_rank: 0,
             size: world_size,
             ..TaskGroupInfo::default()
-        },
-        rules: TaskRules {
-            ..TaskRules::default()
         },
         ..LaunchTask::default()
     }

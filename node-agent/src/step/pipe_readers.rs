@@ -30,6 +30,7 @@ pub(super) fn blocked_on(pipe: impl AsFd) -> Vec<Pid> {
     pids.collect()
 }
 
+/// Whether `pipe`, given as device and inode, is the only pipe that a process has open for reading.
 fn reads_only(process: &Path, pipe: (u64, u64)) -> bool {
     let mut read_pipes = entries(&process.join("fd"))
         // The link's permission bits reflect the descriptor's access mode.

@@ -1,7 +1,9 @@
 //! Spawns a step's program, forwards its input and output, and reports its exit.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -18,12 +20,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::rank_env;
 use crate::cgroup::enter::kill_on_parent_exit;
+use crate::keeper::protocol::NO_EXIT_CODE;
 use crate::keeper::spawn::exit_record;
 use crate::launch::container::{self, ContainerSpec};
-use crate::launch::program;
+use crate::launch::host_libc;
+use crate::launch::program::{self, NOT_EXECUTABLE};
 
-/// The shell's code for a program that cannot be run.
-const NOT_EXECUTABLE: i32 = 126;
 /// Used if `$SHELL` is unset or does not exist.
 const DEFAULT_SHELL: &str = "/bin/sh";
 
@@ -42,12 +44,12 @@ pub(super) struct ProgramSpec {
     program: PathBuf,
     command: Vec<String>,
     work_dir: PathBuf,
-    env: Option<std::collections::BTreeMap<String, String>>,
+    env: Option<BTreeMap<String, String>>,
     terminal: Option<TerminalSize>,
 }
 
-/// The exit code and reason reported for a program that could not be started.
-pub(super) type StartFailure = CodeAndReason;
+/// How a program ended, or why it could not be started.
+pub(super) type CodeAndReason = (i32, String);
 
 impl ProgramSpec {
     /// Describes the main program of a task with a terminal.
@@ -62,7 +64,7 @@ impl ProgramSpec {
     }
 
     /// Resolves a caller's request, wrapping the command in the task's container if it has one.
-    pub(super) fn from_request(begin: Begin) -> Result<Self, StartFailure> {
+    pub(super) fn from_request(begin: Begin) -> Result<Self, CodeAndReason> {
         let mut env = rank_env(&begin);
         let requested_dir = Path::new(&begin.work_dir);
         let work_dir = if begin.work_dir.is_empty() || !requested_dir.is_dir() {
@@ -70,6 +72,7 @@ impl ProgramSpec {
         } else {
             requested_dir.to_owned()
         };
+
         let mut command = begin.command;
         if let Ok(container_json) = std::env::var(container::CONTAINER_VARIABLE) {
             let image: ContainerSpec = serde_json::from_str(&container_json)
@@ -78,7 +81,7 @@ impl ProgramSpec {
                 command = container::IMAGE_SHELL.map(String::from).into();
             }
             let path = env.get("PATH").map_or("", String::as_str);
-            command = crate::launch::host_libc::command(command, &image.mounts, path);
+            command = host_libc::command(command, &image.mounts, path);
             let is_mounted = image
                 .mounts
                 .iter()
@@ -88,14 +91,10 @@ impl ProgramSpec {
             } else {
                 std::env::current_dir().unwrap_or_default()
             };
-            (command, env) = image.wrap(
-                &command,
-                env,
-                &container_dir.to_string_lossy(),
-                begin.terminal.is_some(),
-                None,
-            );
+            let dir = container_dir.to_string_lossy();
+            (command, env) = image.wrap(&command, env, &dir, begin.terminal.is_some(), None);
         }
+
         if command.is_empty() {
             let shell = env.get("SHELL").filter(|shell| Path::new(shell).exists());
             command.push(shell.map_or(DEFAULT_SHELL, String::as_str).to_owned());
@@ -111,9 +110,37 @@ impl ProgramSpec {
             terminal: begin.terminal,
         })
     }
-}
 
-pub(super) type CodeAndReason = (i32, String);
+    /// Spawns the program in a new session. Also returns the master side of its terminal, if it has one.
+    fn spawn(self) -> io::Result<(Child, Option<OwnedFd>)> {
+        let mut command = Command::new(&self.program);
+        if let Some((name, args)) = self.command.split_first() {
+            command.arg0(name).args(args);
+        }
+        if let Some(env) = self.env {
+            command.env_clear().envs(env);
+        }
+        if !self.work_dir.as_os_str().is_empty() {
+            command.current_dir(self.work_dir);
+        }
+        let pty = if let Some(size) = &self.terminal {
+            let (master, slave) = terminal::open((size.rows, size.columns))?;
+            terminal::attach(&mut command, slave)?;
+            Some(master)
+        } else {
+            command
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped());
+            None
+        };
+        terminal::start_new_session(&mut command, pty.is_some());
+        kill_on_parent_exit(&mut command);
+        // `command` must not outlive this: it holds copies of the pty's slave side, which would keep it open.
+        let child = tokio::process::Command::from(command).spawn()?;
+        Ok((child, pty))
+    }
+}
 
 /// Handle to a running program.
 #[derive(Debug)]
@@ -132,47 +159,13 @@ pub(super) struct ProgramChannels {
 }
 
 impl StepProgram {
-    pub(super) fn start(spec: ProgramSpec) -> Result<(Self, ProgramChannels), StartFailure> {
+    pub(super) fn start(spec: ProgramSpec) -> Result<(Self, ProgramChannels), CodeAndReason> {
         let name = spec.program.display().to_string();
-        Self::try_start(spec).map_err(|error| {
-            let text = format!("cannot run {name}: {error}");
-            (NOT_EXECUTABLE, text)
-        })
-    }
-
-    fn try_start(spec: ProgramSpec) -> io::Result<(Self, ProgramChannels)> {
-        let mut command = Command::new(&spec.program);
-        if let Some((name, args)) = spec.command.split_first() {
-            std::os::unix::process::CommandExt::arg0(&mut command, name);
-            command.args(args);
-        }
-        if let Some(env) = spec.env {
-            command.env_clear().envs(env);
-        }
-        if !spec.work_dir.as_os_str().is_empty() {
-            command.current_dir(spec.work_dir);
-        }
-        let mut pty = None;
-        match &spec.terminal {
-            Some(size) => {
-                let (master, slave) = terminal::open((size.rows, size.columns))?;
-                terminal::attach(&mut command, slave)?;
-                pty = Some(master);
-            }
-            None => {
-                command
-                    .stdin(Stdio::piped())
-                    .stdout(Stdio::piped())
-                    .stderr(Stdio::piped());
-            }
-        }
-        terminal::start_new_session(&mut command, pty.is_some());
-        kill_on_parent_exit(&mut command);
-        let mut command = tokio::process::Command::from(command);
-        let mut child = command.spawn()?;
-        // `command` holds copies of the pty's slave side, which would keep it open.
-        drop(command);
+        let (mut child, pty) = spec
+            .spawn()
+            .map_err(|error| (NOT_EXECUTABLE, format!("cannot run {name}: {error}")))?;
         let process_group = child.id().and_then(|id| i32::try_from(id).ok());
+
         let (event_tx, events) = mpsc::channel(1);
         let (input, input_rx) = mpsc::unbounded_channel();
         let terminal = match pty {
@@ -199,6 +192,7 @@ impl StepProgram {
                 None
             }
         };
+
         let exit = watch_exit(child);
         let program = Self {
             process_group: process_group.and_then(Pid::from_raw),
@@ -239,8 +233,11 @@ impl StepProgram {
         let signal = Signal::from_named_raw(number);
         // Both the caller and the node send SIGTERM when the job is stopped. A second one would restart the program's
         // checkpoint.
-        if signal == Some(Signal::TERM) && std::mem::replace(&mut self.sigterm_sent, true) {
-            return;
+        if signal == Some(Signal::TERM) {
+            if self.sigterm_sent {
+                return;
+            }
+            self.sigterm_sent = true;
         }
         if let (Some(process_group), Some(signal)) = (self.process_group, signal) {
             // The group may have exited already.
@@ -273,7 +270,7 @@ async fn wait_for_exit(mut child: Child) -> CodeAndReason {
             let record = exit_record(status, 0);
             (record.code, record.reason)
         }
-        Err(error) => (-1, format!("its end is not known: {error}")),
+        Err(error) => (NO_EXIT_CODE, format!("its end is not known: {error}")),
     }
 }
 
@@ -285,11 +282,8 @@ async fn forward_output(
     let mut chunk = vec![0; CHUNK_BYTES];
     while let Ok(bytes @ 1..) = pipe.read(&mut chunk).await {
         let data = Bytes::copy_from_slice(&chunk[..bytes]);
-        if event_tx
-            .send(ProgramEvent::Output { data, is_stderr })
-            .await
-            .is_err()
-        {
+        let event = ProgramEvent::Output { data, is_stderr };
+        if event_tx.send(event).await.is_err() {
             return;
         }
     }
@@ -306,9 +300,8 @@ async fn forward_input(
         let Some(event_tx) = event_tx.upgrade() else {
             return;
         };
-        let _ = event_tx
-            .send(ProgramEvent::InputConsumed(data.len() as u64))
-            .await;
+        let event = ProgramEvent::InputConsumed(data.len() as u64);
+        let _ = event_tx.send(event).await;
     }
 }
 
@@ -350,10 +343,8 @@ fn write_terminal(
         let Some(event_tx) = event_tx.upgrade() else {
             return;
         };
-        if event_tx
-            .blocking_send(ProgramEvent::InputConsumed(data.len() as u64))
-            .is_err()
-        {
+        let event = ProgramEvent::InputConsumed(data.len() as u64);
+        if event_tx.blocking_send(event).is_err() {
             return;
         }
     }

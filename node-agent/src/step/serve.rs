@@ -17,9 +17,14 @@ use tokio::time::{Instant, sleep};
 use super::connection::{CallerConnection, is_trusted, next_message};
 use super::program::{CodeAndReason, ProgramChannels, ProgramEvent, ProgramSpec, StepProgram};
 use super::{StepHostOptions, leader};
+use crate::keeper::protocol::NO_EXIT_CODE;
 
 /// How long to keep reading after the program exits. Other processes may still hold its output open.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+const DEFAULT_TERMINAL: TerminalSize = TerminalSize {
+    rows: 24,
+    columns: 80,
+};
 
 struct StepServer<'a> {
     options: &'a StepHostOptions,
@@ -48,19 +53,18 @@ pub(super) async fn serve(options: &StepHostOptions) -> io::Result<i32> {
         exit: None,
     };
     if let Some(program) = &options.program {
-        let size = options.terminal.as_deref().unwrap_or(&[24, 80]);
-        let dimension = |index: usize| size.get(index).copied().map_or(80, u32::from);
-        let size = TerminalSize {
-            rows: dimension(0),
-            columns: dimension(1),
+        let size = match options.terminal.as_deref() {
+            Some(&[rows, columns, ..]) => TerminalSize {
+                rows: rows.into(),
+                columns: columns.into(),
+            },
+            _ => DEFAULT_TERMINAL,
         };
+        let spec = ProgramSpec::for_task(program.clone(), options.command.clone(), size);
         server.host = StepHost::for_task(0);
-        server.start(Ok(ProgramSpec::for_task(
-            program.clone(),
-            options.command.clone(),
-            size,
-        )));
+        server.start(Ok(spec));
     }
+
     let code = loop {
         if let Some(code) = server.host.exit_code() {
             break code;
@@ -91,7 +95,9 @@ pub(super) async fn serve(options: &StepHostOptions) -> io::Result<i32> {
             server.tick();
         }
     };
-    remove_files(options);
+
+    let _ = std::fs::remove_file(&options.socket);
+    release_gpus(options);
     if let Some(caller) = server.caller {
         caller.close().await;
     }
@@ -103,11 +109,6 @@ fn lock_gpus(options: &StepHostOptions) -> Option<File> {
     let file = File::open(options.socket.with_extension("gpus")).ok()?;
     flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
     Some(file)
-}
-
-fn remove_files(options: &StepHostOptions) {
-    let _ = std::fs::remove_file(&options.socket);
-    release_gpus(options);
 }
 
 /// Makes this step's GPUs available to other steps.
@@ -126,7 +127,7 @@ async fn wait_for_exit(exit: &mut Option<oneshot::Receiver<CodeAndReason>>) -> C
     match exit {
         Some(exit) => exit
             .await
-            .unwrap_or_else(|_| (-1, "its end is not known".to_owned())),
+            .unwrap_or_else(|_| (NO_EXIT_CODE, "its end is not known".to_owned())),
         None => pending().await,
     }
 }
@@ -216,6 +217,7 @@ impl StepServer<'_> {
         let deadline = Instant::now() + OUTPUT_DRAIN_TIMEOUT;
         while let Some(events) = &mut self.events {
             let event = tokio::time::timeout_at(deadline, events.recv()).await;
+            // A timeout counts as the end of the output, which ends this loop.
             self.on_event(event.unwrap_or_default());
         }
         self.feed(HostInput::Exited(code, reason));

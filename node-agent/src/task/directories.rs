@@ -2,21 +2,32 @@
 //! the leaf directories.
 
 use std::fs::{self, DirBuilder, Permissions};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
-use std::path::Path;
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
 use berth_types::UnixAccount;
 use rustix::fs::Mode;
+use rustix::process::{geteuid, getuid};
 
 use crate::layout::DataLayout;
 
 pub(crate) const MODE_TRAVERSABLE: u32 = 0o711;
 pub(crate) const MODE_PRIVATE: u32 = 0o700;
+/// Deeper trees are deleted by `rm`.
+const MAX_RECURSION_DEPTH: u32 = 200;
 
 pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
+}
+
+/// Like [`fs::write`], but a new file is created with `mode`.
+pub(crate) fn write_file(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let mut options = fs::File::options();
+    options.create(true).write(true).truncate(true).mode(mode);
+    options.open(path)?.write_all(content)
 }
 
 /// Creates `dir` if necessary, and sets its mode.
@@ -29,7 +40,7 @@ pub(crate) fn ensure_dir(dir: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Lists `dir`. Yields nothing if it is unreadable.
-pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = std::path::PathBuf> + use<> {
+pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir)
         .into_iter()
         .flatten()
@@ -51,34 +62,35 @@ pub(crate) fn open_to_accounts(layout: &DataLayout) -> io::Result<()> {
     if let Some(closed) = layout.root().ancestors().skip(1).find(is_closed) {
         tracing::error!(dir = %closed.display(), "accounts cannot pass this directory, so their tasks cannot start: chmod o+x it, or choose another data_dir");
     }
+
     ensure_dir(&layout.keeper_dir(), MODE_PRIVATE)?;
     set_mode(&layout.agent_lock(), 0o600)?;
-    let tasks = entries(&layout.tasks_dir())
+    let make_private = |path: PathBuf| {
+        if path.is_dir() {
+            set_mode(&path, MODE_PRIVATE)
+        } else {
+            Ok(())
+        }
+    };
+    let root_owned = entries(&layout.tasks_dir())
         .flat_map(|job| entries(&job))
         .filter(|dir| dir.metadata().is_ok_and(|dir| dir.uid() == 0));
-    let tasks = tasks.flat_map(|epoch| {
-        if has_numeric_name(&epoch) {
-            entries(&epoch).collect()
+    for dir in root_owned {
+        // A job's directory holds its upload, and numbered attempts with a directory per task.
+        if has_numeric_name(&dir) {
+            entries(&dir).try_for_each(make_private)?;
         } else {
-            vec![epoch]
+            make_private(dir)?;
         }
-    });
-    for dir in tasks
-        .chain(entries(&layout.checkpoints_dir()))
-        .filter(|path| path.is_dir())
-    {
-        set_mode(&dir, MODE_PRIVATE)?;
     }
+    entries(&layout.checkpoints_dir()).try_for_each(make_private)?;
     fs::write(layout.cover_file(), "")?;
     set_mode(&layout.cover_file(), 0)?;
-    [
-        &layout.tasks_dir(),
-        &layout.checkpoints_dir(),
-        &layout.steps_dir(None),
-        layout.root(),
-    ]
-    .iter()
-    .try_for_each(|dir| ensure_dir(dir, MODE_TRAVERSABLE))
+
+    ensure_dir(&layout.tasks_dir(), MODE_TRAVERSABLE)?;
+    ensure_dir(&layout.checkpoints_dir(), MODE_TRAVERSABLE)?;
+    ensure_dir(&layout.steps_dir(None), MODE_TRAVERSABLE)?;
+    ensure_dir(layout.root(), MODE_TRAVERSABLE)
 }
 
 pub(crate) fn has_numeric_name(path: &Path) -> bool {
@@ -88,11 +100,10 @@ pub(crate) fn has_numeric_name(path: &Path) -> bool {
 
 /// Makes the data directory private, for agents that run all tasks under their own account.
 pub(crate) fn close_to_accounts(layout: &DataLayout) -> io::Result<()> {
-    if layout.root().metadata()?.uid() == rustix::process::geteuid().as_raw() {
-        set_mode(layout.root(), MODE_PRIVATE)
-    } else {
-        Ok(())
+    if layout.root().metadata()?.uid() == geteuid().as_raw() {
+        set_mode(layout.root(), MODE_PRIVATE)?;
     }
+    Ok(())
 }
 
 /// Creates a directory private to `account` below one of the agent's. Anything that root put there is chowned to the
@@ -106,8 +117,8 @@ pub(crate) fn create_owned(dir: &Path, account: Option<&UnixAccount>) -> io::Res
     let _guard = CHOWN_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     match dir.metadata().map(|metadata| metadata.uid()) {
         Ok(uid) if uid == account.uid => return Ok(()),
-        // A cluster restored from a backup reuses job ids.
-        Ok(uid @ 1..) => fs::rename(dir, dir.with_extension(format!("of-{uid}")))?,
+        // Another user owns it, since a cluster restored from a backup reuses job ids.
+        Ok(uid) if uid != 0 => fs::rename(dir, dir.with_extension(format!("of-{uid}")))?,
         _ => {}
     }
     ensure_dir(dir, MODE_PRIVATE)?;
@@ -151,24 +162,25 @@ fn is_too_deep(dir: &Path, levels_left: u32) -> bool {
 
 /// Deletes a tree, even if it contains read-only directories.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    if !dir.is_symlink() && is_too_deep(dir, 200) {
-        let is_impersonating = rustix::process::geteuid() != rustix::process::getuid();
-        let mut rm = std::process::Command::new("/bin/rm");
-        return if !is_impersonating && rm.args(["-rf", "--"]).arg(dir).output()?.status.success() {
-            Ok(())
-        } else {
-            Err(io::Error::other("it is too deep"))
-        };
+    if !dir.is_symlink() && is_too_deep(dir, MAX_RECURSION_DEPTH) {
+        let is_impersonating = geteuid() != getuid();
+        if !is_impersonating {
+            let mut rm = Command::new("/bin/rm");
+            let status = rm.args(["-rf", "--"]).arg(dir).output()?.status;
+            if status.success() {
+                return Ok(());
+            }
+        }
+        return Err(io::Error::other("it is too deep"));
     }
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(_) if !rustix::process::geteuid().is_root() => {
+        Err(_) if !geteuid().is_root() => {
             walk(dir, &mut |path, metadata| {
                 if metadata.is_dir() {
-                    set_mode(path, MODE_PRIVATE)
-                } else {
-                    Ok(())
+                    set_mode(path, MODE_PRIVATE)?;
                 }
+                Ok(())
             })?;
             fs::remove_dir_all(dir)
         }

@@ -8,7 +8,7 @@ use berth_types::slurm_job::TASKS_COMMAND;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::gpu::procfs::{has_signal_handler, is_container_wrapper};
-use crate::keeper::orphans::{job_processes, task_from_environ};
+use crate::keeper::orphans::{job_processes, raw_pid, task_from_environ, to_pid};
 use crate::layout::DataLayout;
 use crate::task::manifest::{self, TaskManifest};
 
@@ -28,20 +28,18 @@ const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 /// none, and notes that once in the task's log.
 pub(crate) fn send(key: TaskKey, number: u8, is_retry: bool, layout: &DataLayout) -> bool {
     let tasks_dir = layout.tasks_dir();
-    let (Some(signal), Ok(manifest)) = (
-        Signal::from_named_raw(number.into()),
-        TaskManifest::load(layout, key),
-    ) else {
+    let Some(signal) = Signal::from_named_raw(number.into()) else {
+        return false;
+    };
+    let Ok(manifest) = TaskManifest::load(layout, key) else {
         return false;
     };
     let mut count = 0;
-    for pid in job_processes(key.job, manifest.uid(), &tasks_dir) {
-        let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
-        let Some(process) = process.filter(|pid| task_from_environ(*pid, &tasks_dir) == Some(key))
-        else {
+    for pid in job_processes(key.job, manifest.uid(), &tasks_dir).filter_map(to_pid) {
+        if task_from_environ(pid, &tasks_dir) != Some(key) || !is_handled_by(pid, number) {
             continue;
-        };
-        if is_handled_by(process, number) && kill_process(process, signal).is_ok() {
+        }
+        if kill_process(pid, signal).is_ok() {
             count += 1;
         }
     }
@@ -59,12 +57,13 @@ pub(crate) fn send(key: TaskKey, number: u8, is_retry: bool, layout: &DataLayout
 pub(super) fn is_handled_by(process: Pid, number: u8) -> bool {
     has_signal_handler(process, number.into())
         && !is_container_wrapper(process)
-        && wants_signal(process.as_raw_nonzero().get().unsigned_abs(), number)
+        && wants_signal(process, number)
 }
 
 /// False for two kinds of process that have a handler but must not be signalled: `berth run`, whose ranks are signalled
 /// directly, and a bash with only an `EXIT` trap, which catches every fatal signal and then dies of it.
-fn wants_signal(pid: u32, number: u8) -> bool {
+fn wants_signal(process: Pid, number: u8) -> bool {
+    let pid = raw_pid(process);
     let mut text = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
     if program.ends_with("berth") || program.ends_with(TASKS_COMMAND) {
@@ -74,14 +73,13 @@ fn wants_signal(pid: u32, number: u8) -> bool {
         });
         return !is_step_launcher && args.next() != Some(b"run");
     }
-    let catches = |signal: Signal| {
-        let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
-        process.is_some_and(|process| has_signal_handler(process, signal.as_raw().unsigned_abs()))
-    };
-    if !(program.ends_with("bash") && catches(Signal::ILL) && catches(Signal::SYS)) {
+
+    let catches = |signal: Signal| has_signal_handler(process, signal.as_raw().unsigned_abs());
+    let has_exit_trap = program.ends_with("bash") && catches(Signal::ILL) && catches(Signal::SYS);
+    if !has_exit_trap {
         return true;
     }
-    // Bash keeps its script open on descriptor 255.
+    // Search the command line and the script, which bash keeps open on descriptor 255.
     let script = format!("/proc/{pid}/fd/255");
     if fs::metadata(&script).is_ok_and(|metadata| metadata.is_file()) {
         let _ =
@@ -103,7 +101,7 @@ fn mentions_signal(script: &str, number: u8) -> bool {
         let mut words = line.split(|c: char| !c.is_ascii_alphanumeric());
         words.any(|word| {
             word.to_ascii_uppercase().trim_start_matches("SIG") == *name
-                || word == number && line.contains("trap ")
+                || (word == number && line.contains("trap "))
         })
     })
 }
@@ -128,16 +126,17 @@ mod tests {
             let text = format!("{traps}\necho ready; read line");
             fs::write(dir.path().join("script"), &text).unwrap();
             for args in [&["-c", &text][..], &["script"]] {
-                let mut bash = Command::new("bash");
-                bash.args(args).current_dir(dir.path());
-                let mut bash = bash
+                let mut bash = Command::new("bash")
+                    .args(args)
+                    .current_dir(dir.path())
                     .stdin(Stdio::piped())
                     .stdout(Stdio::piped())
                     .spawn()
                     .unwrap();
                 let mut out = std::io::BufReader::new(bash.stdout.take().unwrap());
                 out.read_line(&mut String::new()).unwrap();
-                assert_eq!(wants_signal(bash.id(), usr1), expected, "{traps} {args:?}");
+                let pid = Pid::from_child(&bash);
+                assert_eq!(wants_signal(pid, usr1), expected, "{traps} {args:?}");
                 bash.wait().unwrap();
             }
         }

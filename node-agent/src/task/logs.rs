@@ -19,8 +19,7 @@ use crate::attach::legacy_input::LegacyInputEndpoint;
 use crate::impersonate::{as_account, open_regular};
 use crate::layout::DataLayout;
 use crate::task::manifest::TaskManifest;
-use crate::task::output;
-use crate::task::results;
+use crate::task::{output, results};
 
 /// File with the address that accepts a task's standard input. Only tasks started by an older agent have it.
 const LEGACY_INPUT_FILE: &str = ".input";
@@ -45,10 +44,8 @@ impl LogWriters {
     }
 
     pub(crate) fn contains(&self, key: TaskKey) -> bool {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .contains(&key)
+        let tasks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        tasks.contains(&key)
     }
 }
 
@@ -58,7 +55,13 @@ pub(crate) struct LogServer {
     layout: DataLayout,
     writers: LogWriters,
     input_address: Arc<LegacyInputEndpoint>,
-    readers: BTreeMap<u64, (mpsc::UnboundedSender<u64>, AbortHandle)>,
+    readers: BTreeMap<u64, ReaderHandle>,
+}
+
+#[derive(Debug)]
+struct ReaderHandle {
+    credit_tx: mpsc::UnboundedSender<u64>,
+    task: AbortHandle,
 }
 
 impl LogServer {
@@ -81,39 +84,43 @@ impl LogServer {
         outbox: mpsc::Sender<v1::AgentMessage>,
     ) {
         let id = request.request_id;
-        self.readers.retain(|_, (_, task)| !task.is_finished());
-        let refusal = match request.key.map(TaskKey::try_from) {
-            _ if self.readers.len() >= MAX_READERS => "too many readers on this node".to_owned(),
+        let refuse = |reason: &str| {
+            let _ = outbox.try_send(end_message(id, reason.to_owned()));
+        };
+        self.readers.retain(|_, reader| !reader.task.is_finished());
+        if self.readers.len() >= MAX_READERS {
+            refuse("too many readers on this node");
+            return;
+        }
+        match request.key.map(TaskKey::try_from) {
             Some(Ok(key)) => {
                 let (credit_tx, credit_rx) = mpsc::unbounded_channel();
                 let reader = LogReader::new(self, key, &request, outbox, credit_rx);
-                let task = tokio::spawn(reader.run());
-                self.readers.insert(id, (credit_tx, task.abort_handle()));
-                return;
+                let task = tokio::spawn(reader.run()).abort_handle();
+                self.readers.insert(id, ReaderHandle { credit_tx, task });
             }
-            Some(Err(error)) => error.to_string(),
-            None => "no task is named".to_owned(),
-        };
-        let _ = outbox.try_send(log_message(id, 0, 0, Bytes::new(), Some(refusal)));
+            Some(Err(error)) => refuse(&error.to_string()),
+            None => refuse("no task is named"),
+        }
     }
 
     /// Allows `bytes` more to be sent to reader `id`.
     pub(crate) fn add_credit(&mut self, id: u64, bytes: u64) {
-        if let Some((credit_tx, _)) = self.readers.get(&id) {
-            let _ = credit_tx.send(bytes);
+        if let Some(reader) = self.readers.get(&id) {
+            let _ = reader.credit_tx.send(bytes);
         }
     }
 
     pub(crate) fn close(&mut self, id: u64) {
-        if let Some((_, task)) = self.readers.remove(&id) {
-            task.abort();
+        if let Some(reader) = self.readers.remove(&id) {
+            reader.task.abort();
         }
     }
 
     /// Aborts all readers, after the stream to the master has closed.
     pub(crate) fn close_all(&mut self) {
-        for (_, (_, task)) in std::mem::take(&mut self.readers) {
-            task.abort();
+        for reader in std::mem::take(&mut self.readers).into_values() {
+            reader.task.abort();
         }
     }
 }
@@ -145,7 +152,17 @@ struct LogReader {
     outbox: mpsc::Sender<v1::AgentMessage>,
 }
 
-struct ReaderGone;
+enum ReadError {
+    Disconnected,
+    /// Holds the message for the reader.
+    Failed(String),
+}
+
+impl ReadError {
+    fn failed(reason: impl ToString) -> Self {
+        Self::Failed(reason.to_string())
+    }
+}
 
 impl LogReader {
     fn new(
@@ -195,23 +212,39 @@ impl LogReader {
     async fn run(mut self) {
         let error = match self.send_all().await {
             Ok(()) => String::new(),
-            Err(Some(error)) => error,
-            Err(None) => return,
+            Err(ReadError::Failed(error)) => error,
+            Err(ReadError::Disconnected) => return,
         };
-        let end = log_message(self.id, 0, 0, Bytes::new(), Some(error));
-        let _ = self.outbox.send(end).await;
+        let _ = self.outbox.send(end_message(self.id, error)).await;
     }
 
-    /// Sends all requested data. `Err(None)` means that the reader has disconnected.
-    async fn send_all(&mut self) -> Result<(), Option<String>> {
+    async fn send_chunk(
+        &self,
+        stream: LogStream,
+        offset: u64,
+        data: Bytes,
+    ) -> Result<(), ReadError> {
+        let message = log_message(v1::LogData {
+            request_id: self.id,
+            stream: stream as i32,
+            offset,
+            data,
+            ..v1::LogData::default()
+        });
+        let sent = self.outbox.send(message).await;
+        sent.map_err(|_| ReadError::Disconnected)
+    }
+
+    async fn send_all(&mut self) -> Result<(), ReadError> {
         if self.wants_results {
             return self.send_results().await;
         }
         if let Some(line) = self.input_line().await {
-            let line = line.map_err(|error| format!("no port for standard input: {error}"))?;
-            let message = log_message(self.id, LogStream::Input as i32, 0, line.into(), None);
-            return self.outbox.send(message).await.map_err(|_| None);
+            let line =
+                line.map_err(|e| ReadError::Failed(format!("no port for standard input: {e}")))?;
+            return self.send_chunk(LogStream::Input, 0, line.into()).await;
         }
+
         let mut pause_ms = MIN_POLL_MS;
         let mut found = false;
         loop {
@@ -223,21 +256,16 @@ impl LogReader {
                 sent |= self.send_file(index).await?;
                 found |= self.files[index].file.is_some();
             }
-            if let Some(open_error) = self
-                .files
-                .iter()
-                .find_map(|output| output.open_error.clone())
-                && !live
-            {
-                return Err(Some(open_error));
+
+            if !live && let Some(error) = self.files.iter().find_map(|log| log.open_error.clone()) {
+                return Err(ReadError::Failed(error));
             }
             if !live && !found {
                 let dir = self.layout.task_dir(self.key).display().to_string();
-                return Err(Some(format!(
-                    "no output of this task is left on its node ({dir})"
-                )));
+                let reason = format!("no output of this task is left on its node ({dir})");
+                return Err(ReadError::Failed(reason));
             }
-            if !self.follow || !live && found_before {
+            if !self.follow || (!live && found_before) {
                 return Ok(());
             }
             if !live {
@@ -260,26 +288,16 @@ impl LogReader {
         line.await.ok()?
     }
 
-    async fn send_results(&mut self) -> Result<(), Option<String>> {
-        let manifest = TaskManifest::load(&self.layout, self.key).map_err(|e| e.to_string())?;
+    async fn send_results(&mut self) -> Result<(), ReadError> {
+        let manifest = TaskManifest::load(&self.layout, self.key).map_err(ReadError::failed)?;
         let mut chunks = results::stream_archive(manifest);
         let mut offset = 0;
         while let Some(chunk) = chunks.recv().await {
-            let mut chunk = chunk.map_err(|e| e.to_string())?;
+            let mut chunk = chunk.map_err(ReadError::failed)?;
             while !chunk.is_empty() {
-                self.wait_for_credit().await.map_err(|ReaderGone| None)?;
-                let bytes = self
-                    .credit_bytes
-                    .min(MAX_CHUNK_BYTES)
-                    .min(chunk.len() as u64);
-                let message = log_message(
-                    self.id,
-                    LogStream::Results as i32,
-                    offset,
-                    chunk.split_to(bytes as usize),
-                    None,
-                );
-                self.outbox.send(message).await.map_err(|_| None)?;
+                let bytes = self.wait_for_credit().await?.min(chunk.len() as u64);
+                let data = chunk.split_to(bytes as usize);
+                self.send_chunk(LogStream::Results, offset, data).await?;
                 self.credit_bytes -= bytes;
                 offset += bytes;
             }
@@ -307,65 +325,54 @@ impl LogReader {
     }
 
     /// Sends one file up to its present end. True if anything was sent.
-    async fn send_file(&mut self, index: usize) -> Result<bool, Option<String>> {
+    async fn send_file(&mut self, index: usize) -> Result<bool, ReadError> {
         if self.files[index].file.is_none() {
             self.open(index).await;
         }
         let output = &mut self.files[index];
-        let (
-            Some(file),
-            Range {
-                start: from,
-                end: to,
-            },
-        ) = (output.file.clone(), output.range.clone())
-        else {
+        let Some(file) = output.file.clone() else {
             return Ok(false);
         };
         // A custom output file may be on a hung file system.
         let handle = Arc::clone(&file);
         let metadata = crate::blocking::spawn(move || handle.metadata())
             .await
-            .map_err(|_| None)?;
-        let end = metadata
-            .map_err(|e| Some(e.to_string()))?
-            .len()
-            .min(to)
-            .saturating_sub(from);
+            .map_err(|_| ReadError::Disconnected)?
+            .map_err(ReadError::failed)?;
+        // The reader's offsets are relative to the start of the task's range.
+        let start = output.range.start;
+        let end = metadata.len().min(output.range.end).saturating_sub(start);
         if let Some(tail) = output.tail.take() {
             output.offset = output.offset.max(end.saturating_sub(tail));
         }
+
         let mut sent = false;
         while self.files[index].offset < end {
-            let offset = self.files[index].offset;
-            let stream = self.files[index].stream;
-            self.wait_for_credit().await.map_err(|ReaderGone| None)?;
-            let max_bytes = (end - offset).min(MAX_CHUNK_BYTES).min(self.credit_bytes);
-            let chunk = read_chunk(Arc::clone(&file), from + offset, max_bytes)
-                .await
-                .map_err(Some)?;
+            let LogFile { offset, stream, .. } = self.files[index];
+            let max_bytes = self.wait_for_credit().await?.min(end - offset);
+            let chunk = read_chunk(Arc::clone(&file), start + offset, max_bytes).await?;
             let read = chunk.len() as u64;
             if read == 0 {
                 break;
             }
             self.credit_bytes -= read;
             self.files[index].offset += read;
-            let message = log_message(self.id, stream as i32, offset, chunk, None);
-            self.outbox.send(message).await.map_err(|_| None)?;
+            self.send_chunk(stream, offset, chunk).await?;
             sent = true;
         }
         Ok(sent)
     }
 
-    async fn wait_for_credit(&mut self) -> Result<(), ReaderGone> {
+    /// Waits until the reader has credit. Returns the size limit for the next chunk.
+    async fn wait_for_credit(&mut self) -> Result<u64, ReadError> {
         while let Ok(granted) = self.credit_rx.try_recv() {
             self.credit_bytes = self.credit_bytes.saturating_add(granted);
         }
         while self.credit_bytes == 0 {
-            let granted = self.credit_rx.recv().await.ok_or(ReaderGone)?;
+            let granted = self.credit_rx.recv().await.ok_or(ReadError::Disconnected)?;
             self.credit_bytes = self.credit_bytes.saturating_add(granted);
         }
-        Ok(())
+        Ok(self.credit_bytes.min(MAX_CHUNK_BYTES))
     }
 }
 
@@ -377,25 +384,20 @@ fn open_range(
     default_path: &Path,
 ) -> Result<(File, Range<u64>), Option<String>> {
     // The manifest is written before the directory is created.
-    let manifest = layout
-        .task_dir(key)
-        .metadata()
-        .and_then(|_| TaskManifest::load(layout, key));
-    let manifest = manifest.map_err(|_| None)?;
+    layout.task_dir(key).metadata().map_err(|_| None)?;
+    let manifest = TaskManifest::load(layout, key).map_err(|_| None)?;
     let open = |path: &Path| as_account(manifest.account(), || open_regular(path)).flatten();
     let (index, path) = match (stream, &manifest.entry.output) {
         // Both streams share one file, which is sent as standard output.
-        (LogStream::Stderr, Some([out, error])) if error == out => {
-            return open(out.as_ref())
-                .map(|file| (file, 0..0))
-                .map_err(|_| None);
+        (LogStream::Stderr, Some([stdout, stderr])) if stderr == stdout => {
+            let file = open(stdout.as_ref()).map_err(|_| None)?;
+            return Ok((file, 0..0));
         }
-        (LogStream::Stdout, Some([out, _])) if default_path != out => (0, out),
-        (LogStream::Stderr, Some([_, error])) if default_path != error => (1, error),
+        (LogStream::Stdout, Some([stdout, _])) if default_path != stdout => (0, stdout),
+        (LogStream::Stderr, Some([_, stderr])) if default_path != stderr => (1, stderr),
         _ => {
-            return open(default_path)
-                .map(|file| (file, 0..u64::MAX))
-                .map_err(|_| None);
+            let file = open(default_path).map_err(|_| None)?;
+            return Ok((file, 0..u64::MAX));
         }
     };
     let file = open(path.as_ref()).map_err(|error| match error.kind() {
@@ -407,43 +409,35 @@ fn open_range(
         let hint = "`%j` in its name or `append = true` keeps each job's";
         return Err(Some(format!("{path} has been replaced since; {hint}")));
     }
-    Ok((
-        file,
-        manifest.output_from[index]..manifest.output_to[index].unwrap_or(u64::MAX),
-    ))
+    let end = manifest.output_to[index].unwrap_or(u64::MAX);
+    Ok((file, manifest.output_from[index]..end))
 }
 
 /// Reads on a blocking thread, because the disk may be slow.
-async fn read_chunk(file: Arc<File>, offset: u64, max_bytes: u64) -> Result<Bytes, String> {
-    let reading = crate::blocking::spawn(move || {
+async fn read_chunk(file: Arc<File>, offset: u64, max_bytes: u64) -> Result<Bytes, ReadError> {
+    let reading = crate::blocking::spawn(move || -> Result<Bytes, ReadError> {
         let mut chunk = vec![0; usize::try_from(max_bytes).unwrap_or(0)];
-        let read = file.read_at(&mut chunk, offset)?;
+        let read = file
+            .read_at(&mut chunk, offset)
+            .map_err(ReadError::failed)?;
         chunk.truncate(read);
         Ok(Bytes::from(chunk))
     });
-    match reading.await {
-        Ok(Ok(chunk)) => Ok(chunk),
-        Ok(Err(error)) => Err(std::io::Error::to_string(&error)),
-        Err(error) => Err(error.to_string()),
-    }
+    reading.await.map_err(ReadError::failed)?
 }
 
-/// Builds a message to the reader. `end` marks the last one, and holds the error or an empty string.
-fn log_message(
-    id: u64,
-    stream: i32,
-    offset: u64,
-    data: Bytes,
-    end: Option<String>,
-) -> v1::AgentMessage {
+/// The last message to a reader. `error` is empty on success.
+fn end_message(request_id: u64, error: String) -> v1::AgentMessage {
+    log_message(v1::LogData {
+        request_id,
+        eof: true,
+        error,
+        ..v1::LogData::default()
+    })
+}
+
+fn log_message(data: v1::LogData) -> v1::AgentMessage {
     v1::AgentMessage {
-        kind: Some(v1::agent_message::Kind::Log(v1::LogData {
-            request_id: id,
-            stream,
-            offset,
-            data,
-            eof: end.is_some(),
-            error: end.unwrap_or_default(),
-        })),
+        kind: Some(v1::agent_message::Kind::Log(data)),
     }
 }

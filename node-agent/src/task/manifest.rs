@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use berth_types::{Epoch, JobId, TaskKey, UnixAccount};
@@ -15,6 +15,7 @@ use crate::exec_setup::ExecSetup;
 use crate::impersonate::{append_to, as_account};
 use crate::launch::container::ContainerSpec;
 use crate::layout::DataLayout;
+use crate::task::directories::write_file;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -66,6 +67,7 @@ impl TaskManifest {
         };
         match std::fs::read(task_dir.with_extension("json")) {
             Ok(text) => Ok(serde_json::from_slice(&text)?),
+            // A task that runs under a user's account always has a manifest, so for it a missing one is an error.
             Err(error) if error.kind() == ErrorKind::NotFound && !is_user_owned() => {
                 Ok(Self::default())
             }
@@ -91,13 +93,7 @@ impl TaskManifest {
     pub(crate) fn save(&self, layout: &DataLayout, key: TaskKey) -> io::Result<()> {
         let dir = layout.task_dir(key);
         let temp_file = dir.with_extension("new");
-        let mut file = File::options()
-            .create(true)
-            .write(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temp_file)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
+        write_file(&temp_file, &serde_json::to_vec(self)?, 0o600)?;
         std::fs::rename(temp_file, dir.with_extension("json"))
     }
 
@@ -113,12 +109,10 @@ impl TaskManifest {
 /// Opens the task's stderr file for appending. May block.
 pub(crate) fn open_error_log(layout: &DataLayout, key: TaskKey) -> io::Result<File> {
     let manifest = TaskManifest::load(layout, key)?;
-    let default_path = layout.task_dir(key).join("stderr.log");
-    let path = manifest
-        .entry
-        .output
-        .as_ref()
-        .map_or(default_path, |[_, error]| error.into());
+    let path = match &manifest.entry.output {
+        Some([_, stderr]) => Path::new(stderr).to_owned(),
+        None => layout.task_dir(key).join("stderr.log"),
+    };
     as_account(manifest.account(), || append_to(&path, 0o666))?
 }
 
@@ -128,9 +122,8 @@ pub(crate) fn log_notice(layout: &DataLayout, key: TaskKey, text: &str) {
 }
 
 pub(crate) fn append_to_error_log(layout: &DataLayout, key: TaskKey, line: &str) {
-    if let Err(error) =
-        open_error_log(layout, key).and_then(|mut log| log.write_all(line.as_bytes()))
-    {
+    let written = open_error_log(layout, key).and_then(|mut log| log.write_all(line.as_bytes()));
+    if let Err(error) = written {
         tracing::warn!(%error, "a task's log cannot be written");
     }
 }

@@ -13,3 +13,13 @@ pub(crate) mod signals;
 pub(crate) mod socket;
 pub(crate) mod stacks;
 pub(crate) mod usage;
+
+/// Rank 0 of a job's first attempt.
+#[cfg(test)]
+pub(crate) fn test_key(job: u64) -> berth_types::TaskKey {
+    berth_types::TaskKey {
+        job: berth_types::JobId(job),
+        epoch: berth_types::Epoch(1),
+        rank: berth_types::Rank(0),
+    }
+}

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use berth_types::{JobId, TaskKey, UnixAccount};
@@ -42,8 +43,9 @@ impl TaskMounts {
         let dir = self.path(key);
         directories::remove(&dir)?;
         directories::ensure_dir(&dir, MODE_PRIVATE)?;
+        // Accounts must be able to traverse the directory of all mounts, and its parent.
         for ancestor in self.0.ancestors().take(2) {
-            let mode = std::os::unix::fs::MetadataExt::mode(&ancestor.metadata()?);
+            let mode = ancestor.metadata()?.mode();
             if mode & MODE_TRAVERSABLE != MODE_TRAVERSABLE {
                 directories::set_mode(ancestor, mode | MODE_TRAVERSABLE)?;
             }
@@ -70,9 +72,10 @@ impl TaskMounts {
 /// Chowns only the directory. The agent keeps owning its files, so that the account cannot modify what other tasks
 /// share.
 pub(crate) fn chown_to_account(task_mount: &Path, account: Option<&UnixAccount>) -> io::Result<()> {
-    account.map_or(Ok(()), |account| {
-        std::os::unix::fs::lchown(task_mount, Some(account.uid), Some(account.gid))
-    })
+    match account {
+        Some(account) => lchown(task_mount, Some(account.uid), Some(account.gid)),
+        None => Ok(()),
+    }
 }
 
 /// Hard-links all files of a tree into a task mount.

@@ -1,9 +1,10 @@
 //! Prepares a job's custom output files, acting as the job's account. All functions here block.
 
-use std::fs::{DirBuilder, File, Permissions};
+use std::fs::{DirBuilder, File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
+use std::time::Duration;
 
 use berth_agent_core::PrepareError;
 use berth_agent_core::env::placeholders;
@@ -21,6 +22,8 @@ use crate::task::manifest::TaskManifest;
 const EMPTIED_BY_XATTR: &str = "user.berth.job";
 /// A disk counts as full if this much cannot be allocated.
 const MIN_FREE_BYTES: u64 = 4096;
+const LOCK_ATTEMPTS: u32 = 500;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Redirects the task's output from the default logs to the job's custom files. Relative paths are resolved against
 /// `base`.
@@ -40,24 +43,12 @@ pub(crate) fn open(
     } else {
         &setup.error
     };
-    for (stream, pattern) in [&setup.output, error_pattern]
-        .into_iter()
-        .enumerate()
-        .filter(|(_, pattern)| !pattern.is_empty())
-    {
-        let name = task.fill(pattern).map_err(PrepareError::job_error)?;
-        let path = base.join(&name);
-        let has_same_name =
-            |other: OutputPlaceholders<'_>| other.fill(pattern).as_ref() == Ok(&name);
-        let is_first = task.rank == 0
-            || !has_same_name(OutputPlaceholders { rank: 0, ..task })
-            || launch.local_rank == 0
-                && !has_same_name(OutputPlaceholders {
-                    node: "",
-                    node_rank: u32::MAX,
-                    ..task
-                });
-        let truncates = !setup.append && !launch.env.contains_key("BERTH_COPY");
+    let truncates = !setup.append && !launch.env.contains_key("BERTH_COPY");
+    for (stream, pattern) in [&setup.output, error_pattern].into_iter().enumerate() {
+        if pattern.is_empty() {
+            continue;
+        }
+        let path = base.join(task.fill(pattern).map_err(PrepareError::job_error)?);
         let prepared = as_account(manifest.account(), || {
             // Users cannot create the directory in advance if its name contains the job id.
             if let Some(dir) = path.parent() {
@@ -69,26 +60,37 @@ pub(crate) fn open(
                 return Ok((0, String::new()));
             }
             if truncates {
-                truncate_once(
-                    &file,
-                    &format!("{} {}", task.array, launch.submitted_ms),
-                    is_first && launch.restart_count == 0,
-                )?;
+                let job = format!("{} {}", task.array, launch.submitted_ms);
+                let is_first = launch.restart_count == 0 && is_first_writer(launch, pattern);
+                truncate_once(&file, &job, is_first)?;
             }
             Ok((length_if_not_full(&file)?, emptied_by(&file)))
         });
-        (manifest.output_from[stream], manifest.emptied_by[stream]) =
-            prepared.flatten().map_err(|error| {
-                PrepareError::job_error(format!(
-                    "cannot write output to {}: {error}",
-                    path.display()
-                ))
-            })?;
+
+        let path = path.display().to_string();
+        let (length, job) = prepared.flatten().map_err(|error| {
+            PrepareError::job_error(format!("cannot write output to {path}: {error}"))
+        })?;
+        manifest.output_from[stream] = length;
+        manifest.emptied_by[stream] = job;
         if let Some(output) = &mut manifest.entry.output {
-            output[stream] = path.display().to_string();
+            output[stream] = path;
         }
     }
     Ok(())
+}
+
+/// Whether this task has the lowest rank among those that share the file which `pattern` names.
+fn is_first_writer(launch: &LaunchTask, pattern: &str) -> bool {
+    let task = placeholders(launch);
+    let has_other_file = |other: OutputPlaceholders<'_>| other.fill(pattern) != task.fill(pattern);
+    let is_per_rank = has_other_file(OutputPlaceholders { rank: 0, ..task });
+    let is_per_node = has_other_file(OutputPlaceholders {
+        node: "",
+        node_rank: u32::MAX,
+        ..task
+    });
+    task.rank == 0 || is_per_rank || (is_per_node && launch.local_rank == 0)
 }
 
 /// Records where an ended task's output stops, because later attempts and jobs may append to the same files.
@@ -96,15 +98,14 @@ pub(crate) fn close(layout: &DataLayout, key: TaskKey) {
     let Ok(mut manifest) = TaskManifest::load(layout, key) else {
         return;
     };
-    let is_default = |file: &String| Path::new(file).starts_with(layout.task_dir(key));
-    let custom_files = manifest
-        .entry
-        .output
-        .as_ref()
-        .filter(|files| !files.iter().all(is_default));
-    let Some(files) = custom_files.filter(|_| manifest.output_to == [None; 2]) else {
+    let Some(files) = &manifest.entry.output else {
         return;
     };
+    let is_default = |file: &String| Path::new(file).starts_with(layout.task_dir(key));
+    let is_closed = manifest.output_to != [None; 2];
+    if is_closed || files.iter().all(is_default) {
+        return;
+    }
     let length = |file: &String| Some(std::fs::metadata(file).ok()?.len());
     if let Ok(lengths) = as_account(manifest.account(), || files.each_ref().map(length)) {
         manifest.output_to = lengths;
@@ -128,22 +129,20 @@ fn create(path: &Path, umask: Option<u32>) -> io::Result<File> {
 /// output. Without extended attributes, the first rank truncates, as under Slurm.
 fn truncate_once(file: &File, job: &str, is_first: bool) -> io::Result<()> {
     // The lock lasts until the file is closed. The wait is bounded, because any reader of the file can hold the lock.
-    for _ in 0..500 {
+    for _ in 0..LOCK_ATTEMPTS {
         match file.try_lock() {
-            Err(std::fs::TryLockError::WouldBlock) => {
-                std::thread::sleep(std::time::Duration::from_millis(10))
-            }
+            Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_RETRY_DELAY),
             _ => break,
         }
     }
     if emptied_by(file) == job {
         return Ok(());
     }
-    if fsetxattr(file, EMPTIED_BY_XATTR, job.as_bytes(), XattrFlags::empty()).is_ok() || is_first {
-        file.set_len(0)
-    } else {
-        Ok(())
+    let is_marked = fsetxattr(file, EMPTIED_BY_XATTR, job.as_bytes(), XattrFlags::empty()).is_ok();
+    if is_marked || is_first {
+        file.set_len(0)?;
     }
+    Ok(())
 }
 
 /// The job that last truncated `file`. Empty if there is none, or without extended attributes.

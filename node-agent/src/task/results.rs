@@ -2,17 +2,18 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use ignore::WalkBuilder;
-use ignore::gitignore::GitignoreBuilder;
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use tokio::sync::mpsc;
 
 use crate::impersonate::{as_account, open_regular};
 use crate::task::manifest::TaskManifest;
 
 const CHUNK_BYTES: usize = 64 << 10;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 struct ChunkSender(mpsc::Sender<io::Result<Bytes>>);
 
@@ -28,14 +29,46 @@ impl Write for ChunkSender {
     }
 }
 
+/// A job's `download` patterns, which have the syntax of `.gitignore`.
+#[derive(Clone)]
+struct DownloadFilter {
+    root: PathBuf,
+    patterns: Gitignore,
+}
+
+impl DownloadFilter {
+    fn new(root: &Path, download: &[String]) -> Result<Self, ignore::Error> {
+        let mut patterns = GitignoreBuilder::new(root);
+        for pattern in download {
+            patterns.add_line(None, pattern)?;
+        }
+        Ok(Self {
+            root: root.to_owned(),
+            patterns: patterns.build()?,
+        })
+    }
+
+    fn selects(&self, file: &Path) -> bool {
+        let Self { root, patterns } = self;
+        file.starts_with(root)
+            && patterns
+                .matched_path_or_any_parents(file, false)
+                .is_ignore()
+    }
+
+    /// Whether `path` is selected, or an arbitrary file in it would be.
+    fn may_contain_results(&self, path: &Path) -> bool {
+        self.selects(path) || self.selects(&path.join("any"))
+    }
+}
+
 /// Produces the archive in chunks, no faster than they are received.
 pub(crate) fn stream_archive(manifest: TaskManifest) -> mpsc::Receiver<io::Result<Bytes>> {
-    let (sender, receiver) = mpsc::channel(4);
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     crate::blocking::spawn(move || {
         let out = BufWriter::with_capacity(CHUNK_BYTES, ChunkSender(sender.clone()));
-        if let Err(error) =
-            as_account(manifest.account(), || write_archive(&manifest, out)).flatten()
-        {
+        let written = as_account(manifest.account(), || write_archive(&manifest, out));
+        if let Err(error) = written.flatten() {
             // The reader may be gone.
             let _ = sender.blocking_send(Err(error));
         }
@@ -51,39 +84,23 @@ fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Result<()> {
         ));
     }
     let root = Path::new(&manifest.entry.work_dir).canonicalize()?;
-    let mut patterns = GitignoreBuilder::new(&root);
-    for pattern in &manifest.download {
-        patterns.add_line(None, pattern).map_err(io::Error::other)?;
-    }
-    let patterns = patterns.build().map_err(io::Error::other)?;
-    let is_selected = {
-        let root = root.clone();
-        move |path: &Path| {
-            path.starts_with(&root)
-                && patterns
-                    .matched_path_or_any_parents(path, false)
-                    .is_ignore()
-        }
-    };
-    let may_contain_results = {
-        let is_selected = is_selected.clone();
-        move |path: &Path| is_selected(path) || is_selected(&path.join("any"))
-    };
+    let filter = DownloadFilter::new(&root, &manifest.download).map_err(io::Error::other)?;
     // Skip symlinks that match no pattern: they may lead to a whole dataset.
+    let link_filter = filter.clone();
     let mut walk = WalkBuilder::new(&root);
     walk.standard_filters(false)
         .follow_links(true)
-        .filter_entry({
-            let may_contain_results = may_contain_results.clone();
-            move |entry| !entry.path_is_symlink() || may_contain_results(entry.path())
+        .filter_entry(move |entry| {
+            !entry.path_is_symlink() || link_filter.may_contain_results(entry.path())
         });
+
     let mut archive = tar::Builder::new(out);
     let mut errors = Vec::new();
     for entry in walk.build() {
         match entry {
             Ok(entry)
                 if entry.file_type().is_some_and(|kind| kind.is_file())
-                    && is_selected(entry.path()) =>
+                    && filter.selects(entry.path()) =>
             {
                 let name = entry.path().strip_prefix(&root).map_err(io::Error::other)?;
                 let with_name = |error| format!("{}: {error}", name.display());
@@ -93,13 +110,16 @@ fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Result<()> {
                     Err(error) => errors.push(with_name(error)),
                 }
             }
-            Err(error) if error_path(&error).is_none_or(&may_contain_results) => {
+            Err(error)
+                if error_path(&error).is_none_or(|path| filter.may_contain_results(path)) =>
+            {
                 errors.push(error.to_string())
             }
             _ => {}
         }
     }
     archive.into_inner()?.flush()?;
+
     match errors.as_slice() {
         [] => Ok(()),
         [only] => Err(io::Error::other(only.clone())),

@@ -1,7 +1,9 @@
 //! Retains the directories of ended tasks for their logs, up to a maximum count and age.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
 use berth_types::{Epoch, JobId, Rank, TaskKey};
@@ -29,9 +31,8 @@ impl TaskDirRetention {
         max_age: Duration,
         is_in_use: impl Fn(TaskKey) -> bool,
     ) -> Self {
-        let mut found: Vec<(SystemTime, TaskKey)> = scan_task_dirs(layout)
-            .filter(|(_, key)| !is_in_use(*key))
-            .collect();
+        let mut found = scan_task_dirs(layout);
+        found.retain(|(_, key)| !is_in_use(*key));
         found.sort();
         Self {
             layout: layout.clone(),
@@ -68,87 +69,74 @@ pub(crate) fn delete(dirs: Vec<PathBuf>) {
             tracing::debug!(dir = %dir.display(), %error, "a task's directory cannot be deleted");
         }
         let _ = std::fs::remove_file(dir.with_extension("json"));
-        // Remove the attempt's directory once it is empty, and the job's (with its upload) once no attempt is left.
-        let attempt = dir
-            .parent()
-            .filter(|attempt| std::fs::remove_dir(attempt).is_ok());
-        if let Some(job) = attempt.and_then(|attempt| attempt.parent())
-            && std::fs::remove_dir(job).is_err()
-        {
-            let remaining: Vec<PathBuf> = directories::entries(job).collect();
-            if !remaining
-                .iter()
-                .any(|dir| directories::has_numeric_name(dir))
-            {
-                let _ = remaining
-                    .iter()
-                    .try_for_each(|dir| directories::remove(dir))
-                    .and_then(|()| std::fs::remove_dir(job));
-            }
-        }
+        // Fails while the attempt has other task directories.
+        let _ = remove_unused_parents(&dir);
     }
 }
 
-fn scan_task_dirs(layout: &DataLayout) -> impl Iterator<Item = (SystemTime, TaskKey)> {
-    let numeric_entries = |dir: PathBuf| {
-        std::fs::read_dir(dir)
-            .into_iter()
-            .flatten()
-            .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u64>().ok())
-            .collect::<Vec<_>>()
-    };
-    let tasks = layout.tasks_dir();
-    let to_u32 = |number: u64| u32::try_from(number).ok();
-    let mut keys = Vec::new();
-    for job in numeric_entries(tasks.clone()) {
-        for epoch in numeric_entries(tasks.join(job.to_string()))
-            .into_iter()
-            .filter_map(to_u32)
-        {
-            for rank in numeric_entries(tasks.join(format!("{job}/{epoch}")))
-                .into_iter()
-                .filter_map(to_u32)
-            {
-                keys.push(TaskKey {
+/// Removes the attempt's directory if it is empty, and then the job's (with its upload) if no attempt is left.
+fn remove_unused_parents(task_dir: &Path) -> io::Result<()> {
+    let attempt_dir = task_dir.parent().ok_or(io::ErrorKind::NotFound)?;
+    let job_dir = attempt_dir.parent().ok_or(io::ErrorKind::NotFound)?;
+    std::fs::remove_dir(attempt_dir)?;
+    if std::fs::remove_dir(job_dir).is_ok() {
+        return Ok(());
+    }
+    let remaining: Vec<PathBuf> = directories::entries(job_dir).collect();
+    let is_attempt = |dir: &PathBuf| directories::has_numeric_name(dir);
+    if remaining.iter().any(is_attempt) {
+        return Ok(());
+    }
+    for dir in &remaining {
+        directories::remove(dir)?;
+    }
+    std::fs::remove_dir(job_dir)
+}
+
+/// The tasks that have a directory, each with its modification time.
+fn scan_task_dirs(layout: &DataLayout) -> Vec<(SystemTime, TaskKey)> {
+    let tasks_dir = layout.tasks_dir();
+    let mut found = Vec::new();
+    for job in numeric_names::<u64>(&tasks_dir) {
+        for epoch in numeric_names::<u32>(&tasks_dir.join(job.to_string())) {
+            for rank in numeric_names::<u32>(&tasks_dir.join(format!("{job}/{epoch}"))) {
+                let key = TaskKey {
                     job: JobId(job),
                     epoch: Epoch(epoch),
                     rank: Rank(rank),
-                });
+                };
+                let metadata = layout.task_dir(key).metadata();
+                if let Ok(modified) = metadata.and_then(|dir| dir.modified()) {
+                    found.push((modified, key));
+                }
             }
         }
     }
-    let layout = layout.clone();
-    keys.into_iter().filter_map(move |key| {
-        let modified = std::fs::metadata(layout.task_dir(key))
-            .ok()?
-            .modified()
-            .ok()?;
-        Some((modified, key))
-    })
+    found
+}
+
+fn numeric_names<T: FromStr>(dir: &Path) -> Vec<T> {
+    directories::entries(dir)
+        .filter_map(|path| path.file_name()?.to_str()?.parse().ok())
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::task::test_key as key;
 
     #[test]
     fn oldest_directories_expire_by_count_and_age() {
         let dir = tempfile::tempdir().unwrap();
         let layout = DataLayout::new(dir.path());
-        let key = |job| TaskKey {
-            job: JobId(job),
-            epoch: Epoch(1),
-            rank: Rank(0),
-        };
         for job in 1..=4 {
             std::fs::create_dir_all(layout.task_dir(key(job))).unwrap();
             let time = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000 + job);
-            std::fs::File::open(layout.task_dir(key(job)))
-                .unwrap()
-                .set_modified(time)
-                .unwrap();
+            let task_dir = std::fs::File::open(layout.task_dir(key(job))).unwrap();
+            task_dir.set_modified(time).unwrap();
         }
-        let is_in_use = |k: TaskKey| k.job == JobId(1);
+        let is_in_use = |task: TaskKey| task.job == JobId(1);
         let mut retention =
             TaskDirRetention::open(&layout, 2, Duration::from_secs(1 << 40), is_in_use);
         delete(retention.take_expired());
@@ -159,6 +147,6 @@ mod tests {
         assert!(exists(1) && !exists(3) && exists(4));
         retention.max_age = Duration::from_secs(60);
         delete(retention.take_expired());
-        assert!(exists(1) && !exists(4), "too old, though within the number");
+        assert!(exists(1) && !exists(4), "job 4 should expire by age");
     }
 }

@@ -4,7 +4,8 @@
 //! SCRATCH/JOB.EPOCH/{scratch,tmp}
 //! /dev/shm/berth-NODE/JOB.EPOCH
 //! ```
-//! The tasks of an attempt share them: NCCL uses shared memory and peer-to-peer copies only between ranks with the same `/dev/shm`.
+//! The tasks of an attempt share them: NCCL uses shared memory and peer-to-peer copies only between ranks with the same
+//! `/dev/shm`.
 
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -26,6 +27,7 @@ const TMP: &str = "/tmp";
 const MODE_SHARED: u32 = 0o1777;
 /// Suffix of a directory that is being deleted.
 const TRASH_SUFFIX: &str = "gone";
+const GIB: u64 = 1 << 30;
 
 /// Manages the temporary directories of all attempts on this node.
 #[derive(Clone, Debug)]
@@ -45,6 +47,27 @@ fn is_attempt_dir_name(name: &str) -> bool {
     numbers.is_some_and(|(job, epoch)| job.parse::<u64>().is_ok() && epoch.parse::<u32>().is_ok())
 }
 
+/// Matches `JOB.EPOCH.TIME.gone`.
+fn is_trash_name(name: &str) -> bool {
+    name.strip_suffix(TRASH_SUFFIX)
+        .and_then(|rest| rest.rsplitn(3, '.').nth(2))
+        .is_some_and(is_attempt_dir_name)
+}
+
+/// Tests whether a child process can be given bind mounts.
+fn can_bind_mount() -> bool {
+    let mut probe = Command::new("/bin/true");
+    let setup = ExecSetup {
+        binds: vec![[SHM.to_owned(), SHM.to_owned()]],
+        ..ExecSetup::default()
+    };
+    let result = setup.apply(&mut probe).and_then(|()| probe.status());
+    if let Err(error) = &result {
+        tracing::warn!(%error, "no mount namespaces: jobs share /dev/shm and /tmp");
+    }
+    result.is_ok()
+}
+
 /// Creates `dir` and verifies that root owns it, since any user could have claimed the name in `/dev/shm` first.
 fn ensure_root_owned(dir: &Path) -> io::Result<()> {
     let _ = std::fs::DirBuilder::new().mode(MODE_PRIVATE).create(dir);
@@ -62,17 +85,7 @@ impl ScratchDirs {
             .recursive(true)
             .mode(MODE_TRAVERSABLE)
             .create(&isolation.scratch)?;
-        let mut probe = Command::new("/bin/true");
-        let entry = ExecSetup {
-            binds: vec![[SHM.to_owned(), SHM.to_owned()]],
-            ..ExecSetup::default()
-        };
-        let can_mount = entry.apply(&mut probe).and_then(|()| probe.status());
-        let can_mount = can_mount
-            .inspect_err(
-                |error| tracing::warn!(%error, "no mount namespaces: jobs share /dev/shm and /tmp"),
-            )
-            .is_ok();
+        let can_mount = can_bind_mount();
         // Several agents may share a machine.
         let agent_hash = crc32fast::hash(config.data_dir.as_os_str().as_encoded_bytes());
         let has_shm = can_mount && isolation.private_shm && !config.data_dir.starts_with(SHM);
@@ -86,7 +99,7 @@ impl ScratchDirs {
     /// Size of the scratch file system, rounded down to whole GiB so that identical machines report identical capacity.
     pub(crate) fn capacity_bytes(&self) -> u64 {
         let stats = rustix::fs::statvfs(&self.dir);
-        stats.map_or(0, |stats| (stats.f_blocks * stats.f_frsize) >> 30 << 30)
+        stats.map_or(0, |stats| stats.f_blocks * stats.f_frsize / GIB * GIB)
     }
 
     /// Creates a task's directories and records them in its manifest. Processes forked from a standby cannot enter a
@@ -98,32 +111,34 @@ impl ScratchDirs {
         manifest: &mut TaskManifest,
     ) -> io::Result<()> {
         let attempt_dir = self.dir.join(attempt_dir_name(launch.key));
-        let is_first = !attempt_dir.join("scratch").exists();
-        let shm = self
-            .shm
-            .as_ref()
-            .map(|dir| (dir.join(attempt_dir_name(launch.key)), SHM));
-        let tmp = self.has_tmp.then(|| (attempt_dir.join("tmp"), TMP));
-        directories::ensure_dir(&attempt_dir, MODE_TRAVERSABLE)?;
-        for (source, target) in shm.into_iter().chain(tmp) {
+        let scratch = attempt_dir.join("scratch");
+        // The attempt's first task decides which directories are private. Later ones use those that exist.
+        let may_create = !scratch.exists() && !has_standby;
+        let should_bind = |source: &Path, target: &str| {
             // Do not hide a working or checkpoint directory: masters and other jobs must see its contents.
-            let mut paths = [&launch.work_dir, &launch.checkpoint_dir].into_iter();
-            let is_needed = paths.any(|path| Path::new(path).starts_with(target));
-            if is_needed || !source.exists() && (has_standby || !is_first) {
-                continue;
+            let hides_job_files = Path::new(&launch.work_dir).starts_with(target)
+                || Path::new(&launch.checkpoint_dir).starts_with(target);
+            !hides_job_files && (may_create || source.exists())
+        };
+        directories::ensure_dir(&attempt_dir, MODE_TRAVERSABLE)?;
+
+        if let Some(parent) = &self.shm {
+            let shm = parent.join(attempt_dir_name(launch.key));
+            if should_bind(&shm, SHM) {
+                ensure_root_owned(parent)?;
+                directories::ensure_dir(&shm, MODE_SHARED)?;
+                let bind = [shm.display().to_string(), SHM.to_owned()];
+                manifest.entry.binds.push(bind);
             }
-            match target {
-                SHM => {
-                    self.shm.as_deref().map_or(Ok(()), ensure_root_owned)?;
-                    directories::ensure_dir(&source, MODE_SHARED)?;
-                }
-                _ => directories::create_owned(&source, manifest.account())?,
-            }
-            let bind = [source.display().to_string(), target.to_owned()];
+        }
+        let tmp = attempt_dir.join("tmp");
+        if self.has_tmp && should_bind(&tmp, TMP) {
+            directories::create_owned(&tmp, manifest.account())?;
+            let bind = [tmp.display().to_string(), TMP.to_owned()];
             manifest.entry.binds.push(bind);
         }
+
         // Created last, because its existence tells the attempt's other tasks that the mounts above are decided.
-        let scratch = attempt_dir.join("scratch");
         directories::create_owned(&scratch, manifest.account())?;
         manifest
             .env
@@ -157,11 +172,8 @@ impl ScratchDirs {
             .collect();
         dirs.retain(|dir| {
             let name = dir.file_name().unwrap_or_default().to_string_lossy();
-            let trashed_name = name
-                .strip_suffix(TRASH_SUFFIX)
-                .and_then(|rest| rest.rsplitn(3, '.').nth(2));
-            trashed_name.is_some_and(is_attempt_dir_name)
-                || is_attempt_dir_name(&name) && !live.contains(&name.into_owned())
+            is_trash_name(&name)
+                || (is_attempt_dir_name(&name) && !live.contains(&name.into_owned()))
         });
         self.discard(dirs);
     }

@@ -6,14 +6,17 @@ use std::path::Path;
 
 use berth_agent_protocol::step::ID_VARIABLE;
 use berth_types::slurm_job::TASKS_COMMAND;
-use berth_types::{SignalTarget, TaskKey};
+use berth_types::{Rank, SignalTarget, TaskKey};
 use rustix::process::{Pid, Signal, getpgid, kill_process};
 
 use super::limit_warning;
 use super::manifest::TaskManifest;
-use crate::keeper::orphans::{job_processes, task_from_environ};
+use crate::keeper::orphans::{job_processes, task_from_environ, to_pid};
 use crate::launch::slurm::script_file;
 use crate::layout::DataLayout;
+
+/// A script's own process has it at this argument index at the latest: after the interpreter and one option.
+const MAX_SCRIPT_ARG_INDEX: usize = 2;
 
 /// Sends the signal that precedes the time limit. Returns false if it must wait until a handler is installed.
 pub(crate) fn send_limit_warning(
@@ -23,16 +26,13 @@ pub(crate) fn send_limit_warning(
     is_retry: bool,
     layout: &DataLayout,
 ) -> bool {
-    match TaskManifest::load(layout, key)
-        .ok()
-        .and_then(|manifest| manifest.warning_recipients)
+    if let Ok(manifest) = TaskManifest::load(layout, key)
+        && let Some(recipients) = manifest.warning_recipients
     {
-        Some(recipients) => {
-            deliver(key, main_pid, (number, recipients), layout);
-            true
-        }
-        None => limit_warning::send(key, number, is_retry, layout),
+        deliver(key, main_pid, (number, recipients), layout);
+        return true;
     }
+    limit_warning::send(key, number, is_retry, layout)
 }
 
 pub(crate) fn deliver(
@@ -41,30 +41,31 @@ pub(crate) fn deliver(
     (number, recipients): (u8, SignalTarget),
     layout: &DataLayout,
 ) {
-    let (Some(signal), Ok(manifest)) = (
-        Signal::from_named_raw(number.into()),
-        TaskManifest::load(layout, key),
-    ) else {
+    let Some(signal) = Signal::from_named_raw(number.into()) else {
+        return;
+    };
+    let Ok(manifest) = TaskManifest::load(layout, key) else {
         return;
     };
     let tasks_dir = layout.tasks_dir();
-    let processes =
-        job_processes(key.job, manifest.uid(), &tasks_dir).filter_map(TaskProcess::read);
-    let processes = Vec::from_iter(
-        processes.filter(|process| task_from_environ(process.pid, &tasks_dir) == Some(key)),
-    );
-    let script = find_script_pid(&processes, main_pid, &script_file(layout, key))
-        .filter(|_| key.rank.0 == 0);
+    let processes: Vec<_> = job_processes(key.job, manifest.uid(), &tasks_dir)
+        .filter_map(TaskProcess::read)
+        .filter(|process| task_from_environ(process.pid, &tasks_dir) == Some(key))
+        .collect();
+    let is_batch_job = manifest.warning_recipients.is_some();
+    let script = if key.rank == Rank(0) {
+        find_script_pid(&processes, main_pid, &script_file(layout, key))
+    } else {
+        None
+    };
+
+    let is_in_script_group = |pid| script.is_some() && getpgid(script) == getpgid(Some(pid));
     let is_recipient = |process: &&TaskProcess| match recipients {
         SignalTarget::Step(step) => {
-            is_step_task(process, &processes)
-                && process
-                    .env_number(ID_VARIABLE)
-                    .or_else(|| process.env_number("SLURM_STEP_ID"))
-                    == Some(step)
+            is_step_task(process, &processes) && process.step_id() == Some(step)
         }
         // A task that runs no script is a step by itself.
-        _ if manifest.warning_recipients.is_none() => {
+        _ if !is_batch_job => {
             !process.is_berth()
                 && (limit_warning::is_handled_by(process.pid, number)
                     || is_srun_task(process, &processes))
@@ -74,9 +75,7 @@ pub(crate) fn deliver(
         // Skip `srun`, which would forward the signal a second time.
         SignalTarget::All => {
             is_step_task(process, &processes)
-                || (!process.is_berth()
-                    && script
-                        .is_some_and(|script| getpgid(Some(script)) == getpgid(Some(process.pid))))
+                || (!process.is_berth() && is_in_script_group(process.pid))
         }
     };
     let mut pids: Vec<_> = processes
@@ -84,16 +83,20 @@ pub(crate) fn deliver(
         .filter(is_recipient)
         .map(|process| process.pid)
         .collect();
+    let falls_back_to_main = !is_batch_job && !matches!(recipients, SignalTarget::Step(_));
     if pids.is_empty()
-        && manifest.warning_recipients.is_none()
-        && !matches!(recipients, SignalTarget::Step(_))
+        && falls_back_to_main
+        && let Some(pid) = main_pid.and_then(to_pid)
     {
-        pids.extend(main_pid.and_then(to_pid));
+        pids.push(pid);
     }
-    let sent = pids
-        .into_iter()
-        .filter(|pid| kill_process(*pid, signal).is_ok())
-        .count();
+
+    let mut sent = 0_usize;
+    for pid in pids {
+        if kill_process(pid, signal).is_ok() {
+            sent += 1;
+        }
+    }
     tracing::info!(job = %key.job, rank = %key.rank, signal = number, processes = sent, "a signal is delivered");
 }
 
@@ -118,26 +121,22 @@ fn find_script_pid(processes: &[TaskProcess], main_pid: Option<u32>, file: &Path
     let main_pid = to_pid(main_pid?)?;
     let script_arg_index =
         |process: &TaskProcess| process.args.iter().position(|arg| Path::new(arg) == file);
-    let runs_script =
-        |process: &&TaskProcess| script_arg_index(process).is_some_and(|index| index <= 2);
-    let is_wrapper = processes.iter().any(|process| {
-        process.pid == main_pid && script_arg_index(process).is_some_and(|index| index > 2)
+    let is_wrapped = processes.iter().any(|process| {
+        process.pid == main_pid
+            && script_arg_index(process).is_some_and(|index| index > MAX_SCRIPT_ARG_INDEX)
     });
-    let is_subshell = |process: &TaskProcess| {
-        processes
-            .iter()
-            .filter(runs_script)
-            .any(|other| Some(other.pid) == process.parent)
-    };
-    let inner = processes
-        .iter()
-        .filter(runs_script)
-        .find(|process| is_wrapper && !is_subshell(process));
-    Some(inner.map_or(main_pid, |process| process.pid))
-}
+    if !is_wrapped {
+        return Some(main_pid);
+    }
 
-fn to_pid(raw_pid: u32) -> Option<Pid> {
-    Pid::from_raw(i32::try_from(raw_pid).ok()?)
+    let shells: Vec<_> = processes
+        .iter()
+        .filter(|process| script_arg_index(process).is_some_and(|i| i <= MAX_SCRIPT_ARG_INDEX))
+        .collect();
+    let is_subshell =
+        |shell: &TaskProcess| shells.iter().any(|other| Some(other.pid) == shell.parent);
+    let topmost = shells.iter().find(|shell| !is_subshell(shell));
+    Some(topmost.map_or(main_pid, |shell| shell.pid))
 }
 
 struct TaskProcess {
@@ -173,6 +172,11 @@ impl TaskProcess {
         ["srun", "berth", "berth-agent", TASKS_COMMAND]
             .into_iter()
             .any(|name| self.is_named(name))
+    }
+
+    fn step_id(&self) -> Option<u32> {
+        self.env_number(ID_VARIABLE)
+            .or_else(|| self.env_number("SLURM_STEP_ID"))
     }
 
     fn env_number(&self, variable: &str) -> Option<u32> {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use berth_agent_core::{AgentInput, ReportedCheckpoint, TaskMessage};
 use berth_agent_protocol::PythonImports;
@@ -33,6 +34,7 @@ const HEAD_BYTES: usize = 4096;
 const PROTOCOL_VERSION: u64 = 1;
 /// Lines queued for a task that is not reading. Overflow closes its connection.
 const OUTBOX_CAPACITY: usize = 256;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Queue of outgoing lines for one connection.
 pub(crate) type TaskOutbox = mpsc::Sender<String>;
@@ -171,36 +173,34 @@ enum ToTask<'a> {
 }
 
 fn encode_line(message: &ToTask<'_>) -> String {
-    let mut text = serde_json::to_string(message).expect("plain data is JSON");
+    let mut text = serde_json::to_string(message).expect("every `ToTask` serialises to JSON");
     text.push('\n');
     text
 }
 
 /// Encodes a message as a line, converting absolute deadlines to remaining time.
 pub(crate) fn encode_message(message: &TaskMessage, now_ms: u64) -> String {
-    match message {
+    encode_line(&match message {
         TaskMessage::Ack {
             step,
             accepted,
             reason,
-        } => encode_line(&ToTask::Ack {
+        } => ToTask::Ack {
             step: *step,
             accepted: *accepted,
             reason,
-        }),
-        TaskMessage::Shares { from_step, parts } => encode_line(&ToTask::Shares {
+        },
+        TaskMessage::Shares { from_step, parts } => ToTask::Shares {
             from_step: *from_step,
             parts,
-        }),
-        TaskMessage::CheckpointInterval { interval_ms } => {
-            encode_line(&ToTask::CheckpointInterval {
-                interval_ms: *interval_ms,
-            })
-        }
-        TaskMessage::SaveCheckpoint { deadline_ms } => encode_line(&ToTask::CheckpointRequest {
+        },
+        TaskMessage::CheckpointInterval { interval_ms } => ToTask::CheckpointInterval {
+            interval_ms: *interval_ms,
+        },
+        TaskMessage::SaveCheckpoint { deadline_ms } => ToTask::CheckpointRequest {
             deadline_ms: deadline_ms.saturating_sub(now_ms),
-        }),
-        TaskMessage::Generation { rank, order } => encode_line(&ToTask::Generation {
+        },
+        TaskMessage::Generation { rank, order } => ToTask::Generation {
             number: order.number,
             rank: *rank,
             world_size: order.members.len(),
@@ -208,16 +208,16 @@ pub(crate) fn encode_message(message: &TaskMessage, now_ms: u64) -> String {
             port: order.port,
             has_loss: order.has_loss,
             is_broken: order.is_broken,
-        }),
-        TaskMessage::ShowStacks => encode_line(&ToTask::ShowStacks),
+        },
+        TaskMessage::ShowStacks => ToTask::ShowStacks,
         TaskMessage::Stop {
             deadline_ms,
             reason,
-        } => encode_line(&ToTask::Stop {
+        } => ToTask::Stop {
             deadline_ms: deadline_ms.saturating_sub(now_ms),
             reason,
-        }),
-    }
+        },
+    })
 }
 
 /// Accepts connections for ever.
@@ -229,7 +229,7 @@ pub(crate) async fn serve(listener: UnixListener, tasks_dir: PathBuf, events: Ev
             }
             Err(error) => {
                 tracing::warn!(%error, "a task cannot be accepted");
-                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -243,6 +243,7 @@ async fn handle_connection(stream: UnixStream, tasks_dir: PathBuf, events: Event
     let env_task = env_task.await.ok().flatten();
     let uid = stream.peer_cred().ok().map(|cred| cred.uid());
     let peer = PeerIdentity { pid, uid, env_task };
+
     let (reader, writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
     let (outbox, lines) = mpsc::channel(OUTBOX_CAPACITY);
@@ -263,47 +264,19 @@ async fn read_messages(
     outbox: &TaskOutbox,
     events: &EventSender,
 ) -> Result<(), String> {
-    let mut key = None::<TaskKey>;
+    let mut key = None;
     let mut process_rank = None;
-    let max_bytes = |is_identified: bool| {
-        if is_identified {
-            MAX_LINE_BYTES
-        } else {
-            MAX_HELLO_BYTES
-        }
-    };
-    while let Some((text, is_complete)) = read_line(reader, max_bytes(key.is_some())).await {
-        let message = if is_complete {
-            serde_json::from_slice(&text).map_err(|e| format!("not understood: {e}"))
-        } else {
-            Err(format!(
-                "a line has more than {} bytes",
-                max_bytes(key.is_some())
-            ))
-        };
-        let message = match message {
-            Ok(message) => message,
-            // Keep the connection: after reconnecting, the task would resend this line and never get past it.
-            Err(reason) if key.is_some() => {
-                tracing::info!(?key, reason, "cannot parse a message from a task");
-                let _ = outbox.try_send(parse_error_reply(&text, &reason));
-                continue;
-            }
-            Err(reason) => return Err(reason),
-        };
-        match (message, key) {
-            (
-                FromTask::Hello {
-                    version,
-                    job,
-                    epoch,
-                    rank,
-                    stack_signal,
-                    shows_stacks,
-                    from_standby,
-                },
-                _,
-            ) => {
+    while let Some(message) = next_message(reader, key, outbox).await? {
+        match message {
+            FromTask::Hello {
+                version,
+                job,
+                epoch,
+                rank,
+                stack_signal,
+                shows_stacks,
+                from_standby,
+            } => {
                 if version != PROTOCOL_VERSION {
                     return Err(format!(
                         "version {version} is not known; this agent speaks {PROTOCOL_VERSION}"
@@ -321,17 +294,46 @@ async fn read_messages(
                 key = Some(accept_hello(claim, outbox, events).await?);
                 process_rank = rank;
             }
-            (FromTask::Unknown, _) => {}
-            (_, None) => return Err("say hello first".into()),
-            (message, Some(key)) => {
-                let input = to_core_input(key, process_rank.unwrap_or(key.rank.0), message);
-                input
-                    .into_iter()
-                    .for_each(|input| events.send(AgentEvent::CoreInput(input)));
+            FromTask::Unknown => {}
+            message => {
+                let key = key.ok_or("say hello first")?;
+                let rank = process_rank.unwrap_or(key.rank.0);
+                if let Some(input) = to_core_input(key, rank, message) {
+                    events.send(AgentEvent::CoreInput(input));
+                }
             }
         }
     }
     Ok(())
+}
+
+/// Reads the next valid message, or `None` at the end of the stream. `key` is the peer's task, once it is identified.
+async fn next_message(
+    reader: &mut BufReader<OwnedReadHalf>,
+    key: Option<TaskKey>,
+    outbox: &TaskOutbox,
+) -> Result<Option<FromTask>, String> {
+    let max_bytes = match key {
+        Some(_) => MAX_LINE_BYTES,
+        None => MAX_HELLO_BYTES,
+    };
+    while let Some((text, is_complete)) = read_line(reader, max_bytes).await {
+        let reason = if is_complete {
+            match serde_json::from_slice(&text) {
+                Ok(message) => return Ok(Some(message)),
+                Err(error) => format!("not understood: {error}"),
+            }
+        } else {
+            format!("a line has more than {max_bytes} bytes")
+        };
+        if key.is_none() {
+            return Err(reason);
+        }
+        // Keep the connection: after reconnecting, the task would resend this line and never get past it.
+        tracing::info!(?key, reason, "cannot parse a message from a task");
+        let _ = outbox.try_send(parse_error_reply(&text, &reason));
+    }
+    Ok(None)
 }
 
 async fn accept_hello(
@@ -476,23 +478,21 @@ async fn read_line(
 fn parse_error_reply(text: &[u8], reason: &str) -> String {
     let head = String::from_utf8_lossy(&text[..text.len().min(HEAD_BYTES)]);
     let compact: String = head.chars().filter(|c| !c.is_whitespace()).collect();
-    let step = compact.split_once(r#""step":"#).map(|(_, rest)| {
-        let digits = rest.split(|c: char| !c.is_ascii_digit()).next();
-        digits.and_then(|digits| digits.parse::<u64>().ok())
+    let step = compact.split_once(r#""step":"#).and_then(|(_, rest)| {
+        let digits = rest.split(|c: char| !c.is_ascii_digit()).next()?;
+        digits.parse::<u64>().ok()
     });
-    match step.flatten() {
+    match step {
         Some(step) if compact.contains(r#""type":"checkpoint""#) => {
             let hint = if reason.contains("surrogate") {
                 "the name of a file is no UTF-8"
             } else {
                 reason
             };
-            let reason = &format!("its report cannot be read: {hint}");
-            let accepted = false;
             encode_line(&ToTask::Ack {
                 step,
-                accepted,
-                reason,
+                accepted: false,
+                reason: &format!("its report cannot be read: {hint}"),
             })
         }
         _ => encode_line(&ToTask::Error { reason }),
@@ -510,9 +510,9 @@ async fn write_lines(
             text = lines.recv() => text,
             _ = &mut closed => None,
         };
-        match text {
-            Some(text) if writer.write_all(text.as_bytes()).await.is_ok() => {}
-            _ => return,
+        let Some(text) = text else { return };
+        if writer.write_all(text.as_bytes()).await.is_err() {
+            return;
         }
     }
 }
@@ -541,7 +541,11 @@ pub(crate) struct HelloClaim {
 impl HelloClaim {
     /// The peer's pid, if it was forked from a standby and wants to join the task.
     pub(crate) fn standby_fork_pid(&self) -> Option<Pid> {
-        self.peer.pid.filter(|_| self.from_standby)
+        if self.from_standby {
+            self.peer.pid
+        } else {
+            None
+        }
     }
 
     /// How to make the task dump its own stacks, if it can.
@@ -562,9 +566,9 @@ impl HelloClaim {
         uid_of: impl Fn(TaskKey) -> Option<u32>,
     ) -> Result<TaskKey, String> {
         if let Some(env_task) = self.peer.env_task
-            && self.epoch.is_some_and(|epoch| epoch != env_task.epoch.0)
+            && let Some(epoch) = self.epoch
+            && epoch != env_task.epoch.0
         {
-            let epoch = self.epoch.unwrap_or_default();
             return Err(format!(
                 "epoch {epoch} is not yours: your attempt is {}",
                 env_task.epoch
@@ -639,21 +643,10 @@ mod tests {
         );
         assert_eq!(resolve(claim(None, Some("2"), 1, 0)), Ok(key(2, 1, 0)));
         assert_eq!(resolve(claim(None, None, 1, 1)), Ok(key(2, 1, 1)));
-        assert!(
-            resolve(claim(None, None, 1, 0))
-                .unwrap_err()
-                .contains("several")
-        );
-        assert!(
-            resolve(claim(None, Some("3"), 1, 0))
-                .unwrap_err()
-                .contains("no such task")
-        );
-        assert!(
-            resolve(claim(Some(key(2, 1, 1)), None, 2, 1))
-                .unwrap_err()
-                .contains("epoch 2")
-        );
+        let refusal = |claim: HelloClaim| resolve(claim).unwrap_err();
+        assert!(refusal(claim(None, None, 1, 0)).contains("several"));
+        assert!(refusal(claim(None, Some("3"), 1, 0)).contains("no such task"));
+        assert!(refusal(claim(Some(key(2, 1, 1)), None, 2, 1)).contains("epoch 2"));
     }
 
     #[test]

@@ -14,9 +14,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use crate::exec_setup::ExecSetup;
-use crate::gpu::procfs::{parent_and_start, real_uid};
+use crate::gpu::procfs::parent_and_start;
 use crate::impersonate::as_account;
-use crate::keeper::orphans::task_from_environ;
+use crate::keeper::orphans::{all_pids, runs_as, task_from_environ};
 use crate::layout::DataLayout;
 use crate::task::manifest::{self, TaskManifest};
 
@@ -40,11 +40,11 @@ pub(crate) struct StackDumpHandler {
 }
 
 impl StackDumpHandler {
-    /// Returns `None` unless `signal` is SIGUSR1 or SIGUSR2, the two reserved for applications.
-    pub(crate) fn by_signal(pid: Pid, signal: i32) -> Option<Self> {
-        let mut allowed = [Signal::USR1, Signal::USR2].into_iter();
-        let signal = Some(allowed.find(|candidate| candidate.as_raw() == signal)?);
-        Some(Self { pid, signal })
+    /// Returns `None` unless `number` is SIGUSR1 or SIGUSR2, the two reserved for applications.
+    pub(crate) fn by_signal(pid: Pid, number: i32) -> Option<Self> {
+        let signal = Signal::from_named_raw(number);
+        let is_allowed = signal == Some(Signal::USR1) || signal == Some(Signal::USR2);
+        is_allowed.then_some(Self { pid, signal })
     }
 
     pub(crate) fn by_message(pid: Pid) -> Self {
@@ -62,31 +62,34 @@ pub(crate) async fn dump_stacks(
 ) {
     let targets = crate::blocking::spawn(move || {
         // Guard against pid reuse.
-        let handler = handler
-            .filter(|handler| task_from_environ(handler.pid, &layout.tasks_dir()) == Some(key));
-        match handler.map(|handler| (handler.pid, handler.signal)) {
-            Some((_, None)) => {
+        if let Some(handler) = handler
+            && task_from_environ(handler.pid, &layout.tasks_dir()) == Some(key)
+        {
+            let Some(signal) = handler.signal else {
                 send_request();
                 return None;
+            };
+            if kill_process(handler.pid, signal).is_ok() {
+                return None;
             }
-            Some((pid, Some(signal))) if kill_process(pid, signal).is_ok() => return None,
-            _ => {}
         }
+
+        // The task cannot dump its own stacks, so collect the processes for `py-spy`.
         let manifest = TaskManifest::load(&layout, key).ok()?;
         // Under a shell or a launcher, the hung process is a descendant.
-        let uid = manifest.uid();
         let mut pids = process_tree(pid);
-        pids.retain(|pid| uid.is_none() || real_uid(*pid) == uid);
+        pids.retain(|pid| runs_as(*pid, manifest.uid()));
         let log = manifest::open_error_log(&layout, key).ok()?;
         Some((pids, Arc::new(log), manifest.account().cloned()))
     });
     let Ok(Some((pids, log, account))) = targets.await else {
         return;
     };
-    let entry = ExecSetup::for_account(account.as_ref());
+
+    let setup = ExecSetup::for_account(account.as_ref());
     let mut any_dumped = false;
     for pid in pids {
-        let Some(output) = run_py_spy(pid, &entry).await else {
+        let Some(output) = run_py_spy(pid, &setup).await else {
             continue;
         };
         any_dumped |= output.status.is_ok_and(|status| status.success());
@@ -101,30 +104,29 @@ pub(crate) async fn dump_stacks(
 }
 
 /// Dumps the stacks of one process. `py-spy` fails if the process is not Python.
-async fn run_py_spy(pid: u32, entry: &ExecSetup) -> Option<ProcessOutput> {
+async fn run_py_spy(pid: u32, setup: &ExecSetup) -> Option<ProcessOutput> {
     let mut command = Command::new("py-spy");
     command.args(["dump", "--pid", &pid.to_string()]);
     // py-spy parses user-controlled data, and the user can read its environment.
-    if entry.account.is_some() {
-        command
-            .env_clear()
-            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    if setup.account.is_some() {
+        command.env_clear();
+        if let Some(path) = std::env::var_os("PATH") {
+            command.env("PATH", path);
+        }
     }
-    entry.apply(command.as_std_mut()).ok()?;
+    setup.apply(command.as_std_mut()).ok()?;
     Some(PY_SPY.run(command).await)
 }
 
 /// A process and its descendants, parents first.
-fn process_tree(pid: u32) -> Vec<u32> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let all_pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+fn process_tree(root: u32) -> Vec<u32> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-    for pid in all_pids {
+    for pid in all_pids() {
         if let Some((parent, _)) = parent_and_start(pid) {
             children.entry(parent).or_default().push(pid);
         }
     }
-    let mut pids = vec![pid];
+    let mut pids = vec![root];
     let mut next = 0;
     while let Some(pid) = pids.get(next)
         && pids.len() < MAX_PROCESSES

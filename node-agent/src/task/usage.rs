@@ -17,7 +17,7 @@ use crate::cgroup::hierarchy::CgroupMount;
 use crate::cgroup::tree::cgroup_name;
 use crate::daemon::event::{AgentEvent, EventSender};
 use crate::gpu::procfs::{real_uid, stat_after_name};
-use crate::keeper::orphans::task_from_environ;
+use crate::keeper::orphans::{raw_pid, task_from_environ};
 use crate::layout::DataLayout;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,17 +34,17 @@ pub(crate) struct UsageSampler {
 impl UsageSampler {
     /// Sets the tasks' parent cgroup, named as in `/proc/PID/cgroup`. Empty means none.
     pub(crate) fn set_cgroup(&mut self, cgroup: &str) {
-        let mount = CgroupMount::detect().filter(|_| !cgroup.is_empty());
-        self.cgroup_dir = mount
-            .and_then(|mount| mount.by_name(cgroup))
-            .map(|group| group.dir);
+        self.cgroup_dir = None;
+        if !cgroup.is_empty()
+            && let Some(mount) = CgroupMount::detect()
+        {
+            self.cgroup_dir = mount.by_name(cgroup).map(|group| group.dir);
+        }
     }
 
     pub(crate) fn tick(&mut self, core: &AgentCore, layout: &DataLayout, events: &EventSender) {
-        if self
-            .in_flight
-            .as_ref()
-            .is_some_and(|in_flight| !in_flight.is_finished())
+        if let Some(pass) = &self.in_flight
+            && !pass.is_finished()
         {
             return;
         }
@@ -73,18 +73,19 @@ fn sample(
 ) -> Vec<(TaskKey, HostUsage)> {
     let roots = LazyCell::new(|| root_processes(tasks, tasks_dir));
     let measure = |&(key, main_pid): &(TaskKey, u32)| {
-        let from_cgroup =
-            cgroup_dir.and_then(|cgroup_dir| cgroup_usage(&cgroup_dir.join(cgroup_name(key))));
-        let usage = from_cgroup.or_else(|| {
-            let mut roots = roots.get(&key).cloned().unwrap_or_default();
-            roots.push(Pid::from_raw(main_pid.cast_signed())?);
-            let tree = ProcessTree::from_roots(roots);
-            Some(HostUsage {
-                cpu_ms: tree.cpu_ms(),
-                mem_peak_bytes: tree.memory_bytes(),
-            })
-        });
-        Some((key, usage?))
+        if let Some(parent) = cgroup_dir
+            && let Some(usage) = cgroup_usage(&parent.join(cgroup_name(key)))
+        {
+            return Some((key, usage));
+        }
+        let mut task_roots = roots.get(&key).cloned().unwrap_or_default();
+        task_roots.push(Pid::from_raw(main_pid.cast_signed())?);
+        let tree = ProcessTree::from_roots(task_roots);
+        let usage = HostUsage {
+            cpu_ms: tree.cpu_ms(),
+            mem_peak_bytes: tree.memory_bytes(),
+        };
+        Some((key, usage))
     };
     tasks.iter().filter_map(measure).collect()
 }
@@ -97,19 +98,18 @@ fn root_processes(tasks: &[(TaskKey, u32)], tasks_dir: &Path) -> BTreeMap<TaskKe
         .map(|&(key, main_pid)| (main_pid, key))
         .collect();
     let task_of = |pid: Pid| {
-        let raw_pid = pid.as_raw_nonzero().get().cast_unsigned();
-        let pgid: u32 = stat_after_name(raw_pid)?
-            .split_whitespace()
-            .nth(2)?
-            .parse()
-            .ok()?;
-        by_pgid.get(&pgid).copied().or_else(|| {
-            let env_task = task_from_environ(pid, tasks_dir)?;
-            let (_, main_pid) = tasks.iter().find(|(key, _)| *key == env_task)?;
-            // Any user can forge the environment variable, so compare owners too.
-            (real_uid(raw_pid) == real_uid(*main_pid)).then_some(env_task)
-        })
+        // The process group follows the state and the parent.
+        let stat = stat_after_name(raw_pid(pid))?;
+        let pgid: u32 = stat.split_whitespace().nth(2)?.parse().ok()?;
+        if let Some(key) = by_pgid.get(&pgid) {
+            return Some(*key);
+        }
+        let env_task = task_from_environ(pid, tasks_dir)?;
+        let (_, main_pid) = tasks.iter().find(|(key, _)| *key == env_task)?;
+        // Any user can forge the environment variable, so compare owners too.
+        (real_uid(raw_pid(pid)) == real_uid(*main_pid)).then_some(env_task)
     };
+
     // All tasks are children of the keeper, so any that is alive has the same ancestors.
     let main_pids = by_pgid
         .keys()
@@ -137,21 +137,14 @@ fn cgroup_usage(dir: &Path) -> Option<HostUsage> {
 /// Reaps a child without blocking. Returns its exit status and usage, or `None` if it is still running.
 #[expect(unsafe_code, reason = "rustix has no wait4")]
 pub(crate) fn reap(pid: Pid) -> std::io::Result<Option<(ExitStatus, HostUsage)>> {
+    let pid = pid.as_raw_nonzero().get();
     let mut status = 0;
     // SAFETY: `rusage` is plain numbers, and all pointers are to values that outlive the call.
     let (reaped, usage, parent) = unsafe {
         let [mut usage, mut parent]: [libc::rusage; 2] = std::mem::zeroed();
         libc::getrusage(libc::RUSAGE_SELF, &raw mut parent);
-        (
-            libc::wait4(
-                pid.as_raw_nonzero().get(),
-                &raw mut status,
-                libc::WNOHANG,
-                &raw mut usage,
-            ),
-            usage,
-            parent,
-        )
+        let reaped = libc::wait4(pid, &raw mut status, libc::WNOHANG, &raw mut usage);
+        (reaped, usage, parent)
     };
     if reaped < 0 {
         return Err(std::io::Error::last_os_error());
@@ -159,14 +152,15 @@ pub(crate) fn reap(pid: Pid) -> std::io::Result<Option<(ExitStatus, HostUsage)>>
     let ms = |time: libc::timeval| {
         u64::try_from(time.tv_sec * 1_000 + time.tv_usec / 1_000).unwrap_or(0)
     };
+    // A child starts as a fork of this process, so a peak no higher than ours says nothing about its program.
+    let peak_kib = if usage.ru_maxrss > parent.ru_maxrss {
+        u64::try_from(usage.ru_maxrss).unwrap_or(0)
+    } else {
+        0
+    };
     let usage = HostUsage {
         cpu_ms: ms(usage.ru_utime) + ms(usage.ru_stime),
-        // A child starts as a fork of this process, so a peak no higher than ours says nothing about its program.
-        mem_peak_bytes: u64::try_from(usage.ru_maxrss)
-            .ok()
-            .filter(|_| usage.ru_maxrss > parent.ru_maxrss)
-            .unwrap_or(0)
-            << 10,
+        mem_peak_bytes: peak_kib << 10,
     };
     Ok((reaped > 0).then(|| (ExitStatus::from_raw(status), usage)))
 }
@@ -177,24 +171,16 @@ mod tests {
 
     #[test]
     fn cgroup_usage_excludes_page_cache() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let write = |name, text| std::fs::write(dir.path().join(name), text).expect("a file");
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name, text| std::fs::write(dir.path().join(name), text).unwrap();
         write("cpu.stat", "usage_usec 2500000\nuser_usec 2000000\n");
-        assert_eq!(
-            cgroup_usage(dir.path()),
-            None,
-            "the host has no controller for memory"
-        );
+        assert_eq!(cgroup_usage(dir.path()), None, "no memory controller");
         write(
             "memory.stat",
             "anon 1000\nfile 900000\nshmem 24\nanon_thp 512\n",
         );
-        assert_eq!(
-            cgroup_usage(dir.path()),
-            Some(HostUsage {
-                cpu_ms: 2_500,
-                mem_peak_bytes: 1_024
-            })
-        );
+        let usage = cgroup_usage(dir.path()).unwrap();
+        assert_eq!(usage.cpu_ms, 2_500);
+        assert_eq!(usage.mem_peak_bytes, 1_024);
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of agents and keepers that crash while tasks are running.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -8,44 +9,37 @@ use berth_fake_host::clock::SkewedClock;
 use berth_types::{LostNodePolicy, TaskInventory};
 use rustix::process::Signal;
 
-use crate::harness::{FakeMaster, TestNode, is_alive, key, shell, until};
+use crate::harness::{
+    EXIT_SIGKILL, FakeMaster, TestNode, is_alive, key, shell, signal, start_cluster, until,
+    wait_for_gate,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_agent_adopts_surviving_tasks() {
-    let master = FakeMaster::start().await;
-    let mut node = TestNode::start(&[&master.address]);
+    let (master, mut node) = start_cluster().await;
     let ends_during = key(1, 1, 0);
     let ends_after = key(2, 1, 0);
-    let gate = |name: &str| node.dir.path().join(name);
-    let first = gate("first");
-    let second = gate("second");
-    let wait_for = |gate: &std::path::Path, code: u32| {
-        format!(
-            "while [ ! -e {} ]; do sleep 0.02; done; exit {code}",
-            gate.display()
-        )
-    };
+    let first = node.dir.path().join("first");
+    let second = node.dir.path().join("second");
     master
         .launch([
-            shell(ends_during, &wait_for(&first, 3)),
-            shell(ends_after, &wait_for(&second, 4)),
+            shell(ends_during, &format!("{}; exit 3", wait_for_gate(&first))),
+            shell(ends_after, &format!("{}; exit 4", wait_for_gate(&second))),
         ])
         .await;
     master.wait_running(ends_during).await;
     master.wait_running(ends_after).await;
     let keeper = node.keeper_pid();
     let incarnation = master.registration(0).await.incarnation;
+
     node.kill_agent();
     std::fs::write(first, "").unwrap();
     // The keeper records the exit, but only an agent can report it.
     node.start_agent();
     assert_eq!(master.wait_ended(ends_during).await.code, 3);
-    let inventory = master.inventory(1).await;
-    assert!(
-        inventory
-            .iter()
-            .any(|(k, s)| *k == ends_after && matches!(s, TaskInventory::Running { .. }))
-    );
+    let inventory = BTreeMap::from_iter(master.inventory(1).await);
+    let adopted = &inventory[&ends_after];
+    assert!(matches!(adopted, TaskInventory::Running { .. }));
     assert_eq!(master.registration(1).await.incarnation, incarnation);
     assert_eq!(node.keeper_pid(), keeper);
     std::fs::write(second, "").unwrap();
@@ -54,8 +48,7 @@ async fn restarted_agent_adopts_surviving_tasks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn adopted_task_can_be_stopped() {
-    let master = FakeMaster::start().await;
-    let mut node = TestNode::start(&[&master.address]);
+    let (master, mut node) = start_cluster().await;
     let task = key(1, 1, 0);
     let mut launch = shell(task, "trap '' TERM; while :; do sleep 0.05; done");
     launch.grace_ms = 200;
@@ -65,13 +58,12 @@ async fn adopted_task_can_be_stopped() {
     node.start_agent();
     master.registration(1).await;
     master.tombstone(task).await;
-    assert_eq!(master.wait_ended(task).await.code, 137);
+    assert_eq!(master.wait_ended(task).await.code, EXIT_SIGKILL);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_of_killed_keeper_are_reported_lost() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     let live = key(1, 1, 0);
     let ended = key(2, 1, 0);
     master
@@ -79,25 +71,20 @@ async fn tasks_of_killed_keeper_are_reported_lost() {
         .await;
     master.wait_running(live).await;
     master.wait_ended(ended).await;
-    until("it prints", || node.stdout(live).ends_with('\n')).await;
-    let pid: u32 = node.stdout(live).trim().parse().unwrap();
+    let pid = node.printed_pid(live).await;
     let incarnation = master.registration(0).await.incarnation;
-    crate::harness::signal(node.keeper_pid(), Signal::KILL);
+
+    signal(node.keeper_pid(), Signal::KILL);
     let exit = master.wait_ended(live).await;
-    assert_eq!(
-        (exit.code, exit.reason.as_str()),
-        (-1, "lost with the keeper")
-    );
+    assert_eq!(exit.code, -1);
+    assert_eq!(exit.reason, "lost with the keeper");
     assert!(!is_alive(pid), "a new keeper leaves no older task alive");
     assert_ne!(master.registration(1).await.incarnation, incarnation);
-    let inventory = master.inventory(1).await;
-    assert!(
-        inventory
-            .iter()
-            .any(|(k, s)| *k == ended && matches!(s, TaskInventory::Ended(e) if e.code == 3))
-    );
+    let inventory = BTreeMap::from_iter(master.inventory(1).await);
+    assert!(matches!(&inventory[&ended], TaskInventory::Ended(exit) if exit.code == 3));
+
     // The node still runs new tasks.
-    master.launch([shell(key(3, 1, 0), "exit 5")]).await;
+    master.launch_script(key(3, 1, 0), "exit 5").await;
     assert_eq!(master.wait_ended(key(3, 1, 0)).await.code, 5);
 }
 
@@ -115,16 +102,15 @@ async fn keeper_enforces_fence_lease_while_agent_is_down() {
         .await;
     for task in [fenced, unfenced] {
         master.wait_running(task).await;
-        until("it prints", || node.stdout(task).ends_with('\n')).await;
     }
+    let fenced_pid = node.printed_pid(fenced).await;
+    let unfenced_pid = node.printed_pid(unfenced).await;
+
     node.kill_agent();
-    let pid = |task| node.stdout(task).trim().parse::<u32>().unwrap();
-    let fenced_pid = pid(fenced);
-    let unfenced_pid = pid(unfenced);
-    until("the keeper kills it", || !is_alive(fenced_pid)).await;
+    until("the fenced task is killed", || !is_alive(fenced_pid)).await;
     assert!(is_alive(unfenced_pid));
     node.start_agent();
-    assert_eq!(master.wait_ended(fenced).await.code, 137);
+    assert_eq!(master.wait_ended(fenced).await.code, EXIT_SIGKILL);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,12 +132,11 @@ async fn leaderless_agent_stops_only_fence_tasks() {
     for task in [fenced, unfenced] {
         master.wait_running(task).await;
     }
-    let address = master.address.clone();
+
     master.crash();
-    until("it is asked", || node.stdout(fenced) == "asked\n").await;
-    let unfenced_pid = node.stdout(unfenced).trim().parse().unwrap();
-    assert!(is_alive(unfenced_pid));
-    let next_master = FakeMaster::start_at(&address, 2).await;
+    until("SIGTERM arrives", || node.stdout(fenced) == "asked\n").await;
+    assert!(is_alive(node.printed_pid(unfenced).await));
+    let next_master = FakeMaster::start_at(&master.address, 2).await;
     let exit = next_master.wait_ended(fenced).await;
     assert_eq!(exit.code, 0);
     assert!(exit.reason.contains("no leader was heard"), "{exit:?}");
@@ -159,14 +144,13 @@ async fn leaderless_agent_stops_only_fence_tasks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keeper_stop_ends_keeper_and_tasks() {
-    let master = FakeMaster::start().await;
-    let mut node = TestNode::start(&[&master.address]);
+    let (master, mut node) = start_cluster().await;
     let tasks = [key(1, 1, 0), key(2, 1, 0)];
     // One child has a session of its own, as a daemon would.
     let script = "trap '' TERM; setsid sleep 600 & echo $$ $!; while :; do sleep 0.05; done";
     master.launch(tasks.map(|task| shell(task, script))).await;
     for task in tasks {
-        until("it prints", || node.stdout(task).ends_with('\n')).await;
+        until("the PIDs", || node.stdout(task).ends_with('\n')).await;
     }
     let keeper = node.keeper_pid();
     node.kill_agent();
@@ -174,15 +158,11 @@ async fn keeper_stop_ends_keeper_and_tasks() {
     assert!(output.status.success(), "{output:?}");
     until("the keeper ends", || !is_alive(keeper)).await;
     for task in tasks {
-        let pids = node.stdout(task);
-        let mut pids = pids.split_whitespace().map(|pid| pid.parse().unwrap());
-        assert!(!pids.any(is_alive));
+        assert!(!node.pids_in_stdout(task).into_iter().any(is_alive));
     }
     let second_stop = node.keeper_stop("0s");
-    assert!(
-        String::from_utf8_lossy(&second_stop.stderr).contains("no keeper runs"),
-        "{second_stop:?}"
-    );
+    let stderr = String::from_utf8_lossy(&second_stop.stderr);
+    assert!(stderr.contains("no keeper runs"), "{second_stop:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -192,6 +172,7 @@ async fn exit_during_agent_freeze_succeeds_despite_clock_jump() {
     let dir = tempfile::tempdir().unwrap();
     let clock = SkewedClock::new(dir.path());
     let gate = dir.path().join("gate");
+    // This command never runs. It only collects the variables that attach the clock.
     let mut program = Command::new("agent");
     clock.attach_to(&mut program).unwrap();
     let env: Vec<(&str, &Path)> = program
@@ -200,8 +181,7 @@ async fn exit_during_agent_freeze_succeeds_despite_clock_jump() {
         .collect();
     let node = TestNode::start_in(dir, &[&master.address], "", &env);
     let task = key(1, 1, 0);
-    let script = format!("until [ -e {} ]; do sleep 0.02; done", gate.display());
-    let mut launch = shell(task, &script);
+    let mut launch = shell(task, &wait_for_gate(&gate));
     launch.lost_node = LostNodePolicy::Fence;
     master.launch([launch]).await;
     master.wait_running(task).await;

@@ -1,18 +1,22 @@
 //! Tests of checkpoints, from a task's report until the next attempt resumes.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use berth_agent_protocol::TaskEvent;
 use berth_types::{CheckpointRecord, Epoch, JobId};
 use sha2::{Digest, Sha256};
 
-use crate::harness::{FakeMaster, TestNode, key, shell, until};
+use crate::harness::{FakeMaster, TestNode, key, shell, start_cluster, until};
 use crate::socket::TaskSocketClient;
 
-/// Writes a one-file checkpoint and returns the JSON line that reports it.
-fn write_checkpoint(dir: &Path, step: u64, content: &str, extra: &str) -> String {
+/// Writes a one-file checkpoint, or the given one of its two shards, and returns the JSON line that reports it.
+fn write_checkpoint(dir: &Path, step: u64, content: &str, shard: Option<u32>) -> String {
     std::fs::create_dir_all(dir).unwrap();
-    let name = format!("weights{}", extra.len());
+    let name = format!("weights{}", shard.unwrap_or(0));
+    let extra = match shard {
+        Some(shard) => format!(r#","shard":{shard},"shards":2"#),
+        None => String::new(),
+    };
     std::fs::write(dir.join(&name), content).unwrap();
     let sha: String = Sha256::digest(content)
         .iter()
@@ -44,19 +48,13 @@ async fn save_checkpoint(
     step: u64,
 ) -> CheckpointRecord {
     let base = node.layout().checkpoint_dir("", JobId(1), Epoch(1));
-    client
-        .send(&write_checkpoint(
-            &base.join(format!("step-{step}")),
-            step,
-            &format!("w{step}"),
-            "",
-        ))
-        .await;
+    let dir = base.join(format!("step-{step}"));
+    let report = write_checkpoint(&dir, step, &format!("w{step}"), None);
+    client.send(&report).await;
     let record = wait_verified(master, step).await;
-    assert_eq!(
-        (record.epoch, record.bytes, record.save_ms),
-        (Epoch(1), 3, 250)
-    );
+    assert_eq!(record.epoch, Epoch(1));
+    assert_eq!(record.bytes, 3);
+    assert_eq!(record.save_ms, 250);
     master
         .send_directive(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), step)))
         .await;
@@ -67,36 +65,32 @@ async fn save_checkpoint(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn job_resumes_from_newest_valid_checkpoint() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
-    master.launch([shell(key(1, 1, 0), "sleep 1000")]).await;
+    let (master, node) = start_cluster().await;
+    master.launch_script(key(1, 1, 0), "sleep 1000").await;
     master.wait_running(key(1, 1, 0)).await;
     let mut client = TaskSocketClient::connect(&node).await;
     client.hello(1, 1, 0).await;
-    let mut records = Vec::new();
-    for step in [10, 20, 30] {
-        records.insert(0, save_checkpoint(&node, &master, &mut client, step).await);
-    }
+    let oldest = save_checkpoint(&node, &master, &mut client, 10).await;
+    let intact = save_checkpoint(&node, &master, &mut client, 20).await;
+    let newest = save_checkpoint(&node, &master, &mut client, 30).await;
     // Two are kept; the oldest goes once a newer one is recorded.
     until("the oldest is deleted", || {
-        !Path::new(&records[2].path).exists()
+        !Path::new(&oldest.path).exists()
     })
     .await;
-    records.pop();
-    std::fs::write(PathBuf::from(&records[0].path).join("weights0"), "w31").unwrap();
+
+    // Corrupt the newest checkpoint without changing its size.
+    std::fs::write(Path::new(&newest.path).join("weights0"), "w31").unwrap();
     let mut next = shell(
         key(1, 2, 0),
         "echo $BERTH_RESUME_FROM; echo $BERTH_CHECKPOINT_DIR",
     );
-    next.resume_from = records.clone().into();
+    next.resume_from = vec![newest, intact.clone()].into();
     master.launch([next]).await;
     assert_eq!(master.wait_ended(key(1, 2, 0)).await.code, 0);
     let stdout = node.stdout(key(1, 2, 0));
     let new_dir = node.layout().checkpoint_dir("", JobId(1), Epoch(2));
-    assert_eq!(
-        stdout,
-        format!("{}\n{}\n", records[1].path, new_dir.display())
-    );
+    assert_eq!(stdout, format!("{}\n{}\n", intact.path, new_dir.display()));
     let damaged = master.wait_for_event("damage", |event| match event {
         TaskEvent::CheckpointDamaged {
             job,
@@ -113,8 +107,7 @@ async fn job_resumes_from_newest_valid_checkpoint() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn false_reports_are_rejected_and_shards_are_merged() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     let shared = node.dir.path().join("shared");
     let tasks = [key(1, 1, 0), key(1, 1, 1)];
     let launches = tasks.map(|task| {
@@ -132,8 +125,9 @@ async fn false_reports_are_rejected_and_shards_are_merged() {
     }
     let base = shared.join("1/epoch-1");
     assert!(base.is_dir());
-    let valid = write_checkpoint(&base.join("step-5"), 5, "content", "");
-    let outside = write_checkpoint(&node.dir.path().join("elsewhere"), 6, "content", "");
+
+    let valid = write_checkpoint(&base.join("step-5"), 5, "content", None);
+    let outside = write_checkpoint(&node.dir.path().join("elsewhere"), 6, "content", None);
     for (text, reason) in [
         (
             valid.replace("\"bytes\":7", "\"bytes\":8"),
@@ -147,17 +141,14 @@ async fn false_reports_are_rejected_and_shards_are_merged() {
     ] {
         clients[0].send(&text).await;
         let reply = clients[0].recv().await.unwrap();
-        assert!(
-            reply.contains("\"accepted\":false") && reply.contains(reason),
-            "{reply}"
-        );
+        assert!(reply.contains("\"accepted\":false"), "{reply}");
+        assert!(reply.contains(reason), "{reply}");
     }
-    let dir = base.join("step-7");
-    let second_shard = || write_checkpoint(&dir, 7, "bb", r#","shard": 1,"shards":2"#);
-    clients[1].send(&second_shard()).await;
-    clients[0]
-        .send(&write_checkpoint(&dir, 7, "a", r#","shard":0,"shards":2"#))
-        .await;
+
+    let write_shard =
+        |shard, content| write_checkpoint(&base.join("step-7"), 7, content, Some(shard));
+    clients[1].send(&write_shard(1, "bb")).await;
+    clients[0].send(&write_shard(0, "a")).await;
     assert_eq!(wait_verified(&master, 7).await.bytes, 3);
     master
         .send_directive(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), 7)))
@@ -167,12 +158,7 @@ async fn false_reports_are_rejected_and_shards_are_merged() {
         assert!(ack.contains("\"step\":7,\"accepted\":true"), "{ack}");
     }
     // A task that missed the acknowledgement repeats its report.
-    clients[1].send(&second_shard()).await;
-    assert!(
-        clients[1]
-            .recv()
-            .await
-            .unwrap()
-            .contains("\"accepted\":true")
-    );
+    clients[1].send(&write_shard(1, "bb")).await;
+    let ack = clients[1].recv().await.unwrap();
+    assert!(ack.contains("\"accepted\":true"), "{ack}");
 }

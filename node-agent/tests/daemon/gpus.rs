@@ -52,11 +52,8 @@ impl GpuNode {
         stream
             .set_read_timeout(Some(Duration::from_secs(20)))
             .unwrap();
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n"
-        )
-        .unwrap();
+        let request = format!("GET {path} HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
         let mut text = String::new();
         let _ = stream.read_to_string(&mut text);
         text
@@ -72,6 +69,21 @@ impl GpuNode {
             })
         })
         .await;
+    }
+
+    async fn wait_for_condition(&self, gpu: u16, condition: &str) {
+        let gpu = format!("gpu=\"{gpu}\"");
+        let condition = format!("condition=\"{condition}\"");
+        self.wait_for_series("berth_gpu_condition", &[gpu.as_str(), &condition], "1.0")
+            .await;
+    }
+}
+
+fn gpu_process(pid: u32, memory_gib: u64) -> FakeProcess {
+    FakeProcess {
+        pid,
+        memory: Some(memory_gib << 30),
+        ..FakeProcess::default()
     }
 }
 
@@ -107,22 +119,13 @@ async fn agent_registers_the_gpus_that_the_driver_lists() {
     let mut machine = GpuNode::start(&master, &scenario);
     let spec = registered_spec(&master, 0).await;
     assert!(!spec.simulated_gpus);
-    let gpus: Vec<_> = spec
-        .gpus
-        .iter()
-        .map(|gpu| {
-            (
-                gpu.model.as_str(),
-                gpu.nvlink_group,
-                gpu.numa,
-                gpu.mem_bytes >> 30,
-            )
-        })
-        .collect();
-    assert_eq!(
-        gpus,
-        [("h100", 0, 0, 80), ("h100", 0, 0, 80), ("h100", 2, 1, 80)]
-    );
+    for gpu in spec.gpus.iter() {
+        assert_eq!(gpu.model, "h100");
+        assert_eq!(gpu.mem_bytes >> 30, 80);
+    }
+    let topology = Vec::from_iter(spec.gpus.iter().map(|gpu| (gpu.nvlink_group, gpu.numa)));
+    assert_eq!(topology, [(0, 0), (0, 0), (2, 1)]);
+
     master
         .launch([on_gpu(key(1, 1, 0), 1, "echo $CUDA_VISIBLE_DEVICES")])
         .await;
@@ -133,25 +136,18 @@ async fn agent_registers_the_gpus_that_the_driver_lists() {
         ["1", &spec.gpus[1].uuid].contains(&visible.trim()),
         "{visible}"
     );
+
     // GPU indices survive a restart, even if a GPU has disappeared.
     machine.node.stop_agent();
     scenario.gpu.remove(0);
     machine.play(&scenario);
     machine.node.start_agent();
     assert_eq!(registered_spec(&master, 1).await.gpus, spec.gpus);
-    machine
-        .wait_for_series(
-            "berth_gpu_condition",
-            &["gpu=\"0\"", "condition=\"lost\""],
-            "1.0",
-        )
-        .await;
+    machine.wait_for_condition(0, "lost").await;
     master.launch([on_gpu(key(2, 1, 0), 0, "true")]).await;
     let exit = master.wait_ended(key(2, 1, 0)).await;
-    assert!(
-        exit.node_fault && exit.reason.contains("GPU 0 fell off"),
-        "{exit:?}"
-    );
+    assert!(exit.node_fault, "{exit:?}");
+    assert!(exit.reason.contains("GPU 0 fell off"), "{exit:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,24 +168,15 @@ async fn each_declared_metric_is_served() {
         memory_mib: 40_192,
         profile: None,
     }];
+    let task = key(7, 2, 0);
     master
-        .launch([on_gpu(key(7, 2, 0), 1, "echo $$; exec sleep 600")])
+        .launch([on_gpu(task, 1, "echo $$; exec sleep 600")])
         .await;
-    master.wait_running(key(7, 2, 0)).await;
-    until("the task's number", || {
-        machine.node.stdout(key(7, 2, 0)).ends_with('\n')
-    })
-    .await;
-    let pid = machine.node.stdout(key(7, 2, 0)).trim().parse().unwrap();
-    let memory = Some(3 << 30);
-    scenario.gpu[1].process = vec![FakeProcess {
-        pid,
-        memory,
-        from: 0.0,
-        until: None,
-        ..FakeProcess::default()
-    }];
+    master.wait_running(task).await;
+    let pid = machine.node.printed_pid(task).await;
+    scenario.gpu[1].process = vec![gpu_process(pid, 3)];
     machine.play(&scenario);
+
     let task_labels = ["gpu=\"1\"", "job=\"7\"", "attempt=\"2\"", "rank=\"0\""];
     machine
         .wait_for_series(
@@ -201,6 +188,7 @@ async fn each_declared_metric_is_served() {
     machine
         .wait_for_series("berth_gpu_xid_total", &["gpu=\"1\"", "xid=\"31\""], "1.0")
         .await;
+
     let text = machine.http_get("/metrics");
     for metric in METRICS {
         let name = metric.served_name();
@@ -221,17 +209,15 @@ async fn each_declared_metric_is_served() {
         .wait_for_series("DCGM_FI_DEV_XID_ERRORS", &["gpu=\"1\""], "31.0")
         .await;
     assert!(machine.http_get("/healthz").ends_with("ok\n"));
-    master.tombstone(key(7, 2, 0)).await;
-    master.wait_ended(key(7, 2, 0)).await;
+    master.tombstone(task).await;
+    master.wait_ended(task).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unsupported_readings_have_no_series() {
     let master = FakeMaster::start().await;
     let machine = GpuNode::start(&master, &NvmlScenario::bare(1));
-    machine
-        .wait_for_series("berth_gpu_condition", &["condition=\"answering\""], "1.0")
-        .await;
+    machine.wait_for_condition(0, "answering").await;
     let text = machine.http_get("/metrics");
     let served: Vec<&str> = METRICS
         .iter()
@@ -246,13 +232,7 @@ async fn driver_hang_affects_only_its_gpu() {
     let master = FakeMaster::start().await;
     let mut scenario = NvmlScenario::healthy(2);
     let mut machine = GpuNode::start(&master, &scenario);
-    machine
-        .wait_for_series(
-            "berth_gpu_condition",
-            &["gpu=\"1\"", "condition=\"answering\""],
-            "1.0",
-        )
-        .await;
+    machine.wait_for_condition(1, "answering").await;
     scenario.hang = vec![HangingCall {
         call: "*".into(),
         gpu: Some(1),
@@ -260,20 +240,9 @@ async fn driver_hang_affects_only_its_gpu() {
         until: None,
     }];
     machine.play(&scenario);
-    machine
-        .wait_for_series(
-            "berth_gpu_condition",
-            &["gpu=\"1\"", "condition=\"unresponsive\""],
-            "1.0",
-        )
-        .await;
-    machine
-        .wait_for_series(
-            "berth_gpu_condition",
-            &["gpu=\"0\"", "condition=\"answering\""],
-            "1.0",
-        )
-        .await;
+    machine.wait_for_condition(1, "unresponsive").await;
+    machine.wait_for_condition(0, "answering").await;
+
     // The other GPU takes work meanwhile; a task for this one waits, and starts when it answers again.
     master
         .launch([
@@ -286,7 +255,7 @@ async fn driver_hang_affects_only_its_gpu() {
     scenario.hang.clear();
     machine.play(&scenario);
     assert_eq!(master.wait_ended(key(2, 1, 0)).await.code, 0);
-    assert_eq!(master.registration_count(), 1, "no stream was lost over it");
+    assert_eq!(master.registration_count(), 1, "the agent reconnected");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -305,18 +274,9 @@ async fn leftover_process_is_killed_before_gpu_is_reused() {
     let pid = process.id();
     master.launch([on_gpu(key(1, 1, 0), 0, "sleep 1")]).await;
     master.wait_running(key(1, 1, 0)).await;
-    let memory = Some(30 << 30);
-    scenario.gpu[0].process = vec![FakeProcess {
-        pid,
-        memory,
-        from: 0.0,
-        until: None,
-        ..FakeProcess::default()
-    }];
-    scenario.gpu[0].values.insert(
-        "mem_used".into(),
-        ValueCurve::Constant(f64::from(30u32 << 10) * 1_048_576.0),
-    );
+    scenario.gpu[0].process = vec![gpu_process(pid, 30)];
+    let used = ValueCurve::Constant(30.0 * f64::from(1 << 30));
+    scenario.gpu[0].values.insert("mem_used".into(), used);
     machine.play(&scenario);
     assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 0);
     until("the leftover is gone", || !is_alive(pid)).await;
@@ -324,6 +284,7 @@ async fn leftover_process_is_killed_before_gpu_is_reused() {
     machine
         .wait_for_series("berth_gpu_leftovers_ended_total", &[], "1.0")
         .await;
+
     // The GPU's memory is still in use, so the next task must wait.
     master
         .launch([on_gpu(key(2, 1, 0), 0, "echo started; exit 5")])
@@ -344,6 +305,6 @@ async fn node_without_driver_runs_without_gpus() {
     let extra_config = "gpus = \"auto\"\n[telemetry]\nlibrary = \"/does/not/exist.so\"\n";
     let _node = TestNode::start_in(dir, &[&master.address], extra_config, &[]);
     assert_eq!(registered_spec(&master, 0).await.gpus, []);
-    master.launch([shell(key(1, 1, 0), "exit 4")]).await;
+    master.launch_script(key(1, 1, 0), "exit 4").await;
     assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 4);
 }

@@ -97,7 +97,7 @@ impl TestKeeper {
             let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             let mut args = cmdline.split(|byte| *byte == 0);
             args.next() == Some(b"berth-guard")
-                && args.any(|w| w == data_dir.as_os_str().as_encoded_bytes())
+                && args.any(|arg| arg == data_dir.as_os_str().as_encoded_bytes())
         };
         let mut found = None;
         until("the guard runs", || {
@@ -145,11 +145,12 @@ async fn guard_enforces_lease_while_keeper_is_frozen() {
     let pid = keeper.wait_running(task).await;
     keeper.guard_pid().await;
     let log = keeper.task_dir(task).join("stdout.log");
-    let child = || std::fs::read_to_string(&log).unwrap().trim().parse().ok();
-    until("the task has a child", || child().is_some()).await;
-    let child: u32 = child().unwrap();
+    let read_pid = || std::fs::read_to_string(&log).unwrap().trim().parse().ok();
+    until("the task has a child", || read_pid().is_some()).await;
+    let child: u32 = read_pid().unwrap();
+
     keeper.freeze(keeper.client.pid);
-    until("nothing of it is left", || {
+    until("the task and its child are killed", || {
         !is_alive(pid) && !is_alive(child)
     })
     .await;
@@ -168,6 +169,7 @@ async fn thawed_guard_reads_renewals_before_expiring_lease() {
         // Let the guard learn of the task first.
         sleep(Duration::from_millis(500)).await;
         keeper.freeze(guard);
+        // The freeze outlasts the lease that the guard has read, while renewals queue up.
         for _ in 0..10 {
             keeper.send(&[Request::Lease { ms: 3_000 }]);
             sleep(Duration::from_millis(400)).await;

@@ -40,27 +40,25 @@ fn write_script(dir: &Path, name: &str, text: &str) -> PathBuf {
     path
 }
 
-fn printed_pid(node: &TestNode, task: berth_types::TaskKey) -> Option<u32> {
-    node.stdout(task).trim().parse().ok()
-}
-
 /// A cgroup for one agent, removed on drop.
-struct TestCgroup(PathBuf);
+struct TestCgroup {
+    dir: PathBuf,
+}
 
 impl TestCgroup {
     fn create() -> Self {
-        let mount = CgroupMount::detect().expect("this test needs control groups of version 2");
+        let mount = CgroupMount::detect().expect("this test needs cgroup v2");
         let dir = mount
             .point
             .join(format!("berth-test-agent-{}", std::process::id()));
-        std::fs::create_dir(&dir).expect("this test needs the right to make a control group");
-        Self(dir)
+        std::fs::create_dir(&dir).expect("this test needs permission to create a cgroup");
+        Self { dir }
     }
 }
 
 impl Drop for TestCgroup {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir(&self.0);
+        let _ = std::fs::remove_dir(&self.dir);
     }
 }
 
@@ -72,6 +70,7 @@ async fn node_without_cgroups_falls_back_to_process_groups() {
     assert_eq!(report.isolation.kind, IsolationKind::ProcessGroup);
     assert!(report.isolation.enforced.is_empty());
     assert!(report.isolation.note.contains("switched off"), "{report:?}");
+
     let task = key(1, 1, 0);
     let other = key(2, 1, 0);
     // The second child prints its pid only after `setsid`, so it has left the process group before its task ends.
@@ -83,11 +82,7 @@ async fn node_without_cgroups_falls_back_to_process_groups() {
             shell(other, &format!("{script}; wait")),
         ])
         .await;
-    let pids = |task| {
-        let text = node.stdout(task);
-        let pids = text.lines().map(|line| line.parse::<u32>().unwrap());
-        pids.collect::<Vec<_>>()
-    };
+    let pids = |task| node.pids_in_stdout(task);
     assert_eq!(master.wait_ended(task).await.code, 0);
     for task in [task, other] {
         until("the task's children", || pids(task).len() == 2).await;
@@ -96,7 +91,8 @@ async fn node_without_cgroups_falls_back_to_process_groups() {
         !pids(task).into_iter().any(is_alive)
     })
     .await;
-    assert!(pids(other).into_iter().all(is_alive), "another task's");
+    // The running task keeps its children.
+    assert!(pids(other).into_iter().all(is_alive));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -112,12 +108,12 @@ async fn hooks_run_around_attempt_with_its_environment() {
     let epilog = write_script(dir.path(), "epilog", &hook_body);
     let config = format!("[hooks]\nprolog = {prolog:?}\nepilog = {epilog:?}\n");
     let _node = TestNode::start_with(&[&master.address], &config);
-    let a = key(7, 2, 0);
-    let b = key(7, 2, 1);
+    let tasks = [key(7, 2, 0), key(7, 2, 1)];
     let line = format!("echo task >> {}", log_file.display());
-    master.launch([shell(a, &line), shell(b, &line)]).await;
-    master.wait_ended(a).await;
-    master.wait_ended(b).await;
+    master.launch(tasks.map(|task| shell(task, &line))).await;
+    for task in tasks {
+        master.wait_ended(task).await;
+    }
     let recorded = std::fs::read_to_string(&log_file).unwrap();
     let expected = [
         "prolog 7 2 tester n1 none",
@@ -136,7 +132,7 @@ async fn failed_prolog_is_node_fault_reported_before_exit() {
     let config = format!("[hooks]\nprolog = {prolog:?}\n");
     let node = TestNode::start_with(&[&master.address], &config);
     let task = key(3, 1, 0);
-    master.launch([shell(task, "echo started")]).await;
+    master.launch_script(task, "echo started").await;
     let exit = master.wait_ended(task).await;
     assert!(exit.node_fault && exit.code == -1, "{exit:?}");
     assert!(
@@ -144,8 +140,13 @@ async fn failed_prolog_is_node_fault_reported_before_exit() {
         "{exit:?}"
     );
     let events = master.events();
-    let failed = events.iter().position(|event| {
-        matches!(event, TaskEvent::HookFailed { hook: NodeHook::Prolog, reason, .. } if reason.contains("scratch is full"))
+    let failed = events.iter().position(|event| match event {
+        TaskEvent::HookFailed {
+            hook: NodeHook::Prolog,
+            reason,
+            ..
+        } => reason.contains("scratch is full"),
+        _ => false,
     });
     let ended = events.iter().position(
         |event| matches!(event, TaskEvent::State(k, TaskInventory::Ended(_)) if *k == task),
@@ -160,28 +161,23 @@ async fn health_check_failure_and_recovery_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let check = write_script(dir.path(), "health", "exit 0");
     let config = format!("[hooks]\nhealth_check = {check:?}\nhealth_check_interval = \"50ms\"\n");
-    let node = TestNode::start_with(&[&master.address], &config);
-    wait_for_report(&master, "a sound node", |report| {
-        report.unhealthy_reason.is_none()
-    })
-    .await;
+    let _node = TestNode::start_with(&[&master.address], &config);
+    let is_healthy = |report: &HostReport| report.unhealthy_reason.is_none();
+    wait_for_report(&master, "a healthy node", is_healthy).await;
+
     write_script(dir.path(), "health", "echo link of ib0 is down; exit 1");
-    let expected = "ended with 1: link of ib0 is down";
     let is_unhealthy = |report: &HostReport| {
-        report
-            .unhealthy_reason
-            .as_ref()
-            .is_some_and(|reason| reason.ends_with(expected))
+        let reason = report.unhealthy_reason.as_deref().unwrap_or_default();
+        reason.ends_with("ended with 1: link of ib0 is down")
     };
-    let unhealthy = wait_for_report(&master, "an unfit node", is_unhealthy).await;
+    let unhealthy = wait_for_report(&master, "an unhealthy node", is_unhealthy).await;
+
     write_script(dir.path(), "health", "exit 0");
     let recovered = || {
-        latest_report(&master).is_some_and(|last| {
-            last.unhealthy_reason.is_none() && last.isolation == unhealthy.isolation
-        })
+        latest_report(&master)
+            .is_some_and(|last| is_healthy(&last) && last.isolation == unhealthy.isolation)
     };
     until("the node recovers", recovered).await;
-    drop(node);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -194,20 +190,19 @@ async fn full_disk_makes_node_unhealthy_until_space_is_free() {
     // /proc reports no free space.
     std::os::unix::fs::symlink("/proc", &scratch).unwrap();
     let config = format!("[disk]\nreserve = 1\ndirs = [{scratch:?}]\n");
-    let node = TestNode::start_in(dir, &[&master.address], &config, &[]);
+    let _node = TestNode::start_in(dir, &[&master.address], &config, &[]);
     let is_full = |report: &HostReport| {
         let reason = report.unhealthy_reason.as_deref().unwrap_or_default();
         reason.contains("scratch has 0 MiB left on its disk")
     };
     wait_for_report(&master, "a full disk", is_full).await;
     // A task that the leader assigned before it learned of the full disk still runs.
-    master.launch([shell(key(1, 1, 0), "exit 3")]).await;
+    master.launch_script(key(1, 1, 0), "exit 3").await;
     assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 3);
     std::fs::remove_file(&scratch).unwrap();
     std::os::unix::fs::symlink(&free_dir, &scratch).unwrap();
     let recovered = || latest_report(&master).is_some_and(|last| last.unhealthy_reason.is_none());
-    until("there is room again", recovered).await;
-    drop(node);
+    until("the node recovers", recovered).await;
 }
 
 mod cgroup_v2 {
@@ -217,7 +212,7 @@ mod cgroup_v2 {
     async fn detached_process_is_killed_with_its_task() {
         let group = TestCgroup::create();
         let master = FakeMaster::start().await;
-        let config = format!("[isolation]\ncgroup = {:?}\n", group.0);
+        let config = format!("[isolation]\ncgroup = {:?}\n", group.dir);
         let mut node = TestNode::start_with(&[&master.address], &config);
         let report = wait_for_report(&master, "how tasks are isolated", |_| true).await;
         assert_eq!(report.isolation.kind, IsolationKind::Cgroup, "{report:?}");
@@ -230,23 +225,19 @@ mod cgroup_v2 {
             ])
             .await;
         assert_eq!(master.wait_ended(task).await.code, 0);
-        until("the task's child", || printed_pid(&node, task).is_some()).await;
-        let pid = printed_pid(&node, task).unwrap();
+        let pid = node.printed_pid(task).await;
         until("the child ends with its task", || !is_alive(pid)).await;
         master.wait_running(other).await;
+
         // A restarted agent knows how its tasks are isolated, and still kills all their processes.
         node.kill_agent();
         node.start_agent();
         master.registration(1).await;
-        until("the other's child", || printed_pid(&node, other).is_some()).await;
-        let pid = printed_pid(&node, other).unwrap();
-        assert!(is_alive(pid) && group.0.join("task-2.1.0").is_dir());
+        let pid = node.printed_pid(other).await;
+        let cgroup = group.dir.join("task-2.1.0");
+        assert!(is_alive(pid) && cgroup.is_dir());
         master.tombstone(other).await;
         master.wait_ended(other).await;
-        until("nothing is left", || {
-            !is_alive(pid) && !group.0.join("task-2.1.0").exists()
-        })
-        .await;
-        drop(node);
+        until("nothing is left", || !is_alive(pid) && !cgroup.exists()).await;
     }
 }

@@ -7,31 +7,24 @@ use std::os::unix::fs::PermissionsExt;
 use berth_agent_protocol::{LaunchTask, TaskEvent};
 use berth_types::{GpuShare, TaskInventory, TaskKey};
 
-use crate::harness::{FakeMaster, TestNode, is_alive, key, shell, until};
+use crate::harness::{
+    EXIT_SIGTERM, FakeMaster, TestNode, is_alive, key, shell, start_cluster, until,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_end_with_their_codes_and_signals() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
-    let scripts = [
-        "exit 0",
-        "exit 3",
-        "kill -9 $$",
-        "kill -SEGV $$",
-        "echo out; echo err >&2; exit 75",
+    let (master, node) = start_cluster().await;
+    // Columns: job, script, exit code, start of the reason.
+    let cases = [
+        (1, "exit 0", 0, ""),
+        (2, "exit 3", 3, ""),
+        (3, "kill -9 $$", 137, "killed by signal 9 (KILL)"),
+        (4, "kill -SEGV $$", 139, "killed by signal 11 (SEGV)"),
+        (5, "echo out; echo err >&2; exit 75", 75, ""),
     ];
-    let launches = scripts
-        .iter()
-        .zip(1..)
-        .map(|(script, job)| shell(key(job, 1, 0), script));
+    let launches = cases.map(|(job, script, ..)| shell(key(job, 1, 0), script));
     master.launch(launches).await;
-    for (job, code, reason) in [
-        (1, 0, ""),
-        (2, 3, ""),
-        (3, 137, "killed by signal 9 (KILL)"),
-        (4, 139, "killed by signal 11 (SEGV)"),
-        (5, 75, ""),
-    ] {
+    for (job, _, code, reason) in cases {
         let exit = master.wait_ended(key(job, 1, 0)).await;
         assert_eq!(exit.code, code);
         assert!(exit.reason.starts_with(reason), "{exit:?}");
@@ -44,34 +37,30 @@ async fn tasks_end_with_their_codes_and_signals() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grace_period_covers_every_process() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     // The shell dies of SIGTERM at once, and the program that it waits for does not.
     let saves = "(trap 'sleep 0.5; echo saved; exit 0' TERM; echo ready; while :; do sleep 0.05; done); true";
     let never_ends = "(trap '' TERM; echo ready; while :; do sleep 0.05; done); true";
     let tasks = [(key(1, 1, 0), saves), (key(2, 1, 0), never_ends)];
-    master
-        .launch(tasks.map(|(task, script)| {
-            let mut launch = shell(task, script);
-            launch.grace_ms = 1_500;
-            launch
-        }))
-        .await;
+    let launches = tasks.map(|(task, script)| LaunchTask {
+        grace_ms: 1_500,
+        ..shell(task, script)
+    });
+    master.launch(launches).await;
     for (task, _) in tasks {
         master.wait_running(task).await;
         until("it is ready", || node.stdout(task) == "ready\n").await;
         master.tombstone(task).await;
     }
     for (task, _) in tasks {
-        assert_eq!(master.wait_ended(task).await.code, 143);
+        assert_eq!(master.wait_ended(task).await.code, EXIT_SIGTERM);
     }
     assert_eq!(node.stdout(key(1, 1, 0)), "ready\nsaved\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn launch_failures_are_explained() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     let work = node.dir.path().join("work");
     std::fs::create_dir(&work).unwrap();
     std::fs::write(work.join("noexec"), "echo hi").unwrap();
@@ -81,6 +70,7 @@ async fn launch_failures_are_explained() {
         let mode = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(work.join(name), mode).unwrap();
     }
+
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let commands = ["trian.py", "./noexec", "./noshebang", "./badshebang"];
     let mut launches: Vec<_> = (1..)
@@ -98,35 +88,21 @@ async fn launch_failures_are_explained() {
     missing_dir.work_dir = "/does/not/exist".into();
     launches.extend([port_in_use, missing_dir]);
     master.launch(launches).await;
+
+    let not_found = "command not found: `trian.py` (looked in PATH ";
+    let bad_format = "neither a program for this machine nor a script";
+    let no_interpreter = "the interpreter named in its first line does not exist";
     for (job, code, node_fault, reason) in [
-        (
-            1,
-            127,
-            false,
-            "command not found: `trian.py` (looked in PATH ",
-        ),
+        (1, 127, false, not_found),
         (2, 126, false, "it is not executable"),
-        (
-            3,
-            126,
-            false,
-            "neither a program for this machine nor a script",
-        ),
-        (
-            4,
-            126,
-            false,
-            "the interpreter named in its first line does not exist",
-        ),
+        (3, 126, false, bad_format),
+        (4, 126, false, no_interpreter),
         (5, -1, true, "is in use on this node"),
         (6, -1, false, "working directory /does/not/exist"),
     ] {
         let exit = master.wait_ended(key(job, 1, 0)).await;
         assert_eq!((exit.code, exit.node_fault), (code, node_fault), "{exit:?}");
-        assert!(
-            exit.reason.contains(reason),
-            "{exit:?} does not say {reason}"
-        );
+        assert!(exit.reason.contains(reason), "job {job}: {exit:?}");
     }
 }
 
@@ -154,8 +130,7 @@ fn second_worker_of_two_nodes(task: TaskKey) -> LaunchTask {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn task_environment_is_as_documented() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     let task = key(42, 3, 5);
     master.launch([second_worker_of_two_nodes(task)]).await;
     assert_eq!(master.wait_ended(task).await.code, 0);
@@ -211,8 +186,7 @@ async fn task_environment_is_as_documented() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tombstone_terminates_then_kills_process_group() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     let polite = key(1, 1, 0);
     let stubborn = key(2, 1, 0);
     let script = "sleep 1000 & echo $! $$; exec 1>&-; wait";
@@ -221,26 +195,17 @@ async fn tombstone_terminates_then_kills_process_group() {
     master.launch([shell(polite, script), ignoring]).await;
     for task in [polite, stubborn] {
         master.wait_running(task).await;
-        until("it prints", || node.stdout(task).ends_with('\n')).await;
+        until("the PIDs", || node.stdout(task).ends_with('\n')).await;
         master.tombstone(task).await;
     }
     for (task, code, signal) in [(polite, 143, "TERM"), (stubborn, 137, "KILL")] {
         let exit = master.wait_ended(task).await;
         assert_eq!(exit.code, code);
-        assert!(
-            exit.reason.contains("scheduler") && exit.reason.contains(signal),
-            "{exit:?}"
-        );
-        let pids: Vec<u32> = node
-            .stdout(task)
-            .split_whitespace()
-            .map(|p| p.parse().unwrap())
-            .collect();
+        assert!(exit.reason.contains("scheduler"), "{exit:?}");
+        assert!(exit.reason.contains(signal), "{exit:?}");
+        let pids = node.pids_in_stdout(task);
         assert_eq!(pids.len(), 2);
-        until("its children end", || {
-            !pids.iter().any(|pid| is_alive(*pid))
-        })
-        .await;
+        until("its children end", || !pids.iter().copied().any(is_alive)).await;
     }
     // A tombstoned epoch never starts, but a newer one does.
     master
@@ -252,14 +217,13 @@ async fn tombstone_terminates_then_kills_process_group() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn children_left_behind_end_with_their_task() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     let task = key(1, 1, 0);
     master
-        .launch([shell(task, "sleep 1000 & echo $!; exit 6")])
+        .launch_script(task, "sleep 1000 & echo $!; exit 6")
         .await;
     assert_eq!(master.wait_ended(task).await.code, 6);
-    let pid = node.stdout(task).trim().parse().unwrap();
+    let pid = node.printed_pid(task).await;
     until("the child ends", || !is_alive(pid)).await;
 }
 
@@ -272,15 +236,12 @@ async fn stack_dump_reaches_process_behind_shell() {
         "#!/bin/sh\nread name < /proc/$3/comm\n[ $name = sleep ] && echo it hangs in $name\n";
     std::fs::write(&py_spy, script).unwrap();
     std::fs::set_permissions(&py_spy, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let path = format!(
-        "{}:{}",
-        dir.path().display(),
-        std::env::var("PATH").unwrap()
-    );
+    let inherited_path = std::env::var("PATH").unwrap();
+    let path = format!("{}:{inherited_path}", dir.path().display());
     let node = TestNode::start_in(dir, &[&master.address], "", &[("PATH", path.as_ref())]);
     let task = key(1, 1, 0);
     master
-        .launch([shell(task, "sleep 1000 & echo up; wait")])
+        .launch_script(task, "sleep 1000 & echo up; wait")
         .await;
     master.wait_running(task).await;
     until("it is up", || node.stdout(task) == "up\n").await;
@@ -294,22 +255,18 @@ async fn stack_dump_reaches_process_behind_shell() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_epoch_waits_for_older_one() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     let lock_dir = node.dir.path().join("alone");
     let script = format!(
         "mkdir {0} || exit 9; trap 'sleep 0.2; rmdir {0}; exit 0' TERM; echo up; while :; do sleep 0.05; done",
         lock_dir.display()
     );
-    master.launch([shell(key(1, 1, 0), &script)]).await;
+    master.launch_script(key(1, 1, 0), &script).await;
     until("the first is up", || node.stdout(key(1, 1, 0)) == "up\n").await;
     let script = format!("mkdir {} && exit 5", lock_dir.display());
-    master.launch([shell(key(1, 2, 0), &script)]).await;
-    assert_eq!(
-        master.wait_ended(key(1, 2, 0)).await.code,
-        5,
-        "it found the place empty"
-    );
+    master.launch_script(key(1, 2, 0), &script).await;
+    let second = master.wait_ended(key(1, 2, 0)).await;
+    assert_eq!(second.code, 5, "the attempts overlapped");
     let first = master.wait_ended(key(1, 1, 0)).await;
     assert!(
         first.reason.contains("superseded by attempt 2"),
@@ -319,8 +276,7 @@ async fn newer_epoch_waits_for_older_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_stay_until_they_are_forgotten() {
-    let master = FakeMaster::start().await;
-    let mut node = TestNode::start(&[&master.address]);
+    let (master, mut node) = start_cluster().await;
     let tasks = [key(1, 1, 0), key(2, 1, 0)];
     master.launch(tasks.map(|task| shell(task, "exit 7"))).await;
     for task in tasks {
@@ -330,34 +286,25 @@ async fn records_stay_until_they_are_forgotten() {
     master.launch([shell(tasks[0], "exit 8")]).await;
     node.kill_agent();
     node.start_agent();
-    let inventory = master.inventory(1).await;
+    let inventory = BTreeMap::from_iter(master.inventory(1).await);
     for task in tasks {
-        let state = inventory.iter().find(|(k, _)| *k == task).map(|(_, s)| s);
         assert!(
-            matches!(state, Some(TaskInventory::Ended(exit)) if exit.code == 7),
+            matches!(&inventory[&task], TaskInventory::Ended(exit) if exit.code == 7),
             "{inventory:?}"
         );
     }
+
     master.forget(tasks[0]).await;
-    master.launch([shell(key(3, 1, 0), "exit 0")]).await;
+    master.launch_script(key(3, 1, 0), "exit 0").await;
     master.wait_ended(key(3, 1, 0)).await;
     node.stop_agent();
     node.start_agent();
-    let keys: Vec<_> = master
-        .inventory(2)
-        .await
-        .into_iter()
-        .map(|(k, _)| k)
-        .collect();
+    let remaining = master.inventory(2).await;
+    let keys: Vec<_> = remaining.into_iter().map(|(task, _)| task).collect();
     assert_eq!(keys, [tasks[1], key(3, 1, 0)]);
-    let start_count = |task| {
-        let events = master.events();
-        events
-            .iter()
-            .filter(
-                |e| matches!(e, TaskEvent::State(k, TaskInventory::Running { .. }) if *k == task),
-            )
-            .count()
-    };
-    assert_eq!(start_count(tasks[0]), 1, "it ran once");
+    let starts = master.events().into_iter().filter(|event| match event {
+        TaskEvent::State(task, TaskInventory::Running { .. }) => *task == tasks[0],
+        _ => false,
+    });
+    assert_eq!(starts.count(), 1, "the repeated launch started a process");
 }

@@ -3,7 +3,7 @@
 use berth_proto::v1::{LogData, LogStream, ReadLog};
 use berth_types::TaskKey;
 
-use crate::harness::{FakeMaster, TestNode, key, shell, until};
+use crate::harness::{key, start_cluster, until, wait_for_gate};
 
 fn request(id: u64, task: TaskKey) -> ReadLog {
     ReadLog {
@@ -18,12 +18,13 @@ fn request(id: u64, task: TaskKey) -> ReadLog {
 fn log_text(logs: &[LogData], id: u64) -> String {
     let bytes: Vec<u8> = logs
         .iter()
-        .filter(|l| l.request_id == id)
-        .flat_map(|l| l.data.to_vec())
+        .filter(|chunk| chunk.request_id == id)
+        .flat_map(|chunk| chunk.data.to_vec())
         .collect();
     String::from_utf8(bytes).unwrap()
 }
 
+/// Extracts a request's text and error, once its last message has arrived.
 fn complete_log(id: u64) -> impl Fn(&[LogData]) -> Option<(String, String)> {
     move |logs| {
         let end = logs.iter().find(|l| l.request_id == id && l.eof)?;
@@ -33,38 +34,34 @@ fn complete_log(id: u64) -> impl Fn(&[LogData]) -> Option<(String, String)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logs_of_ended_and_earlier_attempts_are_readable() {
-    let master = FakeMaster::start().await;
-    let _node = TestNode::start(&[&master.address]);
+    let (master, _node) = start_cluster().await;
+    let first = key(1, 1, 0);
+    let second = key(1, 2, 0);
     master
-        .launch([shell(key(1, 1, 0), "echo one; echo oops >&2; exit 1")])
+        .launch_script(first, "echo one; echo oops >&2; exit 1")
         .await;
-    master.wait_ended(key(1, 1, 0)).await;
-    master.launch([shell(key(1, 2, 0), "echo two")]).await;
-    master.wait_ended(key(1, 2, 0)).await;
-    master.forget(key(1, 1, 0)).await;
+    master.wait_ended(first).await;
+    master.launch_script(second, "echo two").await;
+    master.wait_ended(second).await;
+    master.forget(first).await;
+
+    let unchanged: fn(&mut ReadLog) = |_| {};
+    let both_streams: fn(&mut ReadLog) = |r| r.stream = LogStream::Unspecified as i32;
     for (id, task, edit, expected) in [
-        (1, key(1, 1, 0), (|_| {}) as fn(&mut ReadLog), "one\n"),
-        (2, key(1, 2, 0), |_| {}, "two\n"),
-        (
-            3,
-            key(1, 1, 0),
-            |r| r.stream = LogStream::Stderr as i32,
-            "oops\n",
-        ),
-        (4, key(1, 1, 0), |r| r.offset = 2, "e\n"),
-        (5, key(1, 1, 0), |r| r.tail_bytes = Some(3), "ne\n"),
-        (6, key(1, 1, 0), |r| r.stream = 0, "one\noops\n"),
-        (7, key(1, 2, 0), |r| r.follow = true, "two\n"),
+        (1, first, unchanged, "one\n"),
+        (2, second, unchanged, "two\n"),
+        (3, first, |r| r.stream = LogStream::Stderr as i32, "oops\n"),
+        (4, first, |r| r.offset = 2, "e\n"),
+        (5, first, |r| r.tail_bytes = Some(3), "ne\n"),
+        (6, first, both_streams, "one\noops\n"),
+        (7, second, |r| r.follow = true, "two\n"),
     ] {
         let mut read = request(id, task);
         edit(&mut read);
         master.read_log(read);
         let (text, error) = master.wait_for_log("the log", complete_log(id)).await;
-        assert_eq!(
-            (text.as_str(), error.as_str()),
-            (expected, ""),
-            "request {id}"
-        );
+        assert_eq!(text, expected, "request {id}");
+        assert_eq!(error, "", "request {id}");
     }
     master.read_log(request(9, key(8, 1, 0)));
     let (_, error) = master.wait_for_log("an error", complete_log(9)).await;
@@ -73,15 +70,11 @@ async fn logs_of_ended_and_earlier_attempts_are_readable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn followed_log_streams_until_task_ends() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     let gate = node.dir.path().join("gate");
     let task = key(1, 1, 0);
-    let script = format!(
-        "echo first; while [ ! -e {} ]; do sleep 0.02; done; echo last",
-        gate.display()
-    );
-    master.launch([shell(task, &script)]).await;
+    let script = format!("echo first; {}; echo last", wait_for_gate(&gate));
+    master.launch_script(task, &script).await;
     master.wait_running(task).await;
     let mut read = request(1, task);
     read.follow = true;
@@ -99,12 +92,9 @@ async fn followed_log_streams_until_task_ends() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_reader_applies_backpressure() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
+    let (master, node) = start_cluster().await;
     let task = key(1, 1, 0);
-    master
-        .launch([shell(task, "head -c 300000 /dev/zero")])
-        .await;
+    master.launch_script(task, "head -c 300000 /dev/zero").await;
     master.wait_ended(task).await;
     until("all is written", || node.stdout(task).len() == 300_000).await;
     let mut read = request(1, task);

@@ -1,8 +1,6 @@
 //! Tests of leader discovery, and of tasks that exit while there is no leader.
 
-use berth_agent_protocol::Directive;
-
-use crate::harness::{FakeMaster, TestNode, key, shell, until};
+use crate::harness::{FakeMaster, TestNode, key, start_cluster, until, wait_for_gate};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn redirect_to_unconfigured_master_is_followed() {
@@ -15,10 +13,9 @@ async fn redirect_to_unconfigured_master_is_followed() {
     );
     let register = leader.registration(0).await;
     let spec = register.spec.unwrap();
-    assert_eq!(
-        (spec.name.as_str(), spec.gpus.len(), spec.simulated_gpus),
-        ("n1", 2, true)
-    );
+    assert_eq!(spec.name, "n1");
+    assert_eq!(spec.gpus.len(), 2);
+    assert!(spec.simulated_gpus);
     assert!(register.inventory.unwrap().full_inventory);
 }
 
@@ -30,11 +27,8 @@ async fn exit_while_leaderless_reaches_next_leader() {
     let node = TestNode::start(&[&first.address, &second.address]);
     let gate = node.dir.path().join("gate");
     let task = key(1, 1, 0);
-    let script = format!(
-        "while [ ! -e {} ]; do sleep 0.02; done; exit 6",
-        gate.display()
-    );
-    first.launch([shell(task, &script)]).await;
+    let script = format!("{}; exit 6", wait_for_gate(&gate));
+    first.launch_script(task, &script).await;
     first.wait_running(task).await;
     first.crash();
     let records = node.layout().keeper_journal();
@@ -46,31 +40,31 @@ async fn exit_while_leaderless_reaches_next_leader() {
     .await;
     second.become_leader();
     assert_eq!(second.wait_ended(task).await.code, 6);
+    // The agent registers with the cluster and term that it last heard of.
     let register = second.registration(0).await;
-    assert_eq!(
-        (register.cluster_id, register.term),
-        (77, 1),
-        "what it has heard so far"
-    );
+    assert_eq!(register.cluster_id, FakeMaster::CLUSTER_ID);
+    assert_eq!(register.term, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_leader_and_foreign_cluster_are_rejected() {
     let mut newer = FakeMaster::start_at("127.0.0.1:0", 5).await;
     let node = TestNode::start(&[&newer.address]);
-    newer.launch([shell(key(1, 1, 0), "exit 0")]).await;
+    newer.launch_script(key(1, 1, 0), "exit 0").await;
     newer.wait_ended(key(1, 1, 0)).await;
-    let address = newer.address.clone();
     newer.crash();
-    let older = FakeMaster::start_at(&address, 4).await;
-    older.launch([shell(key(2, 1, 0), "exit 0")]).await;
+    let older = FakeMaster::start_at(&newer.address, 4).await;
+    older.launch_script(key(2, 1, 0), "exit 0").await;
     // The agent reconnects, rejects the stale leader again, and starts nothing.
     older.registration(2).await;
     assert!(!node.layout().task_dir(key(2, 1, 0)).exists());
-    older.edit_directives(|d: &mut Directive| (d.cluster_id, d.term) = (78, 9));
-    older
-        .send_directive(|d| d.launch.push(shell(key(3, 1, 0), "exit 0")))
-        .await;
+
+    // A higher term does not help a master of another cluster.
+    older.edit_directives(|directive| {
+        directive.cluster_id = FakeMaster::CLUSTER_ID + 1;
+        directive.term = 9;
+    });
+    older.launch_script(key(3, 1, 0), "exit 0").await;
     let count = older.registration_count();
     older.registration(count + 1).await;
     assert!(!node.layout().task_dir(key(3, 1, 0)).exists());
@@ -78,26 +72,23 @@ async fn stale_leader_and_foreign_cluster_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_leader_is_abandoned() {
-    let mut silent = FakeMaster::start().await;
-    let node = TestNode::start(&[&silent.address]);
+    let (mut silent, _node) = start_cluster().await;
     silent.registration(0).await;
     let _open_stream = silent.go_silent();
     // The stream stays open but silent, so the agent registers again.
     silent.registration(1).await;
     silent.crash();
-    drop(node);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_falls_back_to_masters_learned_from_leader() {
-    let mut old = FakeMaster::start().await;
-    let mut node = TestNode::start(&[&old.address]);
+    let (mut old, mut node) = start_cluster().await;
     let next = FakeMaster::start_at("127.0.0.1:0", 2).await;
     let newest = FakeMaster::start_at("127.0.0.1:0", 3).await;
     old.send_directive(|d| d.masters = vec![next.address.clone()])
         .await;
     // Once this task has ended, the agent must have received the list above.
-    old.launch([shell(key(1, 1, 0), "exit 0")]).await;
+    old.launch_script(key(1, 1, 0), "exit 0").await;
     old.wait_ended(key(1, 1, 0)).await;
     old.crash();
     next.registration(0).await;
@@ -105,7 +96,7 @@ async fn agent_falls_back_to_masters_learned_from_leader() {
     // Learned masters survive a restart. The configuration still names only the crashed one.
     next.send_directive(|d| d.masters = vec![newest.address.clone()])
         .await;
-    next.launch([shell(key(2, 1, 0), "exit 0")]).await;
+    next.launch_script(key(2, 1, 0), "exit 0").await;
     next.wait_ended(key(2, 1, 0)).await;
     node.kill_agent();
     node.start_agent();
@@ -131,14 +122,14 @@ async fn leaderless_agent_logs_the_reason_once() {
         text.matches(needle).count()
     };
     let warning = "no leader takes this node";
-    until("it says so", || count_in_log(warning) > 0).await;
+    until("the outage is logged", || count_in_log(warning) > 0).await;
     // The agent retries several times a second meanwhile.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     assert_eq!(count_in_log(warning), 1);
     let master = FakeMaster::start_at(&address, 1).await;
     master.registration(0).await;
     master.send_directive(|_| {}).await;
-    until("it says that this is over", || {
+    until("the recovery is logged", || {
         count_in_log("a leader takes this node again") == 1
     })
     .await;
@@ -146,8 +137,7 @@ async fn leaderless_agent_logs_the_reason_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn masters_added_to_config_are_found_without_restart() {
-    let mut old = FakeMaster::start().await;
-    let node = TestNode::start(&[&old.address]);
+    let (mut old, node) = start_cluster().await;
     old.registration(0).await;
     old.crash();
     let new = FakeMaster::start_at("127.0.0.1:0", 2).await;

@@ -35,12 +35,8 @@ impl GuardHandle {
     pub(crate) fn on_task_started(&mut self, root: &Path, key: TaskKey, started: ProcessStart) {
         self.tasks.insert(key, started);
         if self.is_responsive() {
-            let lease = self.current_lease();
-            self.send(
-                [GuardMessage::TaskStarted(key, started)]
-                    .into_iter()
-                    .chain(lease),
-            );
+            let message = GuardMessage::TaskStarted(key, started);
+            self.send(std::iter::once(message).chain(self.current_lease()));
         } else {
             self.start(root);
         }
@@ -110,8 +106,7 @@ impl GuardHandle {
         let mut command = Command::new("/proc/self/exe");
         command
             .arg0("berth-guard")
-            .arg("guard")
-            .arg("--dir")
+            .args(["guard", "--dir"])
             .arg(root);
         match GuardProcess::start(&mut command) {
             Ok(process) => self.process = Some(process),
@@ -123,7 +118,7 @@ impl GuardHandle {
         let tasks = self
             .tasks
             .iter()
-            .map(|(key, s)| GuardMessage::TaskStarted(*key, *s));
+            .map(|(key, started)| GuardMessage::TaskStarted(*key, *started));
         let messages: Vec<GuardMessage> = tasks.chain(self.current_lease()).collect();
         self.send(messages);
     }
@@ -165,13 +160,18 @@ impl GuardProcess {
 
     fn is_stuck(&mut self) -> bool {
         // The pipe may have drained since the last write.
-        self.send("");
+        self.flush();
         self.blocked_since
             .is_some_and(|since| since.elapsed() >= BLOCKED_TIMEOUT)
     }
 
     fn send(&mut self, lines: &str) {
         self.unsent.extend(lines.as_bytes());
+        self.flush();
+    }
+
+    /// Writes as much of `unsent` as the pipe takes.
+    fn flush(&mut self) {
         let Some(stdin) = &mut self.child.stdin else {
             return;
         };
@@ -218,7 +218,7 @@ mod tests {
     fn overflow_is_sent_once_pipe_drains() {
         let dir = tempfile::tempdir().unwrap();
         let gate = dir.path().join("gate");
-        let received = dir.path().join("heard");
+        let received = dir.path().join("received");
         let script = format!(
             "until [ -e {} ]; do sleep 0.01; done; exec cat > {}",
             gate.display(),
@@ -236,7 +236,7 @@ mod tests {
                 break;
             }
             std::thread::sleep(Duration::from_millis(1));
-            process.send("");
+            process.flush();
         }
         assert!(!process.is_stuck());
         drop(process.child.stdin.take());

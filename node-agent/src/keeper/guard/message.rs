@@ -43,10 +43,11 @@ impl GuardMessage {
             rank: Rank(u32::try_from(number()?).ok()?),
         };
         match verb {
-            "runs" => Some(Self::TaskStarted(
-                key,
-                (u32::try_from(number()?).ok()?, number()?),
-            )),
+            "runs" => {
+                let pid = u32::try_from(number()?).ok()?;
+                let boot_ms = number()?;
+                Some(Self::TaskStarted(key, (pid, boot_ms)))
+            }
             "over" => Some(Self::TaskExited(key)),
             _ => None,
         }

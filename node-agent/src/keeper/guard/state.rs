@@ -64,6 +64,7 @@ impl GuardState {
 
     /// Whether the tasks must be killed. All messages sent up to `now_ms` must have been applied.
     pub(super) fn is_lease_expired(&self, now_ms: u64) -> bool {
+        // The later expiry applies. `None` is less than any time.
         let expiry_ms = self.keeper_expiry_ms.max(self.agent_expiry_ms);
         let is_expired = |expiry_ms: u64| now_ms >= expiry_ms.saturating_add(KEEPER_HEAD_START_MS);
         !self.tasks.is_empty() && expiry_ms.is_some_and(is_expired) && now_ms >= self.grace_until_ms
@@ -72,19 +73,10 @@ impl GuardState {
 
 #[cfg(test)]
 mod tests {
-    use berth_types::{Epoch, JobId, Rank};
-
     use super::*;
+    use crate::task::test_key as key;
 
     const PAUSE: Duration = Duration::from_millis(500);
-
-    fn key(job: u64) -> TaskKey {
-        TaskKey {
-            job: JobId(job),
-            epoch: Epoch(1),
-            rank: Rank(0),
-        }
-    }
 
     fn with_task(until_ms: u64) -> GuardState {
         let mut state = GuardState::default();
@@ -104,7 +96,7 @@ mod tests {
         state.on_agent_message(GuardMessage::LeaseUntil(8_200));
         assert!(state.is_lease_expired(8_700));
         state.on_agent_message(GuardMessage::TaskExited(key(1)));
-        assert!(state.is_lease_expired(8_700), "the agent knows no tasks");
+        assert!(state.is_lease_expired(8_700), "only the keeper ends tasks");
     }
 
     #[test]
@@ -127,10 +119,10 @@ mod tests {
     fn stalled_guard_waits_for_renewal_before_killing() {
         let mut state = with_task(8_000);
         state.on_wake(7_000, PAUSE, 7_600);
-        assert!(state.is_lease_expired(8_500), "it did not");
+        assert!(state.is_lease_expired(8_500), "100 ms late is no stall");
         state.on_wake(7_600, PAUSE, 20_000);
         assert!(!state.is_lease_expired(20_000));
-        assert!(state.is_lease_expired(21_500), "nobody has said anything");
+        assert!(state.is_lease_expired(21_500), "no renewal has arrived");
         state.on_agent_message(GuardMessage::LeaseUntil(28_000));
         assert!(!state.is_lease_expired(21_500));
     }

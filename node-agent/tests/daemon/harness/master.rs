@@ -1,4 +1,5 @@
 //! A fake master that records what an agent sends, and sends what a test tells it to.
+
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 
@@ -13,7 +14,7 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::DEADLINE;
+use super::{DEADLINE, shell};
 
 type AgentSender = mpsc::Sender<Result<v1::MasterMessage, Status>>;
 
@@ -39,6 +40,8 @@ pub(crate) struct FakeMaster {
 }
 
 impl FakeMaster {
+    pub(crate) const CLUSTER_ID: u64 = 77;
+
     pub(crate) async fn start() -> Self {
         Self::start_at("127.0.0.1:0", 1).await
     }
@@ -87,8 +90,8 @@ impl FakeMaster {
 
     /// Simulates a crash: breaks the stream and closes the port.
     pub(crate) fn crash(&mut self) {
-        self.stop.take();
-        self.state.lock().unwrap().to_agent.take();
+        self.stop = None;
+        self.state.lock().unwrap().to_agent = None;
     }
 
     pub(crate) fn redirect_to(&self, address: &str) {
@@ -147,11 +150,16 @@ impl FakeMaster {
         self.send_directive(|d| d.launch.extend(tasks)).await;
     }
 
+    pub(crate) async fn launch_script(&self, key: TaskKey, script: &str) {
+        self.launch([shell(key, script)]).await;
+    }
+
     pub(crate) async fn tombstone(&self, key: TaskKey) {
-        let job = key.job;
-        let through = key.epoch;
-        self.send_directive(|d| d.stop.push(Tombstone { job, through }))
-            .await;
+        let tombstone = Tombstone {
+            job: key.job,
+            through: key.epoch,
+        };
+        self.send_directive(|d| d.stop.push(tombstone)).await;
     }
 
     pub(crate) async fn forget(&self, key: TaskKey) {
@@ -171,18 +179,12 @@ impl FakeMaster {
     }
 
     pub(crate) fn read_log(&self, request: v1::ReadLog) {
-        self.state
-            .lock()
-            .unwrap()
-            .send(master_message::Kind::ReadLog(request));
+        self.send(master_message::Kind::ReadLog(request));
     }
 
     pub(crate) fn grant_credit(&self, request_id: u64, bytes: u64) {
         let grant = v1::LogCredit { request_id, bytes };
-        self.state
-            .lock()
-            .unwrap()
-            .send(master_message::Kind::LogCredit(grant));
+        self.send(master_message::Kind::LogCredit(grant));
     }
 
     pub(crate) async fn wait_for_log<T>(
@@ -233,6 +235,7 @@ impl FakeMaster {
     ) -> T {
         let found = async {
             loop {
+                // Register for the notification before checking, so that no change in between is missed.
                 let changed = self.changed.notified();
                 tokio::pin!(changed);
                 changed.as_mut().enable();
@@ -243,11 +246,31 @@ impl FakeMaster {
             }
         };
         let found = tokio::time::timeout(DEADLINE, found).await;
-        found.unwrap_or_else(|_| panic!("in vain: {description}; seen: {:?}", self.events()))
+        found.unwrap_or_else(|_| panic!("timed out: {description}; seen: {:?}", self.events()))
     }
 }
 
 impl FakeMasterState {
+    /// Records an agent's message, and answers with an empty directive.
+    fn on_message(&mut self, message: v1::AgentMessage) {
+        match message.kind {
+            Some(Kind::Register(register)) => {
+                let report = AgentReport::try_from(register.inventory.clone().unwrap()).unwrap();
+                self.events.extend(report.events);
+                self.registrations.push(register);
+            }
+            Some(Kind::Report(report)) => {
+                self.events
+                    .extend(AgentReport::try_from(report).unwrap().events);
+            }
+            Some(Kind::Log(chunk)) => self.logs.push(chunk),
+            Some(Kind::PipeData(data)) => self.pipes.push(data),
+            Some(Kind::PipeCredit(_) | Kind::Stored(_) | Kind::Imported(_)) | None => {}
+        }
+        let directive = self.empty_directive();
+        self.send(master_message::Kind::Directive((&directive).into()));
+    }
+
     fn send(&self, kind: master_message::Kind) {
         if let Some(to_agent) = &self.to_agent {
             // The agent may have disconnected.
@@ -257,7 +280,7 @@ impl FakeMasterState {
 
     fn empty_directive(&self) -> Directive {
         let mut directive = Directive {
-            cluster_id: 77,
+            cluster_id: FakeMaster::CLUSTER_ID,
             term: self.term,
             applied: self.applied,
             lease_ms: self.lease_ms,
@@ -315,29 +338,7 @@ async fn record_messages(
     changed: Arc<Notify>,
 ) {
     while let Some(Ok(message)) = stream.next().await {
-        {
-            let mut state = state.lock().unwrap();
-            match message.kind {
-                Some(Kind::Register(register)) => {
-                    let report = register.inventory.clone().unwrap();
-                    state
-                        .events
-                        .extend(AgentReport::try_from(report).unwrap().events);
-                    state.registrations.push(register);
-                }
-                Some(Kind::Report(report)) => {
-                    state
-                        .events
-                        .extend(AgentReport::try_from(report).unwrap().events);
-                }
-                Some(Kind::Log(chunk)) => state.logs.push(chunk),
-                Some(Kind::PipeData(data)) => state.pipes.push(data),
-                Some(Kind::PipeCredit(_) | Kind::Stored(_) | Kind::Imported(_)) | None => {}
-            }
-            state.send(master_message::Kind::Directive(
-                (&state.empty_directive()).into(),
-            ));
-        }
+        state.lock().unwrap().on_message(message);
         changed.notify_waiters();
     }
 }

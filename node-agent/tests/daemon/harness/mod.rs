@@ -3,6 +3,7 @@
 mod master;
 mod node;
 
+use std::path::Path;
 use std::time::Duration;
 
 use berth_agent_protocol::LaunchTask;
@@ -15,6 +16,22 @@ pub(crate) use node::{TestNode, signal};
 /// Timeout for any awaited event. It does not exceed the tasks' grace period, so a test cannot pass by waiting that
 /// out.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+
+/// The exit codes of tasks that die of these signals.
+pub(crate) const EXIT_SIGKILL: i32 = 137;
+pub(crate) const EXIT_SIGTERM: i32 = 143;
+
+/// Starts a master and one agent with the default configuration.
+pub(crate) async fn start_cluster() -> (FakeMaster, TestNode) {
+    let master = FakeMaster::start().await;
+    let node = TestNode::start(&[&master.address]);
+    (master, node)
+}
+
+/// A shell command that waits until the test creates `gate`.
+pub(crate) fn wait_for_gate(gate: &Path) -> String {
+    format!("until [ -e {} ]; do sleep 0.02; done", gate.display())
+}
 
 pub(crate) fn key(job: u64, epoch: u32, rank: u32) -> TaskKey {
     TaskKey {
@@ -31,23 +48,13 @@ pub(crate) fn shell(key: TaskKey, script: &str) -> LaunchTask {
         job_name: "test".into(),
         user: "tester".into(),
         command: ["sh".into(), "-c".into(), script.into()].into(),
-        env: Default::default(),
-        work_dir: String::new(),
-        gpus: Vec::new(),
         millicpu: 1_000,
         mem_bytes: 1 << 20,
         world_size: 1,
-        local_rank: 0,
         local_world_size: 1,
-        node_rank: 0,
         node_names: ["n1".into()].into(),
         master_addr: "127.0.0.1".into(),
-        master_port: 0,
-        checkpoint_dir: String::new(),
         checkpoint_keep: 2,
-        resume_from: Default::default(),
-        holders: Default::default(),
-        restart_count: 0,
         lost_node: LostNodePolicy::Restart,
         grace_ms: 60_000,
         ..LaunchTask::default()

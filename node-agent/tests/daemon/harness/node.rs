@@ -1,4 +1,5 @@
 //! Runs a real agent in a temporary directory.
+
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -8,7 +9,11 @@ use berth_types::TaskKey;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use super::until;
+
 const AGENT_BINARY: &str = env!("CARGO_BIN_EXE_berth-agent");
+/// How much of each log a failed test prints.
+const LOG_TAIL_LINES: usize = 40;
 
 /// An agent process with its own directory. Dropping it kills the agent, its keeper and its tasks.
 pub(crate) struct TestNode {
@@ -49,8 +54,11 @@ impl TestNode {
             .iter()
             .map(|(name, value)| ((*name).to_owned(), value.display().to_string()))
             .collect();
-        let agent = None;
-        let mut node = Self { dir, agent, env };
+        let mut node = Self {
+            dir,
+            agent: None,
+            env,
+        };
         node.start_agent();
         node
     }
@@ -105,10 +113,8 @@ impl TestNode {
     }
 
     pub(crate) fn keeper_pid(&self) -> u32 {
-        std::fs::read_to_string(self.layout().keeper_pid())
-            .unwrap()
-            .parse()
-            .unwrap()
+        let text = std::fs::read_to_string(self.layout().keeper_pid()).unwrap();
+        text.parse().unwrap()
     }
 
     pub(crate) fn task_file(&self, key: TaskKey, name: &str) -> PathBuf {
@@ -117,6 +123,20 @@ impl TestNode {
 
     pub(crate) fn stdout(&self, key: TaskKey) -> String {
         std::fs::read_to_string(self.task_file(key, "stdout.log")).unwrap_or_default()
+    }
+
+    /// Waits until a task has printed a line, and parses it as a PID.
+    pub(crate) async fn printed_pid(&self, key: TaskKey) -> u32 {
+        until("the task prints a PID", || self.stdout(key).ends_with('\n')).await;
+        self.stdout(key).trim().parse().unwrap()
+    }
+
+    /// The PIDs that a task has printed so far.
+    pub(crate) fn pids_in_stdout(&self, key: TaskKey) -> Vec<u32> {
+        self.stdout(key)
+            .split_whitespace()
+            .map(|pid| pid.parse().unwrap())
+            .collect()
     }
 
     pub(crate) fn keeper_stop(&self, grace: &str) -> std::process::Output {
@@ -139,10 +159,8 @@ impl Drop for TestNode {
             let _ = self.keeper_stop("0s");
         }
         if std::thread::panicking() {
-            for log in [
-                self.dir.path().join("agent.log"),
-                self.dir.path().join("data/keeper/log"),
-            ] {
+            for name in ["agent.log", "data/keeper/log"] {
+                let log = self.dir.path().join(name);
                 eprintln!("--- {}\n{}", log.display(), tail(&log));
             }
         }
@@ -152,7 +170,7 @@ impl Drop for TestNode {
 fn tail(path: &Path) -> String {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(40)..].join("\n")
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
 }
 
 pub(crate) fn signal(pid: u32, signal: Signal) {

@@ -10,11 +10,10 @@ use berth_types::GpuCondition;
 use super::harness::TestProbe;
 
 fn for_each_library(test: impl Fn(TestProbe)) {
-    let probes = [
-        Some(TestProbe::fake(&NvmlScenario::healthy(2))),
-        TestProbe::real(),
-    ];
-    probes.into_iter().flatten().for_each(test);
+    test(TestProbe::fake(&NvmlScenario::healthy(2)));
+    if let Some(probe) = TestProbe::real() {
+        test(probe);
+    }
 }
 
 #[test]
@@ -27,11 +26,12 @@ fn every_gpu_is_reported_once_with_all_paths() {
             }
             _ => None,
         });
-        assert!(gpus > 0, "there is a driver, and it lists nothing");
+        assert!(gpus > 0, "the driver lists no GPU");
+
         let mut identities: Vec<GpuIdentity> = Vec::new();
         let mut connected = BTreeSet::new();
         let pairs = usize::from(gpus) * usize::from(gpus - 1) / 2;
-        probe.wait_for("all GPUs and the ways between them", |line| {
+        probe.wait_for("all GPUs and the paths between them", |line| {
             match line {
                 ProbeMessage::Gpu(identity) => identities.push(identity.clone()),
                 ProbeMessage::Paths { paths } => {
@@ -42,11 +42,7 @@ fn every_gpu_is_reported_once_with_all_paths() {
             (identities.len() == usize::from(gpus) && connected.len() == pairs).then_some(())
         });
         let uuids: BTreeSet<&str> = identities.iter().map(|gpu| gpu.uuid.as_str()).collect();
-        assert_eq!(
-            uuids.len(),
-            identities.len(),
-            "each has its own: {identities:?}"
-        );
+        assert_eq!(uuids.len(), identities.len(), "duplicates: {identities:?}");
         assert!(
             connected.iter().all(|(a, b)| a < b && *b < gpus),
             "{connected:?}"
@@ -69,25 +65,29 @@ fn readings_are_self_consistent() {
         assert!(reading.processes.is_some());
         assert!(reading.temp_c.is_some_and(|t| (1..150).contains(&t)));
         assert!(reading.gpu_util_pct.is_none_or(|share| share <= 100));
-        assert!(reading.sm_mhz <= identity.max_sm_mhz || identity.max_sm_mhz.is_none());
+        if let (Some(mhz), Some(max_mhz)) = (reading.sm_mhz, identity.max_sm_mhz) {
+            assert!(mhz <= max_mhz);
+        }
     });
 }
 
 #[test]
 fn requested_reading_is_fresh_and_carries_request_id() {
     for_each_library(|mut probe| {
-        let reading = probe.reading(0, "a reading", |_| true);
+        let earlier = probe.reading(0, "a reading", |_| true);
         probe.send("look 7");
-        let reply = probe.wait_for("an answer", |line| match line {
-            ProbeMessage::Reading {
-                poll: poll_id,
-                reading,
-            } if *poll_id > 0 => Some((*poll_id, (**reading).clone())),
+        let (request_id, fresh) = probe.wait_for("an answer", |line| match line {
+            ProbeMessage::Reading { poll, reading } if *poll > 0 => {
+                Some((*poll, (**reading).clone()))
+            }
             _ => None,
         });
-        assert_eq!(reply.0, 7);
-        assert!(reply.1.at_ms >= reading.at_ms);
-        assert!(reply.1.index != 0 || reply.1.energy_mj >= reading.energy_mj);
+        assert_eq!(request_id, 7);
+        assert!(fresh.at_ms >= earlier.at_ms);
+        // Any GPU may answer first, and only the same one has a comparable counter.
+        if fresh.index == 0 {
+            assert!(fresh.energy_mj >= earlier.energy_mj);
+        }
         probe.close_and_wait();
     });
 }
